@@ -18,6 +18,11 @@ impl Deadline {
         Self { at: Instant::now() + timeout, timeout }
     }
 
+    /// Returns the deadline of the same request if its timeout had been at least `timeout`.
+    pub(crate) fn extended_to(self, timeout: Duration) -> Self {
+        Self { at: self.at + timeout.saturating_sub(self.timeout), timeout: timeout.max(self.timeout) }
+    }
+
     pub(crate) fn has_passed(self) -> bool {
         Instant::now() >= self.at
     }

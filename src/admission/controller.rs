@@ -9,8 +9,8 @@
 //!    rate limits (`rate_limit`). A write that would complete after its deadline is rejected
 //!    (`deadline_error`).
 //!
-//! Requests never queue here, because a queued request would hold its memory only to time out later. No check
-//! takes a global lock. Every rejection names its [`LimitKind`].
+//! Requests never queue here, because a queued request would hold its memory only to time out later. Only reads,
+//! which hold none yet, wait for memory (`service/caller/memory.rs`). No check takes a global lock. Every rejection names its [`LimitKind`].
 //!
 //! Some capacity is always left for requests that other clients depend on: lease renewals have their own
 //! queue, health checks and metrics need no permit, and `EXEMPT_ROUTES` may use spare permits. Peer RPCs

@@ -12,6 +12,9 @@ pub const CHUNK_BYTES: usize = 64 << 10;
 /// How long a client may take to read one chunk.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Number of times that a response's progress is checked within the timeout.
+const SAMPLES: u32 = 30;
+
 /// A client's progress in reading its pending responses.
 #[derive(Debug, Default)]
 pub struct ClientProgress {
@@ -22,14 +25,17 @@ pub struct ClientProgress {
 }
 
 impl ClientProgress {
+    /// Returns the number of steps, if a response is pending.
+    fn sample(&self) -> Option<usize> {
+        (self.pending.load(Ordering::Relaxed) > 0).then(|| self.steps.load(Ordering::Relaxed))
+    }
+
     /// Waits until responses have been pending for a full `timeout` without the client reading any.
     pub async fn stalled(&self, timeout: Duration) {
-        let sample =
-            || (self.pending.load(Ordering::Relaxed) > 0).then(|| self.steps.load(Ordering::Relaxed));
-        let mut before = sample();
+        let mut before = self.sample();
         loop {
             tokio::time::sleep(timeout).await;
-            let now = sample();
+            let now = self.sample();
             if now.is_some() && now == before {
                 return;
             }
@@ -46,17 +52,33 @@ pub struct StallGuard {
 }
 
 impl StallGuard {
-    /// Returns a guard, and a task that calls `disconnect` if the client reads no chunk within `timeout`. The
-    /// API server spawns the task on its own runtime.
-    pub fn new(timeout: Duration, disconnect: impl FnOnce()) -> (Self, impl Future<Output = ()>) {
+    /// Returns a guard, and a task that calls `disconnect` if the client reads no chunk within `timeout`, or within a
+    /// tenth of it while `is_in_the_way`, which is polled regularly. The API server spawns the task on its own runtime.
+    pub fn new(
+        timeout: Duration,
+        mut is_in_the_way: impl FnMut() -> bool,
+        disconnect: impl FnOnce(),
+    ) -> (Self, impl Future<Output = ()>) {
         let progress = Arc::new(ClientProgress { steps: AtomicUsize::new(0), pending: AtomicUsize::new(1) });
         let (mut guarded, watched) = oneshot::channel();
         let guard = Self { progress: Arc::clone(&progress), _watched: watched };
+        let stalled = async move {
+            let (mut before, mut idle) = (progress.sample(), 0);
+            loop {
+                tokio::time::sleep(timeout / SAMPLES).await;
+                let now = progress.sample();
+                idle = if now.is_some() && now == before { idle + 1 } else { 0 };
+                before = now;
+                if idle >= if is_in_the_way() { SAMPLES / 10 } else { SAMPLES } {
+                    return;
+                }
+            }
+        };
         let watch = async move {
             tokio::select! {
                 biased;
                 () = guarded.closed() => {}
-                () = progress.stalled(timeout) => disconnect(),
+                () = stalled => disconnect(),
             }
         };
         (guard, watch)
@@ -81,17 +103,31 @@ mod tests {
     #[tokio::test]
     async fn client_is_disconnected_only_while_response_is_pending() {
         let timeout = Duration::from_millis(1);
-        let (done, done_task) = StallGuard::new(timeout, || panic!("the response was complete"));
+        let (done, done_task) = StallGuard::new(timeout, || true, || panic!("the response was complete"));
         drop(done);
         done_task.await;
-        let (paused, paused_task) = StallGuard::new(timeout, || panic!("no chunk was pending"));
+        let (paused, paused_task) = StallGuard::new(timeout, || true, || panic!("no chunk was pending"));
         paused.pause();
         let mut was_disconnected = false;
-        let (_stalled, stalled_task) = StallGuard::new(50 * timeout, || was_disconnected = true);
+        let (_stalled, stalled_task) = StallGuard::new(50 * timeout, || false, || was_disconnected = true);
         tokio::select! {
             () = paused_task => panic!("the guard is still alive"),
             () = stalled_task => {}
         }
         assert!(was_disconnected);
+    }
+
+    #[tokio::test]
+    async fn client_that_is_in_the_way_gets_a_tenth_of_the_time() {
+        for (is_in_the_way, expected) in [(false, SAMPLES), (true, SAMPLES / 10)] {
+            let mut samples = 0;
+            let sample = || {
+                samples += 1;
+                is_in_the_way
+            };
+            let (_guard, task) = StallGuard::new(Duration::from_millis(1), sample, || ());
+            task.await;
+            assert_eq!(samples, expected);
+        }
     }
 }

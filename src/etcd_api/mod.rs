@@ -98,7 +98,8 @@ pub struct EtcdOptions {
 /// The body of a request or response carried by the HTTP server.
 type GatewayBody = UnsyncBoxBody<Bytes, io::Error>;
 
-/// Handler for JSON gateway requests, expressed in plain HTTP types.
+/// Handler for JSON gateway requests, expressed in plain HTTP types. A response that holds memory until it has been
+/// read has its `Arc<MemoryBudget>` as an extension.
 pub type JsonHandler = Arc<
     dyn Fn(Client, Request<GatewayBody>) -> Pin<Box<dyn Future<Output = Response<GatewayBody>> + Send>>
         + Send
@@ -253,6 +254,8 @@ impl EtcdApi {
         let admission = self.interceptor.admission();
         let bytes = RequestBytes::new(admission.memory_of(client.flow_key()), &admission.overload);
         let counted = method.is_some_and(|method| !method.client_streaming).then_some(bytes);
+        let is_unary = method.is_some_and(|method| !method.server_streaming);
+        let budget = is_unary.then(|| Arc::clone(admission.memory_of(client.flow_key())));
         let mut gateway = self.gateway.clone();
         if counted.is_none() {
             let unfinished = RequestBytes::new(&admission.streamed, &admission.overload);
@@ -265,7 +268,11 @@ impl EtcdApi {
                 body: RequestMeter::json(gate.guard(body, counted.is_some()), counted),
                 meter,
             });
-            let response = gateway.handle(request).await;
+            let mut response = gateway.handle(request).await;
+            // A long response holds memory there until it has been read.
+            if let Some(budget) = budget.filter(|_| response.body().size_hint().exact().is_none()) {
+                response.extensions_mut().insert(budget);
+            }
             // A request whose body was rejected never reached the interceptor.
             if let Some(tracked) = tracked.filter(|_| !response.status().is_success()) {
                 tracked.finish(response.status().as_str());

@@ -122,14 +122,27 @@ pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, Ht
     let mut permit = ctx.admit().await?;
     let key: String = ctx.json(&mut permit, "\"k\"").await?;
     ctx.check_key("key", key.as_bytes())?;
-    let lookup = ctx.caller().get(key.as_bytes(), None, consistency).await?;
-    let value = lookup.record.map(|record| record.value).unwrap_or_default();
-    let Ok(value) = std::str::from_utf8(&value) else {
-        return Err(HttpError::invalid("the value is not UTF-8; GET /v1/kv/{key} returns it byte for byte"));
+    let read = async || {
+        let lookup = ctx.caller().get(key.as_bytes(), None, consistency).await?;
+        let value = lookup.record.map(|record| record.value).unwrap_or_default();
+        let Ok(value) = std::str::from_utf8(&value) else {
+            return Err(HttpError::invalid(
+                "the value is not UTF-8; GET /v1/kv/{key} returns it byte for byte",
+            ));
+        };
+        let mut json = Vec::with_capacity(value.len() + r#"{"Ok":""}"#.len());
+        serde_json::to_writer(&mut json, &ReadResponse { value }).expect("a string serialises into memory");
+        let bytes = json.len();
+        Ok((json, bytes))
     };
-    let mut json = Vec::with_capacity(value.len() + r#"{"Ok":""}"#.len());
-    serde_json::to_writer(&mut json, &ReadResponse { value }).expect("a string serialises into memory");
-    streaming_body::respond(&ctx, permit, HttpResponse::Ok().content_type(ContentType::json()), json.into())
+    let (json, reserved) = ctx.caller().build_response(read).await?;
+    let mut response = HttpResponse::Ok();
+    Ok(streaming_body::respond(
+        &ctx,
+        response.content_type(ContentType::json()),
+        json.into(),
+        (permit, reserved),
+    ))
 }
 
 /// Read all keys.
@@ -156,27 +169,21 @@ pub(super) async fn read_all(ctx: HttpRequestContext) -> Result<HttpResponse, Ht
         return Ok(response.finish());
     }
     // Only one page and its JSON are in memory at a time.
-    ctx.reserve(&mut permit, RESERVED_BYTES)?;
+    permit.reservation = ctx.caller().reserve_for_read(RESERVED_BYTES).await?;
     // Read the first page before sending headers, so that an early failure (no leader, a binary value near
     // the start) gets its own status code.
     let page = ctx.caller().range(page_from(Bytes::new(), None), consistency).await?;
     let at = page.at;
     let (first, next) = render(ctx.caller(), &page, true)?;
     drop(page);
-    match next {
-        None => streaming_body::respond(&ctx, permit, &mut response, first),
-        Some(next) => {
-            let mut rest =
-                ReadAllStream { caller: ctx.caller().for_stream(), at, next: Some(next), permit, excess: 0 };
-            rest.reserve(&first)?;
-            Ok(streaming_body::stream(
-                &ctx,
-                &mut response,
-                first,
-                stream::try_unfold(rest, ReadAllStream::next_page),
-            ))
-        }
+    let mut rest = ReadAllStream { caller: ctx.caller().for_stream(), at, next, permit, excess: 0 };
+    rest.reserve(&first)?;
+    if rest.next.is_none() {
+        rest.permit.reservation.shrink_to(first.len());
+        return Ok(streaming_body::respond(&ctx, &mut response, first, rest.permit));
     }
+    let rest = stream::try_unfold(rest, ReadAllStream::next_page);
+    Ok(streaming_body::stream(&ctx, streaming_body::Stall::of_read(&ctx), &mut response, first, rest))
 }
 
 /// The state of a streaming `/read-all` response.

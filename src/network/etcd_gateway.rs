@@ -19,6 +19,7 @@ use hyper::{HeaderMap, Method, Request, Response, Uri};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::http::connection::Connection;
+use super::http::streaming_body::Stall;
 use super::http::{request_body_channel, streaming_body};
 use crate::admission::client_info::Client;
 use crate::admission::slow_client::STALL_TIMEOUT;
@@ -85,6 +86,7 @@ async fn relay(
     }
     // A large response counts against the memory budget until its body is sent.
     let length = body.size_hint().exact();
+    let stall = Stall { timeout: stall, budget: head.extensions.get().cloned() };
     streaming_body::relay(&request, &mut response, stall, length, BodyDataStream::new(body))
 }
 

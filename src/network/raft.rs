@@ -79,7 +79,8 @@ async fn serve(
     match reply {
         PeerResponse::Full(body) => response.body(body),
         PeerResponse::Reserved(body, reserved) => {
-            streaming_body::respond_reserved(&request, STALL_TIMEOUT, &mut response, body, reserved)
+            let stall = streaming_body::Stall { timeout: STALL_TIMEOUT, budget: None };
+            streaming_body::respond_reserved(&request, stall, &mut response, body, reserved)
         }
         PeerResponse::Stream(chunks, exchange) => {
             let chunks = ReceiverStream::new(chunks).inspect(move |chunk| exchange.sent(chunk.len()));

@@ -25,7 +25,9 @@ pub mod watches;
 
 mod backups;
 mod cluster;
+mod memory;
 mod quotas;
+mod streamed_reads;
 mod writes;
 
 use std::fmt;
@@ -59,9 +61,12 @@ use crate::context::url;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::memory_budget::{AtomicFlowKey, FlowKey, MemoryBudget, ResponseReservation};
-use crate::mvcc::ResponseBudget;
-use crate::overload_limit::LimitKind;
+use crate::memory_budget::{AtomicFlowKey, FlowKey};
+
+/// How long a read may scan and wait for memory if its client has no deadline.
+const DEFAULT_READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long it may do so at most, if the client allows that.
+const MAX_READ_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A client's identity and request settings. Clones act for the same client.
 #[derive(Clone)]
@@ -165,7 +170,7 @@ impl PresentedCredentials {
 
 /// Guard for a read in progress.
 pub(super) struct ReadGuard<'a> {
-    /// The deadline of the read.
+    /// The deadline for reading the data.
     pub(super) deadline: Deadline,
     /// The auth store when the read began, if authentication was enabled.
     auth_store: Option<Arc<AuthStore>>,
@@ -260,6 +265,12 @@ impl Caller {
         Deadline::after(self.timeout)
     }
 
+    /// Extends a request's `deadline` to the client's own, for the part of a read whose duration depends on the data
+    /// and on other reads. The request timeout is sized for consensus.
+    fn read_deadline(&self, deadline: Deadline) -> Deadline {
+        deadline.extended_to(self.client_timeout.unwrap_or(DEFAULT_READ_TIMEOUT).min(MAX_READ_TIMEOUT))
+    }
+
     /// Returns how long the client will wait for a response.
     pub(super) fn client_timeout(&self) -> Duration {
         self.client_timeout.map_or(self.timeout, |client_timeout| client_timeout.min(self.timeout))
@@ -323,12 +334,6 @@ impl Caller {
         recorded.unwrap_or(Ok(()))
     }
 
-    /// Returns the memory budget to which its responses are charged.
-    pub(super) fn memory_budget(&self) -> Arc<MemoryBudget> {
-        let own = self.tracked.as_ref().and_then(|tracked| tracked.user_budget());
-        own.unwrap_or_else(|| Arc::clone(self.service.admission.memory_of(self.flow_key())))
-    }
-
     /// Returns the ID of the node that serves the request.
     pub fn node_id(&self) -> NodeId {
         self.service.node.id()
@@ -348,33 +353,6 @@ impl Caller {
     /// Returns the limits that requests must respect.
     pub fn limits(&self) -> &Limits {
         self.service.node.limits()
-    }
-
-    /// Reserves `bytes` of the memory budget for a response while it is being sent.
-    ///
-    /// # Errors
-    /// [`Error::Overloaded`] if the budget is exhausted.
-    pub fn reserve_response(&self, bytes: usize) -> Result<ResponseReservation, Error> {
-        self.memory_budget().reserve_response(bytes).ok_or_else(|| self.reservation_error(bytes))
-    }
-
-    /// Returns the error for a read whose response exceeded `budget`.
-    pub(super) fn budget_error(&self, budget: &ResponseBudget) -> Error {
-        if budget.is_denied() {
-            self.reservation_error(budget.peak())
-        } else {
-            Error::ResponseTooLarge { limit: budget.max() }
-        }
-    }
-
-    /// Returns the error for a request that does not fit in the memory budget.
-    pub fn memory_error(&self) -> Error {
-        self.service.admission.overload.reject(LimitKind::InflightBytes)
-    }
-
-    fn reservation_error(&self, bytes: usize) -> Error {
-        let own = self.tracked.as_ref().and_then(|tracked| tracked.user_limit_error(bytes));
-        own.unwrap_or_else(|| self.memory_error())
     }
 
     /// Returns whether it presented any credentials, valid or not.
@@ -778,7 +756,7 @@ impl Caller {
         self.service.node.ensure_no_corrupt_alarm()?;
         self.service.stats.prefix_sampler.record(request);
         self.service.stats.reads.ranges.increment();
-        Ok(ReadGuard { deadline, auth_store, _permit: permit, _timed: timed })
+        Ok(ReadGuard { deadline: self.read_deadline(deadline), auth_store, _permit: permit, _timed: timed })
     }
 
     /// Ends a read, authorizing it again if the auth store has changed. The result may contain keys written

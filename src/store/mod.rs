@@ -33,4 +33,4 @@ pub use log::{
     FatalHook, LogOptions, LogReader, RocksLogStore, exit_immediately, exit_on_failure, exit_with_signal,
     reset_signal,
 };
-pub use state_machine::{HashPoint, StateMachineStore};
+pub use state_machine::{HashPoint, MAX_PINNED_TIME, StateMachineStore};

@@ -520,8 +520,6 @@ async fn responses_over_memory_budget_are_rejected_without_hiding_writes() {
     };
     for via in cluster.ids() {
         let mut keys = KvClient::new(channel(&cluster, via).await);
-        let too_many = "etcdserver: too many requests";
-        assert_rejected(keys.range(all.clone()).await, Code::ResourceExhausted, too_many);
         let key = format!("written-{via}");
         let lost = keys.txn(put_and_read(&key, &all)).await.unwrap_err();
         assert_eq!(lost.code(), Code::DataLoss, "{lost}");
@@ -529,7 +527,7 @@ async fn responses_over_memory_budget_are_rejected_without_hiding_writes() {
         assert_eq!(cluster.get(via, &key, "linearizable").await.as_deref(), Some(""));
 
         let read_txn = json!({"then": [{"get": {"prefix": "k"}}]});
-        cluster.http.post(cluster.addr(via), "/v1/txn", &read_txn).await.error(429, "overloaded");
+        cluster.http.post(cluster.addr(via), "/v1/txn", &read_txn).await.error(413, "response_too_large");
         let write_txn = json!({"then": [{"put": {"key": key, "value": "v"}}, {"get": {"prefix": "k"}}]});
         cluster.http.post(cluster.addr(via), "/v1/txn", &write_txn).await.error(409, "response_unavailable");
         assert_eq!(cluster.get(via, &key, "linearizable").await.as_deref(), Some("v"));
@@ -544,8 +542,10 @@ async fn responses_over_memory_budget_are_rejected_without_hiding_writes() {
     let mut keys = KvClient::new(small_window_channel(&cluster, 2).await);
     let unread =
         [keys.range_stream(all.clone()).await.unwrap(), keys.range_stream(all.clone()).await.unwrap()];
-    let third = keys.range_stream(all.clone()).await;
-    assert_rejected(third.map(drop), Code::ResourceExhausted, "etcdserver: too many requests");
+    let mut third = Request::new(all.clone());
+    third.set_timeout(std::time::Duration::from_millis(100));
+    let waited = keys.range_stream(third).await.map(drop).unwrap_err();
+    assert!(matches!(waited.code(), Code::Cancelled | Code::DeadlineExceeded), "{waited}");
     drop(unread);
     eventually("there is memory budget for a stream", async || {
         let streamed = keys.range_stream(all.clone()).await.map_err(|status| status.to_string())?;
@@ -693,27 +693,4 @@ async fn auth_rpcs_respond_like_etcd_with_empty_auth_store() {
     assert_rejected(auth.role_grant_permission(grant).await, invalid, "etcdserver: permission not given");
     let user = pb::AuthUserAddRequest { name: "root".to_owned(), ..Default::default() };
     assert!(auth.user_add(user).await.unwrap().into_inner().header.is_some());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn keys_only_range_may_exceed_response_limit() {
-    let cluster = with_grpc().bootstrap(1).await;
-    let mut keys = KvClient::new(channel(&cluster, 1).await).max_decoding_message_size(usize::MAX);
-    // Keys of 4,000 bytes, 80 MB in total.
-    let (requests, keys_per_request) = (200, 100);
-    for request in 0..requests {
-        let puts = (0..keys_per_request).map(|n| {
-            let key = format!("{:04000}", request * keys_per_request + n).into();
-            pb::RequestOp {
-                request: Some(request_op::Request::RequestPut(pb::PutRequest { key, ..Default::default() })),
-            }
-        });
-        keys.txn(pb::TxnRequest { success: puts.collect(), ..Default::default() }).await.unwrap();
-    }
-    let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
-    let listed = keys.range(pb::RangeRequest { keys_only: true, ..all.clone() }).await.unwrap().into_inner();
-    assert_eq!((listed.count, listed.kvs.len()), (requests * keys_per_request, 20_000));
-    let rejected = keys.range(all).await.unwrap_err();
-    assert_eq!(rejected.code(), Code::ResourceExhausted);
-    assert!(rejected.message().contains("67108864 bytes"), "{rejected}");
 }

@@ -48,6 +48,8 @@ mod http_api;
 #[cfg(test)]
 mod idempotency;
 #[cfg(test)]
+mod large_data;
+#[cfg(test)]
 mod late_duplicates;
 #[cfg(test)]
 mod leases;

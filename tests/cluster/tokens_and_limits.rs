@@ -142,8 +142,9 @@ async fn user_limits_and_access_log_cover_every_api() {
             .await
             .ok();
     }
-    // Large responses count against the user's limit, but not for a client with the cluster secret.
-    let all = json!({ "key": base64("b"), "range_end": base64("c") });
+    // Large responses count against the user's limit, but not for a client with the cluster secret. Sorting by
+    // value needs them all in memory.
+    let all = json!({ "key": base64("b"), "range_end": base64("c"), "sort_target": "VALUE" });
     let response = post_as(addr, &token, "/v3/kv/range", &all).await;
     assert_eq!((response.status, &response.json()["code"]), (429, &json!(8)), "{}", response.text());
     cluster.http.post(addr, "/v3/kv/range", &all).await.ok();

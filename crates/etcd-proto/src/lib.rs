@@ -11,6 +11,7 @@ mod inflate;
 mod json;
 mod methods;
 mod offload;
+pub mod streamed_ranges;
 #[cfg(test)]
 mod tests;
 mod transcoder;

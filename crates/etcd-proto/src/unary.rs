@@ -5,9 +5,11 @@
 //! the client the same response, apart from the error text for malformed requests.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
@@ -35,7 +37,7 @@ pub async fn serve<Q, A, F>(
 ) -> http::Response<Body>
 where
     Q: Message + Default,
-    A: Message + 'static,
+    A: Encode,
     F: Future<Output = Result<Response<A>, Status>>,
 {
     let (head, body) = call.into_parts();
@@ -120,44 +122,88 @@ impl RequestBuffer {
     }
 }
 
-fn encode_response<A: Message>(reply: Response<A>) -> Result<http::Response<Body>, Status> {
+fn encode_response<A: Encode>(reply: Response<A>) -> Result<http::Response<Body>, Status> {
     let (metadata, message, extensions) = reply.into_parts();
-    let length = message.encoded_len();
-    let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
-    let length = u32::try_from(length).map_err(|_| Status::internal("the response is too large"))?;
-    put_prefix(&mut framed, length);
-    message.encode(&mut framed).map_err(|error| Status::internal(error.to_string()))?;
-    let mut response =
-        http::Response::new(Body::new(UnaryBody { message: framed.freeze(), has_ended: false }));
+    let mut response = http::Response::new(Body::new(message.encode()?));
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(CONTENT_TYPE, GRPC);
     *response.extensions_mut() = extensions;
     Ok(response)
 }
 
-/// A response body with one message, followed by the OK status trailer.
-struct UnaryBody {
-    message: Bytes,
+/// The response of a unary RPC.
+pub trait Encode: Send + 'static {
+    /// Returns the response body.
+    ///
+    /// # Errors
+    /// `ResourceExhausted` if the message is larger than any that etcd sends.
+    fn encode(self) -> Result<Encoded, Status>;
+}
+
+impl<M: Message + 'static> Encode for M {
+    fn encode(self) -> Result<Encoded, Status> {
+        let length = self.encoded_len();
+        let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
+        put_prefix(&mut framed, checked_length(length)?);
+        Message::encode(&self, &mut framed).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Encoded { first: framed.freeze(), rest: None, has_ended: false })
+    }
+}
+
+fn checked_length(length: usize) -> Result<u32, Status> {
+    i32::try_from(length).map(i32::cast_unsigned).map_err(|_| {
+        Status::resource_exhausted(format!(
+            "grpc: trying to send message larger than max ({length} vs. {})",
+            i32::MAX
+        ))
+    })
+}
+
+/// A response body with one message, followed by the status trailer.
+pub struct Encoded {
+    first: Bytes,
+    rest: Option<BoxStream<'static, Result<Bytes, Status>>>,
     has_ended: bool,
 }
 
-impl HttpBody for UnaryBody {
+impl Encoded {
+    /// Returns the body for a message of `length` bytes, which `parts` yields as the client reads.
+    pub(crate) fn streamed(
+        length: usize,
+        parts: BoxStream<'static, Result<Bytes, Status>>,
+    ) -> Result<Self, Status> {
+        let mut prefix = BytesMut::new();
+        put_prefix(&mut prefix, checked_length(length)?);
+        Ok(Self { first: prefix.freeze(), rest: Some(parts), has_ended: false })
+    }
+}
+
+impl HttpBody for Encoded {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if !self.message.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.message)))));
+        if !self.first.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.first)))));
         }
         if self.has_ended {
             return Poll::Ready(None);
         }
-        self.has_ended = true;
-        let mut trailers = HeaderMap::with_capacity(1);
-        trailers.insert(Status::GRPC_STATUS, OK);
+        let next = match &mut self.rest {
+            Some(rest) => ready!(rest.poll_next_unpin(context)),
+            None => None,
+        };
+        let mut trailers = HeaderMap::new();
+        match next {
+            Some(Ok(part)) => return Poll::Ready(Some(Ok(Frame::data(part)))),
+            // The message is shorter than its prefix says, so no client can take it for a complete one.
+            Some(Err(status)) => status.add_header(&mut trailers)?,
+            None => drop(trailers.insert(Status::GRPC_STATUS, OK)),
+        }
+        (self.rest, self.has_ended) = (None, true);
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 

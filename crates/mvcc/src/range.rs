@@ -3,13 +3,12 @@
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_core::command::{Compare, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::{KeyRange, RangeRequest, RangeResult, Sort, SortBy};
-use kvorum_core::memory_budget::{MemoryBudget, Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
+use kvorum_core::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 
 use crate::large_values::{Entries, read_value};
 use crate::schema::{RecordCodec as _, StoredValue};
@@ -32,7 +31,7 @@ impl ScanItem<'_> {
         read_value(self.entries, self.key, &self.header, self.value)
     }
 
-    fn to_item(&self, keys_only: bool) -> Result<KeyValue, StorageError> {
+    pub(super) fn to_item(&self, keys_only: bool) -> Result<KeyValue, StorageError> {
         let value = if keys_only { Bytes::new() } else { self.read_value()? };
         let record = Record { value, ..self.header.clone() };
         Ok(KeyValue { key: Bytes::copy_from_slice(self.key), record })
@@ -114,31 +113,42 @@ pub struct ResponseBudget {
     peak: usize,
     /// The reservation in the node's memory budget, if this response is tracked there.
     reservation: Option<Reservation>,
-    is_denied: bool,
+    /// Bytes that are reserved beyond `used`.
+    extra: usize,
+    /// The size to which the reservation could not grow, if any.
+    denied: Option<usize>,
 }
 
 impl ResponseBudget {
     /// Creates a budget of `max` bytes.
     pub fn new(max: usize) -> Self {
-        Self { max, used: 0, peak: 0, reservation: None, is_denied: false }
+        Self { max, used: 0, peak: 0, reservation: None, extra: 0, denied: None }
     }
 
-    /// Creates a budget of `max` bytes that also reserves its usage from `inflight`. Do not use it when
+    /// Creates a budget of `max` bytes that also grows `reservation` to its usage. Do not use it when
     /// applying commands: in-flight memory differs between replicas.
-    pub fn tracked(max: usize, inflight: &Arc<MemoryBudget>) -> Self {
-        Self { reservation: Some(inflight.reserve()), ..Self::new(max) }
+    pub fn tracked(max: usize, reservation: Reservation) -> Self {
+        Self { reservation: Some(reservation), ..Self::new(max) }
+    }
+
+    /// Forgets all charges, for a read that starts over. The reservation is kept.
+    pub fn restart(&mut self) {
+        *self = Self { reservation: self.reservation.take(), ..Self::new(self.max) };
+    }
+
+    /// Also reserves `percent` of the usage so far, for an encoded copy of the response. That does not count against
+    /// the limit.
+    pub fn reserve_copy(&mut self, percent: usize) {
+        self.extra = self.used.saturating_mul(percent) / 100;
+        self.set_used(self.used);
     }
 
     /// Converts the budget into the finished response's reservation.
     pub fn into_reservation(self) -> ResponseReservation {
         let Some(mut reservation) = self.reservation else { return ResponseReservation::default() };
-        reservation.shrink_to(if self.used > UNCOUNTED_RESPONSE_BYTES { self.used } else { 0 });
+        let bytes = self.used + self.extra;
+        reservation.shrink_to(if bytes > UNCOUNTED_RESPONSE_BYTES { bytes } else { 0 });
         reservation.into()
-    }
-
-    /// Returns the limit in bytes.
-    pub fn max(&self) -> usize {
-        self.max
     }
 
     /// Returns the peak usage in bytes.
@@ -146,14 +156,14 @@ impl ResponseBudget {
         self.peak
     }
 
-    /// Returns whether the node's memory budget denied a reservation.
-    pub fn is_denied(&self) -> bool {
-        self.is_denied
+    /// Returns the size of the reservation that the node's memory budget denied, if it did.
+    pub fn denied_bytes(&self) -> Option<usize> {
+        self.denied
     }
 
     /// Returns whether the budget ran out, so that the response is incomplete.
     pub fn is_exhausted(&self) -> bool {
-        self.is_denied || self.used_more_than(self.max)
+        self.denied.is_some() || self.used_more_than(self.max)
     }
 
     /// Returns whether usage ever exceeded `bytes`. The result is independent of the limit, provided that the
@@ -179,11 +189,14 @@ impl ResponseBudget {
     fn set_used(&mut self, bytes: usize) {
         self.used = bytes;
         self.peak = self.peak.max(bytes);
+        let bytes = bytes + self.extra;
         if let Some(reservation) = &mut self.reservation
             && bytes > UNCOUNTED_RESPONSE_BYTES.max(reservation.bytes())
         {
             let more = bytes - reservation.bytes();
-            self.is_denied |= !reservation.grow(more.max(RESERVATION_STEP)) && !reservation.grow(more);
+            if !reservation.grow_in_order(more.max(RESERVATION_STEP)) && !reservation.grow_in_order(more) {
+                self.denied = self.denied.max(Some(bytes));
+            }
         }
     }
 }
@@ -337,7 +350,7 @@ impl<'r> RangeCollector<'r> {
 /// transactions.
 pub(super) const ITEM_BYTES: usize = 96;
 
-fn size(item: &KeyValue) -> usize {
+pub(super) fn size(item: &KeyValue) -> usize {
     item.key.len() + item.record.value.len() + ITEM_BYTES
 }
 
@@ -449,16 +462,19 @@ impl Store {
     ) -> Result<(i64, TxnOutcome), ReadError> {
         assert!(txn.is_read_only(), "only read-only transactions are run without consensus");
         let mut view = View::new(&self.shared)?;
-        let outcome = read_txn(&mut view, txn, response_budget, scan_budget)?;
+        let outcome = read_txn(&mut view, txn, scan_budget, &mut |view, request| {
+            read_range(view, request, response_budget, scan_budget)
+        })?;
         Ok((view.head.revision, outcome))
     }
 }
 
-fn read_txn(
+/// Runs a read-only transaction, whose ranges `read` executes.
+pub(super) fn read_txn(
     view: &mut View<'_>,
     txn: &Txn,
-    response_budget: &mut ResponseBudget,
     scan_budget: &ScanBudget<'_>,
+    read: &mut impl FnMut(&mut View<'_>, &RangeRequest) -> Result<RangeResult, ReadError>,
 ) -> Result<TxnOutcome, ReadError> {
     let mut succeeded = true;
     for compare in &txn.compares {
@@ -472,10 +488,10 @@ fn read_txn(
                 if let Some(at) = request.at {
                     check_readable(&view.head, at)?;
                 }
-                let found = read_range(view, request, response_budget, scan_budget)?;
+                let found = read(view, request)?;
                 OpOutcome::Range { revision: view.head.revision, found }
             }
-            Op::Txn(txn) => OpOutcome::Txn(read_txn(view, txn, response_budget, scan_budget)?),
+            Op::Txn(txn) => OpOutcome::Txn(read_txn(view, txn, scan_budget, read)?),
             Op::Put(_) | Op::Delete(_) => unreachable!("a read-only transaction has no such operation"),
         });
     }

@@ -20,6 +20,7 @@ mod dump;
 mod model;
 mod revision_bump;
 mod rewind;
+mod streamed_range;
 mod throughput;
 mod txn;
 mod txn_cost;

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_core::codec::DecodeError;
@@ -227,7 +228,7 @@ impl Store {
 /// A consistent view of the whole store at a batch boundary.
 pub(super) struct View<'a> {
     pub(super) shared: &'a Shared,
-    pub(super) db: DbView<'a>,
+    pub(super) db: Arc<DbView<'a>>,
     pub(super) head: Head,
     /// The gaps known to the write session that reads through this view, if any.
     pub(super) gaps: Option<&'a SessionGaps>,
@@ -271,7 +272,7 @@ impl Bounds {
 
 impl<'a> View<'a> {
     pub(super) fn new(shared: &'a Shared) -> Result<Self, StorageError> {
-        let db = shared.db.view();
+        let db = Arc::new(shared.db.view());
         let head = match db.get(shared.family(META), HEAD_KEY)? {
             Some(bytes) => Head::decode(&bytes),
             None => Err(DecodeError::Truncated { field: "revision", need: 8, have: 0 }),

@@ -16,6 +16,7 @@ use crate::admission::overload::OverloadReporter;
 use crate::admission::semaphore::{Permit, TrySemaphore};
 use crate::admission::slow_client::{ClientProgress, STALL_TIMEOUT, StallGuard};
 use crate::grpc_status::with_limit;
+use crate::memory_budget::MemoryBudget;
 use crate::overload_limit::LimitKind;
 
 /// Maximum concurrent streams per connection. The connection window has space for one small unread frame on
@@ -49,10 +50,18 @@ impl Default for Shared {
 }
 
 impl Connection {
-    /// Returns a guard that closes the connection if the client stops reading a response.
-    pub(in crate::etcd_api) fn stall_guard(&self) -> StallGuard {
-        let shared = Arc::clone(&self.0);
-        let (stall_guard, watch) = StallGuard::new(STALL_TIMEOUT, move || shared.close.notify_one());
+    /// Returns a guard that closes the connection if the client stops reading a response, which holds memory in
+    /// `budget`.
+    pub(in crate::etcd_api) fn stall_guard(&self, budget: Option<Arc<MemoryBudget>>) -> StallGuard {
+        let (shared, watched, mut seen) = (Arc::clone(&self.0), Arc::clone(&self.0), 0);
+        let is_in_the_way = move || {
+            // A client that reads other responses is not stalled, but shares a slow link among many.
+            let steps = watched.responses.steps.load(Ordering::Relaxed);
+            std::mem::replace(&mut seen, steps) == steps
+                && budget.as_ref().is_some_and(|budget| budget.is_scarce())
+        };
+        let (stall_guard, watch) =
+            StallGuard::new(STALL_TIMEOUT, is_in_the_way, move || shared.close.notify_one());
         tokio::spawn(watch);
         stall_guard
     }

@@ -4,7 +4,7 @@
 //! of streams, because a large one is encoded only as the client reads it.
 
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use hyper::HeaderMap;
@@ -64,7 +64,10 @@ impl<B> MeteredResponse<B> {
     ) -> Self {
         // Watch for a stall from the start, because the client's flow-control window may not admit even the
         // first byte.
-        let guard = connection.as_ref().filter(|_| reserved.count() > 0).map(Connection::stall_guard);
+        let guard = connection
+            .as_ref()
+            .zip(reserved.budget())
+            .map(|(connection, budget)| connection.stall_guard(Some(budget)));
         Self { body, method, bytes, reserved, connection, rest: Bytes::new(), is_counted: false, guard }
     }
 
@@ -91,7 +94,10 @@ where
         if !self.rest.is_empty() {
             return Poll::Ready(Some(Ok(self.next_chunk())));
         }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
+            self.guard.iter().for_each(StallGuard::pause);
+            return Poll::Pending;
+        };
         let is_large =
             |frame: &Frame<Bytes>| frame.data_ref().is_some_and(|data| data.len() > UNCOUNTED_RESPONSE_BYTES);
         let data = match frame {
@@ -108,7 +114,7 @@ where
             }
             self.is_counted = true;
             if self.guard.is_none() {
-                self.guard = self.connection.as_ref().map(Connection::stall_guard);
+                self.guard = self.connection.as_ref().map(|connection| connection.stall_guard(None));
             }
         }
         self.rest = data;

@@ -8,12 +8,12 @@ use kvorum_etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, Tar
 use kvorum_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvorum_etcd_proto::etcdserverpb::request_op::Request;
 use kvorum_etcd_proto::etcdserverpb::response_op::Response;
-use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
+use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb, streamed_ranges};
 use tonic::Status;
 
 use crate::command::{Compare, DeleteOp, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome};
 use crate::grpc_status;
-use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, RevisionBounds, Sort, SortBy};
+use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, Record, RevisionBounds, Sort, SortBy};
 
 /// Returns the key range given by `key` and `range_end`.
 ///
@@ -159,6 +159,12 @@ pub(super) fn key_value(item: KeyValue) -> mvccpb::KeyValue {
         value: record.value,
         lease: record.lease,
     }
+}
+
+/// Returns the bytes that an item adds to a range response, given its record without the value.
+pub(super) fn item_len(record: &Record, key_len: usize, value_len: usize) -> usize {
+    let metadata = key_value(KeyValue { key: Bytes::new(), record: record.clone() });
+    streamed_ranges::item_len(&metadata, key_len, value_len)
 }
 
 pub(super) fn range_response(header: pb::ResponseHeader, found: RangeResult) -> pb::RangeResponse {

@@ -2,19 +2,22 @@
 
 use std::sync::Arc;
 
+use futures_util::StreamExt as _;
 use kvorum_etcd_proto::etcdserverpb::kv_server::Kv;
+use kvorum_etcd_proto::streamed_ranges::{Streamed, Tail};
 use kvorum_etcd_proto::{etcdserverpb as pb, offload};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::context::{Reply, Services};
 use super::range_stream;
-use super::{convert, with_reservation};
+use super::{Context, convert, with_reservation};
 use crate::command::{Command, DeleteOp, Op, OpOutcome, OutcomeResult, PutOp, Txn, Write};
 use crate::error::Error;
 use crate::grpc_status;
 use crate::keyspace::KeyRange;
 use crate::memory_budget::ResponseReservation;
+use crate::mvcc::RangeTail;
 use crate::service::{Caller, Consistency};
 
 /// Returns the status for a failed put. If neither its lease nor its key exists, a standalone put reports the
@@ -44,18 +47,55 @@ fn outcome_mismatch() -> Status {
     Status::internal("etcdserver: the outcome does not match the request type")
 }
 
+/// Returns the error for a request that tonic's router passes on. Tonic needs a response as a whole, so `Range` and
+/// `Txn` are served without it, unless their encoding is one that it rejects first.
+fn unsupported_encoding() -> Status {
+    Status::unimplemented("etcdserver: the request's encoding is not supported; use gzip or none")
+}
+
+fn into_tail(caller: &Caller, tail: RangeTail) -> Tail {
+    let bytes = tail.encoded_bytes();
+    let pages = caller.pages(tail).map(|page| Ok(page?.into_iter().map(convert::key_value).collect()));
+    Tail { bytes, pages: pages.boxed() }
+}
+
+/// Serves `Range`.
+pub(super) async fn range(
+    context: &Context,
+    request: Request<pb::RangeRequest>,
+) -> Reply<Streamed<pb::RangeResponse>> {
+    let caller = context.caller(&request);
+    let request = request.into_inner();
+    let consistency = consistency(request.serializable);
+    let (revision, mut found, tail) =
+        caller.stream_range(convert::range(request)?, convert::item_len, consistency).await?;
+    let bytes = std::mem::take(&mut found.counted);
+    let message = convert::range_response(context.header(revision), found);
+    let tails = tail.into_iter().map(|tail| Some(into_tail(&caller, tail))).collect();
+    Ok(with_reservation(Streamed { message, tails }, bytes))
+}
+
+/// Serves `Txn`.
+pub(super) async fn txn(
+    context: &Context,
+    request: Request<pb::TxnRequest>,
+) -> Reply<Streamed<pb::TxnResponse>> {
+    let caller = context.idempotent_caller(&request)?;
+    let request = request.into_inner();
+    let consistency = consistency(convert::is_serializable(&request));
+    let txn = convert::txn(request, caller.limits().max_txn_ops)?;
+    let (revision, mut outcome, tails) = caller.stream_txn(txn, convert::item_len, consistency).await?;
+    let bytes = std::mem::take(&mut outcome.counted);
+    let header = context.header(revision);
+    let message = offload(bytes.count(), move || convert::txn_response(header, outcome)).await?;
+    let tails = tails.into_iter().map(|tail| tail.map(|tail| into_tail(&caller, tail))).collect();
+    Ok(with_reservation(Streamed { message, tails }, bytes))
+}
+
 #[tonic::async_trait]
 impl Kv for Services {
-    async fn range(&self, request: Request<pb::RangeRequest>) -> Reply<pb::RangeResponse> {
-        let caller = self.context.caller(&request);
-        let request = request.into_inner();
-        let consistency = consistency(request.serializable);
-        let request = convert::range(request)?;
-        let (revision, mut found) = caller.read(request, consistency).await?;
-        let bytes = std::mem::take(&mut found.counted);
-        let header = self.context.header(revision);
-        let response = offload(bytes.count(), move || convert::range_response(header, found)).await?;
-        Ok(with_reservation(response, bytes))
+    async fn range(&self, _: Request<pb::RangeRequest>) -> Reply<pb::RangeResponse> {
+        Err(unsupported_encoding())
     }
 
     type RangeStreamStream = BoxStream<pb::RangeStreamResponse>;
@@ -114,16 +154,8 @@ impl Kv for Services {
         Ok(with_reservation(response.await?, bytes))
     }
 
-    async fn txn(&self, request: Request<pb::TxnRequest>) -> Reply<pb::TxnResponse> {
-        let caller = self.context.idempotent_caller(&request)?;
-        let request = request.into_inner();
-        let consistency = consistency(convert::is_serializable(&request));
-        let txn = convert::txn(request, caller.limits().max_txn_ops)?;
-        let (revision, mut outcome) = caller.txn(txn, None, consistency).await?;
-        let bytes = std::mem::take(&mut outcome.counted);
-        let header = self.context.header(revision);
-        let response = offload(bytes.count(), move || convert::txn_response(header, outcome)).await?;
-        Ok(with_reservation(response, bytes))
+    async fn txn(&self, _: Request<pb::TxnRequest>) -> Reply<pb::TxnResponse> {
+        Err(unsupported_encoding())
     }
 
     async fn compact(&self, request: Request<pb::CompactionRequest>) -> Reply<pb::CompactionResponse> {

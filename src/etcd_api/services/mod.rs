@@ -81,13 +81,13 @@ fn kv_service(service: Arc<Services>, limit: usize) -> Dispatch {
         let service = Arc::clone(&service);
         match call.uri().path() {
             "/etcdserverpb.KV/Range" => Box::pin(async move {
-                Ok(unary::serve(call, limit, async |request| service.range(request).await).await)
+                Ok(unary::serve(call, limit, |request| kv::range(&service.context, request)).await)
             }),
             "/etcdserverpb.KV/Put" => Box::pin(async move {
                 Ok(unary::serve(call, limit, async |request| service.put(request).await).await)
             }),
             "/etcdserverpb.KV/Txn" => Box::pin(async move {
-                Ok(unary::serve(call, limit, async |request| service.txn(request).await).await)
+                Ok(unary::serve(call, limit, |request| kv::txn(&service.context, request)).await)
             }),
             "/etcdserverpb.KV/DeleteRange" => Box::pin(async move {
                 Ok(unary::serve(call, limit, async |request| service.delete_range(request).await).await)

@@ -2,12 +2,11 @@
 //!
 //! All pages are read at the revision of the first. Only the last page has the header, `more` and the count,
 //! so merging them gives exactly the `Range` response. A compaction past that revision ends the stream with
-//! an error.
+//! an error, unless the range is sorted or filtered, and therefore read from a pinned view.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use futures_util::stream;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
@@ -31,14 +30,17 @@ pub(super) async fn start(
 ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
     // Only an unfiltered scan in key order can be paginated.
     if request.sort.is_some() || request.revisions.any() || request.count_only {
-        return stream_buffered(&context, &caller, request, consistency).await;
+        return stream_pinned(&context, &caller, request, consistency).await;
     }
     let limit = request.limit.unwrap_or(u64::MAX);
     let mut pages = Pages { context, caller, request, limit, sent: 0, more: true, revision: 0 };
-    let first = pages.next(consistency).await?;
+    pages.caller.ensure_authenticated().await?;
     // One page is held while the client reads the previous one.
-    let reservation = if pages.more { 2 * PAGE_BYTES } else { 0 };
-    let reservation = pages.caller.reserve_response(reservation)?;
+    let mut reservation = pages.caller.reserve_for_read(2 * PAGE_BYTES).await?;
+    let first = pages.next(consistency).await?;
+    if !pages.more {
+        reservation.shrink_to(0);
+    }
     pages.caller = pages.caller.for_stream();
     let parts = stream::try_unfold((Some(first), pages), async |(first, mut pages)| {
         let part = match first {
@@ -49,7 +51,7 @@ pub(super) async fn start(
         Ok(Some((part, (None, pages))))
     });
     let parts: BoxStream<_> = Box::pin(parts);
-    Ok(with_reservation(parts, reservation))
+    Ok(with_reservation(parts, reservation.into()))
 }
 
 struct Pages {
@@ -109,37 +111,44 @@ impl Pages {
     }
 }
 
-/// Streams a range that must be read completely before its first item is known.
-async fn stream_buffered(
+/// Streams a range that cannot be paginated by key, from a pinned view.
+async fn stream_pinned(
     context: &Context,
     caller: &Caller,
     request: RangeRequest,
     consistency: Consistency,
 ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
-    let (revision, mut found) = caller.read(request, consistency).await?;
+    let (revision, mut found, tail) = caller.stream_range(request, convert::item_len, consistency).await?;
     let reservation = std::mem::take(&mut found.counted);
-    let mut parts = VecDeque::new();
-    let mut part = Vec::new();
-    let mut bytes = 0;
-    for item in std::mem::take(&mut found.items) {
-        let size = item.key.len() + item.record.value.len();
-        if !part.is_empty() && (part.len() == PAGE_ITEMS || bytes + size > PAGE_BYTES) {
-            parts.push_back(std::mem::take(&mut part));
-            bytes = 0;
+    let head = split(std::mem::take(&mut found.items));
+    let tail = stream::iter(tail.map(|tail| caller.pages(tail))).flatten();
+    let pages = Box::pin(stream::iter(head).map(Ok).chain(tail).peekable());
+    let last = convert::range_response(context.header(revision), found);
+    let responses = stream::try_unfold((pages, Some(last)), async |(mut pages, mut last)| {
+        if last.is_none() {
+            return Ok(None);
         }
-        bytes += size;
-        part.push(item);
-    }
-    found.items = part;
-    let mut last = Some(convert::range_response(context.header(revision), found));
-    let responses = std::iter::from_fn(move || match parts.pop_front() {
-        Some(part) => {
-            let kvs = part.into_iter().map(convert::key_value).collect();
-            Some(pb::RangeResponse { kvs, ..pb::RangeResponse::default() })
-        }
-        None => last.take(),
+        let page = pages.try_next().await?.unwrap_or_default();
+        let is_last = pages.as_mut().peek().await.is_none();
+        let kvs = page.into_iter().map(convert::key_value).collect();
+        let response = pb::RangeResponse { kvs, ..last.take_if(|_| is_last).unwrap_or_default() };
+        Ok(Some((pb::RangeStreamResponse { range_response: Some(response) }, (pages, last))))
     });
-    let responses = responses.map(|response| Ok(pb::RangeStreamResponse { range_response: Some(response) }));
-    let responses: BoxStream<_> = Box::pin(stream::iter(responses));
-    Ok(with_reservation(responses, reservation))
+    Ok(with_reservation(Box::pin(responses), reservation))
+}
+
+/// Splits `items` into pages.
+fn split(items: Vec<KeyValue>) -> Vec<Vec<KeyValue>> {
+    let (mut pages, mut bytes) = (Vec::<Vec<_>>::new(), 0);
+    for item in items {
+        let size = item.key.len() + item.record.value.len();
+        bytes += size;
+        if let Some(page) = pages.last_mut().filter(|page| page.len() < PAGE_ITEMS && bytes <= PAGE_BYTES) {
+            page.push(item);
+        } else {
+            pages.push(vec![item]);
+            bytes = size;
+        }
+    }
+    pages
 }

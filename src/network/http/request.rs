@@ -30,7 +30,7 @@ use crate::admission::semaphore::Permit;
 use crate::command::Idempotency;
 use crate::config::ConsoleMode;
 use crate::error::Error;
-use crate::memory_budget::Reservation;
+use crate::memory_budget::{JSON_PERCENT, Reservation};
 use crate::network::error::HttpError;
 use crate::service::stamps::{KEY_HEADER, STAMP_HEADER};
 use crate::service::{Caller, Connectivity, Credentials, MetricsVisibility, Service};
@@ -202,6 +202,14 @@ impl HttpRequestContext {
         bytes: usize,
     ) -> Result<(), HttpError> {
         if permit.reservation.grow(bytes) { Ok(()) } else { Err(self.caller.memory_error().into()) }
+    }
+
+    /// Admits a read without a body like [`Self::admit`], and waits for the memory of a page of up to `bytes` and of
+    /// its JSON.
+    pub(in crate::network) async fn reserve_page(&self, bytes: usize) -> Result<RequestPermit, HttpError> {
+        let mut permit = self.admit().await?;
+        permit.reservation = self.caller.reserve_for_read(bytes + bytes * JSON_PERCENT / 100).await?;
+        Ok(permit)
     }
 
     /// Parses the query string, accepting only the parameters in `allowed`.

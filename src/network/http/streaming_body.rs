@@ -3,14 +3,15 @@
 //! A large response is sent in slices, so Actix buffers at most one slice ahead of the socket. It holds its
 //! request's permit until it is fully sent, so slow readers exhaust the in-flight limit rather than memory. A
 //! client that leaves an available slice unread for
-//! [`STALL_TIMEOUT`](crate::admission::slow_client::STALL_TIMEOUT) is disconnected; otherwise a few such
-//! clients could hold all permits forever.
+//! [`STALL_TIMEOUT`](crate::admission::slow_client::STALL_TIMEOUT) is disconnected, and sooner if reads wait for
+//! its memory; otherwise a few such clients could hold all permits forever.
 
 use std::error::Error;
 use std::fmt::Display;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -25,25 +26,43 @@ use super::connection::Connection;
 use super::offload::offload;
 use super::request::{HttpRequestContext, RequestPermit};
 use crate::admission::slow_client::{CHUNK_BYTES, StallGuard};
-use crate::memory_budget::UNCOUNTED_RESPONSE_BYTES;
+use crate::memory_budget::{MemoryBudget, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use crate::network::error::HttpError;
 
-/// Finishes `response` with `bytes` as its body.
-///
-/// # Errors
-/// `Error::Overloaded` if the body does not fit in the memory budget.
-pub(in crate::network) fn respond(
-    ctx: &HttpRequestContext,
-    permit: RequestPermit,
-    response: &mut HttpResponseBuilder,
-    bytes: Bytes,
-) -> Result<HttpResponse, HttpError> {
-    let reserved = ctx.caller().reserve_response(bytes.len())?;
-    Ok(respond_reserved(&ctx.request, ctx.shared.stall_timeout, response, bytes, (permit, reserved)))
+/// When a client that does not read its response is disconnected.
+pub(in crate::network) struct Stall {
+    pub(in crate::network) timeout: Duration,
+    /// The budget in which the response holds memory. The timeout is shorter while reads wait for that.
+    pub(in crate::network) budget: Option<Arc<MemoryBudget>>,
 }
 
-/// Finishes `response` with the JSON produced by `write`, charging it to the memory budget as it grows. The
-/// reservation for `source` is released once the JSON is written.
+impl Stall {
+    /// Returns the rule for a response that holds its caller's memory.
+    pub(in crate::network) fn of_read(ctx: &HttpRequestContext) -> Self {
+        Self { timeout: ctx.shared.stall_timeout, budget: Some(ctx.caller().memory_budget()) }
+    }
+
+    /// Returns the rule for a response that never has to make way for others.
+    pub(in crate::network) fn of_stream(ctx: &HttpRequestContext) -> Self {
+        Self { timeout: ctx.shared.stall_timeout, budget: None }
+    }
+}
+
+/// Finishes `response` with `bytes` as its body, for which `held` has reserved the memory.
+pub(in crate::network) fn respond(
+    ctx: &HttpRequestContext,
+    response: &mut HttpResponseBuilder,
+    bytes: Bytes,
+    held: impl Unpin + 'static,
+) -> HttpResponse {
+    if bytes.len() <= UNCOUNTED_RESPONSE_BYTES {
+        return response.body(bytes);
+    }
+    respond_reserved(&ctx.request, Stall::of_read(ctx), response, bytes, held)
+}
+
+/// Finishes `response` with the JSON produced by `write`, charging it to the memory budget as it grows
+/// beyond what `source` has reserved for it. The memory of `source` is released once the JSON is written.
 pub(in crate::network) async fn respond_json(
     ctx: &HttpRequestContext,
     permit: RequestPermit,
@@ -62,25 +81,49 @@ pub(in crate::network) async fn try_respond_json(
     ctx: &HttpRequestContext,
     permit: RequestPermit,
     response: &mut HttpResponseBuilder,
-    SourceSize { bytes, reserved }: SourceSize,
+    SourceSize { bytes: source_bytes, reserved, counted }: SourceSize,
     write: impl FnOnce(&mut MeteredJson) -> serde_json::Result<()> + Send + 'static,
 ) -> Option<HttpResponse> {
-    let mut json = MeteredJson { bytes: Vec::new(), reserved: 0, permit };
-    let written = offload(bytes, move || write(&mut json).map(|()| json)).await;
+    let prepaid = (reserved + counted.count()).saturating_sub(source_bytes);
+    let (before, mut json) =
+        (permit.reservation.bytes() - reserved, MeteredJson { bytes: Vec::new(), reserved: prepaid, permit });
+    let written = offload(source_bytes, move || write(&mut json).map(|()| json)).await;
     // Every response type serializes, so the only possible error is an exhausted memory budget.
-    let MeteredJson { bytes, mut permit, .. } = written.ok()?;
-    permit.reservation.shrink(reserved);
+    let MeteredJson { mut bytes, mut permit, .. } = written.ok()?;
+    permit.reservation.shrink_to(before + bytes.len());
+    if bytes.len() > UNCOUNTED_RESPONSE_BYTES {
+        bytes.shrink_to_fit();
+    }
     let response = response.content_type(ContentType::json());
-    Some(respond_reserved(&ctx.request, ctx.shared.stall_timeout, response, bytes.into(), permit))
+    Some(respond(ctx, response, bytes.into(), (permit, counted)))
 }
 
 /// Size of the data from which a JSON response is serialized.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(in crate::network) struct SourceSize {
     /// Approximate size in bytes.
-    pub(in crate::network) bytes: usize,
-    /// Bytes that the request's permit has reserved for the data.
-    pub(in crate::network) reserved: usize,
+    bytes: usize,
+    /// Bytes that the request's permit has reserved for the data and its JSON.
+    reserved: usize,
+    /// The reservation that the read has made for them.
+    counted: ResponseReservation,
+}
+
+impl SourceSize {
+    /// Describes `bytes` of data for whose JSON nothing is reserved.
+    pub(in crate::network) fn new(bytes: usize) -> Self {
+        Self { bytes, ..Self::default() }
+    }
+
+    /// Describes a page of `bytes`, for which `permit` has [reserved](HttpRequestContext::reserve_page) memory.
+    pub(in crate::network) fn of_page(bytes: usize, permit: &RequestPermit) -> Self {
+        Self { reserved: permit.reservation.bytes(), ..Self::new(bytes) }
+    }
+
+    /// Describes `bytes` of data whose read has made the reservation `counted`.
+    pub(in crate::network) fn of_read(bytes: usize, counted: ResponseReservation) -> Self {
+        Self { counted, ..Self::new(bytes) }
+    }
 }
 
 /// A JSON buffer that is charged to the memory budget as it grows. Escaping can expand text sixfold, so the
@@ -123,7 +166,7 @@ impl io::Write for MeteredJson {
 /// Finishes `response` with `bytes`, keeping `reservation` alive until they are sent.
 pub(in crate::network) fn respond_reserved(
     request: &HttpRequest,
-    stall: Duration,
+    stall: Stall,
     response: &mut HttpResponseBuilder,
     bytes: Bytes,
     reservation: impl Unpin + 'static,
@@ -142,11 +185,12 @@ pub(in crate::network) fn respond_reserved(
 /// one.
 pub(in crate::network) fn stream(
     ctx: &HttpRequestContext,
+    stall: Stall,
     response: &mut HttpResponseBuilder,
     first: Bytes,
     more: impl Stream<Item = Result<Bytes, HttpError>> + 'static,
 ) -> HttpResponse {
-    let guard = guard(&ctx.request, ctx.shared.stall_timeout);
+    let guard = guard(&ctx.request, stall);
     let (size, more) = (BodySize::Stream, Box::pin(more));
     response.body(BoxBody::new(StreamingBody { size, rest: first, more, guard, _reservation: () }))
 }
@@ -156,7 +200,7 @@ pub(in crate::network) fn stream(
 pub(in crate::network) fn relay<S, E>(
     request: &HttpRequest,
     response: &mut HttpResponseBuilder,
-    stall: Duration,
+    stall: Stall,
     length: Option<u64>,
     more: S,
 ) -> HttpResponse
@@ -218,9 +262,10 @@ where
 }
 
 /// Returns a guard that closes the connection of `request` if the client stops reading available data.
-fn guard(request: &HttpRequest, stall: Duration) -> StallGuard {
+fn guard(request: &HttpRequest, Stall { timeout, budget }: Stall) -> StallGuard {
     let connection = Rc::clone(Connection::from_request(request));
-    let (guard, watchdog) = StallGuard::new(stall, move || {
+    let is_in_the_way = move || budget.as_ref().is_some_and(|budget| budget.is_scarce());
+    let (guard, watchdog) = StallGuard::new(timeout, is_in_the_way, move || {
         tracing::debug!("client stopped reading the response; aborting the connection");
         connection.state.close();
     });

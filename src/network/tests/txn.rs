@@ -356,16 +356,11 @@ fn oversized_txn_response_does_not_hide_write() {
         t.put(key.as_bytes(), &vec![b'v'; 200_000]);
     }
     let reading = r#"{"then":[{"get":{"prefix":""}}]}"#;
-    t.request("POST", "/v1/txn", reading).error(429, "overloaded");
+    t.request("POST", "/v1/txn", reading).error(413, "response_too_large");
     let removing = r#"{"then":[{"delete":{"prefix":"","previous":true}}]}"#;
     let details = t.request("POST", "/v1/txn", removing).error(409, "response_unavailable");
     assert_eq!(details, json!({"revision": 5}));
     assert_eq!(t.value(b"a"), None);
-    assert_eq!(
-        t.metric(r#"kvorum_requests_rejected_total{class="requests",reason="inflight_bytes"}"#),
-        1,
-        "only the read counts as rejected"
-    );
     assert_eq!(t.request("POST", "/v1/txn", reading).status, 200, "all reservations must be released");
 }
 

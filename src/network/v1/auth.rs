@@ -137,8 +137,7 @@ pub(in crate::network) async fn rules(ctx: HttpRequestContext) -> Result<HttpRes
         ctx.caller().visible_auth_store(consistency).await?;
     // Estimate the size, so that a large response is serialized off the worker thread.
     let grants = auth_store.roles().map(|(_, role)| 1 + role.permissions.len()).sum::<usize>();
-    let source =
-        streaming_body::SourceSize { bytes: 64 * (auth_store.users().count() + grants), reserved: 0 };
+    let source = streaming_body::SourceSize::new(64 * (auth_store.users().count() + grants));
     let write = move |json: &mut MeteredJson| {
         let users = auth_store.users().filter(|(name, _)| only.as_ref().is_none_or(|only| only == *name));
         let users: BTreeMap<_, Vec<_>> = users

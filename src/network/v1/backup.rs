@@ -52,13 +52,19 @@ pub(in crate::network) async fn backup(ctx: HttpRequestContext) -> Result<HttpRe
     if ctx.request.method() == Method::HEAD {
         return Ok(response.finish());
     }
-    ctx.reserve(&mut permit, BACKUP_BUFFER_BYTES)?;
+    permit.reservation = ctx.caller().reserve_for_read(BACKUP_BUFFER_BYTES).await?;
     let mut backup = slot.make().await?;
     response.insert_header((REVISION, HeaderValue::from(backup.revision())));
     // Read the first chunk before sending headers, so that an early failure gets its own status code.
     let first = backup.next_chunk().await?.unwrap_or_default();
     let rest = BackupStream { backup, _permit: permit, _abort: AbortOnShutdown::new(&ctx.request) };
-    Ok(streaming_body::stream(&ctx, &mut response, first, stream::try_unfold(rest, BackupStream::next_chunk)))
+    Ok(streaming_body::stream(
+        &ctx,
+        streaming_body::Stall::of_stream(&ctx),
+        &mut response,
+        first,
+        stream::try_unfold(rest, BackupStream::next_chunk),
+    ))
 }
 
 /// Get the status of point-in-time recovery.

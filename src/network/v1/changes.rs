@@ -97,12 +97,10 @@ pub(in crate::network) async fn changes(ctx: HttpRequestContext) -> Result<HttpR
         max_keys: parse_limit(&query, "names", 10)?,
         max_bytes,
     };
-    let mut permit = ctx.admit().await?;
-    // Reserve memory for the page while it is read and encoded.
-    ctx.reserve(&mut permit, max_bytes)?;
+    let permit = ctx.reserve_page(max_bytes).await?;
     let (page, times_ms) = ctx.caller().recent_changes(request, consistency).await?;
     let keys = page.items.iter().flat_map(|item| item.keys.iter().chain([&item.prefix]));
-    let source = streaming_body::SourceSize { bytes: keys.map(bytes::Bytes::len).sum(), reserved: max_bytes };
+    let source = streaming_body::SourceSize::of_page(keys.map(bytes::Bytes::len).sum(), &permit);
     let write = move |json: &mut MeteredJson| {
         let items = page.items.iter().zip(&times_ms);
         json.serialize(&ChangesResponse {

@@ -136,15 +136,10 @@ pub(in crate::network) async fn history(ctx: HttpRequestContext) -> Result<HttpR
             .ok_or_else(|| HttpError::invalid(format!("limit must be at most {max} (max_page_keys)")))?,
     };
     let request = VersionsQuery { key, before: query.number("before", 1)?, limit, max_bytes, without_values };
-    let mut permit = ctx.admit().await?;
-    // Reserve memory for the page while it is read and encoded.
-    ctx.reserve(&mut permit, max_bytes)?;
+    let permit = ctx.reserve_page(max_bytes).await?;
     let KeyHistory { versions, times_ms } = ctx.caller().history(request, consistency).await?;
     let values = versions.items.iter().filter_map(|version| version.record.as_ref());
-    let source = streaming_body::SourceSize {
-        bytes: values.map(|record| record.value.len()).sum(),
-        reserved: max_bytes,
-    };
+    let source = streaming_body::SourceSize::of_page(values.map(|record| record.value.len()).sum(), &permit);
     let write = move |json: &mut MeteredJson| {
         let items = versions.items.iter().zip(&times_ms);
         json.serialize(&HistoryResponse {

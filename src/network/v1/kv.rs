@@ -183,7 +183,12 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
     let consistency = query.consistency(Consistency::Linearizable)?;
     let conditions = ReadConditions::from_headers(ctx.request.headers())?;
     let permit = ctx.admit().await?;
-    let lookup = ctx.caller().get(&key, at, consistency).await?;
+    let read = async || {
+        let lookup = ctx.caller().get(&key, at, consistency).await?;
+        let bytes = lookup.record.as_ref().map_or(0, |record| record.value.len());
+        Ok::<_, Error>((lookup, bytes))
+    };
+    let (lookup, reserved) = ctx.caller().build_response(read).await?;
     let revision = lookup.revision;
     let mod_revision = lookup.record.as_ref().map(|record| record.mod_revision);
     match (conditions.evaluate(mod_revision), lookup.record) {
@@ -209,7 +214,7 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
             if record.lease != 0 {
                 response.insert_header((LEASE, HeaderValue::from(record.lease)));
             }
-            streaming_body::respond(&ctx, permit, &mut response, record.value)
+            Ok(streaming_body::respond(&ctx, &mut response, record.value, (permit, reserved)))
         }
     }
 }
@@ -338,10 +343,8 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
     let query = ctx.query(LIST_PARAMETERS)?;
     let consistency = query.consistency(Consistency::Linearizable)?;
     let params = ListParams::from_query(&ctx, &query)?;
-    let mut permit = ctx.admit().await?;
     let limits = ctx.caller().limits();
-    // Reserve memory for the page while it is read and encoded.
-    ctx.reserve(&mut permit, limits.max_page_bytes)?;
+    let permit = ctx.reserve_page(if params.count_only { 0 } else { limits.max_page_bytes }).await?;
     let request = RangeQuery {
         start: params.next,
         end: params.end.clone(),
@@ -367,14 +370,13 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
     };
     let revision = page.at;
     let mut response = HttpResponse::Ok();
-    let reserved = limits.max_page_bytes;
     if params.count_only {
         let Some(count) = page.count else {
             let reason = "a count-only range read returned no count".to_owned();
             return Err(Error::Internal { node: ctx.caller().node_id(), reason }.into());
         };
         let body = CountResponse { revision, count };
-        let source = streaming_body::SourceSize { bytes: 0, reserved };
+        let source = streaming_body::SourceSize::default();
         streaming_body::respond_json(&ctx, permit, &mut response, source, move |json| json.serialize(&body))
             .await
     } else {
@@ -385,14 +387,8 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
             let items = page.items.iter().map(|item| Item::new(item, params.keys_only)).collect();
             json.serialize(&ListResponse { revision, items, more: page.more, cursor })
         };
-        streaming_body::respond_json(
-            &ctx,
-            permit,
-            &mut response,
-            streaming_body::SourceSize { bytes, reserved },
-            write,
-        )
-        .await
+        let source = streaming_body::SourceSize::of_page(bytes, &permit);
+        streaming_body::respond_json(&ctx, permit, &mut response, source, write).await
     }
 }
 

@@ -132,7 +132,7 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
     let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
     let permit = ctx.admit().await?;
     let (revision, leases) = ctx.caller().leases(consistency).await?;
-    let source = streaming_body::SourceSize { bytes: size_of_val(leases.as_slice()), reserved: 0 };
+    let source = streaming_body::SourceSize::new(size_of_val(leases.as_slice()));
     let body = LeasesResponse { revision, leases };
     let write = move |json: &mut MeteredJson| json.serialize(&body);
     streaming_body::respond_json(&ctx, permit, &mut HttpResponse::Ok(), source, write).await
@@ -163,7 +163,7 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
     if lease.granted_ttl == 0 {
         return Err(Error::LeaseNotFound { id }.into());
     }
-    let source = streaming_body::SourceSize { bytes: lease.keys.iter().map(Bytes::len).sum(), reserved: 0 };
+    let source = streaming_body::SourceSize::new(lease.keys.iter().map(Bytes::len).sum());
     let write = move |json: &mut MeteredJson| {
         let keys = lease.keys.iter().map(|key| KeyItem::new(key));
         json.serialize(&LeaseResponse {

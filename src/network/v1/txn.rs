@@ -356,7 +356,7 @@ pub(in crate::network) async fn txn(mut ctx: HttpRequestContext) -> Result<HttpR
     // After a write, `overloaded` would wrongly imply that nothing was executed.
     let is_read_only = txn.is_read_only();
     let unavailable = Error::ResponseUnavailable { revision, reason: "it does not fit in the memory budget" };
-    let source = streaming_body::SourceSize { bytes: outcome.item_bytes(0), reserved: 0 };
+    let source = streaming_body::SourceSize::of_read(outcome.item_bytes(0), outcome.counted.clone());
     let write = move |json: &mut MeteredJson| {
         let results = op_results(&txn, &outcome);
         json.serialize(&TxnResponse { revision, succeeded: outcome.succeeded, results })

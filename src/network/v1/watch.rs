@@ -202,7 +202,7 @@ async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError
         let text = watch_stream.next().await?;
         Some((text, watch_stream))
     });
-    Ok(streaming_body::stream(ctx, &mut response, first, messages))
+    Ok(streaming_body::stream(ctx, streaming_body::Stall::of_stream(ctx), &mut response, first, messages))
 }
 
 /// Returns the latest revision acknowledged before this request.

@@ -22,7 +22,6 @@ use crate::keyspace::KeyRange;
 use crate::leases::renewals::LeaseRenewed;
 use crate::memory_budget::ResponseReservation;
 use crate::mvcc::{ReadError, ResponseBudget, ScanBudget, Store};
-use crate::store::MAX_RESPONSE_BYTES;
 
 /// Maximum lease TTL, in seconds.
 pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
@@ -200,7 +199,7 @@ impl Caller {
     /// Returns the status of a lease, including its keys if `keys` is set.
     ///
     /// # Errors
-    /// [`Error::ResponseTooLarge`] if the keys do not fit in one response, [`Error::Unavailable`] or
+    /// [`Error::ResponseTooLarge`] if the keys exceed the memory budget, [`Error::Unavailable`] or
     /// [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn lease_time_to_live(
         &self,
@@ -222,11 +221,11 @@ impl Caller {
             let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
                 attached_keys(store, id, response_budget, budget)
             };
-            let (keys, response_budget) =
-                self.read_with_budget(deadline, false, MAX_RESPONSE_BYTES, read).await?;
+            let deadline = self.read_deadline(deadline);
+            let read = self.read_with_budget(deadline, false, usize::MAX, read).await;
             // Authorize again: keys that the caller may not read could have been attached meanwhile.
             self.authorize_until(deadline, request).await?;
-            (keys.ok_or_else(|| self.budget_error(&response_budget))?, response_budget.into_reservation())
+            read?
         } else {
             Default::default()
         };
@@ -269,23 +268,23 @@ fn still_revoking(id: i64) -> Error {
     Error::StillRunning(format!("lease {id} is revoked; its keys are still being deleted in the background"))
 }
 
-/// Returns all keys attached to a lease, or `None` if they exceed the response budget.
+/// Returns all keys attached to a lease, unless the response budget runs out.
 fn attached_keys(
     store: &Store,
     id: i64,
     response_budget: &mut ResponseBudget,
     budget: &ScanBudget<'_>,
-) -> Result<Option<Vec<Bytes>>, ReadError> {
+) -> Result<Vec<Bytes>, ReadError> {
     let mut keys: Vec<Bytes> = Vec::new();
     loop {
         let page = store.lease_keys(id, keys.last().map(Bytes::as_ref), KEYS_PER_PAGE)?;
         if page.is_empty() {
-            return Ok(Some(keys));
+            return Ok(keys);
         }
         page.iter().try_for_each(|key| budget.count(key.len()))?;
         // Each key is also charged for its `Bytes` handle.
         if !response_budget.take_bytes(page.iter().map(|key| key.len() + size_of::<Bytes>()).sum()) {
-            return Ok(None);
+            return Ok(keys);
         }
         keys.extend(page);
     }

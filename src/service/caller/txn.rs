@@ -2,32 +2,28 @@
 //!
 //! Read-only transactions bypass the Raft log: like any other read, they wait for the read index and are
 //! served from the local state. Point reads run inline. Anything that may scan runs on a blocking thread,
-//! with limits on concurrency and response size.
+//! with limits on concurrency and response size. Responses of any size are in `streamed_reads.rs`.
 
 use std::sync::Arc;
 
 use super::Caller;
 use crate::auth::Request;
-use crate::command::{
-    Command, Idempotency, MAX_BUMPED_REVISION, Op, OpOutcome, OutcomeResult, Txn, TxnOutcome, Write,
-};
+use crate::command::{Command, Idempotency, MAX_BUMPED_REVISION, Op, OutcomeResult, Txn, TxnOutcome, Write};
 use crate::consensus::consistency::Consistency;
-use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::{KeyRange, RangeRequest, RangeResult};
-use crate::mvcc::{ReadError, ResponseBudget, ScanBudget, Store};
+use crate::memory_budget::JSON_PERCENT;
+use crate::mvcc::{ResponseBudget, ScanBudget, Store};
 use crate::service::validate::{check_range, check_txn};
 use crate::store::MAX_RESPONSE_BYTES;
 
 /// Maximum number of point reads in a transaction that runs inline.
 const MAX_POINT_READS: usize = 16;
-/// Maximum size of a keys-only response. Its encoded form is half its size in memory, so it needs no more
-/// memory than a response with values.
-const MAX_KEYS_ONLY_BYTES: usize = 2 * MAX_RESPONSE_BYTES;
 
 impl Caller {
     /// Executes a transaction at a single revision. A read-only transaction is served at the given
-    /// `consistency`. Returns the store revision and the outcome.
+    /// `consistency`, and its reservation also covers its encoding as JSON. Returns the store revision and the
+    /// outcome.
     ///
     /// # Errors
     /// Returns an [`Error`] if the transaction is invalid, exceeds a limit, refers to something that does not
@@ -57,21 +53,24 @@ impl Caller {
         let requested = Arc::clone(&txn);
         let guard = self.begin_read(Request::Txn(&requested), consistency).await?;
         let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
-            store.read_txn(&txn, response_budget, budget)
+            let found = store.read_txn(&txn, response_budget, budget);
+            response_budget.reserve_copy(JSON_PERCENT);
+            found
         };
-        let ((revision, txn_outcome), response_budget) =
-            self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read).await?;
+        let read = self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read).await;
         self.end_read(Request::Txn(&requested), &guard).await?;
-        // `begin_read` has already counted the first one.
-        let extra_reads = (requested.compares.len() + txn_outcome.responses.len()).saturating_sub(1);
+        let ((revision, outcome), counted) = read?;
+        self.count_txn_reads(&requested, &outcome);
+        Ok((revision, TxnOutcome { counted, ..outcome }))
+    }
+
+    /// Counts the reads of a read-only transaction, of which `begin_read` has already counted the first.
+    pub(super) fn count_txn_reads(&self, txn: &Txn, outcome: &TxnOutcome) {
+        let extra_reads = (txn.compares.len() + outcome.responses.len()).saturating_sub(1);
         if extra_reads > 0 {
             self.service.stats.reads.ranges.add(extra_reads);
             self.service.stats.reads.txns.increment();
         }
-        if is_truncated(&txn_outcome) {
-            return Err(self.budget_error(&response_budget));
-        }
-        Ok((revision, TxnOutcome { counted: response_budget.into_reservation(), ..txn_outcome }))
     }
 
     /// Reads a range. Returns the store revision and the result.
@@ -89,17 +88,13 @@ impl Caller {
         let keys = request.keys.clone();
         let guard = self.begin_read(Request::Read(&keys), consistency).await?;
         let inline = reads_one_key(&request);
-        let max_bytes = if request.keys_only { MAX_KEYS_ONLY_BYTES } else { MAX_RESPONSE_BYTES };
         let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             store.read(&request, response_budget, budget)
         };
-        let ((revision, result), response_budget) =
-            self.read_with_budget(guard.deadline, inline, max_bytes, read).await?;
+        let read = self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read).await;
         self.end_read(Request::Read(&keys), &guard).await?;
-        if result.truncated {
-            return Err(self.budget_error(&response_budget));
-        }
-        Ok((revision, RangeResult { counted: response_budget.into_reservation(), ..result }))
+        let ((revision, result), counted) = read?;
+        Ok((revision, RangeResult { counted, ..result }))
     }
 
     /// Compacts history below `revision` and returns the store revision. With `physical`, also waits until
@@ -135,30 +130,6 @@ impl Caller {
         Ok(outcome.revision)
     }
 
-    /// Runs `read` inline if `inline` is set, otherwise as a scan. Returns its result and the response
-    /// budget, which is capped at `max_bytes` and charged to the memory budget.
-    pub(super) async fn read_with_budget<T: Send + 'static>(
-        &self,
-        deadline: Deadline,
-        inline: bool,
-        max_bytes: usize,
-        read: impl Fn(&Store, &mut ResponseBudget, &ScanBudget<'_>) -> Result<T, ReadError>
-        + Send
-        + Sync
-        + 'static,
-    ) -> Result<(T, ResponseBudget), Error> {
-        let inflight = self.memory_budget();
-        let read = move |store: &Store, budget: &ScanBudget<'_>| {
-            let mut response_budget = ResponseBudget::tracked(max_bytes, &inflight);
-            read(store, &mut response_budget, budget).map(|result| (result, response_budget))
-        };
-        if inline {
-            let result = read(&self.service.node.store.store(), &ScanBudget::unlimited());
-            return result.map_err(|error| self.service.node.read_error(error));
-        }
-        self.service.node.scan(self.flow_key(), deadline, read).await
-    }
-
     /// Waits until this node has reclaimed the data that only revisions below `revision` needed.
     async fn wait_reclaimed(&self, revision: i64) -> Result<(), Error> {
         let deadline = self.deadline();
@@ -190,12 +161,12 @@ impl Caller {
 }
 
 /// Returns whether the request reads a single key at the current revision.
-fn reads_one_key(request: &RangeRequest) -> bool {
+pub(super) fn reads_one_key(request: &RangeRequest) -> bool {
     request.at.is_none() && matches!(request.keys, KeyRange::One(_))
 }
 
 /// Returns whether the transaction consists only of a few point reads at the current revision.
-fn reads_single_keys(txn: &Txn) -> bool {
+pub(super) fn reads_single_keys(txn: &Txn) -> bool {
     let reads = txn.compares.len() + txn.success.len().max(txn.failure.len());
     reads <= MAX_POINT_READS
         && txn.compares.iter().all(|compare| matches!(compare.keys, KeyRange::One(_)))
@@ -203,16 +174,6 @@ fn reads_single_keys(txn: &Txn) -> bool {
             Op::Range(request) => reads_one_key(request),
             Op::Put(_) | Op::Delete(_) | Op::Txn(_) => false,
         })
-}
-
-/// Returns whether part of the response was truncated because of its size. Only reads are truncated: a write
-/// with an oversized response is rejected as a whole during apply.
-fn is_truncated(txn_outcome: &TxnOutcome) -> bool {
-    txn_outcome.responses.iter().any(|response| match response {
-        OpOutcome::Range { revision: _, found: result } => result.truncated,
-        OpOutcome::Txn(nested) => is_truncated(nested),
-        OpOutcome::Put { .. } | OpOutcome::Deleted { .. } => false,
-    })
 }
 
 #[cfg(test)]
@@ -245,17 +206,5 @@ mod tests {
         assert!(!reads_single_keys(&nested));
         let many = Txn { success: vec![Op::Range(request); MAX_POINT_READS + 1], ..Txn::default() };
         assert!(!reads_single_keys(&many));
-    }
-
-    #[test]
-    fn truncation_is_detected_in_nested_txn() {
-        let range = |truncated| OpOutcome::Range {
-            revision: 1,
-            found: RangeResult { truncated, ..RangeResult::default() },
-        };
-        let outcome = |responses| TxnOutcome { succeeded: true, responses, ..TxnOutcome::default() };
-        let nested = |truncated| outcome(vec![range(false), OpOutcome::Txn(outcome(vec![range(truncated)]))]);
-        assert!(is_truncated(&nested(true)));
-        assert!(!is_truncated(&nested(false)));
     }
 }

@@ -36,8 +36,8 @@ use crate::mvcc::{Extent, ReadError, ResponseBudget, TxnLimits, WriteSession};
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
-/// Maximum bytes of items in one response: a range read, or everything that a transaction reads, overwrites
-/// and deletes. etcd has no such limit; here it keeps a careless read from exhausting memory.
+/// Maximum bytes of items in a response that is built in memory: everything that a transaction reads, overwrites
+/// and deletes. etcd has no such limit; here it keeps a careless transaction from exhausting memory.
 pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Maximum that one command may delete, because every replica holds all of it in one in-memory batch. Not
 /// configurable: all replicas must reject the same commands.

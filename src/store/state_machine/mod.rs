@@ -24,6 +24,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
@@ -163,6 +164,13 @@ impl StateMachineStore {
         StoreRef { generation: self.shared.state.generation.load() }
     }
 
+    /// Returns the current store for a pinned view. Its files stay on disk until the reference is dropped, even if a
+    /// snapshot replaces it. Hold it for at most [`MAX_PINNED_TIME`].
+    pub fn pinned_store(&self) -> StoreRef {
+        // A thread has only a few slots for the cheap guards of `load`.
+        StoreRef { generation: Guard::from_inner(self.shared.state.generation.load_full()) }
+    }
+
     /// Returns the last applied log id.
     pub fn applied_log_id(&self) -> Option<LogId> {
         self.shared.progress.applied.lock().log_id
@@ -285,6 +293,9 @@ impl StateMachineStore {
         self.store().flush()
     }
 }
+
+/// How long a client may take to read a response from a pinned view, which keeps disk space from being reclaimed.
+pub const MAX_PINNED_TIME: Duration = Duration::from_secs(3_600);
 
 /// A reference to the current generation, which dereferences to its store.
 pub struct StoreRef {

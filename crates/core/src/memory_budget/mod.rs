@@ -22,6 +22,10 @@ pub use fair_share::{AtomicFlowKey, FairShareBudget, FlowKey, may_hold_more};
 /// number of requests in flight, they add up to about as much as the budget itself.
 pub const UNCOUNTED_RESPONSE_BYTES: usize = 16 << 10;
 
+/// The size of keys and values as JSON, as a percentage of their size in memory. It allows for Base64 and field
+/// names, but not for text that consists of escape sequences.
+pub const JSON_PERCENT: usize = 150;
+
 /// Tracks the bytes in flight against a limit.
 #[derive(Debug)]
 pub struct MemoryBudget {
@@ -145,7 +149,7 @@ impl MemoryBudget {
         let _first = self.queue.lock().await;
         loop {
             let released = self.root().released.notified();
-            if reservation.grow(bytes) {
+            if reservation.grow_with_headroom(bytes) {
                 return reservation;
             }
             released.await;
@@ -160,8 +164,15 @@ impl MemoryBudget {
 
     /// Returns whether requests wait for any part of the node's budget.
     #[inline]
-    pub fn is_contended(&self) -> bool {
+    fn is_contended(&self) -> bool {
         self.root().has_waiters()
+    }
+
+    /// Returns whether requests wait for memory that is reserved here: for this budget itself, or for another part of
+    /// a node's budget that is mostly used.
+    pub fn is_scarce(&self) -> bool {
+        let root = self.root();
+        self.has_waiters() || (root.has_waiters() && root.available() < root.max / 4)
     }
 
     /// Returns the most that one request can reserve, in bytes.
@@ -239,10 +250,19 @@ impl Reservation {
         fits
     }
 
-    /// Like [`Self::grow`], for a request that can wait: an empty reservation does not overtake the waiters.
+    /// Like [`Self::grow`], for a request that can wait. It leaves memory for those that cannot, and an empty
+    /// reservation does not overtake the waiters.
     #[inline]
     pub fn grow_in_order(&mut self, bytes: usize) -> bool {
-        (self.bytes > 0 || !self.budget.has_waiters()) && self.grow(bytes)
+        (self.bytes > 0 || !self.budget.has_waiters()) && self.grow_with_headroom(bytes)
+    }
+
+    /// Grows only if as much stays free as the caller's other requests hold. Waiting reads take whatever they may for
+    /// as long as they queue, and would otherwise have all the caller's writes rejected.
+    fn grow_with_headroom(&mut self, bytes: usize) -> bool {
+        let others = self.budget.reserved().saturating_sub(self.bytes);
+        let free = self.budget.ancestors().map(MemoryBudget::available).min().unwrap_or_default();
+        bytes == 0 || (others.saturating_add(bytes) <= free && self.grow(bytes))
     }
 
     /// Returns the number of bytes reserved.
@@ -276,6 +296,11 @@ impl ResponseReservation {
     #[inline]
     pub fn count(&self) -> usize {
         self.0.as_ref().map_or(0, |reservation| reservation.bytes)
+    }
+
+    /// Returns the budget that the bytes are reserved in, unless there are none.
+    pub fn budget(&self) -> Option<Arc<MemoryBudget>> {
+        self.0.as_ref().map(|reservation| Arc::clone(&reservation.budget))
     }
 }
 
@@ -326,16 +351,25 @@ mod tests {
         let total = MemoryBudget::new(100);
         let (greedy, modest) = (total.fair_share(), total.fair_share());
         let held = poll(pin!(greedy.acquire(90))).unwrap();
-        let (mut large, mut small) = (pin!(greedy.acquire(70)), pin!(greedy.acquire(1)));
+        let (mut large, mut small) = (pin!(greedy.acquire(40)), pin!(greedy.acquire(1)));
         assert!(poll(large.as_mut()).is_none() && poll(small.as_mut()).is_none());
-        assert!(modest.is_contended() && !modest.has_waiters());
+        assert!(modest.is_scarce() && !modest.has_waiters());
         drop(poll(pin!(modest.acquire(10))).unwrap());
 
         drop(held);
         assert!(!greedy.reserve().grow_in_order(1) && poll(small.as_mut()).is_none());
         let served = [poll(large).unwrap(), poll(small).unwrap()];
-        assert_eq!((total.reserved(), total.is_contended()), (71, false));
+        assert_eq!((total.reserved(), total.is_contended()), (41, false));
         drop(served);
+    }
+
+    #[test]
+    fn reads_leave_memory_for_writes_of_the_same_caller() {
+        let caller = MemoryBudget::new(100).fair_share();
+        let reads: Vec<_> = std::iter::from_fn(|| poll(pin!(caller.acquire(10)))).collect();
+        let write = || Some(caller.reserve()).and_then(|mut write| write.grow(10).then_some(write));
+        let writes: Vec<_> = std::iter::from_fn(write).collect();
+        assert_eq!((reads.len(), writes.len()), (5, 3));
     }
 
     #[test]

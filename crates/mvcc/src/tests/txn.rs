@@ -475,9 +475,9 @@ fn read_reserves_inflight_memory_and_truncates_when_denied() {
     let all = RangeRequest::new(KeyRange::all());
     let inflight = MemoryBudget::new(size_of_items(2_100));
     let read = |request: &RangeRequest| {
-        let mut budget = ResponseBudget::tracked(LARGE_BUDGET, &inflight);
+        let mut budget = ResponseBudget::tracked(LARGE_BUDGET, inflight.reserve());
         let (_, found) = store.read(request, &mut budget, &ScanBudget::unlimited()).unwrap();
-        assert_eq!(found.truncated, budget.is_denied());
+        assert_eq!(found.truncated, budget.denied_bytes().is_some());
         (found, budget)
     };
     let (found, budget) = read(&all);

@@ -1,0 +1,52 @@
+//! A view of the store that outlives the call that created it, for responses that are read while they are sent.
+
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use kvorum_core::error::StorageError;
+
+use crate::Store;
+use crate::engine::DbView;
+use crate::schema::Head;
+use crate::view::View;
+
+type Snapshot<'a> = (Arc<DbView<'a>>, Head);
+
+self_cell::self_cell! {
+    struct Pinned {
+        owner: Box<dyn Deref<Target = Store> + Send + Sync>,
+        #[not_covariant]
+        dependent: Snapshot,
+    }
+}
+
+/// The state of a store at one batch boundary. Neither writes nor a compaction change it, and RocksDB cannot
+/// reclaim what they delete until the last clone is dropped.
+#[derive(Clone)]
+pub struct PinnedView(Arc<Pinned>);
+
+impl PinnedView {
+    /// Pins the current state of `store`, which stays open as long as the view.
+    ///
+    /// # Errors
+    /// [`StorageError`] if the store's head cannot be read.
+    pub fn new(store: impl Deref<Target = Store> + Send + Sync + 'static) -> Result<Self, StorageError> {
+        let pinned = Pinned::try_new(Box::new(store), |store| {
+            View::new(&store.shared).map(|view| (view.db, view.head))
+        });
+        pinned.map(Arc::new).map(Self)
+    }
+
+    pub(super) fn with<T>(&self, read: impl FnOnce(&mut View<'_>) -> T) -> T {
+        self.0.with_dependent(|store, (db, head)| {
+            read(&mut View { shared: &store.shared, db: Arc::clone(db), head: *head, gaps: None })
+        })
+    }
+}
+
+impl fmt::Debug for PinnedView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PinnedView").field("revision", &self.with(|view| view.head.revision)).finish()
+    }
+}

@@ -1,0 +1,127 @@
+//! Memory for the responses to reads. A read that gets none waits for it within its deadline.
+//!
+//! It holds nothing while it waits, and so runs again afterwards, at a later revision.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::Caller;
+use crate::deadline::Deadline;
+use crate::error::Error;
+use crate::memory_budget::{MemoryBudget, Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
+use crate::mvcc::{ReadError, ResponseBudget, ScanBudget, Store};
+use crate::overload_limit::LimitKind;
+
+/// The least that a read of unknown size waits for. Most responses need no more, however large they are.
+const MIN_RETRY_BYTES: usize = 2 << 20;
+
+impl Caller {
+    /// Returns the memory budget to which its responses are charged.
+    pub fn memory_budget(&self) -> Arc<MemoryBudget> {
+        let own = self.tracked.as_ref().and_then(|tracked| tracked.user_budget());
+        own.unwrap_or_else(|| Arc::clone(self.service.admission.memory_of(self.flow_key())))
+    }
+
+    /// Reserves `bytes` for a read, or the whole budget if that is less. The request must hold no other memory.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`] if they do not become free within the read's deadline.
+    pub async fn reserve_for_read(&self, bytes: usize) -> Result<Reservation, Error> {
+        let budget = self.memory_budget();
+        self.wait_for_memory(&budget, bytes.min(budget.capacity()), self.read_deadline(self.deadline())).await
+    }
+
+    /// Runs `read`, which returns a response and its size in bytes, and reserves that much.
+    ///
+    /// # Errors
+    /// Those of `read`, [`Error::ResponseTooLarge`] if the response exceeds the memory budget, and
+    /// [`Error::Overloaded`] if the memory does not become free within the read's deadline.
+    pub async fn build_response<T, E: From<Error>>(
+        &self,
+        read: impl AsyncFn() -> Result<(T, usize), E>,
+    ) -> Result<(T, ResponseReservation), E> {
+        let (mut waited, mut deadline) = (None, None);
+        loop {
+            let (response, bytes) = read().await?;
+            if bytes <= UNCOUNTED_RESPONSE_BYTES {
+                return Ok((response, ResponseReservation::default()));
+            }
+            let budget = self.memory_budget();
+            let mut reservation = waited.take().unwrap_or_else(|| budget.reserve());
+            if reservation.grow_in_order(bytes.saturating_sub(reservation.bytes())) {
+                return Ok((response, reservation.into()));
+            }
+            drop((response, reservation));
+            let deadline = *deadline.get_or_insert_with(|| self.read_deadline(self.deadline()));
+            waited = Some(self.wait_for_memory(&budget, bytes, deadline).await?);
+        }
+    }
+
+    /// Runs `read` inline if `inline` is set, otherwise as a scan. Returns its result, and the reservation for what
+    /// it has charged to its response budget.
+    ///
+    /// # Errors
+    /// Those of `read`, [`Error::ResponseTooLarge`] if it charges more than `max_bytes` or than the memory budget
+    /// has, and [`Error::Overloaded`] or [`Error::ReadTimeout`] if the deadline passes.
+    pub(super) async fn read_with_budget<T: Send + 'static>(
+        &self,
+        deadline: Deadline,
+        inline: bool,
+        max_bytes: usize,
+        read: impl Fn(&Store, &mut ResponseBudget, &ScanBudget<'_>) -> Result<T, ReadError>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Result<(T, ResponseReservation), Error> {
+        let (node, memory, read) = (&self.service.node, self.memory_budget(), Arc::new(read));
+        let mut reservation = memory.reserve();
+        loop {
+            let mut budget = ResponseBudget::tracked(max_bytes, reservation);
+            let result;
+            if inline {
+                let found = read(&node.store.store(), &mut budget, &ScanBudget::unlimited());
+                result = found.map_err(|error| node.read_error(error))?;
+            } else {
+                let (read, slot) = (Arc::clone(&read), Mutex::new(budget));
+                let scan = move |store: &Store, scan_budget: &ScanBudget<'_>| {
+                    // A scan may start over, and keeps its reservation if it does.
+                    let mut budget = slot.lock();
+                    budget.restart();
+                    let result = read(store, &mut budget, scan_budget)?;
+                    Ok((result, std::mem::replace(&mut *budget, ResponseBudget::new(0))))
+                };
+                (result, budget) = node.scan(self.flow_key(), deadline, scan).await?;
+            }
+            if budget.used_more_than(max_bytes) {
+                return Err(Error::ResponseTooLarge { limit: max_bytes });
+            }
+            let Some(needed) = budget.denied_bytes() else { return Ok((result, budget.into_reservation())) };
+            drop((result, budget));
+            // The read stopped where it was denied, so it may need much more. Asking for most of the budget would
+            // wait for an idle node, and leave nothing for writes.
+            let estimate = needed.saturating_mul(2).max(MIN_RETRY_BYTES).min(memory.capacity() / 2);
+            reservation = Box::pin(self.wait_for_memory(&memory, estimate.max(needed), deadline)).await?;
+        }
+    }
+
+    async fn wait_for_memory(
+        &self,
+        budget: &Arc<MemoryBudget>,
+        bytes: usize,
+        deadline: Deadline,
+    ) -> Result<Reservation, Error> {
+        if bytes > budget.capacity() {
+            return Err(Error::ResponseTooLarge { limit: budget.capacity() });
+        }
+        tokio::time::timeout_at(deadline.at, budget.acquire(bytes)).await.map_err(|_| {
+            let own = self.tracked.as_ref().and_then(|tracked| tracked.user_limit_error(bytes));
+            own.unwrap_or_else(|| self.memory_error())
+        })
+    }
+
+    /// Returns the error for a request that does not fit in the memory budget.
+    pub fn memory_error(&self) -> Error {
+        self.service.admission.overload.reject(LimitKind::InflightBytes)
+    }
+}
