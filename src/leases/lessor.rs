@@ -6,7 +6,8 @@
 //! holds.
 //!
 //! An expiry is proposed only after a quorum has confirmed this node's leadership. One command deletes at
-//! most 1,000 keys. A lease with more keys expires immediately, and later ticks delete the rest.
+//! most 1,000 keys, or those of one larger lease. A lease with more keys than any command may delete expires
+//! immediately, and later ticks delete them.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -26,7 +26,8 @@ const REVISION_BYTES: usize = size_of::<RevisionEvents>() + 4 * size_of::<usize>
 /// Returns the memory used by `events` in bytes, including keys, values and previous values.
 pub fn retained_bytes(events: &RevisionEvents) -> usize {
     let event_bytes = |event: &Event| EVENT_BYTES + event.bytes();
-    REVISION_BYTES + events.events.iter().map(event_bytes).sum::<usize>()
+    let large = events.large.as_ref().map_or(0, |large| large.retained_bytes());
+    REVISION_BYTES + large + events.events.iter().map(event_bytes).sum::<usize>()
 }
 
 /// The result of looking up events from a given revision.
@@ -187,7 +188,7 @@ mod tests {
             Record { value, create_revision: revision, mod_revision: revision, version: 1, lease: 0 };
         let key = Bytes::from_static(b"k");
         let event = Event { kind: ChangeKind::Put, key, record: Some(record), previous: None };
-        RevisionEvents { revision, events: vec![event] }
+        RevisionEvents::new(revision, vec![event])
     }
 
     fn revisions(since: Since) -> Option<Vec<i64>> {

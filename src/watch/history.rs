@@ -1,6 +1,7 @@
 //! The event source of the watch hub.
 
-use crate::mvcc::{ReadError, RevisionEvents};
+use crate::error::StorageError;
+use crate::mvcc::{LargeRevision, PinnedView, ReadError, RevisionEvents};
 use crate::store::{RecentEvents, StateMachineStore};
 
 /// The changes that the hub delivers: recent ones from the event cache, older ones from storage.
@@ -20,6 +21,9 @@ pub trait History: Send + Sync + 'static {
     /// # Errors
     /// [`ReadError::Compacted`] if `from` has been compacted, [`ReadError::Storage`] if the read fails.
     fn events(&self, from: i64, limit: usize, max_bytes: usize) -> Result<Vec<RevisionEvents>, ReadError>;
+
+    /// Records that a page of a large revision could not be read.
+    fn record_failure(&self, _: &StorageError) {}
 }
 
 impl History for StateMachineStore {
@@ -36,10 +40,23 @@ impl History for StateMachineStore {
     }
 
     fn events(&self, from: i64, limit: usize, max_bytes: usize) -> Result<Vec<RevisionEvents>, ReadError> {
-        let events = self.store().events(from, limit, max_bytes);
-        if let Err(ReadError::Storage(error)) = &events {
-            self.record_corruption(error);
-        }
-        events
+        let read = || {
+            let store = self.store();
+            let (revision, events) = (store.revision(), store.events(from, limit, max_bytes)?);
+            if !events.is_empty() || from > revision {
+                return Ok(events);
+            }
+            let large = LargeRevision::first_from(&PinnedView::new(self.pinned_store())?, from)?;
+            Ok(large.into_iter().map(RevisionEvents::from).collect())
+        };
+        read().inspect_err(|error| {
+            if let ReadError::Storage(error) = error {
+                self.record_failure(error);
+            }
+        })
+    }
+
+    fn record_failure(&self, error: &StorageError) {
+        self.record_corruption(error);
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use super::catch_up::{self, ReadSize};
@@ -19,14 +19,16 @@ use super::{CancelReason, CreateWatchError, History, WatchOptions, WatchRequest,
 use crate::error::StorageError;
 use crate::mutants::Mutant;
 use crate::mvcc::{OLDEST_REVISION, ReadError, RevisionEvents};
-use crate::store::Since;
 use crate::store::event_cache::retained_bytes;
+use crate::store::{MAX_PINNED_TIME, Since};
 use crate::tasks::{self, Handle};
 
 /// Maximum number of revisions that dispatch takes from the event cache at once.
 const DISPATCH_REVISIONS: usize = 128;
 /// Number of deliveries after which dispatch yields to other tasks.
 const DELIVERIES_PER_SLICE: usize = 8_192;
+/// Maximum number of pages of large revisions that are read at a time.
+const MAX_PAGE_READS: usize = 4;
 /// Backoff after a failed history read.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// Number of checks for idle watchers per progress interval, which spreads out their notifications.
@@ -103,6 +105,8 @@ pub(super) struct Hub {
     pub(super) backlog: Mutex<VecDeque<Arc<Queue>>>,
     pub(super) backlog_ready: Notify,
     pub(super) read_size: ReadSize,
+    /// Permits for reading a page of a large revision, which takes a thread.
+    pub(super) page_reads: Semaphore,
     closed: watch::Sender<bool>,
     started: Instant,
 }
@@ -283,6 +287,7 @@ impl Hub {
             backlog: Mutex::default(),
             backlog_ready: Notify::new(),
             read_size: ReadSize::new(),
+            page_reads: Semaphore::new(MAX_PAGE_READS),
             closed: watch::Sender::new(false),
             started: Instant::now(),
         }
@@ -569,10 +574,17 @@ pub(super) async fn read_history(
 ) -> Result<Vec<Arc<RevisionEvents>>, ReadError> {
     let hub = Arc::clone(hub);
     let read = tasks::spawn_blocking(move || hub.read_from_disk(from, changes)).await;
-    read.unwrap_or_else(|error| {
-        let (action, reason) = ("reading watch history", error.to_string());
-        Err(ReadError::Storage(StorageError::Database { action, reason }))
-    })
+    let read = read.map_err(|error| StorageError::Database {
+        action: "reading watch history",
+        reason: error.to_string(),
+    })??;
+    for large in read.iter().filter_map(|events| events.large.as_ref()).map(Arc::downgrade) {
+        tasks::spawn(async move {
+            tokio::time::sleep(MAX_PINNED_TIME).await;
+            large.upgrade().inspect(|large| large.release());
+        });
+    }
+    Ok(read)
 }
 
 /// Dispatches new revisions until the hub is closed.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::interval_tree::{Bounds, Intervals};
 use super::watcher::{Kinds, Watcher};
 use crate::keyspace::KeyRange;
-use crate::mvcc::RevisionEvents;
+use crate::mvcc::{ChangeKind, RevisionEvents};
 
 /// A set of watchers.
 #[derive(Default)]
@@ -114,8 +114,17 @@ impl Index {
     }
 
     /// Calls `found` once for each watcher that has a change in `events` within its range and of a kind that
-    /// it wants.
+    /// it wants. For a large revision, also for some that have none.
     pub(super) fn matching<'a>(&'a self, events: &RevisionEvents, mut found: impl FnMut(&'a Arc<Watcher>)) {
+        if let Some(large) = &events.large {
+            let may_want = |watcher: &&Arc<Watcher>| {
+                let kinds = [ChangeKind::Put, ChangeKind::Delete].into_iter();
+                kinds
+                    .filter(|kind| watcher.wants(Kinds::from_kind(*kind)))
+                    .any(|kind| large.may_change(kind, &watcher.keys))
+            };
+            return self.all().into_iter().filter(may_want).for_each(found);
+        }
         let lookup = self.lookups.get().wrapping_add(1);
         self.lookups.set(lookup);
         let mut matched = Vec::new();

@@ -35,8 +35,8 @@
 //!   revision are read from the new state.
 //!
 //! The frontends pull messages (`etcd_api/services/watch.rs`, `network/v1/watch.rs`) and encode large ones
-//! incrementally, so that a revision is in memory only once however many slow clients receive it. At
-//! shutdown, the hub closes the sessions first, with a status that makes clients fail over.
+//! incrementally, so that a revision is in memory only once however many slow clients receive it. A large
+//! deletion is not in memory at all: each watcher reads it from disk (`event_pages`). At shutdown, the hub closes the sessions first, with a status that makes clients fail over.
 
 use std::fmt;
 use std::sync::Arc;
@@ -49,6 +49,7 @@ use crate::keyspace::{KeyRange, Record};
 use crate::mvcc::{ChangeKind, Event, RevisionEvents};
 
 mod catch_up;
+mod event_pages;
 mod history;
 mod hub;
 mod index;
@@ -58,6 +59,7 @@ mod queue;
 mod session;
 mod watcher;
 
+pub use event_pages::EventPages;
 pub use history::History;
 pub use hub::WatchHub;
 pub use metrics::WatchCounters;
@@ -152,6 +154,16 @@ pub enum WatchMessage {
         events: Vec<WatchEvent>,
         /// Whether the last revision continues in the next message.
         more: bool,
+    },
+    /// The events of one revision that is too large for memory. They must be read before the next message, and
+    /// there may turn out to be none.
+    LargeRevision {
+        /// The watch ID.
+        id: i64,
+        /// The revision.
+        revision: i64,
+        /// The events.
+        events: EventPages,
     },
     /// All events up to `revision` have been delivered.
     Progress {

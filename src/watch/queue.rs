@@ -11,9 +11,10 @@ use std::sync::atomic::Ordering;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::hub::Hub;
 use super::metrics::Counters;
 use super::watcher::Watcher;
-use super::{ALL_WATCHERS, CancelReason, WatchEvent, WatchMessage, WatchOptions};
+use super::{ALL_WATCHERS, CancelReason, EventPages, WatchEvent, WatchMessage, WatchOptions};
 use crate::mvcc::{Event, RevisionEvents};
 
 /// Size of a queued item, excluding the events that it shares.
@@ -141,7 +142,7 @@ impl State {
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         while let Some(Item::Events { watcher: next, events, bytes }) = self.items.front() {
-            if !Arc::ptr_eq(next, watcher) {
+            if !Arc::ptr_eq(next, watcher) || events.large.is_some() {
                 break;
             }
             let with_previous = watcher.with_previous(events.revision);
@@ -307,12 +308,8 @@ impl Queue {
     }
 
     /// Pops the next message, with about `max_bytes` of events at most.
-    pub(super) fn pop(
-        &self,
-        max_bytes: usize,
-        options: &WatchOptions,
-        counters: &Counters,
-    ) -> Option<Popped> {
+    pub(super) fn pop(&self, max_bytes: usize, hub: &Arc<Hub>) -> Option<Popped> {
+        let (options, counters) = (&hub.options, &hub.counters);
         let mut state = self.state.lock();
         let mut popped = Popped { message: WatchMessage::Closed, canceled: None, needs_catch_up: false };
         if state.lifecycle != Lifecycle::Open {
@@ -321,7 +318,15 @@ impl Queue {
         if state.reads_suspended {
             return None;
         }
-        if let Some(Item::Events { watcher, .. }) = state.items.front() {
+        if let Some(Item::Events { watcher, events, bytes }) = state.items.front()
+            && let Some(large) = &events.large
+        {
+            let (id, revision, bytes) = (watcher.id, events.revision, *bytes);
+            let events = EventPages::new(Arc::clone(hub), Arc::clone(watcher), Arc::clone(large));
+            popped.message = WatchMessage::LargeRevision { id, revision, events };
+            state.items.pop_front();
+            state.release(bytes, counters);
+        } else if let Some(Item::Events { watcher, .. }) = state.items.front() {
             let watcher = Arc::clone(watcher);
             let (events, more) = state.pop_events(&watcher, max_bytes, counters);
             // Clients resume after this revision, so it must not be the store's, which may be ahead.
@@ -346,7 +351,7 @@ impl Queue {
                 Item::Released { id, revision } => {
                     WatchMessage::Canceled { id, revision, reason: CancelReason::ByClient }
                 }
-                Item::Events { .. } => unreachable!("handled by the branch above"),
+                Item::Events { .. } => unreachable!("handled by the branches above"),
             };
         }
         if state.items.is_empty() && state.items.capacity() > MAX_IDLE_CAPACITY {

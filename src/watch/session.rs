@@ -113,8 +113,7 @@ impl WatchSession {
     /// Returns the next message, if one is queued.
     pub fn try_next(&mut self) -> Option<WatchMessage> {
         let hub = &self.hub;
-        let Popped { message, canceled, needs_catch_up } =
-            self.queue.pop(self.message_bytes, &hub.options, &hub.counters)?;
+        let Popped { message, canceled, needs_catch_up } = self.queue.pop(self.message_bytes, hub)?;
         if needs_catch_up {
             hub.enqueue_for_catch_up(&self.queue);
         }

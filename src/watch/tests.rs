@@ -59,7 +59,7 @@ impl MemoryState {
             self.current.extend(record.clone().map(|record| (key.clone(), record)));
             events.push(Event { kind, key, record, previous });
         }
-        let events = RevisionEvents { revision, events };
+        let events = RevisionEvents::new(revision, events);
         self.revisions.push(events.clone());
         events
     }
@@ -165,7 +165,7 @@ impl Fixture {
     fn bump(&self, by: i64) -> i64 {
         let mut state = self.memory.state.lock();
         let revision = state.revision() + by;
-        let events = RevisionEvents { revision, events: Vec::new() };
+        let events = RevisionEvents::new(revision, Vec::new());
         state.revisions.push(events.clone());
         state.compacted = revision;
         drop(state);
@@ -256,6 +256,7 @@ fn delivered(messages: &[WatchMessage]) -> Vec<(i64, String)> {
 /// Summarizes a message, without its events.
 fn summary(message: &WatchMessage) -> String {
     match message {
+        WatchMessage::LargeRevision { .. } => panic!("this history has no large revision"),
         WatchMessage::Created { id, revision } => format!("created {id} at {revision}"),
         WatchMessage::Events { id, events, more, .. } => {
             format!("{} events for {id}{}", events.len(), if *more { ", more" } else { "" })

@@ -1,15 +1,20 @@
 //! Tests responses and deletions that are large for the node. Its memory budget is lowered, so the data is not.
 
 use futures_util::future::join_all;
+use futures_util::stream;
 use kvorum::config::{ByteSize, Options};
+use kvorum_client::{Client, WatchMessage, WatchOptions};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use kvorum_etcd_proto::etcdserverpb::range_request::SortOrder;
 use kvorum_etcd_proto::etcdserverpb::request_op::Request;
 use kvorum_etcd_proto::etcdserverpb::response_op::Response;
+use kvorum_etcd_proto::etcdserverpb::watch_client::WatchClient;
+use kvorum_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
+use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
 use super::support::cluster::{Builder, TestCluster};
@@ -184,4 +189,75 @@ async fn json_watchers_outlast_the_memory_budget() {
             event.kv.as_ref().unwrap().value == value(1) && event.prev_kv.as_ref().unwrap().value == value(0)
         );
     }
+}
+
+/// Returns the responses of a watch stream up to the first that has an event for the key `end`.
+async fn responses_until_end(mut stream: Streaming<pb::WatchResponse>) -> Vec<pb::WatchResponse> {
+    let mut responses = Vec::new();
+    loop {
+        let response = stream.message().await.unwrap().unwrap();
+        if response.events.iter().any(|event| event.kv.as_ref().unwrap().key == "k-end") {
+            return responses;
+        }
+        responses.push(response);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watchers_read_a_large_deletion_from_disk() {
+    // This is just more than a node keeps in memory for one revision.
+    const KEYS: usize = 17;
+    let value = |number: usize| (number % 10).to_string().repeat(1 << 20);
+    let with_grpc = |options: &mut Options| options.grpc_addr = Some("127.0.0.1:0".to_owned());
+    let cluster = Builder::new().options(with_grpc).bootstrap(1).await;
+    for number in 0..KEYS {
+        cluster.put(1, &format!("k{number:02}"), &value(number)).await.ok();
+    }
+    let addr = cluster.status(1).await.grpc_addr.unwrap();
+    let revision = KEYS as i64 + 2;
+    let watch = async |range_end: &'static str, prev_kv, fragment| {
+        let create = pb::WatchCreateRequest {
+            key: "k".into(),
+            range_end: range_end.into(),
+            start_revision: revision,
+            prev_kv,
+            fragment,
+            ..Default::default()
+        };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let client = WatchClient::new(endpoint(&addr).connect().await.unwrap());
+        let responses = client.max_decoding_message_size(usize::MAX).watch(stream::iter([request])).await;
+        let mut responses = responses.unwrap().into_inner();
+        assert!(responses.message().await.unwrap().unwrap().created);
+        responses
+    };
+    let synced =
+        [watch("l", true, false).await, watch("l", true, true).await, watch("k02", false, false).await];
+    let unaffected = watch("k0", true, false).await;
+    let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    assert_eq!(kv_client(&addr).await.delete_range(delete).await.unwrap().get_ref().deleted, KEYS as i64);
+    cluster.put(1, "k-end", "").await.ok();
+    let resumed = watch("l", true, false).await;
+
+    assert!(responses_until_end(unaffected).await.is_empty());
+    let expected = [(KEYS, 1), (KEYS, KEYS), (2, 1), (KEYS, 1)];
+    for (stream, (keys, messages)) in synced.into_iter().chain([resumed]).zip(expected) {
+        let responses = responses_until_end(stream).await;
+        let shape: Vec<_> =
+            responses.iter().map(|response| (response.header.unwrap().revision, response.fragment)).collect();
+        assert_eq!(shape, (1..=messages).map(|nth| (revision, nth < messages)).collect::<Vec<_>>());
+        let events = responses.into_iter().flat_map(|response| response.events);
+        let found = events.map(|event| (event.kv.unwrap().key, event.prev_kv.map(|previous| previous.value)));
+        let deleted = (0..keys)
+            .map(|number| (format!("k{number:02}").into(), (keys == KEYS).then(|| value(number).into())));
+        assert!(found.eq(deleted));
+    }
+
+    let client = Client::builder().endpoints([cluster.addr(1)]).build().unwrap();
+    let mut sse = client.watch(WatchOptions { from_revision: Some(revision), ..WatchOptions::default() });
+    assert_eq!(sse.message().await, Ok(WatchMessage::Created { revision: revision - 1 }));
+    let Ok(WatchMessage::Change { revision: found, events }) = sse.message().await else {
+        panic!("no change")
+    };
+    assert_eq!((found, events.len()), (revision, KEYS));
 }

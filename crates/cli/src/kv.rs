@@ -40,9 +40,10 @@ pub(crate) const DEL_HELP: &str = help!(
     "  kvorum del greeting
   kvorum del lock --if-revision 41
   kvorum del --prefix tmp/
+  kvorum del --prefix --chunked events/
 
 Deleting a key that does not exist succeeds: exit code 0, `deleted 0`.
-Deleting several keys prints the command that undoes it, on standard error.
+Deleting several keys at once prints the command that undoes it, on standard error.
 An empty prefix matches every key: that asks for confirmation, or needs --yes without a terminal."
 );
 
@@ -102,12 +103,17 @@ pub struct GetArgs {
 
 /// Arguments of `del`.
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct DelArgs {
     /// The key
     key: OsString,
     /// Delete all keys with the prefix KEY
     #[arg(long, conflicts_with = "condition")]
     prefix: bool,
+    /// With --prefix: delete one page of keys at a time, each at its own revision; this has no limit, but is not
+    /// atomic
+    #[arg(long, requires = "prefix", conflicts_with = "idempotency_key")]
+    chunked: bool,
     /// Skip the confirmation for an empty prefix, which deletes every key
     #[arg(long, short)]
     yes: bool,
@@ -211,8 +217,10 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     if args.prefix && key.is_empty() && !args.yes {
         confirm_deleting_everything(&args.client, &client, io)?;
     }
-    let done = if args.prefix {
-        delete_prefix(&client, &key, args.idempotency_key).await
+    let done = if args.chunked {
+        delete_in_chunks(&client, key.clone()).await
+    } else if args.prefix {
+        delete_range(&client, Range::Prefix(key.clone()), args.idempotency_key).await
     } else {
         let condition = condition(false, args.if_exists, args.if_revision);
         let options = DeleteOptions { condition, idempotency_key: args.idempotency_key };
@@ -228,7 +236,7 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         [&name.to_uppercase(), "DELETED", "REVISION"],
         [&escape(&key), &deleted, &revision],
     )?;
-    if deleted > 1 {
+    if deleted > 1 && !args.chunked {
         args.repeated
             .with_cluster(&args.client.connection, &client)
             .print_undo_hint(&key, revision, false, io)
@@ -259,13 +267,39 @@ pub(crate) fn confirm_deleting_everything(
     }
 }
 
-/// Deletes all keys with `prefix` in one transaction.
-async fn delete_prefix(
+/// Deletes the keys that have `prefix` now, one page at a time.
+async fn delete_in_chunks(client: &Client, prefix: Bytes) -> Result<Deleted, Error> {
+    let mut scan =
+        client.scan(ListOptions { range: Range::Prefix(prefix), keys_only: true, ..ListOptions::default() });
+    let mut total = Deleted { revision: 0, deleted: 0 };
+    while let Some(page) = scan.next_page().await? {
+        let mut chunks = vec![page.as_slice()];
+        while let Some(chunk) = chunks.pop() {
+            let Some((first, last)) = chunk.first().zip(chunk.last()) else { continue };
+            let (start, end) = (Some(first.key.clone()), Some([last.key.as_ref(), &[0]].concat().into()));
+            match delete_range(client, Range::Between { start, end }, None).await {
+                Ok(Deleted { revision, deleted }) => {
+                    total = Deleted { revision, deleted: total.deleted + deleted }
+                }
+                // Even one page can have too many bytes of values.
+                Err(error) if error.code() == "deletion_too_large" && chunk.len() > 1 => {
+                    let (front, back) = chunk.split_at(chunk.len() / 2);
+                    chunks.extend([back, front]);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(Deleted { revision: total.revision.max(scan.revision().unwrap_or_default()), ..total })
+}
+
+/// Deletes the keys of `range` in one transaction.
+async fn delete_range(
     client: &Client,
-    prefix: &Bytes,
+    range: Range,
     idempotency_key: Option<String>,
 ) -> Result<Deleted, Error> {
-    let txn = Txn::new().then(Operation::delete(Range::Prefix(prefix.clone())));
+    let txn = Txn::new().then(Operation::delete(range));
     let options = TxnOptions { idempotency_key, ..TxnOptions::default() };
     let response = client.txn_with(&txn, options).await?;
     let deleted = response.results.iter().map(|result| match result {

@@ -27,8 +27,8 @@ use crate::{Client, Error, Item, Range};
 
 /// Nodes send something every 15 seconds, so a connection that is idle for three times as long is dead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
-/// A revision is sent as one message, and can delete a very large number of keys.
-const MAX_MESSAGE_BYTES: usize = 256 << 20;
+/// A revision is sent as one message, and can delete 2 GiB of values, which it may hold in Base64.
+const MAX_MESSAGE_BYTES: usize = u32::MAX as usize;
 
 /// Options of a watch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

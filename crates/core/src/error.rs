@@ -245,7 +245,7 @@ pub enum Error {
     },
     /// A write would delete too much at once. Not executed.
     #[error(
-        "the request would delete more than {max_keys} keys, or {max_bytes} bytes of keys and values, at once; delete smaller ranges"
+        "the request would delete more than {max_keys} keys, or {max_bytes} bytes, at once; delete them in chunks with `kvorum del --prefix --chunked PREFIX`"
     )]
     DeletionTooLarge {
         /// The maximum number of keys.

@@ -11,6 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
@@ -39,6 +41,17 @@ pub struct LazyWatchResponse {
     length: u32,
     response: WatchResponse,
     events: Box<dyn Iterator<Item = Event> + Send>,
+    /// The events after those.
+    pages: Option<EventPages>,
+}
+
+/// Events that are read page by page.
+pub type EventPages = BoxStream<'static, Result<Vec<Event>, Status>>;
+
+/// Returns the bytes that `event` adds to a response.
+pub fn event_len(event: &Event) -> usize {
+    let length = event.encoded_len();
+    key_len(RESPONSE_EVENTS) + encoded_len_varint(length as u64) + length
 }
 
 impl LazyWatchResponse {
@@ -49,13 +62,17 @@ impl LazyWatchResponse {
         events: Vec<E>,
         to_event: impl Fn(&E) -> Event + Send + 'static,
     ) -> Option<Self> {
-        let event_len = |event: &E| {
-            let length = to_event(event).encoded_len();
-            key_len(RESPONSE_EVENTS) + encoded_len_varint(length as u64) + length
-        };
-        let length = response.encoded_len() + events.iter().map(event_len).sum::<usize>();
+        let length =
+            response.encoded_len() + events.iter().map(|event| event_len(&to_event(event))).sum::<usize>();
         let events = Box::new(events.into_iter().map(move |event| to_event(&event)));
-        Some(Self { length: u32::try_from(length).ok()?, response, events })
+        Some(Self { length: u32::try_from(length).ok()?, response, events, pages: None })
+    }
+
+    /// Like [`Self::new`], for the events of `pages`, whose [`event_len`]s add up to `bytes`. A failure of `pages`
+    /// resets the stream.
+    pub fn paged(response: WatchResponse, bytes: usize, pages: EventPages) -> Option<Self> {
+        let length = u32::try_from(response.encoded_len() + bytes).ok()?;
+        Some(Self { length, response, events: Box::new(std::iter::empty()), pages: Some(pages) })
     }
 }
 
@@ -114,6 +131,14 @@ impl HttpBody for MergedBody {
             if let Some(chunk) = self.chunks.next() {
                 return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
+            if let Some(pages) = &mut self.chunks.pages {
+                match ready!(pages.poll_next_unpin(context)) {
+                    Some(Ok(events)) => self.chunks.events = Some(Box::new(events.into_iter())),
+                    Some(Err(status)) => return Poll::Ready(Some(Err(status))),
+                    None => self.chunks.pages = None,
+                }
+                continue;
+            }
             let polled = Pin::new(&mut self.body).poll_frame(context);
             // The body is pending only after it has yielded all earlier messages.
             if polled.is_pending()
@@ -140,18 +165,19 @@ impl HttpBody for MergedBody {
 struct ChunkEncoder {
     encoded: VecDeque<Bytes>,
     events: Option<Box<dyn Iterator<Item = Event> + Send>>,
+    pages: Option<EventPages>,
 }
 
 impl ChunkEncoder {
-    fn new(LazyWatchResponse { length, response, events }: LazyWatchResponse) -> Self {
+    fn new(LazyWatchResponse { length, response, events, pages }: LazyWatchResponse) -> Self {
         let mut head = BytesMut::new();
         put_prefix(&mut head, length);
         put(&mut head, &response);
-        Self { encoded: VecDeque::from([head.freeze()]), events: Some(events) }
+        Self { encoded: VecDeque::from([head.freeze()]), events: Some(events), pages }
     }
 
     fn is_empty(&self) -> bool {
-        self.encoded.is_empty() && self.events.is_none()
+        self.encoded.is_empty() && self.events.is_none() && self.pages.is_none()
     }
 
     fn next(&mut self) -> Option<Bytes> {

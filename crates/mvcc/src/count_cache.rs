@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use kvorum_core::keyspace::KeySet;
 use parking_lot::Mutex;
 
 use crate::view::Bounds;
@@ -90,6 +91,20 @@ impl CountCache {
             }
             inner.change(key, *change, revision);
         }
+    }
+
+    /// Forgets the spans that overlap `keys`, which a batch deletes without naming each. Call it after
+    /// [`Self::record_changes`], with the same `revision`.
+    pub(super) fn forget(&self, keys: &KeySet, revision: i64) {
+        if keys.is_empty() {
+            return;
+        }
+        let mut inner = self.inner.lock();
+        inner.spans.retain(|start, span| {
+            !keys.contains(start) && keys.next_start(start).is_none_or(|next| next >= span.end)
+        });
+        inner.deltas.clear();
+        (inner.deltas_after, inner.last_changed) = (revision, revision);
     }
 
     /// Starts a count, which lasts until the guard is dropped.

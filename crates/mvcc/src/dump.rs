@@ -103,9 +103,12 @@ impl Dump<'_> {
         mut visit: impl FnMut(DumpedChange) -> Result<(), E>,
     ) -> Result<(), E> {
         let shared = self.view.shared;
-        let mut changes = self.view.db.cursor(shared.family(CHANGES), ALL);
+        let mut changes = self
+            .view
+            .db
+            .cursor(shared.family(CHANGES), self.view.head.changes_after(self.view.head.oldest()));
         let mut reached = self.view.head.oldest();
-        changes.seek(&schema::change_key(reached + 1, 0))?;
+        changes.first()?;
         loop {
             let mut run = ChangeRun::default();
             while let Some((key, value)) = changes.entry()

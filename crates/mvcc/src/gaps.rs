@@ -35,6 +35,11 @@ pub(super) struct Gaps {
 }
 
 impl Gaps {
+    /// Records that `keys` has no live entry any more.
+    pub(super) fn add(&self, keys: &KeyRange) {
+        self.ranges.borrow_mut().add(keys);
+    }
+
     fn max_skipped(&self) -> u64 {
         if self.moves.get() < MANY_MOVES { MAX_SKIPPED } else { MAX_SKIPPED_WHEN_REPEATING }
     }

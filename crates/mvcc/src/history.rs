@@ -207,6 +207,13 @@ impl ChangeRun {
         self.changes.len()
     }
 
+    /// Removes the changes of `revision`, which are the last.
+    pub(super) fn remove_last(&mut self, revision: i64) {
+        let kept = self.changes.partition_point(|change| change.main < revision);
+        self.changes.truncate(kept);
+        self.replaced.truncate(kept);
+    }
+
     /// Returns the changes in order, each with the records that it and the key's next change replaced.
     pub(super) fn into_records(self) -> impl Iterator<Item = ChangeRecords> {
         let Self { changes, replaced } = self;

@@ -90,10 +90,15 @@ impl From<Record> for LazyRecord {
 impl LazyRecord {
     pub(super) fn decode(stored: &[u8]) -> Result<Self, StorageError> {
         let (record, value) = Record::decode(stored).map_err(corrupt_record)?;
-        Ok(match value {
-            StoredValue::Inline(value) => Record { value: Bytes::copy_from_slice(value), ..record }.into(),
-            StoredValue::Separate(length) => Self { record, unread: Some(length) },
-        })
+        Ok(Self::new(record, value))
+    }
+
+    /// Combines a `header` without a value and the stored `value`.
+    pub(super) fn new(header: Record, value: StoredValue<'_>) -> Self {
+        match value {
+            StoredValue::Inline(value) => Record { value: Bytes::copy_from_slice(value), ..header }.into(),
+            StoredValue::Separate(length) => Self { record: header, unread: Some(length) },
+        }
     }
 
     /// Returns the record's metadata. Its value may be missing.

@@ -122,7 +122,13 @@ impl WriteSession<'_> {
         Ok(self.lease_keys_from(id, from, 1)?.pop())
     }
 
-    fn lease_keys_from(&self, id: i64, from: &Bytes, limit: usize) -> Result<Vec<Bytes>, StorageError> {
+    /// Returns up to `limit` keys at or after `from` that are attached to the lease `id` as of this session.
+    pub(super) fn lease_keys_from(
+        &self,
+        id: i64,
+        from: &Bytes,
+        limit: usize,
+    ) -> Result<Vec<Bytes>, StorageError> {
         let swept = self.swept(id).filter(|swept| swept >= from);
         let start = swept.as_deref().map_or(Bound::Included(from.as_ref()), Bound::Excluded);
         let scan = attachments(id, start);
@@ -130,7 +136,10 @@ impl WriteSession<'_> {
         let lease = schema::lease_key(id);
         let added = added.map_while(|added| added.strip_prefix(&lease)).take(limit);
         let mut keys: Vec<_> = added.map(Bytes::copy_from_slice).collect();
-        let is_detached = |stored: &[u8]| self.detached.contains(stored);
+        let is_detached = |stored: &[u8]| {
+            self.detached.contains(stored)
+                || stored.get(ATTACHMENT_PREFIX_BYTES..).is_some_and(|key| self.deleted.contains(key))
+        };
         let stored =
             GapCursor::open(self.shared, LEASE_KEYS, scan, Some(&self.gaps.lease_keys), is_detached)?;
         keys.extend(read_attachments(stored, limit)?);
@@ -189,7 +198,7 @@ pub(super) fn store_attachment(
 }
 
 /// Returns the key of `key`'s attachment to the lease `id` in the index.
-fn index_key(id: i64, key: &[u8]) -> Vec<u8> {
+pub(super) fn index_key(id: i64, key: &[u8]) -> Vec<u8> {
     let mut stored = Vec::with_capacity(ATTACHMENT_PREFIX_BYTES + key.len());
     schema::attachment_key(&mut stored, id, key);
     stored

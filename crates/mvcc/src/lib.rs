@@ -11,6 +11,8 @@
 //!
 //! `docs/design/storage-format.md` describes every stored byte.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kvorum_core::error::{Error, StorageError};
 use kvorum_core::keyspace::KeyRange;
@@ -24,6 +26,8 @@ pub mod engine;
 mod feature_level;
 mod gaps;
 mod history;
+mod large_deletes;
+mod large_revision;
 mod large_values;
 mod lease;
 mod list_changes;
@@ -36,6 +40,7 @@ mod rewind;
 mod salvage;
 mod scan_budget;
 mod schema;
+mod staging;
 mod store;
 mod streamed_range;
 mod txn;
@@ -49,6 +54,8 @@ pub use bulk_load::BulkLoader;
 pub use compaction::{SPAWN, Task};
 pub use dump::{Dump, DumpedChange};
 pub use kvorum_core::keyspace::{KeyValue, Record};
+pub use large_deletes::DeleteLimit;
+pub use large_revision::LargeRevision;
 pub use list_changes::{ChangePage, ChangedKeys, ChangesQuery};
 pub use list_versions::{KeyVersion, Versions, VersionsQuery};
 pub use pinned_view::PinnedView;
@@ -178,16 +185,32 @@ impl Event {
 pub struct RevisionEvents {
     /// The revision.
     pub revision: i64,
-    /// The changes; empty for a revision bump.
+    /// The changes; empty for a revision bump, and if they are in `large`.
     pub events: Vec<Event>,
+    /// The changes, if they are too large for memory.
+    pub large: Option<Arc<LargeRevision>>,
+}
+
+/// Size of the keys and previous records of a revision above which its events are not held in memory.
+const MAX_EVENT_BYTES: usize = 16 << 20;
+
+impl From<LargeRevision> for RevisionEvents {
+    fn from(large: LargeRevision) -> Self {
+        Self { revision: large.revision(), events: Vec::new(), large: Some(Arc::new(large)) }
+    }
 }
 
 impl RevisionEvents {
+    /// Returns the `events` of `revision`, in memory.
+    pub fn new(revision: i64, events: Vec<Event>) -> Self {
+        Self { revision, events, large: None }
+    }
+
     /// Appends an event of `revision` to `revisions`, which must not contain a later one.
     fn append(revisions: &mut Vec<Self>, revision: i64, event: Event) {
         match revisions.last_mut().filter(|last| last.revision == revision) {
             Some(last) => last.events.push(event),
-            None => revisions.push(Self { revision, events: vec![event] }),
+            None => revisions.push(Self::new(revision, vec![event])),
         }
     }
 }

@@ -17,7 +17,7 @@ use std::collections::btree_map::Entry;
 
 use kvorum_core::error::StorageError;
 
-use crate::engine::{Batch, Scan};
+use crate::engine::Batch;
 use crate::lease::store_attachment;
 use crate::schema::{
     self, CHANGES, CURRENT, DEDUP, HEAD_KEY, HISTORY, Head, LEASE_KEYS, LEASES, META, RecordCodec as _,
@@ -48,7 +48,7 @@ impl Store {
         if revision == newest {
             return Ok(());
         }
-        let mut changes = shared.db.cursor(shared.family(CHANGES), after(revision));
+        let mut changes = shared.db.cursor(shared.family(CHANGES), shared.head().changes_after(revision));
         changes.last()?;
         loop {
             let mut undo = UndoBatch::new(self);
@@ -84,7 +84,7 @@ impl Store {
     pub fn keys_changed_since(&self, revision: i64) -> Result<u64, ReadError> {
         let shared = &*self.shared;
         check_readable(&shared.head(), revision)?;
-        let mut changes = shared.db.cursor(shared.family(CHANGES), after(revision));
+        let mut changes = shared.db.cursor(shared.family(CHANGES), shared.head().changes_after(revision));
         changes.first()?;
         let mut keys = 0;
         while let Some((position, value)) = changes.entry() {
@@ -105,16 +105,6 @@ impl Store {
             changes.step()?;
         }
         Ok(keys)
-    }
-}
-
-/// Returns a scan of the changes after `revision` that bypasses the block cache.
-fn after(revision: i64) -> Scan {
-    Scan {
-        start: Some(schema::change_key(revision + 1, 0).to_vec()),
-        end: None,
-        bypass_cache: true,
-        max_skipped: None,
     }
 }
 

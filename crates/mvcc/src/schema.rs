@@ -7,8 +7,8 @@ use kvorum_core::command::{Alarm, AlarmKind};
 use twox_hash::XxHash3_64;
 
 use crate::alarm::Alarms;
-use crate::engine::{ColumnFamilySpec, Workload};
-use crate::{Change, Lease, Record};
+use crate::engine::{ColumnFamilySpec, Scan, Workload};
+use crate::{Change, Event, Lease, Record};
 
 /// The format version of the state directory.
 pub const FORMAT_VERSION: u32 = 1;
@@ -55,6 +55,8 @@ pub(super) const LEASE_CLOCK_KEY: &[u8] = b"lease_clock";
 pub(super) const FEATURE_LEVEL_KEY: &[u8] = b"feature_level";
 /// Metadata key of the active alarms.
 pub(super) const ALARMS_KEY: &[u8] = b"alarms";
+/// Metadata key, with an empty value, that is present while changes above the head may be [staged](super::staging).
+pub(super) const STAGED_KEY: &[u8] = b"staged";
 /// Prefix of the quotas' metadata keys, followed by the quota's own prefix.
 pub(super) const QUOTA_KEY_PREFIX: &[u8] = b"quota/";
 
@@ -83,6 +85,14 @@ impl Head {
     /// Returns the oldest readable revision.
     pub(super) fn oldest(&self) -> i64 {
         self.compacted.max(OLDEST_REVISION)
+    }
+
+    /// Returns a scan of the changes after `revision` that bypasses the block cache. It ends before any that are
+    /// [staged](super::staging).
+    pub(super) fn changes_after(&self, revision: i64) -> Scan {
+        let [start, end] =
+            [revision, self.revision].map(|revision| Some(change_key(revision + 1, 0).to_vec()));
+        Scan { start, end, bypass_cache: true, max_skipped: None }
     }
 
     pub(super) fn encode(&self) -> [u8; HEAD_BYTES] {
@@ -301,6 +311,11 @@ impl<'a> StoredChange<'a> {
                 append(out);
             }
         }
+    }
+
+    /// Returns the approximate memory of its event, without a new value.
+    pub(super) fn event_bytes(&self) -> usize {
+        size_of::<Event>() + self.key.len() + self.replaced.map_or(0, size_with_value)
     }
 
     pub(super) fn decode(value: &'a [u8]) -> Result<Self, DecodeError> {

@@ -20,7 +20,7 @@ use crate::engine::{Batch, ColumnFamily, Db, Wal};
 use crate::quota::{self, Quotas};
 use crate::record_cache::RecordCache;
 use crate::schema::{self, FORMAT_KEY, FORMAT_VERSION, HEAD_KEY, Head};
-use crate::{EngineOptions, MemoryUsage, WriteSession, feature_level};
+use crate::{EngineOptions, MemoryUsage, WriteSession, feature_level, staging};
 
 /// A multi-version store in its own directory. Clones share the store, and the directory is released when the
 /// last one is dropped.
@@ -69,6 +69,7 @@ impl Store {
             Some(head) => head,
             None => initialize(&db)?,
         };
+        staging::discard(&db, head.revision)?;
         let db = Arc::new(db);
         let reclaimer = Reclaimer::start(Arc::clone(&db), head.compacted)?;
         Self::new(db, RecordCache::new(record_cache_bytes), head, Some(reclaimer))

@@ -1,7 +1,7 @@
 //! Transactions: evaluate the compares, choose a branch, and execute it at one revision.
 //!
 //! All compares, including nested ones, are evaluated first. The chosen branches are then validated, and only
-//! then is anything changed. A transaction blocks all other writes, and every replica holds its changes in
+//! then is anything changed. A transaction blocks all other writes, and every replica holds its puts in
 //! memory, so [`TxnLimits`] bounds what it scans, deletes and rewrites. The limits are in keys and bytes, never
 //! time, because all replicas must reject the same transactions (I3). Tombstones cannot be counted, and are
 //! skipped once instead (`gaps.rs`).
@@ -17,14 +17,18 @@ use kvorum_core::command::{DeleteOp, Op, OpOutcome, PutOp, Rejection, Txn, TxnOu
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::{KeyRange, KeySet, RangeRequest};
 
+use crate::large_deletes::DeleteTally;
 use crate::range::{ResponseBudget, Source, eval_compare, read_range};
-use crate::{Extent, KeyValue, OpCounts, ReadError, ScanBudget, WriteSession};
+use crate::{DeleteLimit, Extent, KeyValue, OpCounts, ReadError, ScanBudget, WriteSession};
 
 /// Limits on the work of one command. A command that exceeds them is rejected before anything changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxnLimits {
     /// The total that its deletions may remove.
-    pub removed: Extent,
+    pub removed: DeleteLimit,
+    /// The total that those of them may remove that return the previous records. It is checked in advance, so that
+    /// a client does not lose records that do not fit in the response.
+    pub returned: Extent,
     /// The total that its compares and range reads may scan.
     pub scanned: Extent,
     /// The total bytes of the values that its puts keep, each of which is written again.
@@ -42,8 +46,25 @@ struct Effects<'t> {
     rewritten_bytes: u64,
     /// Bytes of the values that are overwritten, including those.
     overwritten_bytes: u64,
-    deleted_keys: BTreeSet<&'t Bytes>,
-    deleted_ranges: KeySet,
+    deleted: Deletions<'t>,
+    /// The deletions that return the previous records.
+    returned: Deletions<'t>,
+}
+
+/// The keys that several deletions cover.
+#[derive(Default)]
+struct Deletions<'t> {
+    keys: BTreeSet<&'t Bytes>,
+    ranges: KeySet,
+}
+
+impl<'t> Deletions<'t> {
+    fn add(&mut self, keys: &'t KeyRange) {
+        match keys {
+            KeyRange::One(key) => drop(self.keys.insert(key)),
+            KeyRange::From(_) | KeyRange::Between { .. } => self.ranges.add(keys),
+        }
+    }
 }
 
 /// A transaction's steps after all compares are evaluated. Compares always see the state before the
@@ -92,9 +113,16 @@ impl WriteSession<'_> {
                 return Ok(Err(Rejection::RewriteTooLarge { max_bytes }));
             }
         }
-        let mut remaining = limits.removed;
-        if !self.all_deleted(&effects, |key, value| remaining.take(key.len() + value))? {
-            let Extent { keys, bytes } = limits.removed;
+        let mut tally = DeleteTally::new(limits.removed);
+        if !self.all_deleted(&effects.deleted, |key, value| tally.add(key, value))? {
+            return Ok(Err(Rejection::DeletionTooLarge {
+                max_keys: limits.removed.keys,
+                max_bytes: tally.max_bytes(),
+            }));
+        }
+        let mut remaining = limits.returned;
+        if !self.all_deleted(&effects.returned, |key, value| remaining.take(key.len() + value))? {
+            let Extent { keys, bytes } = limits.returned;
             return Ok(Err(Rejection::DeletionTooLarge { max_keys: keys, max_bytes: bytes }));
         }
         if let Some(rejection) = self.txn_quota_rejection(&effects)? {
@@ -144,12 +172,11 @@ impl WriteSession<'_> {
                     Ok(()) => None,
                     Err(error) => Some(rejection(error, limits.scanned)?),
                 },
-                Step::Op(Op::Delete(DeleteOp { keys: KeyRange::One(key), .. })) => {
-                    effects.deleted_keys.insert(key);
-                    None
-                }
                 Step::Op(Op::Delete(delete)) => {
-                    effects.deleted_ranges.add(&delete.keys);
+                    effects.deleted.add(&delete.keys);
+                    if delete.want_previous {
+                        effects.returned.add(&delete.keys);
+                    }
                     None
                 }
                 Step::Op(Op::Txn(_)) => None,
@@ -211,21 +238,21 @@ impl WriteSession<'_> {
         Ok(Some(Rejection::LeaseNotFound { id }))
     }
 
-    /// Returns whether `accept` holds for every key that the transaction deletes and the length of its value.
+    /// Returns whether `accept` holds for every key that `deleted` covers and the length of its value.
     /// Each key is visited once, however many deletions cover it, and the scan stops at the first failure.
     fn all_deleted(
         &mut self,
-        effects: &Effects<'_>,
+        deleted: &Deletions<'_>,
         mut accept: impl FnMut(&[u8], usize) -> bool,
     ) -> Result<bool, StorageError> {
-        for key in effects.deleted_keys.iter().filter(|key| !effects.deleted_ranges.contains(key)) {
+        for key in deleted.keys.iter().filter(|key| !deleted.ranges.contains(key)) {
             if self.value_len(key)?.is_some_and(|value| !accept(key, value)) {
                 return Ok(false);
             }
         }
-        for keys in effects.deleted_ranges.ranges() {
+        for keys in deleted.ranges.ranges() {
             let mut is_accepted = true;
-            let walked = self.walk(&keys, None, false, &ScanBudget::unlimited(), &mut |found| {
+            let walked = self.walk(&keys, None, true, &ScanBudget::unlimited(), &mut |found| {
                 is_accepted = accept(found.key, found.value.len());
                 Ok(if is_accepted { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
             });
@@ -251,7 +278,7 @@ impl WriteSession<'_> {
                 growth.remove(key, before);
             }
         }
-        self.all_deleted(effects, |key, value| {
+        self.all_deleted(&effects.deleted, |key, value| {
             growth.remove(key, value);
             true
         })?;
@@ -323,21 +350,14 @@ impl WriteSession<'_> {
         response_budget: &mut ResponseBudget,
     ) -> Result<OpOutcome, StorageError> {
         self.op_counts().deletes += 1;
-        let keys = self.keys_in(&delete.keys)?;
-        let count = keys.len() as u64;
         let mut previous = Vec::new();
-        for key in keys {
-            if delete.want_previous
-                && wants_responses
-                && let Some(record) = self.get(&key)?
-            {
-                let removed = KeyValue { key: key.clone(), record };
-                if response_budget.take(&removed) {
-                    previous.push(removed);
-                }
-            }
-            self.remove(key)?;
+        if delete.want_previous && wants_responses {
+            // Validation has limited this range, so the scan needs no budget.
+            let request = RangeRequest::new(delete.keys.clone());
+            let found = read_range(self, &request, response_budget, &ScanBudget::unlimited());
+            previous = found.map_err(ReadError::into_storage_error)?.items;
         }
+        let count = self.delete_range(&delete.keys)?;
         Ok(OpOutcome::Deleted { revision: self.revision(), count, previous })
     }
 }

@@ -8,7 +8,6 @@
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
 
-use crate::engine::Scan;
 use crate::history::ChangeRun;
 use crate::schema::{self, CHANGES, StoredChange};
 use crate::view::corrupt_change;
@@ -38,9 +37,7 @@ impl Store {
         let shared = &*self.shared;
         let head = shared.head();
         let mut hash = self.hash_at(head.oldest())?;
-        let start = Some(schema::change_key(head.oldest() + 1, 0).to_vec());
-        let later = Scan { start, end: None, bypass_cache: true, max_skipped: None };
-        let mut cursor = shared.db.cursor(shared.family(CHANGES), later);
+        let mut cursor = shared.db.cursor(shared.family(CHANGES), head.changes_after(head.oldest()));
         cursor.first()?;
         let (mut verified, mut reached, mut scratch) = (0, head.oldest(), Vec::new());
         loop {

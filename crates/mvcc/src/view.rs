@@ -103,7 +103,10 @@ impl Store {
     /// [`ReadError::Compacted`] if the changes at `from` have been compacted.
     pub fn changes(&self, from: i64, limit: usize) -> Result<Vec<Change>, ReadError> {
         let mut changes = Vec::new();
-        self.visit_changes(from, limit, |change, _| changes.push(change))?;
+        self.visit_changes(from, limit, |change, _| {
+            changes.push(change);
+            ControlFlow::Continue(())
+        })?;
         Ok(changes)
     }
 
@@ -111,7 +114,7 @@ impl Store {
         &self,
         from: i64,
         limit: usize,
-        mut visit: impl FnMut(Change, &StoredChange<'_>),
+        mut visit: impl FnMut(Change, &StoredChange<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadError> {
         let shared = &*self.shared;
         let head = shared.head();
@@ -127,7 +130,9 @@ impl Store {
             }
             last = Some(change.main);
             visited += 1;
-            visit(change, &stored);
+            if visit(change, &stored).is_break() {
+                break;
+            }
             cursor.step()?;
         }
         let oldest = shared.head().oldest();
@@ -138,8 +143,9 @@ impl Store {
     }
 
     /// Returns the events from revision `from` on, as whole revisions in order. Stops once it has `limit`
-    /// changes or `max_bytes` of keys and values, but returns at least one revision. Returns none if `from`
-    /// has not been written yet.
+    /// changes or `max_bytes` of keys and values, and before a revision that exceeds both that and
+    /// 16 MiB, which is read as a [`LargeRevision`](crate::LargeRevision). Returns none only if the first is such a
+    /// one, or `from` has not been written yet.
     ///
     /// # Errors
     /// [`ReadError::Compacted`] if the changes at `from` have been compacted.
@@ -152,11 +158,23 @@ impl Store {
         let mut revisions: Vec<RevisionEvents> = Vec::new();
         let mut bytes = 0;
         let mut run = ChangeRun::default();
-        self.visit_changes(from, limit, |change, stored| run.push(change, stored))?;
+        let (mut current, mut current_bytes) = (0, 0);
+        self.visit_changes(from, limit, |change, stored| {
+            if std::mem::replace(&mut current, change.main) != change.main {
+                current_bytes = 0;
+            }
+            current_bytes += stored.event_bytes();
+            if current_bytes > max_bytes.max(crate::MAX_EVENT_BYTES) {
+                run.remove_last(current);
+                return ControlFlow::Break(());
+            }
+            run.push(change, stored);
+            ControlFlow::Continue(())
+        })?;
         for change_records in run.into_records() {
             let change = &change_records.change;
             if change.is_bump() {
-                revisions.push(RevisionEvents { revision: change.main, events: Vec::new() });
+                revisions.push(RevisionEvents::new(change.main, Vec::new()));
                 continue;
             }
             let continues_revision = revisions.last().is_some_and(|last| last.revision == change.main);
@@ -526,7 +544,10 @@ fn entry_bytes((key, stored): Entry<'_>) -> usize {
 }
 
 /// Advances to the first entry at or after `key`.
-fn advance_to(cursor: &mut GapCursor<'_, impl Fn(&[u8]) -> bool>, key: &[u8]) -> Result<(), StorageError> {
+pub(super) fn advance_to(
+    cursor: &mut GapCursor<'_, impl Fn(&[u8]) -> bool>,
+    key: &[u8],
+) -> Result<(), StorageError> {
     for _ in 0..STEPS_BEFORE_SEEK {
         if cursor.key().is_none_or(|here| here >= key) {
             return Ok(());

@@ -9,12 +9,12 @@
 //! but produces no event.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::{Bound, ControlFlow};
+use std::ops::Bound;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
-use kvorum_core::keyspace::KeyRange;
+use kvorum_core::keyspace::{KeyRange, KeySet};
 
 use crate::alarm::Alarms;
 use crate::engine::{Batch, ColumnFamily, Scan};
@@ -25,14 +25,15 @@ use crate::range::{ScanItem, Source, Visitor};
 use crate::schema::{
     self, ChangeKind, HEAD_KEY, Head, LARGE_VALUE_BYTES, RecordCodec as _, StoredChange, StoredValue,
 };
+use crate::staging::Staging;
 use crate::store::{Shared, WriteGuard};
 use crate::view::{Bounds, View, check_readable, corrupt_record};
-use crate::{Event, Lease, LeaseChange, ReadError, Record, RevisionEvents, ScanBudget, history};
+use crate::{
+    Event, Lease, LeaseChange, MAX_EVENT_BYTES, ReadError, Record, RevisionEvents, ScanBudget, history,
+};
 
 /// Maximum capacity preallocated for a batch.
 const MAX_PREALLOCATED_BYTES: usize = 4 << 20;
-/// Maximum bytes of replaced values that a batch keeps for watch events.
-const MAX_EVENT_BYTES: usize = 16 << 20;
 
 /// The result of a put.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,12 +94,16 @@ pub struct WriteSession<'a> {
     start_revision: i64,
     /// Bytes of the records written.
     written_bytes: usize,
-    /// Bytes of replaced values kept for events.
+    /// Bytes of replaced records kept for events.
     event_bytes: usize,
     /// The existing keys that were read or written, with their current records.
-    records: BTreeMap<Bytes, LazyRecord>,
+    pub(super) records: BTreeMap<Bytes, LazyRecord>,
     /// The keys that were deleted or found absent. They are kept apart so that scans do not step over them.
-    absent: BTreeSet<Bytes>,
+    pub(super) absent: BTreeSet<Bytes>,
+    /// The ranges whose stored records are all deleted. Those that were put again since are in `records`.
+    pub(super) deleted: KeySet,
+    /// Declared before the write guard, because dropping it may write.
+    staging: Staging<'a>,
     pub(super) gaps: SessionGaps,
     /// Dedup entries that were set or removed. Each is added to the batch once, at commit.
     dedup: BTreeMap<Bytes, Option<Bytes>>,
@@ -150,7 +155,7 @@ struct SharedRevision {
 }
 
 pub(super) struct Families<'a> {
-    current: ColumnFamily<'a>,
+    pub(super) current: ColumnFamily<'a>,
     history: ColumnFamily<'a>,
     changes: ColumnFamily<'a>,
     values: ColumnFamily<'a>,
@@ -182,6 +187,8 @@ impl<'a> WriteSession<'a> {
             event_bytes: 0,
             records: BTreeMap::new(),
             absent: BTreeSet::new(),
+            deleted: KeySet::default(),
+            staging: Staging::new(shared),
             gaps: SessionGaps::default(),
             dedup: BTreeMap::new(),
             dedup_bytes: 0,
@@ -309,9 +316,15 @@ impl<'a> WriteSession<'a> {
     /// Deletes `key` without counting an operation, because a range deletion counts only once.
     pub(super) fn remove(&mut self, key: Bytes) -> Result<Option<i64>, StorageError> {
         let Some(previous) = self.peek(&key)? else { return Ok(None) };
-        self.change(ChangeKind::Delete, &key, Some(&previous), None)?;
-        self.set_record(key, None);
+        self.remove_record(key, &previous)?;
         Ok(Some(self.head.revision))
+    }
+
+    /// Deletes `key`, whose current record is `previous`.
+    pub(super) fn remove_record(&mut self, key: Bytes, previous: &LazyRecord) -> Result<(), StorageError> {
+        self.change(ChangeKind::Delete, &key, Some(previous), None)?;
+        self.set_record(key, None);
+        Ok(())
     }
 
     /// Compacts the revisions below `revision`. Their data is reclaimed after the batch is committed.
@@ -349,7 +362,7 @@ impl<'a> WriteSession<'a> {
         self.change(ChangeKind::Delete, &Bytes::new(), None, None)?;
         self.head.compacted = revision;
         if let Some(revisions) = &mut events {
-            revisions.push(RevisionEvents { revision, events: Vec::new() });
+            revisions.push(RevisionEvents::new(revision, Vec::new()));
         }
         self.committed.revisions = events;
         Ok(true)
@@ -367,8 +380,29 @@ impl<'a> WriteSession<'a> {
         self.committed.revisions.get_or_insert_default();
     }
 
-    /// Adds one change to the batch and to the hash chain.
+    /// Adds one change to the batch and to the hash chain, and updates the indexes of the current keys.
     fn change(
+        &mut self,
+        kind: ChangeKind,
+        key: &Bytes,
+        previous: Option<&LazyRecord>,
+        record: Option<&Record>,
+    ) -> Result<(), StorageError> {
+        self.log_change(kind, key, previous, record)?;
+        // A new record is written at commit.
+        if record.is_none() {
+            self.batch.delete(self.families.current, key);
+        }
+        if previous.is_some() != record.is_some() {
+            self.created.push((key.clone(), if record.is_some() { 1 } else { -1 }));
+        }
+        let lease_before = previous.map_or(0, |previous| previous.header().lease);
+        self.move_attachment(key, lease_before, record.map_or(0, |record| record.lease));
+        Ok(())
+    }
+
+    /// Adds one change to the change log, the history, the hash chain and the quotas.
+    pub(super) fn log_change(
         &mut self,
         kind: ChangeKind,
         key: &Bytes,
@@ -385,15 +419,11 @@ impl<'a> WriteSession<'a> {
         }
         let scratch = &mut self.scratch;
         let hash = schema::next_hash(scratch, self.head.hash, (revision, sub), key, record);
-        match record {
-            // The record itself is written at commit.
-            Some(record) => {
-                self.written_bytes += key.len() + record.value.len();
-                if record.value.len() >= LARGE_VALUE_BYTES {
-                    self.batch.put(self.families.values, &schema::value_key(revision, key), &record.value);
-                }
+        if let Some(record) = record {
+            self.written_bytes += key.len() + record.value.len();
+            if record.value.len() >= LARGE_VALUE_BYTES {
+                self.batch.put(self.families.values, &schema::value_key(revision, key), &record.value);
             }
-            None => self.batch.delete(self.families.current, key),
         }
         scratch.clear();
         let replaced = previous.map(|previous| {
@@ -402,24 +432,26 @@ impl<'a> WriteSession<'a> {
             }
         });
         StoredChange::encode(scratch, kind, hash, key, replaced);
-        self.batch.put(self.families.changes, &schema::change_key(revision, sub), scratch);
+        let is_committed =
+            previous.is_some_and(|previous| previous.header().mod_revision <= self.start_revision);
+        let batch = if record.is_none() && is_committed {
+            self.staging.batch(&mut self.batch)?
+        } else {
+            &mut self.batch
+        };
+        batch.put(self.families.changes, &schema::change_key(revision, sub), scratch);
         if previous.is_some_and(|previous| history::is_indexed(kind, sub, previous.header())) {
             scratch.clear();
             schema::history_key(scratch, key, revision);
             // If the command changed the key more than once, its first change holds the old record, so the
             // search must start at 0.
             let search_from = if is_same_command { 0 } else { sub };
-            self.batch.put(self.families.history, scratch, &search_from.to_le_bytes());
+            batch.put(self.families.history, scratch, &search_from.to_le_bytes());
         }
         self.head = Head { revision, hash, ..self.head };
         if let Some(shared_revision) = &mut self.shared_revision {
             shared_revision.changes += 1;
         }
-        if previous.is_some() != record.is_some() {
-            self.created.push((key.clone(), if record.is_some() { 1 } else { -1 }));
-        }
-        let lease_before = previous.map_or(0, |previous| previous.header().lease);
-        self.move_attachment(key, lease_before, record.map_or(0, |record| record.lease));
         let length_before = previous.map(|previous| previous.value().len());
         self.quotas.count(key, length_before, record.map(|record| record.value.len()));
         Ok(())
@@ -436,7 +468,8 @@ impl<'a> WriteSession<'a> {
         record: Option<&Record>,
     ) -> Result<(), StorageError> {
         let Some(revisions) = &mut self.committed.revisions else { return Ok(()) };
-        self.event_bytes += previous.map_or(0, |previous| previous.value().len());
+        self.event_bytes +=
+            previous.map_or(0, |previous| size_of::<Event>() + key.len() + previous.value().len());
         if self.event_bytes > MAX_EVENT_BYTES {
             self.committed.revisions = None;
             return Ok(());
@@ -461,6 +494,9 @@ impl<'a> WriteSession<'a> {
     }
 
     fn stored(&self, key: &[u8]) -> Result<Option<LazyRecord>, StorageError> {
+        if self.deleted.contains(key) {
+            return Ok(None);
+        }
         // This is the only writer, so the cache matches the database.
         if let Some(record) = self.shared.record_cache.get(key) {
             return Ok(Some(record.into()));
@@ -599,6 +635,7 @@ impl<'a> WriteSession<'a> {
         if self.is_untouched() {
             return Ok(Committed { op_counts: self.committed.op_counts, ..Committed::default() });
         }
+        self.staging.finish(&mut self.batch)?;
         self.add_in_order();
         self.batch.put(self.families.meta, HEAD_KEY, &self.head.encode());
         // Overestimate: unused capacity costs nothing, but a batch that outgrows its capacity is copied.
@@ -607,6 +644,7 @@ impl<'a> WriteSession<'a> {
         let records = self.records.into_iter().map(|(key, record)| (key, Some(record)));
         self.shared.record_cache.update(records.chain(self.absent.into_iter().map(|key| (key, None))));
         self.shared.counts.record_changes(self.head.revision, &self.created);
+        self.shared.counts.forget(&self.deleted, self.head.revision);
         self.shared.commit(self.batch, self.head, self.alarms, self.quotas.into_changed())?;
         if let Some(level) = self.feature_level {
             self.shared.feature_level.store(level, Ordering::Release);
@@ -645,20 +683,6 @@ impl Source for WriteSession<'_> {
 }
 
 impl WriteSession<'_> {
-    /// Returns the current keys of a range, in order.
-    pub(super) fn keys_in(&mut self, range: &KeyRange) -> Result<Vec<Bytes>, StorageError> {
-        if let KeyRange::One(key) = range {
-            return Ok(self.get_lazy(key)?.map(|_| key.clone()).into_iter().collect());
-        }
-        let mut keys = Vec::new();
-        let collected = self.walk(range, None, false, &ScanBudget::unlimited(), &mut |found| {
-            keys.push(Bytes::copy_from_slice(found.key));
-            Ok(ControlFlow::Continue(()))
-        });
-        collected.map_err(ReadError::into_storage_error)?;
-        Ok(keys)
-    }
-
     /// Scans the stored records merged with the session's changes.
     ///
     /// Only existing keys are charged to the budget. The number of tombstones, and of keys that the session
@@ -672,7 +696,8 @@ impl WriteSession<'_> {
         let upper = bounds.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let mut changed = self.records.range((Bound::Included(bounds.start.clone()), upper)).peekable();
         // If a deleted key is put again, its stored record is still irrelevant, so the gap remains valid.
-        let (gaps, is_deleted) = (Some(&self.gaps.current), |key: &[u8]| self.absent.contains(key));
+        let (gaps, is_deleted) =
+            (Some(&self.gaps.current), |key: &[u8]| self.absent.contains(key) || self.deleted.contains(key));
         let mut stored = GapCursor::open(self.shared, schema::CURRENT, bounds.scan(), gaps, is_deleted)?;
         loop {
             // The session's record takes precedence over the stored one.

@@ -283,7 +283,9 @@ impl ClientTransport for DirectClient {
                         let records = events.iter().filter_map(WatchEvent::record);
                         records.for_each(|found| on_value(record(found).value));
                     }
-                    WatchMessage::Canceled { .. } | WatchMessage::Closed => return,
+                    WatchMessage::LargeRevision { .. }
+                    | WatchMessage::Canceled { .. }
+                    | WatchMessage::Closed => return,
                     WatchMessage::Created { .. } | WatchMessage::Progress { .. } => {}
                 }
             }

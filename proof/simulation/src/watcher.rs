@@ -143,6 +143,7 @@ impl Watcher {
                 }
                 false
             }
+            WatchMessage::LargeRevision { .. } => unreachable!("the workload writes no large revision"),
             WatchMessage::Closed => false,
         }
     }

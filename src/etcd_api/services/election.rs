@@ -166,16 +166,23 @@ impl Observer {
                 WatchTarget::Candidates(session) => (session, false),
                 WatchTarget::Leader(session) => (session, true),
             };
-            match session.next().await {
-                WatchMessage::Events { events, .. } if has_leader => self.on_leader_events(&events),
-                WatchMessage::Events { events, .. } => {
-                    self.on_candidate_events(&events)
-                        .await
-                        .map_err(|error| wait_queue::watch_error_status(&error))?;
+            let events = match session.next().await {
+                WatchMessage::Events { events, .. } => events,
+                // Only the first event matters: the leader's key has one per revision, and the first candidate wins.
+                WatchMessage::LargeRevision { mut events, .. } => events.next().await?.unwrap_or_default().0,
+                WatchMessage::Canceled { .. } => {
+                    self.target = WatchTarget::Nothing;
+                    continue;
                 }
-                WatchMessage::Canceled { .. } => self.target = WatchTarget::Nothing,
-                WatchMessage::Created { .. } | WatchMessage::Progress { .. } => {}
+                WatchMessage::Created { .. } | WatchMessage::Progress { .. } => continue,
                 WatchMessage::Closed => return Err(grpc_status::stopped()),
+            };
+            if has_leader {
+                self.on_leader_events(&events);
+            } else {
+                self.on_candidate_events(&events)
+                    .await
+                    .map_err(|error| wait_queue::watch_error_status(&error))?;
             }
         }
     }

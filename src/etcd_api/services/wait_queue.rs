@@ -321,7 +321,9 @@ impl QueuePosition {
         }
         loop {
             match session.next().await {
-                WatchMessage::Events { .. } | WatchMessage::Canceled { .. } => return Ok(()),
+                WatchMessage::Events { .. }
+                | WatchMessage::LargeRevision { .. }
+                | WatchMessage::Canceled { .. } => return Ok(()),
                 WatchMessage::Created { .. } | WatchMessage::Progress { .. } => {}
                 WatchMessage::Closed => return Err(grpc_status::stopped()),
             }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::task::{self, Poll};
 
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{TryStreamExt as _, stream};
 use kvorum_etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use kvorum_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use kvorum_etcd_proto::etcdserverpb::watch_server::{Watch, WatchServer};
 use kvorum_etcd_proto::mvccpb::event::EventType;
-use kvorum_etcd_proto::watch_encoding::{LazyWatchResponse, SideChannel};
+use kvorum_etcd_proto::watch_encoding::{LazyWatchResponse, SideChannel, event_len};
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, BoxStream, Service as TowerService, http};
@@ -23,12 +23,13 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::context::{Reply, Services};
 use super::{Context, convert, require_leader};
+use crate::error::Error;
 use crate::etcd_api::grpc::interceptor::requires_leader;
 use crate::grpc_status;
 use crate::keyspace::{KeyRange, KeyValue, Record};
 use crate::mvcc::ChangeKind;
 use crate::service::{WatchCallError, Watches};
-use crate::watch::{CancelReason, CreateWatchError, WatchEvent, WatchMessage, WatchRequest};
+use crate::watch::{CancelReason, CreateWatchError, EventPages, WatchEvent, WatchMessage, WatchRequest};
 
 /// The watch id in responses about a watcher that was not created.
 const NO_WATCHER: i64 = -1;
@@ -126,17 +127,68 @@ impl WatchStreamState {
             };
             match message {
                 WatchMessage::Events { id, revision, events, more } if is_large(&events) => {
-                    let response = pb::WatchResponse { fragment: more, ..self.empty_response(id, revision) };
-                    let changes = LazyWatchResponse::new(response, events, event);
-                    self.aside.send(changes.ok_or_else(revision_too_large)?).await;
+                    self.send_lazily(id, revision, events, more).await?;
                 }
-                message @ (WatchMessage::Created { .. }
-                | WatchMessage::Events { .. }
-                | WatchMessage::Progress { .. }
-                | WatchMessage::Canceled { .. }
-                | WatchMessage::Closed) => return self.response(message),
+                WatchMessage::LargeRevision { id, revision, events } => {
+                    Box::pin(self.send_pages(id, revision, events)).await?;
+                }
+                WatchMessage::Created { id, revision } => {
+                    return Ok(pb::WatchResponse { created: true, ..self.empty_response(id, revision) });
+                }
+                WatchMessage::Events { id, revision, events, more } => {
+                    let events = events.iter().map(event).collect();
+                    return Ok(pb::WatchResponse {
+                        fragment: more,
+                        events,
+                        ..self.empty_response(id, revision)
+                    });
+                }
+                // The hub uses the same id as etcd for "all watchers".
+                WatchMessage::Progress { id, revision } => return Ok(self.empty_response(id, revision)),
+                WatchMessage::Canceled { id, revision, reason } => {
+                    return Ok(self.canceled_response(id, revision, reason));
+                }
+                WatchMessage::Closed => return Err(grpc_status::stopped()),
             }
         }
+    }
+
+    /// Sends a response that is encoded as the client reads it.
+    async fn send_lazily(
+        &mut self,
+        id: i64,
+        revision: i64,
+        events: Vec<WatchEvent>,
+        more: bool,
+    ) -> Result<(), Status> {
+        let response = pb::WatchResponse { fragment: more, ..self.empty_response(id, revision) };
+        self.aside
+            .send(LazyWatchResponse::new(response, events, event).ok_or_else(revision_too_large)?)
+            .await;
+        Ok(())
+    }
+
+    /// Sends a revision that is read from disk as the client reads it: as fragments if it has asked for them, and
+    /// otherwise as one message, whose length takes a pass of its own.
+    async fn send_pages(&mut self, id: i64, revision: i64, mut pages: EventPages) -> Result<(), Status> {
+        // etcd's Go client opens a new stream after this status, as long as its text is not "no leader".
+        let unavailable = |error: Error| Status::unavailable(format!("etcdserver: {error}"));
+        if pages.allows_fragments() {
+            while let Some((events, more)) = pages.next().await.map_err(unavailable)? {
+                self.send_lazily(id, revision, events, more).await?;
+            }
+            return Ok(());
+        }
+        let bytes = pages.measure(|found| event_len(&event(found))).await.map_err(unavailable)?;
+        if bytes > 0 {
+            let pages = stream::try_unfold(pages, async |mut pages| {
+                Ok(pages.next().await?.map(|(events, _)| (events.iter().map(event).collect(), pages)))
+            });
+            let pages = Box::pin(pages.map_err(unavailable));
+            let response = LazyWatchResponse::paged(self.empty_response(id, revision), bytes, pages);
+            self.aside.send(response.ok_or_else(revision_too_large)?).await;
+        }
+        Ok(())
     }
 
     /// Handles a request. Returns a response only if the hub will not send one.
@@ -187,33 +239,19 @@ impl WatchStreamState {
         pb::WatchResponse { header, watch_id, ..pb::WatchResponse::default() }
     }
 
-    fn response(&self, message: WatchMessage) -> Result<pb::WatchResponse, Status> {
-        let base = |id, revision| self.empty_response(id, revision);
-        Ok(match message {
-            WatchMessage::Created { id, revision } => {
-                pb::WatchResponse { created: true, ..base(id, revision) }
-            }
-            WatchMessage::Events { id, revision, events, more } => pb::WatchResponse {
-                fragment: more,
-                events: events.iter().map(event).collect(),
-                ..base(id, revision)
+    fn canceled_response(&self, id: i64, revision: i64, reason: CancelReason) -> pb::WatchResponse {
+        pb::WatchResponse {
+            canceled: true,
+            compact_revision: match reason {
+                CancelReason::ByClient | CancelReason::Forbidden(_) => 0,
+                CancelReason::Compacted { compacted } => compacted,
             },
-            // The hub uses the same id as etcd for "all watchers".
-            WatchMessage::Progress { id, revision } => base(id, revision),
-            WatchMessage::Canceled { id, revision, reason } => pb::WatchResponse {
-                canceled: true,
-                compact_revision: match reason {
-                    CancelReason::ByClient | CancelReason::Forbidden(_) => 0,
-                    CancelReason::Compacted { compacted } => compacted,
-                },
-                cancel_reason: match reason {
-                    CancelReason::ByClient | CancelReason::Compacted { .. } => String::new(),
-                    CancelReason::Forbidden(error) => go_error_text(&grpc_status::from_error(&error.into())),
-                },
-                ..base(id, revision)
+            cancel_reason: match reason {
+                CancelReason::ByClient | CancelReason::Compacted { .. } => String::new(),
+                CancelReason::Forbidden(error) => go_error_text(&grpc_status::from_error(&error.into())),
             },
-            WatchMessage::Closed => return Err(grpc_status::stopped()),
-        })
+            ..self.empty_response(id, revision)
+        }
     }
 }
 

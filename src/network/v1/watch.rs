@@ -31,7 +31,7 @@ use crate::network::http::request::HttpRequestContext;
 use crate::network::http::streaming_body;
 use crate::overload_limit::LimitKind;
 use crate::service::{Connectivity, Consistency, WatchCallError, Watches};
-use crate::watch::{CancelReason, CreateWatchError, WatchMessage, WatchRequest};
+use crate::watch::{CancelReason, CreateWatchError, EventPages, WatchMessage, WatchRequest};
 
 /// Idle time after which a comment is sent, so that proxies keep the connection open.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -192,6 +192,7 @@ async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError
     let watch_stream = WatchStream {
         session,
         next,
+        pages: None,
         changes: ChangeEncoder::after(from - 1),
         finished: false,
         leader_lost: Box::pin(ctx.connectivity_lost(Connectivity::Leaderless)),
@@ -217,6 +218,8 @@ struct WatchStream {
     session: Watches,
     /// A message already taken from the session.
     next: Option<WatchMessage>,
+    /// The unread events of a large revision.
+    pages: Option<EventPages>,
     changes: ChangeEncoder,
     finished: bool,
     /// Completes when this node has lost its leader and may miss changes.
@@ -244,6 +247,14 @@ impl WatchStream {
             }
             if self.finished {
                 return None;
+            }
+            if let Some(pages) = &mut self.pages {
+                match pages.next().await {
+                    Ok(Some((events, more))) => self.changes.add(events, more),
+                    Ok(None) => self.pages = None,
+                    Err(error) => return Some(self.end(error)),
+                }
+                continue;
             }
             let message = if let Some(message) = self.next.take() {
                 message
@@ -278,6 +289,10 @@ impl WatchStream {
             WatchMessage::Created { id: _, revision: _ } => None,
             WatchMessage::Events { id: _, revision: _, events, more } => {
                 self.changes.add(events, more);
+                None
+            }
+            WatchMessage::LargeRevision { events, .. } => {
+                self.pages = Some(events);
                 None
             }
             WatchMessage::Progress { id: _, revision } => {

@@ -171,7 +171,9 @@ impl Watches {
                 self.session.request_progress();
                 None
             }
-            WatchMessage::Events { id, .. } | WatchMessage::Progress { id, .. }
+            WatchMessage::Events { id, .. }
+            | WatchMessage::LargeRevision { id, .. }
+            | WatchMessage::Progress { id, .. }
                 if self.forbidden.contains_key(&id) =>
             {
                 None
@@ -182,6 +184,7 @@ impl Watches {
             }
             message @ (WatchMessage::Created { .. }
             | WatchMessage::Events { .. }
+            | WatchMessage::LargeRevision { .. }
             | WatchMessage::Progress { .. }
             | WatchMessage::Closed) => Some(message),
         }

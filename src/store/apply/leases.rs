@@ -1,16 +1,17 @@
 //! Applies lease commands: grant, renew, revoke, and lease clock ticks.
 
+use super::MAX_REMOVAL;
 use crate::command::{AlarmKind, OutcomeResult, Rejection};
 use crate::error::StorageError;
-use crate::mvcc::{Lease, WriteSession};
+use crate::mvcc::{DeleteLimit, Lease, WriteSession};
 use crate::store::lease_table::expiry;
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
-/// Maximum number of lease keys that one command deletes, so that a lease with a million keys never stalls
-/// other writes. A lease within this limit loses all its keys at one revision.
+/// Maximum number of lease keys that one command deletes, so that expiring many leases does not stall other writes.
+/// A single lease may have more: it loses all its keys at one revision if they are within [`MAX_REMOVAL`].
 pub(super) const MAX_KEYS_REVOKED: usize = 1_000;
-/// Number of keys deleted from a larger lease each time a command names it.
+/// Number of keys deleted from a lease beyond that limit each time a command names it.
 pub const KEYS_PER_REVOKE_STEP: usize = 100;
 /// Maximum number of leases that one command expires, also to avoid stalling other writes.
 pub const MAX_LEASES_EXPIRED: usize = 500;
@@ -37,17 +38,21 @@ pub fn granted(id: i64, ttl: i64, clock: u64) -> Lease {
     Lease { id, ttl, expires_at: expiry(clock, ttl), ending: false }
 }
 
-pub(super) fn revoke(session: &mut WriteSession<'_>, id: i64) -> Result<OutcomeResult, StorageError> {
+pub(super) fn revoke(
+    session: &mut WriteSession<'_>,
+    id: i64,
+    max: DeleteLimit,
+) -> Result<OutcomeResult, StorageError> {
     let Some(lease) = session.lease(id)? else {
         return Ok(OutcomeResult::Rejected(Rejection::LeaseNotFound { id }));
     };
-    let revocation = revoke_lease(session, lease, MAX_KEYS_REVOKED)?;
+    let revocation = revoke_lease(session, lease, MAX_KEYS_REVOKED, max)?;
     Ok(OutcomeResult::LeaseRevoked { more: !matches!(revocation, Revocation::Complete { .. }) })
 }
 
 /// Progress of a lease revocation.
 enum Revocation {
-    /// The lease and its `keys` remaining keys are deleted.
+    /// The lease and its remaining keys are deleted, which takes `keys` of the budget.
     Complete { keys: usize },
     /// The lease has expired or been revoked, and `keys` keys are deleted, but more remain.
     Partial { keys: usize },
@@ -55,12 +60,13 @@ enum Revocation {
     Deferred,
 }
 
-/// Revokes a lease and deletes its keys at one revision, if there are at most `budget`. If there are more
-/// than any command may delete, marks the lease as `ending` and deletes one batch of them.
+/// Revokes a lease and deletes its keys at one revision, if there are at most `budget` or the command has
+/// deleted nothing yet. If they exceed `max`, marks the lease as `ending` and deletes one batch of them.
 fn revoke_lease(
     session: &mut WriteSession<'_>,
     lease: Lease,
     budget: usize,
+    max: DeleteLimit,
 ) -> Result<Revocation, StorageError> {
     let limit = if lease.ending { budget.min(KEYS_PER_REVOKE_STEP) } else { budget };
     let mut keys = session.lease_keys(lease.id, limit.saturating_add(1))?;
@@ -68,6 +74,10 @@ fn revoke_lease(
     if !is_last {
         if !lease.ending && budget < MAX_KEYS_REVOKED {
             return Ok(Revocation::Deferred);
+        }
+        if !lease.ending && session.delete_lease_keys(lease.id, max)? {
+            session.remove_lease(lease.id);
+            return Ok(Revocation::Complete { keys: budget });
         }
         keys.truncate(limit.min(KEYS_PER_REVOKE_STEP));
     }
@@ -133,7 +143,7 @@ pub(super) fn tick(
         // A renewal earlier in the log takes precedence.
         let due = session.lease(*id)?.filter(|lease| lease.ending || lease.expires_at <= clock || is_deposed);
         let Some(lease) = due else { continue };
-        match revoke_lease(session, lease, budget)? {
+        match revoke_lease(session, lease, budget, MAX_REMOVAL)? {
             Revocation::Complete { keys } | Revocation::Partial { keys } => budget -= keys,
             Revocation::Deferred => break,
         }

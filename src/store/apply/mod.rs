@@ -32,16 +32,18 @@ use crate::command::{
 };
 use crate::error::StorageError;
 use crate::mutants::Mutant;
-use crate::mvcc::{Extent, ReadError, ResponseBudget, TxnLimits, WriteSession};
+use crate::mvcc::{DeleteLimit, Extent, ReadError, ResponseBudget, TxnLimits, WriteSession};
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
 /// Maximum bytes of items in a response that is built in memory: everything that a transaction reads, overwrites
 /// and deletes. etcd has no such limit; here it keeps a careless transaction from exhausting memory.
 pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// Maximum that one command may delete, because every replica holds all of it in one in-memory batch. Not
-/// configurable: all replicas must reject the same commands.
-const MAX_REMOVAL: Extent = Extent { keys: 100_000, bytes: 64 << 20 };
+/// Maximum that one command may delete at one revision, because it blocks apply for seconds. Not configurable: all
+/// replicas must reject the same commands.
+const MAX_REMOVAL: DeleteLimit = DeleteLimit { keys: 1 << 20, key_bytes: 256 << 20, value_bytes: 2 << 30 };
+/// Maximum that the deletions of one command may remove if they return the previous records.
+const MAX_RETURNED: Extent = Extent { keys: 100_000, bytes: MAX_RESPONSE_BYTES as u64 };
 /// Maximum that the compares and range reads of one command may scan, because they block apply. It counts
 /// keys instead of time, since all replicas must reject the same commands.
 const MAX_SCAN: Extent = Extent { keys: 1_000_000, bytes: 1 << 30 };
@@ -53,6 +55,7 @@ const MAX_REWRITTEN_BYTES: u64 = 64 << 20;
 const MAX_OVERWRITTEN_BYTES: u64 = 256 << 20;
 const TXN_LIMITS: TxnLimits = TxnLimits {
     removed: MAX_REMOVAL,
+    returned: MAX_RETURNED,
     scanned: MAX_SCAN,
     rewritten_bytes: MAX_REWRITTEN_BYTES,
     overwritten_bytes: MAX_OVERWRITTEN_BYTES,
@@ -194,7 +197,7 @@ fn execute(
         },
         Write::Compact { revision } => compact(session, *revision)?,
         Write::LeaseGrant { id, ttl } => grant(session, *id, *ttl)?,
-        Write::LeaseRevoke { id } => revoke(session, *id)?,
+        Write::LeaseRevoke { id } => revoke(session, *id, MAX_REMOVAL)?,
         Write::LeaseRenew { ids } => renew(session, ids)?,
         Write::LeaseTick { term, clock, expired } => {
             let is_deposed = *term != context.term;

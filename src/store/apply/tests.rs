@@ -139,6 +139,34 @@ fn idempotent(token: &'static str, now: u64, lifetime: u64, command: Command) ->
 }
 
 #[test]
+fn disk_space_of_a_large_range_delete_is_reclaimed_without_further_writes() {
+    let machine = Machine::new();
+    let noise = |key: u64| {
+        (0..100_u64).flat_map(move |word| {
+            twox_hash::XxHash3_64::oneshot_with_seed(key, &word.to_le_bytes()).to_le_bytes()
+        })
+    };
+    let mut session = machine.store().begin();
+    for key in 0..20_480 {
+        session.put(format!("{key:05}").into(), noise(key).collect(), 0).unwrap();
+    }
+    session.commit().unwrap();
+    machine.store().flush().unwrap();
+    let before = machine.store().disk_bytes();
+    let all = crate::command::DeleteOp { keys: crate::keyspace::KeyRange::all(), want_previous: false };
+    machine.run(&Command::new(Write::Txn(crate::command::Txn::from_op(Op::Delete(all)))));
+    let revision = machine.put("later", "v").revision;
+    machine.run(&Command::new(Write::Compact { revision }));
+    for _ in 0..6_000 {
+        if machine.store().kept_bytes(None) < before / 4 && machine.store().disk_bytes() < before / 4 {
+            return;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    panic!("{} of {before} bytes are still on disk", machine.store().disk_bytes());
+}
+
+#[test]
 fn put_and_delete_advance_revision_and_version() {
     let machine = Machine::new();
     assert_eq!(machine.put("k", "1"), outcome(2, set(true, 1)));

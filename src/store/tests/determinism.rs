@@ -288,20 +288,28 @@ async fn available_entries_are_batched_up_to_limits() {
 }
 
 #[tokio::test]
-async fn large_deletion_ends_batch() {
+async fn deletions_end_batch_unless_they_are_staged() {
+    // The changes of many small deletions fill a batch. Those of a single large one are written ahead of it.
+    assert_eq!([batches_to_delete_all(36).await, batches_to_delete_all(1).await], [2, 1]);
+}
+
+/// Returns the number of batches that `deletions` range deletes of 18 MB in total take, between other writes.
+async fn batches_to_delete_all(deletions: u64) -> u64 {
     const KEYS: u64 = 18_000;
     let node = Node::new();
     let batches = || node.store.counters().batches.read().count();
     // Keep the values small: a delete only stores a reference to a larger one.
-    let put = |index: u64| normal(index, &Command::put(index.to_string(), vec![0; 1_000]));
+    let put =
+        |index: u64| normal(index, &Command::put(format!("{}/{index}", index % deletions), vec![0; 1_000]));
     apply(&node.store, (0..KEYS).map(put)).await;
     let before = batches();
-    let all = Op::Delete(DeleteOp { keys: KeyRange::all(), want_previous: false });
-    let deletion = Command::new(Write::Txn(Txn::from_op(all)));
-    let small = |index| normal(index, &Command::put("small", "value"));
-    let deletion = normal(KEYS + 1, &deletion);
-    apply(&node.store, [small(KEYS), deletion, small(KEYS + 2), small(KEYS + 3)]).await;
-    assert_eq!(batches() - before, 2);
+    let deletion = |number| {
+        let keys = KeyRange::prefix(format!("{number}/"));
+        Command::new(Write::Txn(Txn::from_op(Op::Delete(DeleteOp { keys, want_previous: false }))))
+    };
+    let small = || Command::put("small", "value");
+    let commands = [small()].into_iter().chain((0..deletions).map(deletion)).chain([small(), small()]);
+    apply(&node.store, (KEYS..).zip(commands).map(|(index, command)| normal(index, &command))).await;
     let left = node
         .store
         .store()
@@ -313,6 +321,7 @@ async fn large_deletion_ends_batch() {
         .unwrap()
         .1;
     assert_eq!(left.count, 1);
+    batches() - before
 }
 
 #[tokio::test]

@@ -31,7 +31,9 @@ async fn read(session: &mut WatchSession, received: &mut Vec<Received>) -> Optio
             WatchMessage::Canceled { reason: CancelReason::Compacted { compacted }, .. } => {
                 return Some(compacted);
             }
-            message @ (WatchMessage::Canceled { .. } | WatchMessage::Closed) => panic!("{message:?}"),
+            message @ (WatchMessage::LargeRevision { .. }
+            | WatchMessage::Canceled { .. }
+            | WatchMessage::Closed) => panic!("{message:?}"),
         }
     }
 }

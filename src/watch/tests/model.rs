@@ -150,6 +150,7 @@ impl Client {
     fn read(&mut self, state: &MemoryState) -> bool {
         let Some(message) = self.session.try_next() else { return false };
         match message {
+            WatchMessage::LargeRevision { .. } => panic!("this history has no large revision"),
             WatchMessage::Created { id, revision } => {
                 let watcher = self.watcher(id);
                 assert!(!watcher.is_created);

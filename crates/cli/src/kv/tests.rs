@@ -28,6 +28,32 @@ async fn run(step: Step, line: &[&str]) -> (Exit, Captured, MockServer) {
 }
 
 #[tokio::test]
+async fn chunked_del_deletes_each_page_and_halves_one_that_is_too_large() {
+    let page = |keys: &[&str], cursor: Option<&str>| {
+        let item = |key| json!({"key": key, "create_revision": 2, "mod_revision": 2, "version": 1});
+        let items: Vec<_> = keys.iter().map(item).collect();
+        Step::reply(
+            200,
+            json!({"revision": 5, "items": items, "more": cursor.is_some(), "cursor": cursor}).to_string(),
+        )
+    };
+    let deleted = |revision: i64| {
+        let results = json!([{"delete": {"revision": revision, "deleted": 1}}]);
+        Step::reply(200, json!({"revision": revision, "succeeded": true, "results": results}).to_string())
+    };
+    let too_large = Step::reply(413, r#"{"error":{"code":"deletion_too_large","message":"too much"}}"#);
+    let steps =
+        [page(&["p1", "p2"], Some("c")), too_large, deleted(6), deleted(7), page(&["p3"], None), deleted(8)];
+    let (node, mut captured) = (MockServer::steps(steps).await, Captured::default());
+    assert_eq!(captured.run(&node, &["del", "--prefix", "--chunked", "p"]).await, Exit::Done);
+    assert_eq!(captured.out(), "deleted 3 (revision 8)\n");
+    let bodies = node.requests().into_iter().filter_map(|request| serde_json::from_slice(&request.body).ok());
+    let ranges: Vec<_> = bodies.map(|body: serde_json::Value| body["then"][0]["delete"].clone()).collect();
+    let range = |start: &str, last: &str| json!({"start": start, "end": format!("{last}\0")});
+    assert_eq!(ranges, [range("p1", "p2"), range("p1", "p1"), range("p2", "p2"), range("p3", "p3")]);
+}
+
+#[tokio::test]
 async fn get_prints_raw_value_to_pipe() {
     let (exit, captured, _) = run(found(b"a\xff\n"), &["get", "k"]).await;
     assert_eq!((exit, captured.out.as_slice()), (Exit::Done, b"a\xff\n".as_slice()));

@@ -40,7 +40,7 @@ pub fn from_error(error: &Error) -> Status {
             (Code::InvalidArgument, "etcdserver: too many operations in txn request")
         }
         Error::DeletionTooLarge { .. } => {
-            let message = "etcdserver: too much to delete at once; delete smaller ranges";
+            let message = "etcdserver: too much to delete at once; delete in chunks with `kvorum del --prefix --chunked PREFIX`";
             return with_error_code(Status::resource_exhausted(message), error);
         }
         Error::ScanTooLarge { .. }

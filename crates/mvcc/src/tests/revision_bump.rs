@@ -19,7 +19,7 @@ fn bump_compacts_all_earlier_revisions() {
     delete(&store, "gone");
     let before = store.state_hash();
     let committed = bump(&store, 1_000);
-    assert_eq!(committed.revisions, Some(vec![RevisionEvents { revision: 1_000, events: Vec::new() }]));
+    assert_eq!(committed.revisions, Some(vec![RevisionEvents::new(1_000, Vec::new())]));
     assert_eq!((store.revision(), store.compacted_revision()), (1_000, 1_000));
     assert_ne!(store.state_hash().1, before.1, "the bump is part of the hash chain");
 

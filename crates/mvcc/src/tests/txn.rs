@@ -16,13 +16,21 @@ use proptest::prelude::*;
 use super::fresh;
 use crate::range::ITEM_BYTES;
 use crate::{
-    Extent, KeyValue, OLDEST_REVISION, ReadError, Record, ResponseBudget, ScanBudget, Store, TxnLimits,
+    DeleteLimit, Extent, KeyValue, OLDEST_REVISION, ReadError, Record, ResponseBudget, ScanBudget, Store,
+    TxnLimits,
 };
 
 const LARGE_BUDGET: usize = 1 << 20;
 const ALL: Extent = Extent { keys: u64::MAX, bytes: u64::MAX };
-const NO_LIMITS: TxnLimits =
-    TxnLimits { removed: ALL, scanned: ALL, rewritten_bytes: u64::MAX, overwritten_bytes: u64::MAX };
+pub(super) const UNLIMITED: DeleteLimit =
+    DeleteLimit { keys: u64::MAX, key_bytes: u64::MAX, value_bytes: u64::MAX };
+pub(super) const NO_LIMITS: TxnLimits = TxnLimits {
+    removed: UNLIMITED,
+    returned: ALL,
+    scanned: ALL,
+    rewritten_bytes: u64::MAX,
+    overwritten_bytes: u64::MAX,
+};
 
 type State = BTreeMap<Bytes, Record>;
 
@@ -630,19 +638,25 @@ fn txn_over_delete_limit_is_rejected_without_changes() {
         Op::Txn(all_of(vec![delete(between("key 0004", "key 0008")), delete(one("absent"))])),
         delete(one("key 0008")),
     ]);
-    let bytes = 9 * 108;
-    let run = |txn: &Txn, removed| {
+    let run = |txn: &Txn, removed, returned| {
         let mut session = store.begin();
-        let limits = TxnLimits { removed, ..NO_LIMITS };
+        let limits = TxnLimits { removed, returned, ..NO_LIMITS };
         let done = session.run(txn, true, &mut ResponseBudget::new(LARGE_BUDGET), limits).unwrap();
         assert_eq!(done.is_err(), session.is_untouched() && session.revision() == 11, "{done:?}");
         done.map(|_| ())
     };
-    assert_eq!(run(&txn, Extent { keys: 9, bytes }), Ok(()));
-    for limit in [Extent { keys: 8, bytes }, Extent { keys: 9, bytes: bytes - 1 }] {
-        let rejection = Rejection::DeletionTooLarge { max_keys: limit.keys, max_bytes: limit.bytes };
-        assert_eq!(run(&txn, limit), Err(rejection));
-    }
+    let rejected = |max_keys, max_bytes| Err(Rejection::DeletionTooLarge { max_keys, max_bytes });
+    let (exact, none) =
+        (DeleteLimit { keys: 9, key_bytes: 72, value_bytes: 900 }, Extent { keys: 0, bytes: 0 });
+    assert_eq!(run(&txn, exact, none), Ok(()));
+    assert_eq!(run(&txn, DeleteLimit { keys: 8, ..exact }, none), rejected(8, 900));
+    assert_eq!(run(&txn, DeleteLimit { key_bytes: 71, ..exact }, none), rejected(9, 71));
+    assert_eq!(run(&txn, DeleteLimit { value_bytes: 899, ..exact }, none), rejected(9, 899));
+
+    let returning = Op::Delete(DeleteOp { keys: between("key 0000", "key 0002"), want_previous: true });
+    let txn = all_of(vec![returning, delete(between("key 0002", "key 0009"))]);
+    assert_eq!(run(&txn, exact, Extent { keys: 2, bytes: 216 }), Ok(()));
+    assert_eq!(run(&txn, exact, Extent { keys: 2, bytes: 215 }), rejected(2, 215));
 }
 
 #[test]
@@ -716,7 +730,7 @@ fn delete_limit_ignores_branch_not_taken() {
     let delete = Op::Delete(DeleteOp { keys: KeyRange::all(), want_previous: false });
     let never = Compare { keys: one("key 0000"), target: Target::Version(7), relation: Relation::Equal };
     let txn = Txn { compares: vec![never], success: vec![delete], failure: Vec::new() };
-    let nothing = TxnLimits { removed: Extent { keys: 0, bytes: 0 }, ..NO_LIMITS };
+    let nothing = TxnLimits { removed: DeleteLimit { keys: 0, ..UNLIMITED }, ..NO_LIMITS };
     let done = store.begin().run(&txn, true, &mut ResponseBudget::new(LARGE_BUDGET), nothing).unwrap();
     assert_eq!(done, Ok(TxnOutcome::default()));
 }

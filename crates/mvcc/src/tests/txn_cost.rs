@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 use crate::engine::Scan;
 use crate::gaps::{GapCursor, Gaps, MAX_DEAD, MAX_SKIPPED};
+use crate::range::Source as _;
 use crate::schema::CURRENT;
 use crate::{EngineOptions, Extent, ResponseBudget, Store, TxnLimits};
 
@@ -23,7 +24,8 @@ const LIVE_EVERY: usize = 300;
 const LARGE: usize = 64 << 10;
 const LEASE: i64 = 7;
 const LIMITS: TxnLimits = TxnLimits {
-    removed: Extent { keys: 1_000, bytes: 1 << 20 },
+    removed: crate::DeleteLimit { keys: 1_000, key_bytes: 1 << 20, value_bytes: 1 << 20 },
+    returned: Extent { keys: 1_000, bytes: 1 << 20 },
     scanned: Extent { keys: 1_000, bytes: 1 << 20 },
     rewritten_bytes: 4 * LARGE as u64,
     overwritten_bytes: 8 * LARGE as u64,
@@ -134,7 +136,7 @@ fn cost_of_txn_is_bounded_by_its_limits_and_one_pass_over_store() {
         let moves = 2 * (2 * ops.len() as u64 + LIMITS.scanned.keys);
         let (steps, bytes) = cost(|| drop(run(&store, ops)));
         prop_assert!(steps <= one_pass + moves * MAX_SKIPPED * MAX_DEAD / 2, "{steps} steps");
-        let max_bytes = 2 * LIMITS.scanned.bytes + LIMITS.removed.bytes + LIMITS.rewritten_bytes;
+        let max_bytes = 2 * LIMITS.scanned.bytes + LIMITS.returned.bytes + LIMITS.rewritten_bytes;
         prop_assert!(bytes <= max_bytes, "{bytes} bytes");
         Ok(())
     });
@@ -159,9 +161,10 @@ fn short_gaps_are_skipped_once_scans_repeat() {
     let mut session = store.begin();
     (0..800).filter(|number| number % 8 != 0).for_each(|number| drop(session.delete(key(number))));
     session.commit().unwrap();
-    let mut session = store.begin();
-    let mut scan = || assert_eq!(session.keys_in(&KeyRange::all()).unwrap().len(), 100);
-    assert!(cost(&mut scan).0 >= 700);
+    let session = store.begin();
+    let scan =
+        || assert_eq!(session.count(&KeyRange::all(), None, &crate::ScanBudget::unlimited()).unwrap(), 100);
+    assert!(cost(scan).0 >= 700);
     (0..200).for_each(|_| scan());
     assert!(cost(scan).0 <= 100);
 }

@@ -194,7 +194,7 @@ mod tests {
     }
 
     fn watch_events(revision: i64, events: Vec<Event>) -> Vec<WatchEvent> {
-        WatchEvent::from_revision(&Arc::new(RevisionEvents { revision, events }))
+        WatchEvent::from_revision(&Arc::new(RevisionEvents::new(revision, events)))
     }
 
     fn chunks(encoder: &mut ChangeEncoder) -> Vec<Bytes> {

@@ -86,9 +86,14 @@ fn lease_expiry_is_pinned() {
         script.run(&grant(id, 60));
         script.run_all(&(0..keys).map(|number| put_with_lease(number, id)).collect::<Vec<_>>());
         let revoked = script.run(&Command::new(Write::LeaseRevoke { id }));
-        assert_eq!(revoked, OutcomeResult::LeaseRevoked { more: keys > 1_000 });
+        assert_eq!(revoked, OutcomeResult::LeaseRevoked { more: false });
     }
-    assert_eq!(script.machine.store().lease_keys(3, None, usize::MAX).unwrap().len(), 901);
+    // The data to reach this limit is too large for a test. The store's tests pin both sides of lower ones.
+    assert_eq!(
+        MAX_REMOVAL,
+        DeleteLimit { keys: 1_048_576, key_bytes: 268_435_456, value_bytes: 2_147_483_648 }
+    );
+    assert_eq!(KEYS_PER_REVOKE_STEP, 100);
 
     script.run_all(&(10..511).map(|id| grant(id, 5)).collect::<Vec<_>>());
     script.run(&tick(60_000, (10..511).collect()));
@@ -148,7 +153,7 @@ fn response_and_deletion_limits_are_pinned() {
 
     let rejected =
         OutcomeResult::Rejected(Rejection::DeletionTooLarge { max_keys: 100_000, max_bytes: 64 << 20 });
-    let delete = |from: Bytes| Op::Delete(DeleteOp { keys: KeyRange::From(from), want_previous: false });
+    let delete = |from: Bytes| Op::Delete(DeleteOp { keys: KeyRange::From(from), want_previous: true });
     let mebis = |count: usize| (0..count).map(|number| Command::put(key(number), vec![7; (1 << 20) - 10]));
     script.run_all(&mebis(64).collect::<Vec<_>>());
     script.run(&Command::put("z", ""));
@@ -156,7 +161,9 @@ fn response_and_deletion_limits_are_pinned() {
     script.run(&Command::delete("z"));
     script.run(&Command::delete("t"));
     script.run(&Command::delete("mebi"));
-    assert!(matches!(script.txn(vec![delete(key(0))]), OutcomeResult::Txn(_)));
+    // With their headers, these items are slightly too large for the response.
+    let deleted = script.txn(vec![delete(key(0))]);
+    assert!(matches!(deleted, OutcomeResult::Rejected(Rejection::ResponseUnavailable { .. })));
 
     script.run_all(&(0..=100_000).map(|number| Command::put(key(number), "")).collect::<Vec<_>>());
     assert_eq!(script.txn(vec![delete(key(0))]), rejected);

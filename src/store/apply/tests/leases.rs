@@ -109,11 +109,30 @@ fn revoke_deletes_keys_in_order_at_one_revision() {
 }
 
 #[test]
-fn large_lease_is_revoked_at_once_and_deleted_incrementally() {
+fn large_lease_loses_its_keys_at_one_revision_in_a_command_of_its_own() {
+    let machine = Machine::new();
+    grant(&machine, 6, 2);
+    attach(&machine, "small", 6);
+    grant(&machine, 7, 2);
+    attach_many(&machine, 7, 3 * MAX_KEYS_REVOKED);
+    let before = machine.store().revision();
+    tick(&machine, TERM, 9_000, &[6, 7]);
+    assert_eq!((lease(&machine, 6), keys(&machine, 7).len()), (None, 3 * MAX_KEYS_REVOKED));
+    tick(&machine, TERM, 9_000, &[7]);
+    assert_eq!((lease(&machine, 7), keys(&machine, 7).len(), machine.value("key 01500")), (None, 0, None));
+    assert_eq!(machine.store().revision(), before + 2);
+}
+
+#[test]
+fn lease_over_the_limit_is_revoked_at_once_and_deleted_incrementally() {
     let mut machine = Machine::new();
     grant(&machine, 7, 60);
     attach_many(&machine, 7, 2 * MAX_KEYS_REVOKED + 1);
-    assert_eq!(revoke(&machine, 7).result, OutcomeResult::LeaseRevoked { more: true });
+    let mut session = machine.store().begin();
+    let lowered = DeleteLimit { keys: 2 * MAX_KEYS_REVOKED as u64, ..MAX_REMOVAL };
+    let revoked = crate::store::apply::leases::revoke(&mut session, 7, lowered).unwrap();
+    assert_eq!(revoked, OutcomeResult::LeaseRevoked { more: true });
+    session.commit().unwrap();
     let remaining = 2 * MAX_KEYS_REVOKED + 1 - KEYS_PER_REVOKE_STEP;
     assert_eq!(keys(&machine, 7).len(), remaining);
     // The lease now behaves as revoked, although its remaining keys are still being deleted.
