@@ -9,8 +9,9 @@
 //!    rate limits (`rate_limit`). A write that would complete after its deadline is rejected
 //!    (`deadline_error`).
 //!
-//! Requests never queue here, because a queued request would hold its memory only to time out later. Only reads,
-//! which hold none yet, wait for memory (`service/caller/memory.rs`). No check takes a global lock. Every rejection names its [`LimitKind`].
+//! A request waits only for memory, and only while it holds none: a large body before it is read
+//! ([`AdmissionController::reserve_body`]), and a read before it runs (`service/caller/memory.rs`). No check takes a
+//! global lock. Every rejection names its [`LimitKind`].
 //!
 //! Some capacity is always left for requests that other clients depend on: lease renewals have their own
 //! queue, health checks and metrics need no permit, and `EXEMPT_ROUTES` may use spare permits. Peer RPCs
@@ -36,7 +37,7 @@ use crate::NodeId;
 use crate::auth::Principal;
 use crate::config::{Limits, RequestClass};
 use crate::error::{Error, RETRY_AFTER, StorageError};
-use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget};
+use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, Reservation};
 use crate::metrics::MetricSet;
 use crate::overload_limit::LimitKind;
 
@@ -76,6 +77,13 @@ pub const MAX_STREAMED_BYTES: usize = 256 << 10;
 
 /// Streamed requests and JSON responses each get a separate budget: the memory budget divided by this.
 const STREAMED_BUDGET_DIVISOR: usize = 4;
+
+/// A request body above this size waits for memory if there is none.
+pub const LARGE_BODY_BYTES: usize = 32 << 10;
+
+/// Maximum number of bodies that wait. Each may fill its HTTP/2 stream's flow-control window, and together they must
+/// leave some of a connection's window for the requests that they wait for.
+pub const MAX_WAITING_BODIES: usize = 96;
 
 /// The API on which a request arrived. Each has its own `max_inflight_requests` permits, so that slow clients
 /// of one cannot starve the other.
@@ -118,6 +126,8 @@ pub struct AdmissionController {
     pub streamed: Arc<MemoryBudget>,
     /// Memory budget for long messages of JSON streams, which a client can leave unread indefinitely.
     pub json_lines: Arc<MemoryBudget>,
+    /// Permits for requests that wait for the memory of their body.
+    waiting_bodies: Arc<TrySemaphore>,
     concurrency: ConcurrencyLimiter,
     rate_limiter: RateLimiter,
     /// Per-user limits and the access log, if either is configured.
@@ -152,6 +162,7 @@ impl AdmissionController {
             // Fit at least one message together with its compressed form.
             streamed: MemoryBudget::new((memory.max() / STREAMED_BUDGET_DIVISOR).max(2 * MAX_STREAMED_BYTES)),
             json_lines: MemoryBudget::new(memory.max() / STREAMED_BUDGET_DIVISOR),
+            waiting_bodies: TrySemaphore::new(MAX_WAITING_BODIES),
             concurrency: ConcurrencyLimiter::new(limits.max_inflight_requests),
             rate_limiter: RateLimiter::new(&limits.rates, Instant::now()),
             tracker: RequestTracker::open(&options, memory, &overload)?,
@@ -190,6 +201,30 @@ impl AdmissionController {
     /// Returns the budget that `caller`'s requests and responses count against.
     pub fn memory_of(&self, caller: FlowKey) -> &Arc<MemoryBudget> {
         self.memory.share_of(caller)
+    }
+
+    /// Reserves `bytes` in `budget` for a large request body that has not been read yet. If they do not fit, waits
+    /// for up to `timeout`, so that the client slows down.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`] if they still do not fit, or too many bodies are waiting.
+    pub async fn reserve_body(
+        &self,
+        budget: &Arc<MemoryBudget>,
+        bytes: usize,
+        timeout: Duration,
+    ) -> Result<Reservation, Error> {
+        let at_once = || {
+            Some(budget.reserve()).and_then(|mut reservation| reservation.grow(bytes).then_some(reservation))
+        };
+        let mut reserved = if budget.has_waiters() { None } else { at_once() };
+        if reserved.is_none()
+            && bytes <= budget.capacity()
+            && let Some(_permit) = self.waiting_bodies.try_acquire()
+        {
+            reserved = tokio::time::timeout(timeout, budget.acquire(bytes)).await.ok();
+        }
+        reserved.or_else(at_once).ok_or_else(|| self.overload.reject(LimitKind::InflightBytes))
     }
 
     /// Acquires a concurrency permit, to be held while the request executes.
@@ -285,6 +320,24 @@ mod tests {
         }
         drop(first);
         put().unwrap();
+    }
+
+    #[tokio::test]
+    async fn large_bodies_wait_for_memory_up_to_a_limit() {
+        use futures_util::FutureExt as _;
+        let (admission, budget) = (open(&Limits::default()), MemoryBudget::new(10));
+        let reserve = |timeout| Box::pin(admission.reserve_body(&budget, 10, timeout));
+        let first = reserve(Duration::ZERO).await.unwrap();
+        reserve(Duration::from_millis(1)).await.unwrap_err();
+        let mut waiting: Vec<_> =
+            (0..MAX_WAITING_BODIES).map(|_| reserve(Duration::from_secs(3_600))).collect();
+        assert!(waiting.iter_mut().all(|body| tokio::task::unconstrained(body).now_or_never().is_none()));
+        let rejected = reserve(Duration::from_secs(3_600)).await;
+        assert!(matches!(rejected, Err(Error::Overloaded { limit: LimitKind::InflightBytes, .. })));
+        drop(first);
+        for body in waiting {
+            body.await.unwrap();
+        }
     }
 
     #[test]

@@ -268,8 +268,8 @@ options! {
     #[arg(env = "KVORUM_MAX_INFLIGHT_REQUESTS", value_name = "N", help_heading = LIMITS)]
     max_inflight_requests: u64 = Some(16_384);
 
-    /// Memory budget for request bodies and large responses across all ports; beyond it, reads wait and large
-    /// writes are rejected as overload (default 256MiB)
+    /// Memory budget for request bodies and large responses across all ports; beyond it, requests wait, and are
+    /// then rejected as overload (default 256MiB)
     #[arg(env = "KVORUM_MAX_INFLIGHT_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_inflight_bytes: ByteSize = Some(ByteSize(256 << 20));
 

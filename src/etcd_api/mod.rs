@@ -52,6 +52,7 @@ use grpc::interceptor::Interceptor;
 pub use grpc::listener::Listener;
 use grpc::metered_body::Metered;
 pub use grpc::metrics::GrpcMetrics;
+use grpc::prepaid_body::PrepaidBody;
 use grpc::request_body::{RequestBytes, RequestMeter, UploadMeter};
 use grpc::request_context::RequestContext;
 pub use grpc::server::{GrpcServer, ServerOptions};
@@ -263,10 +264,16 @@ impl EtcdApi {
                 .with_partial_hook(PartialRequestHook(Arc::new(move |bytes| unfinished.grow_to(bytes))));
         }
         let gate = RequestContext::auth_gate(&request);
+        let prepayment = counted.as_ref().map(|bytes| {
+            request.extensions_mut().insert(bytes.clone());
+            self.interceptor.prepayment(bytes, meter.preauth_permit().is_some())
+        });
         Box::pin(async move {
-            let request = request.map(|body| Metered {
-                body: RequestMeter::json(gate.guard(body, counted.is_some()), counted),
-                meter,
+            let request = request.map(|body| {
+                let length = body.size_hint().exact();
+                let body =
+                    PrepaidBody::json(Box::pin(gate.guard(body, counted.is_some())), length, prepayment);
+                Metered { body: RequestMeter::json(body, counted), meter }
             });
             let mut response = gateway.handle(request).await;
             // A long response holds memory there until it has been read.

@@ -272,7 +272,7 @@ impl Caller {
     }
 
     /// Returns how long the client will wait for a response.
-    pub(super) fn client_timeout(&self) -> Duration {
+    pub fn client_timeout(&self) -> Duration {
         self.client_timeout.map_or(self.timeout, |client_timeout| client_timeout.min(self.timeout))
     }
 

@@ -131,6 +131,22 @@ async fn concurrent_reads_wait_for_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn concurrent_large_writes_wait_for_memory() {
+    let (cluster, addr) = small_node().await;
+    let client = kv_client(&addr).await;
+    let put = |number| pb::PutRequest { key: "w".into(), value: value(number).into(), ..Default::default() };
+    // Together they are more than twice the budget on each API.
+    let grpc = (0..KEYS).map(async |number| client.clone().put(put(number)).await.map(drop).unwrap());
+    let json = (0..KEYS / 2)
+        .map(async |number| drop(cluster.http.post(&addr, "/v3/kv/put", &json!(put(number))).await.ok()));
+    let http =
+        (0..KEYS).map(async |number| drop(cluster.http.put(cluster.addr(1), "w", value(number)).await.ok()));
+    join_all(grpc).await;
+    join_all(json).await;
+    join_all(http).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn stalled_client_makes_way_for_waiting_read() {
     let (cluster, addr) = small_node().await;
     // With no flow-control window, the client accepts no byte of any response.

@@ -29,6 +29,7 @@ use super::connection::{Connection, PendingResponse};
 use super::lock_waiters::{WaitHandle, WaitState};
 use super::metered_body::Metered;
 use super::metrics::{BLOCKING_METHODS, GrpcMetrics, OTHER, code_name};
+use super::prepaid_body::{PrepaidBody, Prepayment};
 use super::request_body::{AuthGate, RequestBytes, RequestMeter, StreamMeter, TxnMeter, UploadMeter};
 use super::request_context::RequestContext;
 use super::response_body::{MeteredResponse, trailers};
@@ -154,7 +155,9 @@ impl Interceptor {
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
         let preauth_permit = body.meter.preauth_permit().filter(|_| gzip.is_some()).cloned();
-        let body = self.meter_with_timeout(body, bytes);
+        let prepayment = self.prepayment(bytes, body.meter.preauth_permit().is_some());
+        let body = self
+            .meter_with_timeout(PrepaidBody::grpc(body, prepayment, self.shared.max_message_bytes), bytes);
         let Some(gate) = gzip else { return self.meter_txn(name, body, bytes) };
         // Also charge for the decompressed message. A rejection keeps its original status.
         let body = inflate(body, self.shared.max_message_bytes, gate, preauth_permit).map_err(BodyRejection);
@@ -173,6 +176,20 @@ impl Interceptor {
     /// forever.
     fn meter_with_timeout<B>(&self, body: B, bytes: &RequestBytes) -> TimeoutBody<Metered<B, RequestMeter>> {
         TimeoutBody::new(RequestMeter::protobuf(body, bytes.clone()), self.shared.body_timeout)
+    }
+
+    /// Returns the means to reserve memory for a large request that is charged to `bytes`.
+    pub(in crate::etcd_api) fn prepayment(
+        &self,
+        bytes: &RequestBytes,
+        is_unauthenticated: bool,
+    ) -> Prepayment {
+        Prepayment {
+            bytes: bytes.clone(),
+            admission: Arc::clone(self.admission()),
+            body_timeout: self.shared.body_timeout,
+            is_unauthenticated,
+        }
     }
 
     /// Also charges for the operations if the request is a transaction.
@@ -344,7 +361,9 @@ impl Service<Request<Body>> for Interceptor {
         let termination = is_streaming
             .then(|| termination(self.shared.closed.subscribe(), deadline, preauth_permit.clone()));
         let has_one_request = method.is_some_and(|method| !method.client_streaming);
-        let bytes = has_one_request.then(|| RequestBytes::new(budget, overload));
+        // A JSON request has an account already, in which the memory for this body is reserved.
+        let bytes = request.extensions_mut().remove();
+        let bytes = has_one_request.then(|| bytes.unwrap_or_else(|| RequestBytes::new(budget, overload)));
         let (name, is_gateway) = (in_flight.name, self.is_gateway);
         let metrics = is_streaming.then(|| Arc::clone(self.metrics()));
         let is_gzip = take_gzip(request.headers_mut());

@@ -10,6 +10,7 @@ pub(super) mod lock_waiters;
 pub(super) mod metered_body;
 pub(super) mod metrics;
 pub(super) mod preauth_eviction;
+pub(super) mod prepaid_body;
 pub(super) mod request_body;
 pub(super) mod request_context;
 pub(super) mod response_body;

@@ -23,6 +23,7 @@ use tonic::codegen::StdError;
 use super::metered_body::{Meter, Metered};
 use super::request_context::RequestContext;
 use crate::admission::connections::{AuthFuture, AuthState, OpenRequest, PreAuthPermit};
+use crate::admission::controller::AdmissionController;
 use crate::admission::overload::OverloadReporter;
 use crate::admission::request_tracker::TrackedRequest;
 use crate::admission::semaphore::Permit;
@@ -35,7 +36,7 @@ use crate::overload_limit::LimitKind;
 const UNCOUNTED_BYTES: usize = 4 << 10;
 /// Bytes of an unauthenticated request that are accepted before its credentials are verified. A compressed
 /// message counts both as it arrives and as it would be decompressed.
-const MAX_BYTES_BEFORE_AUTH: usize = 16 << 10;
+pub(super) const MAX_BYTES_BEFORE_AUTH: usize = 16 << 10;
 /// Approximate memory overhead of a decoded transaction operation, excluding its payload.
 const OPERATION_OVERHEAD_BYTES: usize = 256;
 /// With at least this many operations, a rejection is blamed on their number rather than on the node's load.
@@ -68,10 +69,30 @@ impl RequestBytes {
     /// Charges `bytes` more until the request ends. Returns `false` if they do not fit.
     pub(in crate::etcd_api) fn grow(&self, bytes: usize) -> bool {
         let mut account = self.0.lock();
-        let before = account.total.max(UNCOUNTED_BYTES);
         account.total = account.total.saturating_add(bytes);
-        let more = account.total.max(UNCOUNTED_BYTES) - before;
+        let more = account.total.saturating_sub(UNCOUNTED_BYTES + account.reservation.bytes());
         more == 0 || account.reservation.grow(more)
+    }
+
+    /// Reserves `bytes` in total ahead of their charges, waiting as [`AdmissionController::reserve_body`] does.
+    ///
+    /// # Errors
+    /// `ResourceExhausted` if the bytes do not fit in the budget.
+    pub(in crate::etcd_api) async fn prepay(
+        &self,
+        bytes: usize,
+        admission: &AdmissionController,
+        timeout: Duration,
+    ) -> Result<(), Status> {
+        let budget = {
+            // Waiting requests must hold nothing, or they could keep each other from ever fitting.
+            let mut account = self.0.lock();
+            account.reservation.shrink_to(0);
+            Arc::clone(account.reservation.budget())
+        };
+        let reserved = admission.reserve_body(&budget, bytes.min(budget.capacity()), timeout).await;
+        self.0.lock().reservation = reserved.map_err(|_| too_many_requests(LimitKind::InflightBytes))?;
+        Ok(())
     }
 
     /// Raises the total charge to `bytes`, if it is lower.

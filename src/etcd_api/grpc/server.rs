@@ -50,7 +50,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Flow-control window of each stream. Lease renewals and watches need only a few small messages at a time,
 /// but a much smaller window would cost a large request many round trips.
-const STREAM_WINDOW: u32 = 128 << 10;
+pub(super) const STREAM_WINDOW: u32 = 128 << 10;
 
 /// Flow-control window of the whole connection.
 ///
@@ -59,7 +59,7 @@ const STREAM_WINDOW: u32 = 128 << 10;
 /// every request whose end-of-stream comes in a separate frame. This value allows one on each of
 /// [`MAX_STREAMS`] streams, or one stream window full of minimal seven-byte messages. The window must not be
 /// adaptive, because it would then start with space for only a few hundred.
-const CONNECTION_WINDOW: u32 = 16 << 20;
+pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// Maximum size of HTTP/1.1 request headers. Tokens can be several kilobytes.
 const MAX_HEADER_BYTES: usize = 32 << 10;

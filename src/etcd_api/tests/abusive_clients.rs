@@ -130,13 +130,17 @@ async fn inflight_limit_applies_to_unary_requests_only() {
 #[tokio::test]
 async fn memory_budget_applies_to_grpc_and_json() {
     let inflight = MemoryBudget::new(200 << 10);
-    let options = EtcdOptions { admission: super::admission(64, &inflight), ..limits() };
-    let fixture = Fixture::with(options, ServerOptions::default());
-    let mut channel = fixture.channel().await;
-    let partial = Bytes::from([&[0, 0, 8, 0, 0][..], &vec![0; 150 << 10]].concat());
+    let with_timeout = |seconds| {
+        let (admission, body_timeout) = (super::admission(64, &inflight), Duration::from_secs(seconds));
+        Fixture::with(EtcdOptions { admission, body_timeout, ..limits() }, ServerOptions::default())
+    };
+    // The stalled body must outlast the requests that wait for its memory.
+    let (patient, fixture) = (with_timeout(3_600), with_timeout(2));
+    let mut channel = patient.channel().await;
+    let partial = Bytes::from([&[0, 0, 2, 0x80, 0][..], &vec![0; 150 << 10]].concat());
     let partial = futures_util::stream::iter([Ok::<_, std::io::Error>(hyper::body::Frame::data(partial))]);
     let never_ends = http_body_util::StreamBody::new(partial.chain(futures_util::stream::pending()));
-    let request = Request::post(format!("http://{}/v3lockpb.Lock/Lock", fixture.addr()))
+    let request = Request::post(format!("http://{}/v3lockpb.Lock/Lock", patient.addr()))
         .header("content-type", "application/grpc")
         .body(Body::new(never_ends))
         .unwrap();

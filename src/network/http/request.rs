@@ -24,7 +24,7 @@ use super::json_path;
 use super::offload::offload;
 use super::query::{self, Query};
 use crate::admission::connections::AuthState;
-use crate::admission::controller::Api;
+use crate::admission::controller::{Api, LARGE_BODY_BYTES};
 use crate::admission::request_tracker::TrackedRequest;
 use crate::admission::semaphore::Permit;
 use crate::command::Idempotency;
@@ -325,7 +325,7 @@ impl HttpRequestContext {
     /// # Errors
     /// [`Error::TooLarge`] as soon as the body is known to exceed the limit, without buffering more than
     /// that. [`Error::Overloaded`] if the memory budget is exhausted; with a `Content-Length`, before
-    /// anything is read.
+    /// anything is read, and after waiting if the body is large.
     pub(in crate::network) async fn body(
         &mut self,
         permit: &mut RequestPermit,
@@ -349,7 +349,15 @@ impl HttpRequestContext {
         if let Some(size) = content_length.filter(|size| *size > limit.bytes) {
             return Err(too_large(size));
         }
-        self.reserve(permit, content_length.unwrap_or(0))?;
+        match content_length.filter(|size| *size > LARGE_BODY_BYTES && permit.reservation.bytes() == 0) {
+            Some(size) => {
+                let admission = &self.shared.service.admission;
+                let budget = admission.memory_of(self.caller.flow_key());
+                permit.reservation =
+                    Box::pin(admission.reserve_body(budget, size, self.caller.client_timeout())).await?;
+            }
+            None => self.reserve(permit, content_length.unwrap_or(0))?,
+        }
         self.caller.record_upload(content_length.unwrap_or(0))?;
 
         let timeout = self.shared.body_timeout;

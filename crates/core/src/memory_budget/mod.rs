@@ -265,6 +265,12 @@ impl Reservation {
         bytes == 0 || (others.saturating_add(bytes) <= free && self.grow(bytes))
     }
 
+    /// Returns the budget that it reserves from.
+    #[inline]
+    pub fn budget(&self) -> &Arc<MemoryBudget> {
+        &self.budget
+    }
+
     /// Returns the number of bytes reserved.
     #[inline]
     pub fn bytes(&self) -> usize {

@@ -1,0 +1,114 @@
+//! Backpressure on large requests: a body is not read until there is memory for all of it.
+//!
+//! Bodies that were only charged as they arrive would use up the budget together, and be rejected halfway.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix};
+use kvorum_etcd_proto::gateway::BodyRejection;
+use tonic::Status;
+use tonic::codegen::StdError;
+
+use super::request_body::{MAX_BYTES_BEFORE_AUTH, RequestBytes};
+use super::server::{CONNECTION_WINDOW, STREAM_WINDOW};
+use crate::admission::controller::{AdmissionController, LARGE_BODY_BYTES, MAX_WAITING_BODIES};
+
+const _: () = assert!(MAX_WAITING_BODIES * (STREAM_WINDOW as usize) < CONNECTION_WINDOW as usize);
+
+/// How the memory of a request is reserved.
+pub(in crate::etcd_api) struct Prepayment {
+    pub(in crate::etcd_api) bytes: RequestBytes,
+    pub(in crate::etcd_api) admission: Arc<AdmissionController>,
+    /// The timeout of the body, which the wait must not exceed.
+    pub(in crate::etcd_api) body_timeout: Duration,
+    /// Whether the credentials are not verified yet. Nothing is then reserved until the body has passed its
+    /// [`AuthGate`](super::request_body::AuthGate).
+    pub(in crate::etcd_api) is_unauthenticated: bool,
+}
+
+/// The body of a request with a single message. A large one holds back its first frame until its memory is reserved.
+pub(in crate::etcd_api) struct PrepaidBody<B> {
+    body: B,
+    /// `None` once it has been made, or if none is needed.
+    prepayment: Option<Prepayment>,
+    /// The memory that the request needs, once it is known.
+    needed: Option<usize>,
+    max_bytes: usize,
+    received: usize,
+    /// Yields the frame that is held back.
+    waiting: Option<BoxFuture<'static, Result<Frame<Bytes>, Status>>>,
+}
+
+impl<B> PrepaidBody<B> {
+    /// Wraps a gRPC body, whose message has at most `max_bytes`.
+    pub(in crate::etcd_api) fn grpc(body: B, prepayment: Prepayment, max_bytes: usize) -> Self {
+        Self { body, prepayment: Some(prepayment), needed: None, max_bytes, received: 0, waiting: None }
+    }
+
+    /// Wraps a JSON body of `length` bytes, if known. It is charged for itself, and for its protobuf form of up to three quarters the size.
+    pub(in crate::etcd_api) fn json(body: B, length: Option<u64>, prepayment: Option<Prepayment>) -> Self {
+        let length = length.and_then(|length| usize::try_from(length).ok());
+        let (prepayment, needed) =
+            prepayment.zip(length.map(|length| (length / 4).saturating_mul(7))).unzip();
+        Self { body, prepayment, needed, max_bytes: usize::MAX, received: 0, waiting: None }
+    }
+
+    /// Counts `data`. Returns the prepayment and its size if that is due now.
+    fn count(&mut self, data: &[u8]) -> Option<(Prepayment, usize)> {
+        if self.received == 0 && self.needed.is_none() {
+            // The decoder rejects an oversized message with a more specific error.
+            let length =
+                Prefix::parse(data).map(|prefix| prefix.length).filter(|length| *length <= self.max_bytes);
+            self.needed = length.map(|length| PREFIX_BYTES + length);
+        }
+        self.received += data.len();
+        let needed = self.needed.filter(|needed| *needed > LARGE_BODY_BYTES.max(self.received))?;
+        let is_due = |prepayment: &mut Prepayment| {
+            !prepayment.is_unauthenticated || self.received > MAX_BYTES_BEFORE_AUTH
+        };
+        Some((self.prepayment.take_if(is_due)?, needed))
+    }
+}
+
+impl<B: HttpBody<Data = Bytes, Error: Into<StdError>> + Unpin> HttpBody for PrepaidBody<B> {
+    type Data = Bytes;
+    type Error = StdError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
+        loop {
+            if let Some(waiting) = &mut self.waiting {
+                let frame = ready!(waiting.as_mut().poll(context));
+                self.waiting = None;
+                return Poll::Ready(Some(frame.map_err(|status| BodyRejection(status).into())));
+            }
+            let frame = match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+                Some(Ok(frame)) => frame,
+                end => return Poll::Ready(end.map(|end| end.map_err(Into::into))),
+            };
+            let Some((prepayment, needed)) = frame.data_ref().and_then(|data| self.count(data)) else {
+                return Poll::Ready(Some(Ok(frame)));
+            };
+            self.waiting = Some(Box::pin(async move {
+                let Prepayment { bytes, admission, body_timeout, .. } = prepayment;
+                bytes.prepay(needed, &admission, body_timeout / 5 * 4).await.map(|()| frame)
+            }));
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.waiting.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        if self.waiting.is_some() { SizeHint::default() } else { self.body.size_hint() }
+    }
+}
