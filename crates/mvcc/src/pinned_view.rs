@@ -1,5 +1,7 @@
 //! A view of the store that outlives the call that created it, for responses that are read while they are sent.
 
+pub(super) mod streamed_range;
+
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;

@@ -17,8 +17,8 @@ use kvorum_core::command::{DeleteOp, Op, OpOutcome, PutOp, Rejection, Txn, TxnOu
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::{KeyRange, KeySet, RangeRequest};
 
-use crate::large_deletes::DeleteTally;
 use crate::range::{ResponseBudget, Source, eval_compare, read_range};
+use crate::write::large_deletes::DeleteTally;
 use crate::{DeleteLimit, Extent, KeyValue, OpCounts, ReadError, ScanBudget, WriteSession};
 
 /// Limits on the work of one command. A command that exceeds them is rejected before anything changes.

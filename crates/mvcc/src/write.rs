@@ -8,6 +8,8 @@
 //! fail clearly with `compacted`. The bump is recorded as a change of its own, which enters the state hash
 //! but produces no event.
 
+pub(super) mod large_deletes;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::atomic::Ordering;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kvorum_etcd_proto::etcdserverpb::ResponseHeader;
+use kvorum_etcd_proto::{LARGE_BYTES, Large};
 use tokio::runtime::Handle;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
@@ -10,6 +11,7 @@ use tonic::{Request, Response, Status};
 use crate::config::EtcdNode;
 use crate::etcd_api::grpc::interceptor::deadline;
 use crate::etcd_api::grpc::request_context::RequestContext;
+use crate::memory_budget::ResponseReservation;
 use crate::service::stamps::{KEY_HEADER, STAMP_HEADER};
 use crate::service::{Caller, Credentials, Service};
 
@@ -108,4 +110,17 @@ pub(super) type Reply<T> = Result<Response<T>, Status>;
 /// Implements all of etcd's services, one per file in this directory.
 pub(super) struct Services {
     pub(super) context: Arc<Context>,
+}
+
+/// Returns a response that carries the reservation `bytes` for its data. The interceptor holds it until the
+/// response is sent.
+pub(super) fn with_reservation<T>(message: T, bytes: ResponseReservation) -> Response<T> {
+    let mut response = Response::new(message);
+    if bytes.count() >= LARGE_BYTES {
+        response.extensions_mut().insert(Large);
+    }
+    if bytes.count() > 0 {
+        response.extensions_mut().insert(bytes);
+    }
+    response
 }

@@ -31,29 +31,14 @@ use kvorum_etcd_proto::etcdserverpb::kv_server::{Kv as _, KvServer};
 use kvorum_etcd_proto::etcdserverpb::lease_server::LeaseServer;
 use kvorum_etcd_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use kvorum_etcd_proto::etcdserverpb::watch_server::WatchServer;
+use kvorum_etcd_proto::unary;
 use kvorum_etcd_proto::v3electionpb::election_server::ElectionServer;
 use kvorum_etcd_proto::v3lockpb::lock_server::LockServer;
-use kvorum_etcd_proto::{LARGE_BYTES, Large, unary};
-use tonic::Response;
 use tonic::codegen::Service as _;
 use tonic::server::NamedService as _;
 
-use self::context::Services;
+use self::context::{Services, with_reservation};
 use super::{Dispatch, MAX_STREAMED_BYTES, max_message_bytes};
-use crate::memory_budget::ResponseReservation;
-
-/// Returns a response that carries the reservation `bytes` for its data. The interceptor holds it until the
-/// response is sent.
-fn with_reservation<T>(message: T, bytes: ResponseReservation) -> Response<T> {
-    let mut response = Response::new(message);
-    if bytes.count() >= LARGE_BYTES {
-        response.extensions_mut().insert(Large);
-    }
-    if bytes.count() > 0 {
-        response.extensions_mut().insert(bytes);
-    }
-    response
-}
 
 /// Returns the router for all services.
 pub fn all(context: &Arc<Context>) -> Dispatch {

@@ -1,7 +1,7 @@
 //! Deletes a million keys at one revision, in little memory and without loading large values.
 //!
 //! Keys are deleted in chunks, and a full chunk of adjacent keys takes one range tombstone. Each key still has its
-//! own change, which is [staged](super::staging). The logical state is the same as if the keys had been deleted one
+//! own change, which is [staged](crate::staging). The logical state is the same as if the keys had been deleted one
 //! by one, so none of this is part of the log's semantics.
 
 use std::ops::ControlFlow;
@@ -37,18 +37,18 @@ pub struct DeleteLimit {
 }
 
 /// What a command deletes, counted against its limit.
-pub(super) struct DeleteTally {
+pub(crate) struct DeleteTally {
     limit: DeleteLimit,
     used: DeleteLimit,
 }
 
 impl DeleteTally {
-    pub(super) fn new(limit: DeleteLimit) -> Self {
+    pub(crate) fn new(limit: DeleteLimit) -> Self {
         Self { limit, used: DeleteLimit { keys: 0, key_bytes: 0, value_bytes: 0 } }
     }
 
     /// Counts `key`, whose value has `value_len` bytes. Returns whether the total is still within the limit.
-    pub(super) fn add(&mut self, key: &[u8], value_len: usize) -> bool {
+    pub(crate) fn add(&mut self, key: &[u8], value_len: usize) -> bool {
         let Self { limit, used } = self;
         used.keys += 1;
         used.key_bytes += key.len() as u64;
@@ -57,7 +57,7 @@ impl DeleteTally {
     }
 
     /// Returns the limit on key bytes if that was exceeded, and otherwise the one on value bytes.
-    pub(super) fn max_bytes(&self) -> u64 {
+    pub(crate) fn max_bytes(&self) -> u64 {
         if self.used.key_bytes > self.limit.key_bytes { self.limit.key_bytes } else { self.limit.value_bytes }
     }
 }
@@ -74,7 +74,7 @@ struct Chunk {
 
 impl WriteSession<'_> {
     /// Deletes the keys of `range`, and returns their number. Call it [at one revision](Self::at_one_revision).
-    pub(super) fn delete_range(&mut self, range: &KeyRange) -> Result<u64, StorageError> {
+    pub(crate) fn delete_range(&mut self, range: &KeyRange) -> Result<u64, StorageError> {
         if let KeyRange::One(key) = range {
             return Ok(self.remove(key.clone())?.map_or(0, |_| 1));
         }
