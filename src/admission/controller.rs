@@ -217,12 +217,12 @@ impl AdmissionController {
         let at_once = || {
             Some(budget.reserve()).and_then(|mut reservation| reservation.grow(bytes).then_some(reservation))
         };
-        let mut reserved = if budget.has_waiters() { None } else { at_once() };
+        let mut reserved = at_once();
         if reserved.is_none()
             && bytes <= budget.capacity()
             && let Some(_permit) = self.waiting_bodies.try_acquire()
         {
-            reserved = tokio::time::timeout(timeout, budget.acquire(bytes)).await.ok();
+            reserved = tokio::time::timeout(timeout, budget.acquire_for_body(bytes)).await.ok();
         }
         reserved.or_else(at_once).ok_or_else(|| self.overload.reject(LimitKind::InflightBytes))
     }

@@ -264,6 +264,7 @@ impl EtcdApi {
                 .with_partial_hook(PartialRequestHook(Arc::new(move |bytes| unfinished.grow_to(bytes))));
         }
         let gate = RequestContext::auth_gate(&request);
+        let max_bytes = gateway.limits().max_document_bytes;
         let prepayment = counted.as_ref().map(|bytes| {
             request.extensions_mut().insert(bytes.clone());
             self.interceptor.prepayment(bytes, meter.preauth_permit().is_some())
@@ -271,8 +272,12 @@ impl EtcdApi {
         Box::pin(async move {
             let request = request.map(|body| {
                 let length = body.size_hint().exact();
-                let body =
-                    PrepaidBody::json(Box::pin(gate.guard(body, counted.is_some())), length, prepayment);
+                let body = PrepaidBody::json(
+                    Box::pin(gate.guard(body, counted.is_some())),
+                    length,
+                    prepayment,
+                    max_bytes,
+                );
                 Metered { body: RequestMeter::json(body, counted), meter }
             });
             let mut response = gateway.handle(request).await;

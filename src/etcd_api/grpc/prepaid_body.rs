@@ -51,12 +51,19 @@ impl<B> PrepaidBody<B> {
         Self { body, prepayment: Some(prepayment), needed: None, max_bytes, received: 0, waiting: None }
     }
 
-    /// Wraps a JSON body of `length` bytes, if known. It is charged for itself, and for its protobuf form of up to three quarters the size.
-    pub(in crate::etcd_api) fn json(body: B, length: Option<u64>, prepayment: Option<Prepayment>) -> Self {
-        let length = length.and_then(|length| usize::try_from(length).ok());
-        let (prepayment, needed) =
-            prepayment.zip(length.map(|length| (length / 4).saturating_mul(7))).unzip();
-        Self { body, prepayment, needed, max_bytes: usize::MAX, received: 0, waiting: None }
+    /// Wraps a JSON body of `length` bytes, if known. It is charged for itself, and for its protobuf form of up to
+    /// three quarters the size. Nothing is reserved for one that exceeds `max_bytes`, which the gateway rejects.
+    pub(in crate::etcd_api) fn json(
+        body: B,
+        length: Option<u64>,
+        prepayment: Option<Prepayment>,
+        max_bytes: usize,
+    ) -> Self {
+        let length =
+            length.and_then(|length| usize::try_from(length).ok()).filter(|length| *length <= max_bytes);
+        let needed = length.map(|length| (length / 4).saturating_mul(7));
+        let prepayment = prepayment.filter(|_| needed.is_some());
+        Self { body, prepayment, needed, max_bytes, received: 0, waiting: None }
     }
 
     /// Counts `data`. Returns the prepayment and its size if that is due now.
@@ -110,5 +117,16 @@ impl<B: HttpBody<Data = Bytes, Error: Into<StdError>> + Unpin> HttpBody for Prep
 
     fn size_hint(&self) -> SizeHint {
         if self.waiting.is_some() { SizeHint::default() } else { self.body.size_hint() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn declared_length_above_limit_reserves_nothing() {
+        let needed = |length| PrepaidBody::json((), Some(length), None, 1 << 20).needed;
+        assert_eq!([1 << 20, (1 << 20) + 1, u64::MAX].map(needed), [Some(7 << 18), None, None]);
     }
 }

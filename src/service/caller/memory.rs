@@ -1,6 +1,6 @@
 //! Memory for the responses to reads. A read that gets none waits for it within its deadline.
 //!
-//! It holds nothing while it waits, and so runs again afterwards, at a later revision.
+//! It holds only its request while it waits, and so runs again afterwards, at a later revision.
 
 use std::sync::Arc;
 

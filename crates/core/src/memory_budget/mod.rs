@@ -1,8 +1,9 @@
 //! Memory budget for requests and responses in flight, shared by all APIs.
 //!
 //! A reservation that cannot grow fails immediately, because requests that wait while they hold memory could
-//! deadlock. A request that holds none can wait ([`MemoryBudget::acquire`]). Bytes are released when their [`Reservation`] is dropped, however the request ends. A response
-//! counts from the time its items are collected until it has been sent, and carries its
+//! deadlock. A request can wait before its body is read ([`MemoryBudget::acquire_for_body`]), and before its response
+//! is built ([`MemoryBudget::acquire`]). Bytes are released when their [`Reservation`] is dropped, however the request
+//! ends. A response counts from the time its items are collected until it has been sent, and carries its
 //! [`ResponseReservation`] along.
 //!
 //! A read accounts for its response through its `ResponseBudget`. An applied command cannot be rejected, so
@@ -30,6 +31,8 @@ pub const JSON_PERCENT: usize = 150;
 #[derive(Debug)]
 pub struct MemoryBudget {
     reserved: AtomicUsize,
+    /// The part of `reserved` that reads hold directly in this budget, for their responses.
+    reserved_by_reads: AtomicUsize,
     max: usize,
     /// The budget that this one is a part of.
     parent: Option<Arc<Self>>,
@@ -37,8 +40,10 @@ pub struct MemoryBudget {
     is_fair_share: bool,
     /// Number of requests that wait for this budget or for a part of it.
     waiters: AtomicUsize,
-    /// Held by the first of the requests that wait for this budget itself. The lock is granted in FIFO order.
-    queue: Mutex<()>,
+    /// Held by the first of the reads that wait for this budget itself. The lock is granted in FIFO order.
+    read_queue: Mutex<()>,
+    /// The same for request bodies, which may use the memory that reads leave free.
+    body_queue: Mutex<()>,
     /// Notified when bytes are released while requests wait. Only the root's is used.
     released: Notify,
 }
@@ -80,8 +85,18 @@ impl MemoryBudget {
     }
 
     fn with_parent(parent: Option<Arc<Self>>, max: usize, is_fair_share: bool) -> Arc<Self> {
-        let (reserved, waiters, queue, released) = Default::default();
-        Arc::new(Self { reserved, max, parent, is_fair_share, waiters, queue, released })
+        let (reserved, reserved_by_reads, waiters, read_queue, body_queue, released) = Default::default();
+        Arc::new(Self {
+            reserved,
+            reserved_by_reads,
+            max,
+            parent,
+            is_fair_share,
+            waiters,
+            read_queue,
+            body_queue,
+            released,
+        })
     }
 
     /// Returns this budget and those that it is a part of.
@@ -133,7 +148,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Reserves `bytes`, waiting until they fit. Never completes if they exceed the [capacity](Self::capacity).
+    /// Reserves `bytes` for a read, waiting until they fit. Never completes if they exceed the
+    /// [capacity](Self::capacity).
     ///
     /// The waiters of one budget are served in FIFO order. Each caller has its own part of the node's budget, so
     /// it does not queue behind others.
@@ -145,12 +161,33 @@ impl MemoryBudget {
         if reservation.grow_in_order(bytes) {
             return reservation;
         }
+        // A read that needs an almost idle node would hold up all that come after it.
+        let queue = Some(&self.read_queue).filter(|_| bytes <= self.capacity() / 4 * 3);
+        self.wait_until(queue, || reservation.grow_with_headroom(bytes)).await;
+        reservation
+    }
+
+    /// Like [`Self::acquire`], for a request body. It does not queue behind reads.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future leaves the queue.
+    pub async fn acquire_for_body(self: &Arc<Self>, bytes: usize) -> Reservation {
+        let mut reservation = self.reserve();
+        self.wait_until(Some(&self.body_queue), || reservation.grow(bytes)).await;
+        reservation
+    }
+
+    /// Waits to be first in `queue`, and then calls `grow` after each release until it succeeds.
+    async fn wait_until(&self, queue: Option<&Mutex<()>>, mut grow: impl FnMut() -> bool) {
         let _waiter = Waiter::new(self);
-        let _first = self.queue.lock().await;
+        let _first = match queue {
+            Some(queue) => Some(queue.lock().await),
+            None => None,
+        };
         loop {
             let released = self.root().released.notified();
-            if reservation.grow_with_headroom(bytes) {
-                return reservation;
+            if grow() {
+                return;
             }
             released.await;
         }
@@ -213,7 +250,7 @@ impl MemoryBudget {
 
     /// Returns an empty reservation for a request.
     pub fn reserve(self: &Arc<Self>) -> Reservation {
-        Reservation { bytes: 0, budget: Arc::clone(self) }
+        Reservation { bytes: 0, read_bytes: 0, budget: Arc::clone(self) }
     }
 
     /// Reserves memory for a response of `bytes`. Returns `None` if it does not fit.
@@ -236,6 +273,8 @@ impl MemoryBudget {
 #[derive(Debug)]
 pub struct Reservation {
     bytes: usize,
+    /// The part of `bytes` that counts as a read's.
+    read_bytes: usize,
     budget: Arc<MemoryBudget>,
 }
 
@@ -257,12 +296,21 @@ impl Reservation {
         (self.bytes > 0 || !self.budget.has_waiters()) && self.grow_with_headroom(bytes)
     }
 
-    /// Grows only if as much stays free as the caller's other requests hold. Waiting reads take whatever they may for
+    /// Grows only if as much stays free as the caller's other reads hold. Waiting reads take whatever they may for
     /// as long as they queue, and would otherwise have all the caller's writes rejected.
     fn grow_with_headroom(&mut self, bytes: usize) -> bool {
-        let others = self.budget.reserved().saturating_sub(self.bytes);
-        let free = self.budget.ancestors().map(MemoryBudget::available).min().unwrap_or_default();
-        bytes == 0 || (others.saturating_add(bytes) <= free && self.grow(bytes))
+        let budget = &self.budget;
+        let others = budget.reserved_by_reads.load(Ordering::SeqCst).saturating_sub(self.read_bytes);
+        let free = budget.ancestors().map(MemoryBudget::available).min().unwrap_or_default();
+        // One read may exceed the caller's fair share, which may be used up by the bodies of its waiting reads.
+        let own = if others == 0 { usize::MAX } else { self.bytes };
+        let fits = bytes == 0 || (others.saturating_add(bytes) <= free && budget.grow(bytes, own));
+        if fits {
+            budget.reserved_by_reads.fetch_add(bytes, Ordering::SeqCst);
+            self.bytes += bytes;
+            self.read_bytes += bytes;
+        }
+        fits
     }
 
     /// Returns the budget that it reserves from.
@@ -288,6 +336,10 @@ impl Reservation {
     pub fn shrink(&mut self, bytes: usize) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
+        if self.read_bytes > self.bytes {
+            self.budget.reserved_by_reads.fetch_sub(self.read_bytes - self.bytes, Ordering::SeqCst);
+            self.read_bytes = self.bytes;
+        }
         self.budget.shrink(bytes);
     }
 }
@@ -327,7 +379,7 @@ impl Eq for ResponseReservation {}
 impl Drop for Reservation {
     #[inline]
     fn drop(&mut self) {
-        self.budget.shrink(self.bytes);
+        self.shrink(self.bytes);
     }
 }
 
@@ -381,11 +433,39 @@ mod tests {
     #[test]
     fn cancelled_waiter_leaves_the_queue() {
         let budget = MemoryBudget::new(10).child(50);
-        let mut impossible = Box::pin(budget.acquire(budget.capacity() + 1));
-        let mut next = pin!(budget.acquire(10));
-        assert!(poll(impossible.as_mut()).is_none() && poll(next.as_mut()).is_none());
-        drop(impossible);
+        let _held = poll(pin!(budget.acquire(3))).unwrap();
+        let mut first = Box::pin(budget.acquire(6));
+        let mut next = pin!(budget.acquire(1));
+        assert!(poll(first.as_mut()).is_none() && poll(next.as_mut()).is_none());
+        drop(first);
         assert!(poll(next).is_some() && !budget.is_contended());
+    }
+
+    #[test]
+    fn read_of_almost_whole_budget_does_not_block_smaller_ones() {
+        let caller = MemoryBudget::new(100).fair_share();
+        let held = poll(pin!(caller.acquire(10))).unwrap();
+        let mut huge = pin!(caller.acquire(95));
+        assert!(poll(huge.as_mut()).is_none() && poll(pin!(caller.acquire(10))).is_some());
+        drop(held);
+        assert!(poll(huge).is_some());
+    }
+
+    #[test]
+    fn bodies_and_reads_do_not_wait_for_each_other() {
+        let caller = MemoryBudget::new(100).fair_share();
+        let _read = poll(pin!(caller.acquire(40))).unwrap();
+        let mut waiting = pin!(caller.acquire(40));
+        assert!(poll(waiting.as_mut()).is_none() && poll(pin!(caller.acquire_for_body(10))).is_some());
+
+        // Each of these bodies is released only after its request has read.
+        let caller = MemoryBudget::new(100).fair_share();
+        let bodies: Vec<_> = std::iter::from_fn(|| poll(pin!(caller.acquire_for_body(10)))).collect();
+        assert_eq!(bodies.len(), 8);
+        for _ in 0..2 {
+            let _read = poll(pin!(caller.acquire(10))).unwrap();
+            assert!(poll(pin!(caller.acquire(1))).is_none());
+        }
     }
 
     #[test]

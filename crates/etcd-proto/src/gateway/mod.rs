@@ -69,6 +69,11 @@ where
         Self { service, limits, on_partial: None }
     }
 
+    /// Returns the limits on request bodies.
+    pub fn limits(&self) -> GatewayLimits {
+        self.limits
+    }
+
     /// Sets the callback for partially received stream requests.
     #[must_use]
     pub fn with_partial_hook(self, on_partial: PartialRequestHook) -> Self {
