@@ -212,18 +212,13 @@ impl Consensus {
 
     /// Commits and applies an internal write, which bypasses the limits on client writes.
     pub(crate) async fn commit_internal(&self, write: Write) -> Result<Outcome, Error> {
-        let (is_retryable, deadline) = (write.traits().is_retryable, self.node.deadline());
+        let is_retryable = write.traits().is_retryable;
         let proposal = Command::new(write).encode();
-        loop {
-            match self.commit(&proposal, deadline).await {
-                Err(Error::Unknown { .. })
-                    if is_retryable && Instant::now() + INTERNAL_RETRY_BACKOFF < deadline.at =>
-                {
-                    tokio::time::sleep(INTERNAL_RETRY_BACKOFF).await;
-                }
-                committed => return committed,
-            }
+        if !is_retryable {
+            return self.commit(&proposal, self.node.deadline()).await;
         }
+        let staged_batches = || self.node.store.store().staged_batches();
+        retry(|| self.node.deadline(), staged_batches, |deadline| self.commit(&proposal, deadline)).await
     }
 
     /// Calls `attempt` until it succeeds, its outcome is unknown, or the deadline passes. An attempt that
@@ -304,6 +299,29 @@ impl Consensus {
     }
 }
 
+/// Repeats an idempotent `attempt` whose outcome is unknown, until its deadline.
+///
+/// The deadline starts again if `staged_batches` has advanced, which means that the write waits behind a large deletion
+/// and not behind a fault. An error would end the keep-alive streams of all clients, and not all of them reconnect.
+async fn retry<T, F: Future<Output = Result<T, Error>>>(
+    new_deadline: impl Fn() -> Deadline,
+    staged_batches: impl Fn() -> u64,
+    attempt: impl Fn(Deadline) -> F,
+) -> Result<T, Error> {
+    let (mut deadline, mut staged) = (new_deadline(), staged_batches());
+    loop {
+        match attempt(deadline).await {
+            Err(Error::Unknown { .. } | Error::Unavailable { .. }) if staged_batches() != staged => {
+                (deadline, staged) = (new_deadline(), staged_batches());
+            }
+            Err(Error::Unknown { .. }) if Instant::now() + INTERNAL_RETRY_BACKOFF < deadline.at => {
+                tokio::time::sleep(INTERNAL_RETRY_BACKOFF).await;
+            }
+            result => return result,
+        }
+    }
+}
+
 /// Sleeps for `backoff`, waking early at `deadline` or when the Raft status changes. Returns the next
 /// backoff, or `None` if Raft has stopped.
 ///
@@ -329,6 +347,7 @@ fn timeout_error(deadline: Deadline) -> ForwardError {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::sync::Arc;
 
     use super::*;
@@ -365,6 +384,20 @@ mod tests {
         drop(sender);
         assert_eq!(wait_to_retry(&mut view, Duration::from_secs(60), deadline).await, None);
         assert!(started.elapsed() < Duration::from_secs(30));
+    }
+
+    #[tokio::test]
+    async fn renewal_outlasts_its_deadline_only_while_large_deletion_advances() {
+        for batches in [0, 3] {
+            let attempts = Cell::new(0);
+            let time_out = |_| {
+                attempts.set(attempts.get() + 1);
+                std::future::ready(Err::<(), _>(Error::Unknown { reason: String::new() }))
+            };
+            let staged_batches = || attempts.get().min(batches);
+            retry(|| Deadline::after(Duration::ZERO), staged_batches, time_out).await.unwrap_err();
+            assert_eq!(attempts.get(), batches + 1);
+        }
     }
 
     #[test]

@@ -8,6 +8,8 @@
 //! A crash or a checkpoint can preserve staged changes without their batch. A marker records that there may be some,
 //! and opening the store discards them.
 
+use std::sync::atomic::Ordering;
+
 use kvorum_core::error::StorageError;
 
 use crate::Change;
@@ -50,6 +52,7 @@ impl<'a> Staging<'a> {
         if !std::mem::replace(&mut self.is_written, true) {
             batch.put(self.shared.family(META), STAGED_KEY, &[]);
         }
+        self.shared.staged_batches.fetch_add(1, Ordering::Relaxed);
         self.shared.db.write(batch)
     }
 

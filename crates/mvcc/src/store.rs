@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU8, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
@@ -53,6 +53,8 @@ pub(super) struct Shared {
     pub(super) dedup_fronts: Mutex<BTreeMap<Bytes, Bytes>>,
     /// Capacity to preallocate for the next batch, based on the size of the last one.
     pub(super) batch_capacity: AtomicUsize,
+    /// Number of batches of staged changes written since the store was opened.
+    pub(super) staged_batches: AtomicU64,
     write_lock: WriteLock,
 }
 
@@ -110,6 +112,7 @@ impl Store {
                 swept: Mutex::default(),
                 dedup_fronts: Mutex::default(),
                 batch_capacity: AtomicUsize::new(0),
+                staged_batches: AtomicU64::new(0),
                 write_lock: WriteLock::default(),
             }),
         })
@@ -229,6 +232,11 @@ impl Store {
     /// As for [`Self::flush`].
     pub fn close(self) -> Result<(), StorageError> {
         self.flush()
+    }
+
+    /// Returns a count that grows for as long as a large deletion makes progress.
+    pub fn staged_batches(&self) -> u64 {
+        self.shared.staged_batches.load(Ordering::Relaxed)
     }
 }
 
