@@ -5,14 +5,15 @@
 //! validates its own options.
 //!
 //! This module opens no socket and does not open the data directory. The only files it reads are the
-//! configuration, the cluster secret, the JWT and archive keys and, if no node id is given, the data
-//! directory's `IDENTITY`.
+//! configuration, the cluster secret, the JWT and archive keys, the host's limits and, if no node id is
+//! given, the data directory's `IDENTITY`.
 
 mod archive;
 mod cluster_wide;
 mod compaction;
 mod etcd;
 mod file;
+mod host;
 mod limits;
 mod named_value;
 mod network;
@@ -27,7 +28,6 @@ use std::fmt;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
-use std::thread;
 use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
@@ -46,6 +46,7 @@ pub use etcd::{
     InitialMember, KeepAlive, ListenAddr, PeerListener, etcd_data_dir, locate_data_dir,
 };
 use file::read_file;
+pub use host::Host;
 pub use limits::{
     EACH_USER, KEY_BYTES_CEILING, Limits, REQUEST_BYTES_CEILING, RateLimit, VALUE_BYTES_CEILING,
 };
@@ -242,17 +243,17 @@ impl Config {
         }
         let (id, data_dir) = (node_id(options)?, named!(options.data_dir).required()?);
         let network = NetworkConfig::from_options(options)?;
-        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let host = Host::detect();
         Ok(Self {
             id,
             data_dir,
-            serving: ServingConfig::from_options(options, cores)?,
+            serving: ServingConfig::from_options(options, &host)?,
             security: SecurityConfig::from_options(options, network.peer_addr.is_none())?,
             network,
             logging: LoggingConfig::from_options(options)?,
             limits: Limits::from_options(options)?,
-            raft: RaftConfig::from_options(options, cores)?,
-            storage: StorageConfig::from_options(options)?,
+            raft: RaftConfig::from_options(options, host.cores)?,
+            storage: StorageConfig::from_options(options, host)?,
             archive: ArchiveConfig::from_options(options)?,
             etcd: None,
             feature_level: FEATURE_LEVEL,
@@ -285,7 +286,9 @@ fn effective(args: ServeArgs, rust_log: Option<String>) -> Result<Options, Confi
         file.peer_client_crl_file = None;
         file.peer_crl_file = None;
     }
-    let options = overrides.or(file).or(args.defaults).or(Options::defaults());
+    let given = overrides.or(file).or(args.defaults);
+    let for_host = Host::detect().defaults(given.max_request_bytes);
+    let options = given.or(for_host).or(Options::defaults());
     Ok(Options { data_dir: options.data_dir.as_deref().map(locate_data_dir), ..options })
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::named_value::HOUR_MS;
-use super::{ConfigError, ConsoleMode, JoinAs, Options, named};
+use super::{ConfigError, ConsoleMode, Host, JoinAs, Options, named};
 use crate::admission::cors::ANY;
 
 /// A node's listen, advertise and join addresses.
@@ -111,16 +111,14 @@ pub struct ServingConfig {
 }
 
 impl ServingConfig {
-    pub(super) fn from_options(options: &Options, cores: usize) -> Result<Self, ConfigError> {
+    pub(super) fn from_options(options: &Options, host: &Host) -> Result<Self, ConfigError> {
         let serving = Self {
             allowed_hosts: options.allowed_hosts.clone().unwrap_or_default(),
             allowed_origins: options.allowed_origins.clone().unwrap_or_default(),
             console: named!(options.console).required()?,
             shutdown_timeout: named!(options.shutdown_timeout_ms).millis(1..=HOUR_MS)?,
             idempotency_ttl: named!(options.idempotency_ttl_ms).millis(1..=30 * 24 * HOUR_MS)?,
-            http_workers: named!(options.http_workers)
-                .zero_is(default_http_workers(cores))
-                .count(1..=1_024)?,
+            http_workers: named!(options.http_workers).zero_is(host.http_workers()).count(1..=1_024)?,
             extensive_metrics: named!(options.extensive_metrics).required()?,
         };
         serving.validate_origins().map(|()| serving)
@@ -145,10 +143,4 @@ impl ServingConfig {
         }
         Ok(())
     }
-}
-
-/// Returns the default number of client-serving threads for `cores` cores. Extra threads cost more in wakeups
-/// than they gain, and Raft needs a core of its own.
-pub(super) fn default_http_workers(cores: usize) -> usize {
-    cores.saturating_sub(1).max(1)
 }

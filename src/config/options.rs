@@ -392,8 +392,8 @@ options! {
     #[arg(env = "KVORUM_SCRUB_INTERVAL_SECONDS", value_name = "S", help_heading = RESOURCES)]
     scrub_interval_seconds: Seconds = Some(Seconds(86_400));
 
-    /// Number of HTTP worker threads, with as many again for etcd's port; 0 is the number of cores minus one
-    /// (default 0)
+    /// Number of HTTP worker threads, with as many again for etcd's port; 0 is the number of cores minus one,
+    /// or fewer if the host limits memory, file descriptors or tasks (default 0)
     #[arg(env = "KVORUM_HTTP_WORKERS", value_name = "N", help_heading = RESOURCES)]
     http_workers: u64 = Some(0);
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::named_value::HOUR_MS;
-use super::{ByteSize, ConfigError, HistoryRetention, Options, named};
+use super::{ByteSize, ConfigError, HistoryRetention, Host, Options, named};
 
 /// Minimum nonzero quota, since even an empty state takes some space.
 pub const MIN_QUOTA_BYTES: u64 = 4 << 10;
@@ -11,6 +11,8 @@ pub const MIN_QUOTA_BYTES: u64 = 4 << 10;
 /// Storage settings: cache sizes, disk limits and maintenance intervals.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
+    /// The host's resources, which size the buffers that have no option.
+    pub host: Host,
     /// Cache size for recent Raft log entries.
     pub raft_log_cache_bytes: usize,
     /// Read cache size for the state; a quarter of it holds recently written records.
@@ -33,7 +35,7 @@ pub struct StorageConfig {
 }
 
 impl StorageConfig {
-    pub(super) fn from_options(options: &Options) -> Result<Self, ConfigError> {
+    pub(super) fn from_options(options: &Options, host: Host) -> Result<Self, ConfigError> {
         let quota_bytes = named!(options.quota_bytes).bytes(0..=1 << 50)?;
         if (1..MIN_QUOTA_BYTES).contains(&quota_bytes) {
             let requirement = format!("must be 0 (no quota) or at least {}", ByteSize(MIN_QUOTA_BYTES));
@@ -43,6 +45,7 @@ impl StorageConfig {
         // Zero disables the task.
         let unless_zero = |interval: Duration| Some(interval).filter(|interval| !interval.is_zero());
         Ok(Self {
+            host,
             raft_log_cache_bytes: named!(options.raft_log_cache_bytes).size(1 << 20..=1 << 40)?,
             block_cache_bytes: named!(options.block_cache_bytes).size(1 << 20..=1 << 40)?,
             write_buffer_bytes: named!(options.write_buffer_bytes).size(1 << 20..=1 << 40)?,

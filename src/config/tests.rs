@@ -8,7 +8,6 @@ use std::time::Duration;
 use clap::builder::Resettable;
 use clap::{Args, Command, FromArgMatches};
 
-use super::network::default_http_workers;
 use super::raft::default_raft_workers;
 use super::*;
 
@@ -104,7 +103,11 @@ fn every_option_is_a_flag_an_environment_variable_and_a_file_key() {
 #[test]
 fn sample_file_holds_every_option_at_its_default() {
     let sample: Options = toml::from_str(SAMPLE).expect("the sample parses");
-    assert_eq!(sample, Options::defaults());
+    // Setting an option whose default follows the host would pin it.
+    let for_host = Host::UNLIMITED.defaults(None);
+    assert_eq!(for_host.clone().or(sample.clone()), Options::defaults());
+    let small = Host { memory: 0, ..Host::UNLIMITED }.defaults(None);
+    assert_eq!(sample.clone().or(small.clone()), small.or(sample));
 
     let all: toml::Table = toml::from_str(&uncommented_sample()).expect("the sample parses without comments");
     assert_eq!(all.keys().cloned().collect::<BTreeSet<_>>(), file_keys());
@@ -152,9 +155,8 @@ fn defaults_form_a_valid_configuration() {
 }
 
 #[test]
-fn default_thread_counts_follow_core_count() {
-    let workers = |cores| (default_http_workers(cores), default_raft_workers(cores));
-    assert_eq!([1, 2, 3, 8].map(workers), [(1, 1), (1, 1), (2, 2), (7, 2)]);
+fn default_raft_threads_follow_core_count() {
+    assert_eq!([1, 2, 3, 8].map(default_raft_workers), [1, 1, 2, 2]);
 }
 
 #[test]

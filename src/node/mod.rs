@@ -167,6 +167,9 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         max_request_bytes = limits.max_request_bytes,
         max_inflight_requests = limits.max_inflight_requests,
         max_inflight_bytes = limits.max_inflight_bytes,
+        block_cache_bytes = config.storage.block_cache_bytes,
+        memory_limit_bytes = config.storage.host.memory,
+        http_workers = config.serving.http_workers,
         "the node is running"
     );
     bootstrap::start(config, &service.members, runtime.handle());
@@ -309,7 +312,8 @@ fn fd_budget(config: &Config) -> Result<FdBudget, StartError> {
     if limit < required {
         return Err(StartError::OpenFiles { limit, required });
     }
-    let budget = FdBudget::new(limit, threads);
+    let mut budget = FdBudget::new(limit, threads);
+    budget.clients = budget.clients.min(config.storage.host.max_connections());
     let FdBudget { clients, spare, .. } = budget;
     if limit < fd_limit::RECOMMENDED_FD_LIMIT {
         tracing::warn!(

@@ -157,7 +157,11 @@ pub async fn start_replica(
     let defaults = LogOptions::default();
     let log_options = LogOptions {
         cache_bytes: config.storage.raft_log_cache_bytes,
-        write_buffer_bytes: buffer(LOG_BUFFER_DIVISOR, defaults.write_buffer_bytes),
+        write_buffer_bytes: buffer(
+            LOG_BUFFER_DIVISOR,
+            config.storage.host.scaled(defaults.write_buffer_bytes).max(defaults.write_buffer_bytes / 2),
+        ),
+        queue_bytes: config.storage.host.scaled(defaults.queue_bytes),
         ..defaults
     };
     let write_buffer_bytes = buffer(STATE_BUFFER_DIVISOR, config.storage.write_buffer_bytes);

@@ -95,7 +95,8 @@ impl Service {
         let progress_interval = progress_interval.unwrap_or(defaults.progress_interval);
         // etcd splits responses 512 KiB above `--max-request-bytes`, and clients size their buffers by that.
         let message_bytes = defaults.message_bytes.min(node.limits().max_value_bytes + (512 << 10));
-        let options = WatchOptions { progress_interval, message_bytes, ..defaults };
+        let total_queue_bytes = node.config.storage.host.scaled(defaults.total_queue_bytes);
+        let options = WatchOptions { progress_interval, total_queue_bytes, message_bytes, ..defaults };
         let watch = WatchHub::start(node.store.clone(), options, &node.runtime);
         let members = Members::start(&consensus);
         let leases = Leases::start(&consensus, admission.overload.clone());

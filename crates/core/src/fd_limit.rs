@@ -40,6 +40,11 @@ pub fn limit() -> usize {
         .map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX))
 }
 
+/// Returns the limit to which [`raise_limit`] raises it; `u64::MAX` if there is none.
+pub fn hard_limit() -> u64 {
+    getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX)
+}
+
 /// Returns the number of open file descriptors, or zero if the OS does not expose it.
 pub fn open_files() -> usize {
     // Reading the directory opens one more.
