@@ -47,6 +47,11 @@ impl RotatingFile {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
+        // A device or a named pipe, such as `/dev/null`, must keep its name.
+        if !self.file.metadata()?.is_file() {
+            self.written = 0;
+            return Ok(());
+        }
         let mut time = String::new();
         SystemTime.format_time(&mut Writer::new(&mut time)).map_err(io::Error::other)?;
         time.truncate(TIME_PATTERN.len());
@@ -143,5 +148,18 @@ mod tests {
         assert_eq!(files[1..], [dir.path().join("etcd-audit.log"), path.clone()]);
         assert_eq!(io::read_to_string(GzDecoder::new(File::open(&files[0]).unwrap())).unwrap(), "one\ntwo\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), "three\n");
+    }
+
+    #[test]
+    fn device_is_not_rotated() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("etcd.log");
+        std::os::unix::fs::symlink("/dev/null", &path).unwrap();
+        let rotation = Rotation { max_bytes: 1, max_backups: None, max_age: None, compress: false };
+        let mut file = RotatingFile::open(&path, rotation).unwrap();
+        for line in ["one\n", "two\n"] {
+            file.write_all(line.as_bytes()).unwrap();
+        }
+        assert_eq!(fs::read_link(&path).unwrap(), Path::new("/dev/null"));
     }
 }
