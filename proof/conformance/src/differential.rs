@@ -102,12 +102,18 @@ impl fmt::Display for Difference {
         let how = if self.is_repeatable { "shrunk to" } else { "not reproduced when repeated" };
         writeln!(out, "sequence {} got different responses; {how}:", self.number)?;
         for (at, call) in self.calls.iter().enumerate() {
-            writeln!(out, "  {:>2}. {call:?}", at + 1)?;
+            writeln!(out, "  {:>2}. {}", at + 1, abridged(call))?;
         }
         writeln!(out, "response {}:", self.at + 1)?;
-        writeln!(out, "  left:  {:?}", self.left.get(self.at))?;
-        writeln!(out, "  right: {:?}", self.right.get(self.at))
+        writeln!(out, "  left:  {}", abridged(&self.left.get(self.at)))?;
+        writeln!(out, "  right: {}", abridged(&self.right.get(self.at)))
     }
+}
+
+/// Formats a call or a response, which may have megabytes, in at most 4,000 characters.
+fn abridged(value: &impl fmt::Debug) -> String {
+    let text = format!("{value:?}");
+    if text.len() <= 4_000 { text } else { format!("{text:.4000}… ({} bytes)", text.len()) }
 }
 
 /// Which sequences to run.

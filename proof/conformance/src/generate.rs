@@ -14,6 +14,7 @@ use proptest::sample::select;
 use crate::step::{Compare, Delete, Keys, Op, Operand, Put, Range, Revision, Step, Txn};
 use crate::users::Call;
 
+mod large;
 mod users;
 
 pub use users::{ROOT, ROOT_PASSWORDS};
@@ -31,11 +32,15 @@ const LEASES: [i64; 3] = [101, 102, 103];
 const RESULTS: [CompareResult; 4] =
     [CompareResult::Equal, CompareResult::Greater, CompareResult::Less, CompareResult::NotEqual];
 
-/// Generates sequences with a length in `lengths`. One in four uses authentication, and has additional calls
-/// that set it up.
+/// Generates sequences with a length in `lengths`. One in four uses authentication, and one in sixty large data.
+/// Those have additional calls that set it up.
 pub fn sequences(lengths: RangeInclusive<usize>) -> impl Strategy<Value = Vec<Call>> {
     let anonymous = vec(step().prop_map(Call::from), lengths.clone());
-    prop_oneof![3 => anonymous.boxed(), 1 => users::sequences(lengths).boxed()]
+    prop_oneof![
+        44 => anonymous.boxed(),
+        15 => users::sequences(lengths.clone()).boxed(),
+        1 => large::sequences(lengths).boxed(),
+    ]
 }
 
 fn step() -> impl Strategy<Value = Step> {

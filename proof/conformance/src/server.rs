@@ -94,7 +94,7 @@ impl Server {
         Ok(Self {
             endpoint: endpoint.to_owned(),
             version,
-            kv: KvClient::new(channel.clone()),
+            kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
             lease: LeaseClient::new(channel.clone()),
             auth: AuthClient::new(channel),
             logins: Logins::default(),
