@@ -26,6 +26,7 @@
 #     etcd        the whole etcd suite, with etcd's clients; further arguments go to tests/etcd/run.sh
 #     monitoring  Prometheus scrapes a cluster and evaluates the alerts and the dashboard
 #     archive     continuous backup to an S3 server, and restores from it
+#     kubernetes  kube-apiserver with over 100 MB of objects; skipped unless micromamba can install it
 #     console     browser tests of the console
 #     packages    the Debian package, the container image, the Compose file and the Kubernetes manifests
 #     fuzz        a compile check of the fuzz targets
@@ -315,6 +316,10 @@ archive() {
     step 'archive' with_parts tests/archive/run.sh "$BINARY"
 }
 
+kubernetes() {
+    SHOW_WARNINGS=1 step 'kubernetes' with_parts tests/kubernetes/run.sh "$BINARY"
+}
+
 console() {
     long_step 'console' with_parts tests/console/run.sh "$BINARY"
 }
@@ -327,7 +332,7 @@ packages() {
 # password inside a lane.
 install_for() {
     local required=()
-    if [[ $* =~ etcd|compare ]]; then required+=(etcd-server etcd-client openssl perl); fi
+    if [[ $* =~ etcd|compare|kubernetes ]]; then required+=(etcd-server etcd-client openssl perl); fi
     if [[ $* == *etcd* ]]; then required+=(libprotobuf-dev protobuf-compiler); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db systemd util-linux); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
@@ -347,7 +352,7 @@ more() {
     ! has_failed || return 0
     lane lower_priority fuzz
     lane torture console
-    lane etcd monitoring archive packages random
+    lane etcd monitoring archive kubernetes packages random
 }
 
 # ---- tests for one file ----
@@ -400,7 +405,7 @@ case $PART in
     unit | mutants | doctests) builds=(tests) ;;
     simulate) builds=(simulator) ;;
     random) builds=(tests simulator) ;;
-    cluster | monitoring | archive | console | packages) builds=(server) ;;
+    cluster | monitoring | archive | kubernetes | console | packages) builds=(server) ;;
     nodes | compare | etcd) builds=(server tests) ;;
     torture) builds=(server_and_torture tests) ;;
     -h | --help | help) usage && exit ;;
