@@ -538,21 +538,15 @@ async fn responses_over_memory_budget_are_rejected_without_hiding_writes() {
             keys.txn(put_and_read(&key, &few)).await.unwrap();
         }
     }
-    // Each stream buffers little, but unread streams add up.
+    // A stream takes all that the reads of one client may. The next waits until the stalled client is disconnected.
+    let mut stalled = KvClient::new(small_window_channel(&cluster, 2).await);
+    let unread = stalled.range_stream(all.clone()).await.unwrap();
     let mut keys = KvClient::new(small_window_channel(&cluster, 2).await);
-    let unread =
-        [keys.range_stream(all.clone()).await.unwrap(), keys.range_stream(all.clone()).await.unwrap()];
-    let mut third = Request::new(all.clone());
-    third.set_timeout(std::time::Duration::from_millis(100));
-    let waited = keys.range_stream(third).await.map(drop).unwrap_err();
-    assert!(matches!(waited.code(), Code::Cancelled | Code::DeadlineExceeded), "{waited}");
-    drop(unread);
-    eventually("there is memory budget for a stream", async || {
-        let streamed = keys.range_stream(all.clone()).await.map_err(|status| status.to_string())?;
-        assert_eq!(merge_chunks(streamed.into_inner()).await.unwrap().kvs.len(), 12);
-        Ok(())
-    })
-    .await;
+    let streamed = keys.range_stream(all.clone()).await.unwrap();
+    assert_eq!(merge_chunks(streamed.into_inner()).await.unwrap().kvs.len(), 12);
+    merge_chunks(unread.into_inner()).await.unwrap_err();
+    // A canceled stream releases its memory too.
+    drop(keys.range_stream(all.clone()).await.unwrap());
     for id in cluster.ids() {
         eventually("nothing is in flight", async || {
             let text = [("accept", "application/openmetrics-text")];

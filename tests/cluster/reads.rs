@@ -1,6 +1,5 @@
 //! Tests that any node serves any request, and that linearizable reads are never stale.
 
-use kvorum::config::Millis;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -101,12 +100,11 @@ async fn follower_applies_write_before_acknowledging_it() {
     futures_util::future::join_all(writing).await;
 }
 
-/// Scanning tens of millions of keys takes far longer than the request timeout.
+/// Scanning tens of millions of keys takes far longer than the client's deadline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_reads_time_out_without_blocking_short_reads() {
     const KEYS: usize = 160_000;
-    let cluster =
-        Builder::new().options(|options| options.request_timeout_ms = Some(Millis(3_000))).bootstrap(1).await;
+    let cluster = Builder::new().bootstrap(1).await;
     let addr = cluster.addr(1);
     for first in (0..KEYS).step_by(20_000) {
         let put = |key: usize| json!({"put": {"key": format!("key {key:07}"), "value": ""}});
@@ -123,7 +121,10 @@ async fn long_reads_time_out_without_blocking_short_reads() {
     for _ in 0..32 {
         TcpStream::connect(addr).await.unwrap().write_all(request.as_bytes()).await.unwrap();
     }
-    let long = async { cluster.http.post(addr, "/v1/txn", &counts).await.error(504, "timeout") };
+    let deadline = [("x-kvorum-timeout-ms", "3000")];
+    let long = async {
+        cluster.http.call("POST", addr, "/v1/txn", &deadline, body.clone()).await.error(504, "timeout")
+    };
     let short = async {
         for _ in 0..20 {
             let listed = cluster.http.call("GET", addr, "/v1/kv?prefix=key%20000000", &[], "").await;

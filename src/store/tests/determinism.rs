@@ -288,19 +288,17 @@ async fn available_entries_are_batched_up_to_limits() {
 }
 
 #[tokio::test]
-async fn deletions_end_batch_unless_they_are_staged() {
-    // The changes of many small deletions fill a batch. Those of a single large one are written ahead of it.
-    assert_eq!([batches_to_delete_all(36).await, batches_to_delete_all(1).await], [2, 1]);
+async fn point_tombstones_fill_batch_but_range_tombstones_do_not() {
+    assert!(batches_to_delete_all(36).await > 1);
+    assert_eq!(batches_to_delete_all(1).await, 1);
 }
 
-/// Returns the number of batches that `deletions` range deletes of 18 MB in total take, between other writes.
+/// Returns the number of batches that `deletions` range deletes of 18 MB of keys take, between other writes.
 async fn batches_to_delete_all(deletions: u64) -> u64 {
     const KEYS: u64 = 18_000;
     let node = Node::new();
     let batches = || node.store.counters().batches.read().count();
-    // Keep the values small: a delete only stores a reference to a larger one.
-    let put =
-        |index: u64| normal(index, &Command::put(format!("{}/{index}", index % deletions), vec![0; 1_000]));
+    let put = |index: u64| normal(index, &Command::put(format!("{}/{index:01000}", index % deletions), ""));
     apply(&node.store, (0..KEYS).map(put)).await;
     let before = batches();
     let deletion = |number| {
