@@ -41,6 +41,8 @@ pub(in crate::etcd_api) struct PrepaidBody<B> {
     needed: Option<usize>,
     max_bytes: usize,
     received: usize,
+    /// The start of a gRPC body. Flow control can split even that over several frames.
+    prefix: [u8; PREFIX_BYTES],
     /// Yields the frame that is held back.
     waiting: Option<BoxFuture<'static, Result<Frame<Bytes>, Status>>>,
 }
@@ -48,7 +50,15 @@ pub(in crate::etcd_api) struct PrepaidBody<B> {
 impl<B> PrepaidBody<B> {
     /// Wraps a gRPC body, whose message has at most `max_bytes`.
     pub(in crate::etcd_api) fn grpc(body: B, prepayment: Prepayment, max_bytes: usize) -> Self {
-        Self { body, prepayment: Some(prepayment), needed: None, max_bytes, received: 0, waiting: None }
+        Self {
+            body,
+            prepayment: Some(prepayment),
+            needed: None,
+            max_bytes,
+            received: 0,
+            prefix: [0; PREFIX_BYTES],
+            waiting: None,
+        }
     }
 
     /// Wraps a JSON body of `length` bytes, if known. It is charged for itself, and for its protobuf form of up to
@@ -63,15 +73,19 @@ impl<B> PrepaidBody<B> {
             length.and_then(|length| usize::try_from(length).ok()).filter(|length| *length <= max_bytes);
         let needed = length.map(|length| (length / 4).saturating_mul(7));
         let prepayment = prepayment.filter(|_| needed.is_some());
-        Self { body, prepayment, needed, max_bytes, received: 0, waiting: None }
+        Self { body, prepayment, needed, max_bytes, received: 0, prefix: [0; PREFIX_BYTES], waiting: None }
     }
 
     /// Counts `data`. Returns the prepayment and its size if that is due now.
     fn count(&mut self, data: &[u8]) -> Option<(Prepayment, usize)> {
-        if self.received == 0 && self.needed.is_none() {
+        if self.received < PREFIX_BYTES && self.needed.is_none() {
+            self.prefix.iter_mut().skip(self.received).zip(data).for_each(|(slot, byte)| *slot = *byte);
+            let is_complete = self.received + data.len() >= PREFIX_BYTES;
             // The decoder rejects an oversized message with a more specific error.
-            let length =
-                Prefix::parse(data).map(|prefix| prefix.length).filter(|length| *length <= self.max_bytes);
+            let length = Prefix::parse(&self.prefix)
+                .filter(|_| is_complete)
+                .map(|prefix| prefix.length)
+                .filter(|length| *length <= self.max_bytes);
             self.needed = length.map(|length| PREFIX_BYTES + length);
         }
         self.received += data.len();
@@ -123,6 +137,17 @@ impl<B: HttpBody<Data = Bytes, Error: Into<StdError>> + Unpin> HttpBody for Prep
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn length_is_found_however_prefix_is_split() {
+        for frame_bytes in 1..=7 {
+            let mut body = PrepaidBody::json((), None, None, 1 << 20);
+            for frame in [0, 0, 1, 0, 0, 9, 9].chunks(frame_bytes) {
+                body.count(frame);
+            }
+            assert_eq!(body.needed, Some(PREFIX_BYTES + (1 << 16)), "frames of {frame_bytes} bytes");
+        }
+    }
 
     #[test]
     fn declared_length_above_limit_reserves_nothing() {
