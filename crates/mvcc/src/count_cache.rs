@@ -9,6 +9,9 @@
 //! count, and earlier readers count for themselves. A span that was counted concurrently with writes misses
 //! their changes, so these are logged while any count is running and added when the span is cached.
 //!
+//! A list at a fixed revision would count the changed spans again for every page. Counts at past revisions never
+//! change, so they are kept as they are, and the next page only counts the keys by which its range is shorter.
+//!
 //! The cache is not persisted. After a restart, the first count of a range visits every key.
 
 use std::collections::BTreeMap;
@@ -29,11 +32,23 @@ const MAX_SPAN_KEYS: u64 = 8 * SPAN_KEYS;
 const MAX_SPANS: usize = 1 << 16;
 /// Maximum number of key changes logged while a count is running.
 const MAX_DELTAS: usize = 1 << 16;
+/// Maximum size of the counts at past revisions: a few thousand pages.
+const MAX_PAST_BYTES: usize = 1 << 20;
+/// Approximate size of one of them, excluding its keys.
+const PAST_COUNT_BYTES: usize = 128;
 
 /// Cached key counts. See the module comment.
 #[derive(Default)]
 pub(super) struct CountCache {
     inner: Mutex<Inner>,
+    past: Mutex<PastCounts>,
+}
+
+#[derive(Default)]
+struct PastCounts {
+    /// Number of keys by revision, end and start.
+    keys: BTreeMap<(i64, Option<Bytes>, Bytes), u64>,
+    bytes: usize,
 }
 
 #[derive(Default)]
@@ -105,6 +120,28 @@ impl CountCache {
         });
         inner.deltas.clear();
         (inner.deltas_after, inner.last_changed) = (revision, revision);
+    }
+
+    /// Returns the start and the count of the shortest range counted at `at` that has `bounds` as its end part.
+    pub(super) fn enclosing(&self, bounds: &Bounds, at: i64) -> Option<(Bytes, u64)> {
+        let key = |start: Bytes| (at, bounds.end.clone(), start);
+        let past = self.past.lock();
+        let ((_, _, start), keys) = past.keys.range(key(Bytes::new())..=key(bounds.start.clone())).next_back()?;
+        Some((start.clone(), *keys))
+    }
+
+    /// Caches the number of keys in `bounds` at the past revision `at`.
+    pub(super) fn insert_past(&self, bounds: &Bounds, at: i64, keys: u64) {
+        // Copy the keys so that they do not pin the whole request.
+        let (start, end) = (Bytes::copy_from_slice(&bounds.start), bounds.end.as_deref().map(Bytes::copy_from_slice));
+        let bytes = PAST_COUNT_BYTES + start.len() + end.as_ref().map_or(0, Bytes::len);
+        let mut past = self.past.lock();
+        if past.bytes + bytes > MAX_PAST_BYTES {
+            *past = PastCounts::default();
+        }
+        if past.keys.insert((at, end, start), keys).is_none() {
+            past.bytes += bytes;
+        }
     }
 
     /// Starts a count, which lasts until the guard is dropped.
@@ -272,5 +309,9 @@ mod tests {
             counting.insert(pair[0].0.clone(), pair[1].0.clone(), 1, 4);
         }
         assert!(counts.inner.lock().spans.len() <= MAX_SPANS);
+        for at in 0..20_000 {
+            counts.insert_past(&bounds("a", "b"), at, 1);
+        }
+        assert!(counts.past.lock().keys.len() <= MAX_PAST_BYTES / PAST_COUNT_BYTES);
     }
 }

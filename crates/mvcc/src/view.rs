@@ -377,6 +377,22 @@ impl<'a> View<'a> {
         at: i64,
         scan_budget: &ScanBudget<'_>,
     ) -> Result<u64, ReadError> {
+        if at == self.head.revision || bounds.is_empty() {
+            return self.count_spans(bounds, at, scan_budget);
+        }
+        let count = match self.shared.counts.enclosing(bounds, at) {
+            Some((start, keys)) => {
+                let before = Bounds { start, end: Some(bounds.start.clone()), ..bounds.clone() };
+                keys.saturating_sub(self.count_spans(&before, at, scan_budget)?)
+            }
+            None => self.count_spans(bounds, at, scan_budget)?,
+        };
+        self.shared.counts.insert_past(bounds, at, count);
+        Ok(count)
+    }
+
+    /// Adds up the cached spans that are valid at `at`, and counts the keys between them.
+    fn count_spans(&self, bounds: &Bounds, at: i64, scan_budget: &ScanBudget<'_>) -> Result<u64, ReadError> {
         let counting = self.shared.counts.begin();
         let mut remaining = bounds.clone();
         let mut count = 0;

@@ -49,6 +49,8 @@ proptest! {
                 for at in [None, Some(at)] {
                     let query = count_query(start.clone(), end.clone(), at);
                     prop_assert_eq!(count(&store, &query).1, walked(&store, &query));
+                    let next_page = RangeQuery { start: vec![start[0] + 7].into(), ..query };
+                    prop_assert_eq!(count(&store, &next_page).1, walked(&store, &next_page));
                 }
             }
         }
@@ -109,4 +111,30 @@ fn interrupted_count_resumes_from_cache() {
     let times = std::iter::from_fn(interrupted).take(100).count();
     assert!((1..100).contains(&times), "{times}");
     assert_eq!(count(&store, &everything).1, 20_000);
+}
+
+#[test]
+fn pages_at_a_past_revision_count_each_key_once() {
+    let (_dir, store) = fresh();
+    let key = |n: u32| Bytes::from(n.to_be_bytes().to_vec());
+    let mut session = store.begin();
+    for n in 0..1_000 {
+        session.put(key(n), Bytes::new(), 0).unwrap();
+    }
+    session.commit().unwrap();
+    let at = Some(store.revision());
+    assert_eq!(count(&store, &count_query(key(0), None, at)).1, 1_000);
+    let mut session = store.begin();
+    for n in (0..1_000).step_by(2) {
+        session.delete(key(n)).unwrap();
+    }
+    session.commit().unwrap();
+
+    assert_eq!(count(&store, &count_query(key(0), None, at)).1, 1_000);
+    for start in (0..1_000).step_by(10) {
+        let one_page = ScanBudget::fixed(Extent { keys: 20, bytes: u64::MAX });
+        let page = store.range(&count_query(key(start), None, at), &one_page).unwrap();
+        assert_eq!(page.count, Some(u64::from(1_000 - start)));
+    }
+    assert_eq!(count(&store, &count_query(key(5), Some(key(20)), at)).1, 15);
 }
