@@ -1,24 +1,28 @@
 //! Catch-up of unsynced watchers: those that started at an old revision, and those whose session's queue was
 //! full.
 //!
-//! Sessions wait in a FIFO backlog. Each batch reads a bounded range of history for the session at its front.
-//! Other waiting sessions that need the same range are served with it, so that a thousand clients that
-//! reconnect at once cause one read. The watchers of a session are served round-robin. A session whose queue
-//! is full is parked until its client has read.
+//! Sessions wait in a FIFO backlog. Each batch reads a bounded range of history, and serves all waiting watchers
+//! whose next revision is in it. Only the events of their keys are built. A session whose queue is full is parked
+//! until its client has read.
+//!
+//! Two kinds of batch alternate. One starts at the oldest revision that a watcher needs, and so collects the others
+//! on its way: clients that reconnect together cause at most two reads of the history, wherever each resumes. The
+//! other serves the sessions, and the watchers of each, round-robin, so that none waits for another's long history.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::hub::{Hub, read_history, retry_later, unsynced_key};
+use super::hub::{Hub, Registry, read_history, retry_later, unsynced_key};
 use super::index::Index;
 use super::metrics::count;
 use super::queue::Queue;
 use super::watcher::{Watcher, WatcherState};
-use crate::mvcc::{ReadError, RevisionEvents};
+use crate::keyspace::KeySet;
+use crate::mvcc::{MAX_SKIPPED_CHANGES, ReadError, RevisionEvents};
 use crate::store::event_cache::retained_bytes;
 
-/// Maximum number of sessions served along with the one at the front of the backlog.
-const SESSIONS_PER_BATCH: usize = 128;
+/// Maximum number of sessions from the front of the backlog that share a batch.
+const SESSIONS_PER_BATCH: usize = 1_024;
 /// Maximum number of watchers served per batch.
 const WATCHERS_PER_BATCH: usize = 16_384;
 /// Maximum number of deliveries per batch, which limits how long the hub's lock is held.
@@ -28,14 +32,31 @@ const REVISIONS_PER_STEP: usize = 128;
 /// Minimum and maximum number of changes per disk read.
 const MIN_CHANGES: usize = 16;
 const MAX_CHANGES: usize = 256;
+/// Maximum number of revisions that one read covers.
+const MAX_REVISIONS: usize = MAX_CHANGES + MAX_SKIPPED_CHANGES;
 /// Target size of one disk read.
 const READ_BYTES: usize = 4 << 20;
 
-/// A range of history to read for the session at the front of the backlog.
+/// A range of history to read, and the watchers that may need it.
 pub(super) struct CatchUpBatch {
-    pub(super) queue: Arc<Queue>,
+    /// The session that needs the first revision.
+    queue: Arc<Queue>,
+    /// Whether this is that session's round-robin turn.
+    is_its_turn: bool,
     pub(super) from: i64,
     pub(super) changes: usize,
+    watchers: Vec<Arc<Watcher>>,
+}
+
+impl CatchUpBatch {
+    /// Returns the keys whose events must be read.
+    pub(super) fn keys(&self) -> KeySet {
+        let mut keys = KeySet::default();
+        for watcher in &self.watchers {
+            keys.add(&watcher.keys);
+        }
+        keys
+    }
 }
 
 /// The number of changes per disk read, adapted to the size of recent changes.
@@ -64,39 +85,61 @@ impl ReadSize {
 }
 
 impl Hub {
-    /// Pops the next session and determines the history it needs. Returns `None` if no session is waiting.
+    /// Chooses the history to read next. Returns `None` if no session is waiting.
     pub(super) fn begin_batch(&self) -> Option<CatchUpBatch> {
+        let mut registry = self.registry.lock();
+        let is_oldest_next = std::mem::take(&mut registry.is_oldest_next);
+        let oldest = is_oldest_next.then(|| self.oldest_waiting(&registry)).flatten();
+        let is_its_turn = oldest.is_none();
+        let (queue, from) = oldest.or_else(|| self.next_in_turn(&registry))?;
+        registry.is_oldest_next = is_its_turn;
+
+        let at_start = registry.unsynced_of(queue.number, from, from).take(WATCHERS_PER_BATCH).count();
+        let changes = (DELIVERIES_PER_BATCH / at_start.max(1)).clamp(MIN_CHANGES, self.read_size.get());
+        let last = from.saturating_add_unsigned(MAX_REVISIONS as u64);
+        let backlog = self.backlog.lock();
+        let others = backlog.iter().take(SESSIONS_PER_BATCH).filter(|other| other.number != queue.number);
+        let sessions = std::iter::once(&queue).chain(others);
+        let watchers = sessions.flat_map(|queue| registry.unsynced_of(queue.number, from, last));
+        let watchers = watchers.take(WATCHERS_PER_BATCH).cloned().collect();
+        count(&self.counters.catch_up_batches, 1);
+        Some(CatchUpBatch { queue, is_its_turn, from, changes, watchers })
+    }
+
+    /// Pops the next session, and returns it with the revision that its next watcher needs.
+    fn next_in_turn(&self, registry: &Registry) -> Option<(Arc<Queue>, i64)> {
         loop {
             let queue = self.backlog.lock().pop_front()?;
-            let registry = self.registry.lock();
             let Some(cursor) = queue.begin_batch(&self.options, &self.counters) else { continue };
             let next = |from| registry.unsynced_of(queue.number, from, i64::MAX).next();
-            // Round-robin: wrap around after the last watcher.
-            let Some(first) = next(cursor).or_else(|| next(i64::MIN)) else { continue };
-            let from = first.next();
-            let watchers = registry.unsynced_of(queue.number, from, from).take(WATCHERS_PER_BATCH).count();
-            let changes = (DELIVERIES_PER_BATCH / watchers.max(1)).clamp(MIN_CHANGES, self.read_size.get());
-            drop(registry);
-            count(&self.counters.catch_up_batches, 1);
-            return Some(CatchUpBatch { queue, from, changes });
+            // Wrap around after the last watcher.
+            if let Some(first) = next(cursor).or_else(|| next(i64::MIN)) {
+                return Some((queue, first.next()));
+            }
         }
     }
 
-    /// Delivers `read` to the watchers, and moves those that have caught up to dispatch. `read` starts at the
-    /// batch's first revision and is not empty.
-    pub(super) fn finish_batch(&self, batch: &CatchUpBatch, mut read: Vec<Arc<RevisionEvents>>) {
-        let mut queues = vec![Arc::clone(&batch.queue)];
-        {
-            // The session may already have been enqueued again.
-            let backlog = self.backlog.lock();
-            let others = backlog.iter().filter(|other| other.number != batch.queue.number);
-            queues.extend(others.take(SESSIONS_PER_BATCH).cloned());
-        }
-        let last = read.last().map_or(batch.from, |events| events.revision);
+    /// Returns the waiting session that needs the oldest revision, and that revision. It keeps its place in the
+    /// backlog.
+    fn oldest_waiting(&self, registry: &Registry) -> Option<(Arc<Queue>, i64)> {
+        let waiting: Vec<_> = self.backlog.lock().iter().take(SESSIONS_PER_BATCH).cloned().collect();
+        let needs = waiting.into_iter().filter_map(|queue| {
+            let from = registry.unsynced_of(queue.number, i64::MIN, i64::MAX).next()?.next();
+            queue.has_capacity(&self.options, &self.counters).then_some((queue, from))
+        });
+        needs.min_by_key(|(_, from)| *from)
+    }
 
+    /// Delivers `read` to the batch's watchers, and moves those that have caught up to dispatch. `read` covers the
+    /// revisions from the batch's first to its own last, and is not empty.
+    pub(super) fn finish_batch(&self, batch: &CatchUpBatch, mut read: Vec<Arc<RevisionEvents>>) {
+        let last = read.last().map_or(batch.from, |events| events.revision);
         let mut registry = self.registry.lock();
-        let served = queues.iter().flat_map(|queue| registry.unsynced_of(queue.number, batch.from, last));
-        let served: Vec<Arc<Watcher>> = served.take(WATCHERS_PER_BATCH).cloned().collect();
+        let is_served =
+            |watcher: &&Arc<Watcher>| watcher.is(WatcherState::Unsynced) && watcher.next() <= last;
+        let served: Vec<_> = batch.watchers.iter().filter(is_served).cloned().collect();
+        let mut queues: Vec<_> = served.iter().map(|watcher| Arc::clone(&watcher.queue)).collect();
+        queues.dedup_by_key(|queue| queue.number);
         let mut index = Index::default();
         for watcher in &served {
             registry.unsynced.remove(&unsynced_key(watcher));
@@ -142,11 +185,12 @@ impl Hub {
                 registry.insert(watcher);
             }
         }
-        batch.queue.finish_batch(delivered_up_to.saturating_add(2));
-        for queue in &queues {
-            if registry.has_unsynced(queue.number) {
-                self.request_catch_up(queue);
-            }
+        if batch.is_its_turn {
+            batch.queue.finish_batch(delivered_up_to.saturating_add(2));
+        }
+        // The other sessions are still in the backlog.
+        if registry.has_unsynced(batch.queue.number) {
+            self.request_catch_up(&batch.queue);
         }
         registry.respond_to_progress_requests();
     }
@@ -207,7 +251,7 @@ pub(super) async fn run(hub: Arc<Hub>) {
 async fn serve(hub: &Arc<Hub>, batch: CatchUpBatch) {
     let read = match hub.read_cached(batch.from, REVISIONS_PER_STEP) {
         Some(events) => Ok(events),
-        None => read_history(hub, batch.from, batch.changes).await,
+        None => read_history(hub, batch.from, batch.changes, Some(batch.keys())).await,
     };
     match read {
         Ok(read) if !read.is_empty() => hub.finish_batch(&batch, read),

@@ -1,6 +1,7 @@
 //! The event source of the watch hub.
 
 use crate::error::StorageError;
+use crate::keyspace::KeySet;
 use crate::mvcc::{LargeRevision, PinnedView, ReadError, RevisionEvents};
 use crate::store::{RecentEvents, StateMachineStore};
 
@@ -16,11 +17,18 @@ pub trait History: Send + Sync + 'static {
     fn recent(&self) -> &RecentEvents;
 
     /// Reads whole revisions in order, starting at `from`, until it has `limit` changes or `max_bytes` bytes,
-    /// and at least one revision. May block.
+    /// and at least one revision. With `keys`, it leaves out the events of other keys, and the revisions that have
+    /// none but the last. May block.
     ///
     /// # Errors
     /// [`ReadError::Compacted`] if `from` has been compacted, [`ReadError::Storage`] if the read fails.
-    fn events(&self, from: i64, limit: usize, max_bytes: usize) -> Result<Vec<RevisionEvents>, ReadError>;
+    fn events(
+        &self,
+        from: i64,
+        limit: usize,
+        max_bytes: usize,
+        keys: Option<&KeySet>,
+    ) -> Result<Vec<RevisionEvents>, ReadError>;
 
     /// Records that a page of a large revision could not be read.
     fn record_failure(&self, _: &StorageError) {}
@@ -39,10 +47,16 @@ impl History for StateMachineStore {
         self.recent()
     }
 
-    fn events(&self, from: i64, limit: usize, max_bytes: usize) -> Result<Vec<RevisionEvents>, ReadError> {
+    fn events(
+        &self,
+        from: i64,
+        limit: usize,
+        max_bytes: usize,
+        keys: Option<&KeySet>,
+    ) -> Result<Vec<RevisionEvents>, ReadError> {
         let read = || {
             let store = self.store();
-            let (revision, events) = (store.revision(), store.events(from, limit, max_bytes)?);
+            let (revision, events) = (store.revision(), store.events(from, limit, max_bytes, keys)?);
             if !events.is_empty() || from > revision {
                 return Ok(events);
             }

@@ -17,6 +17,7 @@ use super::queue::Queue;
 use super::watcher::{Watcher, WatcherState};
 use super::{CancelReason, CreateWatchError, History, WatchOptions, WatchRequest, WatchSession};
 use crate::error::StorageError;
+use crate::keyspace::KeySet;
 use crate::mutants::Mutant;
 use crate::mvcc::{OLDEST_REVISION, ReadError, RevisionEvents};
 use crate::store::event_cache::retained_bytes;
@@ -130,6 +131,8 @@ pub(super) struct Registry {
     ahead: BTreeSet<(u64, i64, u64)>,
     /// Unsynced watchers, ordered by session, next revision and number.
     pub(super) unsynced: BTreeMap<(u64, i64, u64), Arc<Watcher>>,
+    /// Whether the next catch-up batch starts at the oldest revision that any session needs.
+    pub(super) is_oldest_next: bool,
     /// Open sessions by number.
     sessions: HashMap<u64, Session>,
     /// Sessions with a pending progress request, and the revision that they must reach first.
@@ -272,6 +275,7 @@ impl Hub {
             synced: Index::default(),
             ahead: BTreeSet::new(),
             unsynced: BTreeMap::new(),
+            is_oldest_next: false,
             sessions: HashMap::new(),
             progress_requests: HashMap::new(),
             due: BTreeMap::new(),
@@ -487,15 +491,20 @@ impl Hub {
         }
     }
 
-    /// Reads changes starting at `from` from disk. Blocks.
+    /// Reads changes starting at `from` from disk, only those of `keys` if given. Blocks.
     pub(super) fn read_from_disk(
         &self,
         from: i64,
         changes: usize,
+        keys: Option<&KeySet>,
     ) -> Result<Vec<Arc<RevisionEvents>>, ReadError> {
         count(&self.counters.disk_reads, 1);
-        let read: Vec<_> =
-            self.history.events(from, changes, self.options.queue_bytes)?.into_iter().map(Arc::new).collect();
+        let read: Vec<_> = self
+            .history
+            .events(from, changes, self.options.queue_bytes, keys)?
+            .into_iter()
+            .map(Arc::new)
+            .collect();
         self.read_size.adapt(changes, &read);
         Ok(read)
     }
@@ -571,9 +580,10 @@ pub(super) async fn read_history(
     hub: &Arc<Hub>,
     from: i64,
     changes: usize,
+    keys: Option<KeySet>,
 ) -> Result<Vec<Arc<RevisionEvents>>, ReadError> {
     let hub = Arc::clone(hub);
-    let read = tasks::spawn_blocking(move || hub.read_from_disk(from, changes)).await;
+    let read = tasks::spawn_blocking(move || hub.read_from_disk(from, changes, keys.as_ref())).await;
     let read = read.map_err(|error| StorageError::Database {
         action: "reading watch history",
         reason: error.to_string(),
@@ -613,7 +623,8 @@ async fn dispatch_all(hub: &Arc<Hub>) {
     while let Some(from) = hub.next_to_dispatch() {
         let events = match hub.read_cached(from, DISPATCH_REVISIONS) {
             Some(events) => Ok(events),
-            None => read_history(hub, from, hub.read_size.get()).await,
+            // A watcher of any key may be added during the read.
+            None => read_history(hub, from, hub.read_size.get(), None).await,
         };
         match events {
             Ok(events) if !events.is_empty() => {

@@ -17,7 +17,7 @@
 //!   (`index`) and appends a pointer to the shared revision to the queue of each of their sessions. All
 //!   synced watchers share its cursor.
 //! - **Catch-up** (`catch_up`) serves watchers that started at an old revision or whose session's queue was
-//!   full, one session and one bounded batch of history at a time. A watcher that has caught up moves to
+//!   full, one bounded batch of history at a time, which they share. A watcher that has caught up moves to
 //!   dispatch under the hub's lock, so that no revision is missed or delivered twice.
 //!
 //! This module knows nothing of wire protocols, Raft or the cluster's clock. It guarantees:

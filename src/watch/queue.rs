@@ -381,6 +381,11 @@ impl Queue {
         has_capacity
     }
 
+    /// Returns whether the queue has enough capacity to make reading history worthwhile.
+    pub(super) fn has_capacity(&self, options: &WatchOptions, counters: &Counters) -> bool {
+        self.state.lock().has_capacity(options, counters)
+    }
+
     /// Starts a catch-up batch. Returns the round-robin cursor, or `None` if the queue has filled up or is
     /// closed.
     pub(super) fn begin_batch(&self, options: &WatchOptions, counters: &Counters) -> Option<i64> {

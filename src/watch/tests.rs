@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use super::catch_up::CatchUpBatch;
 use super::hub::Hub;
 use super::{CancelReason, History, WatchEvent, WatchMessage, WatchOptions, WatchRequest, WatchSession};
-use crate::keyspace::{KeyRange, Record};
-use crate::mvcc::{ChangeKind, Event, OLDEST_REVISION, ReadError, RevisionEvents};
+use crate::keyspace::{KeyRange, KeySet, Record};
+use crate::mvcc::{ChangeKind, Event, MAX_SKIPPED_CHANGES, OLDEST_REVISION, ReadError, RevisionEvents};
 use crate::store::RecentEvents;
 
 /// An in-memory [`History`].
@@ -88,22 +88,32 @@ impl History for Arc<MemoryHistory> {
         &self.recent
     }
 
-    fn events(&self, from: i64, limit: usize, _: usize) -> Result<Vec<RevisionEvents>, ReadError> {
+    fn events(
+        &self,
+        from: i64,
+        limit: usize,
+        _: usize,
+        keys: Option<&KeySet>,
+    ) -> Result<Vec<RevisionEvents>, ReadError> {
         self.reads.fetch_add(1, Ordering::Relaxed);
         let state = self.state.lock();
         let oldest = state.compacted.max(OLDEST_REVISION);
         if from < oldest {
             return Err(ReadError::Compacted { requested: from, oldest });
         }
-        let mut found = Vec::new();
-        let mut changes = 0;
+        let mut found: Vec<RevisionEvents> = Vec::new();
+        let (mut changes, mut skipped) = (0, 0);
         let first = state.revisions.partition_point(|events| events.revision < from);
         for events in &state.revisions[first..] {
-            if changes >= limit {
+            if changes >= limit || skipped >= MAX_SKIPPED_CHANGES {
                 break;
             }
-            changes += events.events.len();
-            found.push(events.clone());
+            let mut wanted = events.clone();
+            wanted.events.retain(|event| keys.is_none_or(|keys| keys.contains(&event.key)));
+            changes += wanted.events.len();
+            skipped += events.events.len() - wanted.events.len();
+            found.pop_if(|last| keys.is_some() && last.events.is_empty());
+            found.push(wanted);
         }
         Ok(found)
     }
@@ -179,7 +189,7 @@ impl Fixture {
         match self
             .hub
             .read_cached(from, revisions)
-            .map_or_else(|| self.hub.read_from_disk(from, revisions), Ok)
+            .map_or_else(|| self.hub.read_from_disk(from, revisions, None), Ok)
         {
             Ok(events) => {
                 assert!(!events.is_empty());
@@ -197,7 +207,7 @@ impl Fixture {
     fn read(&self, batch: &CatchUpBatch) -> Read {
         self.hub
             .read_cached(batch.from, 4)
-            .map_or_else(|| self.hub.read_from_disk(batch.from, batch.changes), Ok)
+            .map_or_else(|| self.hub.read_from_disk(batch.from, batch.changes, Some(&batch.keys())), Ok)
     }
 
     fn finish_batch(&self, batch: &CatchUpBatch, read: Read) {

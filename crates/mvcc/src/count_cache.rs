@@ -126,14 +126,16 @@ impl CountCache {
     pub(super) fn enclosing(&self, bounds: &Bounds, at: i64) -> Option<(Bytes, u64)> {
         let key = |start: Bytes| (at, bounds.end.clone(), start);
         let past = self.past.lock();
-        let ((_, _, start), keys) = past.keys.range(key(Bytes::new())..=key(bounds.start.clone())).next_back()?;
+        let ((_, _, start), keys) =
+            past.keys.range(key(Bytes::new())..=key(bounds.start.clone())).next_back()?;
         Some((start.clone(), *keys))
     }
 
     /// Caches the number of keys in `bounds` at the past revision `at`.
     pub(super) fn insert_past(&self, bounds: &Bounds, at: i64, keys: u64) {
         // Copy the keys so that they do not pin the whole request.
-        let (start, end) = (Bytes::copy_from_slice(&bounds.start), bounds.end.as_deref().map(Bytes::copy_from_slice));
+        let (start, end) =
+            (Bytes::copy_from_slice(&bounds.start), bounds.end.as_deref().map(Bytes::copy_from_slice));
         let bytes = PAST_COUNT_BYTES + start.len() + end.as_ref().map_or(0, Bytes::len);
         let mut past = self.past.lock();
         if past.bytes + bytes > MAX_PAST_BYTES {

@@ -68,6 +68,9 @@ pub use txn::TxnLimits;
 pub use write::large_deletes::DeleteLimit;
 pub use write::{Committed, OpCounts, PutResult, WriteSession};
 
+/// Number of changes to other keys after which [`Store::events`] stops: a few milliseconds of work.
+pub const MAX_SKIPPED_CHANGES: usize = 16_384;
+
 /// The result of a point read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lookup {

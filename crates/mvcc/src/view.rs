@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_core::codec::DecodeError;
 use kvorum_core::error::StorageError;
-use kvorum_core::keyspace::KeyRange;
+use kvorum_core::keyspace::{KeyRange, KeySet};
 
 use crate::count_cache::{CountGuard, SPAN_KEYS, Step};
 use crate::engine::{DbView, Scan};
@@ -147,6 +147,10 @@ impl Store {
     /// 16 MiB, which is read as a [`LargeRevision`](crate::LargeRevision). Returns none only if the first is such a
     /// one, or `from` has not been written yet.
     ///
+    /// With `keys`, changes to other keys are skipped without reading their values, and count against no limit but
+    /// [`MAX_SKIPPED_CHANGES`](crate::MAX_SKIPPED_CHANGES). A revision without events is left out, unless it is the
+    /// last that was read.
+    ///
     /// # Errors
     /// [`ReadError::Compacted`] if the changes at `from` have been compacted.
     pub fn events(
@@ -154,18 +158,27 @@ impl Store {
         from: i64,
         limit: usize,
         max_bytes: usize,
+        keys: Option<&KeySet>,
     ) -> Result<Vec<RevisionEvents>, ReadError> {
         let mut revisions: Vec<RevisionEvents> = Vec::new();
         let mut bytes = 0;
         let mut run = ChangeRun::default();
-        let (mut current, mut current_bytes) = (0, 0);
-        self.visit_changes(from, limit, |change, stored| {
-            if std::mem::replace(&mut current, change.main) != change.main {
-                current_bytes = 0;
+        let (mut previous, mut current, mut current_bytes, mut skipped) = (None, None, 0, 0);
+        self.visit_changes(from, usize::MAX, |change, stored| {
+            if current != Some(change.main) {
+                if run.len() >= limit || skipped >= crate::MAX_SKIPPED_CHANGES {
+                    return ControlFlow::Break(());
+                }
+                (previous, current, current_bytes) = (current, Some(change.main), 0);
+            }
+            if keys.is_some_and(|keys| !keys.contains(&change.key)) {
+                skipped += 1;
+                return ControlFlow::Continue(());
             }
             current_bytes += stored.event_bytes();
             if current_bytes > max_bytes.max(crate::MAX_EVENT_BYTES) {
-                run.remove_last(current);
+                run.remove_last(change.main);
+                current = previous;
                 return ControlFlow::Break(());
             }
             run.push(change, stored);
@@ -179,6 +192,7 @@ impl Store {
             }
             let continues_revision = revisions.last().is_some_and(|last| last.revision == change.main);
             if !continues_revision && !revisions.is_empty() && bytes >= max_bytes {
+                current = None;
                 break;
             }
             let event = match self.event(&change_records) {
@@ -194,6 +208,8 @@ impl Store {
         if from < oldest {
             return Err(ReadError::Compacted { requested: from, oldest });
         }
+        let last = current.filter(|last| revisions.last().is_none_or(|events| events.revision < *last));
+        revisions.extend(last.map(|last| RevisionEvents::new(last, Vec::new())));
         Ok(revisions)
     }
 

@@ -265,7 +265,7 @@ fn imported_state_supports_writes_compaction_and_reopen() {
     session.commit().unwrap();
     assert_eq!(state_of(&store, Some(4)), model.at(4));
     assert_eq!(store.hash_at(4).unwrap(), hash);
-    let events = store.events(4, 10, usize::MAX).unwrap();
+    let events = store.events(4, 10, usize::MAX, None).unwrap();
     let events: Vec<_> = events.iter().map(|events| (events.revision, events.events.len())).collect();
     assert_eq!(events, [(4, 0), (5, 1), (6, 1)]);
 

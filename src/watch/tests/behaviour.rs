@@ -626,6 +626,44 @@ fn reconnecting_clients_share_history_reads() {
 }
 
 #[test]
+fn watchers_from_different_revisions_share_history_reads() {
+    const REVISIONS: usize = 6 * MAX_SKIPPED_CHANGES;
+    for sessions in [1, 50] {
+        let fixture = Fixture::with_cache(WatchOptions::default(), 0);
+        for _ in 0..REVISIONS {
+            fixture.put("busy");
+        }
+        let mut sessions: Vec<_> = (0..sessions).map(|_| fixture.session()).collect();
+        for number in 0..50 {
+            let (key, session) = (format!("quiet/{number}"), number % sessions.len());
+            fixture.put(&key);
+            let from = i64::try_from(2 + number * 7 % 50 * REVISIONS / 50).ok();
+            sessions[session].create(WatchRequest { from, ..one(&key) }).unwrap();
+        }
+        fixture.settle();
+        assert_eq!(sessions.iter_mut().map(|session| delivered(&drain(session)).len()).sum::<usize>(), 50);
+        // Six reads cover the busy key, and two the events.
+        let reads = fixture.memory.reads.load(Ordering::Relaxed);
+        assert!(reads <= 2 * (6 + 2) + 1, "{reads} reads for {} sessions", sessions.len());
+    }
+}
+
+#[test]
+fn watcher_created_during_a_read_is_not_served_from_it() {
+    let fixture = Fixture::with_cache(WatchOptions::default(), 0);
+    fixture.put("a");
+    fixture.put("b");
+    let mut session = fixture.session();
+    session.create(WatchRequest { from: Some(2), ..one("a") }).unwrap();
+    let batch = fixture.hub.begin_batch().unwrap();
+    let read = fixture.read(&batch);
+    session.create(WatchRequest { from: Some(2), ..one("b") }).unwrap();
+    fixture.finish_batch(&batch, read);
+    fixture.settle();
+    assert_eq!(delivered(&drain(&mut session)), [(2, "a".to_owned()), (3, "b".to_owned())]);
+}
+
+#[test]
 fn dropped_session_releases_everything() {
     let fixture = fixture();
     fixture.put("a");

@@ -60,7 +60,7 @@ fn bulk_load_keeps_last_record_and_accepts_new_writes() {
         assert_eq!(value(&store, "a", Some(9)).unwrap(), large(1));
         assert_eq!(value(&store, "b", Some(10)).unwrap(), "small");
         assert_eq!(store.hash_at(9).unwrap(), hash);
-        let events = store.events(9, 10, usize::MAX).unwrap();
+        let events = store.events(9, 10, usize::MAX, None).unwrap();
         let events: Vec<_> = events.iter().map(|events| (events.revision, events.events.len())).collect();
         assert_eq!(events, [(9, 0), (10, 1), (11, 1)]);
         assert!(store.wait_reclaimed(Instant::now() + Duration::from_secs(60)).unwrap());

@@ -3,6 +3,8 @@
 use kvorum_core::command::{DeleteOp, Op, Txn};
 
 use super::txn::{NO_LIMITS, UNLIMITED};
+use kvorum_core::keyspace::KeySet;
+
 use super::*;
 
 const LEASE: i64 = 7;
@@ -168,7 +170,7 @@ fn pages_of_large_revision_equal_its_events_despite_compaction() {
     };
     session.at_one_revision(changes).unwrap();
     session.commit().unwrap();
-    let expected = store.events(42, 1, usize::MAX).unwrap().remove(0).events;
+    let expected = store.events(42, 1, usize::MAX, None).unwrap().remove(0).events;
     let pinned = PinnedView::new(Box::new(store.clone())).unwrap();
     let large = LargeRevision::first_from(&pinned, 42).unwrap().unwrap();
     put(&store, "later", "v");
@@ -214,7 +216,41 @@ fn events_stop_before_a_large_revision() {
     delete_range(&mut session, KeyRange::all());
     assert_eq!(session.commit().unwrap().revisions, None);
     let revisions = |from| {
-        store.events(from, 100, 4 << 20).unwrap().iter().map(|events| events.revision).collect::<Vec<_>>()
+        store
+            .events(from, 100, 4 << 20, None)
+            .unwrap()
+            .iter()
+            .map(|events| events.revision)
+            .collect::<Vec<_>>()
     };
     assert_eq!((revisions(18), revisions(19)), (vec![18], vec![]));
+
+    let of = |keys: KeyRange, from| {
+        let mut set = KeySet::default();
+        set.add(&keys);
+        let read = store.events(from, 100, 4 << 20, Some(&set)).unwrap();
+        read.iter().map(|events| (events.revision, events.events.len())).collect::<Vec<_>>()
+    };
+    assert_eq!(of(KeyRange::One(key(3)), 2), [(5, 1), (19, 1)], "the rest of the revision is not read");
+    assert_eq!(of(KeyRange::One("none".into()), 2), [(19, 0)]);
+    assert_eq!(of(KeyRange::From(key(1)), 17), [(17, 1), (18, 1)]);
+}
+
+#[test]
+fn events_of_quiet_keys_are_read_in_bounded_steps() {
+    let (_dir, store) = fresh();
+    let mut session = store.begin();
+    for number in 0..=MAX_SKIPPED_CHANGES {
+        session.put(if number == 10 { "quiet" } else { "busy" }.into(), "v".into(), 0).unwrap();
+    }
+    session.put("quiet".into(), "w".into(), 0).unwrap();
+    session.commit().unwrap();
+    let (mut quiet, last) = (KeySet::default(), store.revision());
+    quiet.add(&KeyRange::One("quiet".into()));
+    let read = |from, limit| store.events(from, limit, usize::MAX, Some(&quiet)).unwrap();
+    let whole = |revision| store.events(revision, 1, usize::MAX, None).unwrap().remove(0);
+    assert_eq!(read(2, 100), [whole(12), RevisionEvents::new(last - 1, Vec::new())]);
+    assert_eq!(read(2, 1), [whole(12)]);
+    assert_eq!(read(12, 100), [whole(12), whole(last)]);
+    assert_eq!(read(last + 1, 100), []);
 }

@@ -28,14 +28,14 @@ fn bump_compacts_all_earlier_revisions() {
     for lost in [1, 4, 5, 999] {
         let compacted = |read: Result<(), ReadError>| matches!(read, Err(ReadError::Compacted { requested, oldest: 1_000 }) if requested == lost);
         assert!(compacted(store.get(b"k", Some(lost)).map(drop)), "{lost}");
-        assert!(compacted(store.events(lost, 10, usize::MAX).map(drop)), "{lost}");
+        assert!(compacted(store.events(lost, 10, usize::MAX, None).map(drop)), "{lost}");
         assert!(compacted(store.hash_at(lost).map(drop)), "{lost}");
     }
 
     let at_bump = store.state_hash().1;
     assert_eq!(put(&store, "k", "new"), 1_001);
     for _ in 0..2 {
-        let events: Vec<_> = store.events(1_000, 10, usize::MAX).unwrap();
+        let events: Vec<_> = store.events(1_000, 10, usize::MAX, None).unwrap();
         let events: Vec<_> = events.iter().map(|events| (events.revision, events.events.len())).collect();
         assert_eq!(events, [(1_000, 0), (1_001, 1)]);
         assert_eq!(value(&store, "k", Some(1_000)).unwrap(), "old");

@@ -739,7 +739,7 @@ fn delete_limit_ignores_branch_not_taken() {
 fn events_are_batched_by_count_and_size() {
     let (_dir, store) = range_of(50);
     let revisions = |from, limit, max_bytes| {
-        let events = store.events(from, limit, max_bytes).unwrap();
+        let events = store.events(from, limit, max_bytes, None).unwrap();
         events.into_iter().map(|batch| batch.revision).collect::<Vec<_>>()
     };
     assert_eq!(revisions(2, 3, LARGE_BUDGET), [2, 3, 4]);
