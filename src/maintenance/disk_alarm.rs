@@ -7,8 +7,7 @@
 //! different kind and is left alone.
 //!
 //! Nodes also reject such writes before proposing them, so that they use no log space. Space is reclaimed
-//! without further writes: the tombstones of an MVCC compaction are flushed and compacted, and a snapshot
-//! that pins the old files is rebuilt.
+//! without further writes, by `defragmenter`.
 //!
 //! `quota_bytes` applies to the size of the state after RocksDB compaction (`Db::estimated_live_bytes`): an operator
 //! can delete and compact but cannot hurry RocksDB, and short-lived files would make the alarm flap. Raising
@@ -115,7 +114,10 @@ impl Maintenance {
         // Some file systems are slow to respond.
         let checked = tasks::spawn_blocking(move || {
             if is_due {
-                backend_quota.refresh(|| store.store().kept_bytes(counted_up_to));
+                let store = store.store();
+                // A count includes no garbage.
+                let obsolete = || if counted_up_to.is_some() { 0 } else { store.obsolete_bytes() };
+                backend_quota.refresh(|| store.kept_bytes(counted_up_to), obsolete);
             }
             space.refresh()?;
             space.ensure_ballast()

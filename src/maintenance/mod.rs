@@ -1,16 +1,19 @@
 //! Background maintenance, which keeps a node's data small and intact.
 //!
 //! `disk_alarm` monitors free space, `snapshots` limits the log's length, `compactor` compacts old revisions,
-//! `quota` computes quota usage, and `integrity` detects and repairs corruption.
+//! `defragmenter` frees their space, `quota` computes quota usage, and `integrity` detects and repairs corruption.
 
 pub(crate) mod snapshots;
 
 mod compactor;
+mod defragmenter;
 mod disk_alarm;
 mod quota;
 mod retention;
 
 use std::sync::Arc;
+
+use tokio::sync::mpsc;
 
 use self::retention::Retention;
 use super::integrity::Integrity;
@@ -29,6 +32,7 @@ pub(crate) struct Maintenance {
     /// The backend quota.
     pub(crate) backend_quota: Arc<BackendQuota>,
     retention: Retention,
+    defragment_requests: mpsc::Sender<defragmenter::Request>,
     /// The archiver's progress, beyond which the log is retained.
     archiver: Arc<Progress>,
     /// Number of automatic compactions by this node.
@@ -40,11 +44,13 @@ impl Maintenance {
     /// Spawns the tasks. They exit with Raft, and hold only weak references while they wait.
     pub(crate) fn start(members: &Arc<Members>, archiver: Arc<Progress>, watch: WatchHub) -> Arc<Self> {
         let (node, consensus) = (&members.node, &members.consensus);
+        let (defragment_requests, requests) = mpsc::channel(defragmenter::MAX_REQUESTS);
         let maintenance = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
             backend_quota: Arc::new(BackendQuota::new(node.config.storage.quota_bytes)),
             retention: Retention::new(&node.config, &node.space),
+            defragment_requests,
             archiver,
             compactions: Counter::default(),
             integrity: Integrity::start(members, watch),
@@ -52,6 +58,7 @@ impl Maintenance {
         let weak = || Arc::downgrade(&maintenance);
         node.runtime.spawn(disk_alarm::run(weak()));
         node.runtime.spawn(snapshots::run(weak()));
+        node.runtime.spawn(defragmenter::run(weak(), requests));
         node.runtime.spawn(quota::run(weak(), consensus.raft_status.clone()));
         if let Some(history_retention) = node.config.storage.history_retention {
             node.runtime.spawn(compactor::run(weak(), history_retention, consensus.raft_status.clone()));

@@ -58,8 +58,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
             continue;
         }
         if measured_at.elapsed() >= STALE_SCAN_INTERVAL {
-            let store = maintenance.node.store.clone();
-            stale_bytes = tasks::spawn_blocking(move || store.snapshots().stale_bytes()).await.unwrap_or(0);
+            stale_bytes = maintenance.stale_bytes().await;
             measured_at = Instant::now();
         }
         let extent = maintenance.log_extent(stale_bytes);
@@ -79,6 +78,12 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
 }
 
 impl Maintenance {
+    /// Measures the files that only the snapshot pins.
+    pub(super) async fn stale_bytes(&self) -> u64 {
+        let store = self.node.store.clone();
+        tasks::spawn_blocking(move || store.snapshots().stale_bytes()).await.unwrap_or(0)
+    }
+
     pub(super) fn log_extent(&self, stale_bytes: u64) -> LogExtent {
         let store = &self.node.store;
         let snapshot = store.snapshots().index();
@@ -189,7 +194,7 @@ impl Maintenance {
     }
 
     /// Returns whether the log must not be purged, because the state may have to be rebuilt from it.
-    fn needs_log_for_repair(&self) -> bool {
+    pub(super) fn needs_log_for_repair(&self) -> bool {
         self.node.store.is_degraded() || self.node.health.is_quarantined()
     }
 }

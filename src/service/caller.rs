@@ -265,8 +265,8 @@ impl Caller {
         Deadline::after(self.timeout)
     }
 
-    /// Extends a request's `deadline` to the client's own, for the part of a read whose duration depends on the data
-    /// and on other reads. The request timeout is sized for consensus.
+    /// Extends a request's `deadline` to the client's own, for work whose duration depends on the data and on
+    /// other requests, such as a scan. The request timeout is sized for consensus.
     fn read_deadline(&self, deadline: Deadline) -> Deadline {
         deadline.extended_to(self.client_timeout.unwrap_or(DEFAULT_READ_TIMEOUT).min(MAX_READ_TIMEOUT))
     }

@@ -25,7 +25,9 @@ pub struct EtcdMetrics {
     pub pending_writes: usize,
     /// Number of valid writes that were not executed or whose outcome is unknown.
     pub failed_writes: u64,
-    /// Size of the state and the Raft log on disk or, with a backend quota, the bytes that count against it.
+    /// Size of the state in bytes, including garbage. Like etcd's database size, it excludes the Raft log.
+    pub total_bytes: u64,
+    /// The part of that which is not garbage, and counts against a backend quota.
     pub used_bytes: u64,
     /// The size at which writes that add data are rejected, given the quota and the free disk space.
     pub max_bytes: u64,
@@ -88,17 +90,19 @@ impl Service {
 
     /// Returns the metrics that only the etcd API exposes.
     pub fn etcd_metrics(&self) -> EtcdMetrics {
-        let on_disk = self.node.store.store().disk_bytes() + self.node.data.log_bytes();
-        let space = &self.node.space;
-        let disk_limit = max_size(on_disk, space.usage().free, space.reserve());
-        // With a quota, report the bytes that count against it, so that the two are comparable.
-        let (used_bytes, limit) = self.upkeep.backend_quota.read().unwrap_or((on_disk, disk_limit));
+        let (store, space, quota) =
+            (self.node.store.store(), &self.node.space, self.upkeep.backend_quota.read());
+        let used_bytes = quota.map_or_else(|| store.kept_bytes(None), |(used, _)| used);
+        // Unflushed data is in use, but not on disk yet.
+        let total_bytes = store.disk_bytes().max(used_bytes);
+        let disk_limit = max_size(total_bytes, space.usage().free, space.reserve());
         EtcdMetrics {
             is_learner: self.consensus.is_learner(),
             pending_writes: self.consensus.backlog.len(),
             failed_writes: self.stats.write_failures.server_errors(),
+            total_bytes,
             used_bytes,
-            max_bytes: limit.min(disk_limit),
+            max_bytes: quota.map_or(disk_limit, |(_, limit)| limit.min(disk_limit)),
         }
     }
 

@@ -194,9 +194,14 @@ impl BackendQuota {
     }
 
     /// Records the state's current size. `used` is only called if there is a limit.
-    pub fn refresh(&self, used: impl FnOnce() -> u64) {
+    ///
+    /// Up to `obsolete` bytes of it are about to be freed. If they explain the excess, the size counts as the limit,
+    /// which neither raises nor disarms the alarm.
+    pub fn refresh(&self, used: impl FnOnce() -> u64, obsolete: impl FnOnce() -> u64) {
         if self.limit > 0 {
-            self.used.store(used(), Ordering::Relaxed);
+            let used = used();
+            let is_garbage = used > self.limit && used - self.limit <= obsolete();
+            self.used.store(if is_garbage { self.limit } else { used }, Ordering::Relaxed);
         }
     }
 
@@ -288,11 +293,15 @@ mod tests {
             (81, Level::Low),
             (u64::MAX, Level::Low),
         ] {
-            quota.refresh(|| used);
+            quota.refresh(|| used, || 0);
             assert_eq!((quota.level(), quota.read()), (level, Some((used, 80))));
         }
+        for (obsolete, level) in [(19, Level::Low), (20, Level::Tight), (100, Level::Tight)] {
+            quota.refresh(|| 100, || obsolete);
+            assert_eq!(quota.level(), level, "{obsolete} bytes of garbage");
+        }
         let unbounded = BackendQuota::new(0);
-        unbounded.refresh(|| unreachable!("the size is not needed without a limit"));
+        unbounded.refresh(|| unreachable!("the size is not needed without a limit"), || 0);
         assert_eq!((unbounded.level(), unbounded.read()), (Level::Ample, None));
     }
 

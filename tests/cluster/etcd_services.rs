@@ -1,6 +1,8 @@
 //! Tests etcd's cluster and maintenance services: membership, leadership, hashes, alarms and snapshots.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::Write as _;
+use std::path::{Path, PathBuf};
 
 use kvorum::NodeId;
 use kvorum::config::{ByteSize, Options};
@@ -624,7 +626,7 @@ async fn backend_quota_is_exhausted_by_history_and_freed_by_compaction() {
         let _ = keys.put(put.clone()).await;
     }
     let full = status_with(1).await;
-    assert!((QUOTA..4 * QUOTA).contains(&full.db_size), "{full:?}");
+    assert!((QUOTA..4 * QUOTA).contains(&full.db_size_in_use), "{full:?}");
     let no_space = "etcdserver: mvcc: database space exceeded";
     assert_rejected(keys.put(put.clone()).await, Code::ResourceExhausted, no_space);
 
@@ -632,6 +634,66 @@ async fn backend_quota_is_exhausted_by_history_and_freed_by_compaction() {
     keys.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
     status_with(0).await;
     keys.put(put).await.unwrap();
+}
+
+/// Returns the size of the blob files under `dir`, counting each hard link.
+fn blob_bytes(dir: &Path) -> u64 {
+    // Files may be deleted meanwhile.
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let size = |path: PathBuf| match path.extension() {
+        Some(extension) if extension == "blob" => path.metadata().map_or(0, |file| file.len()),
+        _ => blob_bytes(&path),
+    };
+    entries.map(|entry| size(entry.path())).sum()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn space_of_deleted_values_comes_back() {
+    const MIB: i64 = 1 << 20;
+    let mut cluster = with_grpc().bootstrap(1).await;
+    let client = maintenance_client(&cluster, 1).await;
+    let mut keys = KvClient::new(channel(&cluster, 1).await);
+    // Values of 128 KiB that do not compress: 2 MiB stay, and 20 MiB are deleted in three parts.
+    for number in 0..176_u64 {
+        let prefix = ["stays", "a", "b", "c", "c", "c", "c", "c", "c", "c", "c"][number as usize % 11];
+        let word = |at: u64| BuildHasherDefault::<DefaultHasher>::new().hash_one((number, at)).to_le_bytes();
+        let value = (0..16 << 10).flat_map(word).collect();
+        let key = format!("{prefix}/{number}").into();
+        keys.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+    }
+    cluster.http.post(cluster.addr(1), "/v1/snapshot", &json!({})).await.ok();
+    let sizes = async || {
+        let status = client.clone().status(pb::StatusRequest {}).await.unwrap().into_inner();
+        // Empty memtables add about 1 MiB.
+        let even_mib = |bytes| bytes / (2 * MIB) * 2;
+        (even_mib(status.db_size), even_mib(status.db_size_in_use))
+    };
+    let mut delete = async |prefix: &str, physical| {
+        let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
+        let deleted = keys.delete_range(pb::DeleteRangeRequest { key, range_end, prev_kv: false }).await;
+        let revision = deleted.unwrap().into_inner().header.unwrap().revision;
+        keys.compact(pb::CompactionRequest { revision, physical }).await.unwrap();
+    };
+    assert_eq!(sizes().await, (22, 22));
+
+    delete("a", true).await;
+    assert_eq!(sizes().await, (22, 20), "a little garbage stays, and is reported");
+    delete("b", false).await;
+    client.clone().defragment(pb::DefragmentRequest {}).await.unwrap();
+    assert_eq!(sizes().await, (18, 18));
+    let snapshots = cluster.node(1).data_dir().join("snapshots");
+    eventually("the old snapshot is deleted", async || match blob_bytes(&snapshots) >> 20 {
+        18 => Ok(()),
+        mib => Err(format!("snapshots have {mib} MiB")),
+    })
+    .await;
+
+    delete("c", false).await;
+    eventually("the node defragments itself", async || match sizes().await {
+        (2, 2) => Ok(()),
+        sizes => Err(format!("{sizes:?}")),
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use futures_util::stream;
-use kvorum::config::{ByteSize, Options};
+use kvorum::config::{ByteSize, Millis, Options};
 use kvorum_client::{Client, WatchMessage, WatchOptions};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
@@ -33,6 +33,8 @@ async fn small_node() -> (TestCluster, String) {
         options.max_request_bytes = Some(ByteSize(200 << 10));
         options.max_page_bytes = Some(ByteSize(200 << 10));
         options.max_inflight_bytes = Some(ByteSize(BUDGET as u64));
+        // Requests wait for memory within this timeout, however slow the machine is.
+        options.request_timeout_ms = Some(Millis(60_000));
     };
     let cluster = Builder::new().options(small).bootstrap(1).await;
     for number in 0..KEYS {

@@ -12,9 +12,9 @@ pub(crate) const HELP: &str = help!(
   kvorum compact 41 --physical
 
 Reads and watches of earlier revisions fail from then on. Current values are unchanged.
-With --physical, the serving node waits until it has reclaimed the space, but no longer
-than its own request timeout, regardless of --timeout. The exit code is then 5; the
-revisions are compacted, and the space is reclaimed in the background."
+With --physical, the serving node waits until it has freed the space, but no longer than
+--timeout or ten minutes. The exit code is then 5; the revisions are compacted, and the
+space is freed in the background."
 );
 
 /// Arguments of `compact`.

@@ -6,7 +6,8 @@
 //!
 //! RocksDB frees the space in its own compactions, and prioritizes files that are mostly tombstones. That
 //! requires the tombstones to be in a file, so they are flushed at the end. Otherwise the space would return
-//! only after tens of megabytes of further writes, which a full disk cannot take.
+//! only after tens of megabytes of further writes, which a full disk cannot take. The space of large values
+//! needs [defragmentation](crate::defragment) as well.
 //!
 //! Whole files are never dropped, although RocksDB supports it. That would bypass the order of batches, so a
 //! crash that rolls back the compaction would leave a hole.
@@ -59,6 +60,9 @@ struct Progress {
     has_removed: AtomicBool,
     /// Number of old versions and tombstones deleted.
     versions: Counter,
+    /// Size of the large values that were deleted or replaced, and that RocksDB may still take for live. Locked
+    /// during those writes, so that a deleted value is never written again.
+    obsolete_bytes: Mutex<u64>,
 }
 
 #[derive(Debug)]
@@ -73,13 +77,14 @@ struct State {
 
 impl Reclaimer {
     /// Starts the thread, which first finishes any interrupted reclamation up to `compacted`.
-    pub(super) fn start(db: Arc<Db>, compacted: i64) -> Result<Self, StorageError> {
+    pub(super) fn start(db: Arc<Db>, compacted: i64, obsolete_bytes: u64) -> Result<Self, StorageError> {
         let state = State { target: compacted, done: 0, stopping: false, failed: None };
         let progress = Arc::new(Progress {
             state: Mutex::new(state),
             changed: Condvar::new(),
             has_removed: AtomicBool::new(false),
             versions: Counter::default(),
+            obsolete_bytes: Mutex::new(obsolete_bytes),
         });
         #[cfg(not(feature = "simulation"))]
         let thread = {
@@ -110,6 +115,30 @@ impl Reclaimer {
     /// Returns the number of old versions and tombstones deleted.
     pub(super) fn versions(&self) -> u64 {
         self.progress.versions.get()
+    }
+
+    /// Returns the revision below which the history has been reclaimed.
+    pub(super) fn done(&self) -> i64 {
+        self.progress.state.lock().done
+    }
+
+    /// Returns the size of the deleted and replaced values that have not been [settled](Self::settle).
+    pub(super) fn obsolete_bytes(&self) -> u64 {
+        *self.progress.obsolete_bytes.lock()
+    }
+
+    /// Records that RocksDB has dropped `bytes` of the obsolete values.
+    pub(super) fn settle(&self, bytes: u64) {
+        let mut obsolete_bytes = self.progress.obsolete_bytes.lock();
+        *obsolete_bytes = obsolete_bytes.saturating_sub(bytes);
+    }
+
+    /// Runs `write` while no value is deleted. It returns the size of the values that it has replaced.
+    pub(super) fn replace_values(
+        &self,
+        write: impl FnOnce() -> Result<u64, StorageError>,
+    ) -> Result<(), StorageError> {
+        self.progress.replace_values(write)
     }
 
     /// Waits until the history below `compacted` is reclaimed. Returns `false` if `until` passes first.
@@ -217,6 +246,12 @@ impl Progress {
         state.failed.is_none()
     }
 
+    fn replace_values(&self, write: impl FnOnce() -> Result<u64, StorageError>) -> Result<(), StorageError> {
+        let mut obsolete_bytes = self.obsolete_bytes.lock();
+        *obsolete_bytes += write()?;
+        Ok(())
+    }
+
     fn is_stopping(&self) -> bool {
         self.state.lock().stopping
     }
@@ -233,7 +268,7 @@ impl Progress {
                 return Ok(false);
             }
             let mut batch = Batch::new();
-            let mut seen = 0;
+            let (mut seen, mut value_bytes) = (0, 0);
             // Include the compacted revision: the records that it replaced served only earlier reads. Its
             // changes stay, for watches that start there.
             let end = schema::change_key(compacted.saturating_add(1), 0);
@@ -258,7 +293,8 @@ impl Progress {
                         self.versions.add(1 + usize::from(kind == ChangeKind::Delete));
                     }
                     let (record, value) = Record::decode(replaced).map_err(corrupt_record)?;
-                    if let StoredValue::Separate(_) = value {
+                    if let StoredValue::Separate(length) = value {
+                        value_bytes += length as u64;
                         batch.delete(values, &schema::value_key(record.mod_revision, &name));
                     }
                     if history::is_indexed(kind, sub, &record) {
@@ -276,7 +312,7 @@ impl Progress {
             }
             drop(cursor);
             if !batch.is_empty() {
-                db.write(batch)?;
+                self.replace_values(|| db.write(batch).map(|()| value_bytes))?;
                 self.has_removed.store(true, Ordering::Relaxed);
             }
             batches += 1;

@@ -21,6 +21,7 @@ mod alarm;
 mod bulk_load;
 mod compaction;
 mod count_cache;
+mod defragment;
 mod dump;
 pub mod engine;
 mod feature_level;
@@ -50,6 +51,7 @@ pub use crate::engine::{EngineOptions, MemoryUsage};
 pub use bulk_load::BulkLoader;
 #[cfg(feature = "simulation")]
 pub use compaction::{SPAWN, Task};
+pub use defragment::{Defragmentation, DefragmentationStatus, Effort};
 pub use dump::{Dump, DumpedChange};
 pub use kvorum_core::keyspace::{KeyValue, Record};
 pub use large_revision::LargeRevision;

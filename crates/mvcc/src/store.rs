@@ -20,7 +20,7 @@ use crate::engine::{Batch, ColumnFamily, Db, Wal};
 use crate::quota::{self, Quotas};
 use crate::record_cache::RecordCache;
 use crate::schema::{self, FORMAT_KEY, FORMAT_VERSION, HEAD_KEY, Head};
-use crate::{EngineOptions, MemoryUsage, WriteSession, feature_level, staging};
+use crate::{EngineOptions, MemoryUsage, WriteSession, defragment, feature_level, staging};
 
 /// A multi-version store in its own directory. Clones share the store, and the directory is released when the
 /// last one is dropped.
@@ -31,7 +31,7 @@ pub struct Store {
 
 pub(super) struct Shared {
     /// Declared first, so that it releases the database before that is closed.
-    reclaimer: Option<Reclaimer>,
+    pub(super) reclaimer: Option<Reclaimer>,
     pub(super) db: Arc<Db>,
     pub(super) record_cache: RecordCache,
     pub(super) counts: CountCache,
@@ -55,6 +55,8 @@ pub(super) struct Shared {
     pub(super) batch_capacity: AtomicUsize,
     /// Number of batches of staged changes written since the store was opened.
     pub(super) staged_batches: AtomicU64,
+    /// The highest number of a blob file that is not to be merged with others.
+    pub(super) merged_blob_files: AtomicU64,
     write_lock: WriteLock,
 }
 
@@ -73,7 +75,8 @@ impl Store {
         };
         staging::discard(&db, head.revision)?;
         let db = Arc::new(db);
-        let reclaimer = Reclaimer::start(Arc::clone(&db), head.compacted)?;
+        let reclaimer =
+            Reclaimer::start(Arc::clone(&db), head.compacted, defragment::initial_obsolete_bytes(&db)?)?;
         Self::new(db, RecordCache::new(record_cache_bytes), head, Some(reclaimer))
     }
 
@@ -113,6 +116,7 @@ impl Store {
                 dedup_fronts: Mutex::default(),
                 batch_capacity: AtomicUsize::new(0),
                 staged_batches: AtomicU64::new(0),
+                merged_blob_files: AtomicU64::new(0),
                 write_lock: WriteLock::default(),
             }),
         })
@@ -143,6 +147,11 @@ impl Store {
         let compacted = self.compacted_revision();
         // A read-only store reclaims nothing.
         self.shared.reclaimer.as_ref().map_or(Ok(false), |reclaimer| reclaimer.wait(compacted, until))
+    }
+
+    /// Returns the revision below which the history has been reclaimed, or 0 until the first reclamation has finished.
+    pub fn reclaimed_revision(&self) -> i64 {
+        self.shared.reclaimer.as_ref().map_or(0, Reclaimer::done)
     }
 
     /// Returns the number of old versions and tombstones reclaimed since the store was opened.
@@ -194,8 +203,8 @@ impl Store {
         self.shared.db.disk_bytes()
     }
 
-    /// Returns the approximate size of the live data: keys, values and uncompacted history. Data that only
-    /// awaits RocksDB compaction is excluded, so deleting keys and compacting is enough to reduce it.
+    /// Returns the approximate size of the live data: keys, values and uncompacted history. Garbage is
+    /// excluded, apart from [`Self::obsolete_bytes`], so deleting keys and compacting is enough to reduce it.
     ///
     /// With `counted_up_to`, the result is exact up to that size, at the cost of reading that much data.
     pub fn kept_bytes(&self, counted_up_to: Option<u64>) -> u64 {
@@ -204,6 +213,12 @@ impl Store {
         // Exclude idempotency keys. Only further writes expire them, so they could keep an alarm active
         // forever.
         db.exact_bytes(max, schema::DEDUP).unwrap_or_else(|| db.estimated_live_bytes().max(max))
+    }
+
+    /// Estimates the bytes that [`Self::kept_bytes`] still includes, although a defragmentation would remove them.
+    pub fn obsolete_bytes(&self) -> u64 {
+        self.shared.reclaimer.as_ref().map_or(0, Reclaimer::obsolete_bytes)
+            + defragment::compacted_change_bytes(self)
     }
 
     /// Returns the approximate number of keys.

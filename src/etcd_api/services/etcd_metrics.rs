@@ -77,17 +77,11 @@ pub(super) async fn collect_metrics(service: &Service, visibility: &MetricsVisib
     out.gauge("etcd_server_proposals_pending", "Number of pending proposals", etcd_metrics.pending_writes);
     let failed = "Valid writes that were not executed or whose outcome is unknown";
     out.counter("etcd_server_proposals_failed", failed, etcd_metrics.failed_writes);
-    for name in [
-        "etcd_mvcc_db_total_size_in_bytes",
-        "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "etcd_debugging_mvcc_db_total_size_in_bytes",
-    ] {
-        out.gauge(
-            name,
-            "Size of the data in bytes; defragmentation is never needed",
-            etcd_metrics.used_bytes,
-        );
+    for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_debugging_mvcc_db_total_size_in_bytes"] {
+        out.gauge(name, "Size of the state in bytes, including garbage", etcd_metrics.total_bytes);
     }
+    let in_use = "Size of the state in bytes, excluding garbage";
+    out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", in_use, etcd_metrics.used_bytes);
     let quota = "Size in bytes at which writes are rejected, given the quota and the disk";
     out.gauge("etcd_server_quota_backend_bytes", quota, etcd_metrics.max_bytes);
 

@@ -1,8 +1,7 @@
 //! The Maintenance service: status, hashes, leadership transfer and snapshots of the receiving node.
 //!
-//! Alarms are cluster-wide: any node can raise, disarm and list them. Defragmentation is a no-op, because
-//! unused space is reclaimed automatically. Hashes cover the history of changes and are comparable only
-//! between Kvorum nodes.
+//! Alarms are cluster-wide: any node can raise, disarm and list them. Hashes cover the history of changes and are
+//! comparable only between Kvorum nodes.
 
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -126,7 +125,7 @@ impl Maintenance for Services {
         let no_leader = node_status.leader_id.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.context.service().known_alarms();
         let etcd_metrics = self.context.service().etcd_metrics();
-        let (db_size, db_size_quota) = (size(etcd_metrics.used_bytes), size(etcd_metrics.max_bytes));
+        let (db_size, db_size_quota) = (size(etcd_metrics.total_bytes), size(etcd_metrics.max_bytes));
         Ok(Response::new(pb::StatusResponse {
             header: Some(self.context.current_header()),
             version: ETCD_VERSION.to_owned(),
@@ -136,8 +135,7 @@ impl Maintenance for Services {
             raft_term: node_status.term,
             raft_applied_index: node_status.applied_index.unwrap_or(0),
             errors: no_leader.into_iter().chain(alarms.into_iter().map(alarm_text)).collect(),
-            // No space is waiting to be defragmented.
-            db_size_in_use: db_size,
+            db_size_in_use: size(etcd_metrics.used_bytes),
             is_learner: node_status.role == "learner",
             storage_version: ETCD_VERSION.to_owned(),
             db_size_quota,
@@ -146,7 +144,13 @@ impl Maintenance for Services {
     }
 
     async fn defragment(&self, request: Request<pb::DefragmentRequest>) -> Reply<pb::DefragmentResponse> {
-        self.context.caller(&request).may_operate().await?;
+        self.context.caller(&request).defragment().await.map_err(|error| {
+            // etcd's text for a timeout would hide what the node lacks.
+            if let Error::StillRunning(reason) = &error {
+                return Status::aborted(format!("etcdserver: {reason}"));
+            }
+            error.into()
+        })?;
         // etcd's response has no header either.
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }

@@ -15,7 +15,7 @@ pub(in crate::network) struct CompactBody {
     /// Oldest revision that remains readable.
     #[schema(minimum = 1, example = 100)]
     revision: i64,
-    /// Wait until this node has physically removed the compacted data before responding.
+    /// Wait until this node has freed the disk space of the compacted data.
     #[serde(default)]
     physical: bool,
 }
@@ -41,7 +41,7 @@ pub(in crate::network) struct CompactResponse {
     responses(
         (status = 200, description = "compacted", body = CompactResponse),
         (status = 410, description = "the revision is already compacted", body = ErrorResponse),
-        (status = 504, description = "compacted, but the `physical` removal outlasted the request timeout; it continues in the background", body = ErrorResponse),
+        (status = 504, description = "compacted, but the `physical` removal timed out or lacks disk space; it continues in the background", body = ErrorResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]

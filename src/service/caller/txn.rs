@@ -5,6 +5,7 @@
 //! with limits on concurrency and response size. Responses of any size are in `streamed_reads.rs`.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::Caller;
 use crate::auth::Request;
@@ -19,6 +20,8 @@ use crate::store::MAX_RESPONSE_BYTES;
 
 /// Maximum number of point reads in a transaction that runs inline.
 const MAX_POINT_READS: usize = 16;
+/// Interval between checks whether compacted history has been deleted.
+const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Caller {
     /// Executes a transaction at a single revision. A read-only transaction is served at the given
@@ -98,15 +101,15 @@ impl Caller {
     }
 
     /// Compacts history below `revision` and returns the store revision. With `physical`, also waits until
-    /// this node has reclaimed the space.
+    /// this node has freed the space, within the client's deadline.
     ///
     /// # Errors
     /// [`Error::Compacted`] if the revision is already compacted, [`Error::FutureRevision`] if it does not
-    /// exist yet.
+    /// exist yet. With `physical`, also those of [`Self::defragment`].
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<i64, Error> {
         let outcome = self.write(Command::new(Write::Compact { revision })).await?;
         if physical {
-            self.wait_reclaimed(revision).await?;
+            self.free_space(revision).await?;
         }
         Ok(outcome.revision)
     }
@@ -130,9 +133,20 @@ impl Caller {
         Ok(outcome.revision)
     }
 
-    /// Waits until this node has reclaimed the data that only revisions below `revision` needed.
-    async fn wait_reclaimed(&self, revision: i64) -> Result<(), Error> {
-        let deadline = self.deadline();
+    /// Frees the disk space of this node's compacted history, while it keeps serving.
+    ///
+    /// # Errors
+    /// [`Error::StillRunning`] if that outlasts the client's deadline or lacks disk space, [`Error::StorageCorrupt`] or
+    /// [`Error::Internal`] if the storage fails, and the errors of [`Self::may_operate`].
+    pub async fn defragment(&self) -> Result<(), Error> {
+        self.may_operate().await?;
+        let compacted = self.service.node.store.store().compacted_revision();
+        self.free_space(compacted).await
+    }
+
+    /// Waits until this node has freed the space of the data that only revisions below `revision` needed.
+    async fn free_space(&self, revision: i64) -> Result<(), Error> {
+        let deadline = self.read_deadline(self.deadline());
         let still_running = |what: &str| {
             Error::StillRunning(format!(
                 "revision {revision} is compacted, but node {} {what}",
@@ -149,14 +163,20 @@ impl Caller {
             Err(_) => return Err(still_running("has not applied the compaction yet")),
         }
         let store = self.service.node.store.clone();
-        let until = deadline.at.into_std();
-        let waiting = self.service.node.runtime.spawn_blocking(move || store.store().wait_reclaimed(until));
-        match waiting.await {
-            Ok(Ok(true)) => Ok(()),
-            Ok(Ok(false)) => Err(still_running("is still removing obsolete versions")),
-            Ok(Err(error)) => Err(self.service.node.internal(error)),
-            Err(error) => Err(self.service.node.internal(error)),
-        }
+        let freed = async {
+            // Polled, because a blocking wait would outlive a client that gives up.
+            while !store
+                .store()
+                .wait_reclaimed(Instant::now())
+                .map_err(|error| self.service.node.internal(error))?
+            {
+                tokio::time::sleep(RECLAIM_POLL_INTERVAL).await;
+            }
+            self.service.upkeep.request_defragmentation().await
+        };
+        let timed_out =
+            |_| still_running("is still freeing the space, or waiting for a long read that needs the data");
+        tokio::time::timeout_at(deadline.at, freed).await.map_err(timed_out)?
     }
 }
 

@@ -1,5 +1,8 @@
 //! A RocksDB database: open, read, write, flush and checkpoint.
 
+#[cfg_attr(feature = "simulation", path = "db/files_simulated.rs")]
+mod files;
+
 use std::ffi::CStr;
 use std::path::Path;
 use std::sync::OnceLock;
@@ -59,6 +62,39 @@ pub struct Db {
 #[derive(derive_more::Deref)]
 #[deref(forward)]
 pub struct Pinned<'a>(DBPinnableSlice<'a>);
+
+/// An SST file.
+#[derive(Debug, Clone)]
+pub struct SstFile {
+    /// Its smallest key.
+    pub first_key: Vec<u8>,
+    /// Its size.
+    pub bytes: u64,
+    /// Number of entries, including tombstones.
+    pub entries: u64,
+    /// Number of tombstones.
+    pub tombstones: u64,
+}
+
+/// A blob file, which holds values apart from their keys.
+#[derive(Debug, Clone)]
+pub struct BlobFile {
+    /// The number in its name.
+    pub number: u64,
+    /// Number of values, including garbage.
+    pub records: u64,
+    /// Size of all their records.
+    pub bytes: u64,
+    /// Size of the records whose keys RocksDB has dropped in a compaction.
+    pub garbage_bytes: u64,
+}
+
+impl BlobFile {
+    /// Returns the size of the records that are not garbage.
+    pub fn live_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.garbage_bytes)
+    }
+}
 
 /// The memory used by a database, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -306,6 +342,16 @@ impl Db {
         self.sum_property(TOTAL_SST_FILES_SIZE) + self.families.iter().map(blob_bytes).sum::<u64>()
     }
 
+    /// Returns the size of a column family's SST files.
+    pub fn sst_bytes(&self, family: ColumnFamily<'_>) -> u64 {
+        self.property(family, LIVE_SST_FILES_SIZE)
+    }
+
+    /// Returns the size of a column family's memtables.
+    pub fn memtable_bytes(&self, family: ColumnFamily<'_>) -> u64 {
+        self.property(family, CUR_SIZE_ALL_MEM_TABLES)
+    }
+
     /// Estimates the size of the live data, including memtables. Excludes files retained for a checkpoint or
     /// awaiting deletion, and the usual share of duplicate data awaiting compaction.
     pub fn estimated_live_bytes(&self) -> u64 {
@@ -314,7 +360,7 @@ impl Db {
             // This estimate counts only one of several overlapping files, so it can be too low while there
             // are few.
             let estimate = self.property(family, ESTIMATE_LIVE_DATA_SIZE);
-            let files = self.property(family, LIVE_SST_FILES_SIZE);
+            let files = self.sst_bytes(family);
             estimate.max(files - files / UNCOMPACTED_DIVISOR)
         };
         self.families.iter().map(live).sum::<u64>() + self.sum_property(CUR_SIZE_ALL_MEM_TABLES)

@@ -21,7 +21,7 @@ mod options;
 pub use batch::Batch;
 pub use column_family::ColumnFamily;
 pub use cursor::{Cursor, Scan};
-pub use db::{Db, DbView, MemoryUsage, Pinned};
+pub use db::{BlobFile, Db, DbView, MemoryUsage, Pinned, SstFile};
 pub use options::options_with_checksums;
 pub use options::{ColumnFamilySpec, EngineOptions, Wal, Workload};
 #[cfg(not(feature = "simulation"))]

@@ -11,8 +11,6 @@ const MIB: usize = 1024 * KIB;
 
 /// Target size of a blob file. Space is reclaimed one file at a time.
 const BLOB_FILE_BYTES: u64 = 16 << 20;
-/// Fraction of the oldest blob files whose values are relocated when their keys are compacted.
-const BLOB_GC_AGE_CUTOFF: f64 = 0.25;
 /// Zstandard compression level.
 const ZSTD_LEVEL: i32 = 1;
 /// zlib's window size. The API requires it, but zlib is not used.
@@ -190,18 +188,14 @@ impl Tuning {
             Workload::Values => {
                 table.set_block_size(4 * KIB);
                 table.set_bloom_filter(10.0, false);
-                // With the same compression on all levels, files can be trivially moved down. Rewriting one
-                // would also relocate values from the oldest blob files.
+                // With the same compression on all levels, files can be trivially moved down.
                 options.set_compression_per_level(&[DBCompressionType::None]);
-                // Values stay in their blob files while their keys are compacted. Space is reclaimed once a
-                // file is mostly garbage.
+                // Values stay in their blob files while their keys are compacted. RocksDB's garbage collection is
+                // off, because `defragment.rs` replaces it.
                 options.set_enable_blob_files(true);
                 options.set_min_blob_size(0);
                 options.set_blob_file_size(BLOB_FILE_BYTES);
                 options.set_blob_compression_type(DBCompressionType::Lz4);
-                options.set_enable_blob_gc(true);
-                options.set_blob_gc_age_cutoff(BLOB_GC_AGE_CUTOFF);
-                options.set_blob_gc_force_threshold(0.5);
                 options.set_blob_cache(&self.cache);
                 compact_tombstones(&mut options);
             }

@@ -93,9 +93,6 @@ noop_options! {
         set_min_blob_size(u64);
         set_blob_file_size(u64);
         set_blob_compression_type(DBCompressionType);
-        set_enable_blob_gc(bool);
-        set_blob_gc_age_cutoff(f64);
-        set_blob_gc_force_threshold(f64);
         set_blob_cache(&Cache);
     }
 }
