@@ -28,6 +28,13 @@ use crate::tasks::{self, Handle};
 const DISPATCH_REVISIONS: usize = 128;
 /// Number of deliveries after which dispatch yields to other tasks.
 const DELIVERIES_PER_SLICE: usize = 8_192;
+/// How long dispatch pauses for each session that one revision has gone to, and at most. Sending a message costs
+/// about 20 µs, and another event in it little. So the revisions that follow share messages, and a popular key leaves
+/// most of a core to the writes. A revision that follows none closely is never delayed.
+const PAUSE_PER_SESSION: Duration = Duration::from_micros(100);
+pub(super) const MAX_PAUSE: Duration = Duration::from_millis(10);
+/// Number of sessions from which the pause is worth its latency.
+const MIN_PAUSED_SESSIONS: u32 = 32;
 /// Maximum number of pages of large revisions that are read at a time.
 const MAX_PAGE_READS: usize = 4;
 /// Backoff after a failed history read.
@@ -439,21 +446,23 @@ impl Hub {
         (registry.cursor < self.history.recent().revision()).then(|| registry.cursor.saturating_add(1))
     }
 
-    /// Offers a revision to all matching synced watchers, and returns their number. Those whose session's
-    /// queue is full become unsynced.
-    pub(super) fn dispatch(&self, events: &Arc<RevisionEvents>) -> usize {
+    /// Offers a revision to all matching synced watchers, and returns their number and roughly that of their sessions.
+    /// Those whose session's queue is full become unsynced.
+    pub(super) fn dispatch(&self, events: &Arc<RevisionEvents>) -> (usize, u32) {
         let size = retained_bytes(events);
-        let mut delivered = 0;
+        let (mut delivered, mut sessions, mut last_session) = (0, 0, 0);
         let mut behind = Vec::new();
         let mut registry = self.registry.lock();
         if events.revision <= registry.cursor {
-            return 0;
+            return (0, 0);
         }
         registry.synced.matching(events, |watcher| {
             if watcher.next() > events.revision {
                 return;
             }
             delivered += 1;
+            sessions +=
+                u32::from(std::mem::replace(&mut last_session, watcher.queue.number) != watcher.queue.number);
             if !watcher.queue.offer(watcher, events, size, &self.options, &self.counters) {
                 behind.push(Arc::clone(watcher));
             }
@@ -467,7 +476,7 @@ impl Hub {
             registry.insert(watcher);
             self.request_catch_up(&queue);
         }
-        delivered
+        (delivered, sessions)
     }
 
     /// Cancels the synced watchers that need a compacted revision, one before `oldest`, and continues
@@ -628,15 +637,24 @@ async fn dispatch_all(hub: &Arc<Hub>) {
         };
         match events {
             Ok(events) if !events.is_empty() => {
-                let mut delivered = 0;
+                let (mut delivered, mut fan_out) = (0, 0);
+                let is_caught_up =
+                    events.last().is_some_and(|last| last.revision >= hub.history.recent().revision());
                 for events in &events {
-                    delivered += hub.dispatch(events);
+                    let (watchers, sessions) = hub.dispatch(events);
+                    (delivered, fan_out) = (delivered + watchers, fan_out.max(sessions));
                     if delivered >= DELIVERIES_PER_SLICE {
                         delivered = 0;
                         tokio::task::yield_now().await;
                     }
                 }
-                tokio::task::yield_now().await;
+                if is_caught_up && fan_out >= MIN_PAUSED_SESSIONS {
+                    tokio::time::sleep((PAUSE_PER_SESSION * fan_out).min(MAX_PAUSE)).await;
+                } else {
+                    tokio::task::yield_now().await;
+                }
+                // While writes keep coming, this loop does not end.
+                hub.notify_progress(hub.now_ms());
             }
             Err(ReadError::Compacted { oldest, .. }) if oldest > from => hub.skip_compacted(oldest),
             other => retry_later(from, other).await,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::watch::WatchHub;
+use crate::watch::hub::MAX_PAUSE;
 
 #[tokio::test]
 async fn tasks_serve_sessions_until_hub_stops() {
@@ -98,4 +99,36 @@ async fn concurrent_writers_and_clients_lose_no_events() {
     }
     hub.stop().await;
     assert_eq!(hub.counters().unsynced, 0);
+}
+
+#[tokio::test]
+async fn popular_key_is_delivered_in_batches_and_does_not_hold_up_progress() {
+    let options = WatchOptions { progress_interval: Duration::from_millis(1), ..WatchOptions::default() };
+    let fixture = Fixture::new(options.clone());
+    let hub = WatchHub::start(Arc::clone(&fixture.memory), options, &tokio::runtime::Handle::current());
+    let mut sessions: Vec<_> = (0..100).map(|_| hub.session()).collect();
+    for session in &mut sessions {
+        session.create(one("popular")).unwrap();
+        drain(session);
+    }
+    // Dispatch shares this thread, so it finds a new revision after each pause.
+    let mut write = async || {
+        fixture.put("popular");
+        std::thread::sleep(Duration::from_millis(1));
+        tokio::task::yield_now().await;
+        sessions.iter_mut().map(|session| drain(session).len()).max().unwrap()
+    };
+    let (started, mut messages) = (std::time::Instant::now(), 0);
+    while messages < 5 {
+        messages += write().await;
+    }
+    // A slow machine only adds to this.
+    assert!(started.elapsed() >= 4 * MAX_PAUSE);
+
+    let mut quiet = hub.session();
+    quiet.create(WatchRequest { progress: true, ..one("quiet") }).unwrap();
+    while messages < 10 {
+        messages += write().await;
+    }
+    assert!(drain(&mut quiet).iter().any(|message| matches!(message, WatchMessage::Progress { .. })));
 }
