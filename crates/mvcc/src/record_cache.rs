@@ -12,6 +12,8 @@
 //!
 //! By comparison, a RocksDB lookup traverses a skip list, with a cache miss at every step.
 
+use std::sync::OnceLock;
+
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use twox_hash::XxHash3_64;
@@ -24,14 +26,17 @@ use crate::schema::{LARGE_VALUE_BYTES, RECORD_HEADER_BYTES, RecordCodec as _, St
 const ENTRY_BYTES: usize = 32;
 /// Bytes of capacity per set.
 const SET_BYTES: usize = 640;
-/// Maximum number of sets, which take 128 MiB. All sets are allocated up front.
+/// Maximum number of sets, which take 128 MiB.
 const MAX_SETS: usize = 2 << 20;
+/// Number of sets that are allocated together on first use, so that a store with few keys needs few.
+const PAGE_SETS: usize = 64;
 /// Maximum size of a cached key plus value. For larger ones, the lookup is cheap compared with the copy.
 const MAX_BYTES: usize = 2 * LARGE_VALUE_BYTES;
 
 /// The record cache. See the module comment.
 pub(super) struct RecordCache {
-    sets: Box<[CacheLine]>,
+    pages: Box<[OnceLock<Box<[CacheLine]>>]>,
+    sets: usize,
     max_bytes: usize,
     /// Used only by the writer.
     eviction: Mutex<EvictionState>,
@@ -112,21 +117,29 @@ impl Set {
 impl RecordCache {
     /// Creates a cache that uses at most `bytes`.
     pub(super) fn new(bytes: usize) -> Self {
-        let sets: Box<[_]> = (0..MAX_SETS.min(bytes / SET_BYTES)).map(|_| CacheLine::default()).collect();
-        Self { max_bytes: bytes - size_of_val(&*sets), sets, eviction: Mutex::default() }
+        let sets = MAX_SETS.min(bytes / SET_BYTES);
+        let pages = (0..sets.div_ceil(PAGE_SETS)).map(|_| OnceLock::new()).collect();
+        Self { pages, sets, max_bytes: bytes - sets * size_of::<CacheLine>(), eviction: Mutex::default() }
     }
 
-    /// Returns the set and tag for `key`, or `None` if the cache has no capacity.
-    fn set(&self, key: &[u8]) -> Option<(&RwLock<Set>, u16)> {
+    /// Returns the number of the set and the tag for `key`, or `None` if the cache has no capacity.
+    fn locate(&self, key: &[u8]) -> Option<(usize, u16)> {
         let hash = XxHash3_64::oneshot(key);
-        let line = self.sets.get((hash as usize).checked_rem(self.sets.len())?)?;
-        Some((&line.0, (hash >> 48) as u16))
+        Some(((hash as usize).checked_rem(self.sets)?, (hash >> 48) as u16))
+    }
+
+    /// Returns the set `number`, unless it has never been used and `allocates` is not set.
+    fn set(&self, number: usize, allocates: bool) -> Option<&RwLock<Set>> {
+        let page = self.pages.get(number / PAGE_SETS)?;
+        let new_page = || (0..PAGE_SETS).map(|_| CacheLine::default()).collect();
+        let page = if allocates { page.get_or_init(new_page) } else { page.get()? };
+        Some(&page.get(number % PAGE_SETS)?.0)
     }
 
     /// Returns the cached record of `key`. `None` is a cache miss, and does not mean that the key is absent.
     pub(super) fn get(&self, key: &[u8]) -> Option<Record> {
-        let (set, tag) = self.set(key)?;
-        match Record::decode(set.read().find(tag, key)?.1) {
+        let (number, tag) = self.locate(key)?;
+        match Record::decode(self.set(number, false)?.read().find(tag, key)?.1) {
             Ok((head, StoredValue::Inline(value))) => {
                 Some(Record { value: Bytes::copy_from_slice(value), ..head })
             }
@@ -138,12 +151,13 @@ impl RecordCache {
     pub(super) fn update(&self, records: impl IntoIterator<Item = (Bytes, Option<LazyRecord>)>) {
         let mut eviction = self.eviction.lock();
         for (key, record) in records {
-            let Some((set, tag)) = self.set(&key) else { return };
+            let Some((number, tag)) = self.locate(&key) else { return };
             // A record whose value was not loaded cannot be cached.
             let small = record.filter(|record| {
                 matches!(record.value(), StoredValue::Inline(value) if key.len() + value.len() <= MAX_BYTES)
             });
             let entry = small.map(|record| Entry::new(&key, record.header()));
+            let Some(set) = self.set(number, entry.is_some()) else { continue };
             eviction.bytes += bytes_of(entry.as_ref());
             let evicted = {
                 let mut set = set.write();
@@ -152,9 +166,9 @@ impl RecordCache {
             };
             eviction.bytes -= evicted.iter().map(|evicted| bytes_of(evicted.as_ref())).sum::<usize>();
             while eviction.bytes > self.max_bytes {
-                let evicted = self.sets.get(eviction.next).and_then(|line| line.0.write().remove_oldest());
+                let evicted = self.set(eviction.next, false).and_then(|set| set.write().remove_oldest());
                 eviction.bytes -= bytes_of(evicted.as_ref());
-                eviction.next = (eviction.next + 1) % self.sets.len();
+                eviction.next = (eviction.next + 1) % self.sets;
             }
         }
     }
@@ -204,7 +218,11 @@ mod tests {
 
     #[test]
     fn huge_capacity_preallocates_bounded_memory() {
-        assert_eq!(size_of_val(&*RecordCache::new(1 << 40).sets), 128 << 20);
+        let cache = RecordCache::new(1 << 40);
+        assert_eq!(cache.sets * size_of::<CacheLine>(), 128 << 20);
+        update(&cache, "deleted", None);
+        update(&cache, "k", Some(record("v".into(), 2)));
+        assert_eq!(cache.pages.iter().filter_map(OnceLock::get).count(), 1);
     }
 
     #[test]
