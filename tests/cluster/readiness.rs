@@ -9,6 +9,8 @@ use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvorum_etcd_proto::etcdserverpb::watch_client::WatchClient;
 use kvorum_etcd_proto::etcdserverpb::watch_request::RequestUnion;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
 use tonic::metadata::MetadataValue;
@@ -90,12 +92,19 @@ impl<'a> NodeApis<'a> {
         .await;
     }
 
-    /// Watches over HTTP from revision 1, which needs no leader. The task returns the whole body once the
-    /// stream closes.
+    /// Watches over HTTP from revision 1, which needs no leader. The task returns the body once the node has
+    /// aborted the response.
     fn watch_events(&self) -> JoinHandle<String> {
-        let http = self.cluster.http.with_timeout(2 * WAIT_TIMEOUT);
         let addr = self.cluster.addr(self.id).to_owned();
-        tokio::spawn(async move { http.get(&addr, "/v1/watch?key=k&from_revision=1").await.ok().text() })
+        tokio::spawn(async move {
+            let (mut stream, mut text) = (TcpStream::connect(&addr).await.unwrap(), String::new());
+            let request = format!("GET /v1/watch?key=k&from_revision=1 HTTP/1.1\r\nHost: {addr}\r\n\r\n");
+            stream.write_all(request.as_bytes()).await.unwrap();
+            tokio::time::timeout(2 * WAIT_TIMEOUT, stream.read_to_string(&mut text)).await.unwrap().unwrap();
+            assert!(text.starts_with("HTTP/1.1 200") && !text.ends_with("\r\n0\r\n\r\n"), "{text}");
+            // Each chunk follows a line with its size.
+            text.split_once("\r\n\r\n").unwrap().1.split("\r\n").skip(1).step_by(2).collect()
+        })
     }
 
     /// Watches over gRPC. The task returns the error that closed the stream.

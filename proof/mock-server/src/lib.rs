@@ -70,7 +70,7 @@ impl Step {
     pub fn events(events: &[(&str, i64, serde_json::Value)], keep_open: bool) -> Self {
         let mut body = String::from(": a comment\n\n");
         for (kind, id, data) in events {
-            body.extend(["event: ", kind, "\nid: ", &id.to_string(), "\ndata: ", &data.to_string(), "\n\n"]);
+            body.extend(["event: ", kind, "\ndata: ", &data.to_string(), "\nid: ", &id.to_string(), "\n\n"]);
         }
         Self::Stream { body: body.into_bytes(), keep_open }
     }

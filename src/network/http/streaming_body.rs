@@ -19,7 +19,7 @@ use actix_web::body::{BodySize, BoxBody, MessageBody};
 use actix_web::http::header::ContentType;
 use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder};
 use bytes::Bytes;
-use futures_util::{Stream, stream};
+use futures_util::{Stream, TryStreamExt as _, stream};
 use serde::Serialize;
 
 use super::connection::Connection;
@@ -191,6 +191,12 @@ pub(in crate::network) fn stream(
     more: impl Stream<Item = Result<Bytes, HttpError>> + 'static,
 ) -> HttpResponse {
     let guard = guard(&ctx.request, stall);
+    let more = more.inspect_err(|error| {
+        // Every watch ends with an error when the node stops or loses its leader.
+        if !matches!(error, HttpError::Service(error) if ["unavailable", "overloaded"].contains(&error.code())) {
+            log_abort(error);
+        }
+    });
     let (size, more) = (BodySize::Stream, Box::pin(more));
     response.body(BoxBody::new(StreamingBody { size, rest: first, more, guard, _reservation: () }))
 }
@@ -209,7 +215,12 @@ where
     E: Display + Into<Box<dyn Error>> + 'static,
 {
     let (size, guard) = (length.map_or(BodySize::Stream, BodySize::Sized), guard(request, stall));
+    let more = more.inspect_err(log_abort);
     response.body(BoxBody::new(StreamingBody { size, rest: Bytes::new(), more, guard, _reservation: () }))
+}
+
+fn log_abort(error: &impl Display) {
+    tracing::warn!(%error, "response stream failed; aborting the connection");
 }
 
 struct StreamingBody<S, H> {
@@ -249,10 +260,7 @@ where
             };
             match next {
                 Some(Ok(chunk)) => self.rest = chunk,
-                Some(Err(error)) => {
-                    tracing::warn!(%error, "response stream failed; aborting the connection");
-                    return Poll::Ready(Some(Err(error)));
-                }
+                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             }
         }

@@ -34,8 +34,7 @@ impl Stream {
             if let Some((message, rest)) = self.text.split_once("\n\n") {
                 let message = message.to_owned();
                 self.text = rest.to_owned();
-                // Skip keepalive comments.
-                if message.starts_with(':') {
+                if message.starts_with("event: heartbeat") {
                     continue;
                 }
                 break message;
@@ -47,6 +46,12 @@ impl Stream {
         };
         let data = serde_json::from_str(&field("data").unwrap()).unwrap();
         Some((field("event").unwrap(), field("id").map(|id| id.parse().unwrap()), data))
+    }
+
+    /// Checks that the connection is closed without the chunk that ends a response.
+    #[track_caller]
+    fn expect_abort(&mut self) {
+        assert_eq!((self.text.as_str(), self.client.line()), ("", None));
     }
 
     #[track_caller]
@@ -167,12 +172,16 @@ fn event_source_gets_recoverable_errors_in_stream() {
     for (seen, code) in [("1", "compacted"), ("5000", "future_revision")] {
         let (status, text) = watch(&t, "/v1/watch", seen);
         // The ID is reset, so the next attempt starts like the first.
-        assert!(status == 200 && text.starts_with("id\nevent: error\ndata: {"), "{text}");
-        assert!(text.contains(code) && text.ends_with("}\n\n"), "{text}");
+        assert!(status == 200 && text.starts_with("event: error\ndata: {"), "{text}");
+        assert!(text.contains(code) && text.ends_with("}\nid\n\n"), "{text}");
     }
     assert_eq!(watch(&t, "/v1/watch?only=all", "5").0, 400);
-    let (status, text) = watch(&Fixture::leaderless(), "/v1/watch", "9");
-    assert!(status == 200 && text.starts_with("event: error\ndata: {"), "{text}");
+    let t = Fixture::leaderless();
+    let mut stream =
+        Stream::open(&t, "/v1/watch", &[("Accept", "text/event-stream"), ("Last-Event-ID", "9")]);
+    let text = stream.client.chunk().unwrap();
+    assert!(text.starts_with("event: error\ndata: {"), "{text}");
+    stream.expect_abort();
     assert!(text.contains("unavailable") && text.ends_with("}\n\n"), "{text}");
 }
 
@@ -247,7 +256,7 @@ fn watch_ends_with_error_after_leader_loss() {
     assert_eq!(stream.next().unwrap().0, "created");
     let (kind, id, data) = stream.next().unwrap();
     assert_eq!((kind.as_str(), id, data["error"]["code"].as_str()), ("error", None, Some("unavailable")));
-    assert!(stream.next().is_none());
+    stream.expect_abort();
 }
 
 #[test]
@@ -258,5 +267,34 @@ fn watch_ends_with_error_at_shutdown() {
     t.node.run(t.node.replica.service.cancel_watches());
     let (kind, id, data) = stream.next().unwrap();
     assert_eq!((kind.as_str(), id, data["error"]["code"].as_str()), ("error", None, Some("unavailable")));
-    assert!(stream.next().is_none());
+    stream.expect_abort();
+}
+
+#[test]
+fn idle_watch_gets_heartbeat_events() {
+    let t = Fixture::new();
+    t.put(b"a", b"");
+    let mut stream = Stream::open(&t, "/v1/watch?progress=false", &[]);
+    stream.expect("created", 2, &json!({"revision": 2}));
+    assert_eq!(stream.client.chunk().unwrap(), "event: heartbeat\ndata: {\"revision\":2}\nid: 2\n\n");
+}
+
+#[test]
+fn last_event_id_may_be_a_query_parameter() {
+    let t = Fixture::new();
+    for _ in 0..4 {
+        t.put(b"a", b"");
+    }
+    for (query, headers, start) in [
+        ("lastEventId=3&from_revision=2", &[][..], 3),
+        ("lastEventId=3", &[("Last-Event-ID", "4")], 4),
+        ("lastEventId=&from_revision=3", &[], 2),
+    ] {
+        Stream::open(&t, &format!("/v1/watch?{query}"), headers).expect(
+            "created",
+            start,
+            &json!({"revision": start}),
+        );
+    }
+    t.request("GET", "/v1/watch?lastEventId=x", "").error(400, "invalid_request");
 }

@@ -3,6 +3,9 @@
 //! Each message holds one whole revision and has that revision as its ID, so a client that reconnects with
 //! the last ID it saw resumes right after it. The stream is produced only as fast as the client reads; a slow
 //! client's backlog stays in the watch hub, which bounds it.
+//!
+//! The ID follows the data. Several client libraries remember an ID as soon as they read it, and would resume after
+//! an event whose data they never got.
 
 mod encode;
 mod event;
@@ -11,11 +14,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_web::HttpResponse;
 use actix_web::http::Method;
 use actix_web::http::header::{self, HeaderValue};
+use actix_web::{HttpResponse, HttpResponseBuilder};
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use serde::Serialize;
 use tokio::time::{Instant, Sleep};
 use utoipa::ToSchema;
@@ -33,8 +36,10 @@ use crate::overload_limit::LimitKind;
 use crate::service::{Connectivity, Consistency, WatchCallError, Watches};
 use crate::watch::{CancelReason, CreateWatchError, EventPages, WatchMessage, WatchRequest};
 
-/// Idle time after which a comment is sent, so that proxies keep the connection open.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// Idle time after which a heartbeat is sent, so that clients notice a frozen node and proxies keep the connection
+/// open. It is an event, because `EventSource` hides comments.
+const HEARTBEAT_INTERVAL: Duration =
+    if cfg!(test) { Duration::from_secs(1) } else { Duration::from_secs(15) };
 
 /// Bytes of events taken from the hub at a time. Events left in the hub are shared between watchers.
 const EVENT_BATCH_BYTES: usize = 64 << 10;
@@ -43,8 +48,10 @@ const EVENT_STREAM: &str = "text/event-stream";
 
 /// Header with which a reconnecting client reports the last event it saw.
 const LAST_EVENT_ID: &str = "last-event-id";
+/// The query parameter that `EventSource` polyfills send instead.
+const LAST_EVENT_ID_PARAMETER: &str = "lastEventId";
 
-/// Payload of the `created` and `progress` events.
+/// Payload of the `created`, `progress` and `heartbeat` events.
 #[derive(Serialize, ToSchema)]
 pub(in crate::network) struct ProgressMessage {
     /// All matching changes up to this revision have been sent, or precede the start of the watch.
@@ -64,8 +71,8 @@ pub(in crate::network) struct ChangeMessage<'a> {
 ///
 /// Returns a stream of server-sent events. `created` gives the revision after which the watch starts.
 /// `change` holds all changes that one revision made to the watched keys. `progress` gives the revision up to
-/// which all changes have been sent. `error` is the last event of a stream that cannot continue. An event's
-/// ID is its revision, so a client that reconnects with `Last-Event-ID` resumes after it.
+/// which all changes have been sent. `heartbeat` repeats the last revision after 15 idle seconds. `error` is the
+/// last event of a stream that cannot continue. An event's ID is its revision, so a client that reconnects with `Last-Event-ID` resumes after it.
 #[utoipa::path(
     get,
     path = "/v1/watch",
@@ -79,6 +86,7 @@ pub(in crate::network) struct ChangeMessage<'a> {
         ("previous" = Option<bool>, Query, description = "include each key's previous value"),
         ("only" = Option<String>, Query, description = "put or delete: report only this kind of change"),
         ("progress" = Option<bool>, Query, description = "false disables progress events"),
+        ("lastEventId" = Option<i64>, Query, description = "for clients that cannot send Last-Event-ID, which takes precedence"),
         ("Last-Event-ID" = Option<i64>, Header, description = "last revision seen; takes precedence over from_revision"),
     ),
     responses(
@@ -90,13 +98,29 @@ pub(in crate::network) struct ChangeMessage<'a> {
 pub(in crate::network) async fn watch(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     match start_watch(&ctx).await {
         Err(HttpError::Service(error)) if accepts_only_events(&ctx) && is_recoverable(&error) => {
-            Ok(HttpResponse::Ok()
-                .insert_header((header::CONTENT_TYPE, EVENT_STREAM))
-                .insert_header((header::CACHE_CONTROL, HeaderValue::from_static("no-store")))
-                .body(error_event(error)))
+            let ending = stream::once(abort_if_retryable(error.clone())).filter_map(std::future::ready);
+            let stall = streaming_body::Stall::of_stream(&ctx);
+            Ok(streaming_body::stream(&ctx, stall, &mut event_stream(), error_event(error), ending))
         }
         result => result,
     }
+}
+
+fn event_stream() -> HttpResponseBuilder {
+    let mut response = HttpResponse::Ok();
+    response.insert_header((header::CONTENT_TYPE, EVENT_STREAM));
+    response.insert_header((header::CACHE_CONTROL, HeaderValue::from_static("no-store")));
+    // A buffering proxy would delay events.
+    response.insert_header(("x-accel-buffering", "no"));
+    response
+}
+
+/// Returns how the response ends after its `error` event. Several client libraries reconnect only after a broken
+/// connection, so it is aborted if the same request may succeed.
+async fn abort_if_retryable(error: Error) -> Option<Result<Bytes, HttpError>> {
+    // Actix discards what it has not written yet when it aborts.
+    tokio::task::yield_now().await;
+    (is_recoverable(&error) && !invalidates_last_event_id(&error)).then(|| Err(error.into()))
 }
 
 /// Returns whether the client accepts only events and no JSON error, like a browser's `EventSource`. On any
@@ -123,8 +147,17 @@ fn invalidates_last_event_id(error: &Error) -> bool {
 }
 
 async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError> {
-    let query =
-        ctx.query(&["key", "prefix", "start", "end", "from_revision", "previous", "only", "progress"])?;
+    let query = ctx.query(&[
+        "key",
+        "prefix",
+        "start",
+        "end",
+        "from_revision",
+        "previous",
+        "only",
+        "progress",
+        LAST_EVENT_ID_PARAMETER,
+    ])?;
     ctx.check_query_keys(&query, &["key", "prefix", "start", "end"])?;
     let keys = keys(&query)?;
     let (no_put, no_delete) = match query.bytes("only").map(AsRef::as_ref) {
@@ -133,7 +166,10 @@ async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError
         Some(b"delete") => (true, false),
         Some(_) => return Err(HttpError::invalid("only must be put or delete")),
     };
-    let seen = ctx.request.headers().get(LAST_EVENT_ID).map(parse_last_event_id).transpose()?;
+    let seen = ctx.request.headers().get(LAST_EVENT_ID).map(HeaderValue::as_bytes);
+    let seen = seen.or(query.bytes(LAST_EVENT_ID_PARAMETER).map(AsRef::as_ref));
+    // An empty ID is the one that an `error` event has reset.
+    let seen = seen.filter(|id| !id.is_empty()).map(parse_last_event_id).transpose()?;
     let requested = match seen {
         Some(seen) => Some(seen + 1),
         None => query.number("from_revision", 1)?,
@@ -152,11 +188,7 @@ async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError
         Some(from) => from,
         None => latest_revision(ctx).await?.saturating_add(1),
     };
-    let mut response = HttpResponse::Ok();
-    response.insert_header((header::CONTENT_TYPE, EVENT_STREAM));
-    response.insert_header((header::CACHE_CONTROL, HeaderValue::from_static("no-store")));
-    // A buffering proxy would delay events.
-    response.insert_header(("x-accel-buffering", "no"));
+    let mut response = event_stream();
     if ctx.request.method() == Method::HEAD {
         return Ok(response.finish());
     }
@@ -187,16 +219,15 @@ async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError
     if let Some(WatchMessage::Canceled { reason: CancelReason::Compacted { compacted }, .. }) = next {
         return Err(Error::Compacted { requested: from, oldest: compacted }.into());
     }
-    let created = ProgressMessage { revision: from - 1 };
-    let first = encode_message("created", Some(from - 1), &created);
+    let first = progress_event("created", from - 1);
     let watch_stream = WatchStream {
         session,
         next,
         pages: None,
         changes: ChangeEncoder::after(from - 1),
-        finished: false,
+        error: None,
         leader_lost: Box::pin(ctx.connectivity_lost(Connectivity::Leaderless)),
-        keepalive: Box::pin(tokio::time::sleep(KEEPALIVE_INTERVAL)),
+        heartbeat: Box::pin(tokio::time::sleep(HEARTBEAT_INTERVAL)),
         tracked: ctx.track_stream(),
     };
     let messages = stream::unfold(watch_stream, async |mut watch_stream| {
@@ -221,11 +252,12 @@ struct WatchStream {
     /// The unread events of a large revision.
     pages: Option<EventPages>,
     changes: ChangeEncoder,
-    finished: bool,
+    /// The error that ends the stream, once its event has been sent.
+    error: Option<Error>,
     /// Completes when this node has lost its leader and may miss changes.
     leader_lost: Pin<Box<dyn Future<Output = ()>>>,
-    /// Completes when a keepalive comment is due.
-    keepalive: Pin<Box<Sleep>>,
+    /// Completes when a heartbeat is due.
+    heartbeat: Pin<Box<Sleep>>,
     tracked: Option<Arc<TrackedRequest>>,
 }
 
@@ -233,8 +265,8 @@ impl WatchStream {
     /// Returns the next chunk to send, or `None` once the stream has ended.
     ///
     /// # Errors
-    /// [`HttpError::Service`] if the watch ends in the middle of a message, in which case the connection must
-    /// be aborted.
+    /// [`HttpError::Service`] if the connection must be aborted: the watch ends in the middle of a message, or the
+    /// client should reconnect.
     async fn next(&mut self) -> Option<Result<Bytes, HttpError>> {
         loop {
             if let Some(chunk) = self.changes.next_chunk() {
@@ -242,11 +274,11 @@ impl WatchStream {
                     // A fast client may read megabytes at once; yield to the worker's other connections.
                     tokio::task::yield_now().await;
                 }
-                self.reset_keepalive();
+                self.reset_heartbeat();
                 return Some(Ok(chunk));
             }
-            if self.finished {
-                return None;
+            if let Some(error) = &self.error {
+                return abort_if_retryable(error.clone()).await;
             }
             if let Some(pages) = &mut self.pages {
                 match pages.next().await {
@@ -266,21 +298,21 @@ impl WatchStream {
                     biased;
                     message = self.session.next() => message,
                     () = self.leader_lost.as_mut() => return Some(self.end(leaderless())),
-                    () = self.keepalive.as_mut() => {
-                        self.reset_keepalive();
-                        return Some(Ok(Bytes::from_static(b":\n\n")));
+                    () = self.heartbeat.as_mut() => {
+                        self.reset_heartbeat();
+                        return Some(Ok(progress_event("heartbeat", self.changes.sent)));
                     }
                 }
             };
-            self.reset_keepalive();
+            self.reset_heartbeat();
             if let Some(text) = self.handle(message) {
                 return Some(text);
             }
         }
     }
 
-    fn reset_keepalive(&mut self) {
-        self.keepalive.as_mut().reset(Instant::now() + KEEPALIVE_INTERVAL);
+    fn reset_heartbeat(&mut self) {
+        self.heartbeat.as_mut().reset(Instant::now() + HEARTBEAT_INTERVAL);
     }
 
     /// Handles a message from the hub. Changes are queued; any other message is returned as text.
@@ -299,7 +331,7 @@ impl WatchStream {
                 // A watch that starts in the future must not report progress before its start.
                 let sent = self.changes.sent.max(revision);
                 self.changes.sent = sent;
-                Some(Ok(encode_message("progress", Some(sent), &ProgressMessage { revision: sent })))
+                Some(Ok(progress_event("progress", sent)))
             }
             WatchMessage::Canceled { id: _, revision: _, reason } => Some(self.end(match reason {
                 CancelReason::Compacted { compacted } => {
@@ -314,7 +346,7 @@ impl WatchStream {
     }
 
     fn end(&mut self, error: Error) -> Result<Bytes, HttpError> {
-        self.finished = true;
+        self.error = Some(error.clone());
         if let Some(tracked) = &self.tracked {
             tracked.finish(error.code());
         }
@@ -325,12 +357,8 @@ impl WatchStream {
 /// Encodes the final `error` event. A reconnecting client resumes after its last event ID; if that is
 /// impossible, the ID is reset, so that the client starts over with its original parameters.
 fn error_event(error: Error) -> Bytes {
-    let mut text = Vec::new();
-    if invalidates_last_event_id(&error) {
-        text.extend_from_slice(b"id\n");
-    }
-    write_message(&mut text, "error", None, &HttpError::from(error).to_body());
-    text.into()
+    let id = if invalidates_last_event_id(&error) { "id\n" } else { "" };
+    encode_event("error", &HttpError::from(error).to_body(), id)
 }
 
 fn stopping() -> Error {
@@ -360,30 +388,24 @@ fn keys(query: &Query) -> Result<KeyRange, HttpError> {
 }
 
 /// Parses `Last-Event-ID`. The returned revision can be incremented without overflow.
-fn parse_last_event_id(id: &HeaderValue) -> Result<i64, HttpError> {
-    let revision = id.to_str().ok().and_then(|text| text.parse::<i64>().ok());
+fn parse_last_event_id(id: &[u8]) -> Result<i64, HttpError> {
+    let revision = std::str::from_utf8(id).ok().and_then(|text| text.parse::<i64>().ok());
     revision.filter(|revision| (0..i64::MAX).contains(revision)).ok_or_else(|| {
         HttpError::invalid("Last-Event-ID must be the id of a message of this stream, a revision")
     })
 }
 
-fn encode_message(kind: &str, id: Option<i64>, data: &impl Serialize) -> Bytes {
-    let mut text = Vec::new();
-    write_message(&mut text, kind, id, data);
-    text.into()
+/// Encodes an event that has only a revision.
+fn progress_event(kind: &str, revision: i64) -> Bytes {
+    encode_event(kind, &ProgressMessage { revision }, &format!("id: {revision}\n"))
 }
 
-/// Writes one server-sent event.
-fn write_message(out: &mut Vec<u8>, kind: &str, id: Option<i64>, data: &impl Serialize) {
-    out.extend_from_slice(b"event: ");
-    out.extend_from_slice(kind.as_bytes());
-    if let Some(id) = id {
-        out.extend_from_slice(b"\nid: ");
-        out.extend_from_slice(id.to_string().as_bytes());
-    }
-    out.extend_from_slice(b"\ndata: ");
-    write_json(out, data);
-    out.extend_from_slice(b"\n\n");
+/// Encodes one server-sent event. `id_line` may be empty.
+fn encode_event(kind: &str, data: &impl Serialize, id_line: &str) -> Bytes {
+    let mut text = format!("event: {kind}\ndata: ").into_bytes();
+    write_json(&mut text, data);
+    text.extend_from_slice(format!("\n{id_line}\n").as_bytes());
+    text.into()
 }
 
 #[cfg(test)]
@@ -392,9 +414,9 @@ mod tests {
 
     #[test]
     fn message_has_event_id_and_single_data_line() {
-        let text = encode_message("progress", Some(7), &ProgressMessage { revision: 7 });
-        assert_eq!(text, "event: progress\nid: 7\ndata: {\"revision\":7}\n\n");
-        let text = encode_message("error", None, &serde_json::json!({"a": "b\nc"}));
+        let text = progress_event("progress", 7);
+        assert_eq!(text, "event: progress\ndata: {\"revision\":7}\nid: 7\n\n");
+        let text = encode_event("error", &serde_json::json!({"a": "b\nc"}), "");
         assert_eq!(text, "event: error\ndata: {\"a\":\"b\\nc\"}\n\n");
     }
 
@@ -417,7 +439,7 @@ mod tests {
 
     #[test]
     fn last_event_id_must_be_a_revision() {
-        let parse = |text: &'static str| parse_last_event_id(&HeaderValue::from_static(text)).ok();
+        let parse = |text: &'static str| parse_last_event_id(text.as_bytes()).ok();
         assert_eq!((parse("7"), parse("0")), (Some(7), Some(0)));
         for bad in ["", "-1", "x", "9223372036854775807"] {
             assert_eq!(parse(bad), None, "{bad}");

@@ -94,13 +94,13 @@ impl ChangeEncoder {
         }
         self.end(text);
         self.open = Some(revision);
-        let head = format!("event: change\nid: {revision}\ndata: {{\"revision\":{revision},\"events\":[");
+        let head = format!("event: change\ndata: {{\"revision\":{revision},\"events\":[");
         text.extend_from_slice(head.as_bytes());
     }
 
     fn end(&mut self, text: &mut Vec<u8>) {
         if let Some(revision) = self.open.take() {
-            text.extend_from_slice(b"]}\n\n");
+            text.extend_from_slice(format!("]}}\nid: {revision}\n\n").as_bytes());
             self.sent = revision;
         }
     }
@@ -221,7 +221,7 @@ mod tests {
                 let text = chunks(&mut encoder).concat();
                 let text = std::str::from_utf8(&text).unwrap();
                 let data =
-                    text.strip_prefix("event: change\nid: 3\ndata: ").unwrap().strip_suffix("\n\n").unwrap();
+                    text.strip_prefix("event: change\ndata: ").unwrap().strip_suffix("\nid: 3\n\n").unwrap();
                 let data: Value = serde_json::from_str(data).unwrap();
                 assert_eq!(data, json!({"revision": 3, "events": [expected]}));
                 assert_eq!(encoder.sent, 3);
@@ -255,7 +255,7 @@ mod tests {
         let messages: Vec<&str> = text.split_terminator("\n\n").collect();
         assert_eq!(messages.len(), 2);
         for (message, events) in messages.iter().zip([2, 1]) {
-            let data = message.split_once("data: ").unwrap().1;
+            let data = message.lines().find_map(|line| line.strip_prefix("data: ")).unwrap();
             let data: Value = serde_json::from_str(data).unwrap();
             assert_eq!(data["events"].as_array().unwrap().len(), events);
         }

@@ -63,7 +63,7 @@ impl Parser {
                 }
                 self.message.data.push_str(value);
             }
-            // A comment line, sent as a keep-alive.
+            // A comment, or a field that the node does not send.
             _ => {}
         }
         None

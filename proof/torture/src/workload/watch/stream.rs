@@ -224,7 +224,9 @@ impl Stream {
                     };
                     let Some(chunk) = frame.data_ref() else { continue };
                     match parser.feed(chunk) {
-                        Ok(messages) => ready.extend(messages.iter().map(decode_http)),
+                        Ok(messages) => ready.extend(
+                            messages.iter().filter(|message| message.event != "heartbeat").map(decode_http),
+                        ),
                         Err(reason) => return WatchMessage::Closed(reason.to_owned()),
                     }
                 }
