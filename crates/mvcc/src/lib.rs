@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_core::error::{Error, StorageError};
-use kvorum_core::keyspace::KeyRange;
+use kvorum_core::keyspace::{KeyRange, Separator};
 
 mod alarm;
 mod bulk_load;
@@ -101,6 +101,9 @@ pub struct RangeQuery {
     pub keys_only: bool,
     /// Whether to return only the number of keys.
     pub count_only: bool,
+    /// Replaces all keys that have a common prefix by one item, whose key is that prefix and whose value is empty.
+    /// The keys after the first are not read. Ignored when counting.
+    pub separator: Option<Separator>,
 }
 
 impl RangeQuery {
@@ -113,6 +116,7 @@ impl RangeQuery {
         max_bytes: usize::MAX,
         keys_only: false,
         count_only: false,
+        separator: None,
     };
 
     /// Returns the queried key range.

@@ -21,6 +21,7 @@ mod large_deletes;
 mod model;
 mod revision_bump;
 mod rewind;
+mod separator;
 mod streamed_range;
 mod throughput;
 mod txn;

@@ -334,20 +334,29 @@ impl<'a> View<'a> {
         scan_budget: &ScanBudget<'_>,
         page: &mut Page,
     ) -> Result<(), ReadError> {
-        let mut remaining_bytes = query.max_bytes;
-        self.walk(&Bounds::from_query(query), page.at, scan_budget, |key, stored| {
-            let (header, value) = Record::decode(stored).map_err(corrupt_record)?;
-            let value = if query.keys_only { StoredValue::Inline(&[]) } else { value };
-            let size = key.len() + value.len();
-            if page.items.len() >= query.limit || (size > remaining_bytes && !page.items.is_empty()) {
-                page.more = true;
-                return Ok(ControlFlow::Break(()));
-            }
-            remaining_bytes = remaining_bytes.saturating_sub(size);
-            let record = Record { value: read_value(self, key, &header, value)?, ..header };
-            page.items.push(KeyValue { key: Bytes::copy_from_slice(key), record });
-            Ok(ControlFlow::Continue(()))
-        })
+        let (mut remaining_bytes, mut bounds) = (query.max_bytes, Bounds::from_query(query));
+        loop {
+            let mut resume_at = None;
+            self.walk(&bounds, page.at, scan_budget, |key, stored| {
+                let (header, value) = Record::decode(stored).map_err(corrupt_record)?;
+                let prefix = query.separator.as_ref().and_then(|separator| separator.common_prefix(key));
+                let value =
+                    if query.keys_only || prefix.is_some() { StoredValue::Inline(&[]) } else { value };
+                let size = key.len() + value.len();
+                if page.items.len() >= query.limit || (size > remaining_bytes && !page.items.is_empty()) {
+                    page.more = true;
+                    return Ok(ControlFlow::Break(()));
+                }
+                remaining_bytes = remaining_bytes.saturating_sub(size);
+                let record = Record { value: read_value(self, key, &header, value)?, ..header };
+                let key = Bytes::copy_from_slice(prefix.unwrap_or(key));
+                resume_at = prefix.and_then(|_| KeyRange::prefix(key.clone()).end());
+                page.items.push(KeyValue { key, record });
+                Ok(if prefix.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            })?;
+            let Some(start) = resume_at else { return Ok(()) };
+            bounds.start = start;
+        }
     }
 
     /// Visits the keys in `bounds` at revision `at` with their encoded records, in order, within

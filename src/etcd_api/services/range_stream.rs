@@ -78,7 +78,7 @@ impl Pages {
             limit: remaining.min(PAGE_ITEMS),
             max_bytes: PAGE_BYTES,
             keys_only: self.request.keys_only,
-            count_only: false,
+            ..RangeQuery::ALL
         };
         let page = self.caller.range(query, consistency).await?;
         if self.revision == 0 {

@@ -132,3 +132,43 @@ fn conflicting_parameters_and_mismatched_cursors_are_rejected() {
     let next = t.request("GET", &format!("/v1/kv?cursor={cursor}&start=a&revision=4"), "").json();
     assert_eq!(keys(&next), ["b", "c"]);
 }
+
+#[test]
+fn separator_lists_one_level_at_one_revision() {
+    let t = Fixture::new();
+    for key in
+        [&b"a"[..], b"d/", b"d/a", b"d/b/", b"d/b/1", b"d/b/2/x", b"d/b0", b"d/c/1", b"d/\xff/1", b"e/1"]
+    {
+        t.put(key, b"v");
+    }
+    let level = |query: &str| {
+        let page = t.request("GET", &format!("/v1/kv?{query}"), "").json();
+        let entries = ["items", "prefixes"].into_iter().flat_map(|list| page[list].as_array().unwrap());
+        let name = |entry: &serde_json::Value| {
+            ["key", "prefix", "prefix_base64"]
+                .iter()
+                .find_map(|field| Some(format!("{field} {}", entry[field].as_str()?)))
+        };
+        (entries.filter_map(name).collect::<Vec<_>>(), page["cursor"].as_str().map(str::to_owned))
+    };
+    assert_eq!(level("separator=/").0, ["key a", "prefix d/", "prefix e/"]);
+    assert_eq!(level("prefix=d&separator=/").0, ["prefix d/"]);
+    assert_eq!(level("prefix=d/&separator=/&start=d/b/2&end=d/c").0, ["key d/b0", "prefix d/b/"]);
+    assert_eq!(level("prefix=d/&separator=/2/").0.last().unwrap(), "prefix d/b/2/");
+
+    let (mut names, mut cursor) = level("prefix=d/&separator=/&limit=1");
+    t.put(b"d/added/later", b"");
+    while let Some(next) = cursor {
+        t.request("GET", &format!("/v1/kv?separator=:&cursor={next}"), "").error(400, "invalid_request");
+        let page = level(&format!("limit=1&cursor={next}"));
+        names.extend(page.0);
+        cursor = page.1;
+    }
+    assert_eq!(
+        names,
+        ["key d/", "key d/a", "prefix d/b/", "key d/b0", "prefix d/c/", "prefix_base64 ZC//Lw=="]
+    );
+    for query in ["separator=", "separator=/&count_only", "separator=/&prefix=d&start=e"] {
+        t.request("GET", &format!("/v1/kv?{query}"), "").error(400, "invalid_request");
+    }
+}

@@ -9,6 +9,7 @@ use bytes::{BufMut, Bytes};
 
 use crate::codec::{DecodeError, Reader, put_bytes, put_option};
 use crate::error::Error;
+use crate::keyspace::Separator;
 
 const CURSOR_VERSION: u8 = 1;
 
@@ -23,6 +24,8 @@ pub(in crate::network) struct Cursor {
     pub(in crate::network) end: Option<Bytes>,
     /// First key of the next page.
     pub(in crate::network) next: Bytes,
+    /// The separator, if the listing has one.
+    pub(in crate::network) separator: Option<Separator>,
 }
 
 impl Cursor {
@@ -34,6 +37,10 @@ impl Cursor {
         put_bytes(&mut out, &self.start);
         put_option(&mut out, self.end.as_ref(), |out, end| put_bytes(out, end));
         put_bytes(&mut out, &self.next);
+        put_option(&mut out, self.separator.as_ref(), |out, separator| {
+            put_bytes(out, &separator.bytes);
+            out.put_u64_le(separator.offset as u64);
+        });
         URL_SAFE_NO_PAD.encode(out)
     }
 
@@ -64,6 +71,13 @@ impl Cursor {
             start: r.bytes("start")?,
             end: r.option("end", |r| r.bytes("end"))?,
             next: r.bytes("next key")?,
+            separator: r.option("separator", |r| {
+                let bytes = r.bytes("separator")?;
+                Ok(Separator {
+                    bytes,
+                    offset: usize::try_from(r.u64("prefix length")?).unwrap_or(usize::MAX),
+                })
+            })?,
         };
         r.finish()?;
         Ok(cursor)
@@ -81,6 +95,7 @@ mod tests {
             start: Bytes::from_static(start.as_bytes()),
             end: end.map(|end| Bytes::from_static(end.as_bytes())),
             next: Bytes::from_static(next.as_bytes()),
+            separator: None,
         }
     }
 
@@ -102,7 +117,8 @@ mod tests {
             let (start, next) = if a <= b { (a, b) } else { (b, a) };
             let mut end = next.clone();
             end.push(0);
-            let cursor = Cursor { revision, start: start.into(), end: Some(end.into()), next: next.into() };
+            let separator = (revision % 2 == 0).then(|| Separator { bytes: "/".into(), offset: start.len() });
+            let cursor = Cursor { revision, start: start.into(), end: Some(end.into()), next: next.into(), separator };
             prop_assert_eq!(Cursor::decode(cursor.encode().as_bytes(), 4096).unwrap(), cursor);
         }
 

@@ -12,7 +12,7 @@ use super::cursor::Cursor;
 use super::stamps::RetryHeaders;
 use crate::command::{Command, Condition, Outcome, OutcomeResult, Write};
 use crate::error::Error;
-use crate::keyspace::KeyRange;
+use crate::keyspace::{KeyRange, Separator};
 use crate::mvcc::{KeyValue, RangeQuery, Record, SalvagedRange};
 use crate::network::api::next_key;
 use crate::network::error::{ErrorResponse, HttpError, REVISION};
@@ -32,8 +32,18 @@ const KEY_PREFIX: &str = "/v1/kv/";
 /// Default number of keys per page.
 const DEFAULT_PAGE_KEYS: usize = 1000;
 
-const LIST_PARAMETERS: &[&str] =
-    &["prefix", "start", "end", "limit", "cursor", "keys_only", "count_only", "revision", CONSISTENCY];
+const LIST_PARAMETERS: &[&str] = &[
+    "prefix",
+    "start",
+    "end",
+    "separator",
+    "limit",
+    "cursor",
+    "keys_only",
+    "count_only",
+    "revision",
+    CONSISTENCY,
+];
 
 /// Result of a put.
 #[derive(Serialize, ToSchema)]
@@ -291,6 +301,18 @@ impl<'a> Item<'a> {
     }
 }
 
+/// The common prefix of one or more keys, up to and including the separator.
+#[derive(Serialize, ToSchema)]
+pub(in crate::network) struct CommonPrefix<'a> {
+    /// The prefix, if it is valid UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefix: Option<&'a str>,
+    /// The prefix in base64, if it is not valid UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    prefix_base64: Option<InBase64<'a>>,
+}
+
 /// A page of a listing.
 #[derive(Serialize, ToSchema)]
 pub(in crate::network) struct ListResponse<'a> {
@@ -298,6 +320,9 @@ pub(in crate::network) struct ListResponse<'a> {
     revision: i64,
     /// The keys, in bytewise order.
     items: Vec<Item<'a>>,
+    /// With `separator`, the common prefixes of the other keys, in bytewise order.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefixes: Option<Vec<CommonPrefix<'a>>>,
     /// Whether more pages follow.
     more: bool,
     /// Cursor for the next page; null on the last page.
@@ -316,7 +341,8 @@ pub(in crate::network) struct CountResponse {
 /// List keys.
 ///
 /// Lists all keys, the keys with a prefix, or the keys from `start` up to but excluding `end`. All pages are
-/// read at the same revision. `count_only` returns only the number of keys. A page stops before corrupt data;
+/// read at the same revision. With `separator`, only one level of a hierarchy is listed, as with S3's delimiter.
+/// `count_only` returns only the number of keys. A page stops before corrupt data;
 /// the next request then fails with `storage_corrupt`, and the `cursor` in the error details skips the
 /// corrupt range.
 #[utoipa::path(
@@ -327,7 +353,8 @@ pub(in crate::network) struct CountResponse {
         ("prefix" = Option<String>, Query, description = "only keys with this prefix"),
         ("start" = Option<String>, Query, description = "start of the range, inclusive"),
         ("end" = Option<String>, Query, description = "end of the range, exclusive; empty means unbounded"),
-        ("limit" = Option<u64>, Query, description = "maximum keys per page (default 1000)"),
+        ("separator" = Option<String>, Query, description = "replace the keys that contain this after the prefix by their common prefixes; start and end may then narrow the prefix"),
+        ("limit" = Option<u64>, Query, description = "maximum keys and common prefixes per page (default 1000)"),
         ("cursor" = Option<String>, Query, description = "the cursor returned with the previous page"),
         ("keys_only" = Option<bool>, Query, description = "omit the values"),
         ("count_only" = Option<bool>, Query, description = "return only the number of keys"),
@@ -353,6 +380,7 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
         max_bytes: limits.max_page_bytes,
         keys_only: params.keys_only,
         count_only: params.count_only,
+        separator: params.separator.clone(),
     };
     let page = if params.count_only {
         ctx.caller().range(request, consistency).await?
@@ -360,8 +388,8 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
         match ctx.caller().range_skipping_corrupt(request, consistency).await? {
             SalvagedRange::Page { page, .. } => page,
             SalvagedRange::Gap { corruption, at: revision, next } => {
-                let ListParams { start, end, .. } = params;
-                let cursor = next.map(|next| Cursor { revision, start, end, next }.encode());
+                let ListParams { start, end, separator, .. } = params;
+                let cursor = next.map(|next| Cursor { revision, start, end, next, separator }.encode());
                 let error =
                     Error::StorageCorrupt { node: ctx.caller().node_id(), reason: corruption.to_string() };
                 return Err(HttpError::CorruptRange { error, cursor });
@@ -380,16 +408,36 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
         streaming_body::respond_json(&ctx, permit, &mut response, source, move |json| json.serialize(&body))
             .await
     } else {
-        let cursor = next_key(ctx.caller(), &page)?
-            .map(|next| Cursor { revision, start: params.start, end: params.end, next }.encode());
+        let ListParams { start, end, separator, keys_only, .. } = params;
+        let next = match (next_key(ctx.caller(), &page)?, page.items.last()) {
+            (Some(_), Some(last)) if is_common_prefix(last, separator.as_ref()) => {
+                KeyRange::prefix(last.key.clone()).end()
+            }
+            (next, _) => next,
+        };
+        let cursor =
+            next.map(|next| Cursor { revision, start, end, next, separator: separator.clone() }.encode());
         let bytes = page.items.iter().map(|item| item.key.len() + item.record.value.len()).sum();
         let write = move |json: &mut MeteredJson| {
-            let items = page.items.iter().map(|item| Item::new(item, params.keys_only)).collect();
-            json.serialize(&ListResponse { revision, items, more: page.more, cursor })
+            let entries = |is_prefix| {
+                page.items.iter().filter({
+                    let separator = separator.as_ref();
+                    move |item| is_common_prefix(item, separator) == is_prefix
+                })
+            };
+            let items = entries(false).map(|item| Item::new(item, keys_only)).collect();
+            let prefixes = entries(true).map(|item| text_or_base64(&item.key));
+            let prefixes = prefixes.map(|(prefix, prefix_base64)| CommonPrefix { prefix, prefix_base64 });
+            let prefixes = separator.is_some().then(|| prefixes.collect());
+            json.serialize(&ListResponse { revision, items, prefixes, more: page.more, cursor })
         };
         let source = streaming_body::SourceSize::of_page(bytes, &permit);
         streaming_body::respond_json(&ctx, permit, &mut response, source, write).await
     }
+}
+
+fn is_common_prefix(item: &KeyValue, separator: Option<&Separator>) -> bool {
+    separator.is_some_and(|separator| separator.common_prefix(&item.key).is_some())
 }
 
 /// The parsed parameters of a list request.
@@ -397,6 +445,7 @@ struct ListParams {
     start: Bytes,
     end: Option<Bytes>,
     next: Bytes,
+    separator: Option<Separator>,
     revision: Option<i64>,
     limit: usize,
     keys_only: bool,
@@ -417,16 +466,21 @@ impl ListParams {
         };
         let keys_only = query.flag("keys_only")?;
         let count_only = query.flag("count_only")?;
-        if count_only && (keys_only || query.has("limit") || query.has("cursor")) {
+        if count_only && (keys_only || query.has("limit") || query.has("cursor") || query.has("separator")) {
             return Err(HttpError::invalid(
-                "count_only counts the whole range; it cannot be combined with keys_only, limit or cursor",
+                "count_only counts the whole range; it cannot be combined with keys_only, limit, cursor or separator",
             ));
         }
         let requested = Self::range(ctx, query)?;
+        let offset = query.bytes("prefix").map_or(0, Bytes::len);
+        let separator = query.bytes("separator").map(|bytes| Separator { bytes: bytes.clone(), offset });
+        if separator.as_ref().is_some_and(|separator| separator.bytes.is_empty()) {
+            return Err(HttpError::invalid("separator is empty; omit it to list all levels"));
+        }
         let Some(text) = query.bytes("cursor") else {
             let (start, end) = requested.unwrap_or_default();
             let next = start.clone();
-            return Ok(Self { start, end, next, revision, limit, keys_only, count_only });
+            return Ok(Self { start, end, next, separator, revision, limit, keys_only, count_only });
         };
         let cursor = Cursor::decode(text, limits.max_key_bytes)?;
         if requested.is_some_and(|(start, end)| start != cursor.start || end != cursor.end) {
@@ -437,28 +491,37 @@ impl ListParams {
         if revision.is_some_and(|revision| revision != cursor.revision) {
             return Err(HttpError::invalid("the cursor belongs to another revision; omit revision"));
         }
-        let Cursor { revision, start, end, next } = cursor;
-        Ok(Self { start, end, next, revision: Some(revision), limit, keys_only, count_only })
+        if separator.is_some_and(|given| cursor.separator.as_ref().is_none_or(|own| own.bytes != given.bytes))
+        {
+            return Err(HttpError::invalid(
+                "the cursor belongs to a listing with another separator; omit separator",
+            ));
+        }
+        let Cursor { revision, start, end, next, separator } = cursor;
+        Ok(Self { start, end, next, separator, revision: Some(revision), limit, keys_only, count_only })
     }
 
     /// Returns the start and exclusive end of the requested range, if the query specifies one.
     fn range(ctx: &HttpRequestContext, query: &Query) -> Result<Option<(Bytes, Option<Bytes>)>, HttpError> {
-        ctx.check_query_keys(query, &["prefix", "start", "end"])?;
-        match (query.bytes("prefix"), query.bytes("start"), query.bytes("end")) {
-            (None, None, None) => Ok(None),
-            (Some(prefix), None, None) => {
-                let range = KeyRange::prefix(prefix.clone());
-                Ok(Some((range.start().clone(), range.end())))
-            }
-            (None, start, end) => {
-                let start = start.cloned().unwrap_or_default();
-                let end = end.filter(|end| !end.is_empty()).cloned();
-                if end.as_ref().is_some_and(|end| *end <= start) {
-                    return Err(HttpError::invalid("end must come after start in bytewise order"));
-                }
-                Ok(Some((start, end)))
-            }
-            (Some(_), _, _) => Err(HttpError::invalid("prefix cannot be combined with start or end")),
+        ctx.check_query_keys(query, &["prefix", "start", "end", "separator"])?;
+        let (prefix, start, end) = (query.bytes("prefix"), query.bytes("start"), query.bytes("end"));
+        let has_bounds = start.is_some() || end.is_some();
+        if prefix.is_none() && !has_bounds {
+            return Ok(None);
         }
+        if prefix.is_some() && has_bounds && !query.has("separator") {
+            return Err(HttpError::invalid(
+                "prefix cannot be combined with start or end, except with separator",
+            ));
+        }
+        let within = KeyRange::prefix(prefix.cloned().unwrap_or_default());
+        let start = start.cloned().unwrap_or_default().max(within.start().clone());
+        let end = end.filter(|end| !end.is_empty()).cloned().into_iter().chain(within.end()).min();
+        if end.as_ref().is_some_and(|end| *end <= start) {
+            return Err(HttpError::invalid(
+                "end must come after start in bytewise order, and within any prefix",
+            ));
+        }
+        Ok(Some((start, end)))
     }
 }

@@ -14,6 +14,23 @@ mod set;
 
 pub use set::KeySet;
 
+/// Groups the keys of a listing by their common prefixes, as the delimiter of S3's `ListObjectsV2` does.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Separator {
+    /// The bytes that end a common prefix. Not empty.
+    pub bytes: Bytes,
+    /// Length of the listed prefix, within which separators are ignored.
+    pub offset: usize,
+}
+
+impl Separator {
+    /// Returns `key` up to and including its first separator after the offset, if it has one.
+    pub fn common_prefix<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+        let at = memchr::memmem::find(key.get(self.offset..)?, &self.bytes)?;
+        key.get(..self.offset + at + self.bytes.len())
+    }
+}
+
 /// A key's value and its MVCC metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {

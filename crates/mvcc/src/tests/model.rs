@@ -90,6 +90,7 @@ pub(super) fn query() -> impl Strategy<Value = RangeQuery> {
             at,
             limit,
             max_bytes,
+            separator: None,
             keys_only,
             count_only,
         })
