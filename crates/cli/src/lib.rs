@@ -25,6 +25,7 @@ mod lease;
 mod local;
 mod lock;
 mod login_logout;
+mod ls;
 mod man;
 mod migrate;
 mod output;
@@ -97,8 +98,11 @@ pub enum Command {
     #[command(after_help = kv::DEL_HELP, visible_alias = "delete")]
     Del(Box<DelArgs>),
     /// List keys and values, all at one revision
-    #[command(after_help = scan::HELP, visible_aliases = ["list", "ls"])]
+    #[command(after_help = scan::HELP, visible_alias = "list")]
     Scan(Box<ScanArgs>),
+    /// List the names on one level of the key hierarchy
+    #[command(after_help = ls::HELP)]
+    Ls(Box<ls::LsArgs>),
     /// Run a transaction: compare keys, then read and write several atomically
     #[command(after_help = txn::HELP)]
     Txn(Box<TxnArgs>),
@@ -210,6 +214,7 @@ impl Command {
             Self::Get(args) => &args.client,
             Self::Del(args) => &args.client,
             Self::Scan(args) => &args.client,
+            Self::Ls(args) => &args.client,
             Self::Txn(args) => &args.client,
             Self::Watch(args) => &args.client,
             Self::History(args) => return args.client.used_if(args.needs_cluster()),
@@ -314,6 +319,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::Put(args) => kv::put(*args, io).await,
         Command::Get(args) => kv::get(*args, io).await,
         Command::Del(args) => kv::del(*args, io).await,
+        Command::Ls(args) => ls::ls(*args, io).await,
         Command::Scan(args) => scan::scan(*args, io).await,
         Command::Txn(args) => txn::txn(*args, io).await,
         Command::Watch(args) => watch::watch(*args, io).await,

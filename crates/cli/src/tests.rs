@@ -26,6 +26,7 @@ const DOCUMENTED: &[&str] = &[
     "scan --start a --end b --count",
     "put k v --lease 7",
     "scan --json",
+    "ls p --separator : --revision 3",
     "txn f",
     "txn - --idempotency-key t",
     "txn --if a absent --if b version eq 3 --then put a 1 --then del b --else get a --json",

@@ -8,7 +8,7 @@ use clap::{Arg, Command, Parser};
 /// Commands grouped by task. Any command missing here is listed under [`UNGROUPED`].
 const GROUPS: [(&str, &[&str]); 8] = [
     ("Get started", &["local", "setup", "serve", "login", "logout"]),
-    ("Keys", &["put", "get", "del", "scan", "txn", "watch"]),
+    ("Keys", &["put", "get", "del", "ls", "scan", "txn", "watch"]),
     ("History and undo", &["undo", "history", "diff"]),
     ("Leases and locks", &["lease", "lock", "elect"]),
     ("Run a cluster", &["status", "member", "leader", "alarm", "quota", "compact", "snapshot", "init"]),
@@ -22,7 +22,7 @@ pub const UNGROUPED: &str = "Other commands";
 /// Overrides of the help text of `--timeout`, which normally limits the whole command to 10 s. Each entry has
 /// the commands, the words that follow "How long" in their help, and their default.
 const TIMEOUTS: [(&[&str], &str, &str); 6] = [
-    (&["scan", "history", "diff", "export", "restore", "undo"], "each request may take", "10s"),
+    (&["ls", "scan", "history", "diff", "export", "restore", "undo"], "each request may take", "10s"),
     (&["watch", "lock", "elect", "import"], "each request may take", "1m"),
     (&["member add", "member replace"], "the command may take", "5m"),
     (&["snapshot"], "each node may take", "5m"),
@@ -155,7 +155,7 @@ mod tests {
     fn every_command_is_grouped_and_lists_aliases() {
         let help = error_text("--help");
         assert!(!help.contains(UNGROUPED) && help.contains("\nKeys:\n  put "), "{help}");
-        assert!(help.contains("(also: list, ls)"), "{help}");
+        assert!(help.contains("(also: list)"), "{help}");
         let with_new =
             with_help_layout(Root::command().subcommand(Command::new("new"))).render_help().to_string();
         assert!(with_new.contains(&format!("{UNGROUPED}:\n  new")), "{with_new}");

@@ -6,11 +6,14 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, Stream};
-use serde::Deserialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 
 use crate::error::{STORAGE_CORRUPT, protocol_error};
+use crate::item::{Base64, text_or_base64};
 use crate::request::ApiRequest;
 use crate::{Client, Consistency, Error, Item, Range};
 
@@ -39,11 +42,25 @@ pub struct Page {
     pub revision: i64,
     /// The keys, in byte order.
     pub items: Vec<Item>,
+    /// From [`Client::list_level`], the common prefixes of the other keys, in byte order.
+    #[serde(default, deserialize_with = "read_prefixes")]
+    pub prefixes: Vec<Bytes>,
     /// Whether more keys follow this page.
     #[serde(default)]
     pub more: bool,
     /// The cursor of the next page, if there is one.
     pub cursor: Option<String>,
+}
+
+fn read_prefixes<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<Bytes>, D::Error> {
+    #[derive(Deserialize)]
+    struct PrefixBody {
+        prefix: Option<String>,
+        prefix_base64: Option<Base64>,
+    }
+    let bodies = Vec::<PrefixBody>::deserialize(source)?.into_iter();
+    let prefixes: Option<_> = bodies.map(|body| text_or_base64(body.prefix, body.prefix_base64)).collect();
+    prefixes.ok_or_else(|| D::Error::custom("a common prefix in the response has no text"))
 }
 
 /// The number of keys in a range.
@@ -61,9 +78,23 @@ impl Client {
     /// # Errors
     /// `Api` with code `compacted` if the listing's revision has been compacted.
     pub async fn list(&self, options: &ListOptions, cursor: Option<&str>) -> Result<Page, Error> {
-        let request =
-            list_request(options).parameter("limit", options.limit).flag("keys_only", options.keys_only);
-        self.execute(&request.parameter("cursor", cursor)).await?.json()
+        self.execute(&page_request(options, cursor)).await?.json()
+    }
+
+    /// Reads one page of one level of a hierarchy. Keys that contain `separator` after the range's prefix are
+    /// replaced by their common [prefixes](Page::prefixes), each of which counts as one key towards the limit.
+    ///
+    /// # Errors
+    /// As for [`Self::list`], and `Api` with code `invalid_request` if the separator is empty.
+    pub async fn list_level(
+        &self,
+        options: &ListOptions,
+        separator: impl AsRef<[u8]>,
+        cursor: Option<&str>,
+    ) -> Result<Page, Error> {
+        self.execute(&page_request(options, cursor).bytes_parameter("separator", Some(separator)))
+            .await?
+            .json()
     }
 
     /// Counts the keys in the range.
@@ -85,6 +116,12 @@ impl Client {
             has_failed: false,
         }
     }
+}
+
+fn page_request(options: &ListOptions, cursor: Option<&str>) -> ApiRequest {
+    let request =
+        list_request(options).parameter("limit", options.limit).flag("keys_only", options.keys_only);
+    request.parameter("cursor", cursor)
 }
 
 fn list_request(options: &ListOptions) -> ApiRequest {
