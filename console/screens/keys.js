@@ -1,13 +1,12 @@
-// Keys screen: a lazily loaded tree of keys split at `/`, and the selected key. The API has no hierarchy, so a
-// directory is skipped by resuming the scan at its prefix end, whatever its size. Keys here are binary strings.
+// Keys screen: a lazily loaded tree of keys split at `/`, and the selected key. Keys here are binary strings.
 
 import { decodeKey, displayKey, encodeKey, get, nameOf, prefixEnd, readableRanges, request, session, sessionEvents } from '../api.js';
 import { button, code, confirmDialog, copy, dialog, empty, field, form, h, header, icon, input, link, rangeLinks, size, time, toast, update } from '../dom.js';
 import { decodeText, detectFormat, encodeText, indent, put, readKey, valueView } from '../value.js';
 import { addTexts, explain, t } from '../i18n.js';
 
-// Entries loaded per level at a time, keys per request, and rows rendered beyond the viewport.
-const [PAGE_ENTRIES, MAX_LIMIT, OVERSCAN] = [50, 1_000, 12];
+// Entries in a level's first request, and rows rendered beyond the viewport.
+const [FIRST_PAGE, OVERSCAN] = [100, 12];
 
 addTexts('key.', {
   none: ['No keys match this prefix.', '没有匹配此前缀的键。'],
@@ -36,27 +35,23 @@ const dirLink = (name) => link('keys', '', `prefix=${name}`);
 // Returns an unloaded tree level for the keys that start with `start` and lie within `bounds`.
 function levelOf(start, bounds = {}, depth = 0) {
   const [next, end] = [[start, bounds.start ?? ''].sort()[1], [prefixEnd(start), bounds.end].filter(Boolean).sort()[0] ?? ''];
-  const level = { dir: dirOf(start), next, end, bounds, depth, entries: [], limit: 100 };
+  const level = { start, dir: dirOf(start), next, end, bounds, depth, entries: [] };
   level.rest = { kind: 'rest', path: level.dir, level };
   return level;
 }
 
-// Adds a page of keys to a level, and determines where the next page starts.
-function addPage(level, { items, more }) {
-  const { entries, dir, limit } = level;
-  const before = entries.length;
-  for (const item of items) {
-    const key = decodeKey(nameOf(item));
-    const cut = key.indexOf('/', dir.length) + 1;
-    const path = cut ? key.slice(0, cut) : key;
-    if (entries.at(-1)?.path !== path) entries.push({ kind: cut ? 'dir' : 'key', path, level });
-  }
+// Adds a page to a level, and determines where the next page starts. A cursor would expire with its revision while the
+// screen stays open.
+function addPage(level, { items, prefixes, more }) {
+  const { entries } = level;
+  const entryOf = (kind) => (item) => ({ kind, path: decodeKey(nameOf(item)), level });
+  const dirs = prefixes.map(({ prefix, prefix_base64 }) => ({ key: prefix, key_base64: prefix_base64 }));
+  const page = [...items.map(entryOf('key')), ...dirs.map(entryOf('dir'))].sort((a, b) => (a.path < b.path ? -1 : 1));
+  entries.push(...page.filter(({ path }) => path !== entries.at(-1)?.path));
   const last = entries.at(-1);
   // Resume at the last key itself, because its successor may exceed the key size limit.
   if (more) level.next = last.kind === 'key' ? last.path : prefixEnd(last.path);
-  level.isDone = !more || (level.end !== '' && level.next >= level.end);
-  // Use small pages while single directories fill them.
-  level.limit = entries.length > before + 1 ? Math.min(MAX_LIMIT, 4 * limit) : Math.max(10, limit >> 2);
+  level.isDone = !more;
 }
 
 // Flattens the expanded directories into rows, with a loading row for each incomplete level.
@@ -98,17 +93,16 @@ export function show(route, { root, title, signal, keys }) {
 
   async function extend(level) {
     if (level.isBusy || level.isDone || level.error) return;
-    const [treeRoot, enough] = [top, level.entries.length + PAGE_ENTRIES];
+    const treeRoot = top;
     level.isBusy = true;
-    while (!level.isDone && !level.error && level.entries.length < enough) {
-      const limit = level.limit < MAX_LIMIT ? `&limit=${level.limit}` : '';
-      const { data, error } = await get(`/v1/kv?keys_only=true&start=${encodeKey(level.next)}&end=${encodeKey(level.end)}${limit}`, { signal });
-      if (signal.aborted || top !== treeRoot) return;
-      if (error) [level.error, failed] = [error, level];
-      else addPage(level, data);
-      if (error?.code === 'permission_denied') ranges = await readableRanges(signal);
-      renderTree();
-    }
+    const range = `prefix=${encodeKey(level.start)}&start=${encodeKey(level.next)}&end=${encodeKey(level.end)}`;
+    const limit = level.entries.length ? '' : `&limit=${FIRST_PAGE}`;
+    const { data, error } = await get(`/v1/kv?keys_only=true&separator=/&${range}${limit}`, { signal });
+    if (signal.aborted || top !== treeRoot) return;
+    if (error) [level.error, failed] = [error, level];
+    else addPage(level, data);
+    if (error?.code === 'permission_denied') ranges = await readableRanges(signal);
+    renderTree();
     level.isBusy = false;
     // Expand a directory that is the only entry.
     const [only, other] = level.entries;
