@@ -7,6 +7,7 @@
 //! key (`stamp.rs`).
 
 use std::borrow::Cow;
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,15 @@ use crate::{Client, Error};
 /// Backoff before the first retry; doubles after each round.
 pub(crate) const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Returns a random time from half of `backoff` to all of it, so that clients that failed together do not retry
+/// together.
+pub(crate) fn jittered(backoff: Duration) -> Duration {
+    // `RandomState` is seeded by the OS.
+    let [random, ..] = RandomState::new().hash_one(()).to_le_bytes();
+    backoff / 2 + backoff / 2 * u32::from(random) / 255
+}
+
 /// Minimum time given to an unresponsive endpoint before the next one is tried.
 pub(crate) const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -443,7 +453,7 @@ impl Client {
                     }
                 }
             }
-            let wait = state.retry_after.unwrap_or(backoff);
+            let wait = state.retry_after.unwrap_or_else(|| jittered(backoff));
             let remaining = deadline.saturating_duration_since(Instant::now());
             let too_late = wait + request.effect.min_attempt_time() >= remaining;
             // Every node has corrupt data or no cluster, which waiting does not fix.

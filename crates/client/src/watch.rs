@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::{ErrorBody, protocol_error};
 use crate::item::KeyBody;
-use crate::request::{ApiRequest, INITIAL_BACKOFF, MAX_BACKOFF, StreamingReply};
+use crate::request::{ApiRequest, INITIAL_BACKOFF, MAX_BACKOFF, StreamingReply, jittered};
 use crate::sse::{Message, Parser};
 use crate::{Client, Error, Item, Range};
 
@@ -323,7 +323,7 @@ impl WatchState {
         self.client.preferred.store(next % self.client.endpoints.len().max(1), Ordering::Relaxed);
         let now = Instant::now();
         let since = self.outage.as_ref().map_or(now, |outage| outage.since);
-        self.outage = Some(Outage { since, retry_at: now + self.backoff, cause });
+        self.outage = Some(Outage { since, retry_at: now + jittered(self.backoff), cause });
         self.backoff = (self.backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
     }
 

@@ -357,3 +357,11 @@ async fn retry_timeout_is_unknown_outcome_with_key_and_stamp() {
     assert_eq!(idempotency_key.as_deref(), Some("job.stamp-7.kvorum-stamp-scripted"));
     assert_eq!(node.requests()[0].header("idempotency-key"), Some("job.stamp-7"));
 }
+
+#[test]
+fn backoff_is_spread_over_its_upper_half() {
+    use super::{MAX_BACKOFF, jittered};
+
+    let waits: std::collections::BTreeSet<_> = (0..100).map(|_| jittered(MAX_BACKOFF)).collect();
+    assert!(waits.len() > 10 && waits.iter().all(|wait| (MAX_BACKOFF / 2..=MAX_BACKOFF).contains(wait)));
+}
