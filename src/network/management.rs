@@ -219,8 +219,8 @@ pub(super) async fn add_member(mut ctx: HttpRequestContext) -> Result<HttpRespon
     let mut permit = ctx.admit().await?;
     let NewMember { id, addr, promote } = ctx.json(&mut permit, r#"{"id":4,"addr":"host:port"}"#).await?;
     check_addr(&addr)?;
-    let id = ctx.caller().add_member(id, addr, promote).await?;
-    let role = if promote { "voter" } else { "learner" };
+    let (id, is_voter) = ctx.caller().add_member(id, addr, promote).await?;
+    let role = if is_voter { "voter" } else { "learner" };
     Ok(HttpResponse::Ok().json(MemberResponse { id, role }))
 }
 

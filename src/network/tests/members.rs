@@ -93,3 +93,11 @@ fn base_api_changes_membership() {
         assert_eq!(roles(&first), expected, "{path}");
     }
 }
+
+#[test]
+fn adding_a_voter_again_reports_it_as_a_voter() {
+    let t = Fixture::new();
+    let addr = t.request("GET", "/v1/members", "").json()["members"][0]["addr"].clone();
+    let added = t.request("POST", "/v1/members", &json!({ "id": 1, "addr": addr }).to_string());
+    assert_eq!(added.json(), json!({ "id": 1, "role": "voter" }));
+}

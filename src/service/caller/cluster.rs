@@ -73,14 +73,24 @@ impl Caller {
     }
 
     /// Adds the node at `addr` as a learner, waits until it has caught up, and promotes it if `votes` is set.
-    /// Returns the id that the node reports, which must match `id` if that is given.
+    /// Returns the id that the node reports, which must match `id` if that is given, and whether it is a voter.
     ///
     /// # Errors
     /// [`Error::CatchUp`] on timeout. The learner remains a member, keeps catching up, and requests its own
     /// promotion.
-    pub async fn add_member(&self, id: Option<NodeId>, addr: String, votes: bool) -> Result<NodeId, Error> {
+    pub async fn add_member(
+        &self,
+        id: Option<NodeId>,
+        addr: String,
+        votes: bool,
+    ) -> Result<(NodeId, bool), Error> {
         let _permit = self.authorize_membership_change().await?;
-        self.service.members.add_member(id, addr, votes, self.timeout()).await
+        let id = self.service.members.add_member(id, addr, votes, self.timeout()).await?;
+        // Adding a voter again leaves it one.
+        Ok((
+            id,
+            votes || self.service.consensus.raft_status().membership.voter_ids().any(|voter| voter == id),
+        ))
     }
 
     /// Replaces the set of voters with `voters`.
