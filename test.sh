@@ -27,6 +27,7 @@
 #     monitoring  Prometheus scrapes a cluster and evaluates the alerts and the dashboard
 #     archive     continuous backup to an S3 server, and restores from it
 #     kubernetes  kube-apiserver with over 100 MB of objects; skipped unless micromamba can install it
+#     openapi     clients generated from the OpenAPI description, and Schemathesis
 #     console     browser tests of the console
 #     packages    the Debian package, the container image, the Compose file and the Kubernetes manifests
 #     fuzz        a compile check of the fuzz targets
@@ -320,6 +321,10 @@ kubernetes() {
     SHOW_WARNINGS=1 step 'kubernetes' with_parts tests/kubernetes/run.sh "$BINARY"
 }
 
+openapi() {
+    step 'openapi' with_parts tests/openapi/run.sh "$BINARY"
+}
+
 console() {
     long_step 'console' with_parts tests/console/run.sh "$BINARY"
 }
@@ -336,9 +341,9 @@ install_for() {
     if [[ $* == *etcd* ]]; then required+=(libprotobuf-dev protobuf-compiler); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db systemd util-linux); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
-    if [[ $* =~ etcd|console ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
+    if [[ $* =~ etcd|console|openapi ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
     if [[ $* == *torture* ]] && ! command -v node >/dev/null; then required+=(nodejs); fi
-    if [[ $* =~ checks|compare|etcd|monitoring|archive|packages ]] &&
+    if [[ $* =~ checks|compare|etcd|monitoring|archive|openapi|packages ]] &&
         ! python3 -c 'import ensurepip, pip, venv' 2>/dev/null; then
         required+=(python3 python3-pip python3-venv)
     fi
@@ -351,7 +356,7 @@ more() {
     lane server_and_torture tests && await_lanes
     ! has_failed || return 0
     lane lower_priority fuzz
-    lane torture console
+    lane torture console openapi
     lane etcd monitoring archive kubernetes packages random
 }
 
@@ -405,7 +410,7 @@ case $PART in
     unit | mutants | doctests) builds=(tests) ;;
     simulate) builds=(simulator) ;;
     random) builds=(tests simulator) ;;
-    cluster | monitoring | archive | kubernetes | console | packages) builds=(server) ;;
+    cluster | monitoring | archive | kubernetes | openapi | console | packages) builds=(server) ;;
     nodes | compare | etcd) builds=(server tests) ;;
     torture) builds=(server_and_torture tests) ;;
     -h | --help | help) usage && exit ;;

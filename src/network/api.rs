@@ -35,24 +35,34 @@ const RESERVED_BYTES: usize = 2 * PAGE_BYTES;
 #[serde(deny_unknown_fields)]
 pub(super) enum SimpleWrite {
     /// Sets the key's value.
-    Put {
-        /// The key.
-        key: String,
-        /// The value, possibly empty.
-        value: String,
-    },
+    Put(SimplePut),
     /// Deletes the key if it exists.
-    Del {
-        /// The key.
-        key: String,
-    },
+    Del(SimpleDel),
+}
+
+/// A key and its new value.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SimplePut {
+    /// The key.
+    key: String,
+    /// The value, possibly empty.
+    value: String,
+}
+
+/// A key to delete.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SimpleDel {
+    /// The key.
+    key: String,
 }
 
 impl From<SimpleWrite> for Command {
     fn from(write: SimpleWrite) -> Self {
         match write {
-            SimpleWrite::Put { key, value } => Self::put(key, value),
-            SimpleWrite::Del { key } => Self::delete(key),
+            SimpleWrite::Put(SimplePut { key, value }) => Self::put(key, value),
+            SimpleWrite::Del(SimpleDel { key }) => Self::delete(key),
         }
     }
 }
@@ -83,7 +93,7 @@ pub(super) struct ReadAllResponse {
     request_body(content = SimpleWrite, example = json!({"Put": {"key": "k", "value": "v"}})),
     params(RetryHeaders),
     responses(
-        (status = 200, description = "committed and applied", body = String, example = json!("Ok")),
+        (status = 200, description = "committed and applied", body = String, content_type = "application/json", example = json!("Ok")),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]

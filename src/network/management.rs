@@ -14,6 +14,7 @@ use super::error::{ErrorResponse, HttpError};
 use super::http::request::HttpRequestContext;
 use crate::NodeId;
 use crate::service::ClusterStatus;
+use crate::service::SnapshotInfo;
 
 /// Validates the syntax of a node address. Reachability is checked later.
 fn check_addr(addr: &str) -> Result<(), HttpError> {
@@ -45,11 +46,10 @@ fn check_addr(addr: &str) -> Result<(), HttpError> {
     tag = "management",
     request_body(content = Vec<(u64, String)>, example = json!([[1, "10.0.0.1:21001"], [2, "10.0.0.2:21001"]])),
     responses(
-        (status = 200, description = "the cluster was bootstrapped", body = String, example = json!("Ok")),
+        (status = 200, description = "the cluster was bootstrapped", body = String, content_type = "application/json", example = json!("Ok")),
         (status = 409, description = "the node already belongs to a cluster", body = ErrorResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(super) async fn init(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
@@ -73,11 +73,10 @@ pub(super) async fn init(mut ctx: HttpRequestContext) -> Result<HttpResponse, Ht
     tag = "management",
     request_body(content = (u64, String), example = json!([2, "10.0.0.2:21001"])),
     responses(
-        (status = 200, description = "added and caught up", body = String, example = json!("Ok")),
+        (status = 200, description = "added and caught up", body = String, content_type = "application/json", example = json!("Ok")),
         (status = 504, description = "added, but still catching up when the request timed out; replication continues", body = ErrorResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(super) async fn add_learner(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
@@ -99,11 +98,10 @@ pub(super) async fn add_learner(mut ctx: HttpRequestContext) -> Result<HttpRespo
     request_body(content = Vec<u64>, example = json!([1, 2, 3])),
     params(("force" = Option<bool>, Query, description = "proceed even if voters are unreachable")),
     responses(
-        (status = 200, description = "the new membership is committed", body = String, example = json!("Ok")),
+        (status = 200, description = "the new membership is committed", body = String, content_type = "application/json", example = json!("Ok")),
         (status = 409, description = "another membership change is in progress", body = ErrorResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(super) async fn change_membership(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
@@ -211,7 +209,6 @@ pub(super) async fn members(ctx: HttpRequestContext) -> Result<HttpResponse, Htt
         (status = 504, description = "added, but still catching up when the request timed out; replication continues", body = ErrorResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(super) async fn add_member(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
@@ -234,7 +231,6 @@ pub(super) async fn add_member(mut ctx: HttpRequestContext) -> Result<HttpRespon
         (status = 200, description = "the member is now a voter", body = MemberResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(super) async fn promote(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
@@ -259,7 +255,6 @@ pub(super) async fn promote(ctx: HttpRequestContext) -> Result<HttpResponse, Htt
         (status = 200, description = "the address was updated, or will be once the member responds there", body = UpdateMemberResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(super) async fn update_member(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
@@ -288,7 +283,6 @@ pub(super) async fn update_member(mut ctx: HttpRequestContext) -> Result<HttpRes
         (status = 200, description = "the member was removed", body = RemoveMemberResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(super) async fn remove_member(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
@@ -313,7 +307,6 @@ pub(super) async fn remove_member(ctx: HttpRequestContext) -> Result<HttpRespons
         (status = 200, description = "the new leader", body = LeaderResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(super) async fn transfer_leader(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
@@ -332,11 +325,10 @@ pub(super) async fn transfer_leader(mut ctx: HttpRequestContext) -> Result<HttpR
     path = "/v1/snapshot",
     tag = "management",
     responses(
-        (status = 200, description = "the snapshot", body = Object, content_type = "application/json",
+        (status = 200, description = "the snapshot", body = SnapshotInfo,
             example = json!({"snapshot_id": "1-1-42", "log_id": {"term": 1, "node_id": 1, "index": 42}})),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(super) async fn build_snapshot(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;

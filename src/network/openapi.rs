@@ -1,12 +1,13 @@
 //! The `OpenAPI` document, generated from the handlers, and Swagger UI.
 
+mod complete;
+
 use std::sync::{Arc, LazyLock};
 
 use actix_web::HttpResponse;
 use actix_web::http::header::{self, ContentType};
 use bytes::Bytes;
-use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
-use utoipa::{Modify, OpenApi};
+use utoipa::OpenApi;
 
 use super::error::HttpError;
 use super::http::request::HttpRequestContext;
@@ -39,39 +40,25 @@ const SWAGGER_UI_PATH: &str = "/docs/";
         stats::metrics_history,
         document, redirect_to_swagger_ui, swagger_ui, console::redirect_root, console::redirect_to_index, console::file,
     ),
-    components(schemas(kv::CountResponse, watch::ProgressMessage)),
+    components(schemas(kv::CountResponse, watch::ChangeMessage, watch::ProgressMessage)),
     tags(
         (name = "simple", description = "UTF-8 keys and values in JSON; reads are local by default"),
         (name = "kv", description = "raw bytes, conditional requests and pagination; linearizable by default"),
         (name = "txn", description = "multiple operations in one request: atomic transactions and bulk batches"),
         (name = "leases", description = "keys that expire unless they are kept alive"),
-        (name = "management", description = "cluster and membership management"),
+        (name = "management", description = "cluster and membership management; changes need the cluster secret or the root role"),
         (name = "status", description = "node health, status and metrics"),
         (name = "docs", description = "API documentation"),
         (name = "console", description = "the web console"),
     ),
-    modifiers(&ClusterSecret),
 )]
 pub(super) struct Document;
 
-struct ClusterSecret;
-
-impl Modify for ClusterSecret {
-    fn modify(&self, document: &mut utoipa::openapi::OpenApi) {
-        let scheme = HttpBuilder::new()
-            .scheme(HttpAuthScheme::Bearer)
-            .description(Some("the cluster secret, if one is configured"))
-            .build();
-        document
-            .components
-            .get_or_insert_default()
-            .add_security_scheme("cluster_secret", SecurityScheme::Http(scheme));
-    }
-}
-
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
-    let json = Document::openapi().to_json().expect("the OpenAPI document serializes to JSON");
-    json.into()
+    let mut document =
+        serde_json::to_value(Document::openapi()).expect("the OpenAPI document serializes to JSON");
+    complete::complete(&mut document);
+    document.to_string().into()
 });
 
 static SWAGGER_UI_CONFIG: LazyLock<Arc<utoipa_swagger_ui::Config<'static>>> =

@@ -54,6 +54,34 @@ fn openapi_has_no_dangling_references() {
 }
 
 #[test]
+fn openapi_can_generate_clients() {
+    let t = Fixture::new();
+    let document = t.request("GET", "/openapi.json", "").json();
+    let mut ids = BTreeSet::new();
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        for operation in operations.as_object().unwrap().values() {
+            assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{path}: its ID is in use");
+            assert!(operation["responses"]["default"].is_object(), "{path}");
+            for parameter in operation["parameters"].as_array().unwrap() {
+                assert!(!parameter["schema"]["type"].is_array(), "{path}: {parameter}");
+            }
+        }
+    }
+    let key = &document["paths"]["/v1/kv/{key}"];
+    for content in [&key["put"]["requestBody"]["content"], &key["get"]["responses"]["200"]["content"]] {
+        assert_eq!(content["application/octet-stream"]["schema"]["format"], "binary");
+    }
+    assert_eq!(key["head"]["responses"]["404"].get("content"), None);
+    for level in document["components"]["schemas"]["Consistency"]["enum"].as_array().unwrap() {
+        assert_eq!(
+            t.request("GET", &format!("/v1/kv?consistency={}", level.as_str().unwrap()), "").status,
+            200
+        );
+    }
+    assert_eq!(document["components"]["securitySchemes"].as_object().unwrap().len(), 4);
+}
+
+#[test]
 fn base_reads_are_documented_as_a_serialised_result() {
     let document = Fixture::new().request("GET", "/openapi.json", "").json();
     for (path, kind) in [("/read", "string"), ("/read-all", "object")] {

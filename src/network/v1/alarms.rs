@@ -32,6 +32,7 @@ pub(in crate::network) struct DisarmResponse {
 #[utoipa::path(
     get,
     path = "/v1/alarms",
+    operation_id = "list_alarms",
     tag = "management",
     responses(
         (status = 200, description = "the alarms", body = AlarmsResponse),
@@ -53,6 +54,7 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
 #[utoipa::path(
     delete,
     path = "/v1/alarms",
+    operation_id = "disarm_alarms",
     tag = "management",
     params(
         ("alarm" = Option<String>, Query, description = "only alarms of this kind: NOSPACE or CORRUPT"),
@@ -62,7 +64,6 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
         (status = 200, description = "the disarmed alarms", body = DisarmResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(in crate::network) async fn disarm(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;

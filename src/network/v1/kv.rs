@@ -71,6 +71,7 @@ pub(in crate::network) struct DeleteResponse {
 #[utoipa::path(
     put,
     path = "/v1/kv/{key}",
+    operation_id = "put_key",
     tag = "kv",
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "the value"),
     params(
@@ -117,6 +118,7 @@ pub(in crate::network) async fn put(mut ctx: HttpRequestContext) -> Result<HttpR
 #[utoipa::path(
     delete,
     path = "/v1/kv/{key}",
+    operation_id = "delete_key",
     tag = "kv",
     params(
         ("key" = String, Path, description = "percent-encoded key; slashes need no escaping"),
@@ -164,6 +166,7 @@ fn unexpected_outcome(ctx: &HttpRequestContext, outcome: &Outcome) -> HttpError 
 #[utoipa::path(
     method(get, head),
     path = "/v1/kv/{key}",
+    operation_id = "get_key",
     tag = "kv",
     params(
         ("key" = String, Path, description = "percent-encoded key; slashes need no escaping"),
@@ -313,7 +316,7 @@ pub(in crate::network) struct CommonPrefix<'a> {
     prefix_base64: Option<InBase64<'a>>,
 }
 
-/// A page of a listing.
+/// A page of a listing. With `count_only`, it has only `revision` and `count`.
 #[derive(Serialize, ToSchema)]
 pub(in crate::network) struct ListResponse<'a> {
     /// The revision at which this and all further pages are read.
@@ -348,6 +351,7 @@ pub(in crate::network) struct CountResponse {
 #[utoipa::path(
     get,
     path = "/v1/kv",
+    operation_id = "list_keys",
     tag = "kv",
     params(
         ("prefix" = Option<String>, Query, description = "only keys with this prefix"),

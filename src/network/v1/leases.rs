@@ -96,6 +96,7 @@ pub(in crate::network) struct RevokeResponse {
 #[utoipa::path(
     post,
     path = "/v1/leases",
+    operation_id = "grant_lease",
     tag = "leases",
     request_body(content = GrantBody, example = json!({"ttl": 30})),
     responses(
@@ -121,6 +122,7 @@ pub(in crate::network) async fn grant(mut ctx: HttpRequestContext) -> Result<Htt
 #[utoipa::path(
     get,
     path = "/v1/leases",
+    operation_id = "list_leases",
     tag = "leases",
     params(("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local")),
     responses(
@@ -142,6 +144,7 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
 #[utoipa::path(
     get,
     path = "/v1/leases/{id}",
+    operation_id = "get_lease",
     tag = "leases",
     params(
         ("id" = i64, Path, description = "lease ID"),
@@ -183,6 +186,7 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
 #[utoipa::path(
     post,
     path = "/v1/leases/{id}/keep-alive",
+    operation_id = "keep_lease_alive",
     tag = "leases",
     params(("id" = i64, Path, description = "lease ID")),
     responses(
@@ -208,6 +212,7 @@ pub(in crate::network) async fn keep_alive(ctx: HttpRequestContext) -> Result<Ht
 #[utoipa::path(
     delete,
     path = "/v1/leases/{id}",
+    operation_id = "revoke_lease",
     tag = "leases",
     params(("id" = i64, Path, description = "lease ID"), RetryHeaders),
     responses(

@@ -102,6 +102,7 @@ fn quota_response((revision, quota): (i64, Quota), prefix: &Bytes) -> HttpRespon
 #[utoipa::path(
     get,
     path = "/v1/quotas",
+    operation_id = "list_quotas",
     tag = "management",
     responses(
         (status = 200, description = "the quotas", body = QuotasResponse, content_type = "application/json"),
@@ -120,6 +121,7 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
 #[utoipa::path(
     get,
     path = "/v1/quotas/{prefix}",
+    operation_id = "get_quota",
     tag = "management",
     params(("prefix" = String, Path, description = "percent-encoded prefix; slashes need no escaping")),
     responses(
@@ -143,6 +145,7 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
 #[utoipa::path(
     put,
     path = "/v1/quotas/{prefix}",
+    operation_id = "set_quota",
     tag = "management",
     request_body(content = QuotaBody, example = json!({"limit_bytes": 1_073_741_824})),
     params(
@@ -153,7 +156,6 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
         (status = 200, description = "the quota", body = QuotaResponse, content_type = "application/json"),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(in crate::network) async fn set(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
@@ -170,6 +172,7 @@ pub(in crate::network) async fn set(mut ctx: HttpRequestContext) -> Result<HttpR
 #[utoipa::path(
     delete,
     path = "/v1/quotas/{prefix}",
+    operation_id = "remove_quota",
     tag = "management",
     params(
         ("prefix" = String, Path, description = "percent-encoded prefix; slashes need no escaping"),
@@ -179,7 +182,6 @@ pub(in crate::network) async fn set(mut ctx: HttpRequestContext) -> Result<HttpR
         (status = 200, description = "the quota was removed or did not exist", body = RemoveQuotaResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     ),
-    security(("cluster_secret" = []))
 )]
 pub(in crate::network) async fn remove(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;

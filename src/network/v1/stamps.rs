@@ -41,7 +41,7 @@ pub(in crate::network) struct RetryHeaders {
 /// Get a stamp.
 ///
 /// A write that carries it with its `Idempotency-Key` executes at most once, however late an attempt arrives.
-#[utoipa::path(get, path = "/v1/stamp", tag = "kv",
+#[utoipa::path(get, path = "/v1/stamp", operation_id = "issue_stamp", tag = "kv",
     responses(
         (status = 200, description = "a stamp", body = StampResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),

@@ -90,7 +90,7 @@ pub(in crate::network) struct ChangeMessage<'a> {
         ("Last-Event-ID" = Option<i64>, Header, description = "last revision seen; takes precedence over from_revision"),
     ),
     responses(
-        (status = 200, description = "the event stream", body = ChangeMessage, content_type = "text/event-stream"),
+        (status = 200, description = "the event stream; the data of its events are a ChangeMessage, a ProgressMessage or an ErrorResponse", body = String, content_type = "text/event-stream"),
         (status = 410, description = "the start revision has been compacted", body = ErrorResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
