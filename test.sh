@@ -28,6 +28,7 @@
 #     archive     continuous backup to an S3 server, and restores from it
 #     kubernetes  kube-apiserver with over 100 MB of objects; skipped unless micromamba can install it
 #     openapi     clients generated from the OpenAPI description, and Schemathesis
+#     examples    the example programs in four languages, through a leader failover and a frozen node
 #     console     browser tests of the console
 #     packages    the Debian package, the container image, the Compose file and the Kubernetes manifests
 #     fuzz        a compile check of the fuzz targets
@@ -325,6 +326,11 @@ openapi() {
     step 'openapi' with_parts tests/openapi/run.sh "$BINARY"
 }
 
+examples() {
+    RUST_EXAMPLES=$CARGO_TARGET_DIR/quick/release SHOW_WARNINGS=1 \
+        long_step 'examples' with_parts tests/examples/run.sh "$BINARY"
+}
+
 console() {
     long_step 'console' with_parts tests/console/run.sh "$BINARY"
 }
@@ -341,9 +347,9 @@ install_for() {
     if [[ $* == *etcd* ]]; then required+=(libprotobuf-dev protobuf-compiler); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db systemd util-linux); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
-    if [[ $* =~ etcd|console|openapi ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
+    if [[ $* =~ etcd|console|openapi|examples ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
     if [[ $* == *torture* ]] && ! command -v node >/dev/null; then required+=(nodejs); fi
-    if [[ $* =~ checks|compare|etcd|monitoring|archive|openapi|packages ]] &&
+    if [[ $* =~ checks|compare|etcd|monitoring|archive|openapi|examples|packages ]] &&
         ! python3 -c 'import ensurepip, pip, venv' 2>/dev/null; then
         required+=(python3 python3-pip python3-venv)
     fi
@@ -356,7 +362,7 @@ more() {
     lane server_and_torture tests && await_lanes
     ! has_failed || return 0
     lane lower_priority fuzz
-    lane torture console openapi
+    lane torture console openapi examples
     lane etcd monitoring archive kubernetes packages random
 }
 
@@ -411,7 +417,7 @@ case $PART in
     simulate) builds=(simulator) ;;
     random) builds=(tests simulator) ;;
     cluster | monitoring | archive | kubernetes | openapi | console | packages) builds=(server) ;;
-    nodes | compare | etcd) builds=(server tests) ;;
+    nodes | compare | etcd | examples) builds=(server tests) ;;
     torture) builds=(server_and_torture tests) ;;
     -h | --help | help) usage && exit ;;
     *) die "unknown part $PART; ./test.sh --help lists the parts" ;;

@@ -1,0 +1,37 @@
+// Elects one leader among several processes.
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Item, type Lease, Unavailable, request, withLeases } from "./kvorum.ts";
+
+const [name, key = "election/scheduler"] = process.argv.slice(2);
+if (!name) throw new Error("usage: election.ts NAME [KEY]");
+
+/** Creates the key if it is absent. Returns the fencing token if this lease holds the key. */
+async function campaign(lease: Lease): Promise<number | undefined> {
+  const txn = JSON.stringify({
+    compare: [{ key, target: "create_revision", relation: "=", number: 0 }],
+    then: [{ put: { key, value: name, lease: lease.id } }, { get: { key } }],
+    // An earlier attempt may have succeeded without a response, so read the key in both cases.
+    else: [{ get: { key } }],
+  });
+  const { results } = await request<{ results: { get: { items: Item[] } }[] }>("POST", "/v1/txn", txn);
+  const [holder] = results.at(-1)!.get.items;
+  return holder.lease === lease.id ? holder.create_revision : undefined;
+}
+
+async function lead(lease: Lease, token: number) {
+  console.log(`${name} leads with token ${token}`);
+  // Replace this with your own work: check lease.alive before each step, and pass the token on.
+  await lease.lost;
+  console.log(`${name} stepped down`);
+}
+
+await withLeases(async (lease) => {
+  while (lease.alive) {
+    const token = await campaign(lease).catch((error) => {
+      if (!(error instanceof Unavailable)) throw error;
+    });
+    if (token && lease.alive) return lead(lease, token);
+    await sleep(1_000);
+  }
+});
