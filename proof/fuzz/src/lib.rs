@@ -183,6 +183,8 @@ pub mod tls {
 pub mod config {
     /// Upper bound on the configurable request size.
     pub const REQUEST_BYTES_CEILING: usize = 62 << 20;
+    /// Upper bound on the configurable key size.
+    pub const KEY_BYTES_CEILING: usize = 64 << 10;
 
     /// Size limits for one request.
     pub struct Limits {
@@ -193,6 +195,13 @@ pub mod config {
         /// Maximum number of operations in one transaction.
         pub max_txn_ops: usize,
     }
+}
+
+/// Stub of the rules for peer certificates, which name extraction does not use.
+#[derive(Debug, Clone, Copy)]
+pub struct PeerNameRules {
+    has_client_certs: bool,
+    skips_address_check: bool,
 }
 
 /// Stub of task spawning: the runtime that Openraft uses.
