@@ -22,7 +22,7 @@
 #
 #   In `more`:
 #     torture     four minutes of fault injection (one fixed seed, one random), and two minutes of bit flips
-#     random      the unit tests and the simulation, with random seeds
+#     random      the unit tests and the simulation, with random seeds; and the tests of timing
 #     etcd        the whole etcd suite, with etcd's clients; further arguments go to tests/etcd/run.sh
 #     monitoring  Prometheus scrapes a cluster and evaluates the alerts and the dashboard
 #     archive     continuous backup to an S3 server, and restores from it
@@ -303,6 +303,7 @@ run_torture() {
 random() {
     use_seed "$RANDOM_SEED"
     unit
+    step 'unit tests: timing' run_tests kvorum lib --ignored popular_key
     step "simulation: 150 seeds from $TEST_SEED" ./simulate.sh --seeds 150 --from "$TEST_SEED"
 }
 

@@ -102,7 +102,19 @@ async fn concurrent_writers_and_clients_lose_no_events() {
 }
 
 #[tokio::test]
-async fn popular_key_is_delivered_in_batches_and_does_not_hold_up_progress() {
+async fn popular_key_does_not_hold_up_progress() {
+    write_popular_key().await;
+}
+
+#[tokio::test]
+#[ignore = "judged by the wall clock; `./test.sh random` runs it"]
+async fn popular_key_is_delivered_in_batches() {
+    assert!(write_popular_key().await >= 4 * MAX_PAUSE);
+}
+
+/// Keeps writing a key that 100 sessions watch, and checks that a quiet watcher still gets a progress notification.
+/// Returns how long the first five messages took.
+async fn write_popular_key() -> Duration {
     let options = WatchOptions { progress_interval: Duration::from_millis(1), ..WatchOptions::default() };
     let fixture = Fixture::new(options.clone());
     let hub = WatchHub::start(Arc::clone(&fixture.memory), options, &tokio::runtime::Handle::current());
@@ -122,8 +134,7 @@ async fn popular_key_is_delivered_in_batches_and_does_not_hold_up_progress() {
     while messages < 5 {
         messages += write().await;
     }
-    // A slow machine only adds to this.
-    assert!(started.elapsed() >= 4 * MAX_PAUSE);
+    let elapsed = started.elapsed();
 
     let mut quiet = hub.session();
     quiet.create(WatchRequest { progress: true, ..one("quiet") }).unwrap();
@@ -131,4 +142,5 @@ async fn popular_key_is_delivered_in_batches_and_does_not_hold_up_progress() {
         messages += write().await;
     }
     assert!(drain(&mut quiet).iter().any(|message| matches!(message, WatchMessage::Progress { .. })));
+    elapsed
 }
