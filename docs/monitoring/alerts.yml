@@ -48,7 +48,7 @@ groups:
           summary: Cluster {{ $labels.job }} is rejecting writes.
           description: >-
             An alarm is active: NOSPACE rejects writes that add data, and CORRUPT rejects all reads and
-            writes. `kvorum status` shows the alarm and the member.
+            writes. `kvorum status` shows the alarm and the member, and `kvorum du` what takes the space.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesrejected
 
       - alert: KvorumWritesFailing
@@ -196,7 +196,8 @@ groups:
           summary: The disk of node {{ $labels.instance }} of {{ $labels.job }} is nearly full.
           description: >-
             Free space is below twice the disk reserve. Once it reaches the reserve, the cluster rejects
-            writes that add data. Delete keys and compact, or enlarge the disk.
+            writes that add data. `kvorum du` shows what takes the space. Delete keys and compact, or
+            enlarge the disk.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdisknearlyfull
 
       - alert: KvorumDiskFillingUp
@@ -209,7 +210,7 @@ groups:
           description: >-
             At this rate, free space reaches the disk reserve within a day, and the cluster then rejects
             writes that add data. Compact old revisions, keep less history (auto_compaction_retention),
-            delete keys, or enlarge the disk. All nodes hold the same data.
+            delete keys, or enlarge the disk. `kvorum du` shows what takes the space.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfillingup
 
       - alert: KvorumConnectionsRejected

@@ -12,7 +12,8 @@ use utoipa::OpenApi;
 use super::error::HttpError;
 use super::http::request::HttpRequestContext;
 use super::v1::{
-    alarms, auth, backup, batch, changes, compaction, history, kv, leases, quotas, stamps, stats, txn, watch,
+    alarms, auth, backup, batch, changes, compaction, history, kv, leases, quotas, stamps, stats, txn, usage,
+    watch,
 };
 use super::{api, console, management, status};
 
@@ -25,7 +26,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
     paths(
         api::write, api::read, api::read_all,
         kv::put, kv::get, kv::delete, kv::list, history::history, history::revision_time, changes::changes,
-        compaction::compact, compaction::bump_revision,
+        usage::usage, compaction::compact, compaction::bump_revision,
         txn::txn, batch::batch, watch::watch, stamps::issue,
         leases::grant, leases::list, leases::get, leases::keep_alive, leases::revoke,
         management::init, management::add_learner, management::change_membership,

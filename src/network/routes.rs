@@ -19,7 +19,8 @@ use super::error::HttpError;
 use super::http::metrics::{CLIENT_CLOSED, HttpMetrics, status_label};
 use super::http::request::{HttpRequestContext, PublicRequest};
 use super::v1::{
-    alarms, auth, backup, batch, changes, compaction, history, kv, leases, quotas, stamps, stats, txn, watch,
+    alarms, auth, backup, batch, changes, compaction, history, kv, leases, quotas, stamps, stats, txn, usage,
+    watch,
 };
 use super::{api, console, management, openapi, status};
 use crate::admission::request_tracker::{RequestSource, RequestTracker, TrackedRequest};
@@ -84,6 +85,7 @@ impl RouteTable {
         table.on(Method::GET, "/v1/leases", leases::list);
         table.on_tail(Method::GET, "/v1/history/{key}", history::history);
         table.on(Method::GET, "/v1/changes", changes::changes);
+        table.on(Method::GET, "/v1/usage", usage::usage);
         table.on(Method::GET, "/v1/revision", history::revision_time);
         table.on(Method::POST, "/v1/compact", compaction::compact);
         table.on(Method::POST, "/v1/bump-revision", compaction::bump_revision);

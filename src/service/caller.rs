@@ -20,6 +20,7 @@ pub mod history;
 pub mod leases;
 pub mod reads;
 pub mod txn;
+pub mod usage;
 pub mod users;
 pub mod watches;
 

@@ -227,7 +227,7 @@ tests:
               summary: Cluster kvorum is rejecting writes.
               description: >-
                 An alarm is active: NOSPACE rejects writes that add data, and CORRUPT rejects all reads
-                and writes. `kvorum status` shows the alarm and the member.
+                and writes. `kvorum status` shows the alarm and the member, and `kvorum du` what takes the space.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesrejected
       - eval_time: 12m
         alertname: KvorumWritesFailing
@@ -373,8 +373,8 @@ tests:
               description: >-
                 At this rate, free space reaches the disk reserve within a day, and the cluster then
                 rejects writes that add data. Compact old revisions, keep less history
-                (auto_compaction_retention), delete keys, or enlarge the disk. All nodes hold the same
-                data.
+                (auto_compaction_retention), delete keys, or enlarge the disk. `kvorum du` shows what
+                takes the space.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfillingup
       - { eval_time: 1m, alertname: KvorumDiskNearlyFull }
       - eval_time: 3m
@@ -385,7 +385,8 @@ tests:
               summary: The disk of node n3 of kvorum is nearly full.
               description: >-
                 Free space is below twice the disk reserve. Once it reaches the reserve, the cluster
-                rejects writes that add data. Delete keys and compact, or enlarge the disk.
+                rejects writes that add data. `kvorum du` shows what takes the space. Delete keys and
+                compact, or enlarge the disk.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdisknearlyfull
       - { eval_time: 2h, alertname: KvorumConnectionsRejected }
 

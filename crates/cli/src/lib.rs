@@ -16,6 +16,7 @@ mod cluster;
 mod compact;
 mod contexts;
 mod credential_args;
+mod du;
 mod export;
 mod failure;
 pub mod history;
@@ -127,6 +128,9 @@ pub enum Command {
     /// Campaign in an election and lead until Ctrl-C, or observe one
     #[command(after_help = lock::ELECT_HELP)]
     Elect(Box<ElectArgs>),
+    /// Show what takes disk space, by key prefix
+    #[command(after_help = du::HELP)]
+    Du(Box<du::DuArgs>),
     /// Discard the history before a revision
     #[command(after_help = compact::HELP)]
     Compact(Box<CompactArgs>),
@@ -223,6 +227,7 @@ impl Command {
             Self::Lease(action) => action.client(),
             Self::Lock(args) => &args.client,
             Self::Elect(args) => &args.client,
+            Self::Du(args) => &args.client,
             Self::Compact(args) => &args.client,
             Self::BumpRevision(args) => &args.client,
             Self::Export(args) => &args.client,
@@ -329,6 +334,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::Lease(action) => lease::lease(*action, io).await,
         Command::Lock(args) => lock::lock(*args, io).await,
         Command::Elect(args) => lock::elect(*args, io).await,
+        Command::Du(args) => du::du(*args, io).await,
         Command::Compact(args) => compact::compact(*args, io).await,
         Command::BumpRevision(args) => bump_revision::bump_revision(*args, io).await,
         Command::Export(args) => export::export(*args, io).await,

@@ -11,7 +11,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("Keys", &["put", "get", "del", "ls", "scan", "txn", "watch"]),
     ("History and undo", &["undo", "history", "diff"]),
     ("Leases and locks", &["lease", "lock", "elect"]),
-    ("Run a cluster", &["status", "member", "leader", "alarm", "quota", "compact", "snapshot", "init"]),
+    ("Run a cluster", &["status", "du", "member", "leader", "alarm", "quota", "compact", "snapshot", "init"]),
     ("Users and certificates", &["auth", "user", "role", "cert"]),
     ("Back up and recover", &["backup", "restore", "recover", "bump-revision", "export", "import"]),
     ("etcd migration and tools", &["migrate", "etcd", "bench", "completions"]),
@@ -22,7 +22,7 @@ pub const UNGROUPED: &str = "Other commands";
 /// Overrides of the help text of `--timeout`, which normally limits the whole command to 10 s. Each entry has
 /// the commands, the words that follow "How long" in their help, and their default.
 const TIMEOUTS: [(&[&str], &str, &str); 6] = [
-    (&["ls", "scan", "history", "diff", "export", "restore", "undo"], "each request may take", "10s"),
+    (&["ls", "du", "scan", "history", "diff", "export", "restore", "undo"], "each request may take", "10s"),
     (&["watch", "lock", "elect", "import"], "each request may take", "1m"),
     (&["member add", "member replace"], "the command may take", "5m"),
     (&["snapshot"], "each node may take", "5m"),

@@ -31,6 +31,7 @@ mod session;
 mod sse;
 mod stamp;
 mod txn;
+mod usage;
 mod watch;
 
 pub use alarm::{Alarm, Alarms, Disarmed};
@@ -62,4 +63,5 @@ pub use session::Session;
 pub use txn::{
     Compare, Get, Operation, OperationResult, Put, Relation, SortBy, Target, Txn, TxnOptions, TxnResponse,
 };
+pub use usage::{DiskUsage, Usage, UsageEntry, UsageOptions, UsagePage};
 pub use watch::{Event, EventKind, Watch, WatchMessage, WatchOptions};

@@ -289,7 +289,7 @@ pub enum Error {
     },
     /// The NOSPACE alarm is active. Not executed.
     #[error(
-        "the NOSPACE alarm is raised on member {member}: no more data is accepted; delete unneeded keys and compact (`kvorum compact REVISION`), enlarge the disk, or raise `quota_bytes`. The alarm clears automatically once there is space; if it was raised manually, run `etcdctl alarm disarm`"
+        "the NOSPACE alarm is raised on member {member}: no more data is accepted; see what takes the space with `kvorum du`, then delete unneeded keys and compact (`kvorum compact REVISION`), enlarge the disk, or raise `quota_bytes`. The alarm clears automatically once there is space; if it was raised manually, run `etcdctl alarm disarm`"
     )]
     NoSpace {
         /// The first member with the alarm.

@@ -43,6 +43,7 @@ mod schema;
 mod staging;
 mod store;
 mod txn;
+mod usage;
 mod verify_hash;
 mod view;
 mod write;
@@ -67,6 +68,9 @@ pub use scan_budget::{Extent, ScanBudget};
 pub use schema::{ChangeKind, FORMAT_VERSION, OLDEST_REVISION};
 pub use store::Store;
 pub use txn::TxnLimits;
+pub use usage::{
+    FileUsage, LargeValueBytes, Usage, UsageCursor, UsageGroup, UsagePage, UsagePosition, UsageQuery,
+};
 pub use write::large_deletes::DeleteLimit;
 pub use write::{Committed, OpCounts, PutResult, WriteSession};
 

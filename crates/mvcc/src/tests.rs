@@ -26,6 +26,7 @@ mod streamed_range;
 mod throughput;
 mod txn;
 mod txn_cost;
+mod usage;
 mod versions;
 
 use model::{Model, Op, Step, query, steps};

@@ -24,6 +24,7 @@ mod openapi;
 mod raw_client;
 mod tls;
 mod txn;
+mod usage;
 mod watch;
 
 use std::time::{Duration, Instant};

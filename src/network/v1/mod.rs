@@ -15,4 +15,5 @@ pub(super) mod quotas;
 pub(super) mod stamps;
 pub(super) mod stats;
 pub(super) mod txn;
+pub(super) mod usage;
 pub(super) mod watch;

@@ -44,7 +44,7 @@ const AUTHENTICATED_ROUTES: [&str; 16] = [
 ];
 
 /// Routes that need only key permissions.
-const KEY_ROUTES: [&str; 16] = [
+const KEY_ROUTES: [&str; 17] = [
     "POST /write",
     "POST /read",
     "GET /read-all",
@@ -55,6 +55,7 @@ const KEY_ROUTES: [&str; 16] = [
     "PUT /v1/kv/{key}",
     "DELETE /v1/kv/{key}",
     "GET /v1/history/{key}",
+    "GET /v1/usage",
     "POST /v1/txn",
     "GET /v1/quotas/{prefix}",
     "GET /v1/watch",

@@ -15,7 +15,8 @@ const CERT_WARNING_DAYS: i64 = 14;
 
 fn free_space_steps(cluster: &str) -> String {
     format!(
-        "kvorum del --prefix PREFIX {cluster}   # keys that you no longer need
+        "kvorum du {cluster}                    # what takes the space
+kvorum del --prefix PREFIX {cluster}   # keys that you no longer need
 kvorum compact REVISION {cluster}      # the revision printed by the delete
 # compaction discards the history before that revision, so this deletion cannot be undone"
     )

@@ -107,11 +107,7 @@ async fn active_alarm_is_reported_and_fails() {
     body["members"][0]["status"]["alarms"] = json!([{ "member_id": 1, "alarm": "NOSPACE" }]);
     let (exit, captured) = run(reply(&body), Step::Close, &["status"]).await;
     assert_eq!(exit, Exit::Failed);
-    assert!(
-        captured.out().contains("NOSPACE is active on member 1\n  kvorum del --prefix"),
-        "{}",
-        captured.out()
-    );
+    assert!(captured.out().contains("NOSPACE is active on member 1\n  kvorum du"), "{}", captured.out());
     assert!(captured.err().contains("kvorum alarm disarm"), "{}", captured.err());
     let (exit, captured) = run(reply(&body), Step::Close, &["status", "-o", "json"]).await;
     let rendered: Value = serde_json::from_str(captured.out()).unwrap();
@@ -262,7 +258,7 @@ async fn advice_warns_of_lag_cert_expiry_and_low_disk() {
     body["members"][2]["status"]["disk_reserve_bytes"] = json!(200);
     let out = rendered(&body).await;
     for part in
-        ["behind\n  kvorum member list", "in 1 day\n  kvorum cert --node NAME=n2", "rejected\n  kvorum del"]
+        ["behind\n  kvorum member list", "in 1 day\n  kvorum cert --node NAME=n2", "rejected\n  kvorum du"]
     {
         assert!(out.contains(part), "{out}");
     }

@@ -352,18 +352,19 @@ impl Db {
         self.property(family, CUR_SIZE_ALL_MEM_TABLES)
     }
 
-    /// Estimates the size of the live data, including memtables. Excludes files retained for a checkpoint or
+    /// Estimates the size of the live data in a column family's files. Excludes files retained for a checkpoint or
     /// awaiting deletion, and the usual share of duplicate data awaiting compaction.
+    pub fn live_file_bytes(&self, family: ColumnFamily<'_>) -> u64 {
+        // This estimate counts only one of several overlapping files, so it can be too low while there are few.
+        let estimate = self.property(family, ESTIMATE_LIVE_DATA_SIZE);
+        let files = self.sst_bytes(family);
+        estimate.max(files - files / UNCOMPACTED_DIVISOR)
+    }
+
+    /// Estimates the size of all [live data](Self::live_file_bytes), including memtables.
     pub fn estimated_live_bytes(&self) -> u64 {
-        let live = |family: &&'static str| {
-            let family = self.family(family);
-            // This estimate counts only one of several overlapping files, so it can be too low while there
-            // are few.
-            let estimate = self.property(family, ESTIMATE_LIVE_DATA_SIZE);
-            let files = self.sst_bytes(family);
-            estimate.max(files - files / UNCOMPACTED_DIVISOR)
-        };
-        self.families.iter().map(live).sum::<u64>() + self.sum_property(CUR_SIZE_ALL_MEM_TABLES)
+        let files = self.families.iter().map(|family| self.live_file_bytes(self.family(family)));
+        files.sum::<u64>() + self.sum_property(CUR_SIZE_ALL_MEM_TABLES)
     }
 
     /// Scans all column families except `excluded` and returns the exact size of their keys and values.

@@ -1,0 +1,79 @@
+//! Disk usage, by key prefix and by kind of file.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::Caller;
+use crate::auth::Request;
+use crate::consensus::consistency::Consistency;
+use crate::error::Error;
+use crate::keyspace::KeyRange;
+use crate::mvcc::{FileUsage, LargeValueBytes, UsagePage, UsageQuery};
+use crate::{NodeId, tasks};
+
+/// What a node's files hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
+pub struct DiskUsage {
+    /// The node's ID.
+    pub node_id: NodeId,
+    /// Estimated bytes of the current keys, leases and other state.
+    pub state_bytes: u64,
+    /// Estimated bytes of the history, which compaction turns into garbage.
+    pub history_bytes: u64,
+    /// Estimated bytes of garbage, which the node frees by itself.
+    pub garbage_bytes: u64,
+    /// Bytes of the Raft log.
+    pub log_bytes: u64,
+    /// Bytes of the files that only the Raft snapshot still holds.
+    pub snapshot_bytes: u64,
+    /// Free bytes on its disk.
+    pub free_bytes: u64,
+}
+
+impl Caller {
+    /// Reads one page of the usage of a prefix. The last page for all keys comes with this node's disk usage.
+    ///
+    /// # Errors
+    /// [`Error::Access`] unless the caller may read the whole prefix, [`Error::Unavailable`] or
+    /// [`Error::ReadTimeout`] if no leader confirms the read in time.
+    pub async fn usage(
+        &self,
+        query: UsageQuery,
+        consistency: Consistency,
+    ) -> Result<(UsagePage, Option<DiskUsage>), Error> {
+        let (keys, is_all) = (KeyRange::prefix(query.prefix.clone()), query.prefix.is_empty());
+        let guard = self.begin_read(Request::Read(&keys), consistency).await?;
+        let page = self
+            .service
+            .node
+            .scan(self.flow_key(), guard.deadline, move |store, budget| query.read(store, budget))
+            .await?;
+        self.end_read(Request::Read(&keys), &guard).await?;
+        let disk = if is_all && page.next.is_none() {
+            Some(self.disk_usage(page.large_values).await?)
+        } else {
+            None
+        };
+        Ok((page, disk))
+    }
+
+    async fn disk_usage(&self, large_values: LargeValueBytes) -> Result<DiskUsage, Error> {
+        let node = Arc::clone(&self.service.node);
+        let measured = tasks::spawn_blocking(move || {
+            let FileUsage { state, history, garbage } =
+                FileUsage::estimate(&node.store.store(), large_values);
+            DiskUsage {
+                node_id: node.id(),
+                state_bytes: state,
+                history_bytes: history,
+                garbage_bytes: garbage,
+                log_bytes: node.data.log_bytes(),
+                snapshot_bytes: node.store.snapshots().stale_bytes(),
+                free_bytes: node.space.usage().free,
+            }
+        });
+        measured.await.map_err(|error| self.service.node.internal(error))
+    }
+}
