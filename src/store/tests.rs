@@ -311,7 +311,7 @@ fn remove_compacted(dump: &mut Dump) {
     let later = dump["changes"].iter().filter(|(key, _)| number(&key[..8]) > compacted);
     let replaced = later.filter_map(|(_, change)| replaced(change));
     let records = dump["current"].iter().map(|(_, record)| record.as_slice()).chain(replaced);
-    let separate = records.filter(|record| record[0] == 2);
+    let separate = records.filter(|record| record[0] & !32 == 2);
     let referenced: BTreeSet<_> =
         separate.map(|record| i64::from_le_bytes(record[9..17].try_into().unwrap())).collect();
     dump.get_mut("values").unwrap().retain(|(key, _)| referenced.contains(&number(&key[..8])));
@@ -322,7 +322,12 @@ fn replaced(change: &[u8]) -> Option<&[u8]> {
     if change[0] & 16 == 0 {
         return None;
     }
-    let (length, rest) = change[9..].split_first_chunk().unwrap();
+    let author_len = match change[9] {
+        _ if change[0] & 32 == 0 => 0,
+        1 => 5 + u32::from_le_bytes(change[10..14].try_into().unwrap()) as usize,
+        _ => 1,
+    };
+    let (length, rest) = change[9 + author_len..].split_first_chunk().unwrap();
     Some(&rest[u32::from_le_bytes(*length) as usize..])
 }
 

@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use crate::item::{Base64, KeyBody, text_or_base64};
 use crate::request::ApiRequest;
-use crate::{Client, Error};
+use crate::{Author, Client, Error};
 
 /// Selects the changes to list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,6 +49,8 @@ pub struct ChangedKeys {
     pub prefix: Bytes,
     /// Some or all of the keys, in order.
     pub keys: Vec<Bytes>,
+    /// Who made the revision; `None` if authentication was disabled.
+    pub author: Option<Author>,
 }
 
 impl Client {
@@ -75,14 +77,15 @@ struct ChangedBody {
     prefix: Option<String>,
     prefix_base64: Option<Base64>,
     keys: Vec<Key>,
+    author: Option<Author>,
 }
 
 #[derive(Deserialize)]
 struct Key(#[serde(deserialize_with = "KeyBody::read")] Bytes);
 
 impl From<ChangedBody> for ChangedKeys {
-    fn from(ChangedBody { revision, count, prefix, prefix_base64, keys }: ChangedBody) -> Self {
+    fn from(ChangedBody { revision, count, prefix, prefix_base64, keys, author }: ChangedBody) -> Self {
         let prefix = text_or_base64(prefix, prefix_base64).unwrap_or_default();
-        Self { revision, count, prefix, keys: keys.into_iter().map(|key| key.0).collect() }
+        Self { revision, count, prefix, keys: keys.into_iter().map(|key| key.0).collect(), author }
     }
 }

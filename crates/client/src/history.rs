@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use reqwest::header::HeaderValue;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::cluster_id_check::CLUSTER;
 use crate::credentials::AuthScope;
@@ -33,6 +33,24 @@ pub struct HistoryOptions {
     pub consistency: Consistency,
 }
 
+/// Who made a revision.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum Author {
+    /// An authenticated user.
+    User {
+        /// The user's name.
+        name: String,
+    },
+    /// A holder of the cluster secret or of an operator token.
+    Operator,
+    /// The cluster, which deleted the keys of an expired lease.
+    LeaseExpiry,
+    /// A kind of author that this client does not know.
+    #[serde(other)]
+    Unknown,
+}
+
 /// The state of a key after a revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyVersion {
@@ -42,6 +60,8 @@ pub struct KeyVersion {
     pub item: Option<Item>,
     /// The time of the revision in Unix milliseconds, if known.
     pub time_ms: Option<u64>,
+    /// Who made the revision; `None` if authentication was disabled.
+    pub author: Option<Author>,
 }
 
 /// The result of looking up the cluster's revision at a given time.
@@ -228,6 +248,7 @@ struct VersionBody {
     version: Option<i64>,
     lease: Option<i64>,
     time_ms: Option<u64>,
+    author: Option<Author>,
 }
 
 impl VersionBody {
@@ -243,7 +264,7 @@ impl VersionBody {
                 lease: self.lease,
             }),
         };
-        KeyVersion { revision: self.revision, item, time_ms: self.time_ms }
+        KeyVersion { revision: self.revision, item, time_ms: self.time_ms, author: self.author }
     }
 }
 
@@ -278,8 +299,8 @@ mod tests {
             lease: Some(4),
         };
         let versions = vec![
-            KeyVersion { revision: 8, item: None, time_ms: Some(5_000) },
-            KeyVersion { revision: 7, item: Some(item), time_ms: None },
+            KeyVersion { revision: 8, item: None, time_ms: Some(5_000), author: None },
+            KeyVersion { revision: 7, item: Some(item), time_ms: None, author: None },
         ];
         assert_eq!(history, History { revision: 9, compacted_revision: 2, versions, more: true });
     }

@@ -46,7 +46,7 @@ pub use cluster::{
 pub use compact::Compacted;
 pub use config_check::{BackupError, ConfigCheck, Mismatch, SettingValue};
 pub use error::{Error, UnavailableCause};
-pub use history::{History, HistoryOptions, KeyVersion, RevisionLookup};
+pub use history::{Author, History, HistoryOptions, KeyVersion, RevisionLookup};
 pub use item::{Item, insert_bytes};
 pub use keep_alive::KeepAlive;
 pub use kv::{

@@ -110,7 +110,7 @@ impl BulkLoader<'_> {
                     self.batch.put(self.values, &schema::value_key(record.mod_revision, key), &record.value);
                 }
                 self.scratch.clear();
-                record.encode_to(record.value.len(), &mut self.scratch);
+                record.encode_to(record.value.len(), &[], &mut self.scratch);
                 self.batch.put(self.current, key, &self.scratch);
             }
             None => self.batch.delete(self.current, key),
@@ -158,7 +158,7 @@ impl BulkLoader<'_> {
         let hash = schema::next_hash(&mut self.scratch, self.hash, (revision, 0), &[], None);
         let head = Head { revision, hash, compacted: revision };
         self.scratch.clear();
-        StoredChange::encode(&mut self.scratch, ChangeKind::Delete, hash, &[], None::<fn(&mut Vec<u8>)>);
+        StoredChange::encode(&mut self.scratch, ChangeKind::Delete, hash, &[], &[], None::<fn(&mut Vec<u8>)>);
         self.batch.put(self.shared.family(CHANGES), &schema::change_key(revision, 0), &self.scratch);
         self.batch.put(self.shared.family(META), HEAD_KEY, &head.encode());
         self.shared.commit(self.batch, head, None, None)?;

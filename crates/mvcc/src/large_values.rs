@@ -79,25 +79,29 @@ pub(super) struct LazyRecord {
     record: Record,
     /// The length of the value, if it has not been loaded.
     unread: Option<usize>,
-}
-
-impl From<Record> for LazyRecord {
-    fn from(record: Record) -> Self {
-        Self { record, unread: None }
-    }
+    /// The encoded author; empty if it is unknown.
+    author: Bytes,
 }
 
 impl LazyRecord {
-    pub(super) fn decode(stored: &[u8]) -> Result<Self, StorageError> {
-        let (record, value) = Record::decode(stored).map_err(corrupt_record)?;
-        Ok(Self::new(record, value))
+    /// Wraps a complete `record`.
+    pub(super) fn loaded(record: Record, author: Bytes) -> Self {
+        Self { record, unread: None, author }
     }
 
-    /// Combines a `header` without a value and the stored `value`.
-    pub(super) fn new(header: Record, value: StoredValue<'_>) -> Self {
+    pub(super) fn decode(stored: &[u8]) -> Result<Self, StorageError> {
+        let (record, value) = Record::decode(stored).map_err(corrupt_record)?;
+        Ok(Self::new(record, value, schema::record_author(stored)))
+    }
+
+    /// Combines a `header` without a value, the stored `value` and the encoded `author`.
+    pub(super) fn new(header: Record, value: StoredValue<'_>, author: &[u8]) -> Self {
+        let author = Bytes::copy_from_slice(author);
         match value {
-            StoredValue::Inline(value) => Record { value: Bytes::copy_from_slice(value), ..header }.into(),
-            StoredValue::Separate(length) => Self { record: header, unread: Some(length) },
+            StoredValue::Inline(value) => {
+                Self::loaded(Record { value: Bytes::copy_from_slice(value), ..header }, author)
+            }
+            StoredValue::Separate(length) => Self { record: header, unread: Some(length), author },
         }
     }
 
@@ -111,9 +115,14 @@ impl LazyRecord {
         self.unread.map_or(StoredValue::Inline(&self.record.value), StoredValue::Separate)
     }
 
+    /// Returns the encoded author.
+    pub(super) fn author(&self) -> &[u8] {
+        &self.author
+    }
+
     /// Appends the on-disk encoding.
     pub(super) fn encode_to(&self, out: &mut Vec<u8>) {
-        self.record.encode_to(self.value().len(), out);
+        self.record.encode_to(self.value().len(), &self.author, out);
     }
 
     /// Returns the complete record of `key`, loading the value if necessary.

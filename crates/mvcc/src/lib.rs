@@ -147,6 +147,18 @@ pub struct Page {
     pub count: Option<u64>,
 }
 
+/// Who made a revision. It is stored with the revision's first change and with each record that it wrote, and is not
+/// part of the state hash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Author<Name = String> {
+    /// An authenticated user.
+    User(Name),
+    /// A holder of the cluster secret or of an operator token.
+    Operator,
+    /// The cluster, which deleted the keys of an expired lease.
+    LeaseExpiry,
+}
+
 /// A change to one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {

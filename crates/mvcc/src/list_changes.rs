@@ -8,9 +8,9 @@ use bytes::Bytes;
 
 use crate::engine::Scan;
 use crate::large_values::Entries as _;
-use crate::schema::{self, CHANGES, ChangeKind};
+use crate::schema::{self, CHANGES, ChangeKind, StoredChange};
 use crate::view::{View, corrupt_change};
-use crate::{Change, ReadError, ScanBudget, Store};
+use crate::{Author, Change, ReadError, ScanBudget, Store};
 
 /// Number of scanned changes after which a page ends at the next revision boundary.
 const MAX_SCANNED_CHANGES: usize = 50_000;
@@ -45,6 +45,8 @@ pub struct ChangedKeys {
     pub prefix: Bytes,
     /// The keys, possibly truncated.
     pub keys: Vec<Bytes>,
+    /// Who made the revision, if that was recorded.
+    pub author: Option<Author>,
 }
 
 /// A page of revisions, newest first.
@@ -85,7 +87,9 @@ impl ChangesQuery {
         changes.last()?;
         let (mut at, mut seen, mut bytes) = (before, 0, 0);
         while let Some((position, stored)) = changes.entry() {
-            let Change { main, kind, key, .. } = Change::decode(position, stored).map_err(corrupt_change)?;
+            let change = StoredChange::decode(stored).map_err(corrupt_change)?;
+            let Change { main, kind, key, .. } =
+                Change::from_stored(position, &change).map_err(corrupt_change)?;
             let is_full =
                 seen >= MAX_SCANNED_CHANGES || page.items.len() >= self.limit || bytes >= self.max_bytes;
             if main != at && is_full {
@@ -105,6 +109,7 @@ impl ChangesQuery {
                         count: 0,
                         prefix: key.clone(),
                         keys: vec![],
+                        author: None,
                     });
                 }
                 let item = page.items.last_mut().expect("the revision's item was just pushed");
@@ -114,6 +119,10 @@ impl ChangesQuery {
                     bytes += key.len();
                     item.keys.push(key);
                 }
+            }
+            // The first change has the author, also if its own key is hidden.
+            if let Some(item) = page.items.last_mut().filter(|item| item.revision == main) {
+                item.author = schema::decode_author(change.author).map_err(corrupt_change)?;
             }
             changes.step_back()?;
         }

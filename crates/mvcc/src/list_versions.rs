@@ -9,11 +9,10 @@ use bytes::Bytes;
 use kvorum_core::error::StorageError;
 
 use crate::history::{LaterChange, stored_at};
-use crate::large_values::read_record;
-use crate::schema;
-use crate::schema::RecordCodec as _;
-use crate::view::{View, corrupt_record};
-use crate::{ReadError, Record, ScanBudget, Store};
+use crate::large_values::{Entries as _, read_record};
+use crate::schema::{self, CHANGES, RecordCodec as _, StoredChange};
+use crate::view::{View, corrupt_change, corrupt_record};
+use crate::{Author, ReadError, Record, ScanBudget, Store};
 
 /// A query for a key's versions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +36,8 @@ pub struct KeyVersion {
     pub revision: i64,
     /// The key's new record; `None` for a deletion.
     pub record: Option<Record>,
+    /// Who made the revision, if that was recorded.
+    pub author: Option<Author>,
 }
 
 /// A page of a key's versions, newest first.
@@ -86,6 +87,7 @@ impl Store {
                 break;
             }
             remaining_bytes = remaining_bytes.saturating_sub(bytes);
+            let author = author_of(&view, revision, stored.as_deref())?;
             let record = match stored {
                 Some(stored) if query.without_values => {
                     let (record, _) = Record::decode(&stored).map_err(corrupt_record)?;
@@ -94,10 +96,19 @@ impl Store {
                 Some(stored) => Some(read_record(&view, &query.key, &stored)?),
                 None => None,
             };
-            found.items.push(KeyVersion { revision, record });
+            found.items.push(KeyVersion { revision, record, author });
         }
         Ok(found)
     }
+}
+
+/// Returns the author of a version: that of its encoded record or, for a deletion, of its revision's first change.
+fn author_of(view: &View<'_>, revision: i64, stored: Option<&[u8]>) -> Result<Option<Author>, StorageError> {
+    if let Some(stored) = stored {
+        return schema::decode_author(schema::record_author(stored)).map_err(corrupt_record);
+    }
+    let Some(first) = view.entry(CHANGES, &schema::change_key(revision, 0))? else { return Ok(None) };
+    StoredChange::decode(&first).and_then(|first| schema::decode_author(first.author)).map_err(corrupt_change)
 }
 
 /// Iterates backwards over a key's versions.

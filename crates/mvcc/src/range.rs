@@ -21,6 +21,8 @@ pub(super) struct ScanItem<'a> {
     /// The record without its value.
     pub(super) header: Record,
     pub(super) value: StoredValue<'a>,
+    /// The encoded author. Only a write session's scan of the latest state provides it.
+    pub(super) author: &'a [u8],
     /// The source for values that are stored separately.
     pub(super) entries: &'a dyn Entries,
 }
@@ -87,7 +89,7 @@ impl Source for View<'_> {
         let at = at.unwrap_or(self.head.revision);
         View::walk(self, &Bounds::from_range(keys, count_only), at, scan_budget, |key, stored| {
             let (header, value) = Record::decode(stored).map_err(corrupt_record)?;
-            visit(&ScanItem { key, header, value, entries: self })
+            visit(&ScanItem { key, header, value, author: &[], entries: self })
         })
     }
 

@@ -67,11 +67,13 @@ struct EvictionState {
 struct Entry(Box<[u8]>);
 
 impl Entry {
-    fn new(key: &[u8], record: &Record) -> Self {
-        let mut bytes = Vec::with_capacity(2 + key.len() + RECORD_HEADER_BYTES + record.value.len());
+    fn new(key: &[u8], record: &LazyRecord) -> Self {
+        let (record, author) = (record.header(), record.author());
+        let mut bytes =
+            Vec::with_capacity(2 + key.len() + RECORD_HEADER_BYTES + author.len() + record.value.len());
         bytes.extend_from_slice(&(key.len() as u16).to_le_bytes());
         bytes.extend_from_slice(key);
-        record.encode_inline(&mut bytes);
+        record.encode_inline(author, &mut bytes);
         Self(bytes.into())
     }
 
@@ -147,6 +149,12 @@ impl RecordCache {
         }
     }
 
+    /// Like [`Self::get`], with the record's author.
+    pub(super) fn get_with_author(&self, key: &[u8]) -> Option<LazyRecord> {
+        let (number, tag) = self.locate(key)?;
+        LazyRecord::decode(self.set(number, false)?.read().find(tag, key)?.1).ok()
+    }
+
     /// Applies a batch's records. Call it before the batch becomes visible.
     pub(super) fn update(&self, records: impl IntoIterator<Item = (Bytes, Option<LazyRecord>)>) {
         let mut eviction = self.eviction.lock();
@@ -156,7 +164,7 @@ impl RecordCache {
             let small = record.filter(|record| {
                 matches!(record.value(), StoredValue::Inline(value) if key.len() + value.len() <= MAX_BYTES)
             });
-            let entry = small.map(|record| Entry::new(&key, record.header()));
+            let entry = small.map(|record| Entry::new(&key, &record));
             let Some(set) = self.set(number, entry.is_some()) else { continue };
             eviction.bytes += bytes_of(entry.as_ref());
             let evicted = {
@@ -183,7 +191,7 @@ mod tests {
     }
 
     fn update(cache: &RecordCache, key: impl Into<Bytes>, record: Option<Record>) {
-        cache.update([(key.into(), record.map(Into::into))]);
+        cache.update([(key.into(), record.map(|record| LazyRecord::loaded(record, Bytes::new())))]);
     }
 
     #[test]
@@ -213,7 +221,10 @@ mod tests {
         update(&cache, "a", None);
         update(&cache, "ab", Some(record("v".into(), 7)));
         assert_eq!(cached(), [None, Some(7), Some(4), Some(6)]);
-        assert_eq!(Entry::new(b"ab", &record("v".into(), 7)).record_of(b"a"), None);
+        assert_eq!(
+            Entry::new(b"ab", &LazyRecord::loaded(record("v".into(), 7), Bytes::new())).record_of(b"a"),
+            None
+        );
     }
 
     #[test]
@@ -228,7 +239,7 @@ mod tests {
     #[test]
     fn record_without_loaded_value_is_not_cached() {
         let mut stored = Vec::new();
-        record(Bytes::new(), 2).encode_to(LARGE_VALUE_BYTES, &mut stored);
+        record(Bytes::new(), 2).encode_to(LARGE_VALUE_BYTES, &[], &mut stored);
         let unread = LazyRecord::decode(&stored).unwrap();
         let cache = RecordCache::new(1 << 20);
         cache.update([("k".into(), Some(unread))]);

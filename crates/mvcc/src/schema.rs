@@ -8,7 +8,7 @@ use twox_hash::XxHash3_64;
 
 use crate::alarm::Alarms;
 use crate::engine::{ColumnFamilySpec, Scan, Workload};
-use crate::{Change, Event, Lease, Record};
+use crate::{Author, Change, Event, Lease, Record};
 
 /// The format version of the state directory.
 pub const FORMAT_VERSION: u32 = 1;
@@ -127,6 +127,47 @@ const SEPARATE_VERSION: u8 = 2;
 /// Size of a record's fixed header.
 pub(super) const RECORD_HEADER_BYTES: usize = 33;
 
+/// Flag in the first byte of a record or a change: an encoded author follows its fixed fields.
+const AUTHORED: u8 = 0x20;
+/// The kind of author that is followed by a name.
+const USER: u8 = 1;
+
+fn author_flag(author: &[u8]) -> u8 {
+    if author.is_empty() { 0 } else { AUTHORED }
+}
+
+/// Appends the encoding of `author`, which is empty if that is unknown.
+pub(super) fn encode_author(out: &mut Vec<u8>, author: Option<Author<&str>>) {
+    match author {
+        None => {}
+        Some(Author::User(name)) => {
+            out.push(USER);
+            kvorum_core::codec::put_bytes(out, name.as_bytes());
+        }
+        Some(Author::Operator) => out.push(2),
+        Some(Author::LeaseExpiry) => out.push(3),
+    }
+}
+
+/// Decodes the output of [`encode_author`].
+pub(super) fn decode_author(encoded: &[u8]) -> Result<Option<Author>, DecodeError> {
+    Ok(match *encoded {
+        [] => None,
+        [USER, ref rest @ ..] => {
+            Some(Author::User(String::from_utf8_lossy(Fields(rest).bytes("author")?).into_owned()))
+        }
+        [2, ..] => Some(Author::Operator),
+        [3, ..] => Some(Author::LeaseExpiry),
+        [tag, ..] => return Err(DecodeError::UnknownTag { field: "author kind", tag }),
+    })
+}
+
+/// Returns the encoded author of an encoded record. It is empty if there is none, or the record is malformed.
+pub(super) fn record_author(stored: &[u8]) -> &[u8] {
+    let Some(([version, ..], rest)) = stored.split_first_chunk::<RECORD_HEADER_BYTES>() else { return &[] };
+    Fields(rest).author(*version).unwrap_or_default()
+}
+
 /// The value of a stored record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoredValue<'a> {
@@ -147,47 +188,49 @@ impl StoredValue<'_> {
 
 /// The stored form of a [`Record`].
 pub(super) trait RecordCodec: Sized {
-    /// Appends the fixed header.
-    fn encode_header(&self, version: u8, out: &mut Vec<u8>);
+    /// Appends the fixed header and the encoded `author`.
+    fn encode_header(&self, version: u8, author: &[u8], out: &mut Vec<u8>);
 
-    /// Appends the fixed header and the value. The state hash covers this encoding, wherever the value is
-    /// stored.
-    fn encode_inline(&self, out: &mut Vec<u8>);
+    /// Appends the header and the value. The state hash covers this encoding without an author, wherever the
+    /// value is stored.
+    fn encode_inline(&self, author: &[u8], out: &mut Vec<u8>);
 
     /// Appends the on-disk encoding, given the `length` of the value.
-    fn encode_to(&self, length: usize, out: &mut Vec<u8>);
+    fn encode_to(&self, length: usize, author: &[u8], out: &mut Vec<u8>);
 
     /// Decodes the output of [`Self::encode_to`] into a record with an empty value, and the stored value.
     fn decode(bytes: &[u8]) -> Result<(Self, StoredValue<'_>), DecodeError>;
 }
 
 impl RecordCodec for Record {
-    fn encode_header(&self, version: u8, out: &mut Vec<u8>) {
-        out.push(version);
+    fn encode_header(&self, version: u8, author: &[u8], out: &mut Vec<u8>) {
+        out.push(version | author_flag(author));
         out.put_i64_le(self.create_revision);
         out.put_i64_le(self.mod_revision);
         out.put_i64_le(self.version);
         out.put_i64_le(self.lease);
+        out.extend_from_slice(author);
     }
 
-    fn encode_inline(&self, out: &mut Vec<u8>) {
-        out.reserve(RECORD_HEADER_BYTES + self.value.len());
-        self.encode_header(INLINE_VERSION, out);
+    fn encode_inline(&self, author: &[u8], out: &mut Vec<u8>) {
+        out.reserve(RECORD_HEADER_BYTES + author.len() + self.value.len());
+        self.encode_header(INLINE_VERSION, author, out);
         out.extend_from_slice(&self.value);
     }
 
-    fn encode_to(&self, length: usize, out: &mut Vec<u8>) {
+    fn encode_to(&self, length: usize, author: &[u8], out: &mut Vec<u8>) {
         if length >= LARGE_VALUE_BYTES {
-            self.encode_header(SEPARATE_VERSION, out);
+            self.encode_header(SEPARATE_VERSION, author, out);
             out.put_u64_le(length as u64);
         } else {
-            self.encode_inline(out);
+            self.encode_inline(author, out);
         }
     }
 
     fn decode(bytes: &[u8]) -> Result<(Self, StoredValue<'_>), DecodeError> {
         let mut fields = Fields(bytes);
-        let [version] = fields.array("record version")?;
+        let [flags] = fields.array("record version")?;
+        let version = flags & !AUTHORED;
         if ![INLINE_VERSION, SEPARATE_VERSION].contains(&version) {
             return Err(DecodeError::Version { what: "record", found: version, known: SEPARATE_VERSION });
         }
@@ -198,6 +241,7 @@ impl RecordCodec for Record {
             version: i64::from_le_bytes(fields.array("version")?),
             lease: i64::from_le_bytes(fields.array("lease")?),
         };
+        fields.author(flags)?;
         if version == INLINE_VERSION {
             return Ok((header, StoredValue::Inline(fields.0)));
         }
@@ -265,7 +309,7 @@ pub(super) fn next_hash(
     scratch.push(kind.tag());
     kvorum_core::codec::put_bytes(scratch, key);
     if let Some(record) = record {
-        record.encode_inline(scratch);
+        record.encode_inline(&[], scratch);
     }
     XxHash3_64::oneshot(scratch)
 }
@@ -288,6 +332,8 @@ pub(super) struct StoredChange<'a> {
     pub(super) kind: ChangeKind,
     /// The state hash after this change.
     pub(super) hash: u64,
+    /// The encoded author of the revision; empty unless it is known and this is its first change.
+    pub(super) author: &'a [u8],
     pub(super) key: &'a [u8],
     /// The key's previous encoded record; `None` if it was absent.
     pub(super) replaced: Option<&'a [u8]>,
@@ -299,11 +345,13 @@ impl<'a> StoredChange<'a> {
         out: &mut Vec<u8>,
         kind: ChangeKind,
         hash: u64,
+        author: &[u8],
         key: &[u8],
         replaced: Option<impl FnOnce(&mut Vec<u8>)>,
     ) {
-        out.push(kind.tag() | replaced.as_ref().map_or(0, |_| REPLACED));
+        out.push(kind.tag() | replaced.as_ref().map_or(0, |_| REPLACED) | author_flag(author));
         out.put_u64_le(hash);
+        out.extend_from_slice(author);
         match replaced {
             None => out.extend_from_slice(key),
             Some(append) => {
@@ -321,17 +369,12 @@ impl<'a> StoredChange<'a> {
     pub(super) fn decode(value: &'a [u8]) -> Result<Self, DecodeError> {
         let mut fields = Fields(value);
         let [tag] = fields.array("change kind")?;
-        let kind = ChangeKind::from_tag(tag & !REPLACED)?;
+        let kind = ChangeKind::from_tag(tag & !(REPLACED | AUTHORED))?;
         let hash = u64::from_le_bytes(fields.array("state hash")?);
-        let (key, replaced) = if tag & REPLACED == 0 {
-            (fields.0, None)
-        } else {
-            let need = u32::from_le_bytes(fields.array("key length")?) as usize;
-            let truncated = DecodeError::Truncated { field: "key", need, have: fields.0.len() };
-            let (key, record) = fields.0.split_at_checked(need).ok_or(truncated)?;
-            (key, Some(record))
-        };
-        Ok(Self { kind, hash, key, replaced })
+        let author = fields.author(tag)?;
+        let (key, replaced) =
+            if tag & REPLACED == 0 { (fields.0, None) } else { (fields.bytes("key")?, Some(fields.0)) };
+        Ok(Self { kind, hash, author, key, replaced })
     }
 }
 
@@ -511,7 +554,28 @@ impl Alarms {
 /// Reads fixed-width fields from the front of borrowed bytes.
 struct Fields<'a>(&'a [u8]);
 
-impl Fields<'_> {
+impl<'a> Fields<'a> {
+    /// Reads an encoded author if `flags` announce one.
+    fn author(&mut self, flags: u8) -> Result<&'a [u8], DecodeError> {
+        if flags & AUTHORED == 0 {
+            return Ok(&[]);
+        }
+        let start = self.0;
+        if self.array("author kind")? == [USER] {
+            self.bytes("author")?;
+        }
+        Ok(start.split_at(start.len() - self.0.len()).0)
+    }
+
+    /// Reads bytes that are preceded by their length.
+    fn bytes(&mut self, field: &'static str) -> Result<&'a [u8], DecodeError> {
+        let need = u32::from_le_bytes(self.array(field)?) as usize;
+        let truncated = DecodeError::Truncated { field, need, have: self.0.len() };
+        let bytes;
+        (bytes, self.0) = self.0.split_at_checked(need).ok_or(truncated)?;
+        Ok(bytes)
+    }
+
     fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
         let have = self.0.len();
         let (array, rest) =
@@ -538,6 +602,17 @@ mod tests {
             prop_oneof![Just(0_u8), Just(1), Just(2), Just(0xfe), Just(0xff), any::<u8>()],
             0..8,
         )
+    }
+
+    fn encoded_author() -> impl Strategy<Value = Vec<u8>> {
+        (any::<String>(), 0_usize..4).prop_map(|(name, kind)| {
+            let mut out = Vec::new();
+            encode_author(
+                &mut out,
+                [Author::User(&*name), Author::Operator, Author::LeaseExpiry].get(kind).copied(),
+            );
+            out
+        })
     }
 
     fn stored_history_key(key: &[u8], revision: i64) -> Vec<u8> {
@@ -580,10 +655,12 @@ mod tests {
             mod_revision in any::<i64>(),
             version in any::<i64>(),
             lease in any::<i64>(),
+            author in encoded_author(),
         ) {
             let record = Record { value: value.into(), create_revision, mod_revision, version, lease };
             let mut out = Vec::new();
-            record.encode_to(record.value.len(), &mut out);
+            record.encode_to(record.value.len(), &author, &mut out);
+            prop_assert_eq!(record_author(&out), author);
             prop_assert_eq!(size_with_value(&out), RECORD_HEADER_BYTES + record.value.len());
             let (header, value) = Record::decode(&out).unwrap();
             prop_assert_eq!(&header, &Record { value: Bytes::new(), ..record.clone() });
@@ -599,15 +676,16 @@ mod tests {
         fn changes_round_trip_and_sort_by_revision(
             key in any::<Vec<u8>>(),
             hash in any::<u64>(),
+            author in encoded_author(),
             a in (1..i64::MAX, any::<u32>()),
             b in (1..i64::MAX, any::<u32>()),
         ) {
             for (kind, replaced) in [(ChangeKind::Put, None), (ChangeKind::Put, Some(b"record")), (ChangeKind::Delete, Some(b"record"))] {
                 let mut value = Vec::new();
                 let append = replaced.map(|record| |out: &mut Vec<u8>| out.extend_from_slice(record));
-                StoredChange::encode(&mut value, kind, hash, &key, append);
+                StoredChange::encode(&mut value, kind, hash, &author, &key, append);
                 let replaced = replaced.map(<[u8; 6]>::as_slice);
-                let stored = StoredChange { kind, hash, key: &key, replaced };
+                let stored = StoredChange { kind, hash, author: &author, key: &key, replaced };
                 prop_assert_eq!(StoredChange::decode(&value), Ok(stored));
                 let change = Change { main: a.0, sub: a.1, kind, key: Bytes::from(key.clone()), hash };
                 prop_assert_eq!(Change::decode(&change_key(a.0, a.1), &value), Ok(change));
@@ -646,6 +724,7 @@ mod tests {
             let _ = decode_lease_clock(&input);
             let _ = Alarms::decode(&input);
             let _ = Record::decode(&input);
+            let _ = (decode_author(&input), record_author(&input));
             let _ = Head::decode(&input);
             let _ = Change::decode(&key, &input);
             let _ = split_history_key(&input, &mut Vec::new());
@@ -663,7 +742,7 @@ mod tests {
             lease: 5,
         };
         let mut out = Vec::new();
-        record.encode_to(record.value.len(), &mut out);
+        record.encode_to(record.value.len(), &[], &mut out);
         assert_eq!(
             out,
             [
@@ -679,14 +758,22 @@ mod tests {
         assert_eq!(stored_history_key(b"a\0b", 258), b"a\0\xffb\0\x01\0\0\0\0\0\0\x01\x02");
         assert_eq!(change_key(258, 1), *b"\0\0\0\0\0\0\x01\x02\0\0\0\x01");
         let mut change = Vec::new();
-        StoredChange::encode(&mut change, ChangeKind::Put, 0x0102, b"k", None::<fn(&mut Vec<u8>)>);
+        StoredChange::encode(&mut change, ChangeKind::Put, 0x0102, &[], b"k", None::<fn(&mut Vec<u8>)>);
         assert_eq!(change, b"\x01\x02\x01\0\0\0\0\0\0k");
         change.clear();
         let replaced = |out: &mut Vec<u8>| out.extend_from_slice(b"record");
-        StoredChange::encode(&mut change, ChangeKind::Delete, 0x0102, b"k", Some(replaced));
+        StoredChange::encode(&mut change, ChangeKind::Delete, 0x0102, &[], b"k", Some(replaced));
         assert_eq!(change, b"\x12\x02\x01\0\0\0\0\0\0\x01\0\0\0krecord");
+        change.clear();
+        let mut bob = Vec::new();
+        encode_author(&mut bob, Some(Author::User("bob")));
         out.clear();
-        Record { value: vec![0; 1024].into(), ..record }.encode_to(1_024, &mut out);
+        record.encode_to(1, &bob, &mut out);
+        assert_eq!((out[0], &out[33..]), (0x21, b"\x01\x03\0\0\0bobv".as_slice()));
+        StoredChange::encode(&mut change, ChangeKind::Put, 0, &bob, b"k", None::<fn(&mut Vec<u8>)>);
+        assert_eq!(change, b"\x21\0\0\0\0\0\0\0\0\x01\x03\0\0\0bobk");
+        out.clear();
+        Record { value: vec![0; 1024].into(), ..record }.encode_to(1_024, &[], &mut out);
         assert_eq!((out[0], &out[33..]), (2, [0, 4, 0, 0, 0, 0, 0, 0].as_slice()));
         assert_eq!(value_key(258, b"k"), b"\0\0\0\0\0\0\x01\x02k");
         let alarm = |kind, member| Alarm { kind, member };

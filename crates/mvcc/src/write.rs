@@ -31,7 +31,8 @@ use crate::staging::Staging;
 use crate::store::{Shared, WriteGuard};
 use crate::view::{Bounds, View, check_readable, corrupt_record};
 use crate::{
-    Event, Lease, LeaseChange, MAX_EVENT_BYTES, ReadError, Record, RevisionEvents, ScanBudget, history,
+    Author, Event, Lease, LeaseChange, MAX_EVENT_BYTES, ReadError, Record, RevisionEvents, ScanBudget,
+    history,
 };
 
 /// Maximum capacity preallocated for a batch.
@@ -137,6 +138,8 @@ pub struct WriteSession<'a> {
     pub(super) quotas: QuotaDelta,
     /// Set while the changes of one command share a revision.
     shared_revision: Option<SharedRevision>,
+    /// The encoded author of the next revisions.
+    author: Bytes,
     pub(super) committed: Committed,
     scratch: Vec<u8>,
     _guard: WriteGuard<'a>,
@@ -207,6 +210,7 @@ impl<'a> WriteSession<'a> {
             feature_level: None,
             quotas: QuotaDelta::new(shared),
             shared_revision: None,
+            author: Bytes::new(),
             committed: Committed::default(),
             scratch: Vec::new(),
             _guard: guard,
@@ -269,6 +273,16 @@ impl<'a> WriteSession<'a> {
         self.batch.size_in_bytes() + self.written_bytes + self.read_bytes + self.dedup_bytes
     }
 
+    /// Sets the author of the following revisions; `None` if it is unknown.
+    pub fn set_author(&mut self, author: Option<Author<&str>>) {
+        self.scratch.clear();
+        schema::encode_author(&mut self.scratch, author);
+        // Successive commands usually have the same one.
+        if self.author != self.scratch {
+            self.author = Bytes::copy_from_slice(&self.scratch);
+        }
+    }
+
     /// Runs `f` so that all its changes share one revision, as one command's do.
     pub fn at_one_revision<T>(
         &mut self,
@@ -305,7 +319,7 @@ impl<'a> WriteSession<'a> {
         let created = previous.is_none();
         let record = Record { value, create_revision, mod_revision: revision, version, lease };
         self.change(ChangeKind::Put, &key, previous.as_ref(), Some(&record))?;
-        self.set_record(key, Some(record.into()));
+        self.set_record(key, Some(LazyRecord::loaded(record, self.author.clone())));
         Ok(PutResult { revision, created, version })
     }
 
@@ -422,7 +436,7 @@ impl<'a> WriteSession<'a> {
         let scratch = &mut self.scratch;
         let hash = schema::next_hash(scratch, self.head.hash, (revision, sub), key, record);
         if let Some(record) = record {
-            self.written_bytes += key.len() + record.value.len();
+            self.written_bytes += key.len() + record.value.len() + self.author.len();
             if record.value.len() >= LARGE_VALUE_BYTES {
                 self.batch.put(self.families.values, &schema::value_key(revision, key), &record.value);
             }
@@ -430,10 +444,15 @@ impl<'a> WriteSession<'a> {
         scratch.clear();
         let replaced = previous.map(|previous| {
             move |out: &mut Vec<u8>| {
-                if is_same_command { previous.header().encode_inline(out) } else { previous.encode_to(out) }
+                if is_same_command {
+                    previous.header().encode_inline(&[], out);
+                } else {
+                    previous.encode_to(out);
+                }
             }
         });
-        StoredChange::encode(scratch, kind, hash, key, replaced);
+        let author = if sub == 0 { &*self.author } else { &[] };
+        StoredChange::encode(scratch, kind, hash, author, key, replaced);
         let is_committed =
             previous.is_some_and(|previous| previous.header().mod_revision <= self.start_revision);
         let batch = if record.is_none() && is_committed {
@@ -500,8 +519,8 @@ impl<'a> WriteSession<'a> {
             return Ok(None);
         }
         // This is the only writer, so the cache matches the database.
-        if let Some(record) = self.shared.record_cache.get(key) {
-            return Ok(Some(record.into()));
+        if let Some(record) = self.shared.record_cache.get_with_author(key) {
+            return Ok(Some(record));
         }
         let found = self.shared.db.get(self.families.current, key)?;
         found.map(|bytes| LazyRecord::decode(&bytes)).transpose()
@@ -717,12 +736,13 @@ impl WriteSession<'_> {
                 let value = record.value();
                 scan_budget.count(key.len() + value.len())?;
                 let header = Record { value: Bytes::new(), ..*record.header() };
-                visit(&ScanItem { key, header, value, entries: self.shared })?
+                visit(&ScanItem { key, header, value, author: record.author(), entries: self.shared })?
             } else {
                 let Some((key, bytes)) = stored.entry() else { return Ok(()) };
                 let (header, value) = Record::decode(bytes).map_err(corrupt_record)?;
                 scan_budget.count(key.len() + value.len())?;
-                let flow = visit(&ScanItem { key, header, value, entries: self.shared })?;
+                let author = schema::record_author(bytes);
+                let flow = visit(&ScanItem { key, header, value, author, entries: self.shared })?;
                 stored.step()?;
                 flow
             };

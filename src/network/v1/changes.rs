@@ -4,6 +4,7 @@ use actix_web::HttpResponse;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::history::AuthorItem;
 use super::kv::{InBase64, text_or_base64};
 use super::leases::KeyItem;
 use crate::mvcc::{ChangedKeys, ChangesQuery};
@@ -24,6 +25,9 @@ pub(in crate::network) struct RevisionChanges<'a> {
     /// When the revision was written, in Unix milliseconds, if this node recorded it.
     #[serde(skip_serializing_if = "Option::is_none")]
     time_ms: Option<u64>,
+    /// Who wrote it; absent if authentication was disabled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    author: Option<AuthorItem<'a>>,
     /// Number of keys changed.
     count: u64,
     /// Longest common prefix of the changed keys, if it is valid UTF-8.
@@ -41,7 +45,16 @@ impl<'a> RevisionChanges<'a> {
     fn new(changed: &'a ChangedKeys, time_ms: Option<u64>) -> Self {
         let (prefix, prefix_base64) = text_or_base64(&changed.prefix);
         let keys = changed.keys.iter().map(|key| KeyItem::new(key)).collect();
-        Self { revision: changed.revision, time_ms, count: changed.count, prefix, prefix_base64, keys }
+        let author = changed.author.as_ref().map(AuthorItem::from);
+        Self {
+            revision: changed.revision,
+            time_ms,
+            author,
+            count: changed.count,
+            prefix,
+            prefix_base64,
+            keys,
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::kv::{InBase64, text_or_base64};
-use crate::mvcc::{KeyVersion, VersionsQuery};
+use crate::mvcc::{Author, KeyVersion, VersionsQuery};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::CONSISTENCY;
 use crate::network::http::request::HttpRequestContext;
@@ -17,6 +17,27 @@ const KEY_PREFIX: &str = "/v1/history/";
 
 /// Default number of versions per page.
 const DEFAULT_PAGE_VERSIONS: usize = 100;
+
+/// Who made a revision.
+#[derive(Serialize, ToSchema)]
+pub(in crate::network) struct AuthorItem<'a> {
+    /// `user`; `operator` for a holder of the cluster secret or an operator token; or `lease_expiry`.
+    #[serde(rename = "type")]
+    kind: &'static str,
+    /// The user's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<&'a str>,
+}
+
+impl<'a> From<&'a Author> for AuthorItem<'a> {
+    fn from(author: &'a Author) -> Self {
+        match author {
+            Author::User(name) => Self { kind: "user", name: Some(name) },
+            Author::Operator => Self { kind: "operator", name: None },
+            Author::LeaseExpiry => Self { kind: "lease_expiry", name: None },
+        }
+    }
+}
 
 /// One version of a key.
 #[derive(Serialize, ToSchema)]
@@ -45,6 +66,9 @@ pub(in crate::network) struct KeyVersionItem<'a> {
     /// When the version was written, in Unix milliseconds, if this node recorded it.
     #[serde(skip_serializing_if = "Option::is_none")]
     time_ms: Option<u64>,
+    /// Who wrote it; absent if authentication was disabled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    author: Option<AuthorItem<'a>>,
 }
 
 impl<'a> KeyVersionItem<'a> {
@@ -61,6 +85,7 @@ impl<'a> KeyVersionItem<'a> {
             version: record.map(|record| record.version),
             lease: record.map(|record| record.lease).filter(|lease| *lease != 0),
             time_ms,
+            author: version.author.as_ref().map(AuthorItem::from),
         }
     }
 }

@@ -24,7 +24,7 @@ pub use self::leases::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, granted};
 use self::leases::{grant, renew, revoke, tick};
 pub(super) use self::members::clear_member_attributes;
 pub use self::members::{AttributesByMember, published, stored_address_update, stored_attributes};
-use crate::auth::{AuthError, Request};
+use crate::auth::{AuthError, Principal, Request};
 use crate::codec::DecodeError;
 use crate::command::{
     Alarm, AlarmKind, Command, Condition, Effect, MAX_BUMPED_REVISION, Op, Outcome, OutcomeResult, Proposal,
@@ -32,7 +32,7 @@ use crate::command::{
 };
 use crate::error::StorageError;
 use crate::mutants::Mutant;
-use crate::mvcc::{DeleteLimit, Extent, ReadError, ResponseBudget, TxnLimits, WriteSession};
+use crate::mvcc::{Author, DeleteLimit, Extent, ReadError, ResponseBudget, TxnLimits, WriteSession};
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
@@ -138,12 +138,28 @@ pub fn apply(
     {
         return Ok(rejected(session, Rejection::Access(denial)));
     }
+    session.set_author(author(command));
     match &command.idempotency {
         None => match alarm_rejection(session, &command.write) {
             Some(rejection) => Ok(rejected(session, rejection)),
             None => execute(session, auth, command, context, &mut ResponseBudget::new(MAX_RESPONSE_BYTES)),
         },
         Some(idempotency) => execute_idempotent(session, auth, command, idempotency, context),
+    }
+}
+
+/// Returns the author of the revisions that `command` makes.
+fn author(command: &Command) -> Option<Author<&str>> {
+    /// Each record holds a copy of the name, and user names have no limit of their own.
+    const MAX_AUTHOR_BYTES: usize = 255;
+    match &command.principal {
+        _ if matches!(command.write, Write::LeaseTick { .. }) => Some(Author::LeaseExpiry),
+        Principal::User { name, at: _ } => {
+            let end = (0..=MAX_AUTHOR_BYTES).rev().find(|end| name.is_char_boundary(*end));
+            Some(Author::User(&name[..end.unwrap_or_default()]))
+        }
+        Principal::Operator => Some(Author::Operator),
+        Principal::Anonymous => None,
     }
 }
 

@@ -6,10 +6,12 @@
 
 use bytes::Bytes;
 use kvorum::keyspace::KeyRange;
-use kvorum::mvcc::{KeyValue, RangeQuery, ReadError, Record, ScanBudget, Store, Versions, VersionsQuery};
+use kvorum::mvcc::{
+    self, KeyValue, RangeQuery, ReadError, Record, ScanBudget, Store, Versions, VersionsQuery,
+};
 use kvorum::store::recovery::force_new_cluster::initial_store_dir;
 use kvorum::store::replay::Times;
-use kvorum_cli::history::{ArchiveArgs, History, HistorySource, Item, KeyVersion, StoredState};
+use kvorum_cli::history::{ArchiveArgs, Author, History, HistorySource, Item, KeyVersion, StoredState};
 use kvorum_cli::time_spec::PointInTime;
 
 use super::report::Failure;
@@ -127,6 +129,11 @@ impl HistorySource for ArchiveReader {
             revision: version.revision,
             item: version.record.map(|record| item(key.clone(), record)),
             time_ms: self.times.time_of(version.revision),
+            author: version.author.map(|author| match author {
+                mvcc::Author::User(name) => Author::User { name },
+                mvcc::Author::Operator => Author::Operator,
+                mvcc::Author::LeaseExpiry => Author::LeaseExpiry,
+            }),
         });
         Ok(History { revision, compacted_revision: compacted, versions: versions.collect(), more })
     }

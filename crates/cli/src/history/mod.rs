@@ -4,6 +4,7 @@
 //! an archive. `undo` restores keys from either into the live cluster. This module does not know the stored
 //! formats; the caller supplies them as a [`HistorySource`].
 
+mod authors;
 mod compare;
 mod deletions;
 mod diff;
@@ -20,7 +21,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub use kvorum_client::{History, Item, KeyVersion};
+pub use kvorum_client::{Author, History, Item, KeyVersion};
 
 pub use self::diff::DiffArgs;
 pub(crate) use self::diff::{HELP as DIFF_HELP, diff};

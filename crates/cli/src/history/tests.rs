@@ -305,7 +305,12 @@ impl HistorySource for Archived {
 
     fn versions(&self, key: &[u8], _before: Option<i64>, limit: u64) -> Result<History, String> {
         let found = self.items(key, None)?.into_iter().next();
-        let version = |revision, item| KeyVersion { revision, item, time_ms: None };
+        let version = |revision, item: Option<Item>| KeyVersion {
+            revision,
+            author: item.is_none().then_some(Author::LeaseExpiry),
+            item,
+            time_ms: None,
+        };
         let created = found.map(|item| version(item.mod_revision, Some(item)));
         let deletion = version(4, None);
         let versions = created.into_iter().chain([deletion]).take(limit as usize).collect();
@@ -336,7 +341,11 @@ async fn archive_is_read_offline_at_each_point_in_time() {
     assert_eq!(captured.out(), "--- an archive, revision 5\n+++ an archive, revision 5\n");
     let (opened, captured) = run(&["history", "b", "--archive", "x"]).await;
     assert_eq!(opened, [(Some("x".to_owned()), None)]);
-    let expected = "REVISION  TIME  CHANGE   VALUE\n3         -     created  old\n4         -     deleted\n";
+    let expected = "\
+REVISION  TIME  BY              CHANGE   VALUE
+3         -     -               created  old
+4         -     (lease expiry)  deleted
+";
     assert_eq!(captured.out(), expected);
 }
 
@@ -365,7 +374,7 @@ async fn history_pages_up_to_limit() {
     assert_eq!(captured.run(&node, &["history", "k"]).await, Exit::Done, "{}", captured.err());
     let lines: Vec<_> = captured.out().lines().map(|line| line.split_whitespace().last().unwrap()).collect();
     assert_eq!(lines, ["VALUE", "deleted", "new", "old"]);
-    assert!(captured.out().contains("2020-01-02 03:04:05 UTC  deleted"), "{}", captured.out());
+    assert!(captured.out().contains("2020-01-02 03:04:05 UTC  -   deleted"), "{}", captured.out());
     assert!(captured.err().starts_with("earlier versions have been compacted"), "{}", captured.err());
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["history", "never"]).await, Exit::NotFound);

@@ -12,6 +12,7 @@ use futures_util::FutureExt as _;
 use kvorum_archive::Target;
 use serde_json::json;
 
+use super::authors::Authors;
 use super::render::Printer;
 use super::shell_hint::ReusableOptions;
 use super::state::State;
@@ -31,9 +32,9 @@ pub(crate) const HELP: &str = help!(
   kvorum undo config/ --since 1204 --exact           also delete keys created since
   kvorum undo config/ --since '3d ago' --archive s3://backups/kvorum
 
-Previews the changes and asks for confirmation. Deleted keys are restored, and overwritten keys get
-their old values, regardless of who changed them. Keys created since are skipped unless you add
---exact. With --until, every key written after that point is skipped too.
+Previews the changes, names who made them, and asks for confirmation. Deleted keys are restored, and
+overwritten keys get their old values, regardless of who changed them. Keys created since are skipped
+unless you add --exact. With --until, every key written after that point is skipped too.
 
 REV is a revision, as a plain number. TIME is '2026-12-12 14:03' (UTC, or with an offset such as
 +01:00) or '10m ago'. The cluster keeps 24 hours of history by default.
@@ -163,6 +164,17 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let mut draft = draft.transpose()?;
     let (printer, skipped) = preview(&spec, saved.as_mut(), draft.as_mut(), io).await?;
     let count = printer.count();
+    let mut authors = Authors::default();
+    // An archive's revisions may be those of another cluster.
+    if count > 0 && spec.past.is_live() {
+        let until = spec.until.as_ref().unwrap_or(&spec.now).revision();
+        match Authors::read(&spec.client, &spec.prefix, spec.past.revision(), until).await {
+            Ok(read) => authors = read,
+            // They only inform the decision, and must not stand in the way of a repair.
+            Err(error) => io.notice(&format!("warning: cannot read who made these changes: {error}")),
+        }
+    }
+    authors.text().filter(|_| !io.is_json()).map_or(Ok(()), |text| io.line(&text))?;
     let (_, cluster) = args.client.connection.cluster_option(&spec.client);
     let mut writer = Writer::new(&spec);
     match draft {
@@ -192,7 +204,7 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
         }
         Some(_) | None => {}
     }
-    printer.end(io, json_summary(&writer, &skipped, args.dry_run))?;
+    printer.end(io, json_summary(&writer, &skipped, args.dry_run).with("authors", authors.json()))?;
     if !io.is_json() && count > 0 {
         io.line(&text_summary(&writer))?;
         io.out.flush()?;

@@ -1,7 +1,7 @@
 //! Selects which differences `undo` reverts and which it skips.
 //!
-//! The store does not record who wrote a key, so revisions decide. A key created after the target point in
-//! time is assumed to be intentional, even if it replaces a deleted one. If the mistake has a known end, so
+//! One user may make both the mistake and later intended changes, so revisions decide. A key created after the
+//! target point in time is assumed to be intentional, even if it replaces a deleted one. If the mistake has a known end, so
 //! is every key written after that end.
 //!
 //! A leased key represents a running program, not data: it may be a position in a lock's queue. Restoring a

@@ -8,7 +8,7 @@ use kvorum_client::{History, HistoryOptions, KeyVersion};
 
 use super::render::render_value;
 use super::state::storage_failure;
-use super::{ArchiveArgs, StoredState};
+use super::{ArchiveArgs, StoredState, authors};
 use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, escape, item_json, key_json, or_dash};
@@ -27,7 +27,7 @@ pub(crate) const HELP: &str = help!(
 Deletions are listed as versions too. The cluster keeps 24 hours of history by default; older
 versions are in an archive or in backups. Each state in an archive has the history that the cluster
 had at that time: use --at to select an earlier state. Times, where recorded, show when the
-responding node or the archive received the revision."
+responding node or the archive received the revision. BY is the user, if authentication was enabled."
 );
 
 /// Arguments of `history`.
@@ -77,15 +77,21 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
         let name = escape(&key);
         let message =
             format!("no history for key \"{name}\": it never existed, or its history has been compacted");
-        return Err(Failure::new(Exit::NotFound, "not_found", message)
-            .hint("an archive or a backup may have older history: see --archive and --at"));
+        let hint = if key.ends_with(b"/") {
+            "`kvorum diff --prefix` shows the changes under a prefix"
+        } else if args.stored.is_some() {
+            "a restore or a recovery starts a new history; for the one before it, pass an earlier time as --at"
+        } else {
+            "an archive or a backup may have older history: see --archive and --at"
+        };
+        return Err(Failure::new(Exit::NotFound, "not_found", message).hint(hint));
     }
     if io.is_json() {
         return io.json(&json(&key, &history));
     }
     let older = history.versions.iter().skip(1).map(value).chain([Bytes::new()]).collect::<Vec<_>>();
     let rows = history.versions.iter().zip(&older).map(|(version, older)| row(version, older));
-    io.rows(&["REVISION", "TIME", "CHANGE", "VALUE"], rows)?;
+    io.rows(&["REVISION", "TIME", "BY", "CHANGE", "VALUE"], rows)?;
     let first = history.versions.pop();
     let is_truncated = first.and_then(|first| first.item).is_some_and(|item| item.version > 1);
     let notice = if history.more {
@@ -139,16 +145,17 @@ fn row(version: &KeyVersion, older: &Bytes) -> Vec<String> {
     vec![
         version.revision.to_string(),
         or_dash(version.time_ms.map(format_time)),
+        or_dash(version.author.as_ref().map(authors::name)),
         change,
         rendered.unwrap_or_default(),
     ]
 }
 
 fn json(key: &Bytes, history: &History) -> Object {
-    let versions = history.versions.iter().map(|KeyVersion { revision, item, time_ms }| {
+    let versions = history.versions.iter().map(|KeyVersion { revision, item, time_ms, author }| {
         let kind = if item.is_some() { "put" } else { "delete" };
         let item = item.as_ref().map(item_json).unwrap_or_default().without(&["key", "mod_revision"]);
-        item.with("type", kind).with("revision", revision).with("time_ms", time_ms)
+        item.with("type", kind).with("revision", revision).with("time_ms", time_ms).with("author", author)
     });
     key_json(key)
         .with("revision", history.revision)

@@ -284,13 +284,14 @@ fn look_up<T>(
 ) -> Result<T, ReadError> {
     scan_budget.count(item.key.len())?;
     let record = if request.keys_only {
-        LazyRecord::from(item.record.clone())
+        LazyRecord::loaded(item.record.clone(), bytes::Bytes::new())
     } else {
         let stored = history::stored_at(view, &item.key, request.at.unwrap_or(view.head.revision))?;
         LazyRecord::decode(&stored.ok_or_else(vanished)?)?
     };
     Ok(visit(&ScanItem {
         key: &item.key,
+        author: &[],
         header: item.record.clone(),
         value: record.value(),
         entries: view,

@@ -178,6 +178,7 @@ impl Model {
         let version = |(revision, record): (&i64, &Option<Record>)| KeyVersion {
             revision: *revision,
             record: record.clone(),
+            author: None,
         };
         since.chain(first).map(version).collect()
     }

@@ -211,7 +211,7 @@ fn verification_detects_forged_record() {
     assert_eq!(store.verify_hash_chain().unwrap(), 3);
     let mut forged = Vec::new();
     let record = store.get(b"k", None).unwrap().record.unwrap();
-    Record { value: "4".into(), ..record }.encode_to(1, &mut forged);
+    Record { value: "4".into(), ..record }.encode_to(1, &[], &mut forged);
     let mut batch = Batch::new();
     batch.put(store.shared.family(CURRENT), b"k", &forged);
     store.shared.db.write(batch).unwrap();

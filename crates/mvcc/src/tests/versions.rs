@@ -145,3 +145,59 @@ fn recent_changes_check_same_permissions_for_any_prefix() {
         assert_eq!(checked.into_inner(), ["other", "hidden/a"]);
     }
 }
+
+#[test]
+fn author_covers_its_whole_revision() {
+    let (_dir, store) = fresh();
+    let mut session = store.begin();
+    session.set_author(Some(Author::User("bob")));
+    let put = |session: &mut WriteSession<'_>, key: &'static str| session.put(key.into(), "v".into(), 0);
+    session.at_one_revision(|session| put(session, "hidden").and_then(|_| put(session, "k"))).unwrap();
+    session.set_author(None);
+    put(&mut session, "k").unwrap();
+    session.set_author(Some(Author::LeaseExpiry));
+    session.delete("k".into()).unwrap();
+    session.commit().unwrap();
+
+    let expected = [Some(Author::LeaseExpiry), None, Some(Author::User("bob".to_owned()))];
+    let authors = |key| pages(&store, query(key, 1)).into_iter().map(|it| it.author).collect::<Vec<_>>();
+    assert_eq!(authors(b"k"), expected);
+    let changes = ChangesQuery {
+        prefix: Bytes::new(),
+        after: 0,
+        before: None,
+        deletions: false,
+        limit: 9,
+        max_keys: 9,
+        max_bytes: 99,
+    };
+    let listed = changes.read(&store, |key| key != "hidden", &ScanBudget::unlimited()).unwrap().items;
+    assert_eq!(listed.into_iter().map(|it| it.author).collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn author_stays_with_a_version_whose_revision_is_compacted() {
+    let (dir, mut store) = fresh();
+    let keys = ["deleted/1", "deleted/2", "large", "small"];
+    let mut session = store.begin();
+    session.set_author(Some(Author::User("bob")));
+    for key in keys {
+        session.put(key.into(), vec![0; if key == "large" { 5_000 } else { 5 }].into(), 0).unwrap();
+    }
+    session.bump_revision(100).unwrap();
+    session.commit().unwrap();
+    // The replaced record comes from the record cache at first, and from the database after a restart.
+    put(&store, "small", "v");
+    drop(store);
+    store = open(dir.path());
+    put(&store, "large", "v");
+    let mut session = store.begin();
+    let deleted = kvorum_core::keyspace::KeyRange::prefix("deleted/");
+    session.at_one_revision(|session| session.delete_range(&deleted)).unwrap();
+    session.commit().unwrap();
+    for key in keys {
+        let authors: Vec<_> =
+            pages(&store, query(key.as_bytes(), 9)).into_iter().map(|it| it.author).collect();
+        assert_eq!(authors, [None, Some(Author::User("bob".to_owned()))], "{key}");
+    }
+}

@@ -121,7 +121,7 @@ impl WriteSession<'_> {
                 chunk.next = Some(key);
                 return Ok(ControlFlow::Break(()));
             }
-            chunk.records.push((key, LazyRecord::new(found.header.clone(), found.value)));
+            chunk.records.push((key, LazyRecord::new(found.header.clone(), found.value, found.author)));
             Ok(ControlFlow::Continue(()))
         });
         walked.map_err(ReadError::into_storage_error)?;

@@ -3,6 +3,7 @@
 use super::*;
 use crate::auth::{AuthChange, Permission, PermissionType, Principal};
 use crate::keyspace::KeyRange;
+use crate::mvcc::{ScanBudget, VersionsQuery};
 
 fn text(text: &str) -> String {
     text.to_owned()
@@ -135,4 +136,36 @@ fn login_is_rejected_if_user_changed() {
     run(&change(AuthChange::Disable));
     assert_eq!(run(&login("bob", AUTH_REVISION + 2)), rejected(AuthError::NotEnabled));
     assert_eq!(auth.logins, [Login { token: "t".into(), name: text("bob"), at: AUTH_REVISION, time_ms: 5 }]);
+}
+
+#[test]
+fn each_revision_of_a_batch_records_its_own_author() {
+    let machine = with_auth();
+    let attach = |lease| Write::Put { key: "b".into(), value: "v".into(), lease };
+    let commands = [
+        (Write::LeaseGrant { id: 1, ttl: 5 }, by("bob")),
+        (Write::LeaseGrant { id: 2, ttl: 5 }, by("bob")),
+        (attach(1), by("bob")),
+        (Write::LeaseRevoke { id: 1 }, by("root")),
+        (attach(2), Principal::Operator),
+        (Write::LeaseTick { term: TERM, clock: 1 << 40, expired: vec![2] }, Principal::Anonymous),
+        (Write::Access(AuthChange::Disable), by("root")),
+        (attach(0), Principal::Anonymous),
+    ];
+    machine.batch(&commands.map(|(write, principal)| Command::new(write).with_principal(principal).encode()));
+    let query =
+        VersionsQuery { key: "b".into(), before: None, limit: 9, max_bytes: 999, without_values: true };
+    let versions = machine.store().versions(&query, &ScanBudget::unlimited()).unwrap().items;
+    let authors: Vec<_> = versions.into_iter().rev().map(|it| it.author).collect();
+    let known =
+        [Author::User(text("bob")), Author::User(text("root")), Author::Operator, Author::LeaseExpiry]
+            .map(Some);
+    assert_eq!(authors, [&known[..], &[None]].concat());
+}
+
+#[test]
+fn long_name_of_an_author_is_truncated() {
+    let name = "é".repeat(200);
+    let command = Command::new(Write::Access(AuthChange::Disable)).with_principal(by(&name));
+    assert_eq!(super::super::author(&command), Some(Author::User(&name[..254])));
 }
