@@ -27,6 +27,7 @@ use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 
 use crate::auth::{Principal, Request, RequiredPermission};
+use crate::command::{Command, Write as WriteKind};
 use crate::error::StorageError;
 use crate::keyspace::KeyRange;
 
@@ -268,7 +269,19 @@ impl LineBuffer {
         if entry.is_open {
             write_field(text, ",\"is_open\":", &true);
         }
+        if let Some(change) = &entry.change {
+            write_field(text, ",\"change\":", change);
+        }
         write_field(text, ",\"outcome\":", outcome);
+        if let Some(error) = entry.error {
+            write_field(text, ",\"error\":", error);
+        }
+        if let Some(revision) = &entry.revision {
+            write_field(text, ",\"revision\":", revision);
+        }
+        if let Some(traceparent) = &entry.traceparent {
+            write_field(text, ",\"traceparent\":", traceparent);
+        }
         write_field(text, ",\"duration_us\":", &u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
 
@@ -305,6 +318,26 @@ pub(crate) struct LogEntry {
     pub(crate) has_more_keys: bool,
     /// Whether the line records a request on a stream that is still open, rather than its end.
     pub(crate) is_open: bool,
+    /// The requested change to users or roles, without secrets.
+    pub(crate) change: Option<String>,
+    /// The stable code of the request's error, if it is known to have failed.
+    pub(crate) error: Option<&'static str>,
+    /// The store's revision after the request's last write.
+    pub(crate) revision: Option<i64>,
+    /// The client's `traceparent` header, if it is well formed.
+    pub(crate) traceparent: Option<String>,
+}
+
+/// Returns the version, trace ID, parent ID and flags of a `traceparent` header (W3C Trace Context, section 3.2), or
+/// `None` if it is malformed. Later versions may append fields.
+pub(crate) fn parse_traceparent(header: &[u8]) -> Option<&str> {
+    const FORM: &[u8] = b"xx-xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx-xxxxxxxxxxxxxxxx-xx";
+    let (known, rest) = header.split_at_checked(FORM.len())?;
+    let fits = |(byte, form): (&u8, &u8)| {
+        if *form == b'x' { matches!(byte, b'0'..=b'9' | b'a'..=b'f') } else { byte == form }
+    };
+    let is_valid = known.iter().zip(FORM).all(fits) && matches!(rest, [] | [b'-', ..]);
+    str::from_utf8(known).ok().filter(|_| is_valid)
 }
 
 /// Truncates `text` to at most `MAX_TEXT_BYTES`, at a character boundary.
@@ -390,6 +423,9 @@ impl LogEntry {
     /// Records the principal and the keys of `request`.
     pub(crate) fn record_request(&mut self, principal: Option<&Principal>, request: Request<'_>) {
         self.record_principal(principal);
+        if let Request::Write(Command { write: WriteKind::Access(change), .. }) = request {
+            self.change = Some(format!("{change:?}").chars().take(4 * MAX_TEXT_BYTES).collect());
+        }
         let mut record = |required: RequiredPermission<'_>| {
             let Some(access) = KeyAccess::from_permission(&required) else { return Ok(()) };
             if self.accesses.contains(&access) {

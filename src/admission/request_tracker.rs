@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 
-use super::access_log::{AccessLog, LogEntry, truncate};
+use super::access_log::{AccessLog, LogEntry, parse_traceparent, truncate};
 use super::overload::OverloadReporter;
 pub(crate) use super::slow_log::{SlowRequestTimer, SlowRequests};
 use super::user_limits::{UserLimits, UserPermit};
@@ -25,6 +25,9 @@ use crate::metrics::MetricSet;
 
 /// The outcome of a request whose client disconnected before it completed.
 const CANCELED: &str = "canceled";
+
+/// The header, or gRPC metadata, that ties a request to its client's trace.
+pub const TRACEPARENT: &str = "traceparent";
 
 /// Settings for per-user limits and the access log.
 #[derive(Debug, Clone, Default)]
@@ -90,12 +93,14 @@ impl RequestTracker {
         Ok((inner.user_limits.is_some() || inner.is_logging()).then(|| Self(Arc::new(inner))))
     }
 
-    /// Starts tracking a request. `name` returns its RPC name, or its HTTP method and path.
+    /// Starts tracking a request. `name` returns its RPC name, or its HTTP method and path. `traceparent` is the
+    /// value of its [`TRACEPARENT`] header.
     pub fn begin(
         &self,
         source: RequestSource,
         name: impl FnOnce() -> Cow<'static, str>,
         from: Option<SocketAddr>,
+        traceparent: Option<&[u8]>,
     ) -> Arc<TrackedRequest> {
         let tracker = Arc::clone(&self.0);
         // Log timestamps need the wall clock. No decision depends on it.
@@ -104,7 +109,9 @@ impl RequestTracker {
         let name = if tracker.is_logging() { name() } else { Cow::default() };
         let name =
             if truncate(&name).len() < name.len() { Cow::Owned(truncate(&name).to_owned()) } else { name };
-        let line = LogEntry { time, from, front: source.name, call: name, ..LogEntry::default() };
+        let traceparent = traceparent.and_then(parse_traceparent).map(str::to_owned);
+        let line =
+            LogEntry { time, from, traceparent, front: source.name, call: name, ..LogEntry::default() };
         let state = State {
             line,
             permit: None,
@@ -243,6 +250,16 @@ impl TrackedRequest {
     pub fn mark_streaming(&self) {
         self.mark_blocked();
         self.state.lock().stream_pending = true;
+    }
+
+    /// Records the store's revision after a write.
+    pub fn record_revision(&self, revision: i64) {
+        self.state.lock().line.revision = Some(revision);
+    }
+
+    /// Records the stable code of the error with which the request failed.
+    pub fn record_error(&self, code: &'static str) {
+        self.state.lock().line.error = Some(code);
     }
 
     /// Records the user name of a login attempt.

@@ -298,7 +298,8 @@ impl EtcdApi {
         let api = self.clone();
         Arc::new(move |client, mut request| {
             let auth_state = request.extensions_mut().remove().flatten();
-            request.extensions_mut().insert(RequestContext::new(client, None, auth_state));
+            let request_context = RequestContext::new(client, None, auth_state, request.headers());
+            request.extensions_mut().insert(request_context);
             let api = api.clone();
             Box::pin(async move {
                 let Ok(response) = api.json(request).await;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use actix_web::dev::Payload;
 use actix_web::guard::{self, Guard};
 use actix_web::http::Method;
+use actix_web::http::header::HeaderValue;
 use actix_web::web::{self, ServiceConfig};
 use actix_web::{HttpRequest, HttpResponse, ResponseError as _, Route};
 use futures_util::FutureExt as _;
@@ -23,7 +24,7 @@ use super::v1::{
     watch,
 };
 use super::{api, console, management, openapi, status};
-use crate::admission::request_tracker::{RequestSource, RequestTracker, TrackedRequest};
+use crate::admission::request_tracker::{RequestSource, RequestTracker, TRACEPARENT, TrackedRequest};
 
 /// Metric label for methods and paths that are not in the table.
 const OTHER: &str = "other";
@@ -198,9 +199,14 @@ impl RouteTable {
             let timer = route_metrics.begin(CLIENT_CLOSED);
             // Omit the query: the path holds at most a key, but the query may hold much more.
             let name = || [request.method().as_str(), " ", request.path()].concat().into();
-            let record = tracker.as_ref().map(|tracker| tracker.begin(API, name, request.peer_addr()));
+            let traceparent = || request.headers().get(TRACEPARENT).map(HeaderValue::as_bytes);
+            let record =
+                tracker.as_ref().map(|tracker| tracker.begin(API, name, request.peer_addr(), traceparent()));
             let renewal = stamps::Renewal::for_request(&request);
             handler(request, payload.into_inner(), record.clone()).map(move |result| {
+                if let (Some(record), Err(error)) = (&record, &result) {
+                    record.record_error(error.code());
+                }
                 let mut response = result.unwrap_or_else(|error| error.error_response());
                 if let Some(renewal) = renewal {
                     renewal.add_to(&mut response);

@@ -157,6 +157,13 @@ async fn user_limits_and_access_log_cover_every_api() {
     assert_eq!(http.call("GET", addr, "/v1/kv/b", &[("authorization", &basic)], "").await.status, 404);
     assert_eq!(http.call("GET", addr, "/v1/kv/a", &as_bob, "").await.status, 403);
     burst_until_throttled(&cluster, &token).await;
+    let trace = "00-0123456789abcdef0123456789abcdef-0123456789abcdef-01";
+    let traced = [as_bob[0], ("traceparent", trace)];
+    let deleted = http.call("DELETE", addr, "/v1/kv/b1", &traced, "").await.ok().json()["revision"].as_i64();
+    http.call("POST", addr, "/v3/kv/deleterange", &traced, json!({ "key": base64("b2") }).to_string())
+        .await
+        .ok();
+    http.call("DELETE", addr, "/v1/kv/a", &traced, "").await.error(403, "permission_denied");
     assert_eq!(http.call("GET", addr, "/nowhere", &[], "").await.status, 404);
 
     let seen = eventually("all lines are written", async || {
@@ -166,6 +173,12 @@ async fn user_limits_and_access_log_cover_every_api() {
         if text.contains("/nowhere") { Ok(lines) } else { Err(text) }
     })
     .await;
+    let traced = seen.iter().filter(|line| line["traceparent"] == trace);
+    let traced: Vec<_> = traced.map(|line| (line["revision"].as_i64(), line["error"].as_str())).collect();
+    assert_eq!(
+        traced,
+        [(deleted, None), (deleted.map(|it| it + 1), None), (None, Some("permission_denied"))]
+    );
     let logged: BTreeSet<_> = seen
         .iter()
         .map(|line| {

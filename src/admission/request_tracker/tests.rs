@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::auth::{AuthChange, Permission, PermissionType};
 use crate::command::{Command, DeleteOp, Op, PutOp, Txn, Write};
 use crate::keyspace::KeyRange;
 
@@ -21,7 +22,7 @@ fn open(options: &TrackerOptions<'_>) -> RequestTracker {
 }
 
 fn begin(tracker: &RequestTracker, source: RequestSource) -> Arc<TrackedRequest> {
-    tracker.begin(source, || "/etcdserverpb.KV/Put".into(), "10.0.0.7:50000".parse().ok())
+    tracker.begin(source, || "/etcdserverpb.KV/Put".into(), "10.0.0.7:50000".parse().ok(), None)
 }
 
 struct Log {
@@ -63,6 +64,22 @@ fn tracker_is_disabled_without_limits_or_log() {
             .unwrap()
             .is_none()
     );
+}
+
+#[test]
+fn access_log_names_the_granted_keys_and_only_a_valid_traceparent() {
+    let log = Log::new();
+    let grant = Permission { keys: KeyRange::prefix("invoices/"), permission: PermissionType::ReadWrite };
+    let command = Command::new(Write::Access(AuthChange::GrantKeys { role: "billing".to_owned(), grant }));
+    let valid = "00-0123456789abcdef0123456789abcdef-0123456789abcdef-01";
+    for header in [valid, &format!("{valid}-later"), &format!("{valid}0"), &valid.replace('f', "g"), "00"] {
+        let tracked = log.tracker.begin(GRPC, Cow::default, None, Some(header.as_bytes()));
+        tracked.record(Some(&user("root")), Request::Write(&command)).unwrap();
+    }
+    let lines = log.lines();
+    assert_eq!(lines[0]["change"], r#"grant readwrite permission on prefix "invoices/" to role "billing""#);
+    let logged: Vec<_> = lines.iter().map(|line| line["traceparent"].as_str()).collect();
+    assert_eq!(logged, [Some(valid), Some(valid), None, None, None]);
 }
 
 #[test]

@@ -237,8 +237,9 @@ impl Interceptor {
     fn track(&self, name: &'static str, is_streaming: bool, request_context: &mut RequestContext) {
         if let (Some(tracker), None) = (&self.admission().tracker, &request_context.tracked) {
             let source = RequestSource { name: if self.is_gateway { "json" } else { "grpc" }, is_streaming };
+            let traceparent = request_context.traceparent.as_ref().map(AsRef::as_ref);
             request_context.tracked =
-                Some(tracker.begin(source, || name.into(), request_context.client.addr));
+                Some(tracker.begin(source, || name.into(), request_context.client.addr, traceparent));
         }
     }
 
@@ -625,8 +626,12 @@ mod tests {
         let interceptor = interceptor(true);
         let path = "/etcdserverpb.KV/Put";
         let admit = |name, is_streaming| {
-            let request_context =
-                &mut RequestContext::new(crate::admission::client_info::Client::default(), None, None);
+            let request_context = &mut RequestContext::new(
+                crate::admission::client_info::Client::default(),
+                None,
+                None,
+                &HeaderMap::new(),
+            );
             let mut call = interceptor.begin(name, is_streaming, request_context);
             interceptor
                 .admit(&mut call, is_streaming, request_context)

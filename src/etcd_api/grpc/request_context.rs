@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use hyper::Request;
-use hyper::header::HeaderValue;
+use hyper::header::{HeaderMap, HeaderValue};
 use hyper::http::Extensions;
 
 use super::connection::Connection;
@@ -14,10 +14,10 @@ use super::lock_waiters::WaitHandle;
 use super::request_body::AuthGate;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{AuthState, PreAuthPermit};
-use crate::admission::request_tracker::TrackedRequest;
+use crate::admission::request_tracker::{TRACEPARENT, TrackedRequest};
 use crate::memory_budget::ResponseReservation;
 
-/// Per-request state. The server sets the first three fields, and the interceptor the rest.
+/// Per-request state. The server sets the first four fields, and the interceptor the rest.
 #[derive(Clone)]
 pub(in crate::etcd_api) struct RequestContext {
     pub(in crate::etcd_api) client: Client,
@@ -25,6 +25,8 @@ pub(in crate::etcd_api) struct RequestContext {
     pub(in crate::etcd_api) connection: Option<Connection>,
     /// The authentication state according to the headers, or `None` if they were not checked.
     pub(in crate::etcd_api) auth_state: Option<AuthState>,
+    /// The header that ties the request to its client's trace.
+    pub(in crate::etcd_api) traceparent: Option<HeaderValue>,
     /// Tracks the request if per-user limits or the access log are enabled.
     pub(in crate::etcd_api) tracked: Option<Arc<TrackedRequest>>,
     /// `None` unless the request may block on other clients.
@@ -39,11 +41,13 @@ impl RequestContext {
         client: Client,
         connection: Option<Connection>,
         auth_state: Option<AuthState>,
+        headers: &HeaderMap,
     ) -> Self {
         Self {
             client,
             connection,
             auth_state,
+            traceparent: headers.get(TRACEPARENT).cloned(),
             tracked: None,
             waiting: None,
             header_bytes: ResponseReservation::default(),

@@ -335,7 +335,8 @@ async fn serve_connection(
         let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
         let header = |name: &str| headers.get(name).map(HeaderValue::as_bytes);
         let auth_state = conn_state.receive(&client, header, sizes, is_exclusive);
-        let request_context = RequestContext::new(client.clone(), Some(shared.clone()), auth_state.clone());
+        let request_context =
+            RequestContext::new(client.clone(), Some(shared.clone()), auth_state.clone(), headers);
         let (preauth_permit, mut open) = (request_context.preauth_permit().cloned(), conn_state.open());
         request.extensions_mut().insert(request_context);
         let mut future = if auth_state.is_none() {

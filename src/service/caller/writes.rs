@@ -104,7 +104,7 @@ impl Caller {
         let admitted = self.admit_write(&command, &principal);
         let _permit = admitted.inspect_err(|error| self.service.stats.record_rejected_write(error))?;
         self.service.stats.prefix_sampler.record(Request::Write(&command));
-        match self.service.write(&command, self.deadline()).await {
+        let result = match self.service.write(&command, self.deadline()).await {
             // This node had not yet applied the entry that enabled authentication.
             Err(Error::Access(AuthError::Anonymous))
                 if principal == Principal::Anonymous && self.has_credentials() =>
@@ -114,7 +114,11 @@ impl Caller {
                 self.service.write(&command.clone().with_principal(principal), self.deadline()).await
             }
             result => result,
+        };
+        if let (Some(tracked), Ok(outcome)) = (&self.tracked, &result) {
+            tracked.record_revision(outcome.revision);
         }
+        result
     }
 
     /// Acquires a permit for a write, unless the write would miss its deadline. While the `NOSPACE` alarm is

@@ -146,9 +146,11 @@ impl fmt::Debug for AuthChange {
             Self::AddRole { name } => write!(f, "add role {name:?}"),
             Self::DeleteRole { name } => write!(f, "delete role {name:?}"),
             Self::GrantKeys { role, grant } => {
-                write!(f, "grant {:?} permission to role {role:?}", grant.permission)
+                write!(f, "grant {} permission on {} to role {role:?}", grant.permission.name(), grant.keys)
             }
-            Self::RevokeKeys { role, .. } => write!(f, "revoke a permission from role {role:?}"),
+            Self::RevokeKeys { role, keys } => {
+                write!(f, "revoke the permission on {keys} from role {role:?}")
+            }
         }
     }
 }

@@ -38,6 +38,15 @@ pub enum PermissionType {
 }
 
 impl PermissionType {
+    /// Returns its name in etcdctl and the CLI.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::ReadWrite => "readwrite",
+        }
+    }
+
     /// Returns whether it allows reads.
     pub fn allows_read(self) -> bool {
         self != Self::Write

@@ -3,6 +3,8 @@
 //! These are plain data, so the API servers, consensus and the storage engine can share them without
 //! depending on each other.
 
+use std::fmt;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -101,6 +103,33 @@ pub enum KeyRange {
         #[serde(with = "json_bytes")]
         end: Bytes,
     },
+}
+
+impl fmt::Display for KeyRange {
+    /// Describes the range for a message, such as `prefix "config/"`. Long keys are truncated.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const MAX_BYTES: usize = 128;
+        let quoted = |key: &[u8]| {
+            let (shown, more) =
+                key.get(..MAX_BYTES).filter(|_| key.len() > MAX_BYTES).map_or((key, ""), |head| (head, "…"));
+            match str::from_utf8(shown) {
+                Ok(text) => format!("{text:?}{more}"),
+                Err(_) => format!("\"{}\"{more}", shown.escape_ascii()),
+            }
+        };
+        match self {
+            Self::One(key) => write!(f, "key {}", quoted(key)),
+            // No key is empty, so etcd writes the first one as a zero byte.
+            Self::From(start) if matches!(**start, [] | [0]) => f.write_str("all keys"),
+            Self::From(start) => write!(f, "the keys from {}", quoted(start)),
+            Self::Between { start, .. } if *self == Self::prefix(start.clone()) => {
+                write!(f, "prefix {}", quoted(start))
+            }
+            Self::Between { start, end } => {
+                write!(f, "the keys from {} to before {}", quoted(start), quoted(end))
+            }
+        }
+    }
 }
 
 impl KeyRange {
@@ -380,6 +409,20 @@ mod tests {
                     && range.end().is_none_or(|end| key.as_slice() < end.as_ref());
                 prop_assert_eq!(range.contains(&key), within);
             }
+        }
+    }
+
+    #[test]
+    fn key_range_is_described_on_one_short_line() {
+        for (keys, text) in [
+            (KeyRange::One("ä\n".into()), r#"key "ä\n""#.to_owned()),
+            (KeyRange::prefix("a/"), r#"prefix "a/""#.to_owned()),
+            (KeyRange::From(b"\0".as_slice().into()), "all keys".to_owned()),
+            (KeyRange::From(b"\xff".as_slice().into()), r#"the keys from "\xff""#.to_owned()),
+            (KeyRange::from_etcd("a".into(), "c".into()), r#"the keys from "a" to before "c""#.to_owned()),
+            (KeyRange::One("k".repeat(999).into()), format!("key \"{}\"…", "k".repeat(128))),
+        ] {
+            assert_eq!(keys.to_string(), text);
         }
     }
 }
