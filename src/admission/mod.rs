@@ -9,7 +9,8 @@
 //!    access log.
 //! 4. The `controller` grants a `semaphore` permit and a share of the memory budget, or sheds the request
 //!    with an `overload` error that names the limit.
-//! 5. `slow_client` disconnects a client that stops reading responses.
+//! 5. `slow_log` reports a slow request, with the time of its `stages`.
+//! 6. `slow_client` disconnects a client that stops reading responses.
 //!
 //! Each API server accepts connections, times out headers, reads bodies and encodes rejections itself.
 
@@ -18,7 +19,6 @@ mod concurrency;
 mod fair_queue;
 mod preauth_pool;
 mod rate_limit;
-mod slow_log;
 #[cfg(not(feature = "simulation"))]
 pub mod sockets;
 mod user_limits;
@@ -33,3 +33,5 @@ pub mod request_tracker;
 pub(crate) mod scan_limiter;
 pub mod semaphore;
 pub mod slow_client;
+pub mod slow_log;
+pub mod stages;

@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 
 use super::access_log::{AccessLog, LogEntry, parse_traceparent, truncate};
 use super::overload::OverloadReporter;
-pub(crate) use super::slow_log::{SlowRequestTimer, SlowRequests};
 use super::user_limits::{UserLimits, UserPermit};
 use crate::auth::{Principal, Request};
 use crate::error::{Error, StorageError};

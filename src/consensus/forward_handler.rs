@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::{Consensus, timeout_error};
 use crate::LogId;
+use crate::admission::stages::CommitTimes;
 use crate::command::{OpOutcome, Outcome, OutcomeResult, Proposal, Rejection, TxnOutcome};
 use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::inbound::Sender;
@@ -22,17 +23,18 @@ impl Consensus {
     pub async fn handle_forwarded(&self, sender: Sender, request: ForwardRequest) -> ForwardResponse {
         match request {
             ForwardRequest::Write(proposals) => {
+                let mut times = CommitTimes::default();
                 let results = if let Some(reason) = self.node.health.quarantine_reason() {
                     // The outcomes would be computed from this node's untrusted data.
                     vec![Err(ForwardError::Unavailable(reason)); proposals.len()]
                 } else if self.is_non_member(sender) {
                     vec![Err(ForwardError::NotMember); proposals.len()]
                 } else {
-                    self.propose_forwarded(proposals).await
+                    self.propose_forwarded(proposals, &mut times).await
                 };
                 // Read it after all outcomes are in, so that it covers all of these writes.
                 let applied_index = self.node.store.applied_index().load(Ordering::Acquire);
-                ForwardResponse::Write { results, applied_index }
+                ForwardResponse::Write { results, applied_index, times }
             }
             ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.read_index_for(sender).await),
             ForwardRequest::Committed => {
@@ -65,7 +67,12 @@ impl Consensus {
             && sender.node.is_some_and(|node| view.membership.get_node(&node).is_none())
     }
 
-    async fn propose_forwarded(&self, proposals: Vec<Proposal>) -> Vec<Result<Outcome, ForwardError>> {
+    /// Proposes `proposals`, and sets `times` to those of the last that was applied.
+    async fn propose_forwarded(
+        &self,
+        proposals: Vec<Proposal>,
+        times: &mut CommitTimes,
+    ) -> Vec<Result<Outcome, ForwardError>> {
         let count = proposals.len();
         // A node of a newer release may forward a command that this one cannot apply.
         if let Some(error) = proposals.iter().find_map(|proposal| proposal.decode().err()) {
@@ -85,9 +92,10 @@ impl Consensus {
         let mut remaining = MAX_FORWARDED_RESPONSE_BYTES;
         for pending in pending {
             let result = match pending {
-                Ok(pending) => tokio::time::timeout_at(deadline.at, pending.result())
-                    .await
-                    .unwrap_or_else(|_| Err(timeout_error(deadline))),
+                Ok(pending) => match tokio::time::timeout_at(deadline.at, pending.result()).await {
+                    Ok((result, own)) => result.inspect(|_| *times = own),
+                    Err(_) => Err(timeout_error(deadline)),
+                },
                 Err(stopping) => Err(stopping),
             };
             results.push(result.map(|outcome| limit_size(outcome, &mut remaining)));

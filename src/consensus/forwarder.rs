@@ -7,18 +7,20 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
 use super::raft_status::RaftStatus;
 use super::write_queue::{BatchLimits, ProposalResult, Responders, WriteQueue};
 use crate::NodeId;
+use crate::admission::stages::CommitTimes;
 use crate::command::Proposal;
 use crate::memory_budget::MemoryBudget;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::transport::{PeerError, Purpose};
+use crate::store::log::timeline::Timeline;
 use crate::tasks::{Handle, spawn};
 
 /// Limits a request to what the leader should read and propose at once.
@@ -27,18 +29,26 @@ const BATCH_LIMITS: BatchLimits = BatchLimits { eager_writes: 512, writes: 512, 
 /// How long a deposed leader still has to send its outstanding responses.
 const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(500);
 
+/// The progress of this node's own copy of the log.
+#[derive(Clone)]
+pub(super) struct LocalProgress {
+    /// The applied index.
+    pub(super) applied: watch::Receiver<u64>,
+    pub(super) timeline: Arc<Timeline>,
+}
+
 /// Starts the queue that forwards this node's writes to the leader.
 pub(super) fn start(
     transport: Transport,
     raft_status: watch::Receiver<RaftStatus>,
-    applied: watch::Receiver<u64>,
+    local: LocalProgress,
     runtime: &Handle,
     timeout: Duration,
     budget: Arc<MemoryBudget>,
 ) -> WriteQueue {
     WriteQueue::start(runtime, BATCH_LIMITS, move |proposals, waiters| {
         let (transport, budget) = (transport.clone(), Arc::clone(&budget));
-        send(proposals, waiters, raft_status.clone(), transport, applied.clone(), timeout, budget)
+        send(proposals, waiters, raft_status.clone(), transport, local.clone(), timeout, budget)
     })
 }
 
@@ -47,7 +57,7 @@ async fn send(
     waiters: Responders,
     raft_status: watch::Receiver<RaftStatus>,
     transport: Transport,
-    applied: watch::Receiver<u64>,
+    local: LocalProgress,
     timeout: Duration,
     budget: Arc<MemoryBudget>,
 ) {
@@ -69,35 +79,32 @@ async fn send(
     };
     match response {
         // Use a separate task, so that the next batch does not wait for this node to catch up.
-        Ok((results, index)) => {
+        Ok((results, index, times)) => {
             // Reserve memory now that this node holds the responses instead of the leader.
             let results = results.into_iter().map(|result| result.map(|it| it.reserve_in(&budget)));
-            drop(spawn(respond_once_applied((results.collect(), index), waiters, applied, timeout)));
+            drop(spawn(respond_once_applied((results.collect(), index, times), waiters, local, timeout)));
         }
         Err(error) => waiters.fail(&error),
     }
 }
 
-/// The leader's response: the results, and its applied index at that time.
-type LeaderResponse = (Vec<ProposalResult>, u64);
+/// The leader's response: the results, its applied index at that time, and how long the last entry took there.
+type LeaderResponse = (Vec<ProposalResult>, u64, CommitTimes);
 
 async fn respond_once_applied(
-    (results, index): LeaderResponse,
+    (results, index, on_leader): LeaderResponse,
     mut waiters: Responders,
-    mut applied: watch::Receiver<u64>,
+    LocalProgress { mut applied, timeline }: LocalProgress,
     timeout: Duration,
 ) {
+    let since = Instant::now();
     let reached = applied.wait_for(|applied| *applied >= index);
     let is_applied = results.iter().all(Result::is_err)
         || matches!(tokio::time::timeout(timeout, reached).await, Ok(Ok(_)));
+    let times = on_leader + timeline.commit_times(index, since, Instant::now());
     for result in results {
-        waiters.respond(
-            result.and_then(
-                |outcome| {
-                    if is_applied { Ok(outcome) } else { Err(apply_timeout_error(timeout)) }
-                },
-            ),
-        );
+        waiters
+            .respond(if is_applied { result } else { result.and(Err(apply_timeout_error(timeout))) }, times);
     }
 }
 
@@ -121,8 +128,8 @@ async fn exchange(
         .await
         .map_err(|error| to_forward_error(&error))?;
     match ForwardResponse::decode(response) {
-        Ok(ForwardResponse::Write { results, applied_index }) if results.len() == expected => {
-            Ok((results, applied_index))
+        Ok(ForwardResponse::Write { results, applied_index, times }) if results.len() == expected => {
+            Ok((results, applied_index, times))
         }
         Ok(_) => Err(ForwardError::Unknown(format!("node {leader} sent an unexpected response"))),
         Err(error) => Err(ForwardError::Unknown(format!("node {leader} sent a malformed response: {error}"))),

@@ -44,6 +44,7 @@ use self::readiness::{Readiness, ReadinessProbe};
 use self::write_queue::{ProposalResult, WriteQueue};
 use crate::NodeId;
 use crate::admission::controller::AdmissionController;
+use crate::admission::stages::{Stage, StageTimer};
 use crate::command::{Command, Outcome, Proposal, Write};
 use crate::context::NodeContext;
 use crate::deadline::Deadline;
@@ -85,15 +86,15 @@ impl Consensus {
     /// Starts the consensus tasks of `node`. Responses from the leader count against the memory budget of
     /// `admission`.
     pub(crate) fn start(node: &Arc<NodeContext>, admission: &AdmissionController) -> Arc<Self> {
-        let NodeContext { config, raft, store, data, transport, runtime, .. } = &**node;
+        let NodeContext { config, raft, log, store, data, transport, runtime, .. } = &**node;
         let counters = Arc::new(ConsensusCounters::default());
         let view = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
         let clock = IdempotencyClock::new(store.clone(), view.clone());
-        let proposer = proposer::start(raft.clone(), clock, runtime, node.request_timeout());
+        let proposer = proposer::start(raft.clone(), clock, log.timeline(), runtime, node.request_timeout());
         let forwarder = forwarder::start(
             transport.clone(),
             view.clone(),
-            store.watch_applied(),
+            forwarder::LocalProgress { applied: store.watch_applied(), timeline: log.timeline() },
             runtime,
             node.request_timeout(),
             Arc::clone(admission.memory()),
@@ -198,27 +199,26 @@ impl Consensus {
     }
 
     /// Commits and applies `proposal`, forwarding it if another node is the leader.
-    pub(crate) async fn commit(&self, proposal: &Proposal, deadline: Deadline) -> Result<Outcome, Error> {
-        self.on_leader(deadline, || async {
-            if self.is_leader() {
-                self.propose(proposal.clone(), deadline).await
-            } else {
-                self.counters.writes_forwarded.increment();
-                self.enqueue(&self.forwarder, proposal.clone(), deadline).await
-            }
-        })
-        .await
+    pub(crate) async fn commit(
+        &self,
+        proposal: &Proposal,
+        deadline: Deadline,
+        timer: &StageTimer,
+    ) -> Result<Outcome, Error> {
+        timer.enter(Stage::Forwarding);
+        self.on_leader(deadline, || self.enqueue(self.is_leader(), proposal.clone(), deadline, timer)).await
     }
 
     /// Commits and applies an internal write, which bypasses the limits on client writes.
     pub(crate) async fn commit_internal(&self, write: Write) -> Result<Outcome, Error> {
         let is_retryable = write.traits().is_retryable;
-        let proposal = Command::new(write).encode();
+        let (proposal, timer) = (Command::new(write).encode(), StageTimer::start());
         if !is_retryable {
-            return self.commit(&proposal, self.node.deadline()).await;
+            return self.commit(&proposal, self.node.deadline(), &timer).await;
         }
         let staged_batches = || self.node.store.store().staged_batches();
-        retry(|| self.node.deadline(), staged_batches, |deadline| self.commit(&proposal, deadline)).await
+        retry(|| self.node.deadline(), staged_batches, |deadline| self.commit(&proposal, deadline, &timer))
+            .await
     }
 
     /// Calls `attempt` until it succeeds, its outcome is unknown, or the deadline passes. An attempt that
@@ -284,18 +284,65 @@ impl Consensus {
         proposal: Proposal,
         deadline: Deadline,
     ) -> Result<Outcome, ForwardError> {
-        if self.node.store.has_no_state() {
+        self.enqueue(true, proposal, deadline, &StageTimer::start()).await
+    }
+
+    /// Makes one attempt to commit `proposal`: in this node's log if it `is_leader`, and else through the leader.
+    async fn enqueue(
+        &self,
+        is_leader: bool,
+        proposal: Proposal,
+        deadline: Deadline,
+        timer: &StageTimer,
+    ) -> ProposalResult {
+        let pending = if !is_leader {
+            self.counters.writes_forwarded.increment();
+            timer.enter(Stage::Forwarding);
+            self.forwarder.enqueue(proposal)?
+        } else if self.node.store.has_no_state() {
             // Nothing may be proposed on top of a lost state, not even by this node's own tasks.
             return Err(ForwardError::Unavailable(
                 "the leader has lost its state and is transferring leadership".to_owned(),
             ));
+        } else {
+            timer.enter(Stage::Admission);
+            self.proposer.enqueue(proposal)?
+        };
+        let mut unfinished = UnfinishedWrite { node: &self.node, is_leader, timer: Some(timer) };
+        let waited = tokio::time::timeout_at(deadline.at, pending.result()).await;
+        let (result, commit) = waited.map_err(|_| timeout_error(deadline))?;
+        match &result {
+            Ok(_) => timer.record_commit(commit),
+            Err(ForwardError::Unknown(_)) => return result,
+            Err(_) => timer.reassign(|_| Stage::Forwarding),
         }
-        self.enqueue(&self.proposer, proposal, deadline).await
+        unfinished.timer = None;
+        result
     }
+}
 
-    async fn enqueue(&self, queue: &WriteQueue, proposal: Proposal, deadline: Deadline) -> ProposalResult {
-        let result = async { queue.enqueue(proposal)?.result().await };
-        tokio::time::timeout_at(deadline.at, result).await.unwrap_or_else(|_| Err(timeout_error(deadline)))
+/// A write without an outcome, whose log index is unknown. If it is dropped with its `timer`, the wait counts as the
+/// stage in which the node's writes are held up at that moment.
+struct UnfinishedWrite<'a> {
+    node: &'a NodeContext,
+    is_leader: bool,
+    timer: Option<&'a StageTimer>,
+}
+
+impl Drop for UnfinishedWrite<'_> {
+    fn drop(&mut self) {
+        let (NodeContext { log, store, .. }, Some(timer)) = (self.node, self.timer) else { return };
+        timer.reassign(|waited| {
+            if log.fsync_age() > waited / 2 {
+                Stage::Fsync
+            } else if log.committed() > store.applied_log_id() {
+                Stage::Apply
+            } else if self.is_leader {
+                Stage::Replication
+            } else {
+                Stage::Forwarding
+            }
+        });
     }
 }
 

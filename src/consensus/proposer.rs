@@ -1,5 +1,6 @@
 //! Proposes writes on the leader, in batches.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
@@ -10,8 +11,10 @@ use tokio::time::Instant;
 use super::idempotency_clock::IdempotencyClock;
 use super::raft_status::leader_of;
 use super::write_queue::{BatchLimits, Responders, WriteQueue};
+use crate::admission::stages::CommitTimes;
 use crate::command::Proposal;
 use crate::openraft_network::forward::ForwardError;
+use crate::store::log::timeline::Timeline;
 use crate::tasks::Handle;
 use crate::{Raft, TypeConfig};
 
@@ -20,46 +23,61 @@ use crate::{Raft, TypeConfig};
 const BATCH_LIMITS: BatchLimits = BatchLimits { eager_writes: 1_024, writes: 4_096, bytes: 4 << 20 };
 
 /// Starts the queue that appends writes to the leader's log. On any other node they are rejected.
-pub(super) fn start(raft: Raft, clock: IdempotencyClock, runtime: &Handle, timeout: Duration) -> WriteQueue {
+pub(super) fn start(
+    raft: Raft,
+    clock: IdempotencyClock,
+    timeline: Arc<Timeline>,
+    runtime: &Handle,
+    timeout: Duration,
+) -> WriteQueue {
     WriteQueue::start(runtime, BATCH_LIMITS, move |proposals, waiters| {
         // Read the clock as late as possible: a write may have been queued under a previous leader.
         let now = clock.read();
         let proposals: Vec<_> = proposals.into_iter().map(|proposal| proposal.proposed_at(now)).collect();
-        propose(raft.clone(), Proposal::batch_entries(proposals), waiters, timeout)
+        propose(raft.clone(), Arc::clone(&timeline), Proposal::batch_entries(proposals), waiters, timeout)
     })
 }
 
-async fn propose(raft: Raft, entries: Vec<(Proposal, usize)>, waiters: Responders, timeout: Duration) {
-    let until = Instant::now() + timeout;
+async fn propose(
+    raft: Raft,
+    timeline: Arc<Timeline>,
+    entries: Vec<(Proposal, usize)>,
+    waiters: Responders,
+    timeout: Duration,
+) {
+    let (started, until) = (std::time::Instant::now(), Instant::now() + timeout);
+    let times = |index| timeline.commit_times(index, started, std::time::Instant::now());
     let (entries, counts): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
     match raft.client_write_many(entries).await {
-        Ok(written) => respond_all(written, &counts, waiters, until, timeout).await,
+        Ok(written) => respond_all(written, &counts, waiters, times, until, timeout).await,
         Err(fatal) => waiters.fail(&ForwardError::Unknown(fatal.to_string())),
     }
 }
 
 /// Delivers each write's outcome, until all are delivered or Raft stops. `counts` gives the number of writes
-/// in each entry.
+/// in each entry, and `times` how long the entry at an index took.
 async fn respond_all(
     mut written: impl Stream<Item = Result<WriteResult<TypeConfig>, Fatal<TypeConfig>>> + Unpin,
     counts: &[usize],
     mut waiters: Responders,
+    times: impl Fn(u64) -> CommitTimes,
     until: Instant,
     timeout: Duration,
 ) {
     for count in counts {
         match tokio::time::timeout_at(until, written.next()).await {
             Ok(Some(Ok(Ok(response)))) => {
+                let times = times(response.log_id.index);
                 let mut outcomes = response.response.0.into_iter();
                 for _ in 0..*count {
                     let lost =
                         || ForwardError::Unknown("the log entry had no outcome for the write".to_owned());
-                    waiters.respond(outcomes.next().ok_or_else(lost));
+                    waiters.respond(outcomes.next().ok_or_else(lost), times);
                 }
             }
             Ok(Some(Ok(Err(error)))) => {
                 let failure = classify_error(error);
-                (0..*count).for_each(|_| waiters.respond(Err(failure.clone())));
+                (0..*count).for_each(|_| waiters.respond(Err(failure.clone()), CommitTimes::default()));
             }
             // The stream has ended in both cases, and must not be polled again.
             Ok(Some(Err(fatal))) => return waiters.fail(&ForwardError::Unknown(fatal.to_string())),
@@ -104,13 +122,21 @@ mod tests {
                 let written = first.lock().unwrap().take();
                 async move {
                     let until = Instant::now() + Duration::from_secs(60);
-                    respond_all(written.unwrap(), &[2], waiters, until, Duration::from_secs(60)).await;
+                    respond_all(
+                        written.unwrap(),
+                        &[2],
+                        waiters,
+                        |_| CommitTimes::default(),
+                        until,
+                        Duration::from_secs(60),
+                    )
+                    .await;
                 }
             });
             let key = |key: &str| Command::delete(key.to_owned()).encode();
             let (one, other) = (queue.enqueue(key("a")), queue.enqueue(key("b")));
             for pending in [one.unwrap(), other.unwrap()] {
-                let result = pending.result().await;
+                let (result, _) = pending.result().await;
                 assert!(
                     matches!(&result, Err(ForwardError::Unknown(reason)) if reason != "the node is stopping"),
                     "{result:?}"

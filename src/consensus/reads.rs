@@ -1,11 +1,14 @@
 //! Read consistency and readiness: waits until the local state is fresh enough for a read, and reports
 //! whether a read could be served.
 
+use std::sync::atomic::Ordering;
+
 use super::Consensus;
 use super::consistency::Consistency;
 use super::read_index::Reader;
 use super::readiness::{Connectivity, PROBE_TIMEOUT};
 use crate::LogId;
+use crate::admission::stages::{Stage, StageTimer};
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::mutants::Mutant;
@@ -14,15 +17,17 @@ use crate::openraft_network::forward::ForwardError;
 impl Consensus {
     /// Waits until the local state is fresh enough for `consistency`.
     pub(crate) async fn wait_for(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
-        self.wait_on(Reader::Other, consistency, deadline).await
+        self.wait_on(Reader::Other, consistency, deadline, None).await
     }
 
-    /// Like [`Self::wait_for`], but lets an API worker thread identify itself through `reader`.
+    /// Like [`Self::wait_for`], but lets an API worker thread identify itself through `reader`, and tells `timer`
+    /// when the read index is known but not yet applied.
     pub(crate) async fn wait_on(
         &self,
         reader: Reader,
         consistency: Consistency,
         deadline: Deadline,
+        timer: Option<&StageTimer>,
     ) -> Result<(), Error> {
         self.node.ensure_not_diverged()?;
         match consistency {
@@ -46,6 +51,11 @@ impl Consensus {
                 };
                 let confirmed = tokio::time::timeout_at(deadline.at, self.on_leader(deadline, confirm)).await;
                 let index = confirmed.unwrap_or_else(|_| Err(self.read_timeout_error(deadline)))?;
+                if let Some(timer) =
+                    timer.filter(|_| self.node.store.applied_index().load(Ordering::Acquire) < index.index)
+                {
+                    timer.enter(Stage::Apply);
+                }
                 self.wait_applied(index, deadline).await
             }
         }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::Instant;
 
+use crate::admission::stages::CommitTimes;
 use crate::command::{Outcome, Proposal};
 use crate::openraft_network::forward::ForwardError;
 use crate::tasks::{self, Handle};
@@ -32,6 +33,9 @@ const MAX_INFLIGHT_BATCHES: usize = 16;
 
 /// The result of a proposed write.
 pub(super) type ProposalResult = Result<Outcome, ForwardError>;
+
+/// Delivers the result of a write, and the time that its log entry took.
+type Responder = oneshot::Sender<(ProposalResult, CommitTimes)>;
 
 /// Size limits of a batch.
 #[derive(Debug, Clone, Copy)]
@@ -91,36 +95,37 @@ struct State {
 #[derive(Debug)]
 struct Job {
     proposal: Proposal,
-    responder: oneshot::Sender<ProposalResult>,
+    responder: Responder,
 }
 
 /// A write that has been enqueued.
 #[derive(Debug)]
-pub(super) struct Pending(oneshot::Receiver<ProposalResult>);
+pub(super) struct Pending(oneshot::Receiver<(ProposalResult, CommitTimes)>);
 
 impl Pending {
-    /// Waits for the result of the write.
-    pub(super) async fn result(self) -> ProposalResult {
-        self.0.await.unwrap_or_else(|_| Err(ForwardError::Unknown("the node is stopping".to_owned())))
+    /// Waits for the result of the write, and the time that its log entry took.
+    pub(super) async fn result(self) -> (ProposalResult, CommitTimes) {
+        let stopping = || ForwardError::Unknown("the node is stopping".to_owned());
+        self.0.await.unwrap_or_else(|_| (Err(stopping()), CommitTimes::default()))
     }
 }
 
 /// The response channels for the writes of a batch, in batch order.
 #[derive(Debug)]
-pub(super) struct Responders(std::vec::IntoIter<oneshot::Sender<ProposalResult>>);
+pub(super) struct Responders(std::vec::IntoIter<Responder>);
 
 impl Responders {
     /// Sends the result of the next write. Its caller may have cancelled.
-    pub(super) fn respond(&mut self, result: ProposalResult) {
+    pub(super) fn respond(&mut self, result: ProposalResult, times: CommitTimes) {
         if let Some(next) = self.0.next() {
-            let _ = next.send(result);
+            let _ = next.send((result, times));
         }
     }
 
     /// Fails all remaining writes with `error`.
     pub(super) fn fail(self, error: &ForwardError) {
         for responder in self.0 {
-            let _ = responder.send(Err(error.clone()));
+            let _ = responder.send((Err(error.clone()), CommitTimes::default()));
         }
     }
 }
@@ -210,7 +215,7 @@ impl Batches {
     }
 
     /// Dequeues the oldest writes, up to the batch limits.
-    fn next(&self) -> (Vec<Proposal>, Vec<oneshot::Sender<ProposalResult>>) {
+    fn next(&self) -> (Vec<Proposal>, Vec<Responder>) {
         let PendingBatch { limits, state, .. } = &*self.0;
         let mut state = state.lock();
         let expected = state.jobs.len().min(limits.writes);
@@ -306,14 +311,14 @@ mod tests {
         assert_eq!(proposals, [write("a")]);
         let second = queue.enqueue(write("b")).unwrap();
         let third = queue.enqueue(write("c")).unwrap();
-        responders.respond(Ok(done(1)));
-        assert_eq!(first.result().await, Ok(done(1)));
+        responders.respond(Ok(done(1)), CommitTimes::default());
+        assert_eq!(first.result().await.0, Ok(done(1)));
         end.send(()).unwrap();
         let (proposals, mut responders, _end) = batches.recv().await.unwrap();
         assert_eq!(proposals, [write("b"), write("c")]);
-        responders.respond(Ok(done(2)));
-        responders.respond(Ok(done(3)));
-        assert_eq!((second.result().await, third.result().await), (Ok(done(2)), Ok(done(3))));
+        responders.respond(Ok(done(2)), CommitTimes::default());
+        responders.respond(Ok(done(3)), CommitTimes::default());
+        assert_eq!((second.result().await.0, third.result().await.0), (Ok(done(2)), Ok(done(3))));
     }
 
     #[tokio::test]
@@ -390,7 +395,7 @@ mod tests {
         let (_, responders, _end) = batches.recv().await.unwrap();
         let error = ForwardError::Unavailable("no quorum".to_owned());
         responders.fail(&error);
-        assert_eq!(first.result().await, Err(error));
+        assert_eq!(first.result().await.0, Err(error));
     }
 
     #[tokio::test]
@@ -398,6 +403,6 @@ mod tests {
         let (queue, mut batches) = queue(WIDE);
         let first = queue.enqueue(write("a")).unwrap();
         drop(batches.recv().await.unwrap());
-        assert!(matches!(first.result().await, Err(ForwardError::Unknown(_))));
+        assert!(matches!(first.result().await.0, Err(ForwardError::Unknown(_))));
     }
 }

@@ -278,9 +278,12 @@ fn depends_on_data(request: Request<'_>) -> bool {
         | Request::Passwords
         | Request::Backup => true,
         // Cluster status and membership changes must stay available on a corrupt node.
-        Request::Renew(_) | Request::AuthStatus | Request::ClusterInfo | Request::Hash | Request::Manage => {
-            false
-        }
+        Request::Renew(_)
+        | Request::AuthStatus
+        | Request::ClusterInfo
+        | Request::Hash
+        | Request::SlowRequests
+        | Request::Manage => false,
     }
 }
 

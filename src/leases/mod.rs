@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use self::lessor::Leader;
 use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
 use crate::admission::overload::OverloadReporter;
+use crate::admission::stages::StageTimer;
 use crate::auth::Principal;
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use crate::consensus::Consensus;
@@ -181,7 +182,7 @@ impl Leader for Arc<Leases> {
         let command = Command::new(Write::LeaseTick { term, clock, expired });
         let deadline = self.node.deadline();
         let outcome = if Mutant::DeposedLessor.is_active() {
-            let committed = self.consensus.commit(&command.encode(), deadline).await;
+            let committed = self.consensus.commit(&command.encode(), deadline, &StageTimer::start()).await;
             committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?
         } else {
             self.consensus.propose(command.encode(), deadline).await?

@@ -38,7 +38,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
         quotas::list, quotas::get, quotas::set, quotas::remove,
         status::health, status::ready, status::version, status::status, status::metrics, stats::load,
         status::metrics_text,
-        stats::metrics_history,
+        stats::metrics_history, stats::slow_requests,
         document, redirect_to_swagger_ui, swagger_ui, console::redirect_root, console::redirect_to_index, console::file,
     ),
     components(schemas(kv::CountResponse, watch::ChangeMessage, watch::ProgressMessage)),

@@ -5,11 +5,13 @@
 //! are sent as JSON.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::wire::WIRE_VERSION;
+use crate::admission::stages::CommitTimes;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, put_bytes, read_versioned};
 use crate::command::{Outcome, OutcomeResult, Proposal};
 use crate::error::Error;
@@ -61,6 +63,8 @@ pub enum ForwardResponse {
         results: Vec<Result<Outcome, ForwardError>>,
         /// The leader's applied index, which covers all of these proposals.
         applied_index: u64,
+        /// How long the last of them took on the leader, in whole microseconds.
+        times: CommitTimes,
     },
     /// The leader's commit index.
     Committed(Result<u64, ForwardError>),
@@ -99,7 +103,11 @@ impl ForwardResponse {
     pub fn encode(&self) -> Bytes {
         let mut out = vec![WIRE_VERSION];
         match self {
-            Self::Write { results, applied_index } => out.tag(1).list(results).field(applied_index),
+            Self::Write { results, applied_index, times } => {
+                let [fsync, replication, apply] =
+                    [times.fsync, times.replication, times.apply].map(|time| time.as_micros() as u64);
+                out.tag(1).list(results).field(applied_index).field(&fsync).field(&replication).field(&apply)
+            }
             Self::Committed(result) => out.tag(2).field(result),
             Self::ReadLogId(result) => out.tag(3).field(result),
         };
@@ -127,7 +135,14 @@ impl ForwardResponse {
         read_versioned(input, "forwarded response", WIRE_VERSION, |r| match r.u8("forwarded response")? {
             1 => {
                 let results = r.list("result count", |r| read_result(r, outcome))?;
-                Ok(Self::Write { results, applied_index: r.u64("applied index")? })
+                let applied_index = r.u64("applied index")?;
+                let mut time = |field| r.u64(field).map(Duration::from_micros);
+                let times = CommitTimes {
+                    fsync: time("fsync time")?,
+                    replication: time("replication time")?,
+                    apply: time("apply time")?,
+                };
+                Ok(Self::Write { results, applied_index, times })
             }
             2 => read_result(r, |r| r.u64("commit index")).map(Self::Committed),
             3 => read_result(r, read_log_id).map(Self::ReadLogId),
@@ -442,34 +457,35 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn requests_round_trip(keys in proptest::collection::vec("[a-z]{1,9}", 0..9)) {
-            let request = ForwardRequest::Write(keys.into_iter().map(|key| Command::delete(key).encode()).collect());
-            prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
-            for request in [ForwardRequest::Committed, ForwardRequest::ReadLogId] {
+            #[test]
+            fn requests_round_trip(keys in proptest::collection::vec("[a-z]{1,9}", 0..9)) {
+                let request = ForwardRequest::Write(keys.into_iter().map(|key| Command::delete(key).encode()).collect());
                 prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
+                for request in [ForwardRequest::Committed, ForwardRequest::ReadLogId] {
+                    prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
+                }
+            }
+
+            #[test]
+            fn responses_round_trip(results in proptest::collection::vec(proptest::result::maybe_err(any::<i64>(), errors()), 0..9), applied_index: u64, index in proptest::result::maybe_err(any::<u64>(), errors())) {
+                let results = results
+                    .into_iter()
+                    .map(|result| result.map(|revision| Outcome { revision, result: OutcomeResult::Nothing }))
+                    .collect();
+                let [fsync, replication, apply] = [1, 2, applied_index].map(Duration::from_micros);
+    let response = ForwardResponse::Write { results, applied_index, times: CommitTimes { fsync, replication, apply } };
+                prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
+                let leader = crate::store::log::codec::LeaderId { term: 7, node_id: 2 };
+                let response = ForwardResponse::ReadLogId(index.clone().map(|index| LogId::new(leader, index)));
+                prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
+                let response = ForwardResponse::Committed(index);
+                prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
+            }
+
+            #[test]
+            fn decode_never_panics(input in any::<Vec<u8>>()) {
+                let _ = ForwardRequest::decode(input.clone().into());
+                let _ = ForwardResponse::decode(input.into());
             }
         }
-
-        #[test]
-        fn responses_round_trip(results in proptest::collection::vec(proptest::result::maybe_err(any::<i64>(), errors()), 0..9), applied_index: u64, index in proptest::result::maybe_err(any::<u64>(), errors())) {
-            let results = results
-                .into_iter()
-                .map(|result| result.map(|revision| Outcome { revision, result: OutcomeResult::Nothing }))
-                .collect();
-            let response = ForwardResponse::Write { results, applied_index };
-            prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
-            let leader = crate::store::log::codec::LeaderId { term: 7, node_id: 2 };
-            let response = ForwardResponse::ReadLogId(index.clone().map(|index| LogId::new(leader, index)));
-            prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
-            let response = ForwardResponse::Committed(index);
-            prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
-        }
-
-        #[test]
-        fn decode_never_panics(input in any::<Vec<u8>>()) {
-            let _ = ForwardRequest::decode(input.clone().into());
-            let _ = ForwardResponse::decode(input.into());
-        }
-    }
 }

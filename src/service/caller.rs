@@ -52,7 +52,9 @@ use crate::NodeId;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{AuthFuture, Authenticator, PreAuthPermit};
 use crate::admission::controller::{ConcurrencyPermit, Requester};
-use crate::admission::request_tracker::{SlowRequestTimer, TrackedRequest};
+use crate::admission::request_tracker::TrackedRequest;
+use crate::admission::slow_log::SlowRequestTimer;
+use crate::admission::stages::{Stage, StageTimer};
 use crate::auth::{AuthError, AuthStore, Principal, Request};
 use crate::command::{Command, Idempotency, Txn, Write};
 use crate::config::{Limits, RequestClass};
@@ -176,7 +178,8 @@ pub(super) struct ReadGuard<'a> {
     /// The auth store when the read began, if authentication was enabled.
     auth_store: Option<Arc<AuthStore>>,
     _permit: ConcurrencyPermit<'a>,
-    _timed: SlowRequestTimer<'a>,
+    request: Request<'a>,
+    pub(super) timer: SlowRequestTimer<'a>,
 }
 
 impl Service {
@@ -611,15 +614,26 @@ impl Caller {
     /// Waits until this node's state is as recent as `consistency` requires. Unauthenticated clients get a
     /// generic error instead of the cause.
     async fn catch_up(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
-        self.service.consensus.wait_on(Reader::ApiWorker, consistency, deadline).await.map_err(|error| {
-            let auth_store = self.service.node.store.auth_store();
-            let is_known = match self.principal(&auth_store) {
-                Ok(Principal::User { name, at }) => auth_store.is_login_valid(&name, at),
-                Ok(Principal::Operator) => true,
-                Ok(Principal::Anonymous) | Err(_) => !auth_store.is_enabled(),
-            };
-            if is_known || matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() }
-        })
+        self.timed_catch_up(consistency, deadline, None).await
+    }
+
+    async fn timed_catch_up(
+        &self,
+        consistency: Consistency,
+        deadline: Deadline,
+        timer: Option<&StageTimer>,
+    ) -> Result<(), Error> {
+        self.service.consensus.wait_on(Reader::ApiWorker, consistency, deadline, timer).await.map_err(
+            |error| {
+                let auth_store = self.service.node.store.auth_store();
+                let is_known = match self.principal(&auth_store) {
+                    Ok(Principal::User { name, at }) => auth_store.is_login_valid(&name, at),
+                    Ok(Principal::Operator) => true,
+                    Ok(Principal::Anonymous) | Err(_) => !auth_store.is_enabled(),
+                };
+                if is_known || matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() }
+            },
+        )
     }
 
     /// Verifies the password if that is still pending. Returns the request's deadline, which restarts after a
@@ -732,46 +746,62 @@ impl Caller {
     ) -> Result<ReadGuard<'a>, Error> {
         let deadline = self.verify_pending_password(self.deadline()).await?;
         // Start timing only now, because password verification is deliberately slow.
-        let started = tokio::time::Instant::now();
-        // Only authorized reads are timed; otherwise unauthenticated clients could inject lines into the slow
-        // log.
-        let time = || self.service.stats.slow.time_since(started, request, self.client_addr);
+        let mut timer = self.service.stats.slow.time(request, self.client_addr);
         // Capture the auth store before authorizing, so that no later change is missed.
         let auth_store =
             Some(self.service.node.store.auth_store()).filter(|auth_store| auth_store.is_enabled());
         let auth_store = auth_store.map(|auth_store| Arc::clone(&auth_store));
         let class = read_class(request);
-        let mut permit = None;
-        if consistency != Consistency::Local
-            && let Some(principal) = self.preauthorize(deadline, request).await?
-        {
-            permit = Some((self.acquire(class, &principal)?, time()));
-        }
-        self.catch_up(consistency, deadline).await?;
-        // Authorize again: before catching up, this node may have considered authentication disabled.
-        let principal = self.authorize_until(deadline, request).await?;
-        let (permit, timed) = match permit {
-            Some(permit) => permit,
-            None => (self.acquire(class, &principal)?, time()),
+        let admitted = async {
+            let mut permit = None;
+            if consistency != Consistency::Local
+                && let Some(principal) = self.preauthorize(deadline, request).await?
+            {
+                permit = Some(self.acquire(class, &principal)?);
+                timer.principal = Some(principal);
+                timer.stages.enter(Stage::ReadIndex);
+            }
+            self.timed_catch_up(consistency, deadline, Some(&timer.stages)).await?;
+            // Authorize again: before catching up, this node may have considered authentication disabled.
+            let principal = self.authorize_until(deadline, request).await?;
+            let permit = permit.map_or_else(|| self.acquire(class, &principal), Ok)?;
+            timer.principal = Some(principal);
+            self.service.node.ensure_no_corrupt_alarm().map(|()| permit)
         };
-        self.service.node.ensure_no_corrupt_alarm()?;
+        let permit = match admitted.await {
+            Ok(permit) => permit,
+            Err(error) => {
+                timer.finish(&Err(error.clone()), |()| 0);
+                return Err(error);
+            }
+        };
+        timer.stages.enter(Stage::Scan);
         self.service.stats.prefix_sampler.record(request);
         self.service.stats.reads.ranges.increment();
-        Ok(ReadGuard { deadline: self.read_deadline(deadline), auth_store, _permit: permit, _timed: timed })
+        Ok(ReadGuard { deadline: self.read_deadline(deadline), auth_store, _permit: permit, request, timer })
     }
 
-    /// Ends a read, authorizing it again if the auth store has changed. The result may contain keys written
-    /// after the permission was revoked.
+    /// Ends a read and returns its `result`, after authorizing it again if the auth store has changed: it may
+    /// contain keys written after the permission was revoked. `size` returns its bytes of keys and values.
     ///
     /// # Errors
-    /// As for [`Self::check_permission`].
-    pub(super) async fn end_read(&self, request: Request<'_>, guard: &ReadGuard<'_>) -> Result<(), Error> {
+    /// As for [`Self::check_permission`], and otherwise that of `result`.
+    pub(super) async fn end_read<T>(
+        &self,
+        guard: ReadGuard<'_>,
+        mut result: Result<T, Error>,
+        size: impl FnOnce(&T) -> usize,
+    ) -> Result<T, Error> {
         let is_unchanged = {
             let auth_store = self.service.node.store.auth_store();
             !auth_store.is_enabled()
                 || guard.auth_store.as_ref().is_some_and(|before| Arc::ptr_eq(before, &auth_store))
         };
-        if is_unchanged { Ok(()) } else { self.authorize_until(guard.deadline, request).await.map(drop) }
+        if !is_unchanged {
+            result = self.authorize_until(guard.deadline, guard.request).await.and(result);
+        }
+        guard.timer.finish(&result, size);
+        result
     }
 
     /// Catches up and authorizes like [`Self::begin_read`], for requests that reveal no keys and are
@@ -873,11 +903,11 @@ mod tests {
             node.replica.service.caller(Credentials { login, ..Credentials::default() })
         });
         let [correct, wrong] = &callers;
-        let guards =
+        let [first, second] =
             [correct, wrong].map(|caller| node.run(caller.begin_read(request, Consistency::Local)).unwrap());
         node.run(node.anonymous().change_auth(AuthChange::Enable)).unwrap();
-        node.run(correct.end_read(request, &guards[0])).unwrap();
-        let error = node.run(wrong.end_read(request, &guards[1])).unwrap_err();
+        node.run(correct.end_read(first, Ok(()), |()| 0)).unwrap();
+        let error = node.run(wrong.end_read(second, Ok(()), |()| 0)).unwrap_err();
         assert!(matches!(error, Error::Access(AuthError::WrongPassword)), "{error}");
         for caller in &callers {
             let (_, password) = caller.presented.as_ref().unwrap().login.as_ref().unwrap();

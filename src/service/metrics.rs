@@ -342,11 +342,7 @@ impl Service {
         out.counter("read_index_slow_rounds", "Read index rounds that took more than half a second", slow);
         out.counter("read_index_failed_rounds", "Failed read index rounds", counters.read_index_failed.get());
         out.counter("txns", "Transaction requests received by this node", requests.txns.get());
-        out.counter(
-            "slow_requests",
-            "Reads and writes that took longer than slow_request_ms",
-            requests.slow.count(),
-        );
+        requests.slow.collect_metrics(out);
         out.gauge("leases", "Live leases", self.node.store.leases().len());
         out.gauge("alarms", "Active alarms", self.node.known_alarms().len());
         out.counter("lease_renewals", "Leases renewed through this node", self.leases.renewed.get());

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::hot_prefixes::PrefixSampler;
 use super::metrics_history::MetricsHistory;
 use super::security_warnings::ListenAddrs;
-use crate::admission::request_tracker::SlowRequests;
+use crate::admission::slow_log::SlowRequests;
 use crate::config::LoggingConfig;
 use crate::error::Error;
 use crate::metrics::{Counter, Histogram, MetricSet};

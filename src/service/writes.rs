@@ -4,6 +4,7 @@
 use tokio::time::Instant;
 
 use super::Service;
+use crate::admission::stages::StageTimer;
 use crate::command::{Command, Outcome, OutcomeResult, Proposal, Write};
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -11,10 +12,20 @@ use crate::error::Error;
 impl Service {
     /// Commits and applies a command that is already authorized or originates from this node.
     pub(super) async fn write(&self, command: &Command, deadline: Deadline) -> Result<Outcome, Error> {
+        self.timed_write(command, deadline, &StageTimer::start()).await
+    }
+
+    /// Like [`Self::write`], and records the stages in `timer`.
+    pub(super) async fn timed_write(
+        &self,
+        command: &Command,
+        deadline: Deadline,
+        timer: &StageTimer,
+    ) -> Result<Outcome, Error> {
         let counters = &self.stats;
         counters.writes.increment();
         let started = Instant::now();
-        let result = self.write_inner(command, deadline).await;
+        let result = self.write_inner(command, deadline, timer).await;
         match &result {
             Ok(_) => counters.write_latency.observe(started.elapsed()),
             Err(error) => counters.write_failures.add(error),
@@ -22,7 +33,12 @@ impl Service {
         result
     }
 
-    async fn write_inner(&self, command: &Command, deadline: Deadline) -> Result<Outcome, Error> {
+    async fn write_inner(
+        &self,
+        command: &Command,
+        deadline: Deadline,
+        timer: &StageTimer,
+    ) -> Result<Outcome, Error> {
         let _permit = self.consensus.backlog.acquire_local()?;
         let proposal = command.encode();
         self.check_feature_level(&proposal, deadline).await?;
@@ -31,7 +47,7 @@ impl Service {
         }
         self.upkeep.check_space_for_write(command, deadline).await?;
         self.upkeep.check_prefix_quota(command, deadline).await?;
-        let outcome = self.consensus.commit(&proposal, deadline).await?;
+        let outcome = self.consensus.commit(&proposal, deadline, timer).await?;
         self.consensus.backlog.record_completed(1);
         if let OutcomeResult::Rejected(rejection) = outcome.result {
             return Err(self.node.rejection_error(rejection, &command.principal, outcome.revision));

@@ -86,6 +86,8 @@ mod setup;
 #[cfg(test)]
 mod single_node;
 #[cfg(test)]
+mod slow_requests;
+#[cfg(test)]
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(test)]

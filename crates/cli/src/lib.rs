@@ -36,6 +36,7 @@ mod role;
 mod scan;
 mod setup;
 mod signals;
+mod slow;
 mod status;
 #[cfg(test)]
 mod testing;
@@ -131,6 +132,9 @@ pub enum Command {
     /// Show what takes disk space, by key prefix
     #[command(after_help = du::HELP)]
     Du(Box<du::DuArgs>),
+    /// Show the latest slow requests, and where they spent their time
+    #[command(after_help = slow::HELP)]
+    Slow(Box<slow::SlowArgs>),
     /// Discard the history before a revision
     #[command(after_help = compact::HELP)]
     Compact(Box<CompactArgs>),
@@ -228,6 +232,7 @@ impl Command {
             Self::Lock(args) => &args.client,
             Self::Elect(args) => &args.client,
             Self::Du(args) => &args.client,
+            Self::Slow(args) => &args.client,
             Self::Compact(args) => &args.client,
             Self::BumpRevision(args) => &args.client,
             Self::Export(args) => &args.client,
@@ -335,6 +340,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::Lock(args) => lock::lock(*args, io).await,
         Command::Elect(args) => lock::elect(*args, io).await,
         Command::Du(args) => du::du(*args, io).await,
+        Command::Slow(args) => slow::slow(*args, io).await,
         Command::Compact(args) => compact::compact(*args, io).await,
         Command::BumpRevision(args) => bump_revision::bump_revision(*args, io).await,
         Command::Export(args) => export::export(*args, io).await,

@@ -11,7 +11,10 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("Keys", &["put", "get", "del", "ls", "scan", "txn", "watch"]),
     ("History and undo", &["undo", "history", "diff"]),
     ("Leases and locks", &["lease", "lock", "elect"]),
-    ("Run a cluster", &["status", "du", "member", "leader", "alarm", "quota", "compact", "snapshot", "init"]),
+    (
+        "Run a cluster",
+        &["status", "du", "slow", "member", "leader", "alarm", "quota", "compact", "snapshot", "init"],
+    ),
     ("Users and certificates", &["auth", "user", "role", "cert"]),
     ("Back up and recover", &["backup", "restore", "recover", "bump-revision", "export", "import"]),
     ("etcd migration and tools", &["migrate", "etcd", "bench", "completions"]),

@@ -28,6 +28,7 @@ mod quota;
 mod range;
 mod request;
 mod session;
+mod slow_requests;
 mod sse;
 mod stamp;
 mod txn;
@@ -60,6 +61,7 @@ pub use lock::{Candidate, Leader, Observer, Ownership};
 pub use quota::Quota;
 pub use range::Range;
 pub use session::Session;
+pub use slow_requests::{SlowRequest, SlowRequests};
 pub use txn::{
     Compare, Get, Operation, OperationResult, Put, Relation, SortBy, Target, Txn, TxnOptions, TxnResponse,
 };

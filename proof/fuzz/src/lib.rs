@@ -12,10 +12,22 @@ mod server {
     pub mod raft_types;
 }
 
-/// The client that presents credentials.
+/// The client that presents credentials, and the times in a forwarded response.
 #[path = "../../../src/admission"]
 pub mod admission {
     pub mod client_info;
+
+    /// A stand-in, because the real module's timer needs a runtime.
+    pub mod stages {
+        use std::time::Duration;
+
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+        pub struct CommitTimes {
+            pub fsync: Duration,
+            pub replication: Duration,
+            pub apply: Duration,
+        }
+    }
 }
 
 /// The encoding of log ids, votes, memberships and entries.

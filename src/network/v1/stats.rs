@@ -1,11 +1,12 @@
 //! `/v1/load`: reads and writes per key prefix and minute. `/v1/metrics/history`: the cluster's rates and
-//! latencies. Both cover the last hour.
+//! latencies. Both cover the last hour. `/v1/slow-requests`: the latest slow requests.
 
 use actix_web::HttpResponse;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::kv::{InBase64, text_or_base64};
+use crate::admission::slow_log::SlowRequest;
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::request::HttpRequestContext;
 use crate::service::{HistoryStep, PrefixLoad, STEP_MS};
@@ -97,4 +98,35 @@ pub(in crate::network) async fn metrics_history(ctx: HttpRequestContext) -> Resu
     let _permit = ctx.admit().await?;
     let (steps, now_ms) = ctx.caller().metrics_history().await?;
     Ok(HttpResponse::Ok().json(MetricsHistoryResponse { now_ms, step_ms: STEP_MS, steps }))
+}
+
+/// The latest slow requests of one node.
+#[derive(Serialize, ToSchema)]
+pub(in crate::network) struct SlowRequestsResponse {
+    /// Node ID.
+    node_id: u64,
+    /// The duration above which a request is slow, in milliseconds.
+    threshold_ms: u64,
+    /// Up to 100 requests, newest first.
+    requests: Vec<SlowRequest>,
+}
+
+/// List slow requests.
+///
+/// Returns this node's latest slow reads and writes, with the time that each spent in each stage. Needs no quorum.
+#[utoipa::path(
+    get,
+    path = "/v1/slow-requests",
+    tag = "status",
+    responses(
+        (status = 200, description = "the slow requests", body = SlowRequestsResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
+    )
+)]
+pub(in crate::network) async fn slow_requests(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    let (requests, threshold) = ctx.caller().slow_requests().await?;
+    let (node_id, threshold_ms) = (ctx.caller().node_id(), threshold.as_millis() as u64);
+    Ok(HttpResponse::Ok().json(SlowRequestsResponse { node_id, threshold_ms, requests }))
 }

@@ -3,10 +3,12 @@
 //! This module authorizes the requests and delegates the work, which is documented where it is implemented.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::Caller;
 use crate::NodeId;
 use crate::admission::controller::ConcurrencyPermit;
+use crate::admission::slow_log::SlowRequest;
 use crate::auth::{Principal, Request};
 use crate::backups::revision_times::unix_ms;
 use crate::command::{
@@ -275,6 +277,15 @@ impl Caller {
             .ok()
             .and_then(Result::ok)
             .map_or(MetricsVisibility::Public, MetricsVisibility::Authenticated)
+    }
+
+    /// Returns this node's latest slow requests, newest first, and the duration above which a request is slow.
+    ///
+    /// # Errors
+    /// [`Error::Access`] unless the caller has the `root` role, or the monitoring role and may read all keys.
+    pub async fn slow_requests(&self) -> Result<(Vec<SlowRequest>, Duration), Error> {
+        self.authorize(Request::SlowRequests).await?;
+        Ok((self.service.stats.slow.recent(), self.service.node.config.logging.slow_request))
     }
 
     /// Returns this node's recent reads and writes per key prefix, for the prefixes that the caller may read.

@@ -41,14 +41,14 @@ impl Caller {
     /// leader confirms the read in time.
     pub async fn history(&self, query: VersionsQuery, consistency: Consistency) -> Result<KeyHistory, Error> {
         let key = query.key.clone();
-        let request = Request::ReadKey(&key);
-        let guard = self.begin_read(request, consistency).await?;
+        let guard = self.begin_read(Request::ReadKey(&key), consistency).await?;
         let read = self
             .service
             .node
             .scan(self.flow_key(), guard.deadline, move |store, budget| store.versions(&query, budget));
-        let versions = read.await?;
-        self.end_read(request, &guard).await?;
+        let size =
+            |found: &Versions| found.items.iter().flat_map(|it| &it.record).map(|it| it.value.len()).sum();
+        let versions = self.end_read(guard, read.await, size).await?;
         let revision_times = &self.service.backups.revision_times;
         let times_ms =
             versions.items.iter().map(|version| revision_times.time_of(version.revision)).collect();

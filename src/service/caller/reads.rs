@@ -4,7 +4,12 @@ use super::Caller;
 use crate::auth::Request;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
-use crate::mvcc::{Lookup, Page, RangeQuery, SalvagedRange, ScanBudget, Store};
+use crate::mvcc::{KeyValue, Lookup, Page, RangeQuery, SalvagedRange, ScanBudget, Store};
+
+/// Returns the bytes of keys and values in `items`.
+pub(super) fn item_bytes(items: &[KeyValue]) -> usize {
+    items.iter().map(|item| item.key.len() + item.record.value.len()).sum()
+}
 
 impl Caller {
     /// Reads one key, at the current revision or at `at`.
@@ -14,11 +19,13 @@ impl Caller {
     /// revision cannot be read, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no leader confirms the
     /// read in time.
     pub async fn get(&self, key: &[u8], at: Option<i64>, consistency: Consistency) -> Result<Lookup, Error> {
-        let request = Request::ReadKey(key);
-        let guard = self.begin_read(request, consistency).await?;
-        let found = self.service.node.store.store().get(key, at);
-        self.end_read(request, &guard).await?;
-        found.map_err(|error| self.service.node.read_error(error))
+        let guard = self.begin_read(Request::ReadKey(key), consistency).await?;
+        let found =
+            self.service.node.store.store().get(key, at).map_err(|error| self.service.node.read_error(error));
+        self.end_read(guard, found, |found| {
+            found.record.as_ref().map_or(0, |record| key.len() + record.value.len())
+        })
+        .await
     }
 
     /// Returns the store revision. If `consistency` is linearizable, it covers every write acknowledged
@@ -42,9 +49,8 @@ impl Caller {
             .service
             .node
             .scan(self.flow_key(), guard.deadline, move |store, budget| store.range(&query, budget))
-            .await?;
-        self.end_read(Request::Read(&keys), &guard).await?;
-        Ok(page)
+            .await;
+        self.end_read(guard, page, |page| item_bytes(&page.items)).await
     }
 
     /// Reads one page of a range, skipping the parts that are corrupt on this node.
@@ -60,8 +66,11 @@ impl Caller {
         let guard = self.begin_read(Request::Read(&keys), consistency).await?;
         let read =
             move |store: &Store, budget: &ScanBudget<'_>| store.range_skipping_corruption(&query, budget);
-        let readable = self.service.node.scan(self.flow_key(), guard.deadline, read).await?;
-        self.end_read(Request::Read(&keys), &guard).await?;
+        let readable = self.service.node.scan(self.flow_key(), guard.deadline, read).await;
+        let size = |readable: &_| {
+            if let SalvagedRange::Page { page, .. } = readable { item_bytes(&page.items) } else { 0 }
+        };
+        let readable = self.end_read(guard, readable, size).await?;
         if let SalvagedRange::Page { corruption: Some(corruption), .. }
         | SalvagedRange::Gap { corruption, .. } = &readable
         {

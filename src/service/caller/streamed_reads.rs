@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::{Stream, stream};
 
 use super::Caller;
+use super::reads::item_bytes;
 use super::txn::{reads_one_key, reads_single_keys};
 use crate::auth::Request;
 use crate::command::{Txn, TxnOutcome};
@@ -48,8 +49,8 @@ impl Caller {
             PinnedView::new(store.pinned_store())?.read(&request, paging, response_budget, budget)
         };
         let read = self.read_with_budget(guard.deadline, false, usize::MAX, read).await;
-        self.end_read(Request::Read(&keys), &guard).await?;
-        let ((revision, head, tail), counted) = read?;
+        let ((revision, head, tail), counted) =
+            self.end_read(guard, read, |((_, head, _), _)| item_bytes(&head.items)).await?;
         Ok((revision, RangeResult { counted, ..head }, tail))
     }
 
@@ -78,8 +79,8 @@ impl Caller {
             PinnedView::new(store.pinned_store())?.read_txn(&txn, paging, response_budget, budget)
         };
         let read = self.read_with_budget(guard.deadline, inline, usize::MAX, read).await;
-        self.end_read(Request::Txn(&requested), &guard).await?;
-        let ((revision, outcome, tails), counted) = read?;
+        let ((revision, outcome, tails), counted) =
+            self.end_read(guard, read, |((_, outcome, _), _)| outcome.item_bytes(0)).await?;
         self.count_txn_reads(&requested, &outcome);
         Ok((revision, TxnOutcome { counted, ..outcome }, tails))
     }

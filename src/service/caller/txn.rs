@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Caller;
+use super::reads::item_bytes;
 use crate::auth::Request;
 use crate::command::{Command, Idempotency, MAX_BUMPED_REVISION, Op, OutcomeResult, Txn, TxnOutcome, Write};
 use crate::consensus::consistency::Consistency;
@@ -61,8 +62,8 @@ impl Caller {
             found
         };
         let read = self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read).await;
-        self.end_read(Request::Txn(&requested), &guard).await?;
-        let ((revision, outcome), counted) = read?;
+        let ((revision, outcome), counted) =
+            self.end_read(guard, read, |((_, outcome), _)| outcome.item_bytes(0)).await?;
         self.count_txn_reads(&requested, &outcome);
         Ok((revision, TxnOutcome { counted, ..outcome }))
     }
@@ -95,8 +96,8 @@ impl Caller {
             store.read(&request, response_budget, budget)
         };
         let read = self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read).await;
-        self.end_read(Request::Read(&keys), &guard).await?;
-        let ((revision, result), counted) = read?;
+        let ((revision, result), counted) =
+            self.end_read(guard, read, |((_, result), _)| item_bytes(&result.items)).await?;
         Ok((revision, RangeResult { counted, ..result }))
     }
 

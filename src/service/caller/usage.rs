@@ -44,13 +44,16 @@ impl Caller {
         consistency: Consistency,
     ) -> Result<(UsagePage, Option<DiskUsage>), Error> {
         let (keys, is_all) = (KeyRange::prefix(query.prefix.clone()), query.prefix.is_empty());
-        let guard = self.begin_read(Request::Read(&keys), consistency).await?;
+        let mut guard = self.begin_read(Request::Read(&keys), consistency).await?;
+        // Pages are long by design, and would displace the slow requests that the operator is investigating.
+        guard.timer.discard();
         let page = self
             .service
             .node
             .scan(self.flow_key(), guard.deadline, move |store, budget| query.read(store, budget))
-            .await?;
-        self.end_read(Request::Read(&keys), &guard).await?;
+            .await;
+        let page =
+            self.end_read(guard, page, |page| page.groups.keys().map(|group| group.name.len()).sum()).await?;
         let disk = if is_all && page.next.is_none() {
             Some(self.disk_usage(page.large_values).await?)
         } else {

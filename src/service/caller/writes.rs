@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use super::Caller;
 use crate::admission::controller::ConcurrencyPermit;
+use crate::admission::stages::StageTimer;
 use crate::auth::{AuthError, Principal, Request};
-use crate::command::{AlarmKind, Command, Idempotency, Outcome, Subject, Write};
+use crate::command::{AlarmKind, Command, Idempotency, Outcome, OutcomeResult, Subject, Write};
 use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
@@ -100,25 +101,33 @@ impl Caller {
         }
         let principal = self.begin_write(&command).await?;
         let command = command.with_principal(principal.clone());
-        let _timer = self.service.stats.slow.time(Request::Write(&command), self.client_addr);
-        let admitted = self.admit_write(&command, &principal);
-        let _permit = admitted.inspect_err(|error| self.service.stats.record_rejected_write(error))?;
-        self.service.stats.prefix_sampler.record(Request::Write(&command));
-        let result = match self.service.write(&command, self.deadline()).await {
-            // This node had not yet applied the entry that enabled authentication.
-            Err(Error::Access(AuthError::Anonymous))
-                if principal == Principal::Anonymous && self.has_credentials() =>
-            {
-                self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
-                let principal = self.begin_write(&command).await?;
-                self.service.write(&command.clone().with_principal(principal), self.deadline()).await
-            }
-            result => result,
-        };
+        let mut timer = self.service.stats.slow.time(Request::Write(&command), self.client_addr);
+        timer.principal = Some(principal);
+        let result = self.write_authorized(&command, &timer.stages).await;
+        timer.finish(&result, |outcome| {
+            if let OutcomeResult::Txn(txn) = &outcome.result { txn.item_bytes(0) } else { 0 }
+        });
         if let (Some(tracked), Ok(outcome)) = (&self.tracked, &result) {
             tracked.record_revision(outcome.revision);
         }
         result
+    }
+
+    async fn write_authorized(&self, command: &Command, timer: &StageTimer) -> Result<Outcome, Error> {
+        let admitted = self.admit_write(command, &command.principal);
+        let _permit = admitted.inspect_err(|error| self.service.stats.record_rejected_write(error))?;
+        self.service.stats.prefix_sampler.record(Request::Write(command));
+        match self.service.timed_write(command, self.deadline(), timer).await {
+            // This node had not yet applied the entry that enabled authentication.
+            Err(Error::Access(AuthError::Anonymous))
+                if command.principal == Principal::Anonymous && self.has_credentials() =>
+            {
+                self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
+                let command = command.clone().with_principal(self.begin_write(command).await?);
+                self.service.timed_write(&command, self.deadline(), timer).await
+            }
+            result => result,
+        }
     }
 
     /// Acquires a permit for a write, unless the write would miss its deadline. While the `NOSPACE` alarm is

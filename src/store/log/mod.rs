@@ -19,6 +19,7 @@ mod shared;
 pub(super) mod size_index;
 #[cfg(not(feature = "simulation"))]
 pub(super) mod sync_watermark;
+pub mod timeline;
 #[cfg(not(feature = "simulation"))]
 pub(super) mod wal_verify;
 pub(super) mod writer;
@@ -233,6 +234,11 @@ impl RocksLogStore {
         self.fsync_age() >= STALLED_FSYNC_AGE
     }
 
+    /// Returns the record of when recent entries became durable and committed.
+    pub fn timeline(&self) -> Arc<timeline::Timeline> {
+        Arc::clone(&self.shared.timeline)
+    }
+
     /// Returns the store's metrics.
     pub fn metrics(&self) -> LogMetrics {
         self.shared.counters.read(self.queue.max_capacity() - self.queue.capacity())
@@ -344,6 +350,7 @@ impl RaftLogStorage<TypeConfig> for RocksLogStore {
         self.shared.check()?;
         let mut tail = self.shared.tail.lock();
         tail.committed = tail.committed.max(committed);
+        self.shared.timeline.committed.record(tail.committed.map_or(0, |it| it.index), Instant::now());
         Ok(())
     }
 

@@ -18,6 +18,7 @@ use crate::store::log::cache::{Cached, TailCache};
 use crate::store::log::db::{Extent, LogDb};
 use crate::store::log::metrics::Counters;
 use crate::store::log::size_index::LogSizes;
+use crate::store::log::timeline::Timeline;
 use crate::store::recovery::corruption_reports::CorruptionTracker;
 use crate::{Entry, LogId, Vote, tasks};
 
@@ -50,6 +51,7 @@ pub(in crate::store) struct Shared {
     /// The last durable log id.
     pub(in crate::store) durable: watch::Sender<Option<LogId>>,
     pub(in crate::store) counters: Counters,
+    pub(super) timeline: Arc<Timeline>,
     pub(super) corruption: CorruptionTracker,
     pub(in crate::store) fatal: FatalHook,
     db: RwLock<Option<LogDb>>,
@@ -93,6 +95,7 @@ impl Shared {
             }),
             durable: watch::Sender::new(last),
             counters: Counters::default(),
+            timeline: Arc::default(),
             corruption: CorruptionTracker::new(),
             fatal,
             db: RwLock::new(Some(db)),

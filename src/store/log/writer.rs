@@ -403,6 +403,7 @@ impl<P: Probe> Writer<P> {
                     // Update before notifying: a caller whose write is acknowledged must see it in the
                     // store's state.
                     self.shared.written(seq, effects.vote);
+                    self.shared.timeline.durable.record(last.map_or(0, |last| last.index), Instant::now());
                     self.shared.durable.send_if_modified(|durable| mem::replace(durable, last) != last);
                 }
                 for waiter in effects.waiters {

@@ -65,7 +65,7 @@ const KEY_ROUTES: [&str; 17] = [
 ];
 
 /// Routes that need the `root` role.
-const ROOT_ROUTES: [&str; 16] = [
+const ROOT_ROUTES: [&str; 17] = [
     "POST /init",
     "POST /add-learner",
     "POST /change-membership",
@@ -81,6 +81,8 @@ const ROOT_ROUTES: [&str; 16] = [
     "DELETE /v1/quotas/{prefix}",
     "POST /v1/compact",
     "POST /v1/bump-revision",
+    // Or the monitoring role, with read permission on all keys.
+    "GET /v1/slow-requests",
     // When asking about another user.
     "GET /v1/auth/can",
 ];

@@ -37,6 +37,8 @@ pub enum Request<'a> {
     Role(&'a str),
     /// Requests the state hash at any revision. The hash can be used to test guesses of any key and value.
     Hash,
+    /// Lists the slow requests, which name any user, client and key.
+    SlowRequests,
     /// Reads administrative data: all users and roles.
     ListAuth,
     /// Hashes a password, or exports a snapshot for etcd, which contains all password hashes.
@@ -98,6 +100,7 @@ impl<'a> Request<'a> {
             | Self::User(_)
             | Self::Role(_)
             | Self::Hash
+            | Self::SlowRequests
             | Self::ListAuth
             | Self::Passwords
             | Self::Backup => false,
@@ -129,7 +132,7 @@ impl<'a> Request<'a> {
             Self::ClusterInfo => check(RequiredPermission::Authenticated),
             Self::User(name) => check(RequiredPermission::IsUser(name)),
             Self::Role(name) => check(RequiredPermission::HasRole(name)),
-            Self::Hash => {
+            Self::Hash | Self::SlowRequests => {
                 check(RequiredPermission::Monitoring)?;
                 check(RequiredPermission::Read(KeyRange::all()))
             }
