@@ -259,7 +259,7 @@ fn service_status(error: &Error) -> StatusCode {
         | Error::ResponseTooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
         Error::NotFound(_) | Error::LeaseNotFound { .. } | Error::KeyNotFound => StatusCode::NOT_FOUND,
         Error::Unauthorized(_) => StatusCode::UNAUTHORIZED,
-        Error::ReadOnly { .. } => StatusCode::FORBIDDEN,
+        Error::ReadOnly { .. } | Error::PermissionDenied(_) => StatusCode::FORBIDDEN,
         Error::Access(error) => auth_status(*error),
         Error::ConditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         Error::IdempotencyMismatch
@@ -341,6 +341,7 @@ fn service_details(error: &Error) -> Value {
         Error::ConditionFailed { mod_revision, revision } => {
             json!({ "mod_revision": mod_revision, "revision": revision })
         }
+        Error::PermissionDenied(denial) => json!(denial),
         Error::Compacted { requested, oldest } => json!({ "requested": requested, "oldest": oldest }),
         Error::FutureRevision { requested, current } => {
             json!({ "requested": requested, "current": current })

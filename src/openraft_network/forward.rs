@@ -393,6 +393,7 @@ impl ManageError {
             | Error::Unauthorized(_)
             | Error::ReadOnly { .. }
             | Error::Access(_)
+            | Error::PermissionDenied(_)
             | Error::ConditionFailed { .. }
             | Error::IdempotencyMismatch
             | Error::StaleStamp

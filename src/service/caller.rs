@@ -465,8 +465,8 @@ impl Caller {
     /// Authorizes `request` against this node's current auth store, and returns the principal.
     ///
     /// # Errors
-    /// [`Error::Access`] if it is denied. [`Error::Unauthorized`] if it needs the cluster secret, which is
-    /// the only protection for management, backups and users while authentication is disabled.
+    /// [`Error::Access`] or [`Error::PermissionDenied`] if it is denied; the other methods write only the former for
+    /// both. [`Error::Unauthorized`] if it needs the cluster secret, which is the only protection for management, backups and users while authentication is disabled.
     pub(super) fn check_permission(&self, request: Request<'_>) -> Result<Principal, Error> {
         let store = &self.service.node.store;
         let auth_store = store.auth_store();
@@ -481,7 +481,15 @@ impl Caller {
         let mut attached = |lease, from: &Bytes| store.store().first_lease_key(lease, from);
         match auth_store.authorize(&principal, request, &mut attached) {
             Ok(None) => Ok(principal),
-            Ok(Some(error)) => Err(error.into()),
+            Ok(Some(error)) => {
+                let denial = if let (AuthError::Denied, Principal::User { name, at: _ }) = (error, &principal)
+                {
+                    auth_store.explain_denial(name, request, &mut attached)
+                } else {
+                    None
+                };
+                Err(denial.map_or(error.into(), |denial| Error::PermissionDenied(Box::new(denial))))
+            }
             Err(error) => Err(self.service.node.internal(error)),
         }
     }
@@ -830,7 +838,7 @@ impl Caller {
     ) -> Result<Option<Principal>, Error> {
         match self.authorize_until(deadline, request).await {
             Ok(principal) => Ok(Some(principal)),
-            Err(Error::Access(AuthError::Denied)) => Ok(None),
+            Err(error) if error.is_permission_denied() => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -862,7 +870,7 @@ impl Caller {
         let deadline = self.verify_pending_password(self.deadline()).await?;
         match self.authorize_until(deadline, request).await {
             // This node may not have applied the permission yet.
-            Err(Error::Access(AuthError::Denied)) => {
+            Err(error) if error.is_permission_denied() => {
                 self.catch_up_and_authorize(request, Consistency::Linearizable, deadline).await?;
                 self.authorize_until(deadline, request).await
             }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use kvorum_rocksdb_manifest::ManifestError;
 
 use crate::NodeId;
-use crate::auth::AuthError;
+use crate::auth::{AuthError, Denial};
 use crate::codec::DecodeError;
 use crate::overload_limit::LimitKind;
 
@@ -199,6 +199,9 @@ pub enum Error {
     /// Authentication or authorization failed, or a change to users or roles is invalid.
     #[error(transparent)]
     Access(#[from] AuthError),
+    /// Like [`AuthError::Denied`], with the permission that the user lacks.
+    #[error("{0}")]
+    PermissionDenied(Box<Denial>),
     /// The write's condition did not hold.
     #[error("precondition failed: the key's modification revision is {mod_revision}")]
     ConditionFailed {
@@ -454,6 +457,11 @@ impl Error {
         }
     }
 
+    /// Returns whether the caller is authenticated but lacks a permission.
+    pub fn is_permission_denied(&self) -> bool {
+        matches!(self, Self::Access(AuthError::Denied) | Self::PermissionDenied(_))
+    }
+
     /// Returns the stable, machine-readable error code.
     pub fn code(&self) -> &'static str {
         match self {
@@ -463,6 +471,7 @@ impl Error {
             Self::Unauthorized(_) => "invalid_cluster_secret",
             Self::ReadOnly { .. } => "read_only",
             Self::Access(error) => error.code(),
+            Self::PermissionDenied(_) => AuthError::Denied.code(),
             Self::ConditionFailed { .. } => "condition_failed",
             Self::LeaseNotFound { .. } => "lease_not_found",
             Self::LeaseExists { .. } => "lease_exists",

@@ -356,6 +356,7 @@ fn seconds(number: i64) -> Option<Duration> {
 fn error_outcome(error: &Error) -> Outcome {
     let reason = match error {
         Error::Access(auth_error) => format!("{}: {auth_error}", auth_error.code()),
+        Error::PermissionDenied(denial) => format!("{}: {denial}", error.code()),
         error => error.to_string(),
     };
     if matches!(error, Error::Unknown { .. } | Error::ResponseUnavailable { .. }) {

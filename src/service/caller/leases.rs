@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Caller;
-use crate::auth::{AuthError, Request};
+use crate::auth::Request;
 use crate::command::{Command, OutcomeResult, Write};
 use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
@@ -183,7 +183,7 @@ impl Caller {
         let leases = &self.service.leases;
         let Err(error) = self.begin(Request::Renew(ids)).await else { return leases.renew_all(ids).await };
         let mut allowed = Vec::new();
-        if matches!(error, Error::Access(AuthError::Denied)) {
+        if error.is_permission_denied() {
             for id in ids {
                 if self.authorize(Request::Renew(&[*id])).await.is_err() {
                     break;
@@ -235,7 +235,7 @@ impl Caller {
     /// Returns the store revision and the ids of all live leases, ordered by expiry.
     ///
     /// # Errors
-    /// [`AuthError::Denied`] unless the caller may read every key of every lease, [`Error::Unavailable`]
+    /// [`Error::Access`] unless the caller may read every key of every lease, [`Error::Unavailable`]
     /// or [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn leases(&self, consistency: Consistency) -> Result<(i64, Vec<i64>), Error> {
         self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;

@@ -2,6 +2,39 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::{MONITORING, ROOT, RequiredPermission};
+
+/// The first permission that a user lacks for a request. It reveals nothing that the request did not contain: in
+/// particular, no key of a lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
+#[error("permission denied: user {user:?} has no {permission} permission on {resource}")]
+pub struct Denial {
+    /// The user's name.
+    pub user: String,
+    /// `read` or `write`, or `admin` for what needs a role.
+    pub permission: &'static str,
+    /// Describes the keys, or what else was requested.
+    pub resource: String,
+}
+
+impl Denial {
+    pub(super) fn new(user: &str, required: &RequiredPermission<'_>) -> Self {
+        let needs_role = |role| ("admin", format!("the cluster, which needs the role {role:?}"));
+        let (permission, resource) = match required {
+            RequiredPermission::Read(keys) => ("read", keys.to_string()),
+            RequiredPermission::Write(keys) => ("write", keys.to_string()),
+            RequiredPermission::ReadLeaseKeys(lease) => ("read", format!("a key of lease {lease}")),
+            RequiredPermission::WriteLeaseKeys(lease) => ("write", format!("a key of lease {lease}")),
+            RequiredPermission::Monitoring => needs_role(MONITORING),
+            RequiredPermission::Authenticated
+            | RequiredPermission::IsUser(_)
+            | RequiredPermission::HasRole(_)
+            | RequiredPermission::Root => needs_role(ROOT),
+        };
+        Self { user: user.to_owned(), permission, resource }
+    }
+}
+
 /// An auth error. It is deterministic: every replica reaches the same one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]

@@ -14,7 +14,7 @@ mod required_permissions;
 mod store;
 
 pub use change::AuthChange;
-pub use error::AuthError;
+pub use error::{AuthError, Denial};
 pub use required_permissions::{Request, RequiredPermission};
 pub use store::{AuthStore, Permission, PermissionType, Role, User};
 

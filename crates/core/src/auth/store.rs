@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::{AuthChange, AuthError, MONITORING, Principal, ROOT, Request, RequiredPermission};
+use super::{AuthChange, AuthError, Denial, MONITORING, Principal, ROOT, Request, RequiredPermission};
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use crate::keyspace::{KeyRange, KeySet};
 
@@ -296,6 +296,24 @@ impl AuthStore {
             Err(CheckError::Denied(denial)) => Ok(Some(denial)),
             Err(CheckError::LookupFailed(error)) => Err(error),
         }
+    }
+
+    /// Explains why [`Self::authorize`] has denied `request` to the user `name`. Returns `None` if it no longer
+    /// would, or if `attached` fails.
+    pub fn explain_denial<E>(
+        &self,
+        name: &str,
+        request: Request<'_>,
+        attached: &mut LeaseKeyLookup<'_, E>,
+    ) -> Option<Denial> {
+        let user = self.users.get(name)?;
+        let mut check =
+            |required: RequiredPermission<'_>| match self.has_permission(name, user, &required, attached) {
+                Ok(true) => Ok(()),
+                Ok(false) => Err(Some(Denial::new(name, &required))),
+                Err(_) => Err(None),
+            };
+        request.required_permissions(&mut check).err()?
     }
 
     /// Authorizes a read of `keys`. Returns the reason for denying it, or `None` if it is allowed.

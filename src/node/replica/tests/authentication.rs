@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::admission::client_info::Client;
 use crate::auth::{AuthChange, AuthError, MONITORING, Permission, PermissionType, ROOT};
+use crate::mvcc::RangeQuery;
 use crate::overload_limit::LimitKind;
 use crate::service::{Caller, Credentials, WatchCallError};
 use crate::watch::WatchRequest;
@@ -70,6 +71,7 @@ pub(super) fn jwt_options(dir: &Path) -> String {
 fn auth_error<T: std::fmt::Debug>(result: Result<T, Error>) -> AuthError {
     match result {
         Err(Error::Access(error)) => error,
+        Err(Error::PermissionDenied(_)) => AuthError::Denied,
         other => panic!("{other:?}"),
     }
 }
@@ -213,6 +215,31 @@ fn etcd_snapshot_has_password_hashes_but_no_tokens() {
     let all = RangeRequest::new(KeyRange::all());
     let (_, found) = node.run(root.read(all, Consistency::Linearizable)).unwrap();
     assert!(found.items.is_empty());
+}
+
+#[test]
+fn denial_names_the_user_and_the_permission_but_no_key_of_a_lease() {
+    let node = with_auth(|_| {});
+    let (root, bob) = (with_names(&node, &[ROOT], None), with_names(&node, &["bob"], None));
+    node.run(root.lease_grant(7, 3_600)).unwrap();
+    let attach =
+        |key: &'static str| Command::new(Write::Put { key: key.into(), value: "v".into(), lease: 7 });
+    node.run(root.write(attach("hidden"))).unwrap();
+    for (error, lacks) in [
+        (node.run(bob.write(attach("c"))).unwrap_err(), r#"write permission on key "c""#),
+        (node.run(bob.write(attach("b"))).unwrap_err(), "write permission on a key of lease 7"),
+        (
+            node.run(bob.range(RangeQuery::ALL, Consistency::Local)).unwrap_err(),
+            "read permission on all keys",
+        ),
+        (
+            node.run(bob.may_manage()).unwrap_err(),
+            r#"admin permission on the cluster, which needs the role "root""#,
+        ),
+    ] {
+        assert_eq!(error.to_string(), format!(r#"permission denied: user "bob" has no {lacks}"#));
+        assert_eq!(crate::grpc_status::from_error(&error).message(), "etcdserver: permission denied");
+    }
 }
 
 #[test]
