@@ -82,6 +82,7 @@ def parse_option(block):
     text = " ".join((body + " ".join(re.findall(r"^\s+(\[.*\])$", choices, re.M))).split())
     variable = re.search(r"\[env: (\w+)=?\]", text)
     text = re.sub(r" ?\[(env: \w+=?|possible values: true, false)\]", "", text)
+    text = re.sub(r" ?\[aliases: (.*?)\]", r" (also \1)", text)
     default = re.search(r" ?\[default: (.*?)\]", text)
     text = sentence(escape(text.replace(default[0], "") if default else text))
     if values and not all(value in text for value in values):

@@ -47,6 +47,7 @@ pub(crate) use help;
 pub enum Format {
     /// Plain text, for humans and pipes.
     #[default]
+    #[value(alias = "simple")]
     Text,
     /// JSON, for programs; errors are JSON too, on stderr.
     Json,
@@ -62,6 +63,8 @@ pub struct OutputArgs {
         id = "output",
         short = 'o',
         long = "output",
+        visible_short_alias = 'w',
+        visible_alias = "write-out",
         value_enum,
         value_name = "FORMAT",
         default_value_t,

@@ -56,7 +56,8 @@ pub(crate) const SNAPSHOT_HELP: &str = help!(
   kvorum snapshot --endpoints 10.0.0.1:21001,10.0.0.2:21001
 
 Builds a snapshot on every node in --endpoints, one at a time. Nodes do this
-automatically; the command forces it now."
+automatically; the command forces it now. It is not a backup: see `kvorum backup create`,
+which `kvorum snapshot save FILE` also runs."
 );
 pub(crate) const INIT_HELP: &str = help!(
     "  kvorum init                                     at the node 127.0.0.1:21001
@@ -351,6 +352,10 @@ pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), 
             vec![endpoint.to_owned(), or_dash(built.log_id.map(|log_id| log_id.index)), built.snapshot_id]
         });
         io.rows(&["ENDPOINT", "LOG INDEX", "SNAPSHOT"], rows)?;
+        if io.out_is_terminal {
+            io.out.flush()?;
+            io.notice("hint: a Raft snapshot is not a backup; `kvorum backup create FILE` makes one");
+        }
     }
     // Flush first, so that the output precedes the errors.
     io.out.flush()?;

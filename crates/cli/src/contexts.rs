@@ -41,10 +41,13 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Returns whether all `endpoints` belong to this context. The match is exact, because an added `http://`
+    /// Returns whether all `endpoints` belong to this context. An added `http://` does not match, because it
     /// would disable TLS.
     pub(crate) fn has_endpoints(&self, endpoints: &[String]) -> bool {
-        endpoints.iter().all(|endpoint| self.endpoints.contains(endpoint))
+        let is_saved = |endpoint: &str| self.endpoints.iter().any(|saved| saved == endpoint);
+        endpoints
+            .iter()
+            .all(|endpoint| is_saved(endpoint) || endpoint.strip_prefix("https://").is_some_and(is_saved))
     }
 }
 

@@ -20,6 +20,7 @@ use crate::atomic_file::{TempFile, parent_dir, private, remove_abandoned, sync_p
 use crate::failure::{Exit, Failure};
 use crate::lock::is_lock_key;
 use crate::output::{Io, Object, escape, key_json};
+use crate::signals::StopSignals;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum export --out backup.jsonl
@@ -85,7 +86,15 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
     let scan = client.scan(options);
     let exported = match &args.out {
         None => to_output(&client, scan, io).await?,
-        Some(path) => to_file(&client, scan, path, io).await?,
+        Some(path) => {
+            let mut stop = StopSignals::new()?;
+            // Dropping the export removes its temporary file.
+            let exported = tokio::select! {
+                exported = to_file(&client, scan, path, io) => exported,
+                _ = stop.next() => Err(Failure::failed("interrupted", "interrupted; no file was written")),
+            };
+            exported.inspect_err(|_| io.clear_progress())?
+        }
     };
     let ExportStats { keys, leased, locks, expired, revision, gaps, .. } = exported;
     let summary =

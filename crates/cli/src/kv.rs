@@ -15,13 +15,13 @@ use serde_json::json;
 use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, read_document};
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
-use crate::output::{Io, Object, cell, escape, item_json};
+use crate::output::{Io, Object, cell, escape, is_text, item_json};
 use crate::scan;
 
 pub(crate) const PUT_HELP: &str = help!(
     "  kvorum put greeting hello
   kvorum put config --file app.toml
-  date | kvorum put now -
+  date | kvorum put now
   kvorum put lock me --if-absent
   kvorum put counter 8 --if-revision 41
   kvorum put order/17 paid --idempotency-key \"$(uuidgen)\"
@@ -34,7 +34,7 @@ pub(crate) const GET_HELP: &str = help!(
   kvorum get photo --write-to photo.jpg
   kvorum get --prefix config/
 
-The value is printed verbatim; a newline is added only on a terminal."
+The value is printed verbatim. On a terminal, a newline is added and binary data is escaped."
 );
 pub(crate) const DEL_HELP: &str = help!(
     "  kvorum del greeting
@@ -47,13 +47,15 @@ Deleting several keys at once prints the command that undoes it, on standard err
 An empty prefix matches every key: that asks for confirmation, or needs --yes without a terminal."
 );
 
+const PREFIX_HINT: &str = "add --prefix for all keys that start with this text";
+
 /// Arguments of `put`.
 #[derive(Debug, Args)]
 pub struct PutArgs {
     /// The key
     key: OsString,
-    /// The value; `-` reads it from standard input
-    #[arg(required_unless_present = "file", allow_negative_numbers = true)]
+    /// The value; read from standard input if omitted or `-`
+    #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
     /// Read the value from a file
     #[arg(long, value_name = "FILE", conflicts_with = "value")]
@@ -169,6 +171,16 @@ fn value(argument: Option<OsString>, file: Option<&Path>, io: &mut Io<'_>) -> Re
     let dash = Path::new("-");
     match (file, argument) {
         (None, Some(text)) if text != *dash.as_os_str() => Ok(bytes(text)),
+        (None, None) => {
+            // An unset shell variable looks like an omitted value, so an empty one must be explicit.
+            let piped = if io.in_is_terminal { Vec::new() } else { read_document(dash, io)? };
+            let missing = || {
+                Failure::usage("the value is missing, and standard input has none").hint(
+                    "pass it after the key, with --file, or through a pipe; write '' for an empty value",
+                )
+            };
+            Some(piped.into()).filter(|value: &Bytes| !value.is_empty()).ok_or_else(missing)
+        }
         (file, _) => Ok(read_document(file.unwrap_or(dash), io)?.into()),
     }
 }
@@ -185,7 +197,8 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let Some(found) = client.get_with(&key, options).await? else {
         let at = args.revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default();
         let message = format!("key \"{}\" does not exist{at}", escape(&key));
-        return Err(Failure::new(Exit::NotFound, "not_found", message));
+        let failure = Failure::new(Exit::NotFound, "not_found", message);
+        return Err(if key.ends_with(b"/") { failure.hint(PREFIX_HINT) } else { failure });
     };
     if let Some(path) = &args.write_to {
         let file = crate::atomic_file::private().truncate(true).open(path);
@@ -194,6 +207,10 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     }
     let show_value = args.write_to.is_none();
     if io.format == Format::Text {
+        if show_value && io.out_is_terminal && !is_text(&found.value) {
+            io.notice("warning: the value is binary, and is shown escaped; redirect it, or use --write-to");
+            return io.line(&escape(&found.value));
+        }
         if show_value {
             io.out.write_all(&found.value)?;
         }
@@ -236,6 +253,10 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         [&name.to_uppercase(), "DELETED", "REVISION"],
         [&escape(&key), &deleted, &revision],
     )?;
+    if deleted == 0 && !args.prefix && key.ends_with(b"/") && !io.is_json() {
+        io.out.flush()?;
+        io.notice(&format!("hint: {PREFIX_HINT}"));
+    }
     if deleted > 1 && !args.chunked {
         args.repeated
             .with_cluster(&args.client.connection, &client)

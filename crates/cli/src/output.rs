@@ -339,6 +339,12 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
     out
 }
 
+/// Returns whether `value` is UTF-8 without control characters other than white space.
+pub(crate) fn is_text(value: &[u8]) -> bool {
+    str::from_utf8(value)
+        .is_ok_and(|text| !text.chars().any(|c| c.is_control() && !matches!(c, '\t' | '\n' | '\r')))
+}
+
 /// Maximum characters of a value in a table, whose columns are as wide as their longest cell.
 const MAX_CELL_CHARS: usize = 80;
 

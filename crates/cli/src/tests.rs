@@ -141,7 +141,6 @@ fn documented_command_lines_parse() {
 #[test]
 fn invalid_arguments_exit_with_usage_code() {
     for line in [
-        "put k",
         "put k v --file f",
         "put k v --if-absent --if-exists",
         "put k v --if-revision 0",

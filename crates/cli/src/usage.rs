@@ -3,7 +3,9 @@
 use std::ffi::OsString;
 use std::fmt::Write as _;
 
-use clap::{Arg, Command, Parser};
+use clap::{Arg, Args as _, Command, Parser};
+
+use crate::args::ClientArgs;
 
 /// Commands grouped by task. Any command missing here is listed under [`UNGROUPED`].
 const GROUPS: [(&str, &[&str]); 8] = [
@@ -55,10 +57,56 @@ const SERVE_SHORT_HELP: [&str; 8] =
 /// # Errors
 /// A [`clap::Error`] with the requested help or a usage error.
 pub fn parse<P: Parser>(words: impl IntoIterator<Item = OsString>) -> Result<P, clap::Error> {
-    let words = translate_aliases(words.into_iter().collect());
+    let mut words: Vec<_> = words.into_iter().collect();
+    let options = take_leading_options(&mut words);
+    let mut words = translate_aliases(words);
+    // Without a complete command, they would hide the help or the real error.
+    if !options.is_empty()
+        && let Some(end) = subcommand_end(&P::command(), &words)
+    {
+        words.splice(end..end, options);
+    }
     // Lay out the help only if help or an error will be printed.
     P::try_parse_from(&words)
         .or_else(|_| P::from_arg_matches(&with_help_layout(P::command()).try_get_matches_from(&words)?))
+}
+
+/// Removes the connection and output options that precede the subcommand, where etcdctl also accepts them, and
+/// returns them with their values.
+fn take_leading_options(words: &mut Vec<OsString>) -> Vec<OsString> {
+    let is_option = |word: &&str| word.starts_with('-');
+    let mut options = Vec::new();
+    while let Some(word) = words.get(1).and_then(|word| word.to_str()).filter(is_option) {
+        let common = ClientArgs::augment_args(Command::new("common"));
+        let (name, has_value) = match word.strip_prefix("--") {
+            Some(long) => long.split_once('=').map_or((long, false), |(name, _)| (name, true)),
+            None => (word.get(1..2).unwrap_or_default(), word.len() > 2),
+        };
+        let is_named = |option: &&Arg| {
+            if word.starts_with("--") {
+                option.get_long_and_visible_aliases().into_iter().flatten().any(|long| long == name)
+            } else {
+                option
+                    .get_short_and_visible_aliases()
+                    .into_iter()
+                    .flatten()
+                    .any(|short| name.starts_with(short))
+            }
+        };
+        let Some(option) = common.get_arguments().find(is_named) else { break };
+        let needs_value = !has_value && option.get_action().takes_values() && !option.is_require_equals_set();
+        options.extend(words.drain(1..words.len().min(2 + usize::from(needs_value))));
+    }
+    options
+}
+
+/// Returns the index of the first word after the program and its subcommands, unless a subcommand is missing.
+fn subcommand_end(mut command: &Command, words: &[OsString]) -> Option<usize> {
+    let mut end = 1;
+    while let Some(inner) = words.get(end).and_then(|word| command.find_subcommand(word)) {
+        (command, end) = (inner, end + 1);
+    }
+    (end > 1 && !command.is_subcommand_required_set()).then_some(end)
 }
 
 /// Translates etcdctl and Consul commands into their Kvorum equivalents.
@@ -67,6 +115,8 @@ fn translate_aliases(mut words: Vec<OsString>) -> Vec<OsString> {
     let (count, replacement): (usize, &[&str]) = match (word(1), word(2)) {
         (Some("endpoint"), Some("health" | "status" | "hashkv")) => (2, &["status"]),
         (Some("endpoint"), _) => (1, &["status"]),
+        (Some("snapshot"), Some("save")) => (2, &["backup", "create"]),
+        (Some("version"), None) => (1, &["--version"]),
         (Some("members"), _) => (1, &["member", "list"]),
         _ => return words,
     };
@@ -188,7 +238,7 @@ mod tests {
 
     #[test]
     fn usage_error_shows_no_option_as_required() {
-        let error = error_text("put k --endpoints a:1");
+        let error = error_text("put --endpoints a:1");
         assert!(error.contains("Usage: kvorum put [OPTIONS] <KEY> [VALUE]\n"), "{error}");
     }
 
@@ -198,5 +248,29 @@ mod tests {
             assert!(matches!(parsed(line).unwrap().command, crate::Command::Status(_)), "{line}");
         }
         assert!(matches!(parsed("members --json").unwrap().command, crate::Command::Member(_)));
+        assert!(matches!(parsed("snapshot save file").unwrap().command, crate::Command::Backup(_)));
+    }
+
+    #[test]
+    fn connection_and_output_options_may_precede_the_subcommand() {
+        for (before, after) in [
+            ("--endpoints a:1 -o json get k", "get k --endpoints a:1 -o json"),
+            ("--user=get --json member list", "member list --user get --json"),
+            ("-wjson --context put put -- -k -v", "put -o json --context put -- -k -v"),
+            (
+                "--write-out table --insecure-skip-tls-verify endpoint status",
+                "status -o table --insecure-skip-tls-verify",
+            ),
+            ("--timeout 1s lock name -- sleep 1", "lock --timeout 1s name -- sleep 1"),
+        ] {
+            let [moved, plain] = [before, after].map(|line| format!("{:?}", parsed(line).unwrap().command));
+            assert_eq!(moved, plain, "{before}");
+        }
+        for line in ["--endpoints", "--endpoints a:1", "--prefix get k", "- get k"] {
+            parsed(line).unwrap_err();
+        }
+        for line in ["--help", "gett k", "member", "help get"] {
+            assert_eq!(error_text(&format!("--context prod {line}")), error_text(line));
+        }
     }
 }

@@ -8,7 +8,7 @@ use super::compare::Difference;
 use super::state::State;
 use crate::args::Format;
 use crate::failure::Failure;
-use crate::output::{BAD, GOOD, Io, Object, WARNING, escape, human_size, item_json, key_json};
+use crate::output::{BAD, GOOD, Io, Object, WARNING, escape, human_size, is_text, item_json, key_json};
 
 /// Maximum characters of a value shown on one line.
 const MAX_VALUE_CHARS: usize = 160;
@@ -20,6 +20,8 @@ const HASH_BYTES: usize = 8;
 /// Prints differences as they are found, and counts them.
 pub(super) struct Printer {
     keys_only: bool,
+    /// The number of keys after which text output only counts them.
+    pub(super) max_listed: u64,
     separator: &'static str,
     pub(super) added: u64,
     pub(super) removed: u64,
@@ -28,7 +30,7 @@ pub(super) struct Printer {
 
 impl Printer {
     pub(super) fn new(keys_only: bool) -> Self {
-        Self { keys_only, separator: "\n", added: 0, removed: 0, changed: 0 }
+        Self { keys_only, max_listed: u64::MAX, separator: "\n", added: 0, removed: 0, changed: 0 }
     }
 
     /// Returns the number of keys that differ.
@@ -62,6 +64,7 @@ impl Printer {
                     write!(io.out, "{}{}", self.separator, json!(self.json(difference)))?;
                     self.separator = ",\n";
                 }
+                Format::Text | Format::Table if self.count() > self.max_listed => {}
                 Format::Text | Format::Table => self.text(io, difference)?,
             }
         }
@@ -149,8 +152,7 @@ fn value(item: Option<&Item>) -> &[u8] {
 /// Renders a value on one line. Short text is shown in full, long text as an excerpt around its first
 /// difference from `other`, and binary data as its size and hash.
 pub(super) fn render_value(value: &[u8], other: &[u8]) -> String {
-    let is_text = |text: &&str| !text.chars().any(|c| c.is_control() && !matches!(c, '\t' | '\n' | '\r'));
-    let Some(text) = std::str::from_utf8(value).ok().filter(is_text) else {
+    let Some(text) = std::str::from_utf8(value).ok().filter(|_| is_text(value)) else {
         let mut hash = String::new();
         hash.extend(Sha256::digest(value).iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")));
         return format!("({}, sha256 {hash}…)", human_size(value.len() as u64));

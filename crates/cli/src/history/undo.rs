@@ -47,6 +47,9 @@ The old values are saved under ~/.local/state/kvorum ($XDG_STATE_HOME) until the
 undo is interrupted, rerun the same command to finish it, even after a compaction."
 );
 
+/// The number of keys that a preview lists on a terminal, so that they do not scroll its start away.
+const MAX_PREVIEWED_KEYS: u64 = 40;
+
 /// Arguments of `undo`.
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "these are command-line flags")]
@@ -238,6 +241,9 @@ async fn preview(
     // Fail on an unreadable state before printing anything.
     let mut planner = spec.open(saved).await?;
     let mut printer = Printer::new(false);
+    if io.out_is_terminal && draft.is_some() {
+        printer.max_listed = MAX_PREVIEWED_KEYS;
+    }
     Printer::begin(io, &spec.now, &spec.past)?;
     while let Some(batch) = planner.next().await? {
         printer.print(io, &batch.selected)?;
@@ -248,6 +254,9 @@ async fn preview(
     }
     let skipped = planner.finish();
     if !io.is_json() {
+        if let more @ 1.. = printer.count().saturating_sub(printer.max_listed) {
+            io.line(&format!("… and {more} more; --dry-run lists all"))?;
+        }
         io.line(&if printer.count() == 0 { "nothing to undo".to_owned() } else { printer.summary() })?;
         let newer = if has_end { "written since" } else { "created since (--exact undoes that too)" };
         for (keys, reason) in [

@@ -248,3 +248,33 @@ async fn del_of_all_keys_needs_confirmation() {
         assert_eq!(captured.err().contains("--yes"), exit == Exit::Usage, "{}", captured.err());
     }
 }
+
+#[tokio::test]
+async fn put_without_a_value_reads_a_pipe_unless_that_is_empty() {
+    let node = MockServer::steps([Step::reply(200, r#"{"revision":2,"created":true,"version":1}"#)]).await;
+    for (input, in_is_terminal, exit) in
+        [("", false, Exit::Usage), ("typed", true, Exit::Usage), ("x\n", false, Exit::Done)]
+    {
+        let mut captured =
+            Captured { input: std::io::Cursor::new(input.into()), in_is_terminal, ..Captured::default() };
+        assert_eq!(captured.run(&node, &["put", "k"]).await, exit, "{}", captured.err());
+    }
+    assert_eq!(node.requests().pop().unwrap().body, b"x\n");
+}
+
+#[tokio::test]
+async fn missing_key_that_ends_in_a_slash_suggests_the_prefix_option() {
+    let node = MockServer::start(|request| {
+        if request.method == "GET" {
+            Step::error(404, "not_found")
+        } else {
+            Step::reply(200, r#"{"revision":2,"deleted":0}"#)
+        }
+    })
+    .await;
+    for line in [["get", "a/"], ["get", "a"], ["del", "a/"], ["del", "a"]] {
+        let mut captured = Captured::default();
+        captured.run(&node, &line).await;
+        assert_eq!(captured.err().contains("--prefix"), line[1] == "a/", "{}", captured.err());
+    }
+}
