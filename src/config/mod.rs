@@ -120,6 +120,10 @@ impl ConfigError {
 pub struct Config {
     /// This node's id.
     pub id: NodeId,
+    /// This node's name, for display.
+    pub name: Option<String>,
+    /// The cluster's name, for display.
+    pub cluster_name: Option<String>,
     /// Directory of this node's Raft log and state.
     pub data_dir: PathBuf,
     /// Listen, advertise and join addresses.
@@ -246,6 +250,8 @@ impl Config {
         let host = Host::detect();
         Ok(Self {
             id,
+            name: display_name("name", options.name.as_ref())?,
+            cluster_name: display_name("cluster_name", options.cluster_name.as_ref())?,
             data_dir,
             serving: ServingConfig::from_options(options, &host)?,
             security: SecurityConfig::from_options(options, network.peer_addr.is_none())?,
@@ -258,6 +264,18 @@ impl Config {
             etcd: None,
             feature_level: FEATURE_LEVEL,
         })
+    }
+}
+
+/// Validates the name in `option`. An empty one is unset.
+fn display_name(option: &'static str, name: Option<&String>) -> Result<Option<String>, ConfigError> {
+    match name.filter(|name| !name.is_empty()) {
+        Some(name) if name.len() > 253 || name.contains(char::is_control) => Err(ConfigError::value(
+            option,
+            format!("{name:?}"),
+            "use at most 253 bytes, without control characters",
+        )),
+        name => Ok(name.cloned()),
     }
 }
 

@@ -69,6 +69,14 @@ options! {
     #[arg(env = "KVORUM_ID", value_name = "N", help_heading = NODE)]
     id: u64 = None;
 
+    /// Name of this node, which `kvorum status` and the console show; unnamed if unset
+    #[arg(env = "KVORUM_NAME", value_name = "NAME", help_heading = NODE)]
+    name: String = None;
+
+    /// Name of the cluster, which the console shows and uses as --context in its commands; unnamed if unset
+    #[arg(env = "KVORUM_CLUSTER_NAME", value_name = "NAME", help_heading = NODE)]
+    cluster_name: String = None;
+
     /// Data directory for this node's Raft log and state. Required
     #[arg(env = "KVORUM_DATA_DIR", value_name = "DIR", help_heading = NODE)]
     data_dir: PathBuf = None;

@@ -1,4 +1,4 @@
-//! Cache of the client addresses that members report.
+//! Cache of the client addresses and names that members report.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,6 +21,7 @@ struct CachedAddrs {
     addr: Option<String>,
     /// The address for HTTP clients.
     http_addr: Option<String>,
+    name: Option<String>,
     last_queried: Option<Instant>,
 }
 
@@ -32,6 +33,16 @@ impl ClientAddrs {
         let cached = members.entry(id).or_default();
         cached.addr = Some(grpc_addr.unwrap_or_else(|| with_port_of(addr, http_addr)));
         cached.http_addr = Some(client_addr(addr, http_addr));
+    }
+
+    /// Caches the name of member `id`.
+    pub(super) fn set_name(&self, id: NodeId, name: Option<String>) {
+        self.members.lock().entry(id).or_default().name = name;
+    }
+
+    /// Returns the last reported name of member `id`.
+    pub(crate) fn name(&self, id: NodeId) -> Option<String> {
+        self.members.lock().get(&id).and_then(|cached| cached.name.clone())
     }
 
     /// Returns the last reported address for etcd clients of member `id`.
@@ -67,7 +78,7 @@ impl ClientAddrs {
 
 /// Returns the address that clients use to reach a node listening on `http_addr`. If that is a wildcard
 /// address or shares the peer port, the host comes from the peer address `addr`.
-fn client_addr(addr: &str, http_addr: &str) -> String {
+pub(super) fn client_addr(addr: &str, http_addr: &str) -> String {
     let on_peer_host = with_port_of(addr, http_addr);
     let is_wildcard = ["0.0.0.0:", "[::]:"].into_iter().any(|host| http_addr.starts_with(host));
     if is_wildcard || on_peer_host == addr { on_peer_host } else { http_addr.to_owned() }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 
 use super::Members;
-use super::client_addrs::with_port_of;
+use super::client_addrs::{client_addr, with_port_of};
 use crate::command::MemberAttributes;
 use crate::{NodeId, StoredMembership};
 
@@ -92,19 +92,33 @@ impl Members {
         pending.collect()
     }
 
-    /// Returns the members' HTTP URLs without blocking. A member with no cached address is assumed to be
-    /// configured like this node, and is queried in the background.
+    /// Returns the name of member `id`: the one that it has last reported, or else has published.
+    pub(crate) fn name_of(&self, id: NodeId) -> Option<String> {
+        let reported =
+            if id == self.node.id() { self.node.config.name.clone() } else { self.client_addrs.name(id) };
+        reported.or_else(|| Some(self.member_attributes().remove(&id)?.name)).filter(|name| !name.is_empty())
+    }
+
+    /// Returns the HTTP address of member `id`, whose peer address is `addr`. A member with no cached address is
+    /// assumed to be configured like this node.
+    pub(crate) fn http_addr(&self, id: NodeId, addr: &str) -> String {
+        let (advertised, own) = (&self.node.addrs.advertise, self.node.addrs.http.to_string());
+        if id == self.node.id() {
+            return client_addr(advertised, &own);
+        }
+        let has_one_port = with_port_of(advertised, &own) == *advertised;
+        let assumed = || if has_one_port { addr.to_owned() } else { with_port_of(addr, &own) };
+        self.client_addrs.http_addr(id).unwrap_or_else(assumed)
+    }
+
+    /// Returns the members' HTTP URLs without blocking. A member with no cached address is queried in the
+    /// background.
     pub fn http_urls(self: &Arc<Self>) -> Vec<String> {
         let raft_status = self.consensus.raft_status();
-        let own = self.node.addrs.http.to_string();
-        let has_one_port = with_port_of(&self.node.addrs.advertise, &own) == self.node.addrs.advertise;
         let mut is_new = false;
         let urls = raft_status.membership.nodes().map(|(id, member)| {
-            let addr = self.client_addrs.http_addr(*id).unwrap_or_else(|| {
-                is_new = true;
-                if has_one_port { member.addr.clone() } else { with_port_of(&member.addr, &own) }
-            });
-            self.node.client_url(&addr)
+            is_new |= self.client_addrs.http_addr(*id).is_none();
+            self.node.client_url(&self.http_addr(*id, &member.addr))
         });
         let urls: Vec<_> = urls.collect();
         if is_new {

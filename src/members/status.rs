@@ -21,6 +21,12 @@ pub(super) const STATUS_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 pub struct Status {
     /// The node's id.
     pub node_id: NodeId,
+    /// Its name, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// The name of its cluster, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_name: Option<String>,
     /// The id of its cluster, as 16 hexadecimal digits.
     pub cluster_id: Option<String>,
     /// The Kvorum version.
@@ -184,6 +190,7 @@ impl Members {
         })?;
         let status: Status = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         self.client_addrs.insert(status.node_id, &status.addr, &status.http_addr, status.grpc_addr.clone());
+        self.client_addrs.set_name(status.node_id, status.name.clone());
         Ok((status, body))
     }
 }

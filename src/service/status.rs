@@ -21,8 +21,13 @@ use crate::{NodeId, TypeConfig};
 pub struct MemberStatus {
     /// The member's id.
     pub id: NodeId,
+    /// Its name, if it has one. Of a member that is down, the last that this node has seen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// The member's peer address.
     pub addr: String,
+    /// The address of its HTTP API.
+    pub client_addr: String,
     /// Its new address while an address update is pending; otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_addr: Option<String>,
@@ -100,6 +105,8 @@ impl Service {
         let not_ready_reason = self.consensus.not_ready_reason();
         Status {
             node_id: self.node.id(),
+            name: self.members.name_of(self.node.id()),
+            cluster_name: self.node.config.cluster_name.clone(),
             cluster_id: self.node.cluster_id(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: store.feature_level(),
@@ -187,7 +194,9 @@ impl Service {
             };
             MemberStatus {
                 id: *id,
+                name: self.members.name_of(*id),
                 addr: addr.clone(),
+                client_addr: self.members.http_addr(*id, addr),
                 pending_addr: pending_updates.iter().find(|it| it.id == *id).map(|it| it.addr.clone()),
                 role: if voters.contains(id) { "voter" } else { "learner" }.to_owned(),
                 leader: leader_id == Some(*id),

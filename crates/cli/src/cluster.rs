@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
 use crate::output::{Io, or_dash};
-use crate::status::format_security_warnings;
+use crate::status::{add_names, format_security_warnings};
 use replace::ReplaceArgs;
 
 pub(crate) const MEMBER_HELP: &str = help!(
@@ -241,20 +241,22 @@ async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     if io.is_json() {
         return io.json(&members);
     }
-    let rows = members.members.into_iter().map(|member| {
-        let yes = |on: bool| if on { "yes" } else { "no" }.to_owned();
+    let row = |member: &Member| {
+        let Member { id, addr, client_addr, pending_addr, role, leader, reachable, lag, .. } = member;
         vec![
-            member.id.to_string(),
-            member
-                .pending_addr
-                .map_or_else(|| member.addr.clone(), |new| format!("{} -> {new}", member.addr)),
-            member.role.name().to_owned(),
-            yes(member.leader),
-            yes(member.reachable),
-            or_dash(member.lag),
+            id.to_string(),
+            or_dash(client_addr.as_ref()),
+            pending_addr.as_ref().map_or_else(|| addr.clone(), |new| format!("{addr} -> {new}")),
+            role.name().to_owned(),
+            if *leader { "yes" } else { "no" }.to_owned(),
+            if *reachable { "up" } else { "down" }.to_owned(),
+            or_dash(*lag),
         ]
-    });
-    io.rows(&["ID", "ADDRESS", "ROLE", "LEADER", "REACHABLE", "LAG"], rows)
+    };
+    let mut header = vec!["ID", "ADDRESS", "PEER ADDRESS", "ROLE", "LEADER", "STATE", "LAG"];
+    let mut rows: Vec<_> = members.members.iter().map(row).collect();
+    add_names(&mut header, &mut rows, members.members.iter().map(|member| member.name.as_deref()).collect());
+    io.rows(&header, rows)
 }
 
 /// A node to add to the cluster.

@@ -20,12 +20,12 @@ use serde::Serialize;
 use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
-use crate::output::{BAD, GOOD, Io, WARNING, human_size, or_dash};
+use crate::output::{BAD, GOOD, Io, WARNING, escape, human_size, or_dash};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum status
   kvorum status --endpoints 10.0.0.1:21001,10.0.0.2:21001
-  kvorum status -o json | jq -r '.nodes[] | select(.leader).addr'
+  kvorum status -o json | jq -r '.nodes[] | select(.leader).client_addr'
 
 The lines below the table say how many more nodes can fail, and how to fix each
 problem. The leader is marked with *. LAG is the number of log entries by which a node
@@ -55,7 +55,11 @@ pub struct StatusArgs {
 #[expect(clippy::struct_excessive_bools, reason = "these are independent facts about the node")]
 struct Node {
     id: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    /// The peer address.
     addr: String,
+    client_addr: String,
     role: String,
     leader: bool,
     reachable: bool,
@@ -248,7 +252,8 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
 fn print(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut header =
         vec!["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "SIZE", "REVISION", "HASH", "VERSION"];
-    let mut rows: Vec<_> = overview.nodes.iter().map(row).collect();
+    let mut rows: Vec<_> = overview.nodes.iter().map(|node| row(overview, node)).collect();
+    add_names(&mut header, &mut rows, overview.nodes.iter().map(|node| node.name.as_deref()).collect());
     if overview.nodes.iter().any(|node| node.cert_expires_in_days.is_some()) {
         header.push("CERTIFICATE");
         for (row, node) in rows.iter_mut().zip(&overview.nodes) {
@@ -258,7 +263,7 @@ fn print(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Res
     // Apply colours after layout, because escape codes have no width.
     let mut nodes = overview.nodes.iter().peekable();
     for line in io.render_rows(&header, rows) {
-        match nodes.next_if(|node| line.contains(&node.addr)) {
+        match nodes.next_if(|node| line.contains(&node.client_addr)) {
             Some(node) if !node.reachable => io.styled_line(BAD, &line)?,
             Some(node) if !node.ready => io.styled_line(WARNING, &line)?,
             Some(node) if node.leader => io.styled_line(GOOD, &line)?,
@@ -327,6 +332,8 @@ fn from_member(member: Member) -> Node {
     Node {
         id: Some(member.id),
         role: if reported.role.is_empty() { member.role.name().to_owned() } else { reported.role },
+        name: member.name,
+        client_addr: member.client_addr.unwrap_or_else(|| member.addr.clone()),
         addr: member.addr,
         leader: member.leader,
         membership: Some(member.role),
@@ -349,11 +356,17 @@ async fn from_endpoints(client: &Client) -> Overview {
             Ok(status) => {
                 overview.cluster_id = overview.cluster_id.or_else(|| status.cluster_id.clone());
                 overview.alarms.extend(status.alarms.iter().cloned());
-                from_status(status)
+                Node { client_addr: addr.clone(), ..from_status(status) }
             }
             Err(error) => {
                 let role = "unknown".to_owned();
-                Node { addr: addr.clone(), role, error: Some(error.to_string()), ..Node::default() }
+                Node {
+                    addr: addr.clone(),
+                    client_addr: addr.clone(),
+                    role,
+                    error: Some(error.to_string()),
+                    ..Node::default()
+                }
             }
         };
         overview.nodes.push(node);
@@ -378,7 +391,9 @@ fn from_status(status: NodeStatus) -> Node {
     };
     Node {
         id: Some(status.node_id),
+        name: status.name,
         addr: status.addr,
+        client_addr: String::new(),
         role: role.to_owned(),
         leader: false,
         reachable: true,
@@ -412,16 +427,27 @@ fn days(remaining: i64) -> String {
     if remaining < 0 { "expired".to_owned() } else { format!("{remaining}d") }
 }
 
-fn row(node: &Node) -> Vec<String> {
+/// Adds a second column with the nodes' `names` to a table, unless no node has one.
+pub(crate) fn add_names(header: &mut Vec<&str>, rows: &mut [Vec<String>], names: Vec<Option<&str>>) {
+    if names.iter().any(Option::is_some) {
+        header.insert(1, "NAME");
+        for (row, name) in rows.iter_mut().zip(names) {
+            row.insert(1, or_dash(name.map(|name| escape(name.as_bytes()))));
+        }
+    }
+}
+
+fn row(overview: &Overview, node: &Node) -> Vec<String> {
     // A node considers itself leader until it hears otherwise, even without a quorum.
     let role = match node.role.as_str() {
         _ if node.leader => "leader *",
+        _ if !node.reachable && overview.blocked_callers(node).is_empty() => "down",
         "leader" => "voter",
         role => role,
     };
     vec![
         or_dash(node.id),
-        node.addr.clone(),
+        node.client_addr.clone(),
         role.to_owned(),
         or_dash(node.term),
         or_dash(node.applied_index),

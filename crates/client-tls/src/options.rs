@@ -96,7 +96,7 @@ impl TlsFault {
             Self::CertificateRequired => "pass one with --cert and --key, or KVORUM_CERT and KVORUM_KEY",
             Self::CertificateRejected(_) => "pass a different one with --cert and --key",
             Self::WrongPort(_) => {
-                "use the nodes' client ports (--http-addr) in --endpoints; `kvorum status` and `kvorum member list` show peer addresses"
+                "use the nodes' client ports (--http-addr) in --endpoints; `kvorum member list` shows them as ADDRESS"
             }
             Self::Other(_) => "check --cacert, --cert and --key",
         }

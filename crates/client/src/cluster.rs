@@ -60,6 +60,10 @@ impl MemberRole {
 pub struct NodeStatus {
     /// The node's ID.
     pub node_id: u64,
+    /// Its name, if it has one.
+    pub name: Option<String>,
+    /// The name of its cluster, if it has one.
+    pub cluster_name: Option<String>,
     /// The ID of its cluster, in hexadecimal.
     pub cluster_id: Option<String>,
     /// The release it runs.
@@ -156,8 +160,14 @@ pub struct SecurityWarning {
 pub struct Member {
     /// The member's ID.
     pub id: u64,
+    /// Its name, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// The address at which its peers reach it.
     pub addr: String,
+    /// The address of its HTTP API.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_addr: Option<String>,
     /// Its new address, while an address update is pending.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_addr: Option<String>,

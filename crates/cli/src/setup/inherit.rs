@@ -14,7 +14,7 @@ use super::config_text::Settings;
 /// taken from the same file.
 const CLUSTER_WIDE: [&str; 4] = ["archive_", "auto_compaction_", "quota_bytes", "idempotency_ttl_ms"];
 /// The options that identify a node, or that `setup` maintains itself.
-const PER_NODE: [&str; 14] = [
+const PER_NODE: [&str; 15] = [
     "advertise_addr",
     "allowed_hosts",
     "cert_file",
@@ -28,6 +28,7 @@ const PER_NODE: [&str; 14] = [
     "join",
     "join_as",
     "key_file",
+    "name",
     "peer_addr",
 ];
 /// The options for a node's peer certificate, which `setup` does not issue.

@@ -123,6 +123,8 @@ impl ClusterRecord {
 # `kvorum serve --help` lists all options.
 
 id = {id}
+name = "{name}"
+cluster_name = "{cluster}"
 data_dir = "/var/lib/kvorum"
 
 # Clients connect to the first two. Only the other nodes need to reach the third.

@@ -6,7 +6,7 @@ use clap::builder::styling::Style;
 use kvorum_client::{Alarm, MemberRole};
 
 use super::{Node, Overview};
-use crate::output::{BAD, GOOD, WARNING, human_size, pluralize};
+use crate::output::{BAD, GOOD, WARNING, escape, human_size, pluralize};
 
 /// Lag in log entries above which a node is reported: a few seconds of writes on a busy cluster.
 const LAG_WARNING_ENTRIES: u64 = 100_000;
@@ -115,7 +115,10 @@ fn start_command(overview: &Overview, location: &str) -> String {
 }
 
 fn for_node(overview: &Overview, node: &Node, cluster: &str) -> Vec<Advice> {
-    let subject = node.id.map_or_else(|| node.addr.clone(), |id| format!("node {id} at {}", node.addr));
+    let name = node.name.as_ref().map(|name| format!(" ({})", escape(name.as_bytes()))).unwrap_or_default();
+    let subject = node
+        .id
+        .map_or_else(|| node.client_addr.clone(), |id| format!("node {id}{name} at {}", node.client_addr));
     let (host, port) = node.addr.rsplit_once(':').unwrap_or((&node.addr, "PORT"));
     let mut found = Vec::new();
     let mut report = |style, message: String, steps: &str| {

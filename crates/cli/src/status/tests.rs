@@ -48,7 +48,7 @@ async fn table_marks_leader_and_explains_unreachable_node() {
     let lines: Vec<_> =
         captured.out().lines().map(|line| line.split_whitespace().collect::<Vec<_>>()).collect();
     assert_eq!(lines[1][..8], ["1", "a:1", "leader", "*", "3", "9", "0", "1.5"]);
-    assert_eq!(lines[2][..6], ["2", "b:1", "voter", "-", "-", "-"]);
+    assert_eq!(lines[2][..6], ["2", "b:1", "down", "-", "-", "-"]);
     assert_eq!(lines[3].join(" "), "node 2 at b:1 is unreachable: connection refused");
 }
 
@@ -73,7 +73,7 @@ async fn json_output_has_stable_schema() {
     let rendered: Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!((&rendered["leader_id"], &rendered["cluster_id"]), (&json!(1), &json!("00000000000000ab")));
     let expected = json!({
-        "id": 1, "addr": "a:1", "role": "leader", "leader": true, "reachable": true, "term": 3,
+        "id": 1, "addr": "a:1", "client_addr": "a:1", "role": "leader", "leader": true, "reachable": true, "term": 3,
         "applied_index": 9, "lag": 0, "data_bytes": 1_572_864, "revision": 7,
         "state_hash": "00000000000000cd", "version": "0.1.0", "ready": true,
         "not_ready_reason": null, "error": null
