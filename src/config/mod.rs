@@ -147,6 +147,8 @@ pub struct Config {
     /// The highest feature level that the node supports: [`FEATURE_LEVEL`], except in upgrade tests. Not an
     /// option.
     pub feature_level: u8,
+    /// Whether the cluster may raise its feature level without an operator's command.
+    pub auto_finalize: bool,
 }
 
 /// Logging settings of a node.
@@ -263,6 +265,7 @@ impl Config {
             archive: ArchiveConfig::from_options(options)?,
             etcd: None,
             feature_level: FEATURE_LEVEL,
+            auto_finalize: named!(options.auto_finalize).required()?,
         })
     }
 }

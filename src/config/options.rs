@@ -143,6 +143,11 @@ options! {
     #[arg(env = "KVORUM_INITIAL_ROOT_PASSWORD_HASH", value_name = "HASH", hide_env_values = true, help_heading = NODE)]
     initial_root_password_hash: Secret = None;
 
+    /// Raise the feature level as soon as all members support it. If false on any member, an upgrade can be
+    /// rolled back until `kvorum upgrade finalize` (default true)
+    #[arg(env = "KVORUM_AUTO_FINALIZE", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
+    auto_finalize: bool = Some(true);
+
     /// Time allowed at shutdown for draining requests and transferring leadership (default 8000)
     #[arg(env = "KVORUM_SHUTDOWN_TIMEOUT_MS", value_name = "MS", help_heading = NODE)]
     shutdown_timeout_ms: Millis = Some(Millis(8_000));

@@ -208,6 +208,9 @@ impl Members {
             ManageRequest::TransferLeader { to } => {
                 return Ok(ManageResponse::Leader(self.transfer_local(to).await?));
             }
+            ManageRequest::FinalizeUpgrade => {
+                return self.raise_feature_level(true).await.map(ManageResponse::FeatureLevel);
+            }
             ManageRequest::Replication => return Ok(self.replication()),
             ManageRequest::SetWantsPromotion { wanted } => self.set_wants_promotion(wanted)?,
             ManageRequest::Fingerprint { .. }
@@ -234,6 +237,18 @@ impl Members {
             return Err(self.node.internal(format!("unexpected response {result:?}")));
         };
         Ok(id)
+    }
+
+    /// Raises the feature level to the highest that all members support, and returns it.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if a member does not respond or has not been upgraded.
+    pub(crate) async fn finalize_upgrade(&self, timeout: Duration) -> Result<u8, Error> {
+        let result = self.manage(ManageRequest::FinalizeUpgrade, timeout).await?;
+        let ManageResponse::FeatureLevel(level) = result else {
+            return Err(self.node.internal(format!("unexpected response {result:?}")));
+        };
+        Ok(level)
     }
 
     /// Returns the leader's last log index and each member's match index, if a leader responds.

@@ -4,6 +4,8 @@
 //! release supports would halt the others, so it is not proposed until the cluster has reached its feature
 //! level. The level is replicated state and never decreases. A node that does not support it is not admitted
 //! and does not start.
+//!
+//! Raising the level therefore finalizes an upgrade. If any member has `auto_finalize` off, only an operator does.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -15,6 +17,7 @@ use tokio::sync::watch;
 use super::Members;
 use crate::command::Write;
 use crate::consensus::raft_status::RaftStatus;
+use crate::error::Error;
 
 /// Interval between checks of the members' feature levels.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,36 +30,61 @@ pub(super) async fn run(members: Weak<Members>, mut status: watch::Receiver<Raft
         if members.node.feature_level() >= members.node.config.feature_level {
             return;
         }
-        members.raise_feature_level().await;
+        // The lock is held by a node that is joining, which may be of another release.
+        if members.node.config.auto_finalize
+            && let Ok(_join_guard) = members.join_lock.try_lock()
+            && let Err(error) = members.raise_feature_level(false).await
+        {
+            tracing::debug!(%error, "failed to raise the feature level; retrying");
+        }
         drop(members);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 impl Members {
-    /// Queries all members and raises the level to the highest that all of them support.
-    async fn raise_feature_level(&self) {
-        // No node may join between the query and the commit. The lock prevents that on this leader, and the
-        // term in the command covers other leaders.
-        let Ok(_join_guard) = self.join_lock.try_lock() else { return };
+    /// Queries all members, and raises the level to the highest that all of them support. Unless an operator
+    /// `is_finalizing`, any member can hold it. Returns the cluster's level.
+    ///
+    /// No node may join between the query and the commit. The caller holds the join lock to prevent that on this
+    /// leader, and the term in the command covers other leaders.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if a member does not respond, or an operator finalizes before all members are upgraded.
+    /// [`Error::NotLeader`], or any error of a write.
+    pub(super) async fn raise_feature_level(&self, is_finalizing: bool) -> Result<u8, Error> {
         let status = self.consensus.raft_status();
         if status.state != ServerState::Leader {
-            return;
+            return Err(Error::NotLeader { node: self.node.id(), leader: status.leader_addr() });
         }
-        let term = status.vote.leader_id().term;
-        let members: Vec<_> = status.membership.nodes().map(|(id, _)| *id).collect();
-        let others = members.into_iter().filter(|id| *id != self.node.id());
-        let probes = others.map(|id| async move { self.probe_member(id).await.map(|it| it.feature_level) });
-        let Ok(levels) = join_all(probes).await.into_iter().collect::<Result<Vec<_>, _>>() else { return };
-        let level = levels.into_iter().fold(self.node.config.feature_level, u8::min);
-        if level <= self.node.feature_level() {
-            return;
-        }
-        match self.consensus.commit_internal(Write::FeatureLevel { term, level }).await {
-            Ok(_) => {
-                tracing::info!(feature_level = level, "raised the cluster's feature level");
+        let incomplete = |message| Error::Conflict { code: "upgrade_incomplete", message };
+        let others = status.membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.node.id());
+        let probes = join_all(others.map(|id| async move { (id, self.probe_member(id).await) })).await;
+        let mut supported = vec![(self.node.config.feature_level, self.node.id())];
+        for (id, probe) in probes {
+            let member = probe.map_err(|error| {
+                incomplete(format!(
+                    "the release of node {id} is unknown ({error}); start or remove that member"
+                ))
+            })?;
+            if member.holds_feature_level && !is_finalizing {
+                return Ok(self.node.feature_level());
             }
-            Err(error) => tracing::debug!(%error, "failed to raise the feature level; retrying"),
+            supported.push((member.feature_level, id));
         }
+        let (level, oldest) = supported.iter().copied().min().unwrap_or_default();
+        if level > self.node.feature_level() {
+            let term = status.vote.leader_id().term;
+            self.consensus.commit_internal(Write::FeatureLevel { term, level }).await?;
+            if self.node.feature_level() < level {
+                return Err(Error::unavailable("the leader changed, and the feature level was not raised"));
+            }
+            tracing::info!(feature_level = level, "raised the cluster's feature level");
+        } else if is_finalizing && supported.iter().any(|(other, _)| *other > level) {
+            return Err(incomplete(format!(
+                "node {oldest} supports only feature level {level}; upgrade it first"
+            )));
+        }
+        Ok(self.node.feature_level())
     }
 }

@@ -53,6 +53,9 @@ pub struct HandshakeResponse {
     pub initialized: bool,
     /// The highest feature level that it supports.
     pub feature_level: u8,
+    /// Whether it forbids raising the cluster's feature level without an operator's command.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_feature_level: bool,
     /// Identifies the node's incarnation. Changes at every start.
     pub incarnation: String,
     /// Whether it requests promotion once it has caught up.
@@ -149,6 +152,7 @@ impl Members {
             cluster_id: cluster_state.map(|it| it.cluster_id.to_string()),
             initialized,
             feature_level: self.node.config.feature_level,
+            holds_feature_level: !self.node.config.auto_finalize,
             incarnation: self.node.vote_guard.incarnation().to_owned(),
             wants_promotion: self.promotion.is_set(),
             log_progress: self.log_progress(),

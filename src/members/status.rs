@@ -18,6 +18,7 @@ pub(super) const STATUS_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 
 /// A node's status, as reported by that node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[expect(clippy::struct_excessive_bools, reason = "these are independent facts about the node")]
 pub struct Status {
     /// The node's id.
     pub node_id: NodeId,
@@ -33,6 +34,10 @@ pub struct Status {
     pub version: String,
     /// The cluster's feature level.
     pub feature_level: u8,
+    /// The highest feature level that its release supports.
+    pub max_feature_level: u8,
+    /// Whether it lets the cluster raise its feature level without `POST /v1/upgrade/finalize`.
+    pub auto_finalize: bool,
     /// The node's peer address.
     pub addr: String,
     /// Its HTTP API address.

@@ -317,6 +317,32 @@ pub(super) async fn transfer_leader(mut ctx: HttpRequestContext) -> Result<HttpR
     Ok(HttpResponse::Ok().json(LeaderResponse { leader_id }))
 }
 
+/// The result of finalizing an upgrade.
+#[derive(Serialize, ToSchema)]
+pub(super) struct FinalizeResponse {
+    /// The cluster's feature level.
+    feature_level: u8,
+}
+
+/// Finalize an upgrade.
+///
+/// Raises the feature level to the highest that all members support. Nodes can then no longer be rolled back.
+#[utoipa::path(
+    post,
+    path = "/v1/upgrade/finalize",
+    tag = "management",
+    responses(
+        (status = 200, description = "the feature level, which may be unchanged", body = FinalizeResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
+    ),
+)]
+pub(super) async fn finalize_upgrade(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    ctx.query(&[])?;
+    let _permit = ctx.admit().await?;
+    Ok(HttpResponse::Ok().json(FinalizeResponse { feature_level: ctx.caller().finalize_upgrade().await? }))
+}
+
 /// Build a snapshot on this node.
 ///
 /// The Raft log entries covered by the snapshot are purged.

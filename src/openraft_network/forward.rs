@@ -249,6 +249,8 @@ pub enum ManageRequest {
         /// The target; the most up-to-date voter if absent.
         to: Option<NodeId>,
     },
+    /// Raise the feature level to the highest that all members support.
+    FinalizeUpgrade,
     /// Return each member's matched index.
     Replication,
     /// Set whether the receiver requests promotion once it has caught up. Addressed to any node, not only the
@@ -303,6 +305,8 @@ pub enum ManageResponse {
     Done,
     /// Leadership was transferred to this node.
     Leader(NodeId),
+    /// The cluster's feature level.
+    FeatureLevel(u8),
     /// Replication progress of the members.
     Replication {
         /// The leader's last log index.
@@ -364,7 +368,7 @@ pub enum ManageError {
 
 /// The codes that an [`Error::Conflict`] may carry, so that a decoded code maps back to the documented static
 /// one.
-const CONFLICT_CODES: [&str; 8] = [
+const CONFLICT_CODES: [&str; 9] = [
     "already_initialized",
     "membership_change_in_progress",
     "no_quorum",
@@ -373,6 +377,7 @@ const CONFLICT_CODES: [&str; 8] = [
     "wrong_node",
     "wrong_port",
     "not_a_voter",
+    "upgrade_incomplete",
 ];
 
 impl ManageError {

@@ -110,6 +110,8 @@ impl Service {
             cluster_id: self.node.cluster_id(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: store.feature_level(),
+            max_feature_level: self.node.config.feature_level,
+            auto_finalize: self.node.config.auto_finalize,
             addr: self.node.addrs.advertise.clone(),
             http_addr: self.node.addrs.http.to_string(),
             grpc_addr: self.node.addrs.advertised_grpc(),

@@ -69,7 +69,7 @@ impl Service {
         }
         let agreed = self.node.feature_level();
         let reason = format!(
-            "this request requires feature level {needed}, but the cluster is at {agreed}; the level rises automatically once all members run a release that supports it"
+            "this request requires feature level {needed}, but the cluster is at {agreed}; upgrade all members, and run `kvorum upgrade finalize` if `auto_finalize` is off"
         );
         Err(Error::unavailable(reason))
     }

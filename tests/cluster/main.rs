@@ -99,4 +99,6 @@ mod undo;
 #[cfg(test)]
 mod update_address;
 #[cfg(test)]
+mod upgrade;
+#[cfg(test)]
 mod wrong_port;

@@ -51,6 +51,8 @@ pub(crate) struct TestNode {
     pub(crate) secret: Option<String>,
     /// The file descriptor limit. `None` inherits the test process's.
     pub(crate) open_files: Option<usize>,
+    /// Whether an in-process node starts as the next release, which supports one more feature level.
+    pub(crate) is_upgraded: bool,
     /// A shell command that starts the node, overriding `options`.
     shell_command: Option<String>,
     mode: Mode,
@@ -110,6 +112,7 @@ impl TestNode {
             options,
             secret,
             open_files,
+            is_upgraded: false,
             shell_command: line,
             mode,
             http,
@@ -199,14 +202,15 @@ impl TestNode {
         assert!(!self.is_running(), "node {} is already running", self.id);
         self.instance = match self.mode {
             Mode::Process => Instance::Process(self.spawn()),
-            Mode::InProcess => Instance::InProcess(Box::new(self.start_in_process().await)),
+            Mode::InProcess => Instance::InProcess(Box::new(Box::pin(self.start_in_process()).await)),
         };
     }
 
     async fn start_in_process(&self) -> Node {
         let mut options = self.options.clone();
         options.cluster_secret = self.secret.clone().map(Secret::from);
-        let config = Config::load(ServeArgs { options, ..ServeArgs::default() }).unwrap();
+        let mut config = Config::load(ServeArgs { options, ..ServeArgs::default() }).unwrap();
+        config.feature_level += u8::from(self.is_upgraded);
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let config = config.clone();

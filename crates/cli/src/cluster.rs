@@ -1,4 +1,4 @@
-//! `member`, `leader`, `snapshot` and `init`.
+//! `member`, `leader`, `upgrade`, `snapshot` and `init`.
 
 mod replace;
 
@@ -51,6 +51,13 @@ pub(crate) const LEADER_HELP: &str = help!(
   kvorum leader transfer 2"
 );
 const TRANSFER_HELP: &str = help!("  kvorum leader transfer\n  kvorum leader transfer 2");
+pub(crate) const UPGRADE_HELP: &str = help!(
+    "  kvorum upgrade finalize
+
+With `auto_finalize = false`, a cluster keeps using the formats of its previous release after an
+upgrade, so that any node can be rolled back. This command enables the new formats, and cannot be
+undone. All members must be running the new release. It does nothing if the formats are the same."
+);
 pub(crate) const SNAPSHOT_HELP: &str = help!(
     "  kvorum snapshot
   kvorum snapshot --endpoints 10.0.0.1:21001,10.0.0.2:21001
@@ -156,6 +163,24 @@ pub enum LeaderAction {
 impl LeaderAction {
     pub(crate) fn client(&self) -> &ClientArgs {
         let Self::Transfer { client, .. } = self;
+        client
+    }
+}
+
+/// The subcommands of `upgrade`.
+#[derive(Debug, Subcommand)]
+pub enum UpgradeAction {
+    /// Enable the new release's formats, after which no node can be rolled back
+    #[command(after_help = UPGRADE_HELP)]
+    Finalize {
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+impl UpgradeAction {
+    pub(crate) fn client(&self) -> &ClientArgs {
+        let Self::Finalize { client } = self;
         client
     }
 }
@@ -329,6 +354,11 @@ pub(crate) async fn leader(action: LeaderAction, io: &mut Io<'_>) -> Result<(), 
     let LeaderAction::Transfer { id, client } = action;
     let leader = client.client()?.transfer_leader(id).await?;
     io.done(&format!("node {leader} is the leader"), &json!({ "leader_id": leader }))
+}
+
+pub(crate) async fn upgrade(action: UpgradeAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    let level = action.client().client()?.finalize_upgrade().await?;
+    io.done(&format!("the cluster is at feature level {level}"), &json!({ "feature_level": level }))
 }
 
 pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), Failure> {

@@ -53,7 +53,7 @@ use auth::AuthAction;
 use backup::BackupAction;
 use bump_revision::BumpArgs;
 use cert::CertArgs;
-use cluster::{InitArgs, LeaderAction, MemberAction, SnapshotArgs};
+use cluster::{InitArgs, LeaderAction, MemberAction, SnapshotArgs, UpgradeAction};
 use compact::CompactArgs;
 use export::ExportArgs;
 pub use failure::print_error;
@@ -162,6 +162,9 @@ pub enum Command {
     /// Transfer leadership
     #[command(subcommand, after_help = cluster::LEADER_HELP)]
     Leader(Box<LeaderAction>),
+    /// Finalize an upgrade
+    #[command(subcommand, after_help = cluster::UPGRADE_HELP)]
+    Upgrade(Box<UpgradeAction>),
     /// List and disarm alarms
     #[command(subcommand, after_help = alarm::HELP)]
     Alarm(Box<AlarmAction>),
@@ -241,6 +244,7 @@ impl Command {
             Self::Status(args) => &args.client,
             Self::Member(action) => action.client(),
             Self::Leader(action) => action.client(),
+            Self::Upgrade(action) => action.client(),
             Self::Alarm(action) => action.client(),
             Self::Quota(action) => action.client(),
             Self::Auth(action) => action.client(),
@@ -350,6 +354,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::Status(args) => status::status(*args, io).await,
         Command::Member(action) => cluster::member(*action, io).await,
         Command::Leader(action) => cluster::leader(*action, io).await,
+        Command::Upgrade(action) => cluster::upgrade(*action, io).await,
         Command::Alarm(action) => alarm::alarm(*action, io).await,
         Command::Quota(action) => quota::quota(*action, io).await,
         Command::Auth(action) => auth::auth(*action, io).await,

@@ -70,6 +70,10 @@ struct Node {
     revision: Option<i64>,
     state_hash: Option<String>,
     version: Option<String>,
+    /// The cluster's feature level, and the highest that the node supports.
+    feature_level: Option<u8>,
+    max_feature_level: Option<u8>,
+    auto_finalize: Option<bool>,
     ready: bool,
     not_ready_reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -404,6 +408,9 @@ fn from_status(status: NodeStatus) -> Node {
         revision: Some(status.revision),
         state_hash: status.state_hash,
         version: Some(status.version),
+        feature_level: Some(status.feature_level),
+        max_feature_level: Some(status.max_feature_level),
+        auto_finalize: Some(status.auto_finalize),
         ready: status.ready,
         not_ready_reason: status.not_ready_reason,
         cannot_vote: status.cannot_vote,

@@ -15,7 +15,10 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("Leases and locks", &["lease", "lock", "elect"]),
     (
         "Run a cluster",
-        &["status", "du", "slow", "member", "leader", "alarm", "quota", "compact", "snapshot", "init"],
+        &[
+            "status", "du", "slow", "member", "leader", "upgrade", "alarm", "quota", "compact", "snapshot",
+            "init",
+        ],
     ),
     ("Users and certificates", &["auth", "user", "role", "cert"]),
     ("Back up and recover", &["backup", "restore", "recover", "bump-revision", "export", "import"]),

@@ -57,6 +57,7 @@ impl MemberRole {
 
 /// One node's view of itself and its cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "these are independent facts about the node")]
 pub struct NodeStatus {
     /// The node's ID.
     pub node_id: u64,
@@ -68,6 +69,15 @@ pub struct NodeStatus {
     pub cluster_id: Option<String>,
     /// The release it runs.
     pub version: String,
+    /// The cluster's feature level, as far as this node has applied it.
+    #[serde(default)]
+    pub feature_level: u8,
+    /// The highest feature level that its release supports.
+    #[serde(default)]
+    pub max_feature_level: u8,
+    /// Whether it lets the cluster raise its feature level without [`Client::finalize_upgrade`].
+    #[serde(default)]
+    pub auto_finalize: bool,
     /// The address at which its peers reach it.
     pub addr: String,
     /// The address of its HTTP API.
@@ -318,6 +328,20 @@ impl Client {
         let body = to.map_or_else(|| json!({}), |to| json!({ "to": to }));
         let request = management_request(Method::POST, "/v1/leader/transfer").json(&body);
         self.execute(&request).await?.json().map(|done: TransferBody| done.leader_id)
+    }
+
+    /// Raises the feature level to the highest that all members support, and returns it. Nodes can then no longer be
+    /// rolled back to a release that does not support it.
+    ///
+    /// # Errors
+    /// `Api` with code `upgrade_incomplete` if a member does not respond or has not been upgraded.
+    pub async fn finalize_upgrade(&self) -> Result<u8, Error> {
+        #[derive(Deserialize)]
+        struct Finalized {
+            feature_level: u8,
+        }
+        let request = management_request(Method::POST, "/v1/upgrade/finalize");
+        self.execute(&request).await?.json().map(|done: Finalized| done.feature_level)
     }
 
     /// Builds a snapshot on the responding node and purges the log that it covers.

@@ -216,6 +216,16 @@ impl Caller {
         self.service.members.transfer_leader(to, self.timeout()).await
     }
 
+    /// Raises the feature level to the highest that all members support, which ends the possibility of a rollback.
+    /// Returns the level.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if a member does not respond or has not been upgraded.
+    pub async fn finalize_upgrade(&self) -> Result<u8, Error> {
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.finalize_upgrade(self.timeout()).await
+    }
+
     /// Fetches the identity of the node at `addr` with a handshake.
     ///
     /// # Errors

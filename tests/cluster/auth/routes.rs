@@ -65,7 +65,7 @@ const KEY_ROUTES: [&str; 17] = [
 ];
 
 /// Routes that need the `root` role.
-const ROOT_ROUTES: [&str; 17] = [
+const ROOT_ROUTES: [&str; 18] = [
     "POST /init",
     "POST /add-learner",
     "POST /change-membership",
@@ -74,6 +74,7 @@ const ROOT_ROUTES: [&str; 17] = [
     "PATCH /v1/members/{id}",
     "DELETE /v1/members/{id}",
     "POST /v1/leader/transfer",
+    "POST /v1/upgrade/finalize",
     "POST /v1/snapshot",
     "GET /v1/backup",
     "DELETE /v1/alarms",

@@ -48,8 +48,20 @@ pub(super) fn for_cluster(overview: &Overview, cluster: &str, reachable_node: &s
         };
         Advice::new(BAD, format!("alarm {alarm} is active on member {member_id}"), steps)
     }));
+    all.extend(for_upgrade(overview, cluster));
     all.extend(for_quorum(overview, cluster, reachable_node));
     all
+}
+
+/// Returns advice if all members run a release with a higher feature level, but one of them holds the cluster's.
+fn for_upgrade(overview: &Overview, cluster: &str) -> Option<Advice> {
+    let level = overview.nodes.iter().map(|node| node.feature_level).max()??;
+    let supported = overview.nodes.iter().map(|node| node.max_feature_level).min()??;
+    let is_held = overview.nodes.iter().any(|node| node.auto_finalize == Some(false));
+    (is_held && supported > level).then(|| {
+        let message = format!("the upgrade from feature level {level} to {supported} is not finalized: nodes can still be rolled back");
+        Advice::new(WARNING, message, format!("kvorum upgrade finalize {cluster}   # cannot be undone"))
+    })
 }
 
 /// Returns advice on the quorum, or `None` if no node reported the voters.
