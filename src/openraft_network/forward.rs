@@ -368,7 +368,9 @@ pub enum ManageError {
 
 /// The codes that an [`Error::Conflict`] may carry, so that a decoded code maps back to the documented static
 /// one.
-const CONFLICT_CODES: [&str; 9] = [
+const CONFLICT_CODES: [&str; 11] = [
+    "address_update_in_progress",
+    "member_address_mismatch",
     "already_initialized",
     "membership_change_in_progress",
     "no_quorum",
