@@ -37,6 +37,7 @@ pub(crate) const HELP: &str = help!(
     "  kvorum setup --nodes kv1=10.0.0.1,kv2=10.0.0.2,kv3=10.0.0.3
   kvorum setup --nodes kv1.example.net,kv2.example.net,kv3.example.net --san kv.example.net
   kvorum setup --nodes kv4=10.0.0.4          add a node to the same cluster
+  kvorum setup --nodes kv4=10.0.0.4 --remove kv3      prepare to replace a node
   kvorum setup --renew                       renew the certificates of all nodes
   kvorum setup --archive-url s3://b/kvorum   enable continuous backup on all nodes
 
@@ -57,13 +58,16 @@ pub struct SetupArgs {
         value_name = "[NAME=]HOST,…",
         value_delimiter = ',',
         value_parser = parse_machine,
-        required_unless_present_any = ["renew", "url", "interval_seconds", "retention_days", "key_file"]
+        required_unless_present_any = ["remove", "renew", "url", "interval_seconds", "retention_days", "key_file"]
     )]
     nodes: Vec<Machine>,
+    /// Nodes to leave out of the join lists and of later runs; this does not change the cluster's membership
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    remove: Vec<String>,
     /// Additional subject alternative names for every node, such as a load balancer's name
     #[arg(long, value_name = "HOST,…", value_delimiter = ',', value_parser = parse_host)]
     san: Vec<String>,
-    /// The cluster's name, for `kvorum login`
+    /// The cluster's name, for `kvorum login` and the console
     #[arg(long, value_name = "NAME", default_value = "kvorum", value_parser = plan::parse_name)]
     name: String,
     /// Output directory
@@ -89,9 +93,10 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let (mut plan, password) = load_plan(&args, &record)?;
     let existing_count = plan.nodes.len();
     let mut inherited = Inherited::from_sources(&sources(&plan, out)?);
+    let removed = plan.remove(&args.remove)?;
     let has_new_sans = plan.add(args.nodes, args.san)?;
     let renews = args.renew || has_new_sans;
-    let dirs: Vec<_> = plan.nodes.iter().map(|node| out.join(&node.name)).chain([admin.clone()]).collect();
+    let dirs: Vec<_> = plan.members().map(|(_, node)| out.join(&node.name)).chain([admin.clone()]).collect();
     let sets_backup = args.backup.apply(&mut inherited, &dirs)?;
 
     create_private_dir(&admin)?;
@@ -108,10 +113,10 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         plan.backup = backup_settings(&inherited.settings);
         copy_files(&inherited, is_backup_option, &admin)?;
     }
-    let (mut written, mut changes) = (Vec::new(), Changes::default());
-    for (index, node) in plan.nodes.iter().enumerate() {
+    let (mut written, mut changes) = (Vec::new(), Changes { removed, ..Changes::default() });
+    for (id, node) in plan.members() {
         let dir = out.join(&node.name);
-        let is_new = index >= existing_count || !dir.join("kvorum.toml").exists();
+        let is_new = id > existing_count || !dir.join("kvorum.toml").exists();
         if is_new || renews {
             create_private_dir(&dir)?;
             issue_certificate(&mut store, &plan, node, args.days, &dir)?;
@@ -120,8 +125,8 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let config = dir.join("kvorum.toml");
         if is_new {
             write(&dir.join("secret"), &read(&secret_file)?)?;
-            changes.added = write_config(&plan.config(index, node), &inherited, &dir)?;
-        } else if plan.nodes.len() > existing_count || has_new_sans {
+            changes.added = write_config(&plan.config(id, node), &inherited, &dir)?;
+        } else if plan.nodes.len() > existing_count || has_new_sans || !changes.removed.is_empty() {
             write(&config, &plan.update_shared_lists(&read(&config)?))?;
         }
         if sets_backup && !is_new && update_backup(&inherited, &dir)? {
@@ -135,7 +140,7 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         changes.warnings = inherited.warnings;
     }
     if io.is_json() {
-        let nodes = (1..).zip(&plan.nodes).map(|(id, node): (u64, _)| {
+        let nodes = plan.members().map(|(id, node)| {
             json!({ "id": id, "name": node.name, "dir": out.join(&node.name), "endpoint": plan.endpoint(node) })
         });
         let nodes: Vec<_> = nodes.collect();
@@ -155,6 +160,8 @@ struct Changes<'a> {
     added: Vec<String>,
     /// The existing nodes whose backup options have changed.
     reconfigured: Vec<&'a str>,
+    /// The IDs of the nodes that were removed.
+    removed: Vec<usize>,
     warnings: Vec<String>,
 }
 
@@ -191,7 +198,7 @@ fn load_plan(args: &SetupArgs, record: &Path) -> Result<(ClusterRecord, Option<S
 /// options.
 fn sources(plan: &ClusterRecord, out: &Path) -> Result<Vec<Source>, Failure> {
     let mut sources = Vec::new();
-    for Machine { name, .. } in &plan.nodes {
+    for (_, Machine { name, .. }) in plan.members() {
         let (dir, config) = (out.join(name), out.join(name).join("kvorum.toml"));
         if config.exists() {
             sources.push(Source {
@@ -309,19 +316,18 @@ fn next_steps(
     }
     if written.len() > new.len() {
         parts.push(format!(
-            "The nodes have new certificates. Copy node.key and node.crt from each directory in {out} over the\n\
-             old ones; the nodes pick them up without a restart."
+            "The nodes have new certificates. Copy node.crt and node.key from each directory in {out} to its\n\
+             machine, and install them there. No restart is needed:\n  \
+             sudo install -m 600 -o kvorum node.crt node.key /etc/kvorum/"
         ));
     }
+    let (name, endpoints) = (shell_quote(&plan.name), plan.members().map(|(_, node)| plan.endpoint(node)));
+    let endpoints = shell_quote(&endpoints.collect::<Vec<_>>().join(","));
+    let login = format!("  kvorum login {name} --endpoints {endpoints} --cacert {admin}/ca.crt --user root");
     if let (Some(password), Some(first)) = (password, plan.nodes.first()) {
-        let endpoints: Vec<_> = plan.nodes.iter().map(|node| plan.endpoint(node)).collect();
-        let endpoints = shell_quote(&endpoints.join(","));
         parts.extend([
             "The cluster bootstraps once all nodes are up. Then log in from here:".to_owned(),
-            format!(
-                "  kvorum login {} --endpoints {endpoints} --cacert {admin}/ca.crt --user root",
-                shell_quote(&plan.name)
-            ),
+            login,
             format!(
                 "The console is at https://{}/console/; have your browser trust {admin}/ca.crt.",
                 plan.endpoint(first)
@@ -329,16 +335,35 @@ fn next_steps(
             format!("Keep {admin} safe and off the nodes. The root password is shown only once:"),
             format!("  {password}"),
         ]);
-    } else if !new.is_empty() {
-        parts.push(
-            "It joins the cluster automatically. The other nodes' kvorum.toml now list it too: copy these to their\n\
-             machines when convenient. No restart is needed."
+    } else if !new.is_empty() || !changes.removed.is_empty() {
+        parts.extend([
+            membership_steps(plan, &new, &changes.removed),
+            "Then save the new endpoints here, and update those of your clients:".to_owned(),
+            login,
+            "The other nodes' kvorum.toml have new join lists: copy them to their machines when convenient. No\n\
+             restart is needed."
                 .to_owned(),
-        );
+        ]);
     } else if written.is_empty() && changes.reconfigured.is_empty() {
         parts.push(format!("Nothing has changed: {out} already has a directory for each of these nodes."));
     }
     parts.join("\n\n")
+}
+
+/// Returns how the `new` nodes become members, and the `removed` ones cease to be.
+fn membership_steps(plan: &ClusterRecord, new: &[&Machine], removed: &[usize]) -> String {
+    let (context, mut new) = (shell_quote(&plan.name), new.iter());
+    let commands = removed.iter().map(|id| match new.next() {
+        Some(node) => format!("\n  kvorum member replace {id} {} --context {context}", plan.peer_addr(node)),
+        None => format!("\n  kvorum member remove {id} --context {context}"),
+    });
+    let commands: String = commands.collect();
+    if commands.is_empty() {
+        return "A new node joins the cluster automatically.".to_owned();
+    }
+    format!(
+        "After `kvorum recover`, new nodes join automatically. Otherwise, change the membership:\n{commands}"
+    )
 }
 
 fn random_hex(bytes: usize) -> Result<String, Failure> {

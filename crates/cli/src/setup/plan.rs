@@ -63,6 +63,9 @@ pub(super) struct ClusterRecord {
     pub(super) sans: Vec<String>,
     /// All nodes ever added, ordered by ID, starting at 1.
     pub(super) nodes: Vec<Machine>,
+    /// The names of those that were removed. Their names and IDs are not used again.
+    #[serde(default)]
+    removed: Vec<String>,
     /// The most recently given backup options, used if no node's `kvorum.toml` remains.
     #[serde(default)]
     pub(super) backup: Settings,
@@ -70,7 +73,42 @@ pub(super) struct ClusterRecord {
 
 impl ClusterRecord {
     pub(super) fn new(name: String, ports: Ports, root_hash: String) -> Self {
-        Self { name, ports, root_hash, sans: Vec::new(), nodes: Vec::new(), backup: Settings::new() }
+        Self {
+            name,
+            ports,
+            root_hash,
+            sans: Vec::new(),
+            nodes: Vec::new(),
+            removed: Vec::new(),
+            backup: Settings::new(),
+        }
+    }
+
+    /// Returns the nodes that have not been removed, each with its ID.
+    pub(super) fn members(&self) -> impl Iterator<Item = (usize, &Machine)> {
+        (1..).zip(&self.nodes).filter(|(_, node)| !self.removed.contains(&node.name))
+    }
+
+    /// Marks the nodes with these `names` as removed, and returns their IDs.
+    pub(super) fn remove(&mut self, names: &[String]) -> Result<Vec<usize>, Failure> {
+        let remove = |name: &String| {
+            let Some(index) = self.nodes.iter().position(|node| node.name == *name) else {
+                let known: Vec<_> = self.members().map(|(_, node)| node.name.as_str()).collect();
+                return Err(Failure::usage(format!("there is no node {name}"))
+                    .hint(format!("the nodes are {}", known.join(", "))));
+            };
+            if !self.removed.contains(name) {
+                self.removed.push(name.clone());
+            }
+            Ok(index + 1)
+        };
+        let ids = names.iter().map(remove).collect::<Result<Vec<_>, _>>()?;
+        // New nodes with no old one in their join lists would bootstrap a second cluster.
+        if !ids.is_empty() && self.members().next().is_none() {
+            return Err(Failure::usage("none of the existing nodes would remain")
+                .hint("add the new nodes first, and remove the old ones once those have joined"));
+        }
+        Ok(ids)
     }
 
     /// Adds the nodes and subject alternative names that are new, and returns whether any name was new.
@@ -80,7 +118,15 @@ impl ClusterRecord {
             return Err(Failure::usage("--http-port, --peer-port and --grpc-port must all be different"));
         }
         for node in nodes {
-            match self.nodes.iter().find(|known| known.name == node.name || known.host == node.host) {
+            if self.removed.contains(&node.name) {
+                return Err(Failure::usage(format!("node {} was removed", node.name))
+                    .hint("give the new node another name"));
+            }
+            let known = self
+                .members()
+                .map(|(_, known)| known)
+                .find(|known| known.name == node.name || known.host == node.host);
+            match known {
                 None => self.nodes.push(node),
                 Some(known) if *known == node => {}
                 Some(Machine { name, host }) if *name == node.name => {
@@ -113,8 +159,13 @@ impl ClusterRecord {
         format!("{}:{}", node.url_host(), self.ports.http)
     }
 
-    /// Generates `kvorum.toml` for `node`, which is at `index` in the node list.
-    pub(super) fn config(&self, index: usize, node: &Machine) -> String {
+    /// Returns the peer address of `node`.
+    pub(super) fn peer_addr(&self, node: &Machine) -> String {
+        format!("{}:{}", node.url_host(), self.ports.peer)
+    }
+
+    /// Generates `kvorum.toml` for `node`, which has the ID `id`.
+    pub(super) fn config(&self, id: usize, node: &Machine) -> String {
         let Ports { http, peer, grpc } = self.ports;
         let (listening, host) = (node.listen_host(), node.url_host());
         let [join, allowed_hosts] = self.shared_lines();
@@ -151,7 +202,6 @@ console = "full"
 "#,
             name = node.name,
             cluster = self.name,
-            id = index + 1,
             hash = self.root_hash,
         )
     }
@@ -167,7 +217,7 @@ console = "full"
 
     /// Returns the lines that change as nodes and names are added. A JSON string array is also valid TOML.
     fn shared_lines(&self) -> [String; 2] {
-        let peers = self.nodes.iter().map(|node| format!("{}:{}", node.url_host(), self.ports.peer));
+        let peers = self.members().map(|(_, node)| self.peer_addr(node));
         // `allowed_hosts` takes no wildcards, and nodes accept their IP addresses anyway.
         let names = self.sans.iter().filter(|host| !host.contains(['*', ':']));
         [

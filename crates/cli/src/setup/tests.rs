@@ -213,3 +213,19 @@ async fn added_node_inherits_manual_settings() {
         assert!(captured.err().contains(warning), "{}", captured.err());
     }
 }
+
+#[tokio::test]
+async fn removal_keeps_ids_and_an_existing_node_to_join() {
+    let out = tempfile::tempdir().unwrap();
+    assert_eq!(run(out.path(), "--nodes a=10.0.0.1,b=10.0.0.2").await.0, Exit::Done);
+    let before = files(out.path());
+    for line in ["--nodes c=10.0.0.3 --remove a,b", "--remove a,b", "--remove c"] {
+        assert_eq!(run(out.path(), line).await.0, Exit::Usage, "{line}");
+    }
+    assert_eq!(files(out.path()), before);
+    let (_, captured) = run(out.path(), "--nodes c=10.0.0.3 --remove a").await;
+    assert!(captured.out().contains("kvorum member replace 1 10.0.0.3:21002"), "{}", captured.out());
+    let config = &files(out.path())["c/kvorum.toml"];
+    assert!(config.contains("id = 3") && !config.contains("10.0.0.1"), "{config}");
+    assert_eq!(run(out.path(), "--nodes a=10.0.0.1").await.0, Exit::Usage);
+}
