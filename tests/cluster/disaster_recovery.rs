@@ -1,5 +1,5 @@
-//! Runs each disaster recovery procedure of the manual as written. Afterwards the cluster must be available
-//! and hold every acknowledged write.
+//! Tests disaster recovery on clusters that are configured by flags; `runbooks.rs` follows the manual on one from
+//! `kvorum setup`. Afterwards the cluster must be available and hold every acknowledged write.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,10 +7,11 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kvorum::NodeId;
 use kvorum::config::{Options, Seconds};
 use serde_json::json;
 
-use crate::docs::Operator;
+use crate::docs::{Operator, parse_transcript};
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 use crate::support::http::Http;
@@ -19,6 +20,27 @@ use crate::tls::Certificates;
 
 /// The secret that the manual keeps in `/etc/kvorum/secret`.
 const SECRET: &str = "correct-horse-battery-staple";
+
+/// Returns the command that starts node `id`, with `more` options.
+fn serve(id: NodeId, more: &str) -> String {
+    let common = "--data-dir /var/lib/kvorum --cluster-secret-file /etc/kvorum/secret";
+    format!("kvorum serve --id {id} --http-addr 10.0.0.{id}:21001 {common} {more}")
+}
+
+/// Runs `commands` on the machine of `node`, and waits until the cluster has three healthy voters.
+async fn repair(operator: &Operator, cluster: &mut TestCluster, node: NodeId, commands: &[&str]) {
+    let healthy = "$ kvorum status\n3 of 3 voters ready: 1 can fail without an outage";
+    operator
+        .execute(parse_transcript(&format!("$ {}\n{healthy}", commands.join("\n$ "))), cluster, node)
+        .await;
+}
+
+/// Runs `restore` with the options `source` on node 1, and joins nodes 2 and 3.
+async fn restore(operator: &Operator, cluster: &mut TestCluster, source: &str) {
+    let (restore, join) =
+        (format!("kvorum restore {source} --data-dir /var/lib/kvorum"), "--join 10.0.0.1:21001");
+    repair(operator, cluster, 1, &[&restore, &serve(1, ""), &serve(2, join), &serve(3, join)]).await;
+}
 
 /// Writes some keys, asserts that all nodes have them, and returns them.
 async fn write_some(cluster: &TestCluster) -> BTreeMap<String, Acknowledged> {
@@ -51,7 +73,7 @@ async fn node_recovers_from_disk_loss_and_helps_replace_dead_node() {
     let term = cluster.converge().await.term;
     cluster.node(2).kill();
     fs::remove_dir_all(cluster.nodes[&2].data_dir()).unwrap();
-    operator.follow("lost-disk", &mut cluster, 1).await;
+    repair(&operator, &mut cluster, 1, &[&serve(2, "")]).await;
     // The leader assumes that a follower keeps what it acknowledged, and must reset that progress without an
     // election.
     assert_eq!(cluster.converge().await.term, term, "the recovery caused an election");
@@ -63,7 +85,7 @@ async fn node_recovers_from_disk_loss_and_helps_replace_dead_node() {
     load.progress(20).await;
     cluster.node(3).kill();
     cluster.prepare_node(4);
-    operator.follow("dead-node", &mut cluster, 1).await;
+    repair(&operator, &mut cluster, 1, &[&serve(4, ""), "kvorum member replace 3 10.0.0.4:21001"]).await;
     load.progress(20).await;
     acknowledged.append(&mut load.stop().await);
     cluster.assert_has_all(&acknowledged).await;
@@ -82,7 +104,15 @@ async fn survivor_of_quorum_loss_forms_cluster_isolated_from_former_members() {
     for id in [4, 5] {
         cluster.prepare_node(id);
     }
-    operator.follow("lost-majority", &mut cluster, 3).await;
+    let commands = [
+        "kvorum backup create before.backup --consistency local --endpoints 10.0.0.3:21001",
+        "systemctl stop kvorum",
+        "kvorum recover --data-dir /var/lib/kvorum --yes",
+        &serve(3, ""),
+        &serve(4, "--join 10.0.0.3:21001"),
+        &serve(5, "--join 10.0.0.3:21001"),
+    ];
+    repair(&operator, &mut cluster, 3, &commands).await;
     let backup = kvorum_backup_format::read_header(Path::new(&operator.path("before.backup"))).unwrap();
     assert_eq!(backup.revision, revision);
     cluster.assert_has_all(&acknowledged).await;
@@ -112,10 +142,10 @@ async fn survivor_of_quorum_loss_forms_cluster_isolated_from_former_members() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_restores_users_and_root_password_can_be_reset() {
+async fn backup_restores_users_and_compacts_later_revisions() {
     let cheap_bcrypt = |options: &mut Options| options.bcrypt_cost = Some(4);
     let mut cluster = Builder::new().options(cheap_bcrypt).secret(SECRET).bootstrap(3).await;
-    let mut operator = Operator::with_secret(SECRET);
+    let operator = Operator::with_secret(SECRET);
     let acknowledged = write_some(&cluster).await;
     for command in [
         "user add bob --new-password of-bob",
@@ -126,19 +156,11 @@ async fn backup_restores_users_and_root_password_can_be_reset() {
     ] {
         operator.ok(&format!("kvorum {command}"), &cluster).await;
     }
-    let (backup_dir, variables) = (operator.path("shelf"), operator.path("variables"));
-    fs::create_dir(&backup_dir).unwrap();
-    fs::write(&variables, format!("KVORUM_ENDPOINTS={}\n", cluster.addrs().join(","))).unwrap();
-    operator.substitute("/etc/kvorum/backup.env", &variables);
-    operator.substitute("/backup", &backup_dir);
-    operator.follow("backup", &mut cluster, 1).await;
-    let stored: Vec<_> = fs::read_dir(&backup_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    let [backup] = stored.as_slice() else { panic!("{stored:?}") };
-    operator.substitute("kvorum-1204-20300131T030007Z.backup", backup.to_str().unwrap());
+    operator.ok("kvorum backup create kv.backup", &cluster).await;
 
     let unsaved = put(&cluster, "unsaved", "v").await;
     destroy_all_nodes(&mut cluster);
-    operator.follow("restore", &mut cluster, 1).await;
+    restore(&operator, &mut cluster, "--from kv.backup").await;
     cluster.assert_has_all(&acknowledged).await;
     assert_eq!(cluster.get(2, "unsaved", "linearizable").await, None);
     for id in [2, 3] {
@@ -152,10 +174,6 @@ async fn backup_restores_users_and_root_password_can_be_reset() {
     cluster.http.get(cluster.addr(1), &path).await.error(410, "compacted");
     assert!(put(&cluster, "unsaved", "again").await > 1_000_000_000);
 
-    operator.substitute("sudo ", "");
-    operator.substitute("user passwd root", "user passwd root --new-password found");
-    operator.set("KVORUM_PASSWORD", "found");
-    operator.follow("no-password", &mut cluster, 1).await;
     let bob = format!("Basic {}", STANDARD.encode("bob:of-bob"));
     let (http, as_bob) = (Http::new(), [("authorization", bob.as_str())]);
     let bob_key = acknowledged.keys().find(|key| key.starts_with("load-0-")).unwrap();
@@ -206,7 +224,7 @@ async fn undo_and_point_in_time_recovery_revert_accidental_writes() {
     let acknowledged = write_some(&cluster).await;
     let written = cluster.converge().await.revision;
     wait_until_archived(&cluster, archive.path(), written).await;
-    // The manual's output shows several segments, but a fast machine would produce at most one.
+    // A fast machine would otherwise produce at most one segment.
     for mode in ["blue", "green"] {
         wait_until_archived(&cluster, archive.path(), put(&cluster, "config/mode", mode).await).await;
     }
@@ -226,9 +244,7 @@ async fn undo_and_point_in_time_recovery_revert_accidental_writes() {
     let late = put(&cluster, "late", "v").await;
     wait_until_archived(&cluster, archive.path(), late).await;
     destroy_all_nodes(&mut cluster);
-    operator.substitute("s3://backups/kvorum", archive.path().to_str().unwrap());
-    operator.substitute("'2026-12-12 14:02'", &time);
-    operator.follow("any-moment", &mut cluster, 1).await;
+    restore(&operator, &mut cluster, &format!("--from {} --at {time}", archive.path().display())).await;
     cluster.assert_has_all(&acknowledged).await;
     assert_eq!(cluster.get(1, "config/port", "linearizable").await.as_deref(), Some("8080"));
     assert_eq!(cluster.get(1, "late", "linearizable").await, None);
@@ -255,7 +271,6 @@ async fn expired_certificates_are_replaced_without_restart() {
         for file in ["ca.crt".to_owned(), format!("kv{id}.crt"), format!("kv{id}.key")] {
             fs::copy(format!("{dir}/{file}"), format!("{node_dir}/{file}")).unwrap();
         }
-        operator.substitute(&format!("10.0.0.{id}:/etc/kvorum/"), &format!("{node_dir}/"));
         cluster.prepare_node(id);
         let options = cluster.node(id).options_mut();
         options.cert_file = Some(format!("{node_dir}/kv{id}.crt").into());
@@ -276,7 +291,11 @@ async fn expired_certificates_are_replaced_without_restart() {
     for id in 1..=3 {
         cluster.node(id).start_without_waiting().await;
     }
-    operator.substitute("scp ", "cp ");
-    operator.follow("ended-certificates", &mut cluster, 1).await;
+    let commands = [
+        "kvorum status\nerror: no endpoint can be reached: 10.0.0.1:21001: its certificate has expired…",
+        "kvorum cert --node kv1=10.0.0.1 --node kv2=10.0.0.2 --node kv3=10.0.0.3 --overwrite",
+        "for node in kv1 kv2 kv3; do cp certs/$node.crt certs/$node.key $node; done",
+    ];
+    repair(&operator, &mut cluster, 1, &commands).await;
     cluster.assert_has_all(&acknowledged).await;
 }

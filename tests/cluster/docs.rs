@@ -25,6 +25,16 @@ const RETRIED_COMMANDS: [&str; 3] = ["kvorum status", "kvorum member list", "kvo
 pub(crate) struct Step {
     pub(crate) command: String,
     pub(crate) expected: Vec<String>,
+    /// The nodes on whose machines it runs, by name; empty for the operator's own.
+    pub(crate) machines: Vec<String>,
+}
+
+impl Step {
+    /// Applies `change` to the command and to each output line.
+    pub(crate) fn map(&self, change: impl Fn(&str) -> String) -> Self {
+        let expected = self.expected.iter().map(|line| change(line)).collect();
+        Self { command: change(&self.command), expected, machines: self.machines.clone() }
+    }
 }
 
 /// Simulates an operator who follows the manual in a private working directory.
@@ -69,26 +79,38 @@ impl Operator {
         self.variables.push((name, value.to_owned()));
     }
 
-    /// Runs the manual's block `name` on the host of node `local_node`, unless a command names another. Nodes
-    /// that the block starts keep running, and must already be prepared in `cluster`.
+    /// Runs the manual's block `name` on the host of node `local_node`.
     pub(crate) async fn follow(&self, name: &str, cluster: &mut TestCluster, local_node: NodeId) {
-        for step in steps(name) {
+        self.execute(steps(name), cluster, local_node).await;
+    }
+
+    /// Runs `steps` on the host of node `local_node`, unless a command names another. Nodes that they start keep
+    /// running, and must already be prepared in `cluster`.
+    pub(crate) async fn execute(&self, steps: Vec<Step>, cluster: &mut TestCluster, local_node: NodeId) {
+        for step in steps {
             let served = served_node(&step.command);
             let step = self.resolve(&step, cluster, served.unwrap_or(local_node));
             if let Some(id) = served {
                 cluster.node(id).start_with_command(&step.command).await;
             } else if step.command.starts_with("systemctl stop kvorum") {
                 assert_eq!(cluster.node(local_node).terminate().await.0, Some(0));
-            } else if RETRIED_COMMANDS.iter().any(|prefix| step.command.starts_with(prefix)) {
-                eventually(&step.command, async || self.attempt(&step, cluster).await).await;
             } else {
-                self.attempt(&step, cluster).await.unwrap_or_else(|error| panic!("{error}"));
+                self.expect(&step, cluster).await;
             }
         }
     }
 
+    /// Runs a step, and asserts that its exit status and output are, or become, those in the manual.
+    pub(crate) async fn expect(&self, step: &Step, cluster: &TestCluster) {
+        if RETRIED_COMMANDS.iter().any(|prefix| step.command.starts_with(prefix)) {
+            eventually(&step.command, async || self.attempt(step, cluster).await).await;
+        } else {
+            self.attempt(step, cluster).await.unwrap_or_else(|error| panic!("{error}"));
+        }
+    }
+
     /// Substitutes this cluster's addresses and the data directory of `local_node` into a step.
-    fn resolve(&self, step: &Step, cluster: &TestCluster, local_node: NodeId) -> Step {
+    pub(crate) fn resolve(&self, step: &Step, cluster: &TestCluster, local_node: NodeId) -> Step {
         let mut substitutions = self.substitutions.clone();
         for (id, node) in &cluster.nodes {
             substitutions.push((format!("10.0.0.{id}:21001"), node.addr.clone()));
@@ -97,10 +119,10 @@ impl Operator {
             substitutions.push(("127.0.0.1:21001".to_owned(), node.addr.clone()));
             substitutions.push(("/var/lib/kvorum".to_owned(), node.data_dir().to_str().unwrap().to_owned()));
         }
-        let fill = |text: &String| {
-            substitutions.iter().fold(text.clone(), |text, (from, to)| text.replace(from.as_str(), to))
+        let fill = |text: &str| {
+            substitutions.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from.as_str(), to))
         };
-        Step { command: fill(&step.command), expected: step.expected.iter().map(fill).collect() }
+        step.map(fill)
     }
 
     /// Runs a step. Returns an error if its exit status or output differs from the manual.
@@ -160,14 +182,14 @@ fn manual() -> String {
 }
 
 /// Returns the commands of the named block with their expected output.
-fn steps(name: &str) -> Vec<Step> {
+pub(crate) fn steps(name: &str) -> Vec<Step> {
     let (manual, marker) = (manual(), format!("<!-- run: {name} -->\n```"));
     let (_, block) = manual.split_once(&marker).unwrap_or_else(|| panic!("the manual has no block {name}"));
     let (language, block) = block.split_once('\n').unwrap();
     let (text, _) = block.split_once("\n```").unwrap();
     if language == "sh" {
         // A script, which stops at its first failure.
-        return vec![Step { command: format!("set -e\n{text}"), expected: Vec::new() }];
+        return vec![Step { command: format!("set -e\n{text}"), expected: Vec::new(), machines: Vec::new() }];
     }
     parse_transcript(text)
 }
@@ -175,13 +197,21 @@ fn steps(name: &str) -> Vec<Step> {
 /// Parses a terminal transcript into commands and their expected output.
 pub(crate) fn parse_transcript(text: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    let mut is_command = false;
+    let (mut is_command, mut machines) = (false, Vec::new());
     for line in text.lines() {
         let is_continuation = is_command;
         is_command = (is_continuation || line.starts_with("$ ")) && line.ends_with('\\');
         let new_command = line.strip_prefix("$ ").filter(|_| !is_continuation);
-        if let Some(command) = new_command {
-            steps.push(Step { command: command.to_owned(), expected: Vec::new() });
+        if let Some(comment) = new_command.filter(|command| command.starts_with('#')) {
+            // It says on which machines the next commands run.
+            machines =
+                comment.split([' ', ',']).filter(|word| word.starts_with("kv")).map(str::to_owned).collect();
+        } else if let Some(command) = new_command {
+            steps.push(Step {
+                command: command.to_owned(),
+                expected: Vec::new(),
+                machines: machines.clone(),
+            });
         } else if let Some(step) = steps.last_mut() {
             if is_continuation {
                 step.command.extend(["\n", line]);
@@ -190,8 +220,6 @@ pub(crate) fn parse_transcript(text: &str) -> Vec<Step> {
             }
         }
     }
-    // Drop comments, which say on which host the next commands run.
-    steps.retain(|step| !step.command.starts_with('#'));
     steps
 }
 
@@ -247,9 +275,13 @@ fn line_matching_ignores_numbers_but_not_words() {
 
 #[test]
 fn every_marked_block_is_run() {
-    let tests = [include_str!("disaster_recovery.rs"), include_str!("full_disk.rs")].concat();
+    let tests =
+        [include_str!("disaster_recovery.rs"), include_str!("runbooks.rs"), include_str!("full_disk.rs")]
+            .concat();
     let manual = manual();
     let names = manual.split("<!-- run: ").skip(1).map(|rest| rest.split_once(" -->").unwrap().0);
-    let unused: Vec<_> = names.filter(|name| !tests.contains(&format!(".follow(\"{name}\""))).collect();
+    let is_run =
+        |name: &&str| [".follow", "steps"].iter().any(|call| tests.contains(&format!("{call}(\"{name}\"")));
+    let unused: Vec<_> = names.filter(|name| !is_run(name)).collect();
     assert!(unused.is_empty(), "{unused:?}");
 }

@@ -80,6 +80,8 @@ mod restore;
 #[cfg(test)]
 mod rollback;
 #[cfg(test)]
+mod runbooks;
+#[cfg(test)]
 mod sd_notify;
 #[cfg(test)]
 mod setup;

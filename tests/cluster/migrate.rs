@@ -45,7 +45,7 @@ async fn migration_preserves_revisions_history_and_leases() {
     let data = new.nodes[&1].data_dir();
     let data = data.to_str().unwrap();
     let printed = cli.ok(&["restore", "--from", file, "--data-dir", data, "--keep-revisions"]).await;
-    assert!(printed.contains("--http-addr HOST:PORT --grpc-addr HOST:2379\n"), "{printed}");
+    assert!(printed.contains("with grpc_addr for etcd's clients"), "{printed}");
     new.node(1).start().await;
     new.leader().await;
     // The cluster has history from revision 1, but did not start out empty.

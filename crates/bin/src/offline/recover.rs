@@ -171,7 +171,13 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     lines.push(format!("recovered: revision {revision}, bumped to {bumped}"));
     lines.push("clients that held locks must restart".to_owned());
     lines.extend(chosen.former_member_warnings());
-    lines.extend(next_steps(chosen.data.root(), last_id(&chosen.data, &chosen.report), auth_enabled, false));
+    lines.extend(next_steps(
+        chosen.data.root(),
+        chosen.data.node_id(),
+        last_id(&chosen.data, &chosen.report),
+        auth_enabled,
+        false,
+    ));
     if let Some(object) = json.as_object_mut() {
         object.insert("revision".to_owned(), revision.into());
         object.insert("bumped_revision".to_owned(), bumped.into());
@@ -286,7 +292,7 @@ fn finish_interrupted(data: &DataDir, confirmed: bool) -> Result<Report, Failure
     let dir = data.root().display().to_string();
     let mut lines = vec![format!("{dir} has already been recovered or restored.")];
     let last_id = DataDirReport::inspect(data).map_or(data.node_id(), |report| last_id(data, &report));
-    lines.extend(next_steps(data.root(), last_id, false, false));
+    lines.extend(next_steps(data.root(), data.node_id(), last_id, false, false));
     Ok(Report { lines, json: json!({ "data_dirs": [], "chosen": dir, "recovered": true }) })
 }
 
@@ -453,7 +459,7 @@ impl SurvivingNode {
             return Vec::new();
         }
         vec![
-            format!("The other members of cluster {cluster} must not start again: {}.", others.join(", ")),
+            format!("The other members of cluster {cluster} must not start again with their data: {}.", others.join(", ")),
             "Disable their automatic restart, or remove their data directories: otherwise clients would see two clusters (split brain)."
                 .to_owned(),
         ]

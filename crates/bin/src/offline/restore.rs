@@ -34,10 +34,12 @@ pub(crate) const HELP: &str = "Examples:
 An archive (the nodes' --archive-url) supports point-in-time recovery. A dry run reports what
 would be lost, and verifies the hashes of what it reads.
 
-The command works offline and contacts no cluster. Afterwards, `kvorum serve --data-dir DIR` starts
-the first node of a new one. The revision is bumped far above all previous ones, so that clients
-that remember a later revision resynchronize. With --keep-revisions, revisions are preserved, for a
-cluster that mirrors the etcd that the snapshot came from: see `kvorum migrate`.
+The command works offline and contacts no cluster. Afterwards, start the node with its usual
+configuration, and the others on empty data directories. The revision is bumped far above all
+previous ones, so that clients that remember a later revision resynchronize.
+
+With --keep-revisions, revisions are preserved, for a cluster that mirrors the etcd that the
+snapshot came from: see `kvorum migrate`.
 
 To restore keys into a running cluster, see `kvorum undo`.
 
@@ -60,7 +62,7 @@ pub(crate) struct RestoreArgs {
     /// Data directory to create; must be empty or not exist
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Id of the restored node
+    /// Id of the restored node, as in its configuration
     #[arg(
         long,
         value_name = "N",
@@ -219,7 +221,13 @@ impl Restored {
                 } else {
                     format!("revision bumped to {bumped}; clients must resynchronize, and those that held locks must restart")
                 });
-                lines.extend(next_steps(dir, args.id, *auth_enabled, matches!(origin, Origin::Etcd(_))));
+                lines.extend(next_steps(
+                    dir,
+                    args.id,
+                    args.id,
+                    *auth_enabled,
+                    matches!(origin, Origin::Etcd(_)),
+                ));
             }
             Some(_) | None => lines.push("dry run: no data directory was created".to_owned()),
         }
@@ -337,27 +345,38 @@ impl Restored {
     }
 }
 
-/// Returns instructions for starting a cluster from the directory. One imported from etcd needs a gRPC port
-/// for etcd's clients. Further nodes get ids above `last_id`, the highest one that is or was in use.
-pub(super) fn next_steps(dir: &Path, last_id: NodeId, auth_enabled: bool, was_etcd: bool) -> Vec<String> {
-    let grpc = if was_etcd { " --grpc-addr HOST:2379" } else { "" };
+/// Returns instructions for starting a cluster from the directory of node `id`. One imported from etcd needs a gRPC
+/// port for etcd's clients. New nodes get ids above `last_id`, the highest one that is or was in use.
+pub(super) fn next_steps(
+    dir: &Path,
+    id: NodeId,
+    last_id: NodeId,
+    auth_enabled: bool,
+    was_etcd: bool,
+) -> Vec<String> {
+    let grpc = if was_etcd { ", and with grpc_addr for etcd's clients" } else { "" };
     let (dir, other) = (dir.display(), last_id.saturating_add(1));
     let mut lines = vec![
         String::new(),
-        "Start the node. Its peers will use the address that it starts with:".to_owned(),
-        format!("  kvorum serve --data-dir {dir} --http-addr HOST:PORT{grpc}"),
-        "Then add more nodes, each with its own id and an empty data directory:".to_owned(),
-        format!("  kvorum serve --id {other} --join HOST:PORT --data-dir DIR{grpc}"),
+        format!("Start this node with its usual configuration, as node {id} on this data directory{grpc}:"),
+        "  sudo systemctl start kvorum   # or: kvorum serve --config kvorum.toml".to_owned(),
+        "Then start the other nodes with theirs, each on an empty data directory. To replace lost ones:"
+            .to_owned(),
+        format!(
+            "  kvorum setup --nodes NAME=HOST --remove LOST-NAME   # or: kvorum serve --id {other} --join PEER-ADDRESS …"
+        ),
         "If it replaces an etcd member, start it with that member's options and add more nodes with"
             .to_owned(),
         "`etcdctl member add`.".to_owned(),
     ];
     if auth_enabled {
         lines.push(
-            "Users and passwords were restored. If you are locked out, run this on the node's machine:"
+            "Run `kvorum login` again. If you no longer have the password, run this on the node's machine:"
                 .to_owned(),
         );
-        lines.push(format!("  kvorum user passwd root --token-file {dir}/operator-token"));
+        lines.push(format!(
+            "  sudo kvorum user passwd root --cacert /etc/kvorum/ca.crt --token-file {dir}/operator-token"
+        ));
     }
     lines
 }

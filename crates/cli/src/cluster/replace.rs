@@ -20,8 +20,8 @@ use crate::failure::{Exit, Failure};
 use crate::output::Io;
 
 pub(super) const HELP: &str = help!(
-    "  kvorum serve --id 4 --http-addr 10.0.0.4:21001 --data-dir /var/lib/kvorum   (on the new machine)
-  kvorum member replace 3 10.0.0.4:21001
+    "  kvorum setup --nodes kv4=10.0.0.4 --remove kv3      then start kv4, as it prints
+  kvorum member replace 3 10.0.0.4:21002
 
 The new node needs an ID and an address that no member has. It catches up as a learner, and
 then takes over the failed member's vote in a single membership change, so that the quorum

@@ -6,7 +6,7 @@ use clap::builder::styling::Style;
 use kvorum_client::{Alarm, MemberRole};
 
 use super::{Node, Overview};
-use crate::output::{BAD, GOOD, WARNING, escape, human_size, pluralize};
+use crate::output::{BAD, GOOD, WARNING, escape, human_size, pluralize, shell_quote};
 
 /// Lag in log entries above which a node is reported: a few seconds of writes on a busy cluster.
 const LAG_WARNING_ENTRIES: u64 = 100_000;
@@ -110,8 +110,8 @@ fn for_quorum(overview: &Overview, cluster: &str, reachable_node: &str) -> Optio
 # only if they are permanently lost, save the remaining data:
 kvorum backup create before.backup --consistency local {reachable_node}
 # then, on that node's machine (this is a dry run):
-systemctl stop kvorum
-kvorum recover --data-dir /var/lib/kvorum   # or wherever its data is",
+sudo systemctl stop kvorum
+sudo -u kvorum kvorum recover --data-dir /var/lib/kvorum   # or wherever its data is",
         start_command(overview, "on their machines")
     );
     let message = format!(
@@ -122,8 +122,10 @@ kvorum recover --data-dir /var/lib/kvorum   # or wherever its data is",
 
 fn start_command(overview: &Overview, location: &str) -> String {
     let is_local = overview.nodes.iter().all(|node| node.addr.starts_with("127.0.0.1:"));
-    let or = if is_local { "the command printed by `kvorum local`" } else { "however you start it" };
-    format!("systemctl start kvorum   # {location}, or {or}")
+    if is_local {
+        return "# to start a node again, run the command that `kvorum local` printed".to_owned();
+    }
+    format!("sudo systemctl start kvorum   # {location}, or however you start it")
 }
 
 fn for_node(overview: &Overview, node: &Node, cluster: &str) -> Vec<Advice> {
@@ -159,9 +161,13 @@ fn for_node(overview: &Overview, node: &Node, cluster: &str) -> Vec<Advice> {
         // Without a leader no member can be replaced, and the quorum advice covers the rest.
         let steps = node.id.filter(|_| overview.leader_id.is_some()).map(|id| {
             let next = overview.nodes.iter().filter_map(|node| node.id).max().unwrap_or(id).saturating_add(1);
+            let remove =
+                node.name.as_ref().map(|name| format!(" --remove {}", shell_quote(&escape(name.as_bytes()))));
+            let remove = remove.unwrap_or_default();
             format!(
                 "{}
-# if it is permanently lost, start a new node (`kvorum setup --nodes NAME=HOST`, or empty with --id {next}), then:
+# if it is permanently lost, start a new node (without `kvorum setup`: empty, with --id {next}):
+kvorum setup --nodes NAME=NEW-HOST{remove}   # then copy its directory and start it, as setup prints
 kvorum member replace {id} NEW-HOST:{port} {cluster}",
                 start_command(overview, "on its machine")
             )
@@ -194,8 +200,8 @@ kvorum member replace {id} NEW-HOST:{port} {cluster}",
     }
     if let Some(days) = node.cert_expires_in_days.filter(|days| *days < CERT_WARNING_DAYS) {
         let steps = format!(
-            "kvorum cert --node NAME={host} --overwrite   # on the machine with the CA; or `kvorum setup --renew`
-scp certs/NAME.crt certs/NAME.key {host}:/etc/kvorum/   # over the old ones; no restart is needed"
+            "kvorum setup --renew   # or `kvorum cert --node NAME={host} --overwrite`, or your own CA
+sudo install -m 600 -o kvorum node.crt node.key /etc/kvorum/   # on its machine; no restart is needed"
         );
         match u64::try_from(days) {
             Ok(days) => {

@@ -235,7 +235,7 @@ async fn advice_reports_fault_tolerance_and_recovery_steps() {
     assert!(healthy.ends_with("0.1.0\n3 of 3 voters ready: 1 can fail without an outage\n"), "{healthy}");
     let one_down = rendered(&three(2)).await;
     for part in [
-        "\n  systemctl start",
+        "\n  sudo systemctl start",
         "--id 4",
         "replace 3 NEW-HOST:7 --endpoints 127.",
         "one more failure loses quorum",
@@ -258,8 +258,7 @@ async fn advice_warns_of_lag_cert_expiry_and_low_disk() {
     body["members"][2]["status"]["disk_free_bytes"] = json!(300);
     body["members"][2]["status"]["disk_reserve_bytes"] = json!(200);
     let out = rendered(&body).await;
-    for part in
-        ["behind\n  kvorum member list", "in 1 day\n  kvorum cert --node NAME=n2", "rejected\n  kvorum du"]
+    for part in ["behind\n  kvorum member list", "in 1 day\n  kvorum setup --renew", "rejected\n  kvorum du"]
     {
         assert!(out.contains(part), "{out}");
     }
