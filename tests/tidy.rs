@@ -551,6 +551,52 @@ fn markdown_lines_fit_column_limit() {
     assert!(long.is_empty(), "wrap these lines at {MARKDOWN_COLUMNS} columns:\n{}", long.join("\n"));
 }
 
+/// Returns the literals in `code` that are error or warning codes.
+fn error_codes(code: &str) -> Vec<&str> {
+    let is_code = |text: &&str| !text.is_empty() && text.chars().all(|c| c.is_ascii_lowercase() || c == '_');
+    let after = |marker: &'static str| code.split(marker).skip(1);
+    let first_literal = |rest| {
+        let (before, rest) = str::split_once(rest, '"')?;
+        // Only an exit code may come first.
+        let is_next = before.trim().is_empty()
+            || before.trim_start().starts_with("Exit::") && before.matches(',').count() == 1;
+        rest.split('"').next().filter(|_| is_next)
+    };
+    let markers = ["code =", "code:", "Failure::failed(", "Failure::new(", "CODE: &str =", "_ERROR: &str ="];
+    let mut codes: Vec<_> = markers.into_iter().flat_map(after).filter_map(first_literal).collect();
+    let bodies = after("fn code(").filter_map(|rest| rest.split("\n    }").next());
+    codes.extend(bodies.flat_map(|body| body.split('"').skip(1).step_by(2)));
+    codes.retain(is_code);
+    codes
+}
+
+#[test]
+fn every_warning_and_error_has_a_code_in_the_troubleshooting_guide() {
+    let guide = read(&root().join("docs/how-to/troubleshooting.md")).text;
+    let rows = guide.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
+    let documented: BTreeSet<_> = rows.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+    let (mut problems, mut checked) = (BTreeSet::new(), 0);
+    for source in sources("src").into_iter().chain(sources("crates")) {
+        if source.is_test() || source.path.starts_with("crates/bench/") {
+            continue;
+        }
+        let code = source.code();
+        for call in ["warn!(", "error!("].into_iter().flat_map(|name| code.split(name).skip(1)) {
+            let fields = call.split(';').next().unwrap_or_default();
+            if !fields.contains("code = ") && !fields.contains("code,") {
+                problems.insert(format!("{}: no code in {fields}", source.path));
+            }
+        }
+        for found in error_codes(&code) {
+            checked += 1;
+            problems.extend(
+                (!documented.contains(found)).then(|| format!("{}: {found} is not documented", source.path)),
+            );
+        }
+    }
+    assert!(problems.is_empty() && checked > 200, "{checked} codes checked: {problems:#?}");
+}
+
 #[test]
 fn readmes_have_at_most_250_lines() {
     for page in ["README.md", "README.zh-CN.md"] {

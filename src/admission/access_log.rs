@@ -225,7 +225,11 @@ impl Writer {
             Err(error) => {
                 self.shared.lost.fetch_add(lines, Ordering::Relaxed);
                 if !std::mem::replace(&mut self.has_failed, true) {
-                    tracing::warn!(%error, "failed to write the access log; dropping lines until a write succeeds");
+                    tracing::warn!(
+                        code = "access_log_failed",
+                        %error,
+                        "failed to write the access log; dropping lines until a write succeeds"
+                    );
                 }
             }
         }

@@ -273,6 +273,7 @@ impl Connections {
         if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *last_warning = Some(Instant::now());
             tracing::warn!(
+                code = "too_many_connections",
                 limit = self.fd_budget.clients,
                 rejected = rejected,
                 "rejecting connections: clients have exhausted the file descriptor limit; raise `ulimit -n`"

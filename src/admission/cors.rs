@@ -163,7 +163,7 @@ impl OriginPolicy {
             let mut last_warning = self.last_warning.lock();
             if last_warning.is_none_or(|last| last.elapsed() >= WARN_INTERVAL) {
                 *last_warning = Some(Instant::now());
-                tracing::warn!(reason = %error, "rejected HTTP request");
+                tracing::warn!(code = error.code(), reason = %error, "rejected HTTP request");
             }
         })
     }

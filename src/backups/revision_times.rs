@@ -63,7 +63,12 @@ impl RevisionTimes {
             Ok(bytes) => Samples::read(&bytes),
             Err(error) => {
                 if error.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(%error, dir = %dir.display(), "failed to read revision times; starting empty");
+                    tracing::warn!(
+                        code = "metadata_unreadable",
+                        %error,
+                        dir = %dir.display(),
+                        "failed to read revision times; starting empty"
+                    );
                 }
                 Samples::default()
             }
@@ -208,7 +213,11 @@ pub(super) async fn run(
         if let Err(error) = &saved
             && is_saved
         {
-            tracing::warn!(%error, "failed to write revision times; unsaved ones are lost on restart");
+            tracing::warn!(
+                code = "metadata_write_failed",
+                %error,
+                "failed to write revision times; unsaved ones are lost on restart"
+            );
         }
         is_saved = saved.is_ok();
     }

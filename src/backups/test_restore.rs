@@ -109,7 +109,7 @@ impl Tester {
         // Refresh the listing for metrics, which never wait for one.
         self.catalog_cache.get(&self.job.source, MAX_LISTING_AGE, Instant::now(), &self.runtime).await;
         tested.unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to run a test restore; retrying");
+            tracing::warn!(code = "backup_unverified", %error, "failed to run a test restore; retrying");
             true
         })
     }
@@ -147,7 +147,7 @@ impl Tester {
                 tracing::info!(revision = replayed.revision, keys, "test restore succeeded");
             }
             Err(reason) => {
-                tracing::warn!(%reason, "test restore failed");
+                tracing::warn!(code = "backup_unverified", %reason, "test restore failed");
                 check.error = Some(reason);
             }
         }

@@ -25,7 +25,11 @@ pub(super) async fn persist_membership(
             drop(node);
             match tasks::spawn_blocking(move || cached_membership.save(&data)).await {
                 Ok(Ok(())) => saved = current,
-                Ok(Err(error)) => tracing::warn!(%error, "failed to save the cached membership"),
+                Ok(Err(error)) => tracing::warn!(
+                    code = "metadata_write_failed",
+                    %error,
+                    "failed to save the cached membership"
+                ),
                 Err(_) => return,
             }
         }
@@ -42,7 +46,11 @@ pub(super) async fn persist_peer_key(node: Weak<NodeContext>, mut auth_changes: 
         drop(node);
         if let Some(key) = key {
             match tasks::spawn_blocking(move || peer_key::save(&data, &key)).await {
-                Ok(Err(error)) => tracing::warn!(%error, "failed to save the peer key"),
+                Ok(Err(error)) => tracing::warn!(
+                    code = "metadata_write_failed",
+                    %error,
+                    "failed to save the peer key"
+                ),
                 Ok(Ok(())) | Err(_) => return,
             }
         }

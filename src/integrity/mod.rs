@@ -155,7 +155,11 @@ impl Integrity {
                 && comparison.confirms(me)
                 && let Err(error) = self.node.store.mark_verified()
             {
-                tracing::warn!(%error, "failed to mark this node's state as verified");
+                tracing::warn!(
+                    code = "metadata_write_failed",
+                    %error,
+                    "failed to mark this node's state as verified"
+                );
             }
             return;
         }
@@ -188,7 +192,7 @@ impl Integrity {
                 "the members' data differs at revision {revision}, and no quorum agrees on one version ({groups})"
             ),
         };
-        tracing::error!(detail = %mismatch, "state hash mismatch between members");
+        tracing::error!(code = "hash_mismatch", detail = %mismatch, "state hash mismatch between members");
         self.node.health.set_hash_mismatch(Some(mismatch), is_undecided);
     }
 
@@ -201,7 +205,11 @@ impl Integrity {
         match tasks::spawn_blocking(move || remove_old_copy(&data, unix_ms(), retention)).await {
             Ok(Ok(exists)) => exists.then_some(CORRUPT_COPY_CHECK_INTERVAL),
             Ok(Err(error)) => {
-                tracing::warn!(%error, "failed to remove the retained copy of corrupt data");
+                tracing::warn!(
+                    code = "cleanup_failed",
+                    %error,
+                    "failed to remove the retained copy of corrupt data"
+                );
                 Some(CORRUPT_COPY_RETRY_BACKOFF)
             }
             // The node is shutting down.
@@ -248,6 +256,7 @@ impl Integrity {
         match restart_for_repair(&self.node.data, &corruption) {
             Ok(purpose) => {
                 tracing::warn!(
+                    code = "storage_corrupt",
                     event = "storage_corrupt",
                     corruption = %corruption, purpose, "this node's data is corrupt; restarting"
                 );
@@ -255,6 +264,7 @@ impl Integrity {
             }
             Err(blocker) => {
                 tracing::error!(
+                    code = "repair_blocked",
                     event = "storage_corrupt",
                     corruption = %corruption, reason = %blocker, "this node's data is corrupt; cannot repair it"
                 );

@@ -86,6 +86,7 @@ impl Integrity {
         let was_last_copy = health.set_last_resort(is_last_copy);
         if !is_last_copy && (is_new || was_last_copy) {
             tracing::error!(
+                code = "storage_corrupt",
                 event = "storage_corrupt",
                 corruption = corruption,
                 "this node's data is corrupt; no longer serving clients"
@@ -103,8 +104,12 @@ impl Integrity {
         if !may_lead && self.consensus.is_leader() {
             match tokio::time::timeout(STEP_TIMEOUT, self.members.transfer_local(None)).await {
                 Ok(Ok(leader)) => tracing::info!(leader, "transferred leadership"),
-                Ok(Err(error)) => tracing::warn!(%error, "failed to transfer leadership"),
-                Err(_) => tracing::warn!("leadership transfer timed out"),
+                Ok(Err(error)) => tracing::warn!(
+                    code = "leader_transfer_failed",
+                    %error,
+                    "failed to transfer leadership"
+                ),
+                Err(_) => tracing::warn!(code = "leader_transfer_failed", "leadership transfer timed out"),
             }
         }
         // Back off: the node may be needed for serving, and each attempt reads and sends a whole state.
@@ -120,7 +125,11 @@ impl Integrity {
             Err(blocker) if is_last_copy => self.serve_degraded(corruption, &blocker),
             Err(blocker) => {
                 if health.set_repair_blocker(&blocker) {
-                    tracing::error!(reason = %blocker, "cannot repair corrupt data; leaving it untouched");
+                    tracing::error!(
+                        code = "repair_blocked",
+                        reason = %blocker,
+                        "cannot repair corrupt data; leaving it untouched"
+                    );
                 }
             }
         }
@@ -143,7 +152,7 @@ impl Integrity {
             "this node's data is corrupt, and no other voter has a complete copy: {corruption}; it serves what it can read, and {blocker}. Stop all nodes and merge their data directories into one intact state (`kvorum recover`); if that fails, export what is readable (`kvorum export`), and restore a backup (`kvorum restore`)"
         );
         if self.node.health.set_hash_mismatch(Some(message.clone()), false) {
-            tracing::error!(detail = %message, "serving in degraded mode");
+            tracing::error!(code = "state_degraded", detail = %message, "serving in degraded mode");
         }
     }
 

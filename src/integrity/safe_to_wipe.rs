@@ -140,7 +140,11 @@ impl QuarantinedNode {
                 return Ok(());
             };
             if std::mem::replace(&mut *self.blocker.lock(), blocker.clone()) != blocker {
-                tracing::error!(reason = %blocker, "cannot repair the corrupt Raft log; leaving it untouched");
+                tracing::error!(
+                    code = "corrupt_log",
+                    reason = %blocker,
+                    "cannot repair the corrupt Raft log; leaving it untouched"
+                );
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }

@@ -74,12 +74,20 @@ async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<()> {
                 // A peer's snapshot has replaced the state, and was verified on receipt.
                 Err(_) if database.is_replaced(&scan, node.upgrade()?.as_ref()) => break,
                 Err(error) if error.is_corruption() && !is_retry => {
-                    tracing::warn!(%error, "scrub found a possibly corrupt file; rereading it");
+                    tracing::warn!(
+                        code = "corruption_suspected",
+                        %error,
+                        "scrub found a possibly corrupt file; rereading it"
+                    );
                     is_retry = true;
                     tokio::time::sleep(RECHECK_DELAY).await;
                 }
                 Err(error) => {
-                    tracing::error!(%error, "scrub failed to read a file; check the disk");
+                    tracing::error!(
+                        code = "scrub_failed",
+                        %error,
+                        "scrub failed to read a file; check the disk"
+                    );
                     return Some(());
                 }
             }
@@ -87,7 +95,12 @@ async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<()> {
     }
     let seconds = started.elapsed().as_secs();
     if is_urgent {
-        tracing::warn!(read, seconds, "a read hit corruption, but a full scrub found none");
+        tracing::warn!(
+            code = "corruption_suspected",
+            read,
+            seconds,
+            "a read hit corruption, but a full scrub found none"
+        );
     } else if !node.upgrade()?.store.has_no_state() {
         tracing::info!(read, seconds, "scrub of state and Raft log completed; no corruption found");
     }

@@ -55,7 +55,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>, mut receiver: mpsc::Rece
         let result = maintenance.defragment(effort, !requests.is_empty()).await;
         let now = Instant::now();
         if let Err(error) = &result {
-            tracing::warn!(%error, "failed to defragment; retrying");
+            tracing::warn!(code = "defragmentation_failed", %error, "failed to defragment; retrying");
             (earliest, latest) = (now + RETRY_INTERVAL, now + RETRY_INTERVAL);
         } else {
             (last, earliest, latest) = (due, now + MIN_INTERVAL, now + MAX_INTERVAL);

@@ -123,7 +123,7 @@ impl Maintenance {
             space.ensure_ballast()
         });
         if let Ok(Err(error)) = checked.await {
-            tracing::warn!(%error, "failed to check disk space");
+            tracing::warn!(code = "disk_check_failed", %error, "failed to check disk space");
         }
     }
 
@@ -162,12 +162,14 @@ impl Maintenance {
         let (free, reserve) = (space.usage().free, space.reserve());
         if let Some((used, quota)) = backend_quota.read().filter(|_| raise && space.level() > level) {
             tracing::warn!(
+                code = "no_space",
                 used,
                 quota,
                 "state size exceeds `quota_bytes`: the cluster rejects writes that add data until space is freed; delete and compact, or raise the quota"
             );
         } else if raise {
             tracing::warn!(
+                code = "no_space",
                 free,
                 reserve,
                 "disk is nearly full: the cluster rejects writes that add data until space is freed; delete and compact, or enlarge the disk"
@@ -209,7 +211,11 @@ impl Maintenance {
                 && self.set_low_disk(member, false).await.is_ok()
             {
                 absences.0.remove(&member);
-                tracing::warn!(member, "disarmed low-disk alarm of absent member");
+                tracing::warn!(
+                    code = "absent_member_alarm_disarmed",
+                    member,
+                    "disarmed low-disk alarm of absent member"
+                );
             }
         }
     }

@@ -153,6 +153,7 @@ impl Members {
                     let message = error.to_string();
                     if logged.get(&id) != Some(&message) {
                         tracing::warn!(
+                            code = "member_admission_failed",
                             addr, error = %message, "failed to admit pending member"
                         );
                         logged.insert(id, message);

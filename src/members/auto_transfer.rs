@@ -122,7 +122,7 @@ impl Members {
         let RaftStatus { vote, membership, .. } = self.consensus.raft_status();
         let candidates = successors(membership.membership(), voters);
         let Ok(to) = self.successor_among(&candidates).await else { return false };
-        tracing::warn!(to, reason, "transferring leadership away from this node");
+        tracing::warn!(code = "gray_failure", to, reason, "transferring leadership away from this node");
         match self.transfer_local(Some(to)).await {
             Ok(_) => true,
             // A node with such a fault may never learn whether the transfer has succeeded.
@@ -131,7 +131,12 @@ impl Members {
                 true
             }
             Err(error) => {
-                tracing::warn!(to, %error, "failed to transfer leadership; retrying");
+                tracing::warn!(
+                    code = "leader_transfer_failed",
+                    to,
+                    %error,
+                    "failed to transfer leadership; retrying"
+                );
                 false
             }
         }

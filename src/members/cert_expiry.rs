@@ -32,7 +32,11 @@ async fn run(members: Weak<Members>) {
     while let Some(members) = members.upgrade() {
         let state = members.check_certificate().await;
         if let Some(state) = state.filter(|_| state != logged) {
-            tracing::error!(action = state, "this node's certificate has expired; replace it");
+            tracing::error!(
+                code = "certificate_expired",
+                action = state,
+                "this node's certificate has expired; replace it"
+            );
         }
         logged = state;
         drop(members);
@@ -65,7 +69,11 @@ impl Members {
                 async { self.transfer_local(Some(self.successor_among(&successors).await?)).await };
             match transfer.await {
                 Ok(leader) => tracing::info!(leader, "transferred leadership"),
-                Err(error) => tracing::warn!(%error, "failed to transfer leadership; retrying"),
+                Err(error) => tracing::warn!(
+                    code = "leader_transfer_failed",
+                    %error,
+                    "failed to transfer leadership; retrying"
+                ),
             }
         }
         Some("yielding leadership to other voters")

@@ -60,7 +60,13 @@ pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver
             match blocker {
                 None => tracing::info!(node, addr, "member address updated"),
                 Some(reason) if logged.get(node) != Some(&reason) => {
-                    tracing::warn!(node, addr, reason, "member address update is still pending");
+                    tracing::warn!(
+                        code = "address_update_in_progress",
+                        node,
+                        addr,
+                        reason,
+                        "member address update is still pending"
+                    );
                     logged.insert(*node, reason);
                 }
                 Some(_) => {}

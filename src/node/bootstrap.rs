@@ -52,7 +52,11 @@ pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) {
                     dir = %kept.display(), "moved the restored files aside; they are no longer used and may be deleted"
                 ),
                 Ok(None) => {}
-                Err(error) => tracing::warn!(%error, "failed to move the restored files aside; retrying at the next start"),
+                Err(error) => tracing::warn!(
+                    code = "cleanup_failed",
+                    %error,
+                    "failed to move the restored files aside; retrying at the next start"
+                ),
             }
             tokio::join!(announce(&members, etcd), announce_peer(&members));
         } else if members.node.is_initialized().await.unwrap_or(true) {
@@ -62,6 +66,7 @@ pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) {
             );
             for (addr, other) in members.other_clusters().await {
                 tracing::error!(
+                    code = "split_brain",
                     %addr, other_cluster = %other, "split brain: a node listed in --join belongs to another cluster, and clients may write to both; stop the nodes of the unwanted cluster and restart them with empty data directories"
                 );
             }
@@ -107,7 +112,11 @@ async fn become_member(members: &Arc<Members>, required_rounds: u32) {
         if throttle.is_due(blocker.is_some(), began, Instant::now()) {
             let blocker =
                 blocker.as_deref().unwrap_or_default().replace("kvorum init", &init_command(members));
-            tracing::warn!(reason = %blocker, "this node is not a cluster member yet; retrying");
+            tracing::warn!(
+                code = "uninitialized",
+                reason = %blocker,
+                "this node is not a cluster member yet; retrying"
+            );
         }
         members.consensus.set_bootstrap_blocker(blocker.filter(|_| started.elapsed() >= STARTUP_GRACE));
         tokio::time::sleep(ROUND_INTERVAL).await;

@@ -258,10 +258,10 @@ impl Node {
         inbound.close();
         service.cancel_watches().await;
         if let Err(error) = servers.stop().await {
-            tracing::warn!(%error, "failed to stop a server cleanly");
+            tracing::warn!(code = "shutdown_unclean", %error, "failed to stop a server cleanly");
         }
         if service.node.raft.shutdown().await.is_err() {
-            tracing::warn!("failed to stop Raft cleanly");
+            tracing::warn!(code = "shutdown_unclean", "failed to stop Raft cleanly");
         }
         let store = service.node.store.clone();
         let flushed = tokio::task::spawn_blocking(move || store.flush()).await.unwrap_or_else(|error| {
@@ -317,6 +317,7 @@ fn fd_budget(config: &Config) -> Result<FdBudget, StartError> {
     let FdBudget { clients, spare, .. } = budget;
     if limit < fd_limit::RECOMMENDED_FD_LIMIT {
         tracing::warn!(
+            code = "fd_limit_low",
             event = "file_limit",
             limit,
             clients,

@@ -42,6 +42,7 @@ pub(super) async fn repair_if_pending(
             Ok(Some(base)) => return Ok(marker::begin_repair(data, &space, marker, Scope::State(&base))?),
             Ok(None) => {
                 tracing::warn!(
+                    code = "storage_corrupt",
                     "cannot rebuild corrupt state from the local log; waiting for a peer's snapshot"
                 );
                 return Ok(());
@@ -50,7 +51,11 @@ pub(super) async fn repair_if_pending(
             Err(error) => return Err(error.into()),
         };
         if let Err(blocker) = wait_until_safe_to_wipe(config, data, tls).await? {
-            tracing::error!(reason = %blocker, "cannot repair the corrupt Raft log; leaving it untouched");
+            tracing::error!(
+                code = "corrupt_log",
+                reason = %blocker,
+                "cannot repair the corrupt Raft log; leaving it untouched"
+            );
             return Err(corruption.into());
         }
     }
@@ -114,7 +119,11 @@ pub(super) fn restart_if_corrupt(error: StartError, config: &Config, data: &Data
             "this node's data is corrupt ({corruption}); restarting {purpose}"
         )),
         Err(blocker) => {
-            tracing::error!(reason = %blocker, "cannot repair corrupt data; leaving it untouched");
+            tracing::error!(
+                code = "repair_blocked",
+                reason = %blocker,
+                "cannot repair corrupt data; leaving it untouched"
+            );
             error
         }
     }

@@ -91,12 +91,17 @@ impl NodeTls {
                 None if role == "peers" && has_secret => {}
                 None if is_on => {
                     tracing::warn!(
+                        code = "plaintext_allowed",
                         listener = role,
                         "TLS is disabled on this listener, although it is enabled on the other"
                     );
                 }
                 Some(_) if side.allows_plaintext => {
-                    tracing::warn!(listener = role, "this listener accepts plaintext as well as TLS");
+                    tracing::warn!(
+                        code = "plaintext_allowed",
+                        listener = role,
+                        "this listener accepts plaintext as well as TLS"
+                    );
                 }
                 Some(_) | None => {}
             }

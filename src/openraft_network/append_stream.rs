@@ -249,6 +249,7 @@ impl ResponseStream {
             match self.decoder.next_frame::<StreamAppendResult<TypeConfig>>() {
                 Ok(Some(Ok(Some(matched)))) if self.transport.is_cut_off(matched.index) => {
                     tracing::warn!(
+                        code = "follower_lagging",
                         node = self.target,
                         "follower is too far behind; sending a snapshot instead of the log"
                     );

@@ -321,7 +321,14 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let failures = if self.failed_snapshot.0 == id { self.failed_snapshot.1 + 1 } else { 1 };
         self.failed_snapshot = (id, failures);
         let backoff = snapshot_backoff(failures, started.elapsed());
-        tracing::warn!(node = target, %error, failures, backoff = ?backoff, "failed to send a snapshot; retrying after backoff");
+        tracing::warn!(
+            code = "snapshot_send_failed",
+            node = target,
+            %error,
+            failures,
+            backoff = ?backoff,
+            "failed to send a snapshot; retrying after backoff"
+        );
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),

@@ -598,7 +598,7 @@ impl Inbound {
         let Received { vote, meta, dir, fsync_time } = received.map_err(|error| {
             let ReceiveError::Corrupt(reason) = error else { return PeerRejection::Snapshot(error) };
             let rejection = PeerRejection::CorruptSnapshot { node: sender.node.unwrap_or_default(), reason };
-            tracing::error!(error = %rejection, "rejected a corrupt snapshot");
+            tracing::error!(code = "corrupt_snapshot", error = %rejection, "rejected a corrupt snapshot");
             rejection
         })?;
         self.inner.store.counters().snapshot_syncs.observe(fsync_time);
@@ -631,7 +631,11 @@ impl Inbound {
                 Ok(Some(request)) => return Poll::Ready(Some(request)),
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "closing a peer's append stream after an invalid message");
+                    tracing::warn!(
+                        code = "invalid_peer_message",
+                        %error,
+                        "closing a peer's append stream after an invalid message"
+                    );
                     return Poll::Ready(None);
                 }
             }

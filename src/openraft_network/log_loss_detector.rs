@@ -155,6 +155,7 @@ impl Tracker {
         let mut progress = self.progress.lock();
         if progress.losses == self.losses && Some(at.index) <= self.acknowledged {
             tracing::error!(
+                code = "log_entries_lost",
                 node = self.follower,
                 acknowledged_index = progress.acknowledged,
                 missing_index = at.index,

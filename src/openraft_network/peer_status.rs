@@ -62,7 +62,13 @@ impl PeerStatus {
         if code == Some(PeerRejection::CLUSTER_LEFT)
             && self.departed.lock().insert(target, message.to_owned()).is_none()
         {
-            tracing::error!(node = target, addr, reason = message, "peer has left this cluster");
+            tracing::error!(
+                code = "superseded",
+                node = target,
+                addr,
+                reason = message,
+                "peer has left this cluster"
+            );
         }
     }
 
@@ -127,7 +133,13 @@ impl PeerStatus {
             Ok(()) => {}
             Err(reason) => {
                 let outage = down.entry(target).or_insert_with(|| {
-                    tracing::warn!(node = target, addr, reason, "peer is unreachable");
+                    tracing::warn!(
+                        code = "peer_unreachable",
+                        node = target,
+                        addr,
+                        reason,
+                        "peer is unreachable"
+                    );
                     Outage::default()
                 });
                 if std::mem::take(&mut outage.has_called) {

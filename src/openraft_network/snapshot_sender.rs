@@ -148,6 +148,7 @@ pub async fn send(
 async fn verify_locally(transport: &Transport, peer: NodeId, files: SnapshotDir) {
     match tasks::spawn_blocking(move || files.check()).await {
         Ok(Ok(())) => tracing::error!(
+            code = "corrupt_snapshot",
             node = peer,
             "peer reported this node's snapshot as corrupt, but it verifies locally; check the memory of \
              the peer's machine"

@@ -172,9 +172,14 @@ impl VoteGuard {
             return;
         }
         if let Err(error) = self.inner.data.require_catch_up(end) {
-            tracing::warn!(%error, "failed to persist that this node must not vote; a restart would lift the restriction");
+            tracing::warn!(
+                code = "vote_restriction_not_saved",
+                %error,
+                "failed to persist that this node must not vote; a restart would lift the restriction"
+            );
         }
         tracing::error!(
+            code = "log_entries_lost",
             %end,
             "this node has lost log entries that it had acknowledged; check whether it was rolled back, or its disk ignores fsync"
         );
@@ -185,7 +190,11 @@ impl VoteGuard {
     fn catch_up(&self) {
         let Some(end) = self.catch_up_target() else { return };
         self.update_campaigning();
-        tracing::warn!(%end, "this node does not vote until its log has caught up with the leader's");
+        tracing::warn!(
+            code = "may_not_vote",
+            %end,
+            "this node does not vote until its log has caught up with the leader's"
+        );
         let this = self.clone();
         self.inner.runtime.spawn(async move {
             let mut durable_log = this.inner.durable_log.clone();
@@ -199,7 +208,11 @@ impl VoteGuard {
                 tracing::info!("this node has caught up and may vote again");
             }
             if let Err(error) = this.inner.data.mark_caught_up(end) {
-                tracing::warn!(%error, "failed to persist that this node has caught up; checking again at the next start");
+                tracing::warn!(
+                    code = "metadata_write_failed",
+                    %error,
+                    "failed to persist that this node has caught up; checking again at the next start"
+                );
             }
         });
     }
@@ -208,6 +221,7 @@ impl VoteGuard {
     pub(super) fn record_divergence(&self, committed: LogId, theirs: LogId) {
         if self.inner.divergence.set((committed.into(), theirs.into())).is_ok() {
             tracing::error!(
+                code = "log_diverged",
                 %committed,
                 leader_entry = %theirs,
                 "the leader's log contradicts entries that this node has committed; it serves no clients, and its data directory may hold the only copy of acknowledged writes"

@@ -113,13 +113,26 @@ impl Event<'_> {
     fn log(&self) {
         match self {
             Self::Mismatch { setting, values, advice } => {
-                tracing::warn!(setting, values, advice, "configuration mismatch between nodes");
+                tracing::warn!(
+                    code = "config_mismatch",
+                    setting,
+                    values,
+                    advice,
+                    "configuration mismatch between nodes"
+                );
             }
             Self::MismatchResolved { setting } => tracing::info!(setting, "configuration mismatch resolved"),
-            Self::Stopped { reason } => tracing::warn!(reason, "continuous backup has stopped"),
+            Self::Stopped { reason } => {
+                tracing::warn!(code = "backup_stopped", reason, "continuous backup has stopped");
+            }
             Self::Resumed => tracing::info!("continuous backup has resumed"),
             Self::Fault { node, reason } => {
-                tracing::warn!(node, reason, "backup needs attention on a member");
+                tracing::warn!(
+                    code = "backup_needs_attention",
+                    node,
+                    reason,
+                    "backup needs attention on a member"
+                );
             }
             Self::FaultResolved { node } => tracing::info!(node, "backup no longer needs attention"),
         }

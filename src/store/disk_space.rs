@@ -146,12 +146,22 @@ impl DiskSpace {
         let ballast = fs::metadata(&path).map_or(0, |ballast| ballast.len());
         match fs::remove_file(&path) {
             Ok(()) => {
-                tracing::warn!(free, ballast, "disk is full; deleted the ballast file to be able to start");
+                tracing::warn!(
+                    code = "disk_full",
+                    free,
+                    ballast,
+                    "disk is full; deleted the ballast file to be able to start"
+                );
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let dir = self.dir.display();
-                tracing::warn!(free, dir = %dir, "disk is full; free some space if the node fails to start");
+                tracing::warn!(
+                    code = "disk_full",
+                    free,
+                    dir = %dir,
+                    "disk is full; free some space if the node fails to start"
+                );
                 Ok(())
             }
             Err(error) => Err(StorageError::file("removing", path, &error)),

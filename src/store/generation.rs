@@ -118,7 +118,11 @@ impl Removals {
                 threads.push(thread);
             }
             Err(error) => {
-                tracing::warn!(%error, "failed to spawn a thread to remove an old state generation; will retry at the next start");
+                tracing::warn!(
+                    code = "cleanup_failed",
+                    %error,
+                    "failed to spawn a thread to remove an old state generation; will retry at the next start"
+                );
             }
         }
     }
@@ -128,7 +132,7 @@ impl Drop for Removals {
     fn drop(&mut self) {
         for thread in self.threads.get_mut().drain(..) {
             if thread.join().is_err() {
-                tracing::error!("thread removing an old state generation panicked");
+                tracing::error!(code = "task_panicked", "thread removing an old state generation panicked");
             }
         }
     }
@@ -137,7 +141,11 @@ impl Drop for Removals {
 fn close_and_remove(store: Option<Store>, path: &Path) {
     drop(store);
     if let Err(error) = remove_dir(path) {
-        tracing::warn!(%error, "failed to remove an old state generation; will retry at the next start");
+        tracing::warn!(
+            code = "cleanup_failed",
+            %error,
+            "failed to remove an old state generation; will retry at the next start"
+        );
     }
 }
 

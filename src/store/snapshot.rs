@@ -225,7 +225,11 @@ impl Drop for Inner {
         if self.retired.load(Ordering::Acquire)
             && let Err(error) = remove_dir(&self.path)
         {
-            tracing::warn!(%error, "failed to remove an old snapshot; will retry at the next start");
+            tracing::warn!(
+                code = "cleanup_failed",
+                %error,
+                "failed to remove an old snapshot; will retry at the next start"
+            );
         }
     }
 }
@@ -334,7 +338,12 @@ pub(super) fn recover(snapshots: &Path) -> Result<Option<(SnapshotMeta, Snapshot
     match dir.meta() {
         Ok(meta) => Ok(Some((meta, dir))),
         Err(error) => {
-            tracing::warn!(%error, snapshot = dir.id(), "removing unreadable snapshot");
+            tracing::warn!(
+                code = "corrupt_snapshot",
+                %error,
+                snapshot = dir.id(),
+                "removing unreadable snapshot"
+            );
             remove_dir(dir.path())?;
             Ok(None)
         }

@@ -90,7 +90,7 @@ impl WatchHub {
             if let Err(error) = task.await
                 && error.is_panic()
             {
-                tracing::error!(%error, "watch hub task panicked");
+                tracing::error!(code = "task_panicked", %error, "watch hub task panicked");
             }
         }
     }
@@ -665,9 +665,9 @@ async fn dispatch_all(hub: &Arc<Hub>) {
 /// Logs a history read that failed or was unexpectedly empty, and backs off.
 pub(super) async fn retry_later(from: i64, read: Result<Vec<Arc<RevisionEvents>>, ReadError>) {
     if let Err(error) = read {
-        tracing::warn!(%error, from, "failed to read watch history; retrying");
+        tracing::warn!(code = "watch_read_failed", %error, from, "failed to read watch history; retrying");
     } else {
-        tracing::warn!(from, "watch history read returned no events; retrying");
+        tracing::warn!(code = "watch_read_failed", from, "watch history read returned no events; retrying");
     }
     tokio::time::sleep(RETRY_BACKOFF).await;
 }

@@ -165,17 +165,21 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
         return fail(FAILED, &error);
     }
     for note in notes {
-        tracing::warn!(detail = %note, "configuration warning");
+        tracing::warn!(code = "config_warning", detail = %note, "configuration warning");
     }
     // The `--log-outputs` files are already open, so they stay readable for log collectors.
     keep_files_private();
     if forces_new_cluster && let Err(reason) = offline::force_new_cluster(&config) {
-        tracing::error!(error = %reason, "failed to force a new cluster");
+        tracing::error!(code = "force_new_cluster_failed", error = %reason, "failed to force a new cluster");
         return ExitCode::from(FAILED);
     }
     // A full disk must not prevent the start.
     if !forces_new_cluster && let Err(reason) = offline::rearm_force_new_cluster(&config) {
-        tracing::warn!(error = %reason, "failed to record a start without --force-new-cluster");
+        tracing::warn!(
+            code = "metadata_write_failed",
+            error = %reason,
+            "failed to record a start without --force-new-cluster"
+        );
     }
     run(&config)
 }
@@ -260,12 +264,17 @@ fn run(config: &Config) -> ExitCode {
         match started {
             Ok(Ok(node)) => wait_and_stop(node, config, signals).await,
             Ok(Err(error @ StartError::RestartForRepair(_))) => {
-                tracing::warn!(event = "storage_corrupt", reason = %error, "restart required for repair");
+                tracing::warn!(
+                    code = "storage_corrupt",
+                    event = "storage_corrupt",
+                    reason = %error,
+                    "restart required for repair"
+                );
                 restart(config, signals).await
             }
             Ok(Err(error)) => {
                 let event = matches!(error, StartError::Listen { .. }).then_some("listen_failed");
-                tracing::error!(event, %error, "failed to start");
+                tracing::error!(code = "start_failed", event, %error, "failed to start");
                 exit_immediately(FAILED)
             }
             Err(error) => fail(FAILED, &error),
@@ -337,7 +346,7 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
     };
     reports.abort();
     if let StopReason::Failed(reason) = &stop_reason {
-        tracing::error!(error = %reason, "node failed");
+        tracing::error!(code = "node_failed", error = %reason, "node failed");
         // A graceful shutdown is no longer possible.
         if node.integrity().should_restart_after_failure() {
             restart(config, signals).await;
@@ -346,7 +355,7 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
     }
     if matches!(stop_reason, StopReason::Removed) {
         // These are etcd's words, on which Bitnami's image deletes the data directory.
-        tracing::warn!("the member has been permanently removed from the cluster");
+        tracing::warn!(code = "member_removed", "the member has been permanently removed from the cluster");
     }
     tracing::info!("stopping");
     // Not before a restart: systemd kills a process that reports stopping and then keeps running.
@@ -362,11 +371,16 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
     match stopped {
         Ok(Ok(())) => tracing::info!("stopped"),
         Ok(Err(error)) => {
-            tracing::error!(%error, "failed to shut down cleanly");
+            tracing::error!(code = "shutdown_unclean", %error, "failed to shut down cleanly");
             exit_immediately(FAILED);
         }
         // All acknowledged writes are on disk, and the next start replays the rest.
-        Err(_) => tracing::warn!("shutdown timed out; stopped with work still in flight"),
+        Err(_) => {
+            tracing::warn!(
+                code = "shutdown_unclean",
+                "shutdown timed out; stopped with work still in flight"
+            );
+        }
     }
     if let StopReason::Signal(signal) = stop_reason {
         exit_on_signal(config, signal)
@@ -399,7 +413,11 @@ async fn restart(config: &Config, signals: StopSignals) -> ! {
         Err(error) => error,
     };
     // The executable may have been replaced by an upgrade.
-    tracing::error!(%error, "failed to re-execute the process; restart the node manually");
+    tracing::error!(
+        code = "restart_failed",
+        %error,
+        "failed to re-execute the process; restart the node manually"
+    );
     exit_immediately(FAILED)
 }
 
@@ -412,7 +430,9 @@ fn print(text: &str) -> ExitCode {
 }
 
 fn fail(code: u8, error: &dyn std::error::Error) -> ExitCode {
-    print_error(code, &format!("error: {error}"))
+    let name = if code == USAGE { "invalid_input" } else { "start_failed" };
+    kvorum_cli::print_error(kvorum_cli::Format::Text, name, &error.to_string(), None);
+    ExitCode::from(code)
 }
 
 fn print_error(code: u8, text: &str) -> ExitCode {

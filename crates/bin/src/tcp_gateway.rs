@@ -91,6 +91,7 @@ async fn serve(listener: TcpListener, members: Members, max_clients: usize) -> I
     loop {
         if permits.available_permits() == 0 && warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             tracing::warn!(
+                code = "too_many_connections",
                 clients = max_clients,
                 "gateway connection limit reached, so new clients wait; raise the file descriptor limit"
             );
@@ -109,7 +110,7 @@ async fn serve(listener: TcpListener, members: Members, max_clients: usize) -> I
                 counter = counter.wrapping_add(1);
             }
             Err(error) => {
-                tracing::warn!(%error, "failed to accept a connection; continuing");
+                tracing::warn!(code = "accept_failed", %error, "failed to accept a connection; continuing");
                 sleep(ACCEPT_BACKOFF).await;
             }
         }
@@ -169,7 +170,12 @@ impl Members {
                 }
                 Err(error) => {
                     if failed.lock().replace(Instant::now()).is_none() {
-                        tracing::warn!(address, %error, "deactivated endpoint; check that this member is running");
+                        tracing::warn!(
+                            code = "gateway_endpoint_unreachable",
+                            address,
+                            %error,
+                            "deactivated endpoint; check that this member is running"
+                        );
                     }
                 }
             }

@@ -213,7 +213,8 @@ impl Failure {
             }
             Format::Text | Format::Table => {
                 writeln!(err, "error: {message}")?;
-                hint.iter().try_for_each(|hint| writeln!(err, "hint: {hint}"))
+                hint.iter().try_for_each(|hint| writeln!(err, "hint: {hint}"))?;
+                writeln!(err, "code: {code}")
             }
         }
     }
@@ -453,7 +454,7 @@ mod tests {
             let failure = || Failure::failed("c", message).at_endpoint("a:1");
             let mut text = Vec::new();
             failure().print(&mut text, Format::Text).unwrap();
-            assert_eq!(String::from_utf8(text).unwrap(), shown);
+            assert_eq!(String::from_utf8(text).unwrap(), format!("{shown}code: c\n"));
             let mut out = Vec::new();
             failure().print(&mut out, Format::Json).unwrap();
             let json: Value = serde_json::from_slice(&out).unwrap();

@@ -502,12 +502,12 @@ mod tests {
         };
         assert_eq!(
             output(true, &[("NO_COLOR", "")]),
-            "\x1b[32mwell\x1b[0m\n\x1b[1m\x1b[31merror:\x1b[0m m\n"
+            "\x1b[32mwell\x1b[0m\n\x1b[1m\x1b[31merror:\x1b[0m m\ncode: invalid_input\n"
         );
         for plain in
             [output(false, &[]), output(true, &[("NO_COLOR", "1")]), output(true, &[("TERM", "dumb")])]
         {
-            assert_eq!(plain, "well\nerror: m\n");
+            assert_eq!(plain, "well\nerror: m\ncode: invalid_input\n");
         }
     }
 

@@ -29,7 +29,12 @@ pub fn raise_limit() {
         return;
     }
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, limit = limit.current, "failed to raise the file descriptor limit");
+        tracing::warn!(
+            code = "fd_limit_low",
+            %error,
+            limit = limit.current,
+            "failed to raise the file descriptor limit"
+        );
     }
 }
 

@@ -95,7 +95,11 @@ fn active() -> Option<Mutant> {
 /// Logs a warning if a mutant is active.
 pub fn announce() {
     if let Some(mutant) = Mutant::ALL.into_iter().find(|mutant| mutant.is_active()) {
-        tracing::warn!(mutant = mutant.name(), "THIS NODE HAS A PLANTED BUG; it is for tests and loses data");
+        tracing::warn!(
+            code = "mutant_active",
+            mutant = mutant.name(),
+            "THIS NODE HAS A PLANTED BUG; it is for tests and loses data"
+        );
     }
 }
 

@@ -165,7 +165,7 @@ impl Drop for Reclaimer {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("compaction thread panicked");
+            tracing::error!(code = "task_panicked", "compaction thread panicked");
         }
     }
 }
@@ -196,7 +196,11 @@ impl Progress {
             } else {
                 self.has_removed.store(false, Ordering::Relaxed);
                 if let Err(error) = db.flush() {
-                    tracing::error!(%error, "failed to flush after reclaiming compacted revisions");
+                    tracing::error!(
+                        code = "compaction_failed",
+                        %error,
+                        "failed to flush after reclaiming compacted revisions"
+                    );
                     return;
                 }
                 flush_at = Instant::now() + MIN_FLUSH_INTERVAL;
@@ -238,7 +242,11 @@ impl Progress {
             Err(error) => {
                 // The store is still correct, only larger. If a write failed, the next write of the Raft log
                 // stops the node.
-                tracing::error!(%error, "failed to reclaim compacted revisions; will retry at the next start");
+                tracing::error!(
+                    code = "compaction_failed",
+                    %error,
+                    "failed to reclaim compacted revisions; will retry at the next start"
+                );
                 state.failed = Some(error);
             }
         }

@@ -72,7 +72,11 @@ impl Drop for Staging<'_> {
         if self.is_written
             && let Err(error) = discard(&self.shared.db, self.shared.head().revision)
         {
-            tracing::error!(%error, "failed to discard the changes of an unfinished deletion; will retry at the next start");
+            tracing::error!(
+                code = "cleanup_failed",
+                %error,
+                "failed to discard the changes of an unfinished deletion; will retry at the next start"
+            );
         }
     }
 }

@@ -46,7 +46,14 @@ impl HandshakeFailures {
             // Use etcd's wording, which log filters written for etcd match on.
             let endpoint = if listener == "peer" { "peer" } else { "client" };
             let event = format!("rejected connection on {endpoint} endpoint");
-            tracing::warn!(%remote, listener, event, reason = %reason, "rejected connection");
+            tracing::warn!(
+                code = "tls_handshake_failed",
+                %remote,
+                listener,
+                event,
+                reason = %reason,
+                "rejected connection"
+            );
         } else {
             tracing::debug!(%remote, listener, reason = %reason, "rejected connection");
         }

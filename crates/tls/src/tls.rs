@@ -212,6 +212,7 @@ impl Tls {
         if let Some(problem) = &configs.problem {
             let certificate = settings.files.certificate.display();
             tracing::warn!(
+                code = "certificate_invalid",
                 listener = settings.label,
                 %certificate, reason = %problem, "clients and peers will reject this node's certificate"
             );
@@ -265,6 +266,7 @@ impl Tls {
         if !std::mem::replace(&mut state.is_reported, true) {
             self.failed_reloads.fetch_add(1, Ordering::Relaxed);
             tracing::error!(
+                code = "certificate_reload_failed",
                 listener = label,
                 error = %first_error,
                 "failed to reload a certificate file; keeping the previous one"
@@ -361,7 +363,7 @@ pub async fn reload_periodically(configs: Vec<Arc<Tls>>, interval: Duration) {
             // File reads can block.
             let result = tokio::task::spawn_blocking(move || tls.reload()).await;
             if let Err(error) = result {
-                tracing::error!(%error, "certificate reload task failed");
+                tracing::error!(code = "task_panicked", %error, "certificate reload task failed");
             }
         }
     }

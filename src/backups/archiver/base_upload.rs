@@ -132,7 +132,11 @@ impl Archiver {
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(%error, "failed to prune the archive; retrying after the next base backup");
+                tracing::warn!(
+                    code = "archiving_failed",
+                    %error,
+                    "failed to prune the archive; retrying after the next base backup"
+                );
                 self.base_retry.failure = Some(format!("failed to prune the archive: {error}"));
             }
         }
@@ -150,7 +154,12 @@ impl Archiver {
 
     fn defer_base_backup(&mut self, error: &ArchiverError) {
         self.base_retry.back_off(BASE_BACKUP_BACKOFF, error.to_string());
-        tracing::warn!(error = %error, backoff = ?self.base_retry.backoff, "base backup failed; retrying after backoff");
+        tracing::warn!(
+            code = "archiving_failed",
+            error = %error,
+            backoff = ?self.base_retry.backoff,
+            "base backup failed; retrying after backoff"
+        );
         self.state.progress.update(|metrics| metrics.failures_total += 1);
     }
 }

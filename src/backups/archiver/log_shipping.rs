@@ -100,6 +100,7 @@ impl Archiver {
         let shipped = self.ship_segments(archive, base_backup).await;
         if let Err(ArchiverError::Gap(reason)) = shipped {
             tracing::warn!(
+                code = "archive_chain_broken",
                 reason,
                 "log does not continue from the end of the archive; starting a new chain with a base backup"
             );

@@ -147,6 +147,7 @@ impl Archiver {
         };
         if !archive.bases().await?.iter().any(|base| base.begin == tail.base.begin) {
             tracing::warn!(
+                code = "archive_chain_broken",
                 cluster = archive.cluster_id(),
                 "latest base backup is missing from the archive; starting a new chain"
             );
@@ -217,6 +218,7 @@ impl Archiver {
 fn new_timeline(main: &Archive) -> Archive {
     let timeline = main.new_timeline();
     tracing::warn!(
+        code = "archive_forked",
         cluster = main.cluster_id(),
         timeline = timeline.cluster_id(),
         "archive contains log entries that this cluster never had (a copy of a data directory was started elsewhere, or an older one put back); starting a new timeline"
@@ -231,6 +233,10 @@ fn is_unusable(error: &ArchiveError) -> bool {
 
 /// Logs that the chain cannot be extended past an unusable object.
 fn report_unusable(error: &ArchiveError) -> TimelineEnd {
-    tracing::warn!(%error, "cannot extend the archive; starting a new chain with a base backup");
+    tracing::warn!(
+        code = "archive_chain_broken",
+        %error,
+        "cannot extend the archive; starting a new chain with a base backup"
+    );
     TimelineEnd::Unusable
 }

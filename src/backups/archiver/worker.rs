@@ -32,7 +32,11 @@ pub(crate) fn start(state: ArchiverState) {
         .name("kvorum-archive".to_owned())
         .spawn(move || run_thread(archiver, raft_status));
     if let Err(error) = spawned {
-        tracing::error!(%error, "failed to spawn the archiver thread; this node will not archive");
+        tracing::error!(
+            code = "archiver_start_failed",
+            %error,
+            "failed to spawn the archiver thread; this node will not archive"
+        );
     }
 }
 
@@ -43,7 +47,11 @@ fn run_thread(archiver: Archiver, mut raft_status: watch::Receiver<RaftStatus>) 
     let runtime = match built {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!(%error, "failed to start the archiver runtime; this node will not archive");
+            tracing::error!(
+                code = "archiver_start_failed",
+                %error,
+                "failed to start the archiver runtime; this node will not archive"
+            );
             return;
         }
     };
@@ -109,7 +117,12 @@ impl Archiver {
         let Some(retry) = self.probe_retry.as_mut().filter(|retry| retry.is_due()) else { return };
         let archive = target.location();
         if let Err(error) = target.probe().await {
-            tracing::warn!(%error, archive, "archive probe failed; the node keeps serving");
+            tracing::warn!(
+                code = "backup_needs_attention",
+                %error,
+                archive,
+                "archive probe failed; the node keeps serving"
+            );
             retry.back_off(PROBE_BACKOFF, error.to_string());
         } else {
             tracing::info!(archive, "archive is writable");
@@ -169,7 +182,7 @@ impl Archiver {
         let (has_failed, archive) = (failure.is_some(), self.state.options.redacted_target());
         match &failure {
             Some(error) if !self.is_failing => {
-                tracing::warn!(error, archive, "archiving failed; retrying");
+                tracing::warn!(code = "archiving_failed", error, archive, "archiving failed; retrying");
             }
             None if self.is_failing => {
                 tracing::info!(archive, "archiving resumed");

@@ -59,12 +59,17 @@ fn take_over(config: &Config) -> Result<(), Box<dyn Error>> {
     tracing::info!(summary = %summary, "imported the restored data");
     if summary.keys_expired > 0 {
         tracing::warn!(
+            code = "import_incomplete",
             keys = summary.keys_expired,
             "keys whose lease is not in the etcd snapshot will be deleted"
         );
     }
     for warning in summary.warnings() {
-        tracing::warn!(detail = %warning, "imported data differs from the etcd snapshot");
+        tracing::warn!(
+            code = "import_incomplete",
+            detail = %warning,
+            "imported data differs from the etcd snapshot"
+        );
     }
     Ok(())
 }

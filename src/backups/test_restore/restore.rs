@@ -212,7 +212,11 @@ impl Scratch<'_> {
 impl Drop for Scratch<'_> {
     fn drop(&mut self) {
         if let Err(error) = remove_test_restore(self.0) {
-            tracing::warn!(%error, "failed to remove a test restore; retrying before the next one");
+            tracing::warn!(
+                code = "cleanup_failed",
+                %error,
+                "failed to remove a test restore; retrying before the next one"
+            );
         }
     }
 }

@@ -73,7 +73,7 @@ impl LeaderChangeLogger {
         }
         let reason = state.not_ready_reason(self.node).unwrap_or_default();
         let seconds = leaderless_for.as_secs();
-        tracing::warn!(previous = self.previous, seconds, reason, "no confirmed leader");
+        tracing::warn!(code = "no_leader", previous = self.previous, seconds, reason, "no confirmed leader");
         (self.leader, self.logged_not_ready) = (None, Some(state.clone()));
     }
 
@@ -91,7 +91,11 @@ impl LeaderChangeLogger {
         if self.known != known {
             self.known = known;
             if let Some(advice) = address_mismatch_advice(membership, self.node, &self.advertised) {
-                tracing::warn!(%advice, "advertised address differs from the membership");
+                tracing::warn!(
+                    code = "member_address_mismatch",
+                    %advice,
+                    "advertised address differs from the membership"
+                );
             }
         }
     }

@@ -220,7 +220,11 @@ async fn serve(
                 }
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection; backing off");
+                    tracing::warn!(
+                        code = "accept_failed",
+                        %error,
+                        "failed to accept a connection; backing off"
+                    );
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             },

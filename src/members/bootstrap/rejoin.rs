@@ -48,13 +48,19 @@ pub(in crate::members) async fn run(
                     logged.remove(&id);
                     if was_empty {
                         tracing::warn!(
+                            code = "data_dir_lost",
                             node = id,
                             "member lost its data directory; it will receive a full copy and cannot vote until then"
                         );
                     }
                 }
                 Err(error) if logged.insert(id) => {
-                    tracing::warn!(node = id, %error, "failed to readmit a member with an empty data directory; retrying");
+                    tracing::warn!(
+                        code = "member_admission_failed",
+                        node = id,
+                        %error,
+                        "failed to readmit a member with an empty data directory; retrying"
+                    );
                 }
                 Err(error) => {
                     tracing::debug!(node = id, %error, "still cannot readmit a member with an empty data directory");

@@ -220,7 +220,7 @@ where
 }
 
 fn log_abort(error: &impl Display) {
-    tracing::warn!(%error, "response stream failed; aborting the connection");
+    tracing::warn!(code = "response_aborted", %error, "response stream failed; aborting the connection");
 }
 
 struct StreamingBody<S, H> {

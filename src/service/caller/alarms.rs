@@ -44,7 +44,12 @@ impl Caller {
         let (revision, was_raised) = set;
         if was_raised != raised {
             let action = if raised { "raised" } else { "disarmed" };
-            tracing::warn!(%alarm, action = action, "alarm changed by a request to this node");
+            tracing::warn!(
+                code = "alarm_changed",
+                %alarm,
+                action = action,
+                "alarm changed by a request to this node"
+            );
         }
         Ok((revision, was_raised))
     }

@@ -128,6 +128,7 @@ impl Caller {
         // Unlike `kvorum auth enable`, etcd's tools cannot ask for confirmation first.
         if is_enabling && !self.service.node.config.security.authenticates_peers() {
             tracing::warn!(
+                code = "peer_auth_disabled",
                 "authentication is enabled but peers are not authenticated, so anyone who poses as a \
                  member can read all data; start all nodes with the same --cluster-secret-file or with \
                  --peer-trusted-ca-file, and finish any rollout of these options"

@@ -163,6 +163,7 @@ impl DataDir {
         write_identity(&self.root, &Identity::new(self.node_id, None))?;
         *cluster_state = None;
         tracing::warn!(
+            code = "data_dir_lost",
             cluster = %lost.cluster_id,
             "Raft log is missing from the data directory; this node rejoins once a leader readmits it, and votes once it has caught up"
         );

@@ -216,7 +216,11 @@ impl DataDir {
         }
         // A crash can leave one behind, and it is as large as the state.
         if let Err(error) = remove_test_restore(root) {
-            tracing::warn!(%error, "failed to remove a leftover test restore, which still uses disk space");
+            tracing::warn!(
+                code = "cleanup_failed",
+                %error,
+                "failed to remove a leftover test restore, which still uses disk space"
+            );
         }
         create_subdirs(root)?;
         Self::locked(root, &identity, lock)

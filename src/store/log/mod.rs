@@ -63,7 +63,11 @@ pub type FatalHook = Arc<dyn Fn(&StorageError) + Send + Sync>;
 /// Returns the production hook, which logs the error and exits immediately with code 1.
 pub fn exit_on_failure() -> FatalHook {
     Arc::new(|error| {
-        tracing::error!(%error, "failed to write the Raft log; exiting, because continuing could lose acknowledged writes");
+        tracing::error!(
+            code = "log_write_failed",
+            %error,
+            "failed to write the Raft log; exiting, because continuing could lose acknowledged writes"
+        );
         exit_immediately(1);
     })
 }

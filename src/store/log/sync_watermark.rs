@@ -33,7 +33,11 @@ pub(in crate::store) fn read_watermark(dir: &Path) -> Result<Option<u64>, Storag
     let sequence = bytes.first_chunk::<8>().filter(|sequence| bytes == encode(**sequence));
     if sequence.is_none() {
         let path = path.display();
-        tracing::warn!(%path, "Raft log sync watermark is corrupt; rewriting it");
+        tracing::warn!(
+            code = "metadata_unreadable",
+            %path,
+            "Raft log sync watermark is corrupt; rewriting it"
+        );
     }
     Ok(sequence.map(|sequence| u64::from_le_bytes(*sequence)))
 }

@@ -367,6 +367,7 @@ impl<P: Probe> Writer<P> {
         if let Some(slow) = self.slow.record(took, Instant::now()) {
             let (count, longest, entries, bytes) = (slow.count, slow.longest, effects.entries, effects.bytes);
             tracing::warn!(
+                code = "slow_fsync",
                 ?took,
                 entries,
                 bytes,

@@ -111,7 +111,12 @@ impl RepairMarker {
         // If a repair was pending, the corruption will be detected again.
         parsed
             .inspect_err(|error| {
-                tracing::warn!(%error, path = %path.display(), "ignoring unreadable repair marker");
+                tracing::warn!(
+                    code = "metadata_unreadable",
+                    %error,
+                    path = %path.display(),
+                    "ignoring unreadable repair marker"
+                );
             })
             .ok()
     }
@@ -209,12 +214,14 @@ pub fn begin_repair(
     if let Scope::State(base) = scope {
         reset_state(data, base)?;
         tracing::warn!(
+            code = "storage_corrupt",
             corruption = corruption,
             corrupt_files = disposition,
             "state is corrupt; rebuilding it from snapshot and log"
         );
     } else {
         tracing::warn!(
+            code = "corrupt_log",
             corruption = corruption,
             corrupt_files = disposition,
             "Raft log is corrupt; waiting for a full copy from peers"

@@ -53,7 +53,12 @@ pub fn find_recovery_base(
             }
             Ok(_) => break,
             Err(error) if error.is_corruption() => {
-                tracing::warn!(%error, snapshot = candidate.id(), "snapshot is also corrupt");
+                tracing::warn!(
+                    code = "corrupt_snapshot",
+                    %error,
+                    snapshot = candidate.id(),
+                    "snapshot is also corrupt"
+                );
             }
             Err(error) => return Err(error),
         }

@@ -128,7 +128,16 @@ impl StateMachineStore {
         let took = started.elapsed();
         if let Some(slow) = self.shared.applier.slow.lock().record(took, Instant::now()) {
             let (count, longest) = (slow.count, slow.longest);
-            tracing::warn!(%last, ?took, entries, bytes, count, ?longest, "slow apply; all writes are delayed");
+            tracing::warn!(
+                code = "slow_apply",
+                %last,
+                ?took,
+                entries,
+                bytes,
+                count,
+                ?longest,
+                "slow apply; all writes are delayed"
+            );
         }
         Ok(())
     }

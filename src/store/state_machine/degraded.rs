@@ -114,7 +114,11 @@ impl StateMachineStore {
             if !is_corruption || !self.is_degraded() {
                 return Err(error);
             }
-            tracing::error!(%error, "apply halted at an entry that depends on unreadable data; the log keeps growing");
+            tracing::error!(
+                code = "apply_halted",
+                %error,
+                "apply halted at an entry that depends on unreadable data; the log keeps growing"
+            );
             self.shared.degraded.is_halted.store(true, Ordering::Release);
         }
         while let Some(entry) = entries.next().await {

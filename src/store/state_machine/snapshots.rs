@@ -242,7 +242,12 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachineStore {
                 }
                 Err(error) => {
                     self.shared.counters.snapshots_failed.fetch_add(1, Ordering::Relaxed);
-                    tracing::warn!(%error, backoff = ?backoff, "failed to build a snapshot; retrying");
+                    tracing::warn!(
+                        code = "snapshot_build_failed",
+                        %error,
+                        backoff = ?backoff,
+                        "failed to build a snapshot; retrying"
+                    );
                 }
             }
             tokio::time::sleep(backoff).await;

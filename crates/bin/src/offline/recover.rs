@@ -226,7 +226,11 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
     // Applying it again would abandon the members that have joined since, even on an automatic restart.
     if data.was_recovered() && !is_rearmed {
         let advice = "remove the flag; it takes effect again after one start without it";
-        tracing::warn!(advice, "ignoring --force-new-cluster: already applied at an earlier start");
+        tracing::warn!(
+            code = "force_new_cluster_ignored",
+            advice,
+            "ignoring --force-new-cluster: already applied at an earlier start"
+        );
         return Ok(());
     }
     let node = SurvivingNode { data, cluster_state, report };
@@ -234,12 +238,13 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
     let staged = node.stage(source, &beyond)?;
     let Recovered { revision, bumped, .. } = node.recover(staged, &beyond)?;
     tracing::warn!(
+        code = "new_cluster_forced",
         revision,
         bumped_revision = bumped,
         "forced a new cluster with this node as its only member"
     );
     for line in node.former_member_warnings() {
-        tracing::warn!(advice = %line, "former members must stay stopped");
+        tracing::warn!(code = "new_cluster_forced", advice = %line, "former members must stay stopped");
     }
     Ok(())
 }

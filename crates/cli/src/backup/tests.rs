@@ -194,7 +194,7 @@ async fn verify_reports_corruption_and_continues() {
     let (out, err) = (captured.out(), captured.err());
     assert!(out.contains("/a10.backup") && out.contains("/a20") && !out.contains("/a30"), "{out}");
     assert!(err.contains("/a30.backup: it is corrupt at byte") && err.contains("/none"), "{err}");
-    assert_eq!(err.lines().count(), 2, "{err}");
+    assert_eq!(err.matches("error: ").count(), 2, "{err}");
     assert_eq!(run(&dir, "verify DIR/a10.backup").await.0, Exit::Done);
 }
 

@@ -158,7 +158,8 @@ async fn rejected_key_is_reported_by_line_after_importing_earlier_ones() {
         node(move |puts| puts.contains(&put("k1129", "v")).then(|| rejection.clone())).await;
     let (exit, captured) = import(&node, &format!("\n{}", lines(1_500)), &["-"]).await;
     let expected = "error: line 1130: put.key is invalid; the import stopped at line 1130: 1128 keys before it are imported\n\
-                    hint: resume with --from-line 1130, or rerun the whole import, which is idempotent\n";
+                    hint: resume with --from-line 1130, or rerun the whole import, which is idempotent\n\
+                    code: invalid_request\n";
     assert_eq!((exit, captured.out(), captured.err()), (Exit::Failed, "", expected));
     assert_eq!(
         batches.lock().unwrap().concat(),

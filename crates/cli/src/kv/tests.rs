@@ -90,7 +90,7 @@ async fn get_writes_to_file() {
 async fn get_of_missing_key_is_not_found() {
     let (exit, captured, _) = run(Step::error(404, "not_found"), &["get", "k\t", "--revision", "4"]).await;
     assert_eq!(exit, Exit::NotFound);
-    assert_eq!(captured.err(), "error: key \"k\\t\" does not exist at revision 4\n");
+    assert_eq!(captured.err(), "error: key \"k\\t\" does not exist at revision 4\ncode: not_found\n");
     assert_eq!(captured.out(), "");
 }
 

@@ -34,7 +34,7 @@ async fn revoke_confirms_or_reports_not_found() {
     assert_eq!((exit, captured.out()), (Exit::Done, "revoked 7 (revision 6)\n"));
     assert_eq!(sent, ["DELETE /v1/leases/7"]);
     let (exit, captured, _) = run([Step::error(404, "lease_not_found")], &["lease", "revoke", "7"]).await;
-    assert_eq!((exit, captured.err()), (Exit::NotFound, "error: lease_not_found\n"));
+    assert_eq!((exit, captured.err()), (Exit::NotFound, "error: lease_not_found\ncode: lease_not_found\n"));
 }
 
 #[tokio::test]

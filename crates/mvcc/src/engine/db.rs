@@ -444,10 +444,18 @@ impl Drop for Db {
             if *self.is_abandoned.get_mut() {
                 let mut families = self.families.iter().filter(|family| **family != DEFAULT_FAMILY);
                 if let Err(error) = families.try_for_each(|family| self.inner.drop_cf(family)) {
-                    tracing::warn!(%error, "failed to drop the column families of an abandoned database; it will be flushed");
+                    tracing::warn!(
+                        code = "cleanup_failed",
+                        %error,
+                        "failed to drop the column families of an abandoned database; it will be flushed"
+                    );
                 }
             } else if let Err(error) = self.flush() {
-                tracing::warn!(%error, "failed to flush on close; the last writes will be replayed");
+                tracing::warn!(
+                    code = "shutdown_unclean",
+                    %error,
+                    "failed to flush on close; the last writes will be replayed"
+                );
             }
         }
         // Cancel running compactions rather than wait for them.

@@ -235,9 +235,19 @@ fn compact_tombstones(options: &mut Options) {
 /// go unread.
 fn logger() -> InfoLogger {
     InfoLogger::new_callback_logger(LogLevel::Warn, |level, message| match level {
-        LogLevel::Warn => tracing::warn!(target: "kvorum::engine", detail = %message, "rocksdb warning"),
+        LogLevel::Warn => tracing::warn!(
+            target: "kvorum::engine",
+            code = "rocksdb_warning",
+            detail = %message,
+            "rocksdb warning"
+        ),
         LogLevel::Error | LogLevel::Fatal => {
-            tracing::error!(target: "kvorum::engine", detail = %message, "rocksdb error");
+            tracing::error!(
+                target: "kvorum::engine",
+                code = "rocksdb_error",
+                detail = %message,
+                "rocksdb error"
+            );
         }
         LogLevel::Debug | LogLevel::Info | LogLevel::Header => {}
     })

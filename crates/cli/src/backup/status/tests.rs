@@ -127,7 +127,7 @@ async fn missing_archive_explains_how_to_enable_one() {
     let (exit, captured) = run(&none, &["backup", "status"]).await;
     assert_eq!(
         (exit, captured.err()),
-        (Exit::NotFound, "error: nothing can be restored without an archive\n")
+        (Exit::NotFound, "error: nothing can be restored without an archive\ncode: no_archive\n")
     );
     assert!(captured.out().contains("--archive-url"), "{}", captured.out());
 }
