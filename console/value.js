@@ -105,6 +105,16 @@ export function detectFormat(bytes) {
   return 'text';
 }
 
+// Returns the parser's message if the bytes are not valid JSON.
+export function jsonError(bytes) {
+  try {
+    JSON.parse(decoder.decode(bytes));
+    return null;
+  } catch ({ message }) {
+    return message;
+  }
+}
+
 // Starts an indented line. Very deep levels stay on one line, or the output would be mostly spaces.
 const indented = (depth) => (depth < 50 ? `\n${'  '.repeat(depth)}` : '');
 

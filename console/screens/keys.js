@@ -2,7 +2,7 @@
 
 import { decodeKey, displayKey, encodeKey, get, nameOf, prefixEnd, readableRanges, request, session, sessionEvents } from '../api.js';
 import { button, code, confirmDialog, copy, dialog, empty, field, form, h, header, icon, input, link, rangeLinks, size, time, toast, update } from '../dom.js';
-import { decodeText, detectFormat, encodeText, indent, put, readKey, valueView } from '../value.js';
+import { decodeText, detectFormat, encodeText, indent, jsonError, put, readKey, valueView } from '../value.js';
 import { addTexts, explain, t } from '../i18n.js';
 
 // Entries in a level's first request, and rows rendered beyond the viewport.
@@ -19,6 +19,9 @@ addTexts('key.', {
   edit: ['Edit', '编辑'],
   file: ['Or load the value from a file', '或从文件读取值'],
   indent: ['Indent JSON', '缩进 JSON'],
+  invalid: ['The new value is not valid JSON', '新值不是有效的 JSON'],
+  breaks: ['The current value is JSON, so its clients may fail to read the new one.', '当前值是 JSON，客户端可能无法读取新值。'],
+  anyway: ['Save anyway', '仍然保存'],
   copy: ['Copy value', '复制值'],
   download: ['Download', '下载'],
   sure: ['Delete {key}? It can be restored until its history is compacted.', '删除 {key}？在历史保留期间可以恢复。'],
@@ -236,6 +239,8 @@ export function show(route, { root, title, signal, keys }) {
       && h('textarea.edit', { rows: 18, spellcheck: 'false', value: text });
     const node = dialog(labelOf(key) || t('key.new'), form(t('save'), async ({ name, file }) => {
       const value = file.name || !area ? new Uint8Array(await file.arrayBuffer()) : encodeText(area.value);
+      const problem = bytes && detectFormat(bytes) === 'JSON' && jsonError(value);
+      if (problem && !(await confirmDialog(t('key.invalid'), [t('key.breaks'), h('code.reason', problem)], t('key.anyway'), 'bad'))) return null;
       const { winner, errorText } = await put(key ? encodeKey(key) : nameOf(name), value, { revision, lease });
       if (!winner) return errorText;
       key ||= decodeKey(nameOf(name));

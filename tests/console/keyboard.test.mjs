@@ -82,6 +82,9 @@ test('key is found and edited by keyboard', () => withPage(cluster, '', async (p
   await page.keyboard.press('Escape');
   await tabTo(page, 'Save');
   await page.keyboard.press('Enter');
+  await waitForText(page, 'not valid JSON');
+  assert.deepEqual(await tabTo(page, 'Save anyway'), ['Cancel', 'Save anyway']);
+  await page.keyboard.press('Enter');
   await waitForText(page, 'Saved');
   assert.equal(await cluster.get('config/flags'), 'typed');
   await waitFor('the focus is restored', async () => (await focused(page)).name === 'Edit');

@@ -219,6 +219,24 @@ test('indenting JSON keeps numbers exact', async () => {
   });
 });
 
+test('invalid JSON replaces JSON only after a confirmation', async () => {
+  await cluster.put('settings', '{"a":1}');
+  await withPage(cluster, '#/keys/settings', async (page) => {
+    await allowWriting(page);
+    await edit(page, '{"a":2,}');
+    await waitForText(page, 'The new value is not valid JSON', 'at position 7');
+    await page.keyboard.press('Escape');
+    await waitForNoText(page, 'not valid JSON');
+    assert.deepEqual([await cluster.get('settings'), await page.$eval('textarea', ({ value }) => value)], ['{"a":1}', '{"a":2,}']);
+    await press(page, 'Save');
+    await press(page, 'Save anyway');
+    await waitForValue(page, '{"a":2,}');
+    // The current value is no longer JSON, so there is no warning.
+    await edit(page, 'plain');
+    await waitForValue(page, 'plain');
+  });
+});
+
 test('1 MiB value is rendered incrementally and saved in full', async () => {
   const lines = Array.from({ length: 16_384 }, (_, at) => `line ${at}`.padEnd(63, '.')).join('\n').padEnd(2 ** 20, '!');
   const bytes = Buffer.alloc(2 ** 20, 0).map((_, at) => (at * 31) % 251);
