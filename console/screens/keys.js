@@ -1,15 +1,23 @@
 // Keys screen: a lazily loaded tree of keys split at `/`, and the selected key. Keys here are binary strings.
 
 import { decodeKey, displayKey, encodeKey, get, nameOf, prefixEnd, readableRanges, request, session, sessionEvents } from '../api.js';
-import { button, code, confirmDialog, copy, dialog, empty, field, form, h, header, icon, input, link, rangeLinks, size, time, toast, update } from '../dom.js';
+import { button, code, confirmDialog, copy, count, dialog, empty, field, form, h, header, icon, input, link, rangeLinks, size, time, toast, update } from '../dom.js';
 import { decodeText, detectFormat, encodeText, indent, jsonError, put, readKey, valueView } from '../value.js';
 import { addTexts, explain, t } from '../i18n.js';
 
 // Entries in a level's first request, and rows rendered beyond the viewport.
 const [FIRST_PAGE, OVERSCAN] = [100, 12];
+// Keys per request of a substring search, and the number of matches at which it stops.
+const [SEARCH_PAGE, MAX_MATCHES] = [10_000, 1_000];
 
 addTexts('key.', {
   none: ['No keys match this prefix.', '没有匹配此前缀的键。'],
+  search: ['Key prefix or substring', '键前缀或子串'],
+  find: ['Find keys that contain this text', '查找包含此文本的键'],
+  searching: ['Searching… {count} found in {searched} keys so far.', '正在查找…已检查 {searched} 个键，找到 {count} 个。'],
+  matches: ['{count} {n|key contains|keys contain} this text.', '{count} 个键包含此文本。'],
+  capped: ['Showing the first {count} keys that contain this text.', '仅显示前 {count} 个包含此文本的键。'],
+  own: [' Only keys that you can read are searched.', '仅查找您有权读取的键。'],
   gone: ['Recently deleted', '最近删除'],
   empty: ['No keys yet', '还没有键'],
   first: ['Create the first one with:', '用此命令写入第一个键：'],
@@ -69,6 +77,24 @@ function rowsOf({ entries, isDone, error, rest }, rows = []) {
   return rows;
 }
 
+// Yields the keys in `ranges`, a page at a time. Throws the error of a failed request.
+async function* keysIn(ranges, signal) {
+  let limit = `&limit=${SEARCH_PAGE}`;
+  for (const { kind, start, end } of ranges) {
+    const range = `start=${encodeKey(start)}&end=${encodeKey(kind === 'key' ? `${start}\0` : end)}`;
+    for (let next = range; next;) {
+      const { data, error } = await get(`/v1/kv?keys_only=true&${next}${limit}`, { signal });
+      // The node's `max_page_keys` may be lower.
+      if (error?.code === 'invalid_request' && limit) limit = '';
+      else if (error) throw error;
+      else {
+        yield data.items.map((item) => decodeKey(nameOf(item)));
+        next = data.more && `cursor=${encodeURIComponent(data.cursor)}`;
+      }
+    }
+  }
+}
+
 // Values.
 
 function download(key, bytes) {
@@ -82,15 +108,17 @@ export function show(route, { root, title, signal, keys }) {
   let [top, treePrefix, rows, active] = [levelOf(''), '', []];
   // The level that failed to load, and the readable ranges of a restricted user.
   let [failed, ranges] = [];
+  // Aborted when the tree is replaced.
+  let controller = new AbortController();
   // The selected key, the last loaded key with its value, its modification time, and its view.
   let [selected, found, modifiedAt, view] = ['', { key: '' }];
 
   const search = input({ type: 'search' });
   const tree = h('ul.tree', { role: 'tree', tabindex: 0, 'aria-label': t('screen.keys') });
   const path = h('nav.path', { 'aria-label': t('key.path') });
-  const [heading, none] = [h('div'), h('div', { role: 'status' })];
+  const [heading, note, none] = [h('div'), h('div', { role: 'status' }), h('div', { role: 'status' })];
   const detail = h('section');
-  root.append(heading, h('div.split', h('div', field(t('prefix'), search), path, tree, none), detail));
+  root.append(heading, h('div.split', h('div', field(t('key.search'), search), path, note, tree, none), detail));
 
   // The tree is virtualized: only visible rows are in the DOM.
 
@@ -104,7 +132,14 @@ export function show(route, { root, title, signal, keys }) {
     if (signal.aborted || top !== treeRoot) return;
     if (error) [level.error, failed] = [error, level];
     else addPage(level, data);
-    if (error?.code === 'permission_denied') ranges = await readableRanges(signal);
+    const isDenied = error?.code === 'permission_denied';
+    if (isDenied) ranges = await readableRanges(signal);
+    if (top !== treeRoot) return;
+    // Typed text that is not a prefix may be a substring.
+    if (level.isTyped && (isDenied || (data && !level.entries.length))) {
+      findKeys();
+      return;
+    }
     renderTree();
     level.isBusy = false;
     // Expand a directory that is the only entry.
@@ -157,10 +192,20 @@ export function show(route, { root, title, signal, keys }) {
     // Loaded entries replace their loading row.
     if (active?.kind === 'rest' || !rows.includes(active)) active = rows[Math.max(0, Math.min(at, rows.length - 1))];
     tree.hidden = !rows.length;
-    update(none, failed ? failure() : !rows.length && (treePrefix || top.bounds.start
+    update(note, top.search ? searchNote(top.search) : top.isTyped && h('p', button(t('key.find'), { onclick: () => {
+      search.focus();
+      findKeys();
+    } })));
+    update(none, failed ? failure() : !rows.length && !top.search && (treePrefix || top.bounds.start
       ? h('p', t('key.none'), ' ', h('a', { href: link('history') }, t('key.gone')))
       : empty(t('key.empty'), t('key.first'), code('kvorum put greeting hello'))));
     draw();
+  }
+
+  function searchNote({ state, searched, isRestricted }) {
+    const n = top.entries.length;
+    return !failed && h('p.matches', h('small', t(`key.${state}`, { n, count: count(n), searched: count(searched) }), isRestricted && t('key.own'),
+      state === 'matches' && !n && [' ', h('a', { href: link('history') }, t('key.gone'))]));
   }
 
   function failure() {
@@ -169,8 +214,9 @@ export function show(route, { root, title, signal, keys }) {
   }
 
   // Shows the tree of keys that start with `start`, with breadcrumbs.
-  function loadTree(start, bounds) {
-    [top, treePrefix, failed] = [levelOf(start, bounds), start, null];
+  function loadTree(start, bounds, isTyped = false) {
+    controller.abort();
+    [top, treePrefix, failed] = [Object.assign(levelOf(start, bounds), { isTyped }), start, null];
     const dirs = dirOf(start).match(/[^/]*\//g) ?? [];
     // A link to the current URL fires no `hashchange`, hence `onclick`.
     const step = (label, to) => h('a', { href: dirLink(encodeKey(to)), onclick: () => go('', to) }, label);
@@ -180,10 +226,42 @@ export function show(route, { root, title, signal, keys }) {
     renderTree();
   }
 
+  // Replaces the tree with the keys that contain `treePrefix`. Nodes cannot search, so this lists all readable keys.
+  async function findKeys() {
+    controller.abort();
+    controller = new AbortController();
+    const stop = AbortSignal.any([signal, controller.signal]);
+    const [progress, matches] = [{ state: 'searching', searched: 0 }, new Set()];
+    const level = Object.assign(levelOf(''), { isDone: true, search: progress });
+    [top, failed] = [level, null];
+    update(path);
+    renderTree();
+    try {
+      const readable = await readableRanges(stop);
+      progress.isRestricted = Boolean(readable);
+      for await (const page of keysIn(readable ?? [{ start: '', end: '' }], stop)) {
+        if (stop.aborted) return;
+        progress.searched += page.length;
+        // Ranges can overlap.
+        for (const key of page.filter((one) => one.includes(treePrefix) && !matches.has(one))) {
+          if (matches.add(key).size <= MAX_MATCHES) level.entries.push({ kind: 'key', path: key, level });
+        }
+        if (matches.size > MAX_MATCHES) break;
+        renderTree();
+      }
+    } catch (error) {
+      level.error = error;
+    }
+    if (stop.aborted) return;
+    [progress.state, failed] = [matches.size > MAX_MATCHES ? 'capped' : 'matches', level.error && level];
+    renderTree();
+  }
+
   let debounce = 0;
   search.oninput = () => {
     clearTimeout(debounce);
-    debounce = setTimeout(() => loadTree(decodeKey(nameOf(search.value))), 150);
+    controller.abort();
+    debounce = setTimeout(() => loadTree(decodeKey(nameOf(search.value)), {}, search.value !== ''), 150);
   };
 
   tree.onscroll = draw;
@@ -324,7 +402,8 @@ export function show(route, { root, title, signal, keys }) {
 
   sessionEvents.addEventListener('session', renderDetail, { signal });
   keys.r = [t('reload'), () => {
-    loadTree(treePrefix, top.bounds);
+    if (top.search) findKeys();
+    else loadTree(treePrefix, top.bounds, top.isTyped);
     open(selected);
   }];
   renderDetail();

@@ -207,6 +207,27 @@ test('keys with arbitrary bytes are listed and displayed unambiguously', async (
   }, { expectedErrors });
 });
 
+test('substring search starts if no key has the prefix, or on request', async () => {
+  for (const key of ['config/prod/billing/x', 'config/prod/cart/x', 'old-billing']) await cluster.put(key, `value of ${key}`);
+  await withPage(cluster, '#/keys', async (page) => {
+    const rows = () => page.$$eval('[role=treeitem]', (all) => all.map(({ title }) => title));
+    await fill(page, '[type=search]', 'billing');
+    await waitForText(page, '2 keys contain this text.');
+    assert.deepEqual(await rows(), ['config/prod/billing/x', 'old-billing']);
+    await press(page, 'config/prod/billing/x', 'treeitem');
+    await waitForValue(page, 'value of config/prod/billing/x');
+    assert.equal((await rows()).length, 2, 'the matches stay');
+
+    await cluster.put('billing', 'x');
+    await fill(page, '[type=search]', 'billin');
+    await waitFor('the prefix matches', async () => `${await rows()}` === 'billing');
+    await press(page, 'Find keys that contain this text');
+    await waitForText(page, '3 keys contain this text.');
+    await fill(page, '[type=search]', 'nowhere');
+    await waitForText(page, '0 keys contain this text.');
+  });
+});
+
 test('indenting JSON keeps numbers exact', async () => {
   await cluster.put('json', '{"id":12345678901234567890,"list":[1.10,{}],"text":"a,\\n{b"}');
   await withPage(cluster, '#/keys/json', async (page) => {

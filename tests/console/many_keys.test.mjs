@@ -62,5 +62,25 @@ test('tree of a million keys opens with few requests', async () => {
     await waitFor('the search finds its keys', async () => (await rows())[0]?.endsWith('0400000'));
     assert.equal(requests.filter((url) => url.includes('start=events%2F04')).length, 1);
     assert.doesNotMatch(await textOf(page), /0399999/);
+    assert.deepEqual(requests.filter((url) => !url.includes('separator=')), [], 'a prefix that matches starts no substring search');
   });
 });
+
+test('substring search is capped, reports progress, and stops when the text changes', () => withPage(cluster, '#/keys', async (page) => {
+  await fill(page, '[type=search]', 'vents/');
+  await waitForText(page, 'Showing the first 1,000 keys that contain this text.', 'events/0000000');
+  await fill(page, '[type=search]', 'nowhere');
+  await waitForText(page, /Searching… 0 found in \d+,000 keys so far/);
+  await fill(page, '[type=search]', 'zone');
+  await waitForText(page, 'Find keys that contain this text');
+  const requests = [];
+  page.on('request', (request) => request.url().includes('cursor=') && requests.push(request.url()));
+  await page.locator('[title="zone"]').click();
+  await waitForText(page, 'at the end');
+  assert.deepEqual(requests, []);
+
+  const started = Date.now();
+  await fill(page, '[type=search]', 'pod-0999999');
+  await waitForText(page, '1 key contains this text.', 'pods/team-499/pod-0999999');
+  recordMetric('a substring search of a million keys', `${Date.now() - started} ms, ${requests.length + 1} requests`);
+}));

@@ -146,6 +146,22 @@ test('restricted user sees permitted data, and empty states mention the restrict
   }, { expectedErrors });
 });
 
+test('substring search covers the ranges and keys that the user can read', async () => {
+  const { data: { token } } = await cluster.requestOk('POST', '/v3/auth/authenticate', { name: 'root', password: sample.LOGIN[1] });
+  const perm = { permType: 'READ', key: btoa('config/search/production.yaml') };
+  await cluster.requestOk('POST', '/v3/auth/role/grant', { name: 'checkout', perm }, { Authorization: `Bearer ${token}` });
+  await cluster.requestOk('PUT', '/v1/kv/config/hidden/production.yaml', 'x', { Authorization: `Bearer ${token}` });
+  // The ranges of anna overlap.
+  for (const [user, password, n] of [['deploy', 'red-lighthouse', 2], ['anna', 'quiet-harbour', 3]]) {
+    await withPage(cluster, '#/keys', async (page) => {
+      await logIn(page, user, password);
+      await waitForText(page, 'You can read only these keys:');
+      await fill(page, '[type=search]', 'production');
+      await waitForText(page, `${n} keys contain this text. Only keys that you can read are searched.`, 'config/search/production.yaml');
+    }, { expectedErrors });
+  }
+});
+
 test('login survives failover', () => withPage(cluster, '#/keys', async (page) => {
   await logIn(page, ...sample.LOGIN);
   await waitForText(page, 'config/');
