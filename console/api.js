@@ -18,6 +18,8 @@ export const session = {
   home: location.origin,
   node: Number(loadSetting('node', TAB_STORAGE)) || '',
   isHomeDown: false,
+  // The cluster's name (if it has one) and ID, and the members' client addresses.
+  cluster: { endpoints: [] },
   // The origin in use, and the other nodes: `{ id, origin, reachable }`.
   at: location.origin,
   others: JSON.parse(loadSetting('others', TAB_STORAGE)) ?? [],
@@ -37,7 +39,8 @@ export const session = {
   declined: false,
 };
 
-// Emits `node` on failover or a change in connectivity, `fresh` when the quorum is restored, and `session` otherwise.
+// Emits `node` on failover or a change in connectivity, `fresh` when the quorum is restored, `cluster` when
+// `session.cluster` is loaded, and `session` otherwise.
 export const sessionEvents = new EventTarget();
 
 export function updateSession(event, fields) {
@@ -233,6 +236,10 @@ export function originOf({ addr, status }, other) {
   return `${location.protocol}//${isShared ? host : httpHost}:${httpPort}`;
 }
 
+// Returns a member's client address as `HOST:PORT`. Older nodes do not report it.
+export const clientAddr = (member, members) =>
+  member.client_addr ?? originOf(member, members.find(({ status }) => status)).split('//')[1];
+
 // Returns the origins of all reachable nodes, for per-node queries.
 export const liveOrigins = () => [...new Set([session.at,
   ...session.others.filter(({ reachable }) => session.canFailOver && reachable).map(({ origin }) => origin)])];
@@ -242,8 +249,11 @@ export function quorumOf(members) {
   return { all: voters.length, up: voters.filter(({ status }) => status).length, need: (voters.length >> 1) + 1 };
 }
 
-// Records the failover targets, and checks once whether they allow this origin.
+// Records the cluster's identity and the failover targets, and checks once whether they allow this origin.
 async function discoverNodes({ leader_id: leader, members }) {
+  const reported = (field) => members.map(({ status }) => status?.[field]).find(Boolean);
+  const endpoints = members.map((member) => clientAddr(member, members));
+  updateSession('cluster', { cluster: { name: reported('cluster_name'), id: reported('cluster_id'), endpoints } });
   const { up, need } = quorumOf(members);
   if (leader === null && members.length && up < need) useLocalReads();
   session.node ||= (await get('/v1/status', { at: session.home, quiet: true })).data?.node_id;

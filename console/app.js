@@ -25,8 +25,16 @@ function parseRoute(hash) {
   };
 }
 
-// The current screen: its name, handle, abort controller and shortcuts.
+// The current screen: its name, title, handle, abort controller and shortcuts.
 let current = null;
+
+// Shows the cluster's name, or else its ID, in the header and the document title.
+function renderTitle() {
+  const label = session.cluster.name ?? session.cluster.id ?? '';
+  update(byId('cluster'), label);
+  byId('cluster').title = label;
+  document.title = [label, current.title, 'Kvorum'].filter(Boolean).join(' · ');
+}
 
 async function show() {
   const route = parseRoute(location.hash);
@@ -42,7 +50,8 @@ async function show() {
   current = entry;
   const root = h('div');
   const title = (label) => {
-    document.title = `${label} · Kvorum`;
+    entry.title = label;
+    renderTitle();
   };
   title(t(`screen.${entry.name}`));
   renderShell();
@@ -189,14 +198,15 @@ byId('skip').onclick = () => main.focus();
 window.addEventListener('hashchange', show);
 sessionEvents.addEventListener('session', renderTools);
 sessionEvents.addEventListener('node', renderNotice);
+sessionEvents.addEventListener('cluster', renderTitle);
 // Reload screens that do not poll.
 sessionEvents.addEventListener('fresh', () => current.keys.r?.[1]());
 
 // Discovers the other nodes. This may succeed only after a login.
 const discoverNodes = () => session.canFailOver ?? get('/v1/members', { quiet: true });
 sessionEvents.addEventListener('session', discoverNodes);
+discoverNodes();
 
 (window.requestIdleCallback ?? setTimeout)(() => {
   for (const name in SCREENS) load(name).catch(() => {});
-  discoverNodes();
 });

@@ -1,6 +1,6 @@
 // DOM helpers, formatters and components. Keys and values are untrusted, so text enters the page only as text nodes.
 
-import { decodeKey, displayKey, encodeKey } from './api.js';
+import { decodeKey, displayKey, encodeKey, nameOf, session, sessionEvents } from './api.js';
 import { language, t } from './i18n.js';
 
 // Set as properties, because the attribute holds only the initial value.
@@ -181,15 +181,29 @@ export function copy(text) {
   toast(t(ok ? 'copied' : 'uncopied'), ok ? 'ok' : 'bad');
 }
 
+// Marks the place in a `kvorum` client command where `code` inserts the option that selects this cluster.
+export const TARGET = '\0';
+
+function targetOption() {
+  const { name, endpoints } = session.cluster;
+  // Until the members are known, the page's own node stands for them.
+  return name ? `--context ${shellQuote(nameOf(name))}` : `--endpoints ${shellQuote(nameOf(endpoints.join(',') || location.host))}`;
+}
+
+sessionEvents.addEventListener('cluster', () => {
+  for (const node of document.querySelectorAll('.target')) update(node, targetOption());
+});
+
 // Renders a code block with a copy button.
-export const code = (text) => h('div.code', h('pre', { tabindex: 0 }, text),
-  iconButton('copy', t('copy'), () => copy(text)));
+export const code = (text) => h('div.code',
+  h('pre', { tabindex: 0 }, text.split(TARGET).map((part, at) => [at > 0 && h('span.target', targetOption()), part])),
+  iconButton('copy', t('copy'), ({ currentTarget }) => copy(currentTarget.previousSibling.textContent)));
 
 // Renders the `kvorum undo` command for a prefix. A shell would truncate the prefix at a NUL byte, and so widen it.
 export function undoCommand(label, prefix, options) {
   const [key, word] = [decodeKey(prefix), shellQuote(prefix)];
   if (key.includes('\0')) return h('p', t('nul'));
-  return [h('p', label), code(`kvorum undo ${key[0] === '-' ? `${options} -- ${word}` : `${word} ${options}`}`)];
+  return [h('p', label), code(`kvorum undo ${key[0] === '-' ? `${options} ${TARGET} -- ${word}` : `${word} ${options} ${TARGET}`}`)];
 }
 
 // Shows a notification for a few seconds; `bad` ones stay longer.

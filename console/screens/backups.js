@@ -2,7 +2,7 @@
 // Reports the problems of a running archive as `kvorum backup status` does.
 
 import { get, nameOf, poll } from '../api.js';
-import { badge, code, count, duration, field, h, header, icon, input, panel, s, shellQuote, time, undoCommand, update } from '../dom.js';
+import { TARGET, badge, code, count, duration, field, h, header, icon, input, panel, s, shellQuote, time, undoCommand, update } from '../dom.js';
 import { addTexts, describeMismatch, explain, t } from '../i18n.js';
 
 const POLL_INTERVAL = 10_000;
@@ -32,7 +32,7 @@ const nearestRestorable = (windows, ms) => windows.map(({ from, to }) => Math.mi
 
 // Returns `[summary, server message, command]` for each problem.
 function findIssues({ lag_ms: lag, last_error: lastError, blocking_error: blockingError, stopped, mismatches = [], windows, last_test_restore: test }, now) {
-  const save = 'kvorum backup create /backup';
+  const save = `kvorum backup create /backup ${TARGET}`;
   const late = lag > 5 * MINUTE && t('archive.late', { span: duration(lag / SECOND) });
   const isVerified = !test || (!test.error && now - test.finished_ms < 2 * DAY);
   const differing = mismatches.filter(({ setting }) => setting.startsWith('archive_')).map(describeMismatch);
@@ -40,7 +40,7 @@ function findIssues({ lag_ms: lag, last_error: lastError, blocking_error: blocki
     stopped && [t('archive.stopped', { reason: stopped }), null, save],
     ...differing.map(([values, command]) => [t('config.mismatch', values), null, command]),
     blockingError && blockingError !== lastError && [null, blockingError, save],
-    (late || (lastError && windows.length > 0)) && [late, lastError, lastError ? save : 'kvorum status'],
+    (late || (lastError && windows.length > 0)) && [late, lastError, lastError ? save : `kvorum status ${TARGET}`],
     !isVerified && [t('archive.unverified'), test.error, save],
   ].filter(Boolean);
 }

@@ -1,8 +1,8 @@
 // Cluster screen: health, nodes and charts. Each problem comes with the command from docs/how-to/disaster-recovery.md.
 
-import { get, liveOrigins, originOf, poll, quorumOf, session } from '../api.js';
+import { clientAddr, get, liveOrigins, nameOf, poll, quorumOf, session } from '../api.js';
 import { lineChart } from '../chart.js';
-import { badge, button, code, count, duration, h, header, icon, latency, panel, s, size, table, time, update } from '../dom.js';
+import { TARGET, badge, button, code, count, duration, h, header, icon, latency, panel, s, shellQuote, size, table, time, update } from '../dom.js';
 import { addTexts, describeMismatch, explain, t } from '../i18n.js';
 
 const POLL_INTERVAL = 3_000;
@@ -59,7 +59,7 @@ addTexts('state.', {
   follows: ['follower', '跟随者'],
   learns: ['learner', '学习者'],
   unready: ['not ready', '未就绪'],
-  down: ['no response', '无响应'],
+  down: ['down', '已停机'],
   unknown: ['unknown', '未知'],
 });
 addTexts('issue.', {
@@ -67,7 +67,7 @@ addTexts('issue.', {
   quorum: ['Start the other nodes with their existing data directories. No data will be lost.', '请用原数据目录启动其余节点，数据不会丢失。'],
   reported: ['Node {id} reports: {reason}', '节点 {id} 报告：{reason}'],
   cannotVote: ['Node {id} cannot vote yet: {reason}', '节点 {id} 暂时不能投票：{reason}'],
-  down: ['Node {id} at {addr} is not responding. Start it.', '节点 {id}（{addr}）无响应，请启动它。'],
+  down: ['Node {id} at {addr} is not responding. Start it.', '位于 {addr} 的节点 {id} 无响应，请启动它。'],
   lag: ['Node {id} is {lag} entries behind. If this persists, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
   NOSPACE: ['Node {id} is out of space. Delete keys, then compact to the revision that the delete prints.', '节点 {id} 空间不足。请删除键，再压缩到该命令输出的修订号。'],
   CORRUPT: ['The CORRUPT alarm on node {id} blocks all reads and writes. Disarm it once the data is repaired.', '节点 {id} 的 CORRUPT 告警已阻止所有读写。数据修复后请解除告警。'],
@@ -77,8 +77,12 @@ addTexts('issue.', {
 });
 
 const START = 'systemctl start kvorum';
-const STATUS = 'kvorum status';
-const FREE_SPACE = 'kvorum del --prefix PREFIX\nkvorum compact REVISION';
+const STATUS = `kvorum status ${TARGET}`;
+const BACKUP_STATUS = `kvorum backup status ${TARGET}`;
+const FREE_SPACE = `kvorum del --prefix PREFIX ${TARGET}\nkvorum compact REVISION ${TARGET}`;
+
+// Quotes text from a node as one shell word.
+const quote = (text) => shellQuote(nameOf(text));
 
 // Returns a metric's value from the text of `/metrics`, or null if it is absent.
 function parseMetric(text, name) {
@@ -94,8 +98,9 @@ function findIssues({ leader_id: leader, members, ...check }, texts, rate, now) 
   const quorum = quorumOf(members);
   const live = members.find(({ status }) => status);
   if (leader === null && quorum.up < quorum.need) {
+    const survivor = `${session.cluster.name ? `${TARGET} ` : ''}--endpoints ${quote(clientAddr(live, members))}`;
     report('down', 'quorum', {}, START, `# back up the surviving node
-kvorum backup create before.backup --consistency local --endpoints ${new URL(originOf(live)).host}
+kvorum backup create before.backup --consistency local ${survivor}
 # on that machine; this is a dry run\nsystemctl stop kvorum\nkvorum recover --data-dir /var/lib/kvorum`);
   } else if (leader === null) {
     report('down', 'reported', { id: live.id, reason: live.status.not_ready_reason ?? t('head.down') }, STATUS);
@@ -103,29 +108,30 @@ kvorum backup create before.backup --consistency local --endpoints ${new URL(ori
   const alarms = new Map(members.flatMap(({ status }) => status?.alarms ?? []).map((one) => [one.alarm + one.member_id, one]));
   for (const { alarm, member_id: id } of alarms.values()) {
     if (alarm === 'NOSPACE') report('bad', alarm, { id }, FREE_SPACE);
-    else report('down', alarm, { id }, STATUS, 'kvorum alarm disarm corrupt');
+    else report('down', alarm, { id }, STATUS, `kvorum alarm disarm corrupt ${TARGET}`);
   }
 
-  for (const { id, addr, role, leader: leads, lag, status } of members) {
+  for (const member of members) {
+    const { id, name, addr, role, leader: leads, lag, status } = member;
     const [, host, port] = /(.*)(:.*)/.exec(addr);
     if (status) {
       const { corruption, ready, cert_expires_in_days: days, disk_free_bytes: free, disk_reserve_bytes: reserve } = status;
       if (corruption) report('bad', 'reported', { id, reason: corruption }, STATUS);
       else if (role === 'voter' && status.cannot_vote) report('warn', 'cannotVote', { id, reason: status.cannot_vote }, STATUS);
       else if (leader !== null && !ready) report('warn', 'reported', { id, reason: status.not_ready_reason }, STATUS);
-      else if (!leads && lag > Math.max(1_000, 5 * rate)) report('warn', 'lag', { id, lag: count(lag) }, 'kvorum member list');
+      else if (!leads && lag > Math.max(1_000, 5 * rate)) report('warn', 'lag', { id, lag: count(lag) }, `kvorum member list ${TARGET}`);
       if (days < 14) {
         report(days < 0 ? 'bad' : 'warn', 'certificate', { id, days: Math.max(0, days) },
           `kvorum cert --node kv${id}=${host} --overwrite\nscp certs/kv${id}.crt certs/kv${id}.key ${host}:/etc/kvorum/`);
       }
       if (free < 2 * reserve && !alarms.size) report('warn', 'disk', { id, free: size(free), reserve: size(reserve) }, FREE_SPACE);
     } else if (leader !== null) {
-      const next = Math.max(...members.map((member) => member.id)) + 1;
+      const next = Math.max(...members.map((one) => one.id)) + 1;
       const clients = live.status.http_addr.replace(/^.*:/, ':');
       const peers = live.addr.endsWith(clients) ? '' : `${clients} --peer-addr NEW-HOST`;
-      report('warn', 'down', { id, addr }, START, `# on a new machine
+      report('warn', 'down', { id: name ? `${id} (${name})` : id, addr: clientAddr(member, members) }, START, `# on a new machine
 kvorum serve --id ${next} --http-addr NEW-HOST${peers}${port} --data-dir /var/lib/kvorum \\
-    --cluster-secret-file /etc/kvorum/secret\n# on any machine\nkvorum member replace ${id} NEW-HOST${port}`);
+    --cluster-secret-file /etc/kvorum/secret\n# on any machine\nkvorum member replace ${id} NEW-HOST${port} ${TARGET}`);
     }
   }
 
@@ -133,19 +139,20 @@ kvorum serve --id ${next} --http-addr NEW-HOST${peers}${port} --data-dir /var/li
   const warnings = members.flatMap(({ id, status }) => (status?.security_warnings ?? []).map((one) => ({ id, ...one })));
   for (const [identity, { message, command }] of new Map(warnings.map((one) => [one.message + one.command, one]))) {
     const ids = warnings.filter((one) => one.message + one.command === identity).map(({ id }) => id);
-    report('warn', 'insecure', { id: identity, ids: ids.join(', '), n: ids.length, reason: message }, command);
+    report('warn', 'insecure', { id: identity, ids: ids.join(', '), n: ids.length, reason: message },
+      command.replace(/^kvorum auth enable/, `$& ${TARGET}`));
   }
 
-  if (check.backup_stopped) report('bad', 'archive.stopped', { reason: check.backup_stopped }, 'kvorum backup status');
+  if (check.backup_stopped) report('bad', 'archive.stopped', { reason: check.backup_stopped }, BACKUP_STATUS);
   for (const mismatch of check.mismatches ?? []) report('warn', 'config.mismatch', ...describeMismatch(mismatch));
-  for (const { node_id: id, message: reason } of check.backup_errors ?? []) report('warn', 'archive.error', { id, reason }, 'kvorum backup status');
+  for (const { node_id: id, message: reason } of check.backup_errors ?? []) report('warn', 'archive.error', { id, reason }, BACKUP_STATUS);
 
   const backupMetric = (name) => texts.map((text) => parseMetric(text, `kvorum_backup_${name}`)).filter((value) => value !== null);
   const late = Math.min(...backupMetric('lag_seconds'));
   const checked = Math.max(...backupMetric('last_test_restore_timestamp_seconds'));
-  if (late > 300 && late < Infinity) report('warn', 'archive.late', { span: duration(late) }, 'kvorum backup status');
+  if (late > 300 && late < Infinity) report('warn', 'archive.late', { span: duration(late) }, BACKUP_STATUS);
   const isOld = checked > 0 && now / 1_000 - checked > 172_800;
-  if (isOld || Math.max(...backupMetric('last_test_restore_failed')) > 0) report('warn', 'archive.unverified', {}, 'kvorum backup status');
+  if (isOld || Math.max(...backupMetric('last_test_restore_failed')) > 0) report('warn', 'archive.unverified', {}, BACKUP_STATUS);
   return ['down', 'bad', 'warn'].flatMap((level) => issues.filter((one) => one.level === level));
 }
 
@@ -181,11 +188,11 @@ function topology(members, isLost) {
 
 const COLUMNS = { id: 'name', state: '', lag: 'number', disk: '', memory: 'number', data: 'number', hash: '', version: '' };
 
-function cellsOf(member, isLost) {
-  const { id, addr, lag, status, error } = member;
+function cellsOf(member, addr, isLost) {
+  const { id, name, lag, status, error } = member;
   const state = stateOf(member, isLost);
   const below = (label) => h('small', label);
-  const begin = (label) => [[h('strong', id), below(addr)], [badge(ICONS[state], t(`state.${state}`)), below(label)]];
+  const begin = (label) => [[h('strong', id, name && ` · ${name}`), below(addr)], [badge(ICONS[state], t(`state.${state}`)), below(label)]];
   if (state === 'down' || !status) return [...begin(error), ...Array(6).fill('–')];
   const { disk_free_bytes: free, disk_total_bytes: total, cert_expires_in_days: days, state_hash: hash } = status;
   return [
@@ -279,7 +286,7 @@ export function show(route, { root, title, signal }) {
     update(top, header(label, lead), topology(members, isLost));
     update(issueList, issues.map(issueItem));
     const columns = Object.entries(COLUMNS).map(([name, kind]) => [t(`node.${name}`), kind]);
-    const rows = members.map((member) => ({ key: member.id, cells: cellsOf(member, isLost) }));
+    const rows = members.map((member) => ({ key: member.id, cells: cellsOf(member, clientAddr(member, members), isLost) }));
     update(list, panel(t('node.all'), table(t('node.all'), columns, rows)));
   }
 
@@ -292,7 +299,7 @@ export function show(route, { root, title, signal }) {
       return;
     }
     if (!ok || !data.members.length) {
-      update(top, ok ? [header(t('head.none')), code('kvorum init 1=HOST:PORT 2=HOST:PORT 3=HOST:PORT')]
+      update(top, ok ? [header(t('head.none')), code(`kvorum init 1=HOST:PORT 2=HOST:PORT 3=HOST:PORT ${TARGET}`)]
         : header(t('screen.cluster'), explain(error), session.declined && button(t('login.do'), { onclick: () => session.promptLogin(error) })));
       return;
     }

@@ -1,7 +1,7 @@
 // Keys screen: a lazily loaded tree of keys split at `/`, and the selected key. Keys here are binary strings.
 
 import { decodeKey, displayKey, encodeKey, get, nameOf, prefixEnd, readableRanges, request, session, sessionEvents } from '../api.js';
-import { button, code, confirmDialog, copy, count, dialog, empty, field, form, h, header, icon, input, link, rangeLinks, size, time, toast, update } from '../dom.js';
+import { TARGET, button, code, confirmDialog, copy, count, dialog, empty, field, form, h, header, icon, input, link, rangeLinks, size, time, toast, update } from '../dom.js';
 import { decodeText, detectFormat, encodeText, indent, jsonError, put, readKey, valueView } from '../value.js';
 import { addTexts, explain, t } from '../i18n.js';
 
@@ -198,7 +198,7 @@ export function show(route, { root, title, signal, keys }) {
     } })));
     update(none, failed ? failure() : !rows.length && !top.search && (treePrefix || top.bounds.start
       ? h('p', t('key.none'), ' ', h('a', { href: link('history') }, t('key.gone')))
-      : empty(t('key.empty'), t('key.first'), code('kvorum put greeting hello'))));
+      : empty(t('key.empty'), t('key.first'), code(`kvorum put greeting hello ${TARGET}`))));
     draw();
   }
 

@@ -2,7 +2,7 @@
 // remaining TTL, because it may have been renewed.
 
 import { displayKey, get, nameOf, poll, readableRanges, request, session } from '../api.js';
-import { badge, button, code, confirmDialog, count, duration, empty, field, h, header, link, panel, table, toast, update } from '../dom.js';
+import { TARGET, badge, button, code, confirmDialog, count, duration, empty, field, h, header, link, panel, table, toast, update } from '../dom.js';
 import { addTexts, explain, t } from '../i18n.js';
 import { preview } from './live.js';
 
@@ -171,7 +171,7 @@ export function show(route, { root, signal, title }) {
     update(top, header(t('lease.title'), isRestricted ? t('lease.own') : all > 0 && t('lease.all', { n: all })),
       h('p', { role: 'status' }, lastError && badge('bad', explain(lastError))));
     update(content,
-      all === 0 && empty(t(isRestricted ? 'lease.yours' : 'lease.none'), t('lease.why'), code('kvorum lock NAME -- COMMAND')),
+      all === 0 && empty(t(isRestricted ? 'lease.yours' : 'lease.none'), t('lease.why'), code(`kvorum lock NAME ${TARGET} -- COMMAND`)),
       section(t('lock.title'), [[t('name'), 'name'], [t('lock.holder'), 'name'], [t('lease.left')], [t('lock.waiting'), 'name']],
         locks.filter(matches).map(lockRow)),
       section(t('screen.leases'), [[t('lease')], [t('lease.left')], [t('screen.keys'), 'name'], [t('lease.revoke')]]

@@ -1,7 +1,7 @@
 // Users screen: users, roles and permissions. Changes go through etcd's JSON API, which takes keys in base64.
 
 import { decodeKey, displayKey, encodeKey, get, nameOf, poll, prefixEnd, rangeOf, request, session, sessionEvents } from '../api.js';
-import { badge, button, code, dialog, field, form, h, header, iconButton, panel, table, update } from '../dom.js';
+import { TARGET, badge, button, code, dialog, field, form, h, header, iconButton, panel, table, update } from '../dom.js';
 import { addTexts, explain, t } from '../i18n.js';
 
 const POLL_INTERVAL = 5_000;
@@ -164,7 +164,7 @@ export function show(route, { root, signal }) {
       names.length > MAX_ROWS && `+ ${names.length - MAX_ROWS}`);
     update(top, header(t('users.title'), [t(enabled ? 'users.asked' : 'users.free'), !isAll && t('users.own')], mayEdit && [
       button(t('users.newRole'), { onclick: () => addPermission() }), button(t('users.newUser'), { class: 'main', onclick: () => editUser() })]));
-    update(body, !enabled && h('div', t('users.enable'), code('kvorum auth enable')), users.length + roles.length > 0 && split);
+    update(body, !enabled && h('div', t('users.enable'), code(`kvorum auth enable ${TARGET}`)), users.length + roles.length > 0 && split);
     update(lists, list('user', users, 'screen.users', 'users.role', 'users.edit', editUser, (details) => details.roles?.join(', ')),
       list('role', roles, 'users.role', 'users.permissions', 'users.give', addPermission, ({ perm = [] }, name) =>
         h('ul', perm.map((perm) => permissionItem(name, perm, mayEdit)))));

@@ -44,9 +44,10 @@ export class Cluster {
   #running = new Map();
 
   // Starts a cluster and waits until it is ready. `isSecure` adds TLS, a cluster secret and separate peer ports.
-  static async start(name, { size = 3, flags = [], isSecure = false } = {}) {
+  // `clusterName` names the cluster, and its nodes `kv1`, `kv2` and so on.
+  static async start(name, { size = 3, flags = [], isSecure = false, clusterName } = {}) {
     const cluster = new Cluster();
-    Object.assign(cluster, { dir: join(WORK, name) });
+    Object.assign(cluster, { dir: join(WORK, name), clusterName });
     [cluster.#name, cluster.#size, cluster.#flags] = [name, size, flags];
     mkdirSync(cluster.dir);
     if (isSecure) cluster.#secure();
@@ -93,6 +94,7 @@ export class Cluster {
   #serve(id, flags = this.#flags) {
     const log = openSync(join(this.dir, `${id}.log`), 'a');
     const args = ['serve', '--id', id, '--data-dir', join(this.dir, `${id}`), '--http-addr', this.addr(id), ...flags];
+    if (this.clusterName) args.push('--cluster-name', this.clusterName, '--name', `kv${id}`);
     if (this.caFile) {
       args.push('--peer-addr', this.addr(this.#size + id), '--cluster-secret-file', join(this.dir, 'secret'),
         '--cert-file', join(this.dir, `kv${id}.crt`), '--key-file', join(this.dir, `kv${id}.key`));

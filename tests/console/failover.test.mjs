@@ -18,6 +18,12 @@ const expectedErrors = /net::ERR_|status of 50[34]/;
 
 const others = (...ids) => cluster.ids.filter((id) => !ids.includes(id));
 
+test('cluster without a name is shown by its ID, and selected by its endpoints', () => withPage(cluster, '#/users', async (page) => {
+  const { cluster_id: id } = (await cluster.requestOk('GET', '/v1/status')).data;
+  await waitForText(page, id, `kvorum auth enable --endpoints ${cluster.endpoints}`);
+  assert.equal(await page.title(), `${id} · Users · Kvorum`);
+}));
+
 test('leader failure and the new leader are reported', async () => {
   const leader = await cluster.leader();
   const [node] = others(leader);
@@ -26,11 +32,11 @@ test('leader failure and the new leader are reported', async () => {
     await cluster.kill(leader);
     const next = await cluster.leader(leader);
     await waitForText(page, 'The cluster is available, with 1 warning', `Node ${next} is the leader.`, '2 of 3 voters are up.', 'If one more node fails',
-      `Node ${leader} at ${cluster.addr(leader)} is not responding. Start it.`, 'systemctl start kvorum', 'no response');
+      `Node ${leader} at ${cluster.addr(leader)} is not responding. Start it.`, 'systemctl start kvorum', /\sdown\s/);
     assert.match(await page.title(), /with 1 warning/);
     await cluster.restart(leader);
     await waitForText(page, 'The cluster is healthy', `Node ${next} is the leader.`);
-    await waitForNoText(page, 'no response');
+    await waitForNoText(page, 'not responding');
   }, { node, expectedErrors });
 });
 

@@ -48,7 +48,7 @@ async function waitForScreen(page, title) {
 test('key is found and edited by keyboard', () => withPage(cluster, '', async (page) => {
   await waitForText(page, 'The cluster is healthy');
   const first = await tabTo(page, 'Cluster');
-  assert.deepEqual(first, ['Skip to content', 'Kvorum', 'Cluster'], 'the tab order starts at the top');
+  assert.deepEqual(first.map((name) => name.split('\n')[0].trim()), ['Skip to content', 'Kvorum', 'Cluster'], 'the tab order starts at the top');
   assert.deepEqual(await tabTo(page, 'Load'), ['Cluster', 'Keys', 'History', 'Live', 'Leases', 'Users', 'Backups', 'Load']);
   await tabTo(page, 'Writes disabled');
   await page.keyboard.press('Enter');

@@ -11,7 +11,7 @@ import { a11yViolations, closeBrowser, go, logIn, textOf, waitForNoText, waitFor
 import { Cluster, WORK, waitFor } from './cluster.mjs';
 import * as sample from './sample.mjs';
 
-const cluster = await Cluster.start('outage', { isSecure: true, flags: ['--bcrypt-cost', '4'] });
+const cluster = await Cluster.start('outage', { isSecure: true, clusterName: 'prod', flags: ['--bcrypt-cost', '4'] });
 await sample.fill(cluster);
 await cluster.requestOk('DELETE', '/v1/kv/sessions/last-cleanup');
 await sample.enableAuth(cluster);
@@ -51,12 +51,13 @@ test('page survives its node, which recovers its metrics history from its peers'
   const killed = Date.now();
   await cluster.kill(1);
   await waitForText(page, /Node 1 is down\. Showing data from node [23]\./, 'If one more node fails, the cluster loses quorum.');
+  await waitForText(page, `Node 1 (kv1) at ${cluster.addr(1)} is not responding.`, new RegExp(`1 · kv1\\s+${cluster.addr(1)}\\s+down`));
   await step('a step lacks node 1', '2,3', killed);
   await waitForText(page, 'No metrics from node 1');
 
   await cluster.restart(1);
   // The restarted node has forgotten the token; the others have not.
-  await waitForNoText(page, 'Node 1 is down', 'no response');
+  await waitForNoText(page, 'Node 1 is down', 'not responding');
   const statuses = await page.evaluate(async () => {
     const { request, get, session } = await import('/console/api.js');
     const status = await get('/v1/status', { at: session.home });
@@ -103,7 +104,7 @@ test('login works without a quorum, and every screen shows local data', async ()
       await waitForText(page, text);
     }
     assert.equal(await page.$eval('h1', (node) => `${node.innerText} ${getComputedStyle(node).color}`), 'The cluster is unavailable rgb(179, 38, 30)');
-    assert.ok((await page.$eval('details', (node) => node.textContent)).includes(`--endpoints ${cluster.addr(1)}`), 'the command uses the client port');
+    assert.ok((await page.$eval('details', (node) => node.textContent)).includes(`--context prod --endpoints ${cluster.addr(1)}`), 'the command uses the client port');
     assert.doesNotMatch(await page.evaluate(() => JSON.stringify([sessionStorage, localStorage])), /Basic/);
 
     await go(page, '#/keys/written');

@@ -33,7 +33,7 @@ test('read-only console shows the undo command', () => withPage(cluster, '#/keys
   await press(page, 'Review and undo', 'link');
   await waitForText(page, 'This console is read-only. To undo here, start the nodes with --console full. Or run:');
   const command = await textOf(page, '.code pre');
-  execFileSync('sh', ['-c', `${command.replace(/^kvorum/, '"$0"')} --yes --endpoints ${cluster.endpoints}`, BINARY], { stdio: 'pipe' });
+  execFileSync('sh', ['-c', `${command.replace(/^kvorum/, '"$0"')} --yes`, BINARY], { stdio: 'pipe' });
   assert.equal((await cluster.requestOk('GET', '/v1/kv?prefix=/registry/pods/&count_only=true')).data.count, 6);
 }));
 

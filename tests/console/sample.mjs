@@ -68,8 +68,10 @@ const ROLES = {
   viewer: [['READ', 'config/']],
 };
 
+export const CLUSTER_NAME = 'prod';
+
 // All text from the sample data that a page can show.
-export const WORDS = json([KEYS, 'services', SERVICES, CONTENDERS, Object.keys(USERS), ROLES]);
+export const WORDS = json([CLUSTER_NAME, KEYS, 'services', SERVICES, CONTENDERS, Object.keys(USERS), ROLES]);
 
 export const LOGIN = ['root', USERS.root[0]];
 

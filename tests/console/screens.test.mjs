@@ -7,10 +7,11 @@ import { after, test } from 'node:test';
 
 import { PHONE, SCREEN_NAMES, a11yViolations, allowWriting, closeBrowser, control, go, press, recordMetric, textOf, waitForText, withPage } from './browser.mjs';
 import { Cluster, WORK } from './cluster.mjs';
-import { LOGIN, SCREENS, WORDS, enableAuth, fill } from './sample.mjs';
+import { CLUSTER_NAME, LOGIN, SCREENS, WORDS, enableAuth, fill } from './sample.mjs';
 
 const archive = join(WORK, 'screens-archive');
 const cluster = await Cluster.start('screens', {
+  clusterName: CLUSTER_NAME,
   flags: ['--console', 'full', '--archive-url', archive, '--archive-interval-seconds', '1', '--bcrypt-cost', '4'],
 });
 await fill(cluster);
@@ -45,7 +46,8 @@ for (const screen of SCREEN_NAMES) {
   const [hash, ...texts] = SCREENS[screen];
   test(`${screen} screen renders in both themes and on a phone`, () => withPage(cluster, hash, async (page) => {
     await show(page, screen);
-    await waitForText(page, ...texts);
+    await waitForText(page, /Kvorum\s+prod/, ...texts);
+    assert.match(await page.title(), /^prod · .+ · Kvorum$/);
     assert.deepEqual(await a11yViolations(page), [], 'light theme');
     await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value: 'dark' }]);
     assert.deepEqual(await a11yViolations(page), [], 'dark theme');
@@ -134,14 +136,14 @@ test('every referenced text exists in both languages', () => withPage(cluster, '
 
 // Patches to the second member's status and to the member itself, each with the expected text and command.
 const ISSUES = [
-  [{ alarms: [{ alarm: 'NOSPACE', member_id: 2 }] }, {}, 'Node 2 is out of space.', 'kvorum compact REVISION'],
+  [{ alarms: [{ alarm: 'NOSPACE', member_id: 2 }] }, {}, 'Node 2 is out of space.', 'kvorum compact REVISION --context prod'],
   [{ alarms: [{ alarm: 'CORRUPT', member_id: 2 }] }, {}, 'The CORRUPT alarm on node 2', 'kvorum status'],
   [{ corruption: 'a block is broken' }, {}, 'Node 2 reports: a block is broken', 'kvorum status'],
   [{ ready: false, not_ready_reason: 'it is starting' }, {}, 'Node 2 reports: it is starting', 'kvorum status'],
   [{ cert_expires_in_days: 1 }, {}, 'The certificate of node 2 expires in 1 day.', 'kvorum cert --node kv2=127.0.0.1'],
   [{ disk_free_bytes: 3 * 2 ** 30, disk_reserve_bytes: 2 * 2 ** 30 }, {}, 'Node 2 has 3 GiB of disk space left. Below 2 GiB', 'kvorum del'],
-  [{ security_warnings: [{ code: 'w', message: 'auth is disabled', command: 'kvorum auth enable' }] }, {}, 'Security warning on node 2: auth is disabled', 'kvorum auth enable'],
-  [{}, { lag: 50_000 }, 'Node 2 is 50,000 entries behind.', 'kvorum member list'],
+  [{ security_warnings: [{ code: 'w', message: 'auth is disabled', command: 'kvorum auth enable' }] }, {}, 'Security warning on node 2: auth is disabled', 'kvorum auth enable --context prod'],
+  [{}, { lag: 50_000 }, 'Node 2 is 50,000 entries behind.', 'kvorum member list --context prod'],
 ];
 
 test('every problem is reported with its remedy', () => withPage(cluster, '#/cluster', async (page) => {
@@ -164,6 +166,14 @@ test('every problem is reported with its remedy', () => withPage(cluster, '#/clu
     return new Response(JSON.stringify(data), response);
   };
 }` }));
+
+test('client commands select the cluster, and offline commands do not', () => withPage(cluster, '#/backups', async (page) => {
+  await waitForText(page, /kvorum undo PREFIX --since '.*' --context prod/);
+  assert.doesNotMatch(await textOf(page, '.code pre'), /--context|--endpoints/);
+  // Without a quoted name, the shell would run the rest of it.
+  await page.evaluate(async () => (await import('/console/api.js')).updateSession('cluster', { cluster: { name: "it's; ls" } }));
+  await waitForText(page, "--context 'it'\\''s; ls'");
+}, { before: asRoot }));
 
 test('layout has no clipping or bad spacing', async () => {
   await cluster.requestOk('PUT', '/v1/kv/blob/random', new Uint8Array(64).fill(200), root);

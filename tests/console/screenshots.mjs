@@ -7,7 +7,7 @@ import { join } from 'node:path';
 
 import { SCREEN_NAMES, allowWriting, closeBrowser, go, press, waitForText, withPage } from './browser.mjs';
 import { Cluster, WORK } from './cluster.mjs';
-import { LOGIN, SCREENS, enableAuth, fill } from './sample.mjs';
+import { CLUSTER_NAME, LOGIN, SCREENS, enableAuth, fill } from './sample.mjs';
 
 // Runs in the page. Mocks an hour of metrics and load, and two weeks of backups.
 function mockHistory() {
@@ -48,7 +48,9 @@ function mockHistory() {
   };
 }
 
-const cluster = await Cluster.start('pictures', { flags: ['--archive-url', join(WORK, 'archive'), '--archive-interval-seconds', '1', '--console', 'full'] });
+const cluster = await Cluster.start('pictures', {
+  clusterName: CLUSTER_NAME, flags: ['--archive-url', join(WORK, 'archive'), '--archive-interval-seconds', '1', '--console', 'full'],
+});
 await fill(cluster, 1_100);
 await enableAuth(cluster);
 const [name, password] = LOGIN;

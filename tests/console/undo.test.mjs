@@ -157,7 +157,7 @@ test('undo command quotes the prefix exactly, or is omitted', () => withPage(clu
     await waitForText(page, `--since ${from} `);
     const command = await textOf(page, '.code pre');
     assert.match(command, word);
-    execFileSync('sh', ['-c', command.replace('kvorum undo', `"$0" undo --yes --endpoints ${cluster.endpoints}`), BINARY],
+    execFileSync('sh', ['-c', command.replace('kvorum undo', '"$0" undo --yes'), BINARY],
       { stdio: 'pipe', env: { HOME: cluster.dir } });
     assert.equal(await cluster.get(key), 'old');
   }
