@@ -51,7 +51,7 @@ export const explain = ({ code, message }) => (texts.has(`error.${code}`) && t(`
 export function describeMismatch({ setting, values }) {
   const parts = values.map(({ value, nodes }) =>
     t('config.value', { value: value === 'unset' ? t('config.unset') : value, n: nodes.length, ids: nodes.join(', ') }));
-  return [{ id: setting, setting, values: parts.join('; ') }, 'editor /etc/kvorum/kvorum.toml\nsystemctl restart kvorum'];
+  return [{ id: setting, setting, values: parts.join('; ') }, 'sudo editor /etc/kvorum/kvorum.toml\nsudo systemctl restart kvorum'];
 }
 
 addTexts('screen.', {

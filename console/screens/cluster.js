@@ -69,17 +69,19 @@ addTexts('issue.', {
   cannotVote: ['Node {id} cannot vote yet: {reason}', '节点 {id} 暂时不能投票：{reason}'],
   down: ['Node {id} at {addr} is not responding. Start it.', '位于 {addr} 的节点 {id} 无响应，请启动它。'],
   lag: ['Node {id} is {lag} entries behind. If this persists, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
-  NOSPACE: ['Node {id} is out of space. Delete keys, then compact to the revision that the delete prints.', '节点 {id} 空间不足。请删除键，再压缩到该命令输出的修订号。'],
+  NOSPACE: ['Node {id} is out of space. Find the largest prefixes, delete keys, then compact to the revision that the delete prints.', '节点 {id} 空间不足。请找出最大的前缀，删除键，再压缩到该命令输出的修订号。'],
   CORRUPT: ['The CORRUPT alarm on node {id} blocks all reads and writes. Disarm it once the data is repaired.', '节点 {id} 的 CORRUPT 告警已阻止所有读写。数据修复后请解除告警。'],
   disk: ['Node {id} has {free} of disk space left. Below {reserve}, writes that add data are rejected.', '节点 {id} 磁盘剩余 {free}，低于 {reserve} 时无法新增数据。'],
   insecure: ['Security warning on {n|node|nodes} {ids}: {reason}', '节点 {ids} 存在安全警告：{reason}'],
   certificate: ['The certificate of node {id} expires in {days} {days|day|days}. Replace it; no restart is needed.', '节点 {id} 的证书将在 {days} 天后过期。请替换，无需重启。'],
 });
 
-const START = 'systemctl start kvorum';
 const STATUS = `kvorum status ${TARGET}`;
 const BACKUP_STATUS = `kvorum backup status ${TARGET}`;
-const FREE_SPACE = `kvorum del --prefix PREFIX ${TARGET}\nkvorum compact REVISION ${TARGET}`;
+const FREE_SPACE = `kvorum du ${TARGET}
+kvorum del --prefix PREFIX ${TARGET}
+kvorum compact REVISION ${TARGET}
+# compaction discards the history before that revision, so this deletion cannot be undone`;
 
 // Quotes text from a node as one shell word.
 const quote = (text) => shellQuote(nameOf(text));
@@ -97,11 +99,15 @@ function findIssues({ leader_id: leader, members, ...check }, texts, rate, now) 
   const report = (level, key, values, ...steps) => issues.push({ level, key, values, steps });
   const quorum = quorumOf(members);
   const live = members.find(({ status }) => status);
+  const isLocal = members.every(({ addr }) => addr.startsWith('127.0.0.1:'));
+  const start = (where) => (isLocal ? '# to start a node again, run the command that `kvorum local` printed' : `sudo systemctl start kvorum   # ${where}`);
   if (leader === null && quorum.up < quorum.need) {
     const survivor = `${session.cluster.name ? `${TARGET} ` : ''}--endpoints ${quote(clientAddr(live, members))}`;
-    report('down', 'quorum', {}, START, `# back up the surviving node
+    report('down', 'quorum', {}, start('on their machines'), `# only if they are permanently lost, save the remaining data:
 kvorum backup create before.backup --consistency local ${survivor}
-# on that machine; this is a dry run\nsystemctl stop kvorum\nkvorum recover --data-dir /var/lib/kvorum`);
+# then, on that node's machine (this is a dry run):
+sudo systemctl stop kvorum
+sudo -u kvorum kvorum recover --data-dir /var/lib/kvorum`);
   } else if (leader === null) {
     report('down', 'reported', { id: live.id, reason: live.status.not_ready_reason ?? t('head.down') }, STATUS);
   }
@@ -113,7 +119,6 @@ kvorum backup create before.backup --consistency local ${survivor}
 
   for (const member of members) {
     const { id, name, addr, role, leader: leads, lag, status } = member;
-    const [, host, port] = /(.*)(:.*)/.exec(addr);
     if (status) {
       const { corruption, ready, cert_expires_in_days: days, disk_free_bytes: free, disk_reserve_bytes: reserve } = status;
       if (corruption) report('bad', 'reported', { id, reason: corruption }, STATUS);
@@ -122,16 +127,14 @@ kvorum backup create before.backup --consistency local ${survivor}
       else if (!leads && lag > Math.max(1_000, 5 * rate)) report('warn', 'lag', { id, lag: count(lag) }, `kvorum member list ${TARGET}`);
       if (days < 14) {
         report(days < 0 ? 'bad' : 'warn', 'certificate', { id, days: Math.max(0, days) },
-          `kvorum cert --node kv${id}=${host} --overwrite\nscp certs/kv${id}.crt certs/kv${id}.key ${host}:/etc/kvorum/`);
+          'kvorum setup --renew\nsudo install -m 600 -o kvorum node.crt node.key /etc/kvorum/   # on its machine');
       }
       if (free < 2 * reserve && !alarms.size) report('warn', 'disk', { id, free: size(free), reserve: size(reserve) }, FREE_SPACE);
     } else if (leader !== null) {
-      const next = Math.max(...members.map((one) => one.id)) + 1;
-      const clients = live.status.http_addr.replace(/^.*:/, ':');
-      const peers = live.addr.endsWith(clients) ? '' : `${clients} --peer-addr NEW-HOST`;
-      report('warn', 'down', { id: name ? `${id} (${name})` : id, addr: clientAddr(member, members) }, START, `# on a new machine
-kvorum serve --id ${next} --http-addr NEW-HOST${peers}${port} --data-dir /var/lib/kvorum \\
-    --cluster-secret-file /etc/kvorum/secret\n# on any machine\nkvorum member replace ${id} NEW-HOST${port} ${TARGET}`);
+      report('warn', 'down', { id: name ? `${id} (${name})` : id, addr: clientAddr(member, members) }, start('on its machine'),
+        `# if it is permanently lost:
+kvorum setup --nodes NAME=NEW-HOST${name ? ` --remove ${quote(name)}` : ''}   # then copy its directory and start it, as setup prints
+kvorum member replace ${id} NEW-HOST:${/\d*$/.exec(addr)} ${TARGET}`);
     }
   }
 

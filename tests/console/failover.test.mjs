@@ -32,7 +32,7 @@ test('leader failure and the new leader are reported', async () => {
     await cluster.kill(leader);
     const next = await cluster.leader(leader);
     await waitForText(page, 'The cluster is available, with 1 warning', `Node ${next} is the leader.`, '2 of 3 voters are up.', 'If one more node fails',
-      `Node ${leader} at ${cluster.addr(leader)} is not responding. Start it.`, 'systemctl start kvorum', /\sdown\s/);
+      `Node ${leader} at ${cluster.addr(leader)} is not responding. Start it.`, 'the command that `kvorum local` printed', /\sdown\s/);
     assert.match(await page.title(), /with 1 warning/);
     await cluster.restart(leader);
     await waitForText(page, 'The cluster is healthy', `Node ${next} is the leader.`);

@@ -52,6 +52,9 @@ test('page survives its node, which recovers its metrics history from its peers'
   await cluster.kill(1);
   await waitForText(page, /Node 1 is down\. Showing data from node [23]\./, 'If one more node fails, the cluster loses quorum.');
   await waitForText(page, `Node 1 (kv1) at ${cluster.addr(1)} is not responding.`, new RegExp(`1 · kv1\\s+${cluster.addr(1)}\\s+down`));
+  const advice = await page.$eval('details', (node) => node.textContent);
+  assert.ok(advice.includes('kvorum setup --nodes NAME=NEW-HOST --remove kv1'), advice);
+  assert.ok(advice.includes(`kvorum member replace 1 ${cluster.addr(4).replace('127.0.0.1', 'NEW-HOST')} --context prod`), 'the command uses the peer port');
   await step('a step lacks node 1', '2,3', killed);
   await waitForText(page, 'No metrics from node 1');
 
@@ -105,6 +108,7 @@ test('login works without a quorum, and every screen shows local data', async ()
     }
     assert.equal(await page.$eval('h1', (node) => `${node.innerText} ${getComputedStyle(node).color}`), 'The cluster is unavailable rgb(179, 38, 30)');
     assert.ok((await page.$eval('details', (node) => node.textContent)).includes(`--context prod --endpoints ${cluster.addr(1)}`), 'the command uses the client port');
+    assert.match(await page.$eval('details', (node) => node.textContent), /sudo systemctl stop kvorum\nsudo -u kvorum kvorum recover --data-dir \/var\/lib\/kvorum$/);
     assert.doesNotMatch(await page.evaluate(() => JSON.stringify([sessionStorage, localStorage])), /Basic/);
 
     await go(page, '#/keys/written');

@@ -136,13 +136,14 @@ test('every referenced text exists in both languages', () => withPage(cluster, '
 
 // Patches to the second member's status and to the member itself, each with the expected text and command.
 const ISSUES = [
-  [{ alarms: [{ alarm: 'NOSPACE', member_id: 2 }] }, {}, 'Node 2 is out of space.', 'kvorum compact REVISION --context prod'],
+  [{ alarms: [{ alarm: 'NOSPACE', member_id: 2 }] }, {}, 'Node 2 is out of space.', /^kvorum du --context prod\n.*\nkvorum compact REVISION --context prod/m],
   [{ alarms: [{ alarm: 'CORRUPT', member_id: 2 }] }, {}, 'The CORRUPT alarm on node 2', 'kvorum status'],
   [{ corruption: 'a block is broken' }, {}, 'Node 2 reports: a block is broken', 'kvorum status'],
   [{ ready: false, not_ready_reason: 'it is starting' }, {}, 'Node 2 reports: it is starting', 'kvorum status'],
-  [{ cert_expires_in_days: 1 }, {}, 'The certificate of node 2 expires in 1 day.', 'kvorum cert --node kv2=127.0.0.1'],
-  [{ disk_free_bytes: 3 * 2 ** 30, disk_reserve_bytes: 2 * 2 ** 30 }, {}, 'Node 2 has 3 GiB of disk space left. Below 2 GiB', 'kvorum del'],
+  [{ cert_expires_in_days: 1 }, {}, 'The certificate of node 2 expires in 1 day.', 'kvorum setup --renew'],
+  [{ disk_free_bytes: 3 * 2 ** 30, disk_reserve_bytes: 2 * 2 ** 30 }, {}, 'Node 2 has 3 GiB of disk space left. Below 2 GiB', 'kvorum du --context prod'],
   [{ security_warnings: [{ code: 'w', message: 'auth is disabled', command: 'kvorum auth enable' }] }, {}, 'Security warning on node 2: auth is disabled', 'kvorum auth enable --context prod'],
+  [{}, { status: null, addr: '10.0.0.2:21002' }, 'Node 2 (kv2) at', 'sudo systemctl start kvorum   # on its machine'],
   [{}, { lag: 50_000 }, 'Node 2 is 50,000 entries behind.', 'kvorum member list --context prod'],
 ];
 
