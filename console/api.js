@@ -9,7 +9,7 @@ const [REQUEST_TIMEOUT, IDLE_TIMEOUT, FAILBACK_INTERVAL] = [12_000, 40_000, 10_0
 // Logins queue when many clients log in at once.
 const LOGIN_TIMEOUT = 90_000;
 // Reads that a node can serve locally without a quorum, and the interval at which to check for a quorum meanwhile.
-const [LOCAL_READS, QUORUM_INTERVAL] = [/^\/v1\/(kv|txn|history|changes|leases|auth)\b/, 3_000];
+const [LOCAL_READS, QUORUM_INTERVAL] = [/^\/v1\/(kv|txn|history|changes|usage|leases|auth)\b/, 3_000];
 // The cluster caches these errors under the idempotency key, so they also apply to a lost attempt.
 const CACHED_ERRORS = ['condition_failed', 'lease_not_found', 'key_not_found', 'compacted', 'future_revision', 'response_unavailable'];
 

@@ -1,4 +1,4 @@
-// SVG line charts and a heat map.
+// Line charts, a heat map and stacked bars.
 
 import { button, clock, h, s, time, update } from './dom.js';
 
@@ -131,3 +131,15 @@ export function heatMap({ title, format, pick }) {
   }
   return { node, draw };
 }
+
+const tone = (at) => ({ '--tone': `var(--tone-${at})` });
+
+// Renders `[label, value]` pairs as one bar. Each position has its own colour, as in `legend`.
+export function stackedBar(parts, format) {
+  const titles = parts.map(([label, value]) => value > 0 && `${label}: ${format(value)}`);
+  const total = parts.reduce((all, [, value]) => all + value, 0);
+  return h('div.stack', { role: 'img', 'aria-label': titles.filter(Boolean).join(', ') },
+    parts.map(([, value], at) => value > 0 && h('span', { title: titles[at], style: { ...tone(at), 'flex-grow': (100 * value) / total } })));
+}
+
+export const legend = (labels) => h('ul.legend', labels.map((label, at) => h('li', { style: tone(at) }, label)));

@@ -2,6 +2,7 @@
 
 import { decodeKey, displayKey, encodeKey, get, nameOf, prefixEnd, readableRanges, request, session, sessionEvents } from '../api.js';
 import { TARGET, button, code, confirmDialog, copy, count, dialog, empty, field, form, h, header, icon, input, link, rangeLinks, size, time, toast, update } from '../dom.js';
+import { showUsage } from '../usage.js';
 import { decodeText, detectFormat, encodeText, indent, jsonError, put, readKey, valueView } from '../value.js';
 import { addTexts, explain, t } from '../i18n.js';
 
@@ -21,6 +22,8 @@ addTexts('key.', {
   gone: ['Recently deleted', '最近删除'],
   empty: ['No keys yet', '还没有键'],
   first: ['Create the first one with:', '用此命令写入第一个键：'],
+  sizes: ['Show sizes', '显示大小'],
+  tree: ['Hide sizes', '隐藏大小'],
   path: ['Path', '路径'],
   absent: ['This key does not exist. If it was deleted, its history shows the earlier values.', '该键不存在。若曾存在，可在历史中查看其内容。'],
   new: ['New key', '新建键'],
@@ -103,12 +106,15 @@ function download(key, bytes) {
   setTimeout(() => URL.revokeObjectURL(href), 60_000);
 }
 
+// Whether sizes replace the tree. Measuring them reads all keys, so a reload of the page turns this off.
+let wantsSizes = false;
+
 export function show(route, { root, title, signal, keys }) {
   // The tree shows the keys that start with `treePrefix`; `active` is the row with the keyboard focus.
   let [top, treePrefix, rows, active] = [levelOf(''), '', []];
   // The level that failed to load, and the readable ranges of a restricted user.
   let [failed, ranges] = [];
-  // Aborted when the tree is replaced.
+  // Stops the substring search or the scan of sizes.
   let controller = new AbortController();
   // The selected key, the last loaded key with its value, its modification time, and its view.
   let [selected, found, modifiedAt, view] = ['', { key: '' }];
@@ -117,8 +123,8 @@ export function show(route, { root, title, signal, keys }) {
   const tree = h('ul.tree', { role: 'tree', tabindex: 0, 'aria-label': t('screen.keys') });
   const path = h('nav.path', { 'aria-label': t('key.path') });
   const [heading, note, none] = [h('div'), h('div', { role: 'status' }), h('div', { role: 'status' })];
-  const detail = h('section');
-  root.append(heading, h('div.split', h('div', field(t('key.search'), search), path, note, tree, none), detail));
+  const [sizes, detail] = [h('div.usage'), h('section')];
+  root.append(heading, h('div.split', h('div', field(t('key.search'), search), path, note, sizes, tree, none), detail));
 
   // The tree is virtualized: only visible rows are in the DOM.
 
@@ -136,7 +142,7 @@ export function show(route, { root, title, signal, keys }) {
     if (isDenied) ranges = await readableRanges(signal);
     if (top !== treeRoot) return;
     // Typed text that is not a prefix may be a substring.
-    if (level.isTyped && (isDenied || (data && !level.entries.length))) {
+    if (level.isTyped && !wantsSizes && (isDenied || (data && !level.entries.length))) {
       findKeys();
       return;
     }
@@ -186,12 +192,29 @@ export function show(route, { root, title, signal, keys }) {
     for (const { kind, level } of visible) if (kind === 'rest') extend(level);
   }
 
+  // Nodes measure only prefixes, not other ranges.
+  const hasSizes = () => wantsSizes && !top.search && !top.bounds.start;
+
+  // Stops the current scan, and returns the signal for the next.
+  function restart() {
+    controller.abort();
+    controller = new AbortController();
+    update(sizes);
+    return AbortSignal.any([signal, controller.signal]);
+  }
+
+  function toggleSizes() {
+    wantsSizes = !wantsSizes;
+    renderDetail();
+    loadTree(treePrefix, top.bounds);
+  }
+
   function renderTree() {
     const at = rows.indexOf(active);
     rows = rowsOf(top);
     // Loaded entries replace their loading row.
     if (active?.kind === 'rest' || !rows.includes(active)) active = rows[Math.max(0, Math.min(at, rows.length - 1))];
-    tree.hidden = !rows.length;
+    tree.hidden = !rows.length || hasSizes();
     update(note, top.search ? searchNote(top.search) : top.isTyped && h('p', button(t('key.find'), { onclick: () => {
       search.focus();
       findKeys();
@@ -215,7 +238,7 @@ export function show(route, { root, title, signal, keys }) {
 
   // Shows the tree of keys that start with `start`, with breadcrumbs.
   function loadTree(start, bounds, isTyped = false) {
-    controller.abort();
+    const stop = restart();
     [top, treePrefix, failed] = [Object.assign(levelOf(start, bounds), { isTyped }), start, null];
     const dirs = dirOf(start).match(/[^/]*\//g) ?? [];
     // A link to the current URL fires no `hashchange`, hence `onclick`.
@@ -223,14 +246,13 @@ export function show(route, { root, title, signal, keys }) {
     update(path, (start || bounds?.start) && [step(t('all'), ''),
       dirs.map((dir, at) => step(labelOf(dir), dirs.slice(0, at + 1).join('')))]);
     tree.scrollTop = 0;
+    if (hasSizes()) showUsage(sizes, start, stop);
     renderTree();
   }
 
   // Replaces the tree with the keys that contain `treePrefix`. Nodes cannot search, so this lists all readable keys.
   async function findKeys() {
-    controller.abort();
-    controller = new AbortController();
-    const stop = AbortSignal.any([signal, controller.signal]);
+    const stop = restart();
     const [progress, matches] = [{ state: 'searching', searched: 0 }, new Set()];
     const level = Object.assign(levelOf(''), { isDone: true, search: progress });
     [top, failed] = [level, null];
@@ -303,6 +325,7 @@ export function show(route, { root, title, signal, keys }) {
       const entry = entryOf(key);
       entry?.level.entries.splice(entry.at, 1);
       renderTree();
+      if (hasSizes()) showUsage(sizes, treePrefix, restart());
       tree.focus({ preventScroll: true });
     }
     if (selected === key) open(key);
@@ -342,7 +365,8 @@ export function show(route, { root, title, signal, keys }) {
   }
 
   function renderDetail() {
-    update(heading, header(t('screen.keys'), null, session.writing && button(t('key.new'), { onclick: () => edit('') })));
+    update(heading, header(t('screen.keys'), null, button(t(wantsSizes ? 'key.tree' : 'key.sizes'), { onclick: toggleSizes }),
+      session.writing && button(t('key.new'), { onclick: () => edit('') })));
     const { key, error, bytes, revision, created, version, lease } = found;
     const historyLink = link('history', encodeKey(key));
     const name = h('h2.name', { 'aria-live': 'polite' }, labelOf(key));
@@ -388,8 +412,10 @@ export function show(route, { root, title, signal, keys }) {
     renderDetail();
   }
 
+  const isListed = (key) => (hasSizes() ? key.startsWith(treePrefix) && dirOf(key) === dirOf(treePrefix) : entryOf(key));
+
   // Opens a key. The tree shows the prefix `start`, or by default the key's directory if the key is not listed.
-  function go(key, start = (key ? !entryOf(key) : treePrefix || !rows.length) ? dirOf(key) : null, bounds = undefined) {
+  function go(key, start = (key ? !isListed(key) : treePrefix || !rows.length) ? dirOf(key) : null, bounds = undefined) {
     if (start !== null) {
       search.value = labelOf(start);
       loadTree(start, bounds);
@@ -412,7 +438,7 @@ export function show(route, { root, title, signal, keys }) {
     async navigate(next) {
       await openRoute(next);
       // On phones, the value is below the tree.
-      if (selected && detail.offsetTop > tree.offsetTop) detail.scrollIntoView();
+      if (selected && detail.offsetTop > path.offsetTop) detail.scrollIntoView();
     },
   };
 }

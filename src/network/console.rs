@@ -61,6 +61,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "screens/users.js",
         "style.css",
         "undo.js",
+        "usage.js",
         "value.js",
         "i18n.js",
     ];

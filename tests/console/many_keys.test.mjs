@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 
-import { closeBrowser, fill, recordMetric, textOf, waitForText, withPage } from './browser.mjs';
+import { closeBrowser, fill, press, recordMetric, textOf, waitForText, withPage } from './browser.mjs';
 import { Cluster, waitFor } from './cluster.mjs';
 
 const MILLION = 1_000_000;
@@ -38,7 +38,6 @@ test('tree of a million keys opens with few requests', async () => {
     const requests = [];
     page.on('request', (request) => request.url().includes('/v1/kv?') && requests.push(request.url()));
     const rows = () => page.$$eval('[role=treeitem]', (all) => all.map(({ title }) => title));
-    const press = (key) => page.keyboard.press(key);
     const started = Date.now();
     await page.keyboard.type('gk');
     await waitFor('the top of the tree is complete', async () => `${await rows()}` === 'events/,pods/,zone');
@@ -49,12 +48,12 @@ test('tree of a million keys opens with few requests', async () => {
     await page.locator('[title="events/"]').click();
     await waitForText(page, '0000000', '0000010');
     assert.ok(requests.length <= 3, `too many requests for a directory of half a million keys: ${requests.join('\n')}`);
-    await press('End');
+    await page.keyboard.press('End');
     await waitFor('the tree loads more at its end', async () => (await rows()).includes('0000100'));
     assert.ok((await rows()).length < 200, 'only visible rows are rendered');
 
-    await press('Home');
-    await press('ArrowLeft');
+    await page.keyboard.press('Home');
+    await page.keyboard.press('ArrowLeft');
     await page.locator('[title="pods/"]').click();
     await waitForText(page, 'team-000/', 'team-010/');
 
@@ -83,4 +82,11 @@ test('substring search is capped, reports progress, and stops when the text chan
   await fill(page, '[type=search]', 'pod-0999999');
   await waitForText(page, '1 key contains this text.', 'pods/team-499/pod-0999999');
   recordMetric('a substring search of a million keys', `${Date.now() - started} ms, ${requests.length + 1} requests`);
+}));
+
+test('sizes of a million keys are summed over all pages', () => withPage(cluster, '#/keys', async (page) => {
+  const started = Date.now();
+  await press(page, 'Show sizes');
+  await waitForText(page, /Total\s+1,000,001\s/, /events\/\s+500,000\s+14\.3 MiB/, 'Disk of node 1');
+  recordMetric('the sizes of a million keys', `${Date.now() - started} ms`);
 }));

@@ -23,6 +23,7 @@ declare -A PARTS=(
     [screens]='every screen renders in both themes and languages, and on a phone'
     [keyboard]='a key is found and edited by keyboard'
     [keys]='edits use compare-and-swap, and values are never rendered as markup'
+    [usage]='sizes are loaded on request and summed over pages'
     [undo]='deletions are found and undone, and later writes are kept'
     [many_keys]='a tree of a million keys opens with few requests'
     [live]='pausing, filtering and failover lose no changes'
@@ -33,7 +34,7 @@ declare -A PARTS=(
     [outage]='with TLS and authentication, the page works through failover and quorum loss'
     [growth]='an open page does not leak memory'
 )
-ORDER=(screens keyboard keys undo many_keys live operations users read_only failover outage growth)
+ORDER=(screens keyboard keys usage undo many_keys live operations users read_only failover outage growth)
 
 chosen=("$@")
 ((${#chosen[@]} > 0)) || chosen=("${ORDER[@]}")

@@ -101,6 +101,12 @@ for (const screen of SCREEN_NAMES) {
   }, { before: asRoot, language: 'zh-CN' }));
 }
 
+test('sizes are fully translated into Chinese', () => withPage(cluster, '#/keys', async (page) => {
+  await press(page, '显示大小');
+  await waitForText(page, '可回收垃圾', 'config/');
+  assert.deepEqual(await untranslated(page), []);
+}, { before: asRoot, language: 'zh-CN' }));
+
 test('dialogs are translated and accessible', () => withPage(cluster, '#/keys/config/flags', async (page) => {
   const check = async (dialog) => {
     await waitForText(page, dialog);
