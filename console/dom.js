@@ -115,6 +115,9 @@ export function time(ms) {
 // Formats a timestamp as hours and minutes.
 export const clock = (ms) => formatter('DateTimeFormat', { timeStyle: 'short', hourCycle: 'h23' }).format(ms);
 
+// Formats the author of a change.
+export const authorOf = ({ type = 'unknown', name } = {}) => (type === 'user' ? displayKey(nameOf(name)) : t(`author.${type}`));
+
 // Quotes a name as one shell word, with hex escapes if it is not printable. Backslashes stay outside the quotes, where
 // fish treats them as other shells do.
 export function shellQuote(name) {

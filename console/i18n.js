@@ -130,6 +130,12 @@ addTexts('', {
   changed: ['changed', '修改'],
   deleted: ['deleted', '删除'],
 });
+addTexts('author.', {
+  by: ['by {author}', '作者：{author}'],
+  operator: ['an operator', '运维人员'],
+  lease_expiry: ['lease expiry', '租约过期'],
+  unknown: ['an unknown author', '未知'],
+});
 addTexts('config.', {
   mismatch: ['{setting} differs between nodes: {values}. Set the same value on all nodes, and restart the changed nodes one at a time.', '各节点的 {setting} 不一致：{values}。请在所有节点上设置相同的值，并逐个重启修改过的节点。'],
   value: ['{value} on {n|node|nodes} {ids}', '节点 {ids} 为 {value}'],

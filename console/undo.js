@@ -5,7 +5,7 @@
 // compaction, therefore cannot leave the undo permanently half done.
 
 import { decodeKey, displayKey, encodeKey, get, liveOrigins, nameOf, readableRanges, request, session, sessionEvents, updateSession } from './api.js';
-import { badge, button, confirmDialog, count, empty, field, form, h, link, panel, table, time, toast, undoCommand, update } from './dom.js';
+import { authorOf, badge, button, confirmDialog, count, empty, field, form, h, link, panel, table, time, toast, undoCommand, update } from './dom.js';
 import { compare, keyRequest, valueBytes } from './value.js';
 import { addTexts, explain, loadSetting, saveSetting, t } from './i18n.js';
 
@@ -60,6 +60,7 @@ addTexts('undo.', {
   do: ['Undo {count} {n|change|changes}', '撤销 {count} 项变更'],
   verb: ['Undo', '撤销'],
   sure: ['All changes between {from} and {to} will be reverted, regardless of who made them. Later writes are kept.', '{from}与{to}之间的所有变更都将撤销，无论由谁写入。仅保留此后的写入。'],
+  authors: ['The changes to undo were made by {authors}.', '待撤销变更的作者：{authors}。'],
   deletes: [' Newly created keys to be deleted: {n}.', '{n} 个当时不存在的键将被删除。'],
   done: ['{count} {n|change was|changes were} undone.', '已撤销 {count} 项变更。'],
   left: [' Skipped because another client modified them: {n}.', '{n} 个键已被其他客户端修改，已跳过。'],
@@ -94,12 +95,12 @@ async function hasExpiredLease(item, cache, signal) {
   return item?.lease && (await (cache[item.lease] ??= get(`/v1/leases/${item.lease}`, { signal }))).error?.code === 'lease_not_found';
 }
 
-function deletionRow({ revision, time_ms: ms, count: n, prefix: key, prefix_base64: base64, keys }) {
+function deletionRow({ revision, time_ms: ms, count: n, prefix: key, prefix_base64: base64, keys, author }) {
   const shared = decodeKey(nameOf({ key, key_base64: base64 }));
   const prefix = encodeKey(n > 1 && shared.includes('/') ? shared.slice(0, shared.lastIndexOf('/') + 1) : shared);
   const names = keys.slice(0, 3).map((one) => displayKey(nameOf(one))).join(', ') + (n > 3 ? ', …' : '');
   return { key: revision, cells: [
-    [ms && time(ms), h('small', t('revision', { revision }))],
+    [ms && time(ms), h('small', t('revision', { revision })), author && h('small', t('author.by', { author: authorOf(author) }))],
     [h('strong', displayKey(prefix)), n > 1 && [prefix && ' · ', counted('undo.keys', n), h('small', names)]],
     h('a', { href: compareLink(prefix, { from: revision - 1, to: revision }) }, t('undo.review')),
   ] };
@@ -208,20 +209,24 @@ const isLeased = ({ old, then }) => Boolean(then?.lease && then.lease !== old?.l
 // Returns the original create revision of a leased key that would be recreated, or else 0.
 const queuePosition = ({ old, then }) => (!then && old.lease ? old.create_revision : 0);
 
-// Returns `{ rows, isComplete }`, with rows `{ name, key, old, then, isExpired, state }`: each key at both revisions,
-// and the reason to skip it, if any. Follows the same rules as `kvorum undo`.
+// Returns `{ rows, isComplete }`, with rows `{ name, key, old, then, isExpired, state, authors }`: each key at both
+// revisions, the reason to skip it, if any, and who changed it. Follows the same rules as `kvorum undo`.
 async function differences({ prefix, exact, leased, unleased }, from, to, newest, signal) {
   const [keys, rows, cache] = [new Map(), [], {}];
   let [isComplete, isTruncated, bytes] = [false, false, 0];
   for await (const page of pages(`prefix=${prefix}&after=${from}&limit=${MAX_KEYS}&names=${MAX_KEYS}`, to + 1, signal)) {
     for (const change of page.changes) {
-      for (const key of change.keys) keys.set(nameOf(key), key);
+      for (const key of change.keys) {
+        const name = nameOf(key);
+        if (!keys.has(name)) keys.set(name, { name, key, authors: new Set() });
+        keys.get(name).authors.add(authorOf(change.author));
+      }
       isTruncated ||= change.count > change.keys.length || keys.size > MAX_KEYS;
     }
     isComplete = page.next === null && !isTruncated;
     if (isTruncated) break;
   }
-  const named = [...keys].slice(0, MAX_KEYS).map(([name, key]) => ({ name, key })).sort((a, b) => (decodeKey(a.name) < decodeKey(b.name) ? -1 : 1));
+  const named = [...keys.values()].slice(0, MAX_KEYS).sort((a, b) => (decodeKey(a.name) < decodeKey(b.name) ? -1 : 1));
   const reads = ({ key }) => [from, to, undefined].map((revision) => ({ get: { ...key, revision } }));
   for await (const [row, results] of inBatches(named, reads, { reads: true, signal })) {
     const [old, then, now] = results.map((result) => result.get.items[0]);
@@ -331,11 +336,21 @@ async function write(plan) {
   }
 }
 
+const hasAuthor = ({ authors }) => [...authors].some((author) => author !== authorOf());
+
+// Names the authors of the rows' changes, each with a key count. Returns '' if none is known.
+function describeAuthors(rows) {
+  const counts = new Map();
+  for (const { authors } of rows) for (const author of authors) counts.set(author, (counts.get(author) ?? 0) + 1);
+  const authors = [...counts].sort((a, b) => b[1] - a[1]).map(([author, n]) => `${author} (${counted('undo.keys', n)})`).join(', ');
+  return rows.some(hasAuthor) ? t('undo.authors', { authors }) : '';
+}
+
 // Asks for confirmation, then reverts the keys. Returns whether anything may have changed.
 async function undo(rows, plan, range) {
   const counts = { deletes: ({ old }) => !old, locks: isLeased, bare: ({ isExpired }) => isExpired };
   const detail = [t('undo.sure', range), Object.entries(counts).map(([name, is]) =>
-    rows.some(is) && t(`undo.${name}`, { n: rows.filter(is).length }))];
+    rows.some(is) && t(`undo.${name}`, { n: rows.filter(is).length })), ' ', describeAuthors(rows)];
   if (!(await confirmDialog(counted('undo.do', rows.length), detail, t('undo.verb')))) return false;
   if (storedPlan()) return true;
   if (!storePlan(plan)) throw { message: t('undo.unsaved') };
@@ -356,12 +371,13 @@ function unfinished(plan, refresh) {
 }
 
 // Renders a changed key. Its diff is computed when the user expands it.
-function differenceItem({ name, old, then, state }) {
+function differenceItem({ name, old, then, state, authors }) {
   const [kind, shape] = !then ? ['deleted', 'delete'] : old ? ['changed', 'pen'] : ['created', 'plus'];
   const ontoggle = ({ target }) => target.children.length > 1
     || target.append(compare([h('a', { href: link('history', name) }, t('screen.history')), valueBytes(old)], ['', valueBytes(then)]));
   return h('li', h('details', { ontoggle },
-    h('summary', badge(shape, t(kind)), h('span.name', displayKey(name)), state && h('small', t(`undo.${state}`)))));
+    h('summary', badge(shape, t(kind)), h('span.name', displayKey(name)),
+      hasAuthor({ authors }) && h('small', t('author.by', { author: [...authors].join(', ') })), state && h('small', t(`undo.${state}`)))));
 }
 
 async function showComparison(box, params, signal, refresh) {
@@ -392,7 +408,8 @@ async function showComparison(box, params, signal, refresh) {
   sessionEvents.addEventListener('session', renderAction, { signal });
   box.replaceChildren(panel(t('undo.between', { from: first, to: last }),
     isEarly && h('p', badge('warn', t('undo.early', { start: first }))), !isComplete && h('p', badge('warn', t('undo.many'))),
-    ranges && h('p', t('undo.part')), isComplete && !rows.length && h('p', t('undo.same')), action, list, more));
+    ranges && h('p', t('undo.part')), isComplete && !rows.length && h('p', t('undo.same')),
+    pending.some(hasAuthor) && h('p', describeAuthors(pending)), action, list, more));
 }
 
 const showErrors = (box, signal, work) => work.catch((error) => signal.aborted || box.replaceChildren(errorLine(explain(error))));

@@ -1,7 +1,7 @@
 // History screen: a diff of two versions of a key, with compare-and-swap restore. Without a key, see `undo.js`.
 
 import { displayKey, get, nameOf, session, sessionEvents } from '../api.js';
-import { button, confirmDialog, field, h, header, input, link, time, toast, update } from '../dom.js';
+import { authorOf, button, confirmDialog, field, h, header, input, link, time, toast, update } from '../dom.js';
 import { overview } from '../undo.js';
 import { compare, keyRequest, put, valueBytes } from '../value.js';
 import { addTexts, explain, t } from '../i18n.js';
@@ -17,8 +17,9 @@ addTexts('history.', {
   ended: ['The lease of this key has expired. The key will be restored without a lease and never expire; if it is a lock, no client can acquire it.', '该键的租约已过期。恢复后不带租约，永不过期；如果它是锁，任何客户端都无法再获取该锁。'],
 });
 
-const titleOf = ({ revision, type, version, time_ms: ms }) =>
-  `${t('revision', { revision })} · ${t(type === 'delete' ? 'deleted' : version === 1 ? 'created' : 'changed')}${ms ? ` · ${time(ms)}` : ''}`;
+const titleOf = ({ revision, type, version, time_ms: ms, author }) => [t('revision', { revision }),
+  t(type === 'delete' ? 'deleted' : version === 1 ? 'created' : 'changed'), author && t('author.by', { author: authorOf(author) }), ms && time(ms),
+].filter(Boolean).join(' · ');
 
 export function show(route, { root, title, signal, keys }) {
   // The listed versions (newest first), the two being compared, and their values.
