@@ -1,9 +1,10 @@
-// Load screen: reads and writes in the last hour, by prefix and minute, summed over the nodes.
+// Load screen: reads and writes in the last hour, by prefix and minute, summed over the nodes, and slow requests.
 
 import { displayKey, get, liveOrigins, nameOf, poll, readableRanges, session } from '../api.js';
 import { heatMap } from '../chart.js';
 import { button, clock, count, empty, h, header, link, table, update } from '../dom.js';
 import { addTexts, explain, loadSetting, saveSetting, t } from '../i18n.js';
+import { slowRequests } from '../slow.js';
 
 const POLL_INTERVAL = 5_000;
 const [MINUTE, MINUTES, COLUMN_MINUTES] = [60_000, 60, 10];
@@ -50,7 +51,8 @@ export function show(route, { root, signal }) {
   const [top, body, tableView] = [h('div'), h('div'), h('details.panel')];
   const map = heatMap({ title: t('load.map'), format: count, pick: (key) => location.assign(keysOf(key)) });
   const content = h('div', { key: 'load' }, map.node, tableView);
-  root.append(top, body);
+  const slow = slowRequests(signal);
+  root.append(top, body, slow.node);
 
   function draw() {
     const kind = loadSetting('load') ?? 'both';
@@ -87,5 +89,6 @@ export function show(route, { root, signal }) {
     } else if (!stats || responses[0].error.code !== 'unreachable') {
       update(top, header(t('load.title'), explain(responses[0].error)));
     }
+    await slow.refresh(cluster?.members ?? []);
   });
 }

@@ -59,6 +59,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "screens/live.js",
         "screens/load.js",
         "screens/users.js",
+        "slow.js",
         "style.css",
         "undo.js",
         "usage.js",

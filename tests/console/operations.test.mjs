@@ -12,7 +12,7 @@ import * as sample from './sample.mjs';
 
 const archive = join(WORK, 'operations archive');
 const cluster = await Cluster.start('operations', {
-  flags: ['--console', 'full', '--archive-url', archive, '--archive-interval-seconds', '1'],
+  flags: ['--console', 'full', '--archive-url', archive, '--archive-interval-seconds', '1', '--slow-request-ms', '1'],
 });
 await sample.fill(cluster);
 
@@ -79,6 +79,17 @@ test('load sums requests by prefix across nodes', async () => {
     await waitFor('the tree shows the prefix', () => page.$eval('[type=search]', ({ value }) => value === 'load/b/'));
   });
 });
+
+test('slow requests of all nodes are listed with their longest stage', () => withPage(cluster, '#/load', async (page) => {
+  await waitForText(page, 'Recent requests that took longer than 1 ms, from 3 of 3 nodes.');
+  const then = [{ get: { prefix: '' } }, { get: { prefix: 'slow/' } }, { put: { key: 'large', value: 'x'.repeat(2 ** 20) } }];
+  await cluster.requestOk('POST', '/v1/txn', { then });
+  await waitForText(page, /txn\s+All keys\s+prefix slow\/\s+large/);
+  // Large values make the writes slow on any disk.
+  for (const id of cluster.ids) await fetch(`${cluster.origin(id)}/v1/kv/slow/${id}`, { method: 'PUT', body: 'x'.repeat(2 ** 20) });
+  await waitForText(page, ...cluster.ids.map((id) => new RegExp(`Node ${id}\\s+put\\s+slow/${id}\\s+127.0.0.1:\\d+\\s+[\\d.]+ (ms|sec)\\s+\\d+% \\w+: \\w+`)));
+  assert.match(await page.$eval('.stack', ({ ariaLabel }) => ariaLabel), /\w+: [\d.]+ ms/);
+}));
 
 test('leader without archive_url is reported on both screens, on every node', async () => {
   await cluster.kill(3);

@@ -104,5 +104,5 @@ export const SCREENS = {
   leases: ['#/leases', 'locks/nightly-report', 'batch-1, pid 4127', 'elections/scheduler', 'scheduler-a', 'services/cart/'],
   users: ['#/users', 'anna', 'Authentication is enabled', 'keys with the prefix config/checkout/'],
   backups: ['#/backups', 'can be restored', 'kvorum restore --from'],
-  load: ['#/load', '/registry/pods/', 'config/checkout/'],
+  load: ['#/load', '/registry/pods/', 'config/checkout/', 'Slow requests'],
 };

@@ -127,7 +127,7 @@ test('restricted user sees permitted data, and empty states mention the restrict
   assert.deepEqual([seen.all, seen.users, Object.keys(seen.roles)], [false, { bob: ['late'] }, ['late']]);
   await withPage(cluster, '#/load', async (page) => {
     await logIn(page, 'bob', 'b');
-    await waitForText(page, 'No reads or writes that you can view');
+    await waitForText(page, 'No reads or writes that you can view', 'To view them, you need the root role');
     await go(page, '#/leases');
     await waitForText(page, 'No leases on keys that you can read');
     await go(page, '#/history');

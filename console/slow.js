@@ -1,0 +1,114 @@
+// Slow requests: the recent ones of all reachable nodes, each with the time that it spent in each stage.
+
+import { decodeKey, displayKey, get, liveOrigins, nameOf, prefixEnd, session } from './api.js';
+import { legend, stackedBar } from './chart.js';
+import { badge, button, count, h, latency, panel, table, time, update } from './dom.js';
+import { addTexts, explain, t } from './i18n.js';
+
+// Rows shown at a time, and keys shown per request.
+const [PAGE_ROWS, MAX_KEYS] = [20, 3];
+
+const STAGES = {
+  admission: ['admission', '准入'],
+  forwarding: ['forwarding', '转发'],
+  fsync: ['fsync', 'fsync'],
+  replication: ['replication', '复制'],
+  apply: ['apply', '应用'],
+  read_index: ['read index', '读索引'],
+  scan: ['scan', '扫描'],
+};
+addTexts('stage.', STAGES);
+addTexts('cause.', {
+  admission: ['authorization, limits and queueing behind earlier writes', '鉴权、限流及排队等待先前的写入'],
+  forwarding: ['finding and reaching the leader', '查找并连接领导者'],
+  fsync: ['writing the Raft log', '写入 Raft 日志'],
+  replication: ['waiting for a quorum', '等待法定人数确认'],
+  apply: ['applying to the state machine', '应用到状态机'],
+  read_index: ['confirming the read with a quorum', '向法定人数确认读取'],
+  scan: ['reading the keys', '读取键'],
+});
+addTexts('slow.', {
+  title: ['Slow requests', '慢请求'],
+  lead: ['Recent requests that took longer than {threshold}, from {n} of {all} {all|node|nodes}.', '最近耗时超过 {threshold} 的请求（{n}/{all} 个节点）。'],
+  none: ['No recent request took longer than {threshold} on {n} of {all} {all|node|nodes}.', '最近没有耗时超过 {threshold} 的请求（{n}/{all} 个节点）。'],
+  denied: ['Slow requests show the keys of all users. To view them, you need the root role, or the kvorum:monitoring role and read permission on all keys.', '慢请求包含所有用户的键。查看它们需要 root 角色，或者 kvorum:monitoring 角色以及所有键的读取权限。'],
+  time: ['Time', '时间'],
+  request: ['Request', '请求'],
+  client: ['Client', '客户端'],
+  duration: ['Duration', '耗时'],
+  stages: ['Stages', '阶段'],
+  most: ['{percent}% {stage}: {cause}', '{percent}% 用于{cause}（{stage}）'],
+  prefix: ['prefix {prefix}', '前缀 {prefix}'],
+  more: ['and {count} more', '另有 {count} 项'],
+});
+
+const COLUMNS = { time: 'whole', request: 'name', client: '', duration: 'number', stages: 'stages' };
+
+const micros = (us) => latency(us / 1e6);
+
+function describeKeys({ lease, range_end: end, range_end_base64: endBase64, ...start }) {
+  if (lease !== undefined) return `${t('lease')} ${lease}`;
+  const first = nameOf(start);
+  if ((end ?? endBase64) === undefined) return displayKey(first);
+  // As in etcd, the end `\0` means that there is none.
+  const last = end === '\0' ? '' : nameOf({ key: end, key_base64: endBase64 });
+  if (decodeKey(last) !== prefixEnd(decodeKey(first))) return `${displayKey(first)} … ${displayKey(last)}`;
+  return first ? t('slow.prefix', { prefix: displayKey(first) }) : t('all');
+}
+
+function cellsOf({ node, time_ms: ms, request, outcome, user, remote, keys, duration_us: total, stages_us: stages }) {
+  const parts = Object.keys(STAGES).map((name) => [t(`stage.${name}`), stages[name] ?? 0, name]);
+  const [stage, longest, name] = parts.reduce((most, part) => (part[1] > most[1] ? part : most));
+  const names = [...new Set(keys.map(describeKeys))];
+  return [
+    [time(ms), h('small', node)],
+    [h('code', request), outcome !== 'ok' && [' ', badge('warn', h('code', outcome))], names.slice(0, MAX_KEYS).map((one) => h('small', one)),
+      names.length > MAX_KEYS && h('small', t('slow.more', { count: count(names.length - MAX_KEYS) }))],
+    [user ? displayKey(nameOf(user)) : !remote && '–', h('small', remote)],
+    micros(total),
+    [stackedBar(parts, micros), h('small', t('slow.most', { stage, percent: Math.round((100 * longest) / total), cause: t(`cause.${name}`) }))],
+  ];
+}
+
+// Creates the panel. Returns `{ node, refresh(members) }`.
+export function slowRequests(signal) {
+  const node = h('div');
+  let [requests, summary, limit] = [[], {}, PAGE_ROWS];
+  // The token that lacks the permission, with which it is pointless to ask again.
+  let denied;
+  const show = (...content) => update(node, panel(t('slow.title'), content));
+
+  function draw() {
+    const more = () => {
+      limit += PAGE_ROWS;
+      draw();
+    };
+    show(h('p', t(requests.length ? 'slow.lead' : 'slow.none', summary)), requests.length > 0 && [
+      legend(Object.keys(STAGES).map((name) => t(`stage.${name}`))),
+      table(t('slow.title'), Object.entries(COLUMNS).map(([name, kind]) => [t(`slow.${name}`), kind]),
+        requests.slice(0, limit).map((one) => ({ cells: cellsOf(one) }))),
+      requests.length > limit && h('p', button(t('more'), { onclick: more }))]);
+  }
+
+  async function refresh(members) {
+    const { token } = session;
+    if (token === denied) return;
+    const responses = await Promise.all(liveOrigins().map((at) => get('/v1/slow-requests', { at, signal })));
+    const results = responses.filter(({ ok }) => ok).map(({ data }) => data);
+    if (signal.aborted) return;
+    if (!results.length) {
+      const isDenied = responses.some(({ error }) => error.code === 'permission_denied');
+      if (isDenied) denied = token;
+      show(h('p', isDenied ? t('slow.denied') : explain(responses[0].error)));
+      return;
+    }
+    requests = results.flatMap(({ node_id: id, requests: own }) => {
+      const label = members.find((member) => member.id === id)?.name ?? t('node.here', { id });
+      return own.map((one) => ({ ...one, node: label }));
+    }).sort((one, other) => other.time_ms - one.time_ms);
+    const thresholds = new Set(results.map(({ threshold_ms: ms }) => latency(ms / 1e3)));
+    summary = { threshold: [...thresholds].join(' / '), n: results.length, all: session.others.length + 1 };
+    draw();
+  }
+  return { node, refresh };
+}
