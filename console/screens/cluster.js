@@ -72,6 +72,7 @@ addTexts('issue.', {
   NOSPACE: ['Node {id} is out of space. Find the largest prefixes, delete keys, then compact to the revision that the delete prints.', '节点 {id} 空间不足。请找出最大的前缀，删除键，再压缩到该命令输出的修订号。'],
   CORRUPT: ['The CORRUPT alarm on node {id} blocks all reads and writes. Disarm it once the data is repaired.', '节点 {id} 的 CORRUPT 告警已阻止所有读写。数据修复后请解除告警。'],
   disk: ['Node {id} has {free} of disk space left. Below {reserve}, writes that add data are rejected.', '节点 {id} 磁盘剩余 {free}，低于 {reserve} 时无法新增数据。'],
+  upgrade: ['An upgrade is not finalized, so the nodes can still be rolled back. Finalizing it enables the new features and prevents a rollback.', '升级尚未最终确认，节点仍可回滚。确认后将启用新功能，且无法再回滚。'],
   insecure: ['Security warning on {n|node|nodes} {ids}: {reason}', '节点 {ids} 存在安全警告：{reason}'],
   certificate: ['The certificate of node {id} expires in {days} {days|day|days}. Replace it; no restart is needed.', '节点 {id} 的证书将在 {days} 天后过期。请替换，无需重启。'],
 });
@@ -144,6 +145,12 @@ kvorum member replace ${id} NEW-HOST:${/\d*$/.exec(addr)} ${TARGET}`);
     const ids = warnings.filter((one) => one.message + one.command === identity).map(({ id }) => id);
     report('warn', 'insecure', { id: identity, ids: ids.join(', '), n: ids.length, reason: message },
       command.replace(/^kvorum auth enable/, `$& ${TARGET}`));
+  }
+
+  // A follower may not have applied the latest feature level yet.
+  const level = Math.max(...members.map(({ status }) => status?.feature_level));
+  if (members.every(({ status }) => status?.max_feature_level > level) && members.some(({ status }) => status.auto_finalize === false)) {
+    report('warn', 'upgrade', {}, `kvorum upgrade finalize ${TARGET}`);
   }
 
   if (check.backup_stopped) report('bad', 'archive.stopped', { reason: check.backup_stopped }, BACKUP_STATUS);

@@ -5,7 +5,7 @@ import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { after, test } from 'node:test';
 
-import { PHONE, SCREEN_NAMES, a11yViolations, allowWriting, closeBrowser, control, go, press, recordMetric, textOf, waitForText, withPage } from './browser.mjs';
+import { PHONE, SCREEN_NAMES, a11yViolations, allowWriting, closeBrowser, control, go, press, recordMetric, textOf, waitForNoText, waitForText, withPage } from './browser.mjs';
 import { Cluster, WORK } from './cluster.mjs';
 import { CLUSTER_NAME, LOGIN, SCREENS, WORDS, enableAuth, fill } from './sample.mjs';
 
@@ -171,6 +171,26 @@ test('every problem is reported with its remedy', () => withPage(cluster, '#/clu
     Object.assign(data.members[1].status, window.patches[0]);
     Object.assign(data.members[1], window.patches[1]);
     return new Response(JSON.stringify(data), response);
+  };
+}` }));
+
+test('unfinalized upgrade is reported only if it waits for the operator', () => withPage(cluster, '#/cluster', async (page) => {
+  const [ready, manual] = [{ feature_level: 1, max_feature_level: 2, auto_finalize: true }, { feature_level: 1, max_feature_level: 3, auto_finalize: false }];
+  const report = (...statuses) => page.evaluate((all) => Object.assign(window, { statuses: all }) && null, statuses);
+  for (const others of [[ready, ready], [{ ...ready, max_feature_level: 1 }, manual], [null, manual]]) {
+    await report(ready, ready, manual);
+    await waitForText(page, 'An upgrade is not finalized, so the nodes can still be rolled back.', 'kvorum upgrade finalize --context prod');
+    await report(ready, ...others);
+    await waitForNoText(page, 'not finalized');
+  }
+}, { before: `${asRoot}{
+  const { fetch } = window;
+  window.fetch = async (url, options) => {
+    const response = await fetch(url, options);
+    if (!window.statuses || !url.endsWith('/v1/members')) return response;
+    const data = await response.json();
+    data.members.forEach((member, at) => Object.assign(member, { status: window.statuses[at] && { ...member.status, ...window.statuses[at] } }));
+    return Response.json(data);
   };
 }` }));
 
