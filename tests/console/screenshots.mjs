@@ -1,6 +1,6 @@
 // Takes a screenshot of each screen in both themes, into the `png` directory of CONSOLE_WORK.
 //
-// Responses are mocked to show hours of metrics and load, and days of backups.
+// Responses are mocked to show hours of metrics and load, days of backups, a large store and slow requests.
 
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
@@ -9,13 +9,26 @@ import { SCREEN_NAMES, allowWriting, closeBrowser, go, press, waitForText, withP
 import { Cluster, WORK } from './cluster.mjs';
 import { CLUSTER_NAME, LOGIN, SCREENS, enableAuth, fill } from './sample.mjs';
 
-// Runs in the page. Mocks an hour of metrics and load, and two weeks of backups.
+// Runs in the page. Mocks an hour of metrics and load, two weeks of backups, sizes and slow requests.
 function mockHistory() {
   const { fetch } = window;
   const minutes = Array.from({ length: 60 }, (_, at) => at);
   const wave = (min, max, phase) => minutes.map((at) => Math.round(min + (max - min) * (0.5 + 0.5 * Math.sin((at + phase) / 7)) * (0.8 + 0.2 * Math.sin(at * 9))));
   const burst = (from, to, count) => minutes.map((at) => (at >= from && at < to ? count + 13 * (at % 5) : 0));
+  const MIB = 2 ** 20;
+  const sized = (prefix, keys, live, history) => ({ prefix, keys, bytes: live * MIB, history_bytes: history * MIB });
+  const slow = (seconds, request, user, key, stages, end) => ({ time_ms: Date.now() - seconds * 1e3, request, outcome: 'ok', user, remote: `10.1.4.17:${41_000 + seconds}`,
+    keys: [{ key, range_end: end }], duration_us: Object.values(stages).reduce((all, us) => all + us), stages_us: stages });
   const mocks = {
+    '/v1/usage': (data) => ({ ...data, entries: [sized('/', 41_870, 212.4, 655.1), sized('config/', 1_204, 3.1, 48.7), sized('imports/', 0, 0, 390.2),
+      sized('locks/', 2, 0.0001, 1.3), sized('services/', 96, 0.02, 12.9), sized('sessions/', 5_038, 9.6, 141.5)],
+    disk: { ...data.disk, state_bytes: 96 * MIB, history_bytes: 512 * MIB, garbage_bytes: 143 * MIB, log_bytes: 64 * MIB, snapshot_bytes: 88 * MIB } }),
+    '/v1/slow-requests': (data) => ({ ...data, requests: [
+      [slow(41, 'put', 'deploy', 'config/checkout/production.yaml', { admission: 9e3, fsync: 412e3, replication: 31e3, apply: 4e3 }),
+        slow(930, 'read-only range', 'anna', '/registry/pods/', { admission: 1e3, read_index: 22e3, scan: 264e3 }, '/registry/pods0')],
+      [slow(44, 'txn', 'deploy', 'config/checkout/staging.yaml', { admission: 188e3, forwarding: 12e3, fsync: 71e3, replication: 26e3, apply: 9e3 })],
+      [slow(1_310, 'put', 'root', 'sessions/last-cleanup', { admission: 2e3, forwarding: 1_240e3, fsync: 8e3, replication: 96e3, apply: 1e3 })],
+    ][data.node_id - 1] }),
     '/v1/metrics/history': (data) => ({ ...data, steps: Array.from({ length: 360 }, (_, at) => {
       const busy = (0.6 + 0.3 * Math.sin(at / 41) + 0.06 * Math.sin(at / 3.1) + 0.04 * Math.sin(at * 7)) * (at === 212 ? 0.4 : 1);
       const nodes = at >= 212 && at < 231 ? [1, 3] : [1, 2, 3];
@@ -106,7 +119,15 @@ await withPage(cluster, '#/keys', async (page) => {
     }
     await page.evaluate(() => document.activeElement.blur());
     await capture(page, screen);
+    if (screen === 'load') {
+      await page.$eval('section.panel', (node) => node.scrollIntoView());
+      await capture(page, 'slow');
+    }
   }
+  await go(page, '#/keys');
+  await press(page, 'Show sizes');
+  await waitForText(page, 'Disk of node');
+  await capture(page, 'usage');
   await cluster.requestOk('POST', '/v1/txn', { then: [{ delete: { prefix: '/registry/pods/' } }] }, login);
   await cluster.requestOk('PUT', '/v1/kv//registry/pods/search/index-1', '{}', login);
   await go(page, '#/history');
