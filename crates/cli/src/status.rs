@@ -7,7 +7,7 @@
 mod advice;
 mod config_check;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -33,8 +33,8 @@ trails the leader. Nodes at the same revision must have the same HASH, which is 
 only to users who may read all keys. CERTIFICATE is the remaining validity of a node's
 certificate, if it has one. The exit code is 5 if no leader is confirmed, and 1 if an
 alarm is active, data is corrupt, a disk has stalled, a running node's peer port is
-blocked, a new cluster was forced from a member, continuous backup has stopped or cannot
-run on some node, or settings differ between nodes."
+blocked, a new cluster was forced from a member, the endpoints belong to different clusters,
+continuous backup has stopped or cannot run on some node, or settings differ between nodes."
 );
 
 /// Nodes learn of a new leader at different times. Poll up to this many times for them to agree.
@@ -166,20 +166,19 @@ async fn fetch_overview(client: &Client) -> Result<Overview, Error> {
     }
 }
 
-/// Returns the cluster IDs that the endpoints report in time, each with one such endpoint. Empty if there is
-/// only one endpoint.
-async fn clusters(client: Client) -> BTreeMap<String, String> {
-    let client = &client.with_timeout(4 * SETTLE_POLL_INTERVAL);
-    let endpoints: Vec<_> = client.endpoints().collect();
-    let requests = endpoints.iter().filter(|_| endpoints.len() > 1).map(|endpoint| async move {
-        Some((client.only(endpoint).ok()?.status().await.ok()?.cluster_id?, (*endpoint).to_owned()))
-    });
-    join_all(requests).await.into_iter().flatten().collect()
+/// Returns the error for endpoints that belong to different clusters.
+async fn split_brain(client: Client) -> Option<Failure> {
+    client.endpoints().nth(1)?;
+    let clusters = client.clusters().await;
+    let descriptions: Vec<_> = clusters.iter().map(|(id, at)| format!("{id} at {}", at.join(", "))).collect();
+    let message = format!("the endpoints belong to different clusters: {}", descriptions.join("; "));
+    let hint = "clients may write to each; stop the nodes of the unwanted cluster, and restart them with empty data directories";
+    (clusters.len() > 1).then(|| Failure::failed("split_brain", message).hint(hint))
 }
 
 pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let (overview, clusters) = tokio::join!(fetch_overview(&client), clusters(args.client.client()?));
+    let (overview, split_brain) = tokio::join!(fetch_overview(&client), split_brain(args.client.client()?));
     let mut overview = overview?;
     // Unresponsive nodes can make each poll slow, so the loop has an overall timeout.
     let settling = async {
@@ -193,10 +192,18 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         }
     };
     let _ = tokio::time::timeout(args.client.timeout_or(kvorum_client::DEFAULT_TIMEOUT) / 2, settling).await;
+    let superseded = overview.nodes.iter().find_map(|node| node.superseded.as_ref()).map(|superseded| {
+        let hint = "clients may write to both; see \"Quorum loss\" in docs/how-to/disaster-recovery.md";
+        Failure::failed("superseded", superseded).hint(hint)
+    });
+    let split_brain = superseded.or(split_brain);
     let connection = &args.client.connection;
     let cluster = args.repeated.with_cluster(connection, &client).text();
     if io.is_json() {
         io.json(&overview)?;
+    } else if split_brain.is_some() {
+        // The table may be that of the abandoned cluster, which the advice would repair.
+        print_table(&overview, io)?;
     } else {
         // The nodes already include the other options that this command needs.
         let cluster_option = ReusableOptions::default().with_cluster(connection, &client).text();
@@ -205,21 +212,10 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
             warning.command = format!("{} {cluster_option}", warning.command);
         }
         let node = args.repeated.with_option("endpoints", &connection.last_endpoint(&client)).text();
-        print(&overview, &cluster, &node, io)?;
+        print_table(&overview, io)?;
+        print_advice(&overview, &cluster, &node, io)?;
     }
-    if clusters.len() > 1 {
-        let descriptions: Vec<_> =
-            clusters.iter().map(|(id, endpoint)| format!("{id} at {endpoint}")).collect();
-        io.notice(&format!(
-            "warning: the endpoints belong to different clusters ({}), and clients may write to each; \
-             stop the nodes of the unwanted clusters, and restart them with empty data directories",
-            descriptions.join(", ")
-        ));
-    }
-    if let Some(superseded) = overview.nodes.iter().find_map(|node| node.superseded.as_ref()) {
-        let hint = "clients may write to both; see \"Quorum loss\" in docs/how-to/disaster-recovery.md";
-        return Err(Failure::failed("superseded", superseded).hint(hint));
-    }
+    split_brain.map_or(Ok(()), Err)?;
     if overview.leader_id.is_some() {
         if !overview.alarms.is_empty() {
             let hint = format!(
@@ -251,9 +247,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     })
 }
 
-/// Prints the table, followed by any problems. `cluster` and `node` are the options for
-/// [`advice::for_cluster`].
-fn print(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Result<(), Failure> {
+fn print_table(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut header =
         vec!["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "SIZE", "REVISION", "HASH", "VERSION"];
     let mut rows: Vec<_> = overview.nodes.iter().map(|node| row(overview, node)).collect();
@@ -274,6 +268,11 @@ fn print(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Res
             _ => io.line(&line)?,
         }
     }
+    Ok(())
+}
+
+/// Prints any problems. `cluster` and `node` are the options for [`advice::for_cluster`].
+fn print_advice(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Result<(), Failure> {
     for advice in advice::for_cluster(overview, cluster, node)
         .into_iter()
         .chain(config_check::advice(&overview.config_check, cluster))

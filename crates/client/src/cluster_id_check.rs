@@ -69,6 +69,47 @@ impl ClusterPin {
 }
 
 impl Client {
+    /// Returns the endpoints that respond in time, by the ID of their cluster. More than one entry means split brain.
+    ///
+    /// An endpoint that rejects the client's credentials does not tell its ID. If it does not belong to the same
+    /// cluster as the others, it is listed under `another cluster`.
+    pub async fn clusters(&self) -> BTreeMap<String, Vec<&str>> {
+        self.probe_clusters().await.0
+    }
+
+    /// Returns [`Self::clusters`], and whether any endpoint has given a final response.
+    async fn probe_clusters(&self) -> (BTreeMap<String, Vec<&str>>, bool) {
+        let request = ApiRequest::new(Method::GET, "/v1/status", Effect::Probe).with_scope(AuthScope::Admin);
+        let probes = self.endpoints.iter().map(|it| self.attempt::<Reply>(&request, it, MIN_ATTEMPT_TIMEOUT));
+        let (mut clusters, mut denying, mut has_response) =
+            (BTreeMap::<String, Vec<_>>::new(), Vec::new(), false);
+        for (endpoint, attempt) in self.endpoints.iter().zip(join_all(probes).await) {
+            has_response |= matches!(attempt, Attempt::Done(_) | Attempt::Final(_));
+            match attempt {
+                Attempt::Done(response) => {
+                    if let Ok(StatusBody { cluster_id: Some(cluster) }) = response.json() {
+                        clusters.entry(cluster).or_default().push(endpoint.authority());
+                    }
+                }
+                Attempt::Final(Error::Unauthenticated { .. } | Error::PermissionDenied { .. })
+                | Attempt::Rejected { error: Error::Unauthenticated { .. }, .. } => denying.push(endpoint),
+                Attempt::Final(_) | Attempt::Rejected { .. } | Attempt::Ambiguous { .. } => {}
+            }
+        }
+        // The nodes of another cluster reject this one's tokens, but they check the header before the credentials.
+        if let Some(cluster) = clusters.keys().next().and_then(|id| HeaderValue::try_from(id).ok()) {
+            let request = request.header(CLUSTER, cluster);
+            let probes =
+                denying.iter().map(|it| self.attempt_as::<Reply>(None, &request, it, MIN_ATTEMPT_TIMEOUT));
+            for (endpoint, attempt) in denying.iter().zip(join_all(probes).await) {
+                if matches!(attempt, Attempt::Final(error) if error.code() == WRONG_CLUSTER) {
+                    clusters.entry("another cluster".to_owned()).or_default().push(endpoint.authority());
+                }
+            }
+        }
+        (clusters, has_response)
+    }
+
     /// Discovers and pins the endpoints' cluster, unless it is known or there is only one endpoint.
     ///
     /// # Errors
@@ -77,22 +118,8 @@ impl Client {
         if self.endpoints.len() < 2 || self.cluster_pin.is_resolved() {
             return Ok(());
         }
-        let request = ApiRequest::new(Method::GET, "/v1/status", Effect::Probe).with_scope(AuthScope::Admin);
-        let probes = self.endpoints.iter().map(|endpoint| async {
-            match self.attempt::<Reply>(&request, endpoint, MIN_ATTEMPT_TIMEOUT).await {
-                Attempt::Done(response) => Some((endpoint.authority(), response.json::<StatusBody>().ok())),
-                Attempt::Final(_) => Some((endpoint.authority(), None)),
-                Attempt::Rejected { .. } | Attempt::Ambiguous { .. } => None,
-            }
-        });
-        let mut state = PinState::Unresolved;
-        let mut clusters = BTreeMap::<String, Vec<&str>>::new();
-        for (endpoint, status) in join_all(probes).await.into_iter().flatten() {
-            match status.and_then(|status| status.cluster_id) {
-                Some(cluster) => clusters.entry(cluster).or_default().push(endpoint),
-                None => state = PinState::Unreported,
-            }
-        }
+        let (clusters, has_response) = self.probe_clusters().await;
+        let state = if has_response { PinState::Unreported } else { PinState::Unresolved };
         if clusters.len() > 1 {
             let summary = clusters.iter().map(|(id, endpoints)| format!("{} to {id}", endpoints.join(", ")));
             let summary = summary.collect::<Vec<_>>().join("; ");
@@ -142,6 +169,20 @@ mod tests {
             "{rejected}"
         );
         assert_eq!((writes(&one), writes(&two)), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn node_that_rejects_the_token_is_still_checked() {
+        let one = node_in("aa").await;
+        for (cluster, is_written) in [("aa", true), ("bb", false)] {
+            let two = MockServer::start(move |request: &Request| match request.header("x-kvorum-cluster") {
+                Some(expected) if expected != cluster => Step::error(409, WRONG_CLUSTER),
+                _ => Step::error(401, "invalid_token"),
+            })
+            .await;
+            let client = Client::builder().endpoints([one.addr(), two.addr()]).token("t").build().unwrap();
+            assert_eq!(client.put("k", "v").await.is_ok(), is_written);
+        }
     }
 
     #[tokio::test]

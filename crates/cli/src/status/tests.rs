@@ -183,6 +183,24 @@ async fn superseded_cluster_is_reported_and_fails() {
     let (exit, captured) = run(reply(&body), Step::Close, &["status"]).await;
     assert_eq!(exit, Exit::Failed);
     assert!(captured.err().starts_with("error: cluster 5 was superseded\n"), "{}", captured.err());
+    assert!(!captured.out().contains("member replace"), "{}", captured.out());
+}
+
+#[tokio::test]
+async fn endpoint_of_another_cluster_fails_even_if_it_rejects_the_credentials() {
+    let mut own = status(1, "leader");
+    own["cluster_id"] = json!("00000000000000ab");
+    let node = MockServer::start(move |request| match request.target.as_str() {
+        "/v1/members" => reply(&three(3)),
+        _ => reply(&own),
+    });
+    let other = MockServer::start(|request| match request.header("x-kvorum-cluster") {
+        Some(_) => Step::error(409, "wrong_cluster"),
+        None => Step::error(401, "invalid_token"),
+    });
+    let (mut captured, node, other) = (Captured::default(), node.await, other.await);
+    assert_eq!(captured.run(&other, &["status", "--endpoints", node.addr()]).await, Exit::Failed);
+    assert!(captured.err().contains(&format!("another cluster at {}", other.addr())), "{}", captured.err());
 }
 
 /// Returns three voters, of which node 1 is the leader and the first `running` are reachable.
