@@ -72,7 +72,8 @@ pub(in crate::network) struct ChangeMessage<'a> {
 /// Returns a stream of server-sent events. `created` gives the revision after which the watch starts.
 /// `change` holds all changes that one revision made to the watched keys. `progress` gives the revision up to
 /// which all changes have been sent. `heartbeat` repeats the last revision after 15 idle seconds. `error` is the
-/// last event of a stream that cannot continue. An event's ID is its revision, so a client that reconnects with `Last-Event-ID` resumes after it.
+/// last event of a stream that cannot continue. An event's ID is its revision, so a client that reconnects with
+/// `Last-Event-ID` resumes after it.
 #[utoipa::path(
     get,
     path = "/v1/watch",
