@@ -52,10 +52,14 @@ case $ARCH in
     x86_64) FLAGS+=(-march=x86-64-v2 -mpclmul) ;;
     aarch64) FLAGS+=(-march=armv8-a+crc+aes+crypto) ;;
 esac
-LINKER=ld
+# Debian 12's libstdc++ has a second version of `condition_variable::wait`, which only adds thread cancellation. The
+# library binds to the first, because RHEL 9 lacks the second.
+WAIT=_ZNSt18condition_variable4waitERSt11unique_lockISt5mutexE
+OLD_SYMBOL=$WAIT=$WAIT@GLIBCXX_3.4.11
+BINUTILS=
 if [[ $ARCH != "$(uname -m)" ]]; then
     FLAGS+=("--target=$ARCH-linux-gnu")
-    LINKER=$ARCH-linux-gnu-ld
+    BINUTILS=$ARCH-linux-gnu-
 fi
 
 # Prints the cache directory. Its name depends on the source version and build settings, so that a stale build is
@@ -64,7 +68,7 @@ library_dir() {
     local version fingerprint
     version=$(locked_version librocksdb-sys)
     fingerprint=$(printf '%s\n' "$UNITS" "${UNUSED[*]}" "${COLD[*]}" "${FLAGS[@]}" "$(clang++ --version | head -n 1)" \
-        "$(locked_version lz4-sys)" "$(locked_version zstd-sys)" | sha256sum)
+        "$OLD_SYMBOL" "$(locked_version lz4-sys)" "$(locked_version zstd-sys)" | sha256sum)
     printf '%s\n' "$CACHE_DIR/rocksdb-${version#*+}-${fingerprint:0:12}"
 }
 
@@ -104,7 +108,8 @@ compile() {
         { printf -- '-O2 %s\n' unit[0-9]*.cc && printf -- '-O0 unit.cold.cc\n'; } |
             xargs -L 1 -P "$(max_jobs)" clang++ "${FLAGS[@]}" -c
         # The linker keeps the first copy of a duplicated inline function, so list the optimized objects first.
-        "$LINKER" -r -o unit.o unit[0-9]*.o unit.cold.o
+        "${BINUTILS}ld" -r -o unit.o unit[0-9]*.o unit.cold.o
+        "${BINUTILS}objcopy" --redefine-sym "$OLD_SYMBOL" unit.o
         ar crs librocksdb.a unit.o
     )
     rm "$out_dir"/unit*
