@@ -27,6 +27,7 @@
 #     monitoring  Prometheus scrapes a cluster and evaluates the alerts and the dashboard
 #     archive     continuous backup to an S3 server, and restores from it
 #     kubernetes  kube-apiserver with over 100 MB of objects; skipped unless micromamba can install it
+#     helm        the Helm chart: install, upgrade and scale, without a kubelet; skipped like `kubernetes`
 #     openapi     clients generated from the OpenAPI description, and Schemathesis
 #     examples    the example programs in four languages, through a leader failover and a frozen node
 #     console     browser tests of the console
@@ -323,6 +324,10 @@ kubernetes() {
     SHOW_WARNINGS=1 step 'kubernetes' with_parts tests/kubernetes/run.sh "$BINARY"
 }
 
+helm() {
+    SHOW_WARNINGS=1 step 'helm' with_parts tests/helm/run.sh "$BINARY"
+}
+
 openapi() {
     step 'openapi' with_parts tests/openapi/run.sh "$BINARY"
 }
@@ -345,6 +350,7 @@ packages() {
 install_for() {
     local required=()
     if [[ $* =~ etcd|compare|kubernetes ]]; then required+=(etcd-server etcd-client openssl perl); fi
+    if [[ $* == *helm* ]]; then required+=(iproute2 openssl util-linux); fi
     if [[ $* == *etcd* ]]; then required+=(libprotobuf-dev protobuf-compiler); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db systemd util-linux); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
@@ -358,13 +364,13 @@ install_for() {
 }
 
 more() {
-    install_for torture console etcd monitoring archive packages
+    install_for torture console etcd monitoring archive helm packages
     lane simulator
     lane server_and_torture tests && await_lanes
     ! has_failed || return 0
     lane lower_priority fuzz
     lane torture console openapi examples
-    lane etcd monitoring archive kubernetes packages random
+    lane etcd monitoring archive kubernetes helm packages random
 }
 
 # ---- tests for one file ----
@@ -417,7 +423,7 @@ case $PART in
     unit | mutants | doctests) builds=(tests) ;;
     simulate) builds=(simulator) ;;
     random) builds=(tests simulator) ;;
-    cluster | monitoring | archive | kubernetes | openapi | console | packages) builds=(server) ;;
+    cluster | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
     nodes | compare | etcd | examples) builds=(server tests) ;;
     torture) builds=(server_and_torture tests) ;;
     -h | --help | help) usage && exit ;;

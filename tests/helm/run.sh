@@ -1,0 +1,70 @@
+#!/usr/bin/env bash
+# Tests the Helm chart. Lints it. Then scenario.py installs, upgrades and
+# scales it on a real kube-apiserver and controller manager. There is no kubelet: kubelet.py runs the pods' commands.
+#
+#   tests/helm/run.sh BINARY
+#
+# HELM_TOOLS names a directory with helm, kubectl, kube-apiserver and kube-controller-manager. By default, micromamba
+# installs them from conda-forge; if that is not possible, the test is skipped.
+set -euo pipefail
+
+# Helpers to install programs and report parts.
+# shellcheck source=tests/etcd/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
+
+BINARY=${1:?usage: run.sh BINARY}
+[[ -x $BINARY ]] || die "no executable at $BINARY"
+
+# Changing a version triggers a reinstall.
+HELM_VERSION=4.2.0 KUBERNETES_VERSION=1.34.3
+CHART=$ROOT/packaging/helm/kvorum
+
+# install_tools DIR: keeps only the four programs, which do not depend on their location.
+install_tools() {
+    micromamba create --yes --quiet --root-prefix "$ETCD_WORK/mamba" --prefix "$ETCD_WORK/conda" --channel conda-forge \
+        "kubernetes-helm=$HELM_VERSION" kubernetes-{server,client}="$KUBERNETES_VERSION" &&
+        cp "$ETCD_WORK"/conda/bin/{helm,kubectl,kube-apiserver,kube-controller-manager} "$1"
+}
+
+passes_lint() {
+    helm lint --strict --kube-version 1.28.0 "$CHART" &&
+        helm lint --strict --kube-version 1.28.0 "$CHART" --values "$ROOT/tests/helm/all-options.yaml"
+}
+
+schema_rejects_invalid_values() {
+    local value
+    for value in replicas=2 replica=3 storage.size=large backup.url=/backups; do
+        ! helm template "$CHART" --set "$value" 2>"$ETCD_WORK/error" && grep schema "$ETCD_WORK/error" || return
+    done
+}
+
+versions_match() {
+    local version
+    version=$("$BINARY" --version | awk '{ print $2; exit }')
+    grep -x "version: $version" "$CHART/Chart.yaml" && grep -x "appVersion: $version" "$CHART/Chart.yaml"
+}
+
+if [[ -z ${HELM_TOOLS-} ]]; then
+    HELM_TOOLS=$CACHE_DIR/helm-$HELM_VERSION-kubernetes-$KUBERNETES_VERSION
+    if ! once "$HELM_TOOLS" install_tools; then
+        say "warning: skipping the Helm chart: micromamba is missing or could not install Helm; install micromamba, or set HELM_TOOLS"
+        exit 0
+    fi
+fi
+install_system_packages iproute2 mount openssl python3 util-linux
+# Keep Helm and kubectl away from the caller's clusters.
+export PATH=$HELM_TOOLS:$PATH KUBECONFIG=$ETCD_WORK/kubeconfig
+
+failed=0
+part 'chart passes helm lint' passes_lint || failed=1
+part 'values schema rejects invalid values' schema_rejects_invalid_values || failed=1
+part 'chart has the version of the server' versions_match || failed=1
+# Every process, address and mount of the scenario vanishes with these namespaces.
+isolated=(unshare --mount --net --pid --fork --kill-child --mount-proc)
+if "${isolated[@]}" true 2>/dev/null; then
+    HOME=$ETCD_WORK run_interruptible "${isolated[@]}" python3 -B "$ROOT/tests/helm/scenario.py" "$BINARY" "$ETCD_WORK" ||
+        { show_logs pod && failed=1; }
+else
+    say "warning: skipping the chart's installation: it requires permission to create namespaces"
+fi
+((failed == 0))
