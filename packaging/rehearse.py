@@ -38,10 +38,11 @@ def compose():
 def kubernetes():
     """Returns the setup arguments, read from the manifest's header comment, and the nodes as `compose` does."""
     text = (HERE / "kubernetes/kvorum.yaml").read_text()
-    pods = next(it["spec"] for it in yaml.safe_load_all(text) if it["kind"] == "StatefulSet")
+    resources = {it["kind"]: it for it in yaml.safe_load_all(text)}
+    pods = resources["StatefulSet"]["spec"]
     container, nodes = pods["template"]["spec"]["containers"][0], []
     for number in range(1, pods["replicas"] + 1):
-        env = {"KVORUM_ID": str(number), "POD_NAME": f"kvorum-{number}", "POD_NAMESPACE": "default"}
+        env = {"KVORUM_ID": str(number), "KVORUM_NAME": f"kvorum-{number}", **resources["ConfigMap"]["data"]}
         for it in container["env"]:
             env[it["name"]] = env.get(it["name"]) or re.sub(r"\$\((\w+)\)", lambda to: env[to[1]], it["value"])
         config_dir = re.search(r"--from-file=kvorum-setup/(\S+)", text)[1]

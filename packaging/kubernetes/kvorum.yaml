@@ -1,22 +1,60 @@
-# A three-node cluster with TLS, a cluster secret and authentication, for Kubernetes 1.28 and later. All pods share
-# one directory from `kvorum setup`, with a wildcard certificate. To deploy in the `default` namespace:
+# Generated from the Helm chart by packaging/helm/manifest.sh; do not edit this copy.
+#
+# A three-node cluster with TLS, a cluster secret and authentication, for the `default` namespace of Kubernetes 1.28
+# and later. All pods share one directory from `kvorum setup`, with a wildcard certificate. To deploy:
 #
 #   kvorum setup --nodes pod=kvorum-1.kvorum.default.svc --san '*.kvorum.default.svc,kvorum-client,kvorum-client.default.svc'
-#   kubectl create secret generic kvorum --from-file=kvorum-setup/pod
+#   kubectl create secret generic kvorum --namespace default --from-file=kvorum-setup/pod
 #   kubectl apply -f kvorum.yaml
 #
-# etcd clients connect to https://kvorum-client:2379, and HTTP API clients to https://kvorum-client:21001.
+# etcd clients connect to https://kvorum-client:2379, and HTTP API clients to https://kvorum-client:21001. Before you
+# update or scale the cluster, read "Without Helm's checks" in docs/getting-started/kubernetes.md.
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kvorum
+  namespace: default
+  labels:
+    app.kubernetes.io/name: kvorum
+    app.kubernetes.io/instance: kvorum
+spec:
+  # This limits evictions, as by `kubectl drain`. Updates and scaling ignore it.
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: kvorum
+      app.kubernetes.io/instance: kvorum
+---
+# A pod with an empty volume contacts these addresses. They are outside the pod template, so that scaling restarts
+# no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: kvorum-join
+  namespace: default
+  labels:
+    app.kubernetes.io/name: kvorum
+    app.kubernetes.io/instance: kvorum
+data:
+  KVORUM_JOIN: kvorum-1.kvorum.default.svc:21002,kvorum-2.kvorum.default.svc:21002,kvorum-3.kvorum.default.svc:21002
+---
 apiVersion: v1
 kind: Service
 metadata:
   name: kvorum
-  labels: &labels
+  namespace: default
+  labels:
     app.kubernetes.io/name: kvorum
+    app.kubernetes.io/instance: kvorum
+    app.kubernetes.io/component: members
 spec:
   # A headless service, so that the nodes can resolve each other before any of them is ready.
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: *labels
+  selector:
+    app.kubernetes.io/name: kvorum
+    app.kubernetes.io/instance: kvorum
   ports:
     - {name: http, port: 21001}
     - {name: etcd, port: 2379}
@@ -26,48 +64,54 @@ apiVersion: v1
 kind: Service
 metadata:
   name: kvorum-client
-  labels: &labels
+  namespace: default
+  labels:
     app.kubernetes.io/name: kvorum
+    app.kubernetes.io/instance: kvorum
 spec:
-  selector: *labels
+  selector:
+    app.kubernetes.io/name: kvorum
+    app.kubernetes.io/instance: kvorum
   ports:
     - {name: http, port: 21001}
     - {name: etcd, port: 2379}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: kvorum
-spec:
-  # A three-node cluster loses quorum if two nodes are down.
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: kvorum
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: kvorum
-  labels: &labels
+  namespace: default
+  labels:
     app.kubernetes.io/name: kvorum
+    app.kubernetes.io/instance: kvorum
+  # The chart compares an upgrade with these.
+  annotations:
+    kvorum/replicas: "3"
+    kvorum/storage: size=20Gi,className=
 spec:
   serviceName: kvorum
-  # Keep KVORUM_JOIN in sync: a pod that has lost its volume contacts only the pods listed there.
   replicas: 3
   # Pod ordinals double as node IDs.
   ordinals:
     start: 1
-  # No pod is ready until the cluster has bootstrapped, so start all at once. Updates still roll one at a time.
+  # No pod is ready until the cluster has bootstrapped, so start all at once.
   podManagementPolicy: Parallel
+  # A rolling update restarts the last pod even if another one is down. Start one only while all pods are ready.
+  updateStrategy:
+    type: RollingUpdate
   selector:
-    matchLabels: *labels
+    matchLabels:
+      app.kubernetes.io/name: kvorum
+      app.kubernetes.io/instance: kvorum
   template:
     metadata:
-      labels: *labels
+      labels:
+        app.kubernetes.io/name: kvorum
+        app.kubernetes.io/instance: kvorum
     spec:
-      terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
+      # Service links would add KVORUM_… variables, which the server could take for options.
+      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -76,44 +120,42 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
+      terminationGracePeriodSeconds: 30
       affinity:
         podAntiAffinity:
           # With two nodes on one host, losing that host would lose quorum.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels: *labels
+                matchLabels:
+                  app.kubernetes.io/name: kvorum
+                  app.kubernetes.io/instance: kvorum
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
                 topologyKey: topology.kubernetes.io/zone
                 labelSelector:
-                  matchLabels: *labels
+                  matchLabels:
+                    app.kubernetes.io/name: kvorum
+                    app.kubernetes.io/instance: kvorum
       containers:
         - name: kvorum
           image: kvorum:0.1.0
           args: [serve, --config, /etc/kvorum/kvorum.toml]
+          envFrom:
+            - configMapRef: {name: kvorum-join}
           # These override the configuration file, which was generated for the first pod.
           env:
             - name: KVORUM_ID
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-            - name: POD_NAME
+            - name: KVORUM_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            - name: POD_NAMESPACE
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.namespace
             - name: KVORUM_ADVERTISE_ADDR
-              value: $(POD_NAME).kvorum.$(POD_NAMESPACE).svc:21002
-            - name: KVORUM_JOIN
-              value: "\
-                kvorum-1.kvorum.$(POD_NAMESPACE).svc:21002,\
-                kvorum-2.kvorum.$(POD_NAMESPACE).svc:21002,\
-                kvorum-3.kvorum.$(POD_NAMESPACE).svc:21002"
+              value: $(KVORUM_NAME).kvorum.default.svc:21002
             - name: KVORUM_LOG_FORMAT
               value: json
           ports:
@@ -135,8 +177,11 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            requests: {cpu: 500m, memory: 1Gi}
-            limits: {memory: 2Gi}
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: 500m
+              memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -147,9 +192,7 @@ spec:
             - {name: secret, mountPath: /etc/kvorum, readOnly: true}
       volumes:
         - name: secret
-          secret:
-            secretName: kvorum
-            defaultMode: 0440
+          secret: {secretName: kvorum, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the Helm chart. Lints it. Then scenario.py installs, upgrades and
+# Tests the Helm chart. Lints it, and compares the plain manifest with it. Then scenario.py installs, upgrades and
 # scales it on a real kube-apiserver and controller manager. There is no kubelet: kubelet.py runs the pods' commands.
 #
 #   tests/helm/run.sh BINARY
@@ -44,6 +44,11 @@ versions_match() {
     grep -x "version: $version" "$CHART/Chart.yaml" && grep -x "appVersion: $version" "$CHART/Chart.yaml"
 }
 
+manifest_is_current() {
+    "$ROOT/packaging/helm/manifest.sh" | diff -u "$ROOT/packaging/kubernetes/kvorum.yaml" - ||
+        { say 'run: packaging/helm/manifest.sh >packaging/kubernetes/kvorum.yaml' && return 1; }
+}
+
 if [[ -z ${HELM_TOOLS-} ]]; then
     HELM_TOOLS=$CACHE_DIR/helm-$HELM_VERSION-kubernetes-$KUBERNETES_VERSION
     if ! once "$HELM_TOOLS" install_tools; then
@@ -59,6 +64,7 @@ failed=0
 part 'chart passes helm lint' passes_lint || failed=1
 part 'values schema rejects invalid values' schema_rejects_invalid_values || failed=1
 part 'chart has the version of the server' versions_match || failed=1
+part 'plain manifest is current' manifest_is_current || failed=1
 # Every process, address and mount of the scenario vanishes with these namespaces.
 isolated=(unshare --mount --net --pid --fork --kill-child --mount-proc)
 if "${isolated[@]}" true 2>/dev/null; then

@@ -138,6 +138,7 @@ def start_control_plane():
 
 def install():
     """the packaged chart bootstraps a secured cluster"""
+    run("kubectl apply --dry-run=server --validate=strict -f packaging/kubernetes/kvorum.yaml")
     run(f"helm package packaging/helm/kvorum && mv kvorum-*.tgz {CHART}")
     use_namespace("kvorum")
     password = re.search(r"shown only once:\s+(\S+)", run(from_guide("--from-file=kvorum-setup/pod\n")))[1]
