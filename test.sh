@@ -297,7 +297,7 @@ run_torture() {
     local dir
     dir=$(mktemp -d)
     say "torture data and logs are in $dir, and are kept unless the run passes"
-    "$BINARY-torture" "$@" --binary "$BINARY" --dir "$dir" && rm -rf "$dir"
+    (exec_with_private_mounts "$BINARY-torture" "$@" --binary "$BINARY" --dir "$dir") && rm -rf "$dir"
 }
 
 # `TEST_SEED=N ./test.sh unit` repeats the unit tests.

@@ -34,7 +34,7 @@ if [[ ${1:-} == mutants ]]; then
     cp "$KVORUM_BIN" "$MUTANTS.new"
     mv "$MUTANTS.new" "$MUTANTS"
     build "${FAULTS[@]}"
-    exec "$TORTURE" mutants --binary "$MUTANTS" --preload "$PRELOAD" "$@"
+    exec_with_private_mounts "$TORTURE" mutants --binary "$MUTANTS" --preload "$PRELOAD" "$@"
 fi
 
 build "${FAULTS[@]}"
@@ -44,6 +44,6 @@ esac
 commit=$(git -C "$ROOT" describe --always --dirty --abbrev=10 2>/dev/null || printf 'unknown')
 if [[ ${1:-} == bitrot ]]; then
     shift
-    exec "$TORTURE" bitrot --binary "$KVORUM_BIN" --commit "$commit" "$@"
+    exec_with_private_mounts "$TORTURE" bitrot --binary "$KVORUM_BIN" --commit "$commit" "$@"
 fi
-exec "$TORTURE" run --binary "$KVORUM_BIN" --preload "$PRELOAD" --commit "$commit" "$@"
+exec_with_private_mounts "$TORTURE" run --binary "$KVORUM_BIN" --preload "$PRELOAD" --commit "$commit" "$@"

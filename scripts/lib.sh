@@ -202,3 +202,10 @@ quick() {
     # Clap detects inconsistent option definitions only through debug assertions.
     unoptimized "$1" --config=profile.release.package.clap_builder.{opt-level=0,debug-assertions=true} "${@:2}"
 }
+
+# Replaces the shell with a command that runs in its own mount namespace, if this user may create one. Otherwise
+# another program's new namespace could keep a torture disk mounted, which then never recovers from a power loss.
+exec_with_private_mounts() {
+    if unshare --mount true 2>/dev/null; then exec unshare --mount "$@"; fi
+    exec "$@"
+}
