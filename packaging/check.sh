@@ -18,6 +18,8 @@ BINARY=${1:?usage: check.sh BINARY}
 [[ -x $BINARY ]] || die "not an executable: $BINARY"
 
 PACKAGING=$ROOT/packaging
+# The newest symbol versions of glibc 2.34 and GCC 11, which RHEL 9 ships.
+RHEL_9=(GLIBC_2.34 GLIBCXX_3.4.29 CXXABI_1.3.13 GCC_7.0.0)
 # The oldest supported Kubernetes version, and the newest known one.
 KUBERNETES=(1.28 1.37)
 KUBERNETES_VALIDATE_VERSION=1.37.0
@@ -102,6 +104,21 @@ failure_aborts_release() {
     install -D /dev/stdin "$broken/ldd" <<<$'#!/bin/sh\ntouch "$0.ran"; exit 1' &&
         ! PATH=$broken:$PATH "$PACKAGING/release.sh" --maintainer "$MAINTAINER" --binary "$BINARY" --fast "$broken/release" &&
         [[ -e $broken/ldd.ran && ! -e $broken/release ]]
+}
+
+# fits_libraries VERSION...: fails if the server needs a newer version of one of these symbol sets, and prints the
+# symbols.
+fits_libraries() {
+    local symbols limit newest failed=0
+    symbols=$(objdump -T "$BINARY" | grep -F '*UND*') || return
+    for limit; do
+        newest=$({ echo "$limit" && grep -oP "\b${limit%_*}_[0-9.]+" <<<"$symbols"; } | sort --version-sort | tail -n 1)
+        [[ $newest != "$limit" ]] || continue
+        say "the limit is $limit, but the server needs:"
+        grep -wF "$newest" <<<"$symbols"
+        failed=1
+    done
+    ((!failed))
 }
 
 # ---- the Debian package
@@ -242,6 +259,12 @@ part 'Dockerfile passes hadolint' dockerfile_is_valid || failed=1
 part 'Compose file matches its schema' compose_file_is_valid || failed=1
 part 'Kubernetes manifests match their schemas' manifests_are_valid || failed=1
 part 'schemas reject invalid files' schemas_reject_invalid_files || failed=1
+# Releases are built on Debian 12. A newer glibc links the same code to newer symbols.
+if dpkg --compare-versions "$(getconf GNU_LIBC_VERSION | cut -d ' ' -f 2)" le 2.36; then
+    part 'server needs no newer libraries than RHEL 9 has' fits_libraries "${RHEL_9[@]}" || failed=1
+else
+    say "skipping the check for RHEL 9: it requires a server built on Debian 12"
+fi
 part 'release builds' build_release || exit 1
 # This takes as long as everything else together, so run it in the background.
 spawn_group part 'Debian package passes lintian' passes_lintian
