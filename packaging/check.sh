@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests the release artifacts. Validates the Debian package, its systemd unit, the image, the Compose file and the
 # Kubernetes manifests with their standard linters. Unpacks the package and starts its node, and installs and
-# removes it in an overlay of this system. Builds a complete release and runs its image.
+# removes it and the RPM in an overlay of this system. Builds a complete release and runs its image.
 #
 #   packaging/check.sh BINARY
 #
@@ -164,7 +164,7 @@ node_runs() {
 }
 
 # in_overlay SCRIPT: runs a script as root in a throwaway overlay of this system, in its own PID namespace. The
-# package is available there as /kvorum.deb.
+# packages are available there as /kvorum.deb and /kvorum.rpm, and this checkout as /source.
 in_overlay() {
     mkdir -p "$ETCD_WORK/copy"
     # shellcheck disable=SC2016  # expanded by the inner shell
@@ -174,11 +174,13 @@ in_overlay() {
         mount -t overlay none -o "lowerdir=/,upperdir=$1/changed,workdir=$1/work" "$1/root"
         mount -t proc none "$1/root/proc"
         mount --bind /dev "$1/root/dev"
-        cp "$2" "$1/root/kvorum.deb"
-        mkdir -p "$1/root/tmp"
+        cp "$2"/*.deb "$1/root/kvorum.deb"
+        cp "$2"/*.rpm "$1/root/kvorum.rpm"
+        mkdir -p "$1/root/tmp" "$1/root/source"
+        mount --bind -o ro "$4" "$1/root/source"
         # Otherwise every package operation would reindex all man pages.
         rm -f "$1/root/var/lib/man-db/auto-update"
-        TMPDIR=/tmp exec chroot "$1/root" sh -exc "$3"' sh "$ETCD_WORK/copy" "$PACKAGE" "$1"
+        TMPDIR=/tmp exec chroot "$1/root" sh -exc "$3"' sh "$ETCD_WORK/copy" "$RELEASE" "$1" "$ROOT"
 }
 
 # Purges etcd first, because other tests may have installed it.
@@ -216,6 +218,70 @@ existing_etcd_is_kept() {
         [ "$(readlink -f /usr/bin/etcd)" = /usr/bin/kvorum ]
         dpkg --purge kvorum
         dpkg-divert --local --rename --remove /usr/bin/etcd
+        [ "$(cat /usr/bin/etcd)" = etcd ]'
+}
+
+# ---- the RPM
+
+# Apart from the license, Debian's changelog and zsh's directory, both packages have the same files.
+rpm_matches_debian_package() {
+    local rpm=("$RELEASE"/*.rpm)
+    diff <(rpm --query --package --queryformat '[%{FILEDIGESTS}  .%{FILENAMES}\n]' "${rpm[0]}" |
+        sed '/^ /d; /LICENSE$/d; s/site-functions/vendor-completions/' | sort) \
+        <(cd "$UNPACKED" && find . -type f ! -name copyright ! -name changelog.Debian.gz -exec sha256sum {} + | sort) &&
+        [[ $(rpm --query --package --queryformat '%{PACKAGER}' "${rpm[0]}") == "$MAINTAINER" ]] &&
+        rpm --query --package --requires "${rpm[0]}" | grep '^libstdc++.*GLIBCXX'
+}
+
+# with_rpm SCRIPT: like in_overlay, without etcd and with a systemctl that only logs its arguments to /calls. rpm needs
+# --nodeps there, because its database does not know this system's libraries.
+with_rpm() {
+    in_overlay '
+        rm -f /usr/bin/etcd
+        mkdir -p /run/systemd/system
+        printf "#!/bin/sh\necho \$* >>/calls\n" >/usr/bin/systemctl
+        '"$1"
+}
+
+# The upgrade is to the same package with a higher revision and another default configuration.
+rpm_keeps_data() {
+    # shellcheck disable=SC2016  # expanded by the inner shell
+    with_rpm '
+        rpm --install --nodeps /kvorum.rpm | grep "systemctl enable --now kvorum"
+        rpm --verify --nodeps kvorum
+        [ "$(cat /calls)" = daemon-reload ]
+        [ "$(stat -c %U:%G:%a /var/lib/kvorum)" = kvorum:kvorum:700 ]
+        [ "$(readlink -f /usr/bin/etcd)" = /usr/bin/kvorum ]
+        echo "# changed" >>/etc/kvorum/kvorum.toml
+        touch /var/lib/kvorum/IDENTITY
+
+        dpkg-deb --raw-extract /kvorum.deb /next
+        sed -i "s/^Version: .*/&.1/" /next/DEBIAN/control
+        echo "# new" >>/next/etc/kvorum/kvorum.toml
+        dpkg-deb -Znone --build /next /next.deb
+        rpm --upgrade --nodeps "$(/source/packaging/rpm.sh --fast /next.deb /tmp)"
+        [ "$(grep -v daemon-reload /calls)" = "try-restart kvorum.service" ]
+        grep changed /etc/kvorum/kvorum.toml
+        grep "# new" /etc/kvorum/kvorum.toml.rpmnew
+        etcd --version
+
+        rpm --erase kvorum
+        grep "disable --now kvorum.service" /calls
+        grep changed /etc/kvorum/kvorum.toml.rpmsave
+        [ ! -L /usr/bin/etcd ]
+        rm /var/lib/kvorum/IDENTITY
+        rpm --install --nodeps /kvorum.rpm
+        rpm --erase kvorum
+        [ ! -e /var/lib/kvorum ]'
+}
+
+rpm_keeps_existing_etcd() {
+    # shellcheck disable=SC2016  # expanded by the inner shell
+    with_rpm '
+        echo etcd >/usr/bin/etcd
+        rpm --install --nodeps /kvorum.rpm
+        [ "$(cat /usr/bin/etcd)" = etcd ]
+        rpm --erase kvorum
         [ "$(cat /usr/bin/etcd)" = etcd ]'
 }
 
@@ -273,6 +339,7 @@ part 'failed step aborts the release' failure_aborts_release || failed=1
 part 'SBOMs list the components' sboms_are_complete || failed=1
 part 'systemd unit is valid and hardened' unit_is_valid || failed=1
 part 'man pages render' man_pages_render || failed=1
+part 'RPM has the files of the Debian package' rpm_matches_debian_package || failed=1
 require_free_port "$BASE_PORT"
 require_free_port $((BASE_PORT + 1))
 part 'packaged node runs' node_runs || {
@@ -284,6 +351,8 @@ if in_overlay true 2>/dev/null; then
     part 'Kubernetes manifests bootstrap a secured cluster' deployment_works kubernetes || failed=1
     part 'data survives package removal' data_survives_removal || failed=1
     part 'existing etcd binary is not replaced' existing_etcd_is_kept || failed=1
+    part 'data survives RPM upgrade and removal' rpm_keeps_data || failed=1
+    part 'RPM does not replace an existing etcd binary' rpm_keeps_existing_etcd || failed=1
     require_free_port $((BASE_PORT + 2))
     require_free_port $((BASE_PORT + 3))
     part 'image runs' image_runs || {

@@ -3,7 +3,7 @@
 #
 #   packaging/release.sh --maintainer 'NAME <ADDRESS>' [--binary FILE] [--arm64-binary FILE] [--fast] DIR
 #
-#   --maintainer    the contact address for the Debian package
+#   --maintainer    the contact address for the packages
 #   --binary        a native server binary built from this checkout; skips compilation
 #   --arm64-binary  an arm64 server binary built from this checkout
 #   --fast          compress less, for tests
@@ -212,7 +212,7 @@ while (($#)); do
     shift || usage
 done
 [[ -n $DEST_DIR ]] || usage
-[[ $MAINTAINER == ?*' <'?*@?*'>' ]] || die "the Debian package needs a maintainer: add --maintainer 'NAME <ADDRESS>'"
+[[ $MAINTAINER == ?*' <'?*@?*'>' ]] || die "the packages need a maintainer: add --maintainer 'NAME <ADDRESS>'"
 [[ ! -e $DEST_DIR ]] || die "$DEST_DIR already exists; use a new directory, so that no stale file is published"
 command -v dpkg-deb >/dev/null || die "releases must be built on Debian or Ubuntu"
 
@@ -245,6 +245,7 @@ make_archive "$ARCH" "$BINARY"
 [[ -z $ARM64_BINARY ]] || make_archive aarch64 "$ARM64_BINARY"
 make_image
 "$ROOT/packaging/deb.sh" --binary "$BINARY" --maintainer "$MAINTAINER" --output "$OUT/" $FAST >/dev/null
+"$ROOT/packaging/rpm.sh" $FAST "$OUT"/*.deb >/dev/null
 (cd "$OUT" && sha256sum kvorum* >SHA256SUMS)
 mkdir -p "${DEST_DIR%/*}/"
 mv -T "$OUT" "$DEST_DIR"
