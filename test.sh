@@ -31,7 +31,7 @@
 #     openapi     clients generated from the OpenAPI description, and Schemathesis
 #     examples    the example programs in four languages, through a leader failover and a frozen node
 #     console     browser tests of the console
-#     packages    the Debian package, the RPM, the container image, the Compose file and the Kubernetes manifests
+#     packages    the Debian package, the RPM, the images, the Compose file and the Kubernetes manifests
 #     fuzz        a compile check of the fuzz targets
 #
 # Each step prints a line when it starts and when it finishes. Its output is shown if it fails or if VERBOSE is set.
@@ -353,6 +353,7 @@ install_for() {
     if [[ $* == *helm* ]]; then required+=(iproute2 openssl util-linux); fi
     if [[ $* == *etcd* ]]; then required+=(libprotobuf-dev protobuf-compiler); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db rpm systemd util-linux); fi
+    if [[ $* == *packages* ]]; then required+=(etcd-client tzdata); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
     if [[ $* =~ etcd|console|openapi|examples ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
     if [[ $* == *torture* ]] && ! command -v node >/dev/null; then required+=(nodejs); fi

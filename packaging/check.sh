@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Tests the release artifacts. Validates the Debian package, its systemd unit, the image, the Compose file and the
 # Kubernetes manifests with their standard linters. Unpacks the package and starts its node, and installs and
-# removes it and the RPM in an overlay of this system. Builds a complete release and runs its image.
+# removes it and the RPM in an overlay of this system. Builds a complete release and runs its images.
 #
 #   packaging/check.sh BINARY
 #
-# BINARY is the server just built by `./run.sh build`. PACKAGES_BASE_PORT is the first of four loopback ports.
+# BINARY is the server just built by `./run.sh build`. PACKAGES_BASE_PORT is the first of six loopback ports.
 set -euo pipefail
 
 BASE_PORT=${PACKAGES_BASE_PORT:-27700}
@@ -38,7 +38,8 @@ install_checkers() {
 
 # ---- the release
 
-RELEASE=$ETCD_WORK/release PACKAGE='' UNPACKED=$ETCD_WORK/unpacked IMAGE=$ETCD_WORK/image
+RELEASE=$ETCD_WORK/release PACKAGE='' UNPACKED=$ETCD_WORK/unpacked IMAGE=''
+VERSION=$(locked_version kvorum)
 MAINTAINER='Release test <release@kvorum.example>'
 
 build_release() {
@@ -60,12 +61,12 @@ release_is_complete() {
 # sbom_lists KIND NAME...: succeeds if the SBOM lists each component with a version.
 sbom_lists() {
     jq --exit-status '$ARGS.positional - [.components[] | select(.version | test("^[0-9]+[.][0-9]")).name]
-        | debug | length == 0' "$RELEASE"/*-"$1"-*.cdx.json --args "${@:2}"
+        | debug | length == 0' "$RELEASE/kvorum-$VERSION-$1-$ARCH.cdx.json" --args "${@:2}"
 }
 
 sboms_are_complete() {
     sbom_lists linux openraft ring rocksdb lz4 zstd jemalloc swagger-ui && sbom_lists image rocksdb libc6 libstdc++6 &&
-        ! sbom_lists linux proptest
+        sbom_lists etcd-image rocksdb etcd-client && ! sbom_lists linux proptest
 }
 
 # blob DESCRIPTOR FILE: verifies the digest of the blob that DESCRIPTOR selects in FILE, and prints its path.
@@ -75,27 +76,54 @@ blob() {
     sha256sum --check --quiet <<<"$digest  $IMAGE/blobs/sha256/$digest" >&2 && echo "$IMAGE/blobs/sha256/$digest"
 }
 
+# unpack_image KIND: extracts the root filesystem to $IMAGE/root, and the configuration to $IMAGE/config.
+unpack_image() {
+    local manifest config layer
+    IMAGE=$ETCD_WORK/$1
+    mkdir -p "$IMAGE/root" && tar -xf "$RELEASE/kvorum-$VERSION-$1-$ARCH.tar" -C "$IMAGE" &&
+        manifest=$(blob '.manifests[0]' "$IMAGE/index.json") && config=$(blob .config "$manifest") &&
+        layer=$(blob '.layers[0]' "$manifest") && tar -xzf "$layer" -C "$IMAGE/root" && cp "$config" "$IMAGE/config" &&
+        cat /usr/share/ca-certificates/mozilla/*.crt | cmp - "$IMAGE/root/etc/ssl/certs/ca-certificates.crt" &&
+        cmp {,"$IMAGE/root"}/usr/share/zoneinfo/Europe/Berlin && install -D -m 666 /dev/null "$IMAGE/root/dev/null"
+}
+
+# start_in_image COMMAND...
+start_in_image() {
+    # Keep a shell as the parent: a process that changes its user would outlive unshare.
+    unshare --mount --pid --fork --kill-child --mount-proc="$IMAGE/root/proc" sh -c '"$@"; exit' sh \
+        "$@" >"$IMAGE-1.log" 2>&1 </dev/null &
+    PIDS+=($!)
+}
+
 # Runs the image as a container engine would: with its root filesystem, user, environment and command.
 image_runs() {
-    local http=127.0.0.1:$((BASE_PORT + 2)) manifest config layer variables command inside
-    mkdir -p "$IMAGE/root" && tar -xf "$RELEASE"/*-image-*.tar -C "$IMAGE" &&
-        manifest=$(blob '.manifests[0]' "$IMAGE/index.json") && config=$(blob .config "$manifest") &&
-        layer=$(blob '.layers[0]' "$manifest") && tar -xzf "$layer" -C "$IMAGE/root" || return
-    cat /usr/share/ca-certificates/mozilla/*.crt | cmp - "$IMAGE/root/etc/ssl/certs/ca-certificates.crt" || return
-    install -D -m 666 /dev/null "$IMAGE/root/dev/null"
+    local http=127.0.0.1:$((BASE_PORT + 2)) config variables command inside
+    unpack_image image && config=$IMAGE/config || return
     mapfile -t variables < <(jq -r '.config.Env[]' "$config")
     mapfile -t command < <(jq -r '.config | .Entrypoint[], .Cmd[]' "$config")
     inside=(env -i "${variables[@]}" KVORUM_ID=1 "KVORUM_HTTP_ADDR=$http" "KVORUM_ENDPOINTS=$http"
         "KVORUM_GRPC_ADDR=127.0.0.1:$((BASE_PORT + 3))"
         "$(command -v chroot)" --userspec "$(jq -r .config.User "$config")" "$IMAGE/root")
-    # Keep a shell as the parent: a process that changes its user would outlive unshare.
-    unshare --mount --pid --fork --kill-child --mount-proc="$IMAGE/root/proc" sh -c '"$@"; exit' sh \
-        "${inside[@]}" "${command[@]}" >"$ETCD_WORK/image-1.log" 2>&1 </dev/null &
-    PIDS+=($!)
+    start_in_image "${inside[@]}" "${command[@]}"
     mapfile -t command < <(jq -r '.config.Healthcheck.Test[1:][]' "$config")
     until_true 'the health check passes' "${inside[@]}" "${command[@]//127.0.0.1:21001/$http}" &&
         "${inside[@]}" kvorum init && "${inside[@]}" kvorum put greeting hello &&
         [[ $("${inside[@]}" kvorum get greeting) == hello ]]
+}
+
+# Like etcd's image, it has no user and no entry point, and its command is etcd's full path.
+etcd_image_runs() {
+    local client=http://127.0.0.1:$((BASE_PORT + 4)) peer=http://127.0.0.1:$((BASE_PORT + 5)) variables inside
+    unpack_image etcd-image && jq --exit-status '.config | debug | keys == ["Cmd", "Env", "ExposedPorts", "WorkingDir"]
+        and .Cmd == ["/usr/local/bin/etcd"] and (.ExposedPorts | keys) == ["2379/tcp", "2380/tcp"]' \
+        "$IMAGE/config" || return
+    mapfile -t variables < <(jq -r '.config.Env[]' "$IMAGE/config")
+    inside=(env -i "${variables[@]}" "ETCDCTL_ENDPOINTS=$client" "$(command -v unshare)" --root "$IMAGE/root"
+        --wd "$(jq -r .config.WorkingDir "$IMAGE/config")")
+    start_in_image "${inside[@]}" /usr/local/bin/etcd --listen-client-urls "$client" --advertise-client-urls "$client" \
+        --listen-peer-urls "$peer" --initial-advertise-peer-urls "$peer" --initial-cluster "default=$peer"
+    until_true 'the health check passes' "${inside[@]}" etcdctl endpoint health &&
+        "${inside[@]}" /usr/local/bin/etcdctl put greeting hello && [[ -d $IMAGE/root/var/lib/etcd/default.etcd ]]
 }
 
 # If ldd fails, the release must fail too: an image without its libraries would not start.
@@ -357,6 +385,12 @@ if in_overlay true 2>/dev/null; then
     require_free_port $((BASE_PORT + 3))
     part 'image runs' image_runs || {
         show_logs image
+        failed=1
+    }
+    require_free_port $((BASE_PORT + 4))
+    require_free_port $((BASE_PORT + 5))
+    part "etcd image runs with etcd's paths" etcd_image_runs || {
+        show_logs etcd-image
         failed=1
     }
 else

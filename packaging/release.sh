@@ -99,18 +99,20 @@ bill_of_materials() {
         }'
 }
 
-# ---- the image, built without a container engine from this system's files and the Dockerfile's settings
+# ---- the images, built without a container engine from this system's files and the Dockerfile's settings
 
-# instruction NAME: prints the arguments of each NAME instruction that applies to the `kvorum` image.
+# instruction NAME: prints the arguments of each NAME instruction that applies to the Dockerfile's stage TARGET.
 instruction() {
     sed -e ':join' -e '/\\$/{N;s/\\\n//;b join}' "$ROOT/packaging/docker/Dockerfile" |
-        sed -n "/ AS etcd\$/,/ AS kvorum\$/d; s/^$1 //p"
+        awk -v name="$1" -v target="$TARGET" '
+            $1 == "FROM" { stage = $NF }
+            $1 == name && (stage == "base" || stage == target) { print substr($0, length(name) + 2) }'
 }
 
 # fill_image DIR: populates the root filesystem, and prints the Debian packages whose files it copied.
 fill_image() {
-    local user file libraries package programs=() packages=(ca-certificates)
-    user=$(instruction USER)
+    local user file libraries package programs=() packages=(ca-certificates tzdata)
+    user=$(TARGET=kvorum instruction USER)
     mkdir -p "$1"/{etc/ssl/certs,proc,usr/bin,usr/lib,usr/lib64,var/lib/dpkg/status.d}
     ln -s usr/{bin,lib,lib64} "$1"
     mkdir -m 1777 "$1/tmp"
@@ -121,7 +123,15 @@ fill_image() {
     cp --parents --dereference /etc/os-release "$1"
     # Public CAs only: this system's own bundle may include private ones.
     cat /usr/share/ca-certificates/mozilla/*.crt >"$1/etc/ssl/certs/ca-certificates.crt"
+    cp --parents --recursive --no-dereference /usr/share/zoneinfo "$1"
+    rm -rf "$1"/usr/share/zoneinfo/{localtime,posix,right}
     programs=("${IMAGE_PROGRAMS[@]/#//usr/bin/}")
+    if [[ $TARGET == etcd ]]; then
+        programs+=(/usr/bin/etcdctl)
+        mkdir -p "$1/usr/local/bin" "$1$(instruction WORKDIR)"
+        ln -s ../../bin/kvorum "$1/usr/local/bin/etcd"
+        ln -s ../../bin/etcdctl "$1/usr/local/bin"
+    fi
     libraries=$(ldd "$BINARY" "${programs[@]}" | grep -oP '\s\K/\S+(?= \()' | sort -u)
     for file in "${programs[@]}" $libraries; do
         install -D "$file" "$1$file"
@@ -148,43 +158,52 @@ add_blob() {
     jq -n --arg mediaType "application/vnd.oci.image.$1" --arg digest "sha256:$digest" --argjson size "$size" '$ARGS.named'
 }
 
-# image_config LAYER_DIGEST
+# image_config LAYER_DIGEST: omits the settings for which the stage has no instruction.
 image_config() {
     jq -n --arg architecture "$(dpkg --print-architecture)" --arg layer "$1" --argjson epoch "$EPOCH" \
         --arg User "$(instruction USER)" --arg env "$(instruction ENV)" --arg ports "$(instruction EXPOSE)" \
         --arg volume "$(instruction VOLUME)" --arg health "$(instruction HEALTHCHECK)" \
-        --argjson Entrypoint "$(instruction ENTRYPOINT)" --argjson Cmd "$(instruction CMD)" '
+        --arg WorkingDir "$(instruction WORKDIR)" --arg entrypoint "$(instruction ENTRYPOINT)" \
+        --argjson Cmd "$(instruction CMD)" '
         def nanoseconds($option): $health | capture("--\($option)=(?<n>[0-9]+)(?<unit>[sm])")
             | (.n | tonumber) * {s: 1e9, m: 6e10}[.unit];
+        def if_set(setting): if . == "" then . else setting end;
         {
             $architecture, os: "linux", created: ($epoch | todate), rootfs: {type: "layers", diff_ids: [$layer]},
             config: {
-                $User, $Entrypoint, $Cmd, Env: ["PATH=/usr/bin", ($env | scan("\\S+"))], Volumes: {($volume): {}},
+                $User, $WorkingDir, $Cmd, Entrypoint: ($entrypoint | if_set(fromjson)),
+                Env: ["PATH=/usr/local/bin:/usr/bin", ($env | scan("\\S+"))], Volumes: ($volume | if_set({(.): {}})),
                 ExposedPorts: [$ports | scan("[0-9]+") | {"\(.)/tcp": {}}] | add,
-                Healthcheck: {
-                    Test: (["CMD"] + ($health | sub(".*? CMD "; "") | fromjson)), Interval: nanoseconds("interval"),
+                Healthcheck: ($health | if_set({
+                    Test: (["CMD"] + (sub(".*? CMD "; "") | fromjson)), Interval: nanoseconds("interval"),
                     Timeout: nanoseconds("timeout"), StartPeriod: nanoseconds("start-period")
-                }
-            }
+                }))
+            } | with_entries(select(.value != ""))
         }'
 }
 
-# Creates an OCI image layout, plus the manifest.json that older versions of `docker load` require.
+# make_image TARGET REPOSITORY KIND: creates an OCI image layout, plus the manifest.json that older versions of
+# `docker load` require.
 make_image() {
-    local name=kvorum-$VERSION-image-$ARCH user packages layer config
+    local TARGET=$1 tag=$2:$VERSION name=kvorum-$VERSION-$3-$ARCH full_tag user packages layer config
+    if [[ $tag == */* ]]; then full_tag=docker.io/$tag; else full_tag=docker.io/library/$tag; fi
+    rm -rf "$WORK"/{root,image}
     user=$(instruction USER)
     packages=$(fill_image "$WORK/root")
     reproducible_tar "$WORK/root" . >"$WORK/layer.tar"
-    install -d -m 700 "$WORK/root/var/lib/kvorum"
-    tar --append --file "$WORK/layer.tar" --mtime="@$EPOCH" --numeric-owner --owner="${user%:*}" --group="${user#*:}" \
-        --directory "$WORK/root" ./var/lib/kvorum
+    if [[ -n $user ]]; then
+        install -d -m 700 "$WORK/root/var/lib/kvorum"
+        tar --append --file "$WORK/layer.tar" --mtime="@$EPOCH" --numeric-owner --owner="${user%:*}" --group="${user#*:}" \
+            --directory "$WORK/root" ./var/lib/kvorum
+    fi
     mkdir -p "$WORK/image/blobs/sha256"
     config=$(image_config "sha256:$(sha256sum <"$WORK/layer.tar" | cut -d ' ' -f 1)" | add_blob config.v1+json)
     layer=$(compress <"$WORK/layer.tar" | add_blob layer.v1.tar+gzip)
-    set -- --arg tag "kvorum:$VERSION" --arg version "$VERSION" --argjson config "$config" --argjson layer "$layer"
+    set -- --arg tag "$tag" --arg full_tag "$full_tag" --arg version "$VERSION" \
+        --argjson config "$config" --argjson layer "$layer"
     jq -n "$@" '{schemaVersion: 2, mediaType: "application/vnd.oci.image.manifest.v1+json", $config, layers: [$layer]}' |
         add_blob manifest.v1+json | jq "$@" '{schemaVersion: 2, manifests: [.annotations = {
-            "io.containerd.image.name": "docker.io/library/\($tag)", "org.opencontainers.image.ref.name": $version}]}' \
+            "io.containerd.image.name": $full_tag, "org.opencontainers.image.ref.name": $version}]}' \
         >"$WORK/image/index.json"
     jq -n "$@" 'def path: .digest | sub("sha256:"; "blobs/sha256/");
         [{Config: ($config | path), RepoTags: [$tag], Layers: [$layer | path]}]' >"$WORK/image/manifest.json"
@@ -216,7 +235,7 @@ done
 [[ ! -e $DEST_DIR ]] || die "$DEST_DIR already exists; use a new directory, so that no stale file is published"
 command -v dpkg-deb >/dev/null || die "releases must be built on Debian or Ubuntu"
 
-install_system_packages binutils jq
+install_system_packages binutils etcd-client jq tzdata
 require_cargo
 NO_ARM64='--binary was given without --arm64-binary'
 if [[ -z $BINARY ]]; then
@@ -243,7 +262,8 @@ mkdir "$OUT"
 
 make_archive "$ARCH" "$BINARY"
 [[ -z $ARM64_BINARY ]] || make_archive aarch64 "$ARM64_BINARY"
-make_image
+make_image kvorum kvorum image
+make_image etcd kvorum/etcd etcd-image
 "$ROOT/packaging/deb.sh" --binary "$BINARY" --maintainer "$MAINTAINER" --output "$OUT/" $FAST >/dev/null
 "$ROOT/packaging/rpm.sh" $FAST "$OUT"/*.deb >/dev/null
 (cd "$OUT" && sha256sum kvorum* >SHA256SUMS)

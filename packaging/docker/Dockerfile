@@ -23,8 +23,16 @@ EXPOSE 2379
 # For pods and scripts that run `etcd` with etcd's flags. Like etcd's own image, it sets no user, because the
 # directories and keys that kubeadm mounts are owned by root.
 FROM base AS etcd
+# Operators start etcd by its full path, and health checks run etcdctl.
+# hadolint ignore=DL3008
+RUN apt-get update \
+    && apt-get install -y --no-install-recommends etcd-client \
+    && rm -rf /var/lib/apt/lists/* \
+    && ln -s ../../bin/kvorum /usr/local/bin/etcd \
+    && ln -s ../../bin/etcdctl /usr/local/bin/etcdctl
+WORKDIR /var/lib/etcd
 EXPOSE 2380
-CMD ["etcd"]
+CMD ["/usr/local/bin/etcd"]
 
 FROM base AS kvorum
 RUN groupadd --gid 10001 kvorum \
