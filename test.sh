@@ -31,7 +31,7 @@
 #     openapi     clients generated from the OpenAPI description, and Schemathesis
 #     examples    the example programs in four languages, through a leader failover and a frozen node
 #     console     browser tests of the console
-#     packages    the Debian package, the RPM, the images, the Compose file and the Kubernetes manifests
+#     packages    the Debian package, the RPM, the images, the workflows, the Compose file and the Kubernetes manifests
 #     fuzz        a compile check of the fuzz targets
 #
 # Each step prints a line when it starts and when it finishes. Its output is shown if it fails or if VERBOSE is set.
@@ -342,7 +342,7 @@ console() {
 }
 
 packages() {
-    long_step 'packages' with_parts packaging/check.sh "$BINARY"
+    SHOW_WARNINGS=1 long_step 'packages' with_parts packaging/check.sh "$BINARY"
 }
 
 # install_for PART...: installs the system packages that these parts need up front, because sudo can't prompt for a

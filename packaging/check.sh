@@ -36,6 +36,24 @@ install_checkers() {
     python3 -m venv "$1" && "$1/bin/python" -m pip install --quiet --no-deps "${CHECKERS[@]}"
 }
 
+# ---- the GitHub workflows
+
+ACTIONLINT_VERSION=1.7.12
+ACTIONLINT=$CACHE_DIR/actionlint-$ACTIONLINT_VERSION/actionlint
+
+# install_actionlint DIR: keeps only the one program, which does not depend on its location.
+install_actionlint() {
+    micromamba create --yes --quiet --root-prefix "$ETCD_WORK/mamba" --prefix "$ETCD_WORK/actionlint" \
+        --channel conda-forge "actionlint=$ACTIONLINT_VERSION" &&
+        cp "$ETCD_WORK/actionlint/bin/actionlint" "$1" && "$1/actionlint" -version
+}
+
+# An invalid workflow must fail, or the check proves nothing.
+workflows_are_valid() {
+    "$ACTIONLINT" "$ROOT"/.github/workflows/*.yml &&
+        ! sed 's/matrix.runner/matrix.missing/' "$ROOT/.github/workflows/release.yml" | "$ACTIONLINT" -
+}
+
 # ---- the release
 
 RELEASE=$ETCD_WORK/release PACKAGE='' UNPACKED=$ETCD_WORK/unpacked IMAGE=''
@@ -349,6 +367,11 @@ failed=0
 install_system_packages adduser dpkg-dev iproute2 jq lintian man-db mount systemd util-linux
 install_python
 once "${TOOLS%/bin}" install_checkers
+if once "${ACTIONLINT%/*}" install_actionlint; then
+    part 'workflows pass actionlint' workflows_are_valid || failed=1
+else
+    say "warning: skipping actionlint: micromamba is missing or could not install it"
+fi
 part 'Dockerfile passes hadolint' dockerfile_is_valid || failed=1
 part 'Compose file matches its schema' compose_file_is_valid || failed=1
 part 'Kubernetes manifests match their schemas' manifests_are_valid || failed=1
