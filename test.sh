@@ -208,6 +208,7 @@ checks() {
     step 'structure: call cycles and sizes' scripts/shape.py
     step 'dependencies: bans, licenses, sources' \
         scripts/cargo-deny.sh --locked check --hide-inclusion-graph bans licenses sources
+    step 'dependencies: minimum Rust version' check_rust_version
     step 'dependencies: security advisories' check_advisories
     ! has_failed || return
     long_step 'Clippy' quick clippy --workspace --all-targets --keep-going --quiet -- -D warnings || return
@@ -228,6 +229,14 @@ check_format() {
 check_tidy() {
     CARGO_MANIFEST_DIR=$ROOT rustc --edition 2024 --test tests/tidy.rs -o "$STEPS_WORK/tidy" &&
         run_program "$ROOT" "$STEPS_WORK/tidy"
+}
+
+# `cargo update` respects `rust-version` for each crate, but not for the crates that its new version requires.
+check_rust_version() {
+    cargo metadata --locked --quiet --format-version 1 | jq -r '
+        def minor: .rust_version // "1.0" | split(".")[1] | tonumber;
+        (.packages[] | select(.name == "kvorum") | minor) as $ours
+        | .packages[] | select(minor > $ours) | "\(.name) \(.version) needs Rust \(.rust_version)\n" | halt_error'
 }
 
 check_advisories() {

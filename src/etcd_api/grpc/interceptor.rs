@@ -580,7 +580,7 @@ mod tests {
     }
 
     fn headers(name: &'static str, value: &str) -> HeaderMap {
-        HeaderMap::from_iter([(HeaderName::from_static(name), value.parse().unwrap())])
+        HeaderMap::from_iter([(HeaderName::from_static(name), value.as_bytes().try_into().unwrap())])
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //!
 //! Actix does its I/O through a [`Socket`], which shares a [`Connection`] with handlers and guards. A
 //! connection can therefore be closed without a second file descriptor, and admission control knows which
-//! connections are idle. Each worker sweeps its connections once a second to enforce the header timeout,
-//! which Actix applies only to a connection's first request.
+//! connections are idle. Each worker sweeps its connections once a second to apply the header timeout to
+//! a body that no handler reads, which Actix would receive for as long as it trickles in.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -262,8 +262,7 @@ impl Worker {
             let Some(connection) = connection.upgrade() else { return false };
             let age = connection.since.get().elapsed();
             let timed_out = match connection.phase.get() {
-                // Slightly longer than Actix's timeout for the first request, so that Actix can send its own
-                // response.
+                // Slightly longer than Actix's timeout, so that Actix can send its own response.
                 Phase::Headers => age > self.header_timeout + self.header_timeout / 4,
                 Phase::Idle => age > IDLE_TIMEOUT,
                 Phase::Busy => false,

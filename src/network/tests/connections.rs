@@ -67,6 +67,8 @@ fn header_timeout_applies_to_later_requests() {
         std::thread::sleep(Duration::from_millis(5));
         server_closed(&slow)
     });
+    // Actix responds, unless the sweep or a reset for the unread headers comes first.
+    assert!(slow.read_response(false).is_none_or(|response| response.status == 408));
     assert!(slow.is_closed());
 }
 
