@@ -152,6 +152,10 @@ failure_aborts_release() {
         [[ -e $broken/ldd.ran && ! -e $broken/release ]]
 }
 
+hides_zstd() {
+    ! objdump --private-headers --dynamic-syms "$BINARY" | grep -v ZSTD_trace_ | grep -i zstd
+}
+
 # fits_libraries VERSION...: fails if the server needs a newer version of one of these symbol sets, and prints the
 # symbols.
 fits_libraries() {
@@ -382,6 +386,7 @@ if dpkg --compare-versions "$(getconf GNU_LIBC_VERSION | cut -d ' ' -f 2)" le 2.
 else
     say "skipping the check for RHEL 9: it requires a server built on Debian 12"
 fi
+part 'server links zstd statically, and does not export it' hides_zstd || failed=1
 part 'release builds' build_release || exit 1
 # This takes as long as everything else together, so run it in the background.
 spawn_group part 'Debian package passes lintian' passes_lintian

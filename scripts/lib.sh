@@ -26,6 +26,12 @@ KVORUM_BIN=$CARGO_TARGET_DIR/release/kvorum
 # The target architecture. packaging/release.sh sets BUILD_FOR to cross-compile.
 ARCH=${BUILD_FOR:-$(uname -m)}
 
+# Prints the path of the system's static zstd library for the target architecture, and fails if there is none.
+system_zstd() {
+    local library=/usr/lib/$ARCH-linux-gnu/libzstd.a
+    [[ $ARCH == "$(uname -m)" && -f $library ]] && printf '%s\n' "$library"
+}
+
 say() {
     printf '%s\n' "$*" >&2
 }
@@ -77,7 +83,7 @@ update_package_lists() {
 
 # Installs whichever of the build dependencies and the given packages are missing.
 install_system_packages() {
-    local packages=(ca-certificates clang curl g++ libclang-dev libjemalloc-dev make pkg-config "$@")
+    local packages=(ca-certificates clang curl g++ libclang-dev libjemalloc-dev libzstd-dev make pkg-config "$@")
     local missing=() as_root=()
     if ! command -v apt-get >/dev/null || ! command -v dpkg-query >/dev/null; then
         mapfile -t missing < <(missing_commands curl "$@")
@@ -138,19 +144,21 @@ claim_target_dir() (
 )
 
 # Points Cargo at prebuilt libraries, so that it links them instead of compiling them. RocksDB's directory may stay
-# empty until link time, so Cargo can compile in parallel. The allocator is the system's jemalloc.
+# empty until link time, so Cargo can compile in parallel. jemalloc and zstd are the system's.
 use_libraries() {
     local allocator
     claim_target_dir "$CARGO_TARGET_DIR" "$ROOT" || die "failed to remove another checkout's builds from $CARGO_TARGET_DIR"
     allocator=/usr/lib/$ARCH-linux-gnu/libjemalloc_pic.a
     [[ ! -f $allocator ]] || export JEMALLOC_OVERRIDE=$allocator
+    # The crate then links the shared library, which the linker drops, because RocksDB includes the static one.
+    if system_zstd >/dev/null; then export ZSTD_SYS_USE_PKG_CONFIG=1; else unset ZSTD_SYS_USE_PKG_CONFIG; fi
     ROCKSDB_LIB_DIR=$("$ROOT/scripts/rocksdb.sh" dir)
     export ROCKSDB_LIB_DIR
     # Either variable would make the crate compile RocksDB itself, or require the library too early.
     unset ROCKSDB_COMPILE ROCKSDB_STATIC
 }
 
-# build [SELECTION...]: builds the server, or the selected packages. All output goes to standard error.
+# build [SELECTION...]: builds the server, or the selected packages. Further arguments go to Cargo.
 build() {
     local rocksdb_pid selection=("$@")
     ((${#selection[@]} > 0)) || selection=("${SERVER[@]}")
@@ -167,7 +175,7 @@ build() {
     set +m
     # shellcheck disable=SC2064  # expand the group ID now
     trap "kill -- -$rocksdb_pid 2>/dev/null || true" EXIT
-    (cd "$ROOT" && cargo build "${selection[@]}" --lib) >&2 || return
+    (cd "$ROOT" && cargo build "${selection[@]}" --lib) || return
     # Return instead of exiting, because the caller may have more to do.
     wait "$rocksdb_pid" || {
         trap - EXIT
@@ -175,7 +183,7 @@ build() {
         return 1
     }
     trap - EXIT
-    (cd "$ROOT" && cargo build "${selection[@]}") >&2
+    (cd "$ROOT" && cargo build "${selection[@]}")
 }
 
 # unoptimized COMMAND [ARGUMENT...]: runs Cargo with the packages in the array UNOPTIMIZED compiled incrementally and
