@@ -164,9 +164,9 @@ build() {
     ((${#selection[@]} > 0)) || selection=("${SERVER[@]}")
     use_libraries
     if [[ -f $ROCKSDB_LIB_DIR/librocksdb.a ]]; then
-        say "building Kvorum: up to nine minutes on two cores, seconds if nothing has changed"
+        say "building Kvorum: up to six minutes on two cores, seconds if nothing has changed"
     else
-        say "building RocksDB (first time only) and Kvorum: about eleven minutes on two cores"
+        say "building RocksDB (first time only) and Kvorum: about ten minutes on two cores"
     fi
     # Use a separate process group, which is killed when this script exits.
     set -m
@@ -184,6 +184,28 @@ build() {
     }
     trap - EXIT
     (cd "$ROOT" && cargo build "${selection[@]}")
+}
+
+# build_progress LOG CRATES SECONDS CORES: prints how far a build of CRATES crates has come, from Cargo's JSON messages.
+#
+# Dependencies finish at a steady rate on all cores. Kvorum's own crates come last, keep few cores busy, and take a
+# quarter of the dependencies' CPU time. BUILD_ESTIMATE, in seconds, keeps its last value from then on.
+build_progress() {
+    local compiled fresh left=''
+    read -r compiled fresh < <(awk -F '"package_id":"' '
+        /^[{]"reason":"compiler-artifact"/ && !/"custom-build"/ && !seen[substr($2, 1, index($2, "\""))]++ {
+            if (/"fresh":true/) fresh++; else compiled++
+        }
+        END { print compiled + 0, fresh + 0 }' "$1")
+    local crates=$(($2 - fresh))
+    if ((compiled >= 50 && compiled + 15 < crates)); then
+        BUILD_ESTIMATE=$(($3 * crates * (4 + ($4 < 8 ? $4 : 8)) / (4 * compiled)))
+    fi
+    if [[ -n ${BUILD_ESTIMATE-} ]]; then
+        left="; about $(((BUILD_ESTIMATE - $3 + 30) / 60)) min left"
+        ((BUILD_ESTIMATE - $3 >= 30)) || left='; almost done'
+    fi
+    printf '%2d:%02d  compiled %d of %d crates%s\n' $(($3 / 60)) $(($3 % 60)) "$compiled" "$crates" "$left"
 }
 
 # unoptimized COMMAND [ARGUMENT...]: runs Cargo with the packages in the array UNOPTIMIZED compiled incrementally and
