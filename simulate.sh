@@ -8,7 +8,7 @@
 #   ./simulate.sh build                  build only
 #   ./simulate.sh --quick ...            any of these, unoptimized: it rebuilds in seconds, but runs slowly
 #
-# See proof/simulation/src/main.rs for what is simulated and what is real.
+# See testing/simulation/src/main.rs for what is simulated and what is real.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
@@ -21,7 +21,7 @@ CARGO_TARGET_DIR=$(absolute "${KVORUM_SIMULATION_TARGET_DIR:-$CACHE_DIR/simulati
 # shellcheck disable=SC2119  # the default packages are enough
 command -v cc >/dev/null || install_system_packages
 require_cargo
-cd "$ROOT/proof/simulation"
+cd "$ROOT/testing/simulation"
 claim_target_dir "$CARGO_TARGET_DIR" "$PWD"
 
 optimized() {

@@ -219,7 +219,7 @@ checks() {
 
 check_format() {
     local dir failed=0
-    for dir in . proof/fuzz proof/simulation; do
+    for dir in . testing/fuzz testing/simulation; do
         cargo fmt --all --check --manifest-path "$dir/Cargo.toml" || failed=1
     done
     ((!failed))
@@ -286,9 +286,9 @@ ci() {
 
 # A separate workspace. Nothing is linked, so libFuzzer's C++ need not be compiled.
 fuzz() {
-    claim_target_dir "$CACHE_DIR/fuzz" "$ROOT/proof/fuzz"
+    claim_target_dir "$CACHE_DIR/fuzz" "$ROOT/testing/fuzz"
     CARGO_TARGET_DIR=$CACHE_DIR/fuzz CUSTOM_LIBFUZZER_PATH=/unused/libfuzzer.a \
-        long_step 'fuzz targets' cargo check --locked --quiet --manifest-path proof/fuzz/Cargo.toml
+        long_step 'fuzz targets' cargo check --locked --quiet --manifest-path testing/fuzz/Cargo.toml
 }
 
 # The fixed seed catches regressions, and the random seed looks for new bugs.
@@ -399,8 +399,8 @@ tests_of() {
         src/*) cargo+=(-p kvorum -p kvorum-bin --lib) module=${file#src/} && module=${module%%[/.]*}:: ;;
         tests/cluster/*) cargo+=(--workspace --test cluster) module=${file#tests/cluster/} && module=${module%%[/.]*}:: ;;
         crates/bin | crates/bin/*) cargo+=(--workspace --bin kvorum) ;;
-        proof/fuzz* | proof/simulation*) die "$file is in a separate workspace; ./test.sh --help lists the parts" ;;
-        crates/* | proof/*)
+        testing/fuzz* | testing/simulation*) die "$file is in a separate workspace; ./test.sh --help lists the parts" ;;
+        crates/* | testing/*)
             dir=$(cut -d / -f 1,2 <<<"$file")
             package=$(sed -n '/^name = /{s/.*"\(.*\)"/\1/p;q}' "$dir/Cargo.toml")
             cargo+=(-p "$package" -p kvorum-bin --lib)

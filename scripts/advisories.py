@@ -23,7 +23,7 @@ COPY = pathlib.Path(os.environ.get("ADVISORIES", ROOT / "advisories.jsonl"))
 DATABASE = "https://github.com/RustSec/advisory-db"
 # The directory name under which cargo-deny expects that database.
 DATABASE_DIR = "advisory-db-3157b0e258782691"
-MANIFESTS = [ROOT / directory / "Cargo.toml" for directory in (".", "proof/fuzz", "proof/simulation")]
+MANIFESTS = [ROOT / directory / "Cargo.toml" for directory in (".", "testing/fuzz", "testing/simulation")]
 MAX_AGE_DAYS = 30
 RENEW_HINT = "run `scripts/advisories.py renew` on a machine with network access"
 

@@ -225,8 +225,8 @@ unoptimized() {
 # quick COMMAND [ARGUMENT...]: runs Cargo for tests, lints and documentation, with Kvorum's own packages unoptimized.
 quick() {
     local dir UNOPTIMIZED=(kvorum)
-    # proof/preload is omitted: its output file has no hash in its name, so two builds of it would collide.
-    for dir in "$ROOT"/crates/* "$ROOT"/proof/{conformance,mock-server,rig,torture}; do
+    # testing/preload is omitted: its output file has no hash in its name, so two builds of it would collide.
+    for dir in "$ROOT"/crates/* "$ROOT"/testing/{conformance,mock-server,harness,torture}; do
         UNOPTIMIZED+=("kvorum-${dir##*/}")
     done
     # Clap detects inconsistent option definitions only through debug assertions.

@@ -1,7 +1,7 @@
 //! Runtime hooks for deterministic simulation: per-node tasks that die with their node, a simulated network,
 //! and random delays.
 //!
-//! Compiled only for the crate in `proof/simulation/`. Contains no policy: the installed [`World`] decides
+//! Compiled only for the crate in `testing/simulation/`. Contains no policy: the installed [`World`] decides
 //! what happens when. Everything runs on one thread.
 
 use std::cell::{Cell, RefCell};

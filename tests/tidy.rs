@@ -147,10 +147,10 @@ const CRATES: [(&str, &[&str]); 10] = [
 const SERVER: [&str; 4] = ["crates/bin/src", "crates/core/src", "crates/mvcc/src", "src"];
 
 /// Directories with Rust source.
-const RUST_DIRS: [&str; 4] = ["src", "crates", "proof", "tests"];
+const RUST_DIRS: [&str; 4] = ["src", "crates", "testing", "tests"];
 
 /// Packages with their own workspace, which compile the server or parts of it.
-const OWN_WORKSPACES: [&str; 2] = ["proof/fuzz", "proof/simulation"];
+const OWN_WORKSPACES: [&str; 2] = ["testing/fuzz", "testing/simulation"];
 
 /// Directories whose files must not import each other cyclically.
 const ACYCLIC_DIRS: [&str; 7] = [
@@ -441,7 +441,8 @@ fn external_crates_are_confined_to_their_modules() {
 
 #[test]
 fn auxiliary_crates_avoid_server_dependencies() {
-    let mut manifests: Vec<_> = ["crates", "proof"].into_iter().flat_map(|dir| files(dir, "toml")).collect();
+    let mut manifests: Vec<_> =
+        ["crates", "testing"].into_iter().flat_map(|dir| files(dir, "toml")).collect();
     manifests.retain(|manifest| !OWN_WORKSPACES.iter().any(|own| manifest.path.starts_with(own)));
     manifests.retain(|manifest| manifest.path != "crates/bin/Cargo.toml");
     assert!(!manifests.is_empty(), "auxiliary crates exist");
@@ -535,7 +536,7 @@ fn long_lines(markdown: &str) -> Vec<usize> {
 fn markdown_lines_fit_column_limit() {
     // Other directories may contain build output or the data of running nodes.
     let mut manuals: Vec<_> =
-        ["benches", "crates", "docs", "proof"].into_iter().flat_map(|dir| files(dir, "md")).collect();
+        ["benches", "crates", "docs", "testing"].into_iter().flat_map(|dir| files(dir, "md")).collect();
     for entry in fs::read_dir(root()).expect("the repository root is readable") {
         let path = entry.expect("the repository root is readable").path();
         if has_extension(&path, "md") {

@@ -7,15 +7,15 @@ use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
-use kvorum_rig::http::Pool;
-pub(crate) use kvorum_rig::http::SendError;
+use kvorum_harness::http::Pool;
+pub(crate) use kvorum_harness::http::SendError;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 
 /// Longer than any default server-side timeout, so that the node's own timeout response arrives first.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A fully buffered response. Unlike the rig's, its methods panic on unexpected content.
+/// A fully buffered response. Unlike the harness's, its methods panic on unexpected content.
 #[derive(Debug)]
 pub(crate) struct TestResponse {
     pub(crate) status: u16,

@@ -1,13 +1,13 @@
 //! Directed links between nodes, for injecting partitions and delays without root.
 //!
-//! Each node advertises the address of a rig proxy in front of its peer port. A cut link holds bytes back, as
+//! Each node advertises the address of a harness proxy in front of its peer port. A cut link holds bytes back, as
 //! a real partition does, and delivers them late when it heals.
 
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum_rig::links::{self, Effect, RuleId, between};
-use kvorum_rig::proxy::{Callers, Proxy};
+use kvorum_harness::links::{self, Effect, RuleId, between};
+use kvorum_harness::proxy::{Callers, Proxy};
 
 /// All links of a cluster, and the proxies that implement them.
 #[derive(Debug, Default)]

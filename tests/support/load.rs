@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kvorum_rig::rng::SeededRng;
+use kvorum_harness::rng::SeededRng;
 use tokio::task::JoinHandle;
 
 use super::http::Http;
