@@ -14,10 +14,10 @@ table. The report goes to standard output, progress to standard error.
   --bench FILE         the load generator [default: KVORUM bench]
   --before FILE        an earlier kvorum build to measure as well
   --peer-binary FILE   an etcd binary; repeatable [default: etcd in the PATH]
-  --parts LIST         what to measure [default: matrix], of: matrix, programs, failover,
+  --parts LIST         what to measure [default: matrix], of: matrix, requests, failover,
                        fanout, idle, range, keepalive, expiry, revoke
   --runs N             runs per server; medians are shown [default: 5]
-  --duration SECONDS   length of each "matrix" and "programs" measurement [default: 10]
+  --duration SECONDS   length of each "matrix" and "requests" measurement [default: 10]
   --warmup SECONDS     warmup before each measurement [default: 2]
   --workloads LIST     matrix workloads: put, get (linearizable), get-local (serializable),
                        mixed [default: put,get,get-local]
@@ -42,7 +42,7 @@ BINARY='' BENCH='' BEFORE='' PARTS=matrix RUNS=5 DURATION=10 WARMUP=2 WORKLOADS=
 CONNECTIONS=16 KEYS=1000000 VALUE_SIZE=256 WATCHERS='' LEASES=100000 LEASE_KEYS=1000000 RANGE_KEYS=100000
 BASE_PORT=24201 DIR=${TMPDIR:-/tmp} KEEP=''
 read_options '--before --peer-binary --workloads --watchers --leases --lease-keys --range-keys' "$@"
-only_parts matrix programs failover fanout idle range keepalive expiry revoke
+only_parts matrix requests failover fanout idle range keepalive expiry revoke
 if ((${#PEERS[@]} == 0)); then
     PEERS=("$(command -v etcd)") || usage_error "etcd not found in the PATH; pass --peer-binary"
 fi
@@ -184,7 +184,7 @@ PROGRAMS=(
     'lock and unlock|64|requests lock'
     'put of 64 KiB|32|--workload put --value-size 65536 --keys 2000'
 )
-measure_programs() {
+measure_requests() {
     local row clients args pid
     rates "$1-load.json" 256 --workload load --timeout 60
     for row in "${!PROGRAMS[@]}"; do
@@ -198,7 +198,7 @@ measure_programs() {
     done
     for pid in "${PID[@]}"; do awk '/^VmHWM:/ {print $2 / 1024}' "/proc/$pid/status"; done | largest >"$1.mib"
 }
-report_programs() {
+report_requests() {
     local row name clients number files rate
     echo "### Typical application requests ($KEYS keys, values of $VALUE_SIZE bytes, medians of $RUNS runs of $DURATION s)"
     echo
@@ -207,7 +207,7 @@ report_programs() {
     for row in "${!PROGRAMS[@]}"; do
         IFS='|' read -r name clients _ <<<"${PROGRAMS[row]}"
         for number in "${!SERVERS[@]}"; do
-            files=("$WORK/programs-$number"-*-"$row.json")
+            files=("$WORK/requests-$number"-*-"$row.json")
             # A watched put counts once its events have been delivered.
             rate=$(median_of '(if .events_per_second then .events_per_second / 200 else .operations_per_second end)' "${files[@]}")
             if ((number == 0)); then KVORUM_RATE=$rate; fi
@@ -222,7 +222,7 @@ report_programs() {
     echo
     servers_header
     printf '| peak memory per node, MiB'
-    for number in "${!SERVERS[@]}"; do printf ' | %.0f' "$(cat "$WORK/programs-$number"-*.mib | median)"; done
+    for number in "${!SERVERS[@]}"; do printf ' | %.0f' "$(cat "$WORK/requests-$number"-*.mib | median)"; done
     echo ' |'
 }
 

@@ -355,7 +355,7 @@ manifests_are_valid() {
 
 # Starts the nodes of the Compose file or the manifests, with the host names and mounts that they would have there.
 deployment_works() {
-    unshare --mount --net --pid --fork --kill-child "$TOOLS/python" "$PACKAGING/rehearse.py" "$1" "$BINARY"
+    unshare --mount --net --pid --fork --kill-child "$TOOLS/python" "$PACKAGING/emulate.py" "$1" "$BINARY"
 }
 
 # Invalid files must fail validation, or the schema checks prove nothing.

@@ -317,7 +317,7 @@ impl NodeContext {
             }
             Rejection::ScanTooLarge { max_keys, max_bytes } => Error::ScanTooLarge { max_keys, max_bytes },
             Rejection::RewriteTooLarge { max_bytes } => Error::RewriteTooLarge { max_bytes },
-            Rejection::Access(error) => Error::Access(error),
+            Rejection::Auth(error) => Error::Auth(error),
             Rejection::QuotaExceeded { prefix, limit, bytes } => {
                 let denial =
                     self.store.auth_store().authorize_read(principal, &KeyRange::prefix(prefix.clone()));

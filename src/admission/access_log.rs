@@ -427,7 +427,7 @@ impl LogEntry {
     /// Records the principal and the keys of `request`.
     pub(crate) fn record_request(&mut self, principal: Option<&Principal>, request: Request<'_>) {
         self.record_principal(principal);
-        if let Request::Write(Command { write: WriteKind::Access(change), .. }) = request {
+        if let Request::Write(Command { write: WriteKind::Auth(change), .. }) = request {
             self.change = Some(format!("{change:?}").chars().take(4 * MAX_TEXT_BYTES).collect());
         }
         let mut record = |required: RequiredPermission<'_>| {

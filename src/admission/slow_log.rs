@@ -244,7 +244,7 @@ fn request_kind(request: Request<'_>) -> &'static str {
         Write::LeaseGrant { .. } => "lease grant",
         Write::LeaseRevoke { .. } => "lease revoke",
         Write::LeaseRenew { .. } | Write::LeaseTick { .. } => "lease renewal",
-        Write::Access(_) | Write::Login { .. } => "auth",
+        Write::Auth(_) | Write::Login { .. } => "auth",
         Write::Alarm { .. } | Write::FeatureLevel { .. } | Write::Quota(_) | Write::Member(_) => {
             "administration"
         }

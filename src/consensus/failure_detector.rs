@@ -35,7 +35,7 @@ pub(super) struct LeaderFailureDetector {
     pub(super) raft: Raft,
     pub(super) transport: Transport,
     pub(super) vote_guard: VoteGuard,
-    pub(super) view: watch::Receiver<RaftStatus>,
+    pub(super) status: watch::Receiver<RaftStatus>,
     /// How long to keep trying. By then, Raft's own timer has started an election.
     pub(super) timeout: Duration,
 }
@@ -43,29 +43,30 @@ pub(super) struct LeaderFailureDetector {
 impl LeaderFailureDetector {
     /// Runs until Raft stops.
     pub(super) async fn run(self) {
-        let mut view = self.view.clone();
+        let mut status = self.status.clone();
         loop {
             tokio::select! {
                 biased;
-                _ = view.wait_for(|_| false) => return,
+                _ = status.wait_for(|_| false) => return,
                 () = self.transport.peer_status().hangup() => {}
             }
-            let status = view.borrow().clone();
+            let current = status.borrow().clone();
             let node = self.transport.node_id();
-            let is_voter = status.membership.voter_ids().any(|voter| voter == node);
-            let Some((leader, addr)) = status.leader_addr().filter(|(leader, _)| is_voter && *leader != node)
+            let is_voter = current.membership.voter_ids().any(|voter| voter == node);
+            let Some((leader, addr)) =
+                current.leader_addr().filter(|(leader, _)| is_voter && *leader != node)
             else {
                 continue;
             };
             let failover = async {
                 if self.is_gone(&addr).await {
                     tracing::info!(leader, "leader closed its connections and refuses new ones");
-                    self.campaign(status.vote, &addr).await;
+                    self.campaign(current.vote, &addr).await;
                 }
             };
             tokio::select! {
                 biased;
-                _ = view.wait_for(|view| view.vote != status.vote) => {}
+                _ = status.wait_for(|status| status.vote != current.vote) => {}
                 _ = timeout(self.timeout, failover) => {}
             }
         }

@@ -62,9 +62,9 @@ impl Consensus {
     /// Returns whether this node is the leader and the sender is not a member. A non-member receives no
     /// entries, so it would wait forever to apply the result.
     fn is_non_member(&self, sender: Sender) -> bool {
-        let view = self.raft_status.borrow();
-        view.state == ServerState::Leader
-            && sender.node.is_some_and(|node| view.membership.get_node(&node).is_none())
+        let status = self.raft_status.borrow();
+        status.state == ServerState::Leader
+            && sender.node.is_some_and(|node| status.membership.get_node(&node).is_none())
     }
 
     /// Proposes `proposals`, and sets `times` to those of the last that was applied.

@@ -22,7 +22,7 @@ use crate::store::StateMachineStore;
 #[derive(Debug)]
 pub(super) struct IdempotencyClock {
     store: StateMachineStore,
-    view: watch::Receiver<RaftStatus>,
+    status: watch::Receiver<RaftStatus>,
     leader_term: Mutex<Option<LeaderTerm>>,
 }
 
@@ -37,16 +37,16 @@ struct LeaderTerm {
 
 impl IdempotencyClock {
     /// Creates the clock for the node with this state machine and Raft status.
-    pub(super) fn new(store: StateMachineStore, view: watch::Receiver<RaftStatus>) -> Self {
-        Self { store, view, leader_term: Mutex::default() }
+    pub(super) fn new(store: StateMachineStore, status: watch::Receiver<RaftStatus>) -> Self {
+        Self { store, status, leader_term: Mutex::default() }
     }
 
     /// Returns the timestamp for a new proposal, in milliseconds. Returns zero, which does not advance the
     /// clock, until this node is the leader and knows the inherited value.
     pub(super) fn read(&self) -> u64 {
         let term = {
-            let view = self.view.borrow();
-            (view.state == ServerState::Leader).then_some(view.vote.leader_id.term)
+            let status = self.status.borrow();
+            (status.state == ServerState::Leader).then_some(status.vote.leader_id.term)
         };
         let Some(term) = term else { return 0 };
         let inherited = || {

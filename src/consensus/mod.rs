@@ -88,18 +88,18 @@ impl Consensus {
     pub(crate) fn start(node: &Arc<NodeContext>, admission: &AdmissionController) -> Arc<Self> {
         let NodeContext { config, raft, log, store, data, transport, runtime, .. } = &**node;
         let counters = Arc::new(ConsensusCounters::default());
-        let view = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
-        let clock = IdempotencyClock::new(store.clone(), view.clone());
+        let status = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
+        let clock = IdempotencyClock::new(store.clone(), status.clone());
         let proposer = proposer::start(raft.clone(), clock, log.timeline(), runtime, node.request_timeout());
         let forwarder = forwarder::start(
             transport.clone(),
-            view.clone(),
+            status.clone(),
             forwarder::LocalProgress { applied: store.watch_applied(), timeline: log.timeline() },
             runtime,
             node.request_timeout(),
             Arc::clone(admission.memory()),
         );
-        let read_index = ReadIndex::new(node, view.clone(), Arc::clone(&counters));
+        let read_index = ReadIndex::new(node, status.clone(), Arc::clone(&counters));
         let probe = ReadinessProbe {
             node: data.node_id(),
             advertised: node.addrs.advertise.clone(),
@@ -107,7 +107,7 @@ impl Consensus {
             read_index: read_index.clone(),
             vote_guard: node.vote_guard.clone(),
             applied: store.watch_applied(),
-            view: view.clone(),
+            status: status.clone(),
             heartbeat_interval: config.raft.heartbeat_interval,
             started: tokio::time::Instant::now(),
         };
@@ -116,7 +116,7 @@ impl Consensus {
             raft: raft.clone(),
             transport: transport.clone(),
             vote_guard: node.vote_guard.clone(),
-            view: view.clone(),
+            status: status.clone(),
             timeout: config.raft.election_timeout_max,
         };
         runtime.spawn(failure_detector.run());
@@ -126,7 +126,7 @@ impl Consensus {
         let node = Arc::clone(node);
         Arc::new(Self {
             node,
-            raft_status: view,
+            raft_status: status,
             proposer,
             forwarder,
             read_index,
@@ -179,11 +179,11 @@ impl Consensus {
     }
 
     pub(crate) fn require_leadership(&self) -> Result<(), Error> {
-        let view = self.raft_status.borrow();
-        if view.state == ServerState::Leader {
+        let status = self.raft_status.borrow();
+        if status.state == ServerState::Leader {
             return Ok(());
         }
-        Err(Error::NotLeader { node: self.node.id(), leader: view.leader_addr() })
+        Err(Error::NotLeader { node: self.node.id(), leader: status.leader_addr() })
     }
 
     /// Estimates how long a new write would wait behind the backlog; `None` if unknown. Without a leader
@@ -227,13 +227,13 @@ impl Consensus {
     where
         F: Future<Output = Result<T, ForwardError>>,
     {
-        let mut view = self.raft_status.clone();
+        let mut status = self.raft_status.clone();
         let (mut failure, mut backoff) = (None, MIN_RETRY_BACKOFF);
         loop {
             // Fail fast, so that the client can try another node.
             self.node.ensure_not_diverged()?;
             self.readiness.ensure_not_isolated()?;
-            view.borrow_and_update();
+            status.borrow_and_update();
             let has_leader = self.raft_status.borrow().leader.is_some();
             if !has_leader && let Some(reason) = self.bootstrap_blocker() {
                 return Err(Error::unavailable(reason).without_cluster(true));
@@ -261,7 +261,7 @@ impl Consensus {
             } else {
                 self.describe_missing_leader()
             });
-            backoff = wait_to_retry(&mut view, backoff, deadline.at).await.ok_or_else(|| {
+            backoff = wait_to_retry(&mut status, backoff, deadline.at).await.ok_or_else(|| {
                 let reason = "the node is stopping".to_owned();
                 Error::unavailable(reason)
             })?;
@@ -375,12 +375,12 @@ async fn retry<T, F: Future<Output = Result<T, Error>>>(
 /// The backoff grows exponentially while the status is unchanged. Otherwise thousands of writes retrying
 /// every few milliseconds would slow a leader that is trying to regain its quorum.
 pub(crate) async fn wait_to_retry(
-    view: &mut watch::Receiver<RaftStatus>,
+    status: &mut watch::Receiver<RaftStatus>,
     backoff: Duration,
     deadline: Instant,
 ) -> Option<Duration> {
     let until = deadline.min(Instant::now() + backoff);
-    match tokio::time::timeout_at(until, view.changed()).await {
+    match tokio::time::timeout_at(until, status.changed()).await {
         Ok(Ok(())) => Some(MIN_RETRY_BACKOFF),
         Ok(Err(_)) => None,
         Err(_) => Some(MAX_RETRY_BACKOFF.min(backoff * 2)),
@@ -410,26 +410,26 @@ mod tests {
         let vote = Vote::new_committed(1, 1);
         let membership = Arc::new(StoredMembership::default());
         let first = RaftStatus { state: ServerState::Leader, vote, leader: Some(1), membership };
-        let (sender, mut view) = watch::channel(first.clone());
+        let (sender, mut status) = watch::channel(first.clone());
         let deadline = Instant::now() + Duration::from_secs(60);
         let mut backoff = MIN_RETRY_BACKOFF;
         let mut backoffs = Vec::new();
         for _ in 0..11 {
             backoffs.push(backoff.as_millis());
-            backoff = wait_to_retry(&mut view, backoff, deadline).await.unwrap();
+            backoff = wait_to_retry(&mut status, backoff, deadline).await.unwrap();
         }
         assert_eq!(backoffs, [1, 2, 4, 8, 16, 32, 64, 128, 256, 320, 320]);
         sender.send(RaftStatus { leader: Some(2), ..first }).unwrap();
         let started = Instant::now();
         assert_eq!(
-            wait_to_retry(&mut view, Duration::from_secs(60), deadline).await,
+            wait_to_retry(&mut status, Duration::from_secs(60), deadline).await,
             Some(MIN_RETRY_BACKOFF)
         );
         // It also returns at the deadline, and when Raft has stopped.
         let soon = Instant::now() + Duration::from_millis(10);
-        wait_to_retry(&mut view, Duration::from_secs(60), soon).await.unwrap();
+        wait_to_retry(&mut status, Duration::from_secs(60), soon).await.unwrap();
         drop(sender);
-        assert_eq!(wait_to_retry(&mut view, Duration::from_secs(60), deadline).await, None);
+        assert_eq!(wait_to_retry(&mut status, Duration::from_secs(60), deadline).await, None);
         assert!(started.elapsed() < Duration::from_secs(30));
     }
 

@@ -58,9 +58,9 @@ pub(super) fn watch_raft_status(
             if now.leader.is_some() && leader_vote.replace(now.vote) != Some(now.vote) {
                 counters.leader_changes.increment();
             }
-            sender.send_if_modified(|view| {
-                let changed = *view != now;
-                *view = now;
+            sender.send_if_modified(|status| {
+                let changed = *status != now;
+                *status = now;
                 changed
             });
         }
@@ -69,11 +69,11 @@ pub(super) fn watch_raft_status(
 }
 
 /// Explains why `node`, given its Raft status, has no leader.
-pub(super) fn no_leader_reason(view: &RaftStatus, node: NodeId) -> String {
-    if view.membership.log_id().is_none() && view.membership.nodes().next().is_none() {
+pub(super) fn no_leader_reason(status: &RaftStatus, node: NodeId) -> String {
+    if status.membership.log_id().is_none() && status.membership.nodes().next().is_none() {
         return format!("node {node} is not initialized yet");
     }
-    match view.state {
+    match status.state {
         ServerState::Candidate => "no leader: an election is in progress".to_owned(),
         ServerState::Learner | ServerState::Follower | ServerState::Leader | ServerState::Shutdown => {
             "no leader is known; a majority of the voters must be running and reachable".to_owned()

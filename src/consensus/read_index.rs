@@ -92,7 +92,7 @@ struct Inner {
     log: RocksLogStore,
     transport: Transport,
     leadership: QuorumCheck,
-    view: watch::Receiver<RaftStatus>,
+    status: watch::Receiver<RaftStatus>,
     runtime: Handle,
     timeout: Duration,
     /// Window within which a quorum acknowledgement counts as recent.
@@ -150,7 +150,7 @@ impl Drop for RoundOwner {
 impl ReadIndex {
     pub(super) fn new(
         node: &NodeContext,
-        view: watch::Receiver<RaftStatus>,
+        status: watch::Receiver<RaftStatus>,
         counters: Arc<ConsensusCounters>,
     ) -> Self {
         let NodeContext { raft, log, transport, runtime, config, .. } = node;
@@ -159,7 +159,7 @@ impl ReadIndex {
             log: log.clone(),
             leadership: QuorumCheck::new(transport.clone(), runtime.clone()),
             transport: transport.clone(),
-            view,
+            status,
             runtime: runtime.clone(),
             timeout: node.request_timeout(),
             quorum_ack_window: quorum_ack_window(config.raft.heartbeat_interval),
@@ -173,7 +173,7 @@ impl ReadIndex {
     /// Returns the index that must be applied before serving a read that starts now.
     pub(crate) async fn get(&self, reader: Reader) -> Confirmation {
         let committed = self.inner.log.committed();
-        let is_leader = self.inner.view.borrow().leader == Some(self.inner.transport.node_id());
+        let is_leader = self.inner.status.borrow().leader == Some(self.inner.transport.node_id());
         let read = self.join(if is_leader { QueueKind::Leader } else { QueueKind::Local }, reader).await?;
         // Once a later leader has committed an entry, only a quorum with a rolled-back node confirms this
         // one.
@@ -344,7 +344,7 @@ impl ReadIndex {
     }
 
     async fn request_from_leader(&self) -> Confirmation {
-        let leader = self.inner.view.borrow().leader_addr();
+        let leader = self.inner.status.borrow().leader_addr();
         let Some((id, addr)) = leader else {
             return Err(ForwardError::NotLeader { leader: None });
         };
@@ -364,7 +364,7 @@ impl ReadIndex {
         if metrics.state != ServerState::Leader {
             // Release this lock before taking another, so that Raft is not blocked on it meanwhile.
             drop(metrics);
-            let leader = self.inner.view.borrow().leader_addr().filter(|(id, _)| *id != me);
+            let leader = self.inner.status.borrow().leader_addr().filter(|(id, _)| *id != me);
             return Err(ForwardError::NotLeader { leader });
         }
         let is_sole_voter = metrics.membership_config.voter_ids().all(|voter| voter == me);
@@ -434,7 +434,7 @@ impl ReadIndex {
             body,
             self.inner.timeout,
         );
-        let Some(result) = unless_deposed(self.inner.view.clone(), leader, call).await else {
+        let Some(result) = unless_deposed(self.inner.status.clone(), leader, call).await else {
             return Err(ForwardError::NotLeader { leader: None });
         };
         let result = result.map_err(|error| to_forward_error(&error))?;

@@ -73,7 +73,7 @@ pub(crate) struct Readiness {
     /// Separate from the probe results, because it rarely changes and a large number of streams wait on it.
     pub(super) connectivity: watch::Receiver<Connectivity>,
     probe_requested: Arc<Notify>,
-    view: watch::Receiver<RaftStatus>,
+    status: watch::Receiver<RaftStatus>,
 }
 
 /// The background task that probes readiness.
@@ -85,7 +85,7 @@ pub(super) struct ReadinessProbe {
     pub(super) read_index: ReadIndex,
     pub(super) vote_guard: VoteGuard,
     pub(super) applied: watch::Receiver<u64>,
-    pub(super) view: watch::Receiver<RaftStatus>,
+    pub(super) status: watch::Receiver<RaftStatus>,
     pub(super) heartbeat_interval: Duration,
     pub(super) started: Instant,
 }
@@ -93,14 +93,14 @@ pub(super) struct ReadinessProbe {
 impl Readiness {
     /// Spawns the probe task, which exits when Raft stops.
     pub(super) fn start(probe: ReadinessProbe, runtime: &Handle) -> Self {
-        let (node, view) = (probe.node, probe.view.clone());
+        let (node, status) = (probe.node, probe.status.clone());
         let state = ReadinessState::NoLeader("the node has just started".to_owned());
-        let first = ProbeReport { state, vote: view.borrow().vote, started_at: probe.started };
+        let first = ProbeReport { state, vote: status.borrow().vote, started_at: probe.started };
         let (sender, reports) = watch::channel(first);
         let (connectivity_sender, connectivity) = watch::channel(Connectivity::Connected);
         let probe_requested = Arc::new(Notify::new());
         runtime.spawn(probe.run(sender, connectivity_sender, Arc::clone(&probe_requested)));
-        Self { node, reports, connectivity, probe_requested, view }
+        Self { node, reports, connectivity, probe_requested, status }
     }
 
     /// Returns the leader, unless it is known to have lost its leadership or its connection to this node. A
@@ -111,8 +111,8 @@ impl Readiness {
             let report = self.reports.borrow();
             (report.vote, report.state.has_leader())
         };
-        let view = self.view.borrow();
-        view.leader.filter(|_| has_leader || view.vote != vote)
+        let status = self.status.borrow();
+        status.leader.filter(|_| has_leader || status.vote != vote)
     }
 
     /// Returns why the node was not ready at the latest probe.
@@ -131,7 +131,7 @@ impl Readiness {
     }
 
     fn reject_if(&self, is_bad: impl FnOnce(&ReadinessState) -> bool) -> Result<(), Error> {
-        let vote = self.view.borrow().vote;
+        let vote = self.status.borrow().vote;
         let report = self.reports.borrow();
         // The result does not apply to a new leader.
         if !is_bad(&report.state) || report.vote != vote {
@@ -163,25 +163,25 @@ impl ReadinessProbe {
         connectivity: watch::Sender<Connectivity>,
         probe_requested: Arc<Notify>,
     ) {
-        let mut view = self.view.clone();
+        let mut status = self.status.clone();
         let mut last_had_leader = self.started;
         let mut logger = LeaderChangeLogger::new(self.node, self.advertised.clone());
         loop {
-            let status = view.borrow_and_update().clone();
-            logger.log_membership(&status.membership);
+            let latest = status.borrow_and_update().clone();
+            logger.log_membership(&latest.membership);
             let started_at = Instant::now();
             let was_removed = reports.borrow().state == ReadinessState::Removed;
             let state = tokio::select! {
                 biased;
-                changed = view.changed() => match changed {
+                changed = status.changed() => match changed {
                     // A leader change makes the result of this probe meaningless.
                     Ok(()) => continue,
                     Err(_) => return,
                 },
-                state = self.probe(&status, was_removed) => state,
+                state = self.probe(&latest, was_removed) => state,
             };
             let finished_at = Instant::now();
-            logger.log_readiness(&state, &status, finished_at.duration_since(last_had_leader));
+            logger.log_readiness(&state, &latest, finished_at.duration_since(last_had_leader));
             if state.has_leader() {
                 last_had_leader = finished_at;
             }
@@ -200,27 +200,27 @@ impl ReadinessProbe {
             connectivity.send_if_modified(|connectivity| std::mem::replace(connectivity, current) != current);
             let interval =
                 if state == ReadinessState::Ready { PROBE_INTERVAL } else { NOT_READY_PROBE_INTERVAL };
-            reports.send_replace(ProbeReport { state, vote: status.vote, started_at });
+            reports.send_replace(ProbeReport { state, vote: latest.vote, started_at });
             tokio::select! {
                 biased;
-                changed = view.changed() => if changed.is_err() { return },
+                changed = status.changed() => if changed.is_err() { return },
                 () = probe_requested.notified() => {}
                 () = tokio::time::sleep(interval) => {}
             }
         }
     }
 
-    /// Determines this node's readiness with respect to the leader in `view`.
-    async fn probe(&self, view: &RaftStatus, was_removed: bool) -> ReadinessState {
+    /// Determines this node's readiness with respect to the leader in `status`.
+    async fn probe(&self, status: &RaftStatus, was_removed: bool) -> ReadinessState {
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        let Some(leader) = view.leader else {
+        let Some(leader) = status.leader else {
             // A removed node stays removed until a leader contacts it again.
-            let is_removed = was_removed || self.is_removed_according_to_peers(view).await;
-            let reason = || no_leader_reason(view, self.node);
+            let is_removed = was_removed || self.is_removed_according_to_peers(status).await;
+            let reason = || no_leader_reason(status, self.node);
             return if is_removed { ReadinessState::Removed } else { ReadinessState::NoLeader(reason()) };
         };
         let behind = |committed| ReadinessState::Behind { applied: *self.applied.borrow(), committed };
-        let request = tokio::time::timeout_at(deadline, self.committed(view)).await;
+        let request = tokio::time::timeout_at(deadline, self.committed(status)).await;
         if let Ok(Ok(index)) = request {
             let (is_applied, hears_leader) =
                 join(self.wait_applied(index, deadline), self.wait_for_heartbeat(leader)).await;
@@ -235,10 +235,10 @@ impl ReadinessProbe {
             Ok(Err(ForwardError::NotMember)) if !hears_leader => ReadinessState::Removed,
             // The nodes that knew of the removal may be gone by now.
             _ if was_removed && !hears_leader => ReadinessState::Removed,
-            _ if !hears_leader && self.is_removed_according_to_peers(view).await => ReadinessState::Removed,
+            _ if !hears_leader && self.is_removed_according_to_peers(status).await => ReadinessState::Removed,
             // A joining node learns of the members one by one.
             Ok(Err(ForwardError::NotMember)) => behind(None),
-            _ if hears_leader && view.leader_addr().is_none() => behind(None),
+            _ if hears_leader && status.leader_addr().is_none() => behind(None),
             Ok(Err(ForwardError::Unavailable(reason) | ForwardError::Unknown(reason))) => {
                 ReadinessState::NoLeader(reason)
             }
@@ -252,8 +252,8 @@ impl ReadinessProbe {
     }
 
     /// Returns the leader's commit index, following one redirect in case a new leader cannot reach this node.
-    async fn committed(&self, view: &RaftStatus) -> Result<u64, ForwardError> {
-        let Some((known, addr)) = view.leader_addr() else {
+    async fn committed(&self, status: &RaftStatus) -> Result<u64, ForwardError> {
+        let Some((known, addr)) = status.leader_addr() else {
             return Err(ForwardError::NotLeader { leader: None });
         };
         if known == self.node {
@@ -269,8 +269,8 @@ impl ReadinessProbe {
 
     /// Returns whether a peer knows a leader whose membership excludes this node. A leader elected after the
     /// removal never contacts this node.
-    async fn is_removed_according_to_peers(&self, view: &RaftStatus) -> bool {
-        let others = view.membership.nodes().filter(|(id, _)| **id != self.node);
+    async fn is_removed_according_to_peers(&self, status: &RaftStatus) -> bool {
+        let others = status.membership.nodes().filter(|(id, _)| **id != self.node);
         let request = others.map(|(id, member)| async move {
             let request = async {
                 match self.read_index.request_commit_index(*id, &member.addr).await {

@@ -350,7 +350,7 @@ mod tests {
             assert!(
                 Instant::now() < deadline,
                 "no repair was scheduled: {:?}",
-                service.upkeep.integrity.corruption()
+                service.maintenance.integrity.corruption()
             );
             node.replica.store.record_corruption(&corruption());
             std::thread::sleep(Duration::from_millis(10));
@@ -379,7 +379,10 @@ mod tests {
         for auto_repair in [true, false] {
             let node = Node::start_single_voter(NOWHERE, |config| config.storage.auto_repair = auto_repair);
             node.replica.store.record_corruption(&corruption());
-            assert_eq!(node.replica.service.upkeep.integrity.should_restart_after_failure(), auto_repair);
+            assert_eq!(
+                node.replica.service.maintenance.integrity.should_restart_after_failure(),
+                auto_repair
+            );
         }
     }
 

@@ -2,12 +2,12 @@
 //!
 //! The replicated lease clock advances only by the leader's ticks. Between ticks, the leader extrapolates a
 //! running clock from an instant at which it knew the replicated time. The running clock never leads the
-//! replicated one by more than the slack that is added to every TTL. A lease therefore lives for at least its
-//! TTL in real time: at the grant the running clock was at most the slack ahead, and since then it has run no
+//! replicated one by more than the grace period that is added to every TTL. A lease therefore lives for at least its
+//! TTL in real time: at the grant the running clock was at most the grace period ahead, and since then it has run no
 //! faster than real time. Every other failure only extends leases.
 //!
 //! While leases exist, the leader proposes a `LeaseTick` about twice a second. A tick takes effect only in a
-//! log entry of the term that it names. The clock counts milliseconds, and the slack is half a second. An
+//! log entry of the term that it names. The clock counts milliseconds, and the grace period is half a second. An
 //! election extends leases by the leaderless period plus at most one tick.
 
 use std::time::Duration;
@@ -15,9 +15,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::mutants::Mutant;
-use crate::store::lease_table::{PendingExpiry, SLACK_MS};
+use crate::store::lease_table::{GRACE_PERIOD_MS, PendingExpiry};
 
-/// Interval between ticks. It is less than the slack, so that a slightly late tick does not hold back the
+/// Interval between ticks. It is less than the grace period, so that a slightly late tick does not hold back the
 /// clock.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(450);
 /// A longer gap between two clock reads means that the process stalled. Clients could not renew during the
@@ -75,7 +75,7 @@ impl LeaseClock {
         let running = self.clock.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX));
         // Limit the lead against the replicated time of the previous read. A tick applied since then may have
         // been queued for long, and grants ahead of it in the log were counted from that earlier time.
-        let limit = std::mem::replace(&mut self.last_replicated, replicated).saturating_add(SLACK_MS);
+        let limit = std::mem::replace(&mut self.last_replicated, replicated).saturating_add(GRACE_PERIOD_MS);
         if running <= limit || ignores_limits {
             return running.max(replicated);
         }
@@ -176,7 +176,7 @@ mod tests {
         assert_eq!(clock.step(&upcoming(5_000, Some(90_000)), start + TICK_INTERVAL), Step::Tick(5_450));
         clock.record_proposal(start + TICK_INTERVAL);
         // A 2 s lease is granted at 1.99 s, and the tick is applied after it.
-        let expires_at = 5_000 + 2_000 + SLACK_MS;
+        let expires_at = 5_000 + 2_000 + GRACE_PERIOD_MS;
         assert_eq!(clock.read(5_450, start + ms(2_000)), 5_500);
         let mut replicated = 5_450;
         for at in (2_400..3_990).step_by(400) {
@@ -220,8 +220,8 @@ mod tests {
         let start = Instant::now();
         let mut clock = LeaseClock::anchored(7_000, start);
         // Granted between the anchor and the first read, so it counts from the replicated clock plus the
-        // slack.
-        let expires_at = 7_000 + 2_000 + SLACK_MS;
+        // grace period.
+        let expires_at = 7_000 + 2_000 + GRACE_PERIOD_MS;
         let mut replicated = 7_000;
         let mut at = 0;
         let expired = loop {
@@ -269,7 +269,7 @@ mod tests {
             let mut now = Instant::now();
             let mut replicated = 0;
             let mut clock = LeaseClock::anchored(replicated, now);
-            let (mut renewed, mut expires_at) = (now, ttl * 1_000 + SLACK_MS);
+            let (mut renewed, mut expires_at) = (now, ttl * 1_000 + GRACE_PERIOD_MS);
             for event in happenings {
                 match event {
                     Event::Pass(millis) => now += ms(millis),
@@ -283,7 +283,7 @@ mod tests {
                         clock = LeaseClock::anchored(replicated, now);
                     }
                     Event::Renew => {
-                        (renewed, expires_at) = (now, replicated + ttl * 1_000 + SLACK_MS);
+                        (renewed, expires_at) = (now, replicated + ttl * 1_000 + GRACE_PERIOD_MS);
                     }
                 }
                 if clock.read(replicated, now) >= expires_at {

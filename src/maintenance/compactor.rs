@@ -259,13 +259,13 @@ mod tests {
         assert_eq!(read(last - 3).unwrap().record.unwrap().value, "e");
         assert!(matches!(read(last - 4), Err(Error::Compacted { .. })));
         // Simulates a client that compacted just before.
-        node.run(service.upkeep.compact_as_leader(last - 3)).unwrap();
+        node.run(service.maintenance.compact_as_leader(last - 3)).unwrap();
     }
 
     #[test]
     fn non_leader_does_not_compact() {
         let node = Node::start(NOWHERE, |_| {});
-        let result = node.run(node.replica.service.upkeep.compact_as_leader(2));
+        let result = node.run(node.replica.service.maintenance.compact_as_leader(2));
         assert!(matches!(result, Err(ForwardError::NotLeader { .. })), "{result:?}");
     }
 }

@@ -38,7 +38,7 @@ pub(super) async fn run(members: Weak<Members>, mut status: watch::Receiver<Raft
         if members.consensus.has_leader() {
             members.publish_attributes().await;
             if members.consensus.is_leader() {
-                members.admit_pending_members(&mut logged).await;
+                members.add_pending_members(&mut logged).await;
             }
         }
     }
@@ -123,7 +123,7 @@ impl Members {
 
     /// Runs on the leader: admits pending members that are now running, and deletes the attributes of removed
     /// members. `logged` holds the errors already logged.
-    async fn admit_pending_members(&self, logged: &mut BTreeMap<NodeId, String>) {
+    async fn add_pending_members(&self, logged: &mut BTreeMap<NodeId, String>) {
         let membership = self.consensus.raft_status().membership;
         let all_attributes = self.member_attributes();
         self.node.transport.set_peer_urls(&all_attributes);
@@ -146,7 +146,7 @@ impl Members {
             let first = attributes.peer_addrs().next().unwrap_or_default();
             let Ok(peer) = self.probe(ANY_NODE, &first).await else { continue };
             let addr = self.node.transport.selected_addr(&first);
-            let request = ManageRequest::Admit { id: peer.node_id, addr: addr.clone(), votes };
+            let request = ManageRequest::Join { id: peer.node_id, addr: addr.clone(), votes };
             match self.manage(request, self.node.request_timeout()).await {
                 Ok(_) => tracing::info!(node = peer.node_id, addr, "pending member joined"),
                 Err(error) => {

@@ -180,8 +180,8 @@ impl Members {
         }
         // A joining node sends this request every second until it is admitted. Check it before taking the
         // lock, so that it does not block operators' changes.
-        if let ManageRequest::Admit { id, addr, votes } = &request
-            && self.check_admission(*id, addr, *votes).await?.is_none()
+        if let ManageRequest::Join { id, addr, votes } = &request
+            && self.check_join(*id, addr, *votes).await?.is_none()
         {
             return Ok(ManageResponse::Done);
         }
@@ -195,8 +195,8 @@ impl Members {
             ManageRequest::AddLearner { id, addr, votes } => {
                 self.add_learner_local(id, &addr, votes, timeout).await?;
             }
-            ManageRequest::Admit { id, addr, votes } => {
-                self.admit_local(id, &addr, votes, timeout).await?;
+            ManageRequest::Join { id, addr, votes } => {
+                self.join_local(id, &addr, votes, timeout).await?;
             }
             ManageRequest::ChangeMembership { voters, force } => {
                 self.change_voters_local(voters, force, timeout).await?;

@@ -30,7 +30,7 @@ impl Members {
         votes: bool,
         timeout: Duration,
     ) -> Result<(), Error> {
-        self.admit_local(id, addr, votes, timeout).await?;
+        self.join_local(id, addr, votes, timeout).await?;
         self.wait_caught_up(id).await?;
         if votes && !target_voters(&self.consensus.raft_status().membership).contains(&id) {
             self.promote_local(id, timeout).await?;
@@ -44,7 +44,7 @@ impl Members {
     /// # Errors
     /// [`Error::Invalid`] if the id or address is invalid or the node is unreachable, and [`Error::Conflict`]
     /// if it cannot be a member.
-    pub(super) async fn check_admission(
+    pub(super) async fn check_join(
         &self,
         id: NodeId,
         addr: &str,
@@ -66,21 +66,21 @@ impl Members {
     }
 
     /// Adds a node as a learner unless it is already a member. Does not wait for it to catch up.
-    pub(super) async fn admit_local(
+    pub(super) async fn join_local(
         &self,
         id: NodeId,
         addr: &str,
         votes: bool,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let Some(handshake) = self.check_admission(id, addr, votes).await? else { return Ok(()) };
+        let Some(handshake) = self.check_join(id, addr, votes).await? else { return Ok(()) };
         let is_member = self.consensus.raft_status().membership.get_node(&id).is_some();
         if !is_member {
             self.require_current_quorum().await?;
         }
         // A member that lost its data directory is readmitted by `bootstrap/rejoin.rs` instead.
         if !is_member && handshake.cluster_id.is_none() {
-            self.readmit(&handshake, addr).await?;
+            self.join_empty_node(&handshake, addr).await?;
         }
         if handshake.wants_promotion != votes {
             self.manage_remote(&ManageRequest::SetWantsPromotion { wanted: votes }, id, addr).await?;

@@ -260,7 +260,7 @@ fn service_status(error: &Error) -> StatusCode {
         Error::NotFound(_) | Error::LeaseNotFound { .. } | Error::KeyNotFound => StatusCode::NOT_FOUND,
         Error::Unauthorized(_) => StatusCode::UNAUTHORIZED,
         Error::ReadOnly { .. } | Error::PermissionDenied(_) => StatusCode::FORBIDDEN,
-        Error::Access(error) => auth_status(*error),
+        Error::Auth(error) => auth_status(*error),
         Error::ConditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         Error::IdempotencyMismatch
         | Error::StaleStamp
@@ -316,7 +316,7 @@ fn service_header(error: &Error) -> Option<(HeaderName, HeaderValue)> {
         StatusCode::SERVICE_UNAVAILABLE => Some((header::RETRY_AFTER, HeaderValue::from_static("1"))),
         // `Basic` makes a browser prompt for a name and password, which is wrong for the cluster secret.
         StatusCode::UNAUTHORIZED => {
-            let scheme = if matches!(error, Error::Access(_)) { "Basic realm=\"kvorum\"" } else { "Bearer" };
+            let scheme = if matches!(error, Error::Auth(_)) { "Basic realm=\"kvorum\"" } else { "Bearer" };
             Some((header::WWW_AUTHENTICATE, HeaderValue::from_static(scheme)))
         }
         _ => None,
@@ -375,7 +375,7 @@ fn service_details(error: &Error) -> Value {
         | Error::NotFound(_)
         | Error::Unauthorized(_)
         | Error::ReadOnly { .. }
-        | Error::Access(_)
+        | Error::Auth(_)
         | Error::IdempotencyMismatch
         | Error::StaleStamp
         | Error::Conflict { .. }

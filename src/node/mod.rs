@@ -181,7 +181,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
 impl Node {
     /// Returns the integrity checker, which may request a restart to repair corruption.
     pub fn integrity(&self) -> &Integrity {
-        &self.service.upkeep.integrity
+        &self.service.maintenance.integrity
     }
 
     /// Returns the address of the HTTP API.

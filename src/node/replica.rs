@@ -245,7 +245,7 @@ pub async fn start_replica(
         runtime,
     );
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
-    let integrity = Arc::clone(&service.upkeep.integrity);
+    let integrity = Arc::clone(&service.maintenance.integrity);
     Ok(Replica { service, consensus, members, integrity, raft, log, store, inbound, inflight })
 }
 

@@ -214,7 +214,8 @@ pub enum ManageRequest {
         votes: bool,
     },
     /// Add a node that has asked to join as a learner, without waiting for it to catch up.
-    Admit {
+    #[serde(rename = "admit")]
+    Join {
         /// The node.
         id: NodeId,
         /// Its peer address.
@@ -399,7 +400,7 @@ impl ManageError {
             other @ (Error::TooLarge { .. }
             | Error::Unauthorized(_)
             | Error::ReadOnly { .. }
-            | Error::Access(_)
+            | Error::Auth(_)
             | Error::PermissionDenied(_)
             | Error::ConditionFailed { .. }
             | Error::IdempotencyMismatch

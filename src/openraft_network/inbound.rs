@@ -249,9 +249,9 @@ impl Inbound {
     /// # Errors
     /// [`PeerRejection::Unauthorized`], [`PeerRejection::WrongNode`], [`PeerRejection::WrongCluster`] or [`PeerRejection::ClusterLeft`] if a
     /// check fails, and [`PeerRejection::Stopped`] during shutdown.
-    pub fn admit(&self, headers: Headers<'_>) -> Result<Sender, PeerRejection> {
+    pub fn check_sender(&self, headers: Headers<'_>) -> Result<Sender, PeerRejection> {
         self.check_key(headers)?;
-        self.admit_handshake(headers)?;
+        self.check_handshake(headers)?;
         let cluster = headers.cluster.map(|cluster| cluster.parse().unwrap_or(ClusterId(0)));
         if let (Some(other), Some(cluster_state)) = (cluster, self.inner.data.cluster_state())
             && cluster_state.cluster_id != other
@@ -278,7 +278,7 @@ impl Inbound {
     ///
     /// # Errors
     /// [`PeerRejection::Unauthorized`], [`PeerRejection::WrongNode`] or [`PeerRejection::Stopped`].
-    pub fn admit_handshake(
+    pub fn check_handshake(
         &self,
         Headers { to, has_cluster_secret, .. }: Headers<'_>,
     ) -> Result<(), PeerRejection> {
@@ -360,7 +360,7 @@ impl Inbound {
     }
 
     /// Checks an append before Raft sees it, and stops voting if its sender is refilling this node.
-    fn admit_append(
+    fn check_append(
         &self,
         sender: Sender,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -388,7 +388,7 @@ impl Inbound {
     ) -> Result<Bytes, PeerRejection> {
         self.check_initialized(sender)?;
         let request = AppendEntriesRequest::decode(encoding, body)?;
-        self.admit_append(sender, &request)?;
+        self.check_append(sender, &request)?;
         let (is_empty, vote, prev) = (request.entries.is_empty(), request.vote, request.prev_log_id);
         let raft = self.inner.raft.clone();
         let mut response = Box::pin(async move { raft.append_entries(request).await });
@@ -434,7 +434,7 @@ impl Inbound {
     ) -> Result<Bytes, PeerRejection> {
         self.check_initialized(sender)?;
         let request = AppendEntriesRequest::<TypeConfig>::decode(encoding, body.clone())?;
-        self.admit_append(sender, &request)?;
+        self.check_append(sender, &request)?;
         self.inner.vote_guard.may_vote()?;
         let is_probe = request.prev_log_id.is_none() && request.entries.is_empty();
         if is_probe && request.vote.is_committed() && self.inner.log.vote() == Some(request.vote) {
@@ -654,7 +654,7 @@ impl Inbound {
     ) -> Result<Option<AppendEntriesRequest<TypeConfig>>, PeerRejection> {
         let request: Option<AppendEntriesRequest<TypeConfig>> = decoder.next_frame()?;
         if let Some(request) = &request {
-            self.admit_append(sender, request)?;
+            self.check_append(sender, request)?;
         }
         Ok(request)
     }

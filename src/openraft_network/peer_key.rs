@@ -67,7 +67,7 @@ pub async fn find_in_log(mut log: RocksLogStore, from: u64) -> Option<String> {
         // Auth changes are never batched with other commands.
         if let EntryPayload::Normal(proposal) = entry.payload
             && let Ok(command) = proposal.decode()
-            && let Write::Access(AuthChange::SetPeerKey { key }) = command.write
+            && let Write::Auth(AuthChange::SetPeerKey { key }) = command.write
         {
             return Some(key);
         }

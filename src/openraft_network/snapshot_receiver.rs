@@ -123,7 +123,7 @@ pub async fn receive(
         ));
     }
     sync_dir(dir.path())?;
-    if !Mutant::TakeOverUnread.is_active() {
+    if !Mutant::UnverifiedTransfer.is_active() {
         verifier.finish().map_err(|fault| match fault {
             ManifestError::Corrupt { .. } => ReceiveError::Corrupt(fault.to_string()),
             ManifestError::Unknown { .. } => StorageError::from_manifest_error(dir.path(), &fault).into(),

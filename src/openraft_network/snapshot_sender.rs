@@ -232,7 +232,7 @@ impl ReadJob {
         }
         let finished =
             verifier.finish().map_err(|fault| StorageError::from_manifest_error(self.dir.path(), &fault));
-        if !Mutant::TakeOverUnread.is_active() {
+        if !Mutant::UnverifiedTransfer.is_active() {
             finished?;
         }
         self.send(&SnapshotFrame::End { checksum: u64::from(total) }).await;

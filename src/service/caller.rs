@@ -373,7 +373,7 @@ impl Caller {
     /// for it.
     ///
     /// # Errors
-    /// [`Error::Access`] if the credentials are missing or invalid, or another [`Error`] if they cannot be
+    /// [`Error::Auth`] if the credentials are missing or invalid, or another [`Error`] if they cannot be
     /// verified in time.
     pub async fn ensure_authenticated(&self) -> Result<(), Error> {
         let store = &self.service.node.store;
@@ -465,7 +465,7 @@ impl Caller {
     /// Authorizes `request` against this node's current auth store, and returns the principal.
     ///
     /// # Errors
-    /// [`Error::Access`] or [`Error::PermissionDenied`] if it is denied; the other methods write only the former for
+    /// [`Error::Auth`] or [`Error::PermissionDenied`] if it is denied; the other methods write only the former for
     /// both. [`Error::Unauthorized`] if it needs the cluster secret, which is the only protection for management, backups and users while authentication is disabled.
     pub(super) fn check_permission(&self, request: Request<'_>) -> Result<Principal, Error> {
         let store = &self.service.node.store;
@@ -522,7 +522,7 @@ impl Caller {
         // A user created now remains valid once authentication is enabled. etcd's tools cannot send the
         // secret, so loopback clients are exempt.
         let touches_users =
-            matches!(request, Request::Passwords | Request::Write(Command { write: Write::Access(_), .. }));
+            matches!(request, Request::Passwords | Request::Write(Command { write: Write::Auth(_), .. }));
         if has_secret
             && touches_users
             && self.client_addr.is_some_and(|from| !from.ip().to_canonical().is_loopback())
@@ -586,7 +586,7 @@ impl Caller {
         let result = match PreAuthPermit::log_in(self.preauth.as_deref(), self.verify(name, &password)).await
         {
             Ok(at) => Ok(at),
-            Err(Error::Access(error)) => Err(error),
+            Err(Error::Auth(error)) => Err(error),
             Err(error) => return Err(error),
         };
         *stored.lock() = String::new();
@@ -607,7 +607,7 @@ impl Caller {
         };
         let auth_store = service.node.store.auth_store_arc();
         match check().await {
-            Err(Error::Access(error)) => {
+            Err(Error::Auth(error)) => {
                 // This node may not have applied the user or the new password yet.
                 self.catch_up(Consistency::Linearizable, self.deadline()).await?;
                 if Arc::ptr_eq(&auth_store, &service.node.store.auth_store_arc()) {
@@ -693,7 +693,7 @@ impl Caller {
                 // Checked last, because these errors reveal more about the node than unauthenticated clients
                 // may see.
                 self.check_read_only(request)?;
-                self.service.upkeep.integrity.ensure_not_quarantined(request)?;
+                self.service.maintenance.integrity.ensure_not_quarantined(request)?;
                 return Ok(principal);
             }
         }
@@ -714,7 +714,7 @@ impl Caller {
     /// Checks that the caller may change membership, leadership and alarms.
     ///
     /// # Errors
-    /// [`Error::Access`] or [`Error::Unauthorized`] if it may not, and [`Error::ReadOnly`] for a read-only
+    /// [`Error::Auth`] or [`Error::Unauthorized`] if it may not, and [`Error::ReadOnly`] for a read-only
     /// page.
     pub async fn may_manage(&self) -> Result<(), Error> {
         self.authorize(Request::Manage).await.map(drop)
@@ -723,7 +723,7 @@ impl Caller {
     /// Checks that the caller may view the cluster's status, which reveals no keys.
     ///
     /// # Errors
-    /// [`Error::Access`] if it may not.
+    /// [`Error::Auth`] if it may not.
     pub async fn may_view_status(&self) -> Result<(), Error> {
         self.authorize(Request::ClusterInfo).await.map(drop)
     }
@@ -731,7 +731,7 @@ impl Caller {
     /// Checks in advance that the caller may execute `txn`.
     ///
     /// # Errors
-    /// [`Error::Access`] if it may not, and [`Error::ReadOnly`] for a write from a read-only page.
+    /// [`Error::Auth`] if it may not, and [`Error::ReadOnly`] for a write from a read-only page.
     pub async fn may_write(&self, txn: &Txn) -> Result<(), Error> {
         self.begin(Request::Txn(txn)).await.map(drop)
     }
@@ -745,7 +745,7 @@ impl Caller {
     /// 5. The data is read, and [`Self::end_read`] checks that the read is still authorized.
     ///
     /// # Errors
-    /// [`Error::Access`], [`Error::Overloaded`], [`Error::Unavailable`], [`Error::ReadTimeout`] or
+    /// [`Error::Auth`], [`Error::Overloaded`], [`Error::Unavailable`], [`Error::ReadTimeout`] or
     /// [`Error::CorruptAlarm`], depending on the step that fails.
     pub(super) async fn begin_read<'a>(
         &'a self,
@@ -916,7 +916,7 @@ mod tests {
         node.run(node.anonymous().change_auth(AuthChange::Enable)).unwrap();
         node.run(correct.end_read(first, Ok(()), |()| 0)).unwrap();
         let error = node.run(wrong.end_read(second, Ok(()), |()| 0)).unwrap_err();
-        assert!(matches!(error, Error::Access(AuthError::WrongPassword)), "{error}");
+        assert!(matches!(error, Error::Auth(AuthError::WrongPassword)), "{error}");
         for caller in &callers {
             let (_, password) = caller.presented.as_ref().unwrap().login.as_ref().unwrap();
             assert_eq!(*password.lock(), "", "a verified password must be cleared");

@@ -91,7 +91,7 @@ impl Service {
     /// Returns the metrics that only the etcd API exposes.
     pub fn etcd_metrics(&self) -> EtcdMetrics {
         let (store, space, quota) =
-            (self.node.store.store(), &self.node.space, self.upkeep.backend_quota.read());
+            (self.node.store.store(), &self.node.space, self.maintenance.backend_quota.read());
         let used_bytes = quota.map_or_else(|| store.kept_bytes(None), |(used, _)| used);
         // Unflushed data is in use, but not on disk yet.
         let total_bytes = store.disk_bytes().max(used_bytes);
@@ -139,7 +139,7 @@ impl Service {
             MetricsVisibility::Authenticated(principal) => {
                 let auth_store = self.node.store.auth_store_arc();
                 let may_read = |keys: &KeyRange| auth_store.authorize_read(principal, keys).is_none();
-                self.upkeep.collect_quota_metrics(&mut metrics, may_read);
+                self.maintenance.collect_quota_metrics(&mut metrics, may_read);
             }
             MetricsVisibility::Public => metrics.remove(&DATA_METRICS),
         }
@@ -278,7 +278,7 @@ impl Service {
         out.counter(
             "auto_compactions",
             "Automatic compactions started by this node as leader",
-            self.upkeep.compactions.get(),
+            self.maintenance.compactions.get(),
         );
         out.gauge("keys_estimate", "Estimated number of keys", store.approximate_keys());
         out.gauge("state_bytes", "Size of the state on disk, in bytes", store.disk_bytes());
@@ -292,7 +292,7 @@ impl Service {
             "Free bytes below which writes that add data are rejected",
             space.reserve(),
         );
-        if let Some((used, limit)) = self.upkeep.backend_quota.read() {
+        if let Some((used, limit)) = self.maintenance.backend_quota.read() {
             let help = "State size in bytes above which writes that add data are rejected";
             out.gauge("state_quota_bytes", help, limit);
             out.gauge("state_quota_used_bytes", "Bytes of the state that count against its quota", used);

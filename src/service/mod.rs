@@ -71,7 +71,7 @@ pub struct Service {
     pub(crate) members: Arc<Members>,
     leases: Arc<Leases>,
     pub(crate) backups: Arc<Backups>,
-    pub(crate) upkeep: Arc<Maintenance>,
+    pub(crate) maintenance: Arc<Maintenance>,
     watch: WatchHub,
     authenticator: PasswordAuthenticator,
     /// Admission control for client requests.
@@ -102,7 +102,7 @@ impl Service {
         let members = Members::start(&consensus);
         let leases = Leases::start(&consensus, admission.overload.clone());
         let backups = Backups::start(&members, admission.overload.clone());
-        let upkeep = Maintenance::start(&members, Arc::clone(&backups.archiver), watch.clone());
+        let maintenance = Maintenance::start(&members, Arc::clone(&backups.archiver), watch.clone());
         let stats = Stats::new(&node.config.logging);
         let service = Arc::new(Self {
             node,
@@ -110,7 +110,7 @@ impl Service {
             members,
             leases,
             backups,
-            upkeep,
+            maintenance,
             watch,
             authenticator,
             admission,

@@ -98,11 +98,11 @@ impl Service {
     ) -> Result<(&'static str, PeerResponse), Error> {
         if path == HANDSHAKE_PATH {
             // The handshake does not require the sender to belong to this node's cluster.
-            inbound.admit_handshake(headers(&rpc)?)?;
+            inbound.check_handshake(headers(&rpc)?)?;
             let handshake = read(inbound, &mut rpc, MAX_HANDSHAKE_BYTES).await?;
             return self.json(&self.members.handle_handshake(parse(&handshake)?, rpc.knows_secret()).await?);
         }
-        let sender = admit(inbound, &rpc)?;
+        let sender = check_sender(inbound, &rpc)?;
         if let Some(peer) = sender.node {
             self.node.transport.peer_status().record_call_from(peer);
         }
@@ -154,7 +154,7 @@ impl Service {
                 self.sync_auth_state(self.node.request_timeout()).await?;
                 // Check again with the latest auth store: the leader trusts this node and does not see the
                 // original sender.
-                admit(inbound, &rpc)?;
+                check_sender(inbound, &rpc)?;
                 return self.json(&self.members.handle_join(join_request).await);
             }
             _ => return Err(Error::NotFound(format!("{path} is not a peer RPC"))),
@@ -165,9 +165,9 @@ impl Service {
     /// Executes a management request forwarded by a peer. Never forwards it again.
     async fn handle_management(&self, request: ManageRequest) -> ManageResponse {
         let result = if let ManageRequest::Fingerprint { at } = request {
-            Ok(ManageResponse::Fingerprint(self.upkeep.integrity.fingerprint(at).await))
+            Ok(ManageResponse::Fingerprint(self.maintenance.integrity.fingerprint(at).await))
         } else if let ManageRequest::SendState { to, past } = request {
-            self.upkeep.integrity.send_state(to, past).await.map(|()| ManageResponse::Done)
+            self.maintenance.integrity.send_state(to, past).await.map(|()| ManageResponse::Done)
         } else if let ManageRequest::Init { members } = request {
             self.members.init(members).await.map(|()| ManageResponse::Done)
         } else {
@@ -197,8 +197,8 @@ fn headers(rpc: &impl PeerRequest) -> Result<Headers<'_>, PeerRejection> {
     })
 }
 
-fn admit(inbound: &Inbound, rpc: &impl PeerRequest) -> Result<Sender, PeerRejection> {
-    let sender = inbound.admit(headers(rpc)?)?;
+fn check_sender(inbound: &Inbound, rpc: &impl PeerRequest) -> Result<Sender, PeerRejection> {
+    let sender = inbound.check_sender(headers(rpc)?)?;
     rpc.mark_peer();
     Ok(sender)
 }

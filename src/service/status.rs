@@ -140,7 +140,7 @@ impl Service {
             alarms: self.node.known_alarms().into_iter().map(RaisedAlarm::from_alarm).collect(),
             peers_authenticated: self.node.config.security.authenticates_peers(),
             cert_expires_in_days: self.stats.cert_expires_in_days.get().map(|days| days()),
-            corruption: self.node.divergence().or_else(|| self.upkeep.integrity.corruption()),
+            corruption: self.node.divergence().or_else(|| self.maintenance.integrity.corruption()),
             log_diverged: self.node.divergence().is_some(),
             last_repair_ms: self.node.health.last_repair_ms,
             superseded: self.node.transport.peer_status().departed(),
@@ -167,10 +167,11 @@ impl Service {
     /// # Errors
     /// Currently never fails; unreachable members are reported in the response.
     pub(super) async fn cluster_status(&self, timeout: Duration) -> Result<ClusterStatus, Error> {
-        let view = self.consensus.raft_status();
+        let status = self.consensus.raft_status();
         let progress = self.members.known_progress(timeout).await;
-        let voters: std::collections::BTreeSet<_> = view.membership.voter_ids().collect();
-        let nodes: Vec<_> = view.membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect();
+        let voters: std::collections::BTreeSet<_> = status.membership.voter_ids().collect();
+        let nodes: Vec<_> =
+            status.membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect();
         let requests = nodes.iter().map(|(id, addr)| async move {
             if *id == self.node.id() { Ok(self.status()) } else { self.members.status_of(*id, addr).await }
         });

@@ -45,8 +45,8 @@ impl Service {
         if let Write::Txn(_) = command.write {
             self.check_size(&proposal)?;
         }
-        self.upkeep.check_space_for_write(command, deadline).await?;
-        self.upkeep.check_prefix_quota(command, deadline).await?;
+        self.maintenance.check_space_for_write(command, deadline).await?;
+        self.maintenance.check_prefix_quota(command, deadline).await?;
         let outcome = self.consensus.commit(&proposal, deadline, timer).await?;
         self.consensus.backlog.record_completed(1);
         if let OutcomeResult::Rejected(rejection) = outcome.result {

@@ -18,7 +18,7 @@ use crate::mvcc::{Lease, LeaseChange, Store};
 
 /// Grace period added to a lease's TTL, in milliseconds, because the replicated lease clock may lag the
 /// leader's by this much.
-pub const SLACK_MS: u64 = 500;
+pub const GRACE_PERIOD_MS: u64 = 500;
 /// How far the lease clock is extrapolated after its last tick. The leader ticks about twice a second, so a
 /// longer gap means that the clock has stopped.
 const MAX_EXTRAPOLATION: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ const LOAD_PAGE_SIZE: usize = 4_096;
 /// seconds. Part of the log's semantics.
 pub(super) fn expiry(clock: u64, ttl: i64) -> u64 {
     let ttl_ms = ttl.unsigned_abs().saturating_mul(1_000);
-    clock.saturating_add(ttl_ms).saturating_add(SLACK_MS)
+    clock.saturating_add(ttl_ms).saturating_add(GRACE_PERIOD_MS)
 }
 
 /// The lease table. Every method briefly takes a lock.
@@ -153,7 +153,7 @@ impl LeaseTable {
         let lease = inner.get(id).filter(|lease| !lease.ending)?;
         let since_seen = now.saturating_duration_since(inner.clock_seen).min(MAX_EXTRAPOLATION);
         let running = inner.clock.saturating_add(millis(since_seen));
-        let remaining = lease.expires_at.saturating_sub(SLACK_MS).saturating_sub(running);
+        let remaining = lease.expires_at.saturating_sub(GRACE_PERIOD_MS).saturating_sub(running);
         Some((lease, i64::try_from(remaining / 1_000).unwrap_or(i64::MAX)))
     }
 
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn remaining_ttl_is_extrapolated_between_ticks() {
-        let expires_at = 110_000 + SLACK_MS;
+        let expires_at = 110_000 + GRACE_PERIOD_MS;
         let table = with(&[LeaseChange::Set(lease(1, 10, expires_at)), LeaseChange::Clock(100_000)]);
         let seen = table.inner.read().clock_seen;
         let after =

@@ -138,7 +138,7 @@ fn command(index: u64, rng: &mut SplitMix64) -> Command {
         }
         10 if rng.below(4) == 0 => Write::Compact { revision: rng.below(index) as i64 },
         10..=14 => Write::Txn(txn(key, value, lease, rng)),
-        15 => Write::Access(AuthChange::AddUser {
+        15 => Write::Auth(AuthChange::AddUser {
             name: format!("user {}", rng.below(9)),
             hash: String::new(),
             no_password: true,

@@ -198,7 +198,7 @@ pub enum Error {
     },
     /// Authentication or authorization failed, or a change to users or roles is invalid.
     #[error(transparent)]
-    Access(#[from] AuthError),
+    Auth(#[from] AuthError),
     /// Like [`AuthError::Denied`], with the permission that the user lacks.
     #[error("{0}")]
     PermissionDenied(Box<Denial>),
@@ -459,7 +459,7 @@ impl Error {
 
     /// Returns whether the caller is authenticated but lacks a permission.
     pub fn is_permission_denied(&self) -> bool {
-        matches!(self, Self::Access(AuthError::Denied) | Self::PermissionDenied(_))
+        matches!(self, Self::Auth(AuthError::Denied) | Self::PermissionDenied(_))
     }
 
     /// Returns the stable, machine-readable error code.
@@ -470,7 +470,7 @@ impl Error {
             Self::NotFound(_) => "not_found",
             Self::Unauthorized(_) => "invalid_cluster_secret",
             Self::ReadOnly { .. } => "read_only",
-            Self::Access(error) => error.code(),
+            Self::Auth(error) => error.code(),
             Self::PermissionDenied(_) => AuthError::Denied.code(),
             Self::ConditionFailed { .. } => "condition_failed",
             Self::LeaseNotFound { .. } => "lease_not_found",

@@ -35,7 +35,7 @@ pub enum Mutant {
     /// A new leader omits the first log entry from the archive.
     ArchiveGap,
     /// A state transfer is sent and installed without verifying its checksums.
-    TakeOverUnread,
+    UnverifiedTransfer,
     /// A node that has lost the tail of its log keeps voting.
     VoteAfterLoss,
 }
@@ -54,7 +54,7 @@ impl Mutant {
         Self::DeposedLessor,
         Self::UncheckedTxn,
         Self::ArchiveGap,
-        Self::TakeOverUnread,
+        Self::UnverifiedTransfer,
         Self::VoteAfterLoss,
     ];
 
@@ -72,7 +72,7 @@ impl Mutant {
             Self::DeposedLessor => "deposed-lessor",
             Self::UncheckedTxn => "unchecked-txn",
             Self::ArchiveGap => "archive-gap",
-            Self::TakeOverUnread => "take-over-unread",
+            Self::UnverifiedTransfer => "unverified-transfer",
             Self::VoteAfterLoss => "vote-after-loss",
         }
     }

@@ -20,7 +20,7 @@ use kvorum_core::error::StorageError;
 use crate::engine::Batch;
 use crate::lease::store_attachment;
 use crate::schema::{
-    self, CHANGES, CURRENT, DEDUP, HEAD_KEY, HISTORY, Head, LEASE_KEYS, LEASES, META, RecordCodec as _,
+    self, CHANGES, CURRENT, HEAD_KEY, HISTORY, Head, IDEMPOTENCY, LEASE_KEYS, LEASES, META, RecordCodec as _,
     StoredChange, StoredValue, VALUES,
 };
 use crate::view::{check_readable, corrupt_change, corrupt_record};
@@ -61,11 +61,11 @@ impl Store {
             let mut batch = undo.into_batch()?;
             let is_last = changes.key().is_none();
             if is_last {
-                let dedup = shared.family(DEDUP);
-                if let Some(mut end) = shared.db.last_key(dedup)? {
+                let idempotency = shared.family(IDEMPOTENCY);
+                if let Some(mut end) = shared.db.last_key(idempotency)? {
                     // The smallest key after the last one.
                     end.push(0);
-                    batch.delete_range(dedup, &[], &end);
+                    batch.delete_range(idempotency, &[], &end);
                 }
                 shared.reset_quota_counts(&mut batch);
                 batch.put(shared.family(META), HEAD_KEY, &Head { revision, hash, compacted }.encode());

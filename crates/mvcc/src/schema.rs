@@ -26,7 +26,7 @@ pub(super) const CHANGES: &str = "changes";
 /// Revision, key → a large value, stored separately from its record.
 pub(super) const VALUES: &str = "values";
 /// The caller's idempotency table, opaque to the store.
-pub(super) const DEDUP: &str = "dedup";
+pub(super) const IDEMPOTENCY: &str = "dedup";
 /// Lease id → TTL and expiry.
 pub(super) const LEASES: &str = "leases";
 /// Lease id, key → nothing.
@@ -39,7 +39,7 @@ pub(super) const FAMILIES: [ColumnFamilySpec; 8] = [
     ColumnFamilySpec { name: HISTORY, workload: Workload::Scan },
     ColumnFamilySpec { name: CHANGES, workload: Workload::Queue },
     ColumnFamilySpec { name: VALUES, workload: Workload::Values },
-    ColumnFamilySpec { name: DEDUP, workload: Workload::Lookup },
+    ColumnFamilySpec { name: IDEMPOTENCY, workload: Workload::Lookup },
     ColumnFamilySpec { name: LEASES, workload: Workload::Lookup },
     ColumnFamilySpec { name: LEASE_KEYS, workload: Workload::Scan },
     ColumnFamilySpec { name: META, workload: Workload::Metadata },

@@ -48,9 +48,9 @@ pub(super) struct Shared {
     /// For each lease whose keys are being deleted in chunks, the key up to which none remain. Lets scans
     /// skip the tombstones.
     pub(super) swept: Mutex<BTreeMap<i64, Bytes>>,
-    /// For each prefix, a key before which no dedup entry remains, as of the last visible batch. Lets scans
+    /// For each prefix, a key before which no idempotency entry remains, as of the last visible batch. Lets scans
     /// skip the tombstones.
-    pub(super) dedup_fronts: Mutex<BTreeMap<Bytes, Bytes>>,
+    pub(super) idempotency_fronts: Mutex<BTreeMap<Bytes, Bytes>>,
     /// Capacity to preallocate for the next batch, based on the size of the last one.
     pub(super) batch_capacity: AtomicUsize,
     /// Number of batches of staged changes written since the store was opened.
@@ -113,7 +113,7 @@ impl Store {
                 quotas: ArcSwap::from_pointee(quotas),
                 feature_level: AtomicU8::new(feature_level),
                 swept: Mutex::default(),
-                dedup_fronts: Mutex::default(),
+                idempotency_fronts: Mutex::default(),
                 batch_capacity: AtomicUsize::new(0),
                 staged_batches: AtomicU64::new(0),
                 merged_blob_files: AtomicU64::new(0),
@@ -165,9 +165,9 @@ impl Store {
         Ok(found.map(|bytes| Bytes::copy_from_slice(&bytes)))
     }
 
-    /// Returns the entry stored under `key` by [`WriteSession::dedup_put`].
-    pub fn dedup(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let found = self.shared.db.get(self.shared.family(schema::DEDUP), key)?;
+    /// Returns the entry stored under `key` by [`WriteSession::idempotency_put`].
+    pub fn idempotency(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let found = self.shared.db.get(self.shared.family(schema::IDEMPOTENCY), key)?;
         Ok(found.map(|bytes| Bytes::copy_from_slice(&bytes)))
     }
 
@@ -212,7 +212,7 @@ impl Store {
         let Some(max) = counted_up_to else { return db.estimated_live_bytes() };
         // Exclude idempotency keys. Only further writes expire them, so they could keep an alarm active
         // forever.
-        db.exact_bytes(max, schema::DEDUP).unwrap_or_else(|| db.estimated_live_bytes().max(max))
+        db.exact_bytes(max, schema::IDEMPOTENCY).unwrap_or_else(|| db.estimated_live_bytes().max(max))
     }
 
     /// Estimates the bytes that [`Self::kept_bytes`] still includes, although a defragmentation would remove them.

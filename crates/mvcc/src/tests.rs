@@ -203,7 +203,7 @@ proptest! {
     }
 
     #[test]
-    fn dedup_entries_read_back_in_order_from_batch_and_store(
+    fn idempotency_entries_read_back_in_order_from_batch_and_store(
         batches in vec(vec((vec(0_u8..3, 0..4), any::<Option<u8>>()), 1..10), 1..5),
         prefix in vec(0_u8..3, 0..2),
     ) {
@@ -213,24 +213,24 @@ proptest! {
             let mut session = store.begin();
             for (key, value) in batch {
                 if let Some(value) = value {
-                    session.dedup_put(key.clone().into(), vec![value].into());
+                    session.idempotency_put(key.clone().into(), vec![value].into());
                     expected.insert(key.clone(), vec![value]);
                 } else {
-                    session.dedup_delete(key.clone().into());
+                    session.idempotency_delete(key.clone().into());
                     expected.remove(&key);
                 }
-                let found = session.dedup_get(&key).unwrap();
+                let found = session.idempotency_get(&key).unwrap();
                 prop_assert_eq!(found.as_deref(), expected.get(&key).map(Vec::as_slice));
             }
             let mut walked = Vec::new();
             let mut from = prefix.clone();
-            while let Some((key, value)) = session.dedup_from(&prefix, &from).unwrap() {
+            while let Some((key, value)) = session.idempotency_from(&prefix, &from).unwrap() {
                 from = [&key[..], &[0]].concat();
                 walked.push((key.to_vec(), value.to_vec()));
             }
             let of_prefix: Vec<_> =
                 expected.clone().into_iter().filter(|(key, _)| key.starts_with(&prefix)).collect();
-            let first = session.dedup_first(&prefix).unwrap().map(|(key, value)| (key.to_vec(), value.to_vec()));
+            let first = session.idempotency_first(&prefix).unwrap().map(|(key, value)| (key.to_vec(), value.to_vec()));
             prop_assert_eq!(first.as_ref(), of_prefix.first());
             prop_assert_eq!(walked, of_prefix);
             session.commit().unwrap();
@@ -242,7 +242,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn dedup_first_matches_uncached_lookup(
+    fn idempotency_first_matches_uncached_lookup(
         sessions in vec((vec((vec(0_u8..3, 0..4), 0_u8..4), 0..8), 0_u8..8), 1..20),
         prefixes in vec(vec(0_u8..3, 0..2), 1..3),
     ) {
@@ -254,23 +254,23 @@ proptest! {
             for (key, op) in ops {
                 match op {
                     0 => {
-                        session.dedup_put(key.clone().into(), Bytes::new());
+                        session.idempotency_put(key.clone().into(), Bytes::new());
                         expected.insert(key);
                     }
                     1 => {
-                        session.dedup_delete(key.clone().into());
+                        session.idempotency_delete(key.clone().into());
                         expected.remove(&key);
                     }
                     // Remove from the front, as expiry does.
                     _ => {
-                        let Some((first, _)) = session.dedup_first(&prefixes[0]).unwrap() else { continue };
+                        let Some((first, _)) = session.idempotency_first(&prefixes[0]).unwrap() else { continue };
                         expected.remove(&first[..]);
-                        session.dedup_delete(first);
+                        session.idempotency_delete(first);
                     }
                 }
                 for prefix in &prefixes {
-                    let first = session.dedup_first(prefix).unwrap().map(|(key, _)| key.to_vec());
-                    let sought = session.dedup_from(prefix, prefix).unwrap().map(|(key, _)| key.to_vec());
+                    let first = session.idempotency_first(prefix).unwrap().map(|(key, _)| key.to_vec());
+                    let sought = session.idempotency_from(prefix, prefix).unwrap().map(|(key, _)| key.to_vec());
                     prop_assert_eq!(&first, &sought);
                     prop_assert_eq!(first.as_ref(), expected.iter().find(|key| key.starts_with(prefix)));
                 }
@@ -290,31 +290,31 @@ proptest! {
 }
 
 #[test]
-fn dedup_first_skips_tombstones_at_front() {
+fn idempotency_first_skips_tombstones_at_front() {
     const COUNT: u32 = 300;
     let (_dir, store) = fresh();
     let key = |number: u32| Bytes::from([b"e".as_slice(), &number.to_be_bytes()].concat());
     let mut session = store.begin();
     for number in 0..=COUNT {
-        session.dedup_put(key(number), Bytes::new());
-        session.dedup_put([b"t".as_slice(), &number.to_be_bytes()].concat().into(), Bytes::new());
+        session.idempotency_put(key(number), Bytes::new());
+        session.idempotency_put([b"t".as_slice(), &number.to_be_bytes()].concat().into(), Bytes::new());
     }
     session.commit().unwrap();
     for number in 0..COUNT {
         let mut session = store.begin();
-        let (first, removed) = count_skipped_tombstones(|| session.dedup_first(b"e").unwrap());
+        let (first, removed) = count_skipped_tombstones(|| session.idempotency_first(b"e").unwrap());
         assert_eq!(first.unwrap().0, key(number));
         assert!(removed <= 1, "{removed} tombstones before {number}");
-        session.dedup_delete(key(number));
-        session.dedup_delete([b"t".as_slice(), &number.to_be_bytes()].concat().into());
+        session.idempotency_delete(key(number));
+        session.idempotency_delete([b"t".as_slice(), &number.to_be_bytes()].concat().into());
         session.commit().unwrap();
     }
     let mut session = store.begin();
-    let (_, removed) = count_skipped_tombstones(|| session.dedup_from(b"e", b"e").unwrap());
+    let (_, removed) = count_skipped_tombstones(|| session.idempotency_from(b"e", b"e").unwrap());
     assert!(removed >= u64::from(COUNT), "{removed}");
     // After the last entry is removed, the scan does not run into another prefix.
-    session.dedup_delete(key(COUNT));
-    let (first, removed) = count_skipped_tombstones(|| session.dedup_first(b"e").unwrap());
+    session.idempotency_delete(key(COUNT));
+    let (first, removed) = count_skipped_tombstones(|| session.idempotency_first(b"e").unwrap());
     assert!(first.is_none() && removed <= 2, "{removed}");
 }
 
@@ -438,14 +438,14 @@ fn dropped_session_changes_nothing() {
     let mut session = store.begin();
     session.put("k".into(), "lost".into(), 0).unwrap();
     session.delete("k".into()).unwrap();
-    session.dedup_put("d".into(), "lost".into());
+    session.idempotency_put("d".into(), "lost".into());
     session.set_meta("applied", b"lost".to_vec());
     assert_eq!(session.revision(), 4);
     drop(session);
     assert_eq!(store.state_hash(), before);
     assert_eq!(value(&store, "k", None).unwrap(), "v");
     assert_eq!(store.meta("applied").unwrap(), None);
-    assert_eq!(store.begin().dedup_get(b"d").unwrap(), None);
+    assert_eq!(store.begin().idempotency_get(b"d").unwrap(), None);
     assert_eq!(put(&store, "k", "w"), 3);
 }
 

@@ -108,14 +108,14 @@ pub struct WriteSession<'a> {
     /// Declared before the write guard, because dropping it may write.
     staging: Staging<'a>,
     pub(super) gaps: SessionGaps,
-    /// Dedup entries that were set or removed. Each is added to the batch once, at commit.
-    dedup: BTreeMap<Bytes, Option<Bytes>>,
-    /// Size of `dedup` in bytes.
-    dedup_bytes: usize,
-    /// For each prefix, the prefetched dedup entries that the session has not touched.
-    dedup_prefetch: BTreeMap<Bytes, Prefetch>,
-    /// For each prefix, a key before which no dedup entry remains.
-    dedup_fronts: BTreeMap<Bytes, Bytes>,
+    /// Idempotency entries that were set or removed. Each is added to the batch once, at commit.
+    idempotency: BTreeMap<Bytes, Option<Bytes>>,
+    /// Size of `idempotency` in bytes.
+    idempotency_bytes: usize,
+    /// For each prefix, the prefetched idempotency entries that the session has not touched.
+    idempotency_prefetch: BTreeMap<Bytes, Prefetch>,
+    /// For each prefix, a key before which no idempotency entry remains.
+    idempotency_fronts: BTreeMap<Bytes, Bytes>,
     /// Keys that were created (1) or deleted (-1).
     created: Vec<(Bytes, i64)>,
     /// Bytes of stored values cached in `records`.
@@ -145,7 +145,7 @@ pub struct WriteSession<'a> {
     _guard: WriteGuard<'a>,
 }
 
-/// Prefetched dedup entries. Opening a cursor costs as much as reading dozens of them.
+/// Prefetched idempotency entries. Opening a cursor costs as much as reading dozens of them.
 struct Prefetch {
     entries: VecDeque<(Bytes, Bytes)>,
     /// The key to resume from; `None` at the end.
@@ -164,7 +164,7 @@ pub(super) struct Families<'a> {
     history: ColumnFamily<'a>,
     changes: ColumnFamily<'a>,
     values: ColumnFamily<'a>,
-    dedup: ColumnFamily<'a>,
+    idempotency: ColumnFamily<'a>,
     pub(super) leases: ColumnFamily<'a>,
     pub(super) lease_keys: ColumnFamily<'a>,
     pub(super) meta: ColumnFamily<'a>,
@@ -180,7 +180,7 @@ impl<'a> WriteSession<'a> {
                 history: shared.family(schema::HISTORY),
                 changes: shared.family(schema::CHANGES),
                 values: shared.family(schema::VALUES),
-                dedup: shared.family(schema::DEDUP),
+                idempotency: shared.family(schema::IDEMPOTENCY),
                 leases: shared.family(schema::LEASES),
                 lease_keys: shared.family(schema::LEASE_KEYS),
                 meta: shared.family(schema::META),
@@ -195,10 +195,10 @@ impl<'a> WriteSession<'a> {
             deleted: KeySet::default(),
             staging: Staging::new(shared),
             gaps: SessionGaps::default(),
-            dedup: BTreeMap::new(),
-            dedup_bytes: 0,
-            dedup_prefetch: BTreeMap::new(),
-            dedup_fronts: shared.dedup_fronts.lock().clone(),
+            idempotency: BTreeMap::new(),
+            idempotency_bytes: 0,
+            idempotency_prefetch: BTreeMap::new(),
+            idempotency_fronts: shared.idempotency_fronts.lock().clone(),
             created: Vec::new(),
             read_bytes: 0,
             leases: BTreeMap::new(),
@@ -264,13 +264,13 @@ impl<'a> WriteSession<'a> {
 
     /// Returns whether the session has no changes yet.
     pub fn is_untouched(&self) -> bool {
-        self.batch.is_empty() && self.dedup.is_empty()
+        self.batch.is_empty() && self.idempotency.is_empty()
     }
 
     /// Returns the session's approximate memory usage: its changes, the records that they replaced, and the
     /// values that it read.
     pub fn size_in_bytes(&self) -> usize {
-        self.batch.size_in_bytes() + self.written_bytes + self.read_bytes + self.dedup_bytes
+        self.batch.size_in_bytes() + self.written_bytes + self.read_bytes + self.idempotency_bytes
     }
 
     /// Sets the author of the following revisions; `None` if it is unknown.
@@ -526,56 +526,57 @@ impl<'a> WriteSession<'a> {
         found.map(|bytes| LazyRecord::decode(&bytes)).transpose()
     }
 
-    /// Returns the dedup entry for `key`.
-    pub fn dedup_get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        if let Some(entry) = self.dedup.get(key) {
+    /// Returns the idempotency entry for `key`.
+    pub fn idempotency_get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if let Some(entry) = self.idempotency.get(key) {
             return Ok(entry.clone());
         }
-        let found = self.shared.db.get(self.families.dedup, key)?;
+        let found = self.shared.db.get(self.families.idempotency, key)?;
         Ok(found.map(|bytes| Bytes::copy_from_slice(&bytes)))
     }
 
-    /// Sets a dedup entry without taking a revision. The entry is opaque to the store.
-    pub fn dedup_put(&mut self, key: Bytes, value: Bytes) {
-        for (prefix, front) in &mut self.dedup_fronts {
+    /// Sets an idempotency entry without taking a revision. The entry is opaque to the store.
+    pub fn idempotency_put(&mut self, key: Bytes, value: Bytes) {
+        for (prefix, front) in &mut self.idempotency_fronts {
             if key < *front && key.starts_with(prefix) {
                 *front = key.clone();
             }
         }
-        self.dedup_bytes += key.len() + value.len();
-        self.dedup.insert(key, Some(value));
+        self.idempotency_bytes += key.len() + value.len();
+        self.idempotency.insert(key, Some(value));
     }
 
-    /// Removes a dedup entry if it exists.
-    pub fn dedup_delete(&mut self, key: Bytes) {
-        self.dedup_bytes += key.len();
-        self.dedup.insert(key, None);
+    /// Removes an idempotency entry if it exists.
+    pub fn idempotency_delete(&mut self, key: Bytes) {
+        self.idempotency_bytes += key.len();
+        self.idempotency.insert(key, None);
     }
 
-    /// Returns the first dedup entry whose key starts with `prefix`.
+    /// Returns the first idempotency entry whose key starts with `prefix`.
     ///
     /// The position is cached, also for later sessions once this one commits, so that expiring entries from
     /// the front does not rescan their tombstones.
-    pub fn dedup_first(&mut self, prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, StorageError> {
+    pub fn idempotency_first(&mut self, prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         /// Maximum number of entries prefetched at a time.
         const MAX_PREFETCH: usize = 256;
         let name = Bytes::copy_from_slice(prefix);
-        let front = self.dedup_fronts.get(prefix).unwrap_or(&name).clone();
+        let front = self.idempotency_fronts.get(prefix).unwrap_or(&name).clone();
         let unread = || Prefetch { entries: VecDeque::new(), next: Some(front.to_vec()) };
-        let prefetch = self.dedup_prefetch.entry(name.clone()).or_insert_with(unread);
+        let prefetch = self.idempotency_prefetch.entry(name.clone()).or_insert_with(unread);
         loop {
-            while prefetch.entries.front().is_some_and(|(key, _)| self.dedup.contains_key(key)) {
+            while prefetch.entries.front().is_some_and(|(key, _)| self.idempotency.contains_key(key)) {
                 prefetch.entries.pop_front();
             }
             let Some(from) = prefetch.next.take_if(|_| prefetch.entries.is_empty()) else { break };
             // Bound the scan, so that it does not step over another prefix's tombstones.
             let end = KeyRange::prefix(name.clone()).end().map(Vec::from);
-            let mut cursor = self.shared.db.cursor(self.families.dedup, Scan { end, ..Scan::default() });
+            let mut cursor =
+                self.shared.db.cursor(self.families.idempotency, Scan { end, ..Scan::default() });
             cursor.seek(&from)?;
             while let Some((key, value)) = cursor.entry().filter(|(key, _)| key.starts_with(prefix)) {
                 prefetch.entries.push_back((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
                 // Scale the prefetch with the number of entries that the session has touched.
-                if prefetch.entries.len() >= self.dedup.len().min(MAX_PREFETCH) {
+                if prefetch.entries.len() >= self.idempotency.len().min(MAX_PREFETCH) {
                     prefetch.next = Some([key, &[0]].concat());
                     break;
                 }
@@ -583,35 +584,39 @@ impl<'a> WriteSession<'a> {
             }
         }
         let in_batch = self
-            .dedup
+            .idempotency
             .range::<[u8], _>((Bound::Included(front.as_ref()), Bound::Unbounded))
             .take_while(|(key, _)| key.starts_with(prefix))
             .find_map(|(key, value)| Some((key.clone(), value.clone()?)));
         let first = in_batch.into_iter().chain(prefetch.entries.front().cloned()).min();
         if let Some((key, _)) = &first {
-            self.dedup_fronts.insert(name, key.clone());
+            self.idempotency_fronts.insert(name, key.clone());
         }
         Ok(first)
     }
 
-    /// Returns the first dedup entry at or after `from` whose key starts with `prefix`, bypassing the cached
+    /// Returns the first idempotency entry at or after `from` whose key starts with `prefix`, bypassing the cached
     /// position.
-    pub fn dedup_from(&self, prefix: &[u8], from: &[u8]) -> Result<Option<(Bytes, Bytes)>, StorageError> {
+    pub fn idempotency_from(
+        &self,
+        prefix: &[u8],
+        from: &[u8],
+    ) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         let from = from.max(prefix);
         let in_batch = self
-            .dedup
+            .idempotency
             .range::<[u8], _>((Bound::Included(from), Bound::Unbounded))
             .take_while(|(key, _)| key.starts_with(prefix))
             .find_map(|(key, value)| value.as_ref().map(|value| (key, value)));
         // Bound the scan, so that it does not step over another prefix's tombstones.
         let end = KeyRange::prefix(Bytes::copy_from_slice(prefix)).end().map(Vec::from);
-        let mut cursor = self.shared.db.cursor(self.families.dedup, Scan { end, ..Scan::default() });
+        let mut cursor = self.shared.db.cursor(self.families.idempotency, Scan { end, ..Scan::default() });
         cursor.seek(from)?;
         while let Some((key, value)) = cursor.entry().filter(|(key, _)| key.starts_with(prefix)) {
             if in_batch.is_some_and(|(first, _)| first.as_ref() <= key) {
                 break;
             }
-            if !self.dedup.contains_key(key) {
+            if !self.idempotency.contains_key(key) {
                 return Ok(Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))));
             }
             cursor.step()?;
@@ -625,7 +630,7 @@ impl<'a> WriteSession<'a> {
         self.batch.put(self.families.meta, &schema::blob_key(name), &value);
     }
 
-    /// Adds records and dedup entries to the batch in key order. RocksDB starts each insert from the previous
+    /// Adds records and idempotency entries to the batch in key order. RocksDB starts each insert from the previous
     /// position, which takes half as long as a full search.
     fn add_in_order(&mut self) {
         let scratch = &mut self.scratch;
@@ -637,10 +642,10 @@ impl<'a> WriteSession<'a> {
                 self.batch.put(self.families.current, key, scratch);
             }
         }
-        for (key, value) in &self.dedup {
+        for (key, value) in &self.idempotency {
             match value {
-                Some(value) => self.batch.put(self.families.dedup, key, value),
-                None => self.batch.delete(self.families.dedup, key),
+                Some(value) => self.batch.put(self.families.idempotency, key, value),
+                None => self.batch.delete(self.families.idempotency, key),
             }
         }
     }
@@ -671,7 +676,7 @@ impl<'a> WriteSession<'a> {
             self.shared.feature_level.store(level, Ordering::Release);
         }
         self.shared.record_swept(self.swept);
-        *self.shared.dedup_fronts.lock() = self.dedup_fronts;
+        *self.shared.idempotency_fronts.lock() = self.idempotency_fronts;
         Ok(self.committed)
     }
 }

@@ -70,7 +70,7 @@ fn tracker_is_disabled_without_limits_or_log() {
 fn access_log_names_the_granted_keys_and_only_a_valid_traceparent() {
     let log = Log::new();
     let grant = Permission { keys: KeyRange::prefix("invoices/"), permission: PermissionType::ReadWrite };
-    let command = Command::new(Write::Access(AuthChange::GrantKeys { role: "billing".to_owned(), grant }));
+    let command = Command::new(Write::Auth(AuthChange::GrantKeys { role: "billing".to_owned(), grant }));
     let valid = "00-0123456789abcdef0123456789abcdef-0123456789abcdef-01";
     for header in [valid, &format!("{valid}-later"), &format!("{valid}0"), &valid.replace('f', "g"), "00"] {
         let tracked = log.tracker.begin(GRPC, Cow::default, None, Some(header.as_bytes()));

@@ -196,7 +196,7 @@ fn early_log_purge_starts_new_chain() {
     manual.step().unwrap();
     // Purge like a node that has no archive configured, or can no longer retain the log for it.
     write(&node, "c");
-    node.run(node.replica.service.upkeep.build_snapshot()).unwrap();
+    node.run(node.replica.service.maintenance.build_snapshot()).unwrap();
     eventually(|| node.replica.service.status().purged_index >= node.replica.service.status().snapshot_index);
     manual.step_until_bases(2);
     write(&node, "d");

@@ -46,11 +46,11 @@ impl LeaderChangeLogger {
     pub(super) fn log_readiness(
         &mut self,
         state: &ReadinessState,
-        view: &RaftStatus,
+        status: &RaftStatus,
         leaderless_for: Duration,
     ) {
         if state.has_leader() {
-            let leader = view.leader.map(|leader| (leader, view.vote.leader_id.term));
+            let leader = status.leader.map(|leader| (leader, status.vote.leader_id.term));
             if self.leader != leader
                 && let Some((id, term)) = leader
             {
@@ -67,7 +67,9 @@ impl LeaderChangeLogger {
         }
         let is_logged = self.logged_not_ready.as_ref().is_some_and(|logged| logged.is_same_kind(state));
         // A node that is not in a cluster yet is not expected to have a leader.
-        if is_logged || leaderless_for < LEADERLESS_WARNING_DELAY || view.membership.nodes().next().is_none()
+        if is_logged
+            || leaderless_for < LEADERLESS_WARNING_DELAY
+            || status.membership.nodes().next().is_none()
         {
             return;
         }

@@ -160,7 +160,7 @@ impl Observer {
             let (session, has_leader) = match &mut self.target {
                 WatchTarget::Nothing => match self.look_up().await {
                     Ok(()) => continue,
-                    Err(WatchCallError::Failed(Error::Access(_) | Error::PermissionDenied(_))) => {
+                    Err(WatchCallError::Failed(Error::Auth(_) | Error::PermissionDenied(_))) => {
                         return Ok(None);
                     }
                     Err(error) => return Err(wait_queue::watch_error_status(&error)),

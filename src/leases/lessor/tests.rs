@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::mvcc::{Lease, LeaseChange};
-use crate::store::lease_table::SLACK_MS;
+use crate::store::lease_table::GRACE_PERIOD_MS;
 use crate::{StoredMembership, Vote};
 
 #[derive(Default)]
@@ -145,7 +145,7 @@ fn lease_expires_after_its_ttl_and_not_before() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         // The idle time before the grant does not count.
         let started = Instant::now();
-        let expires_at = 1_000 + SLACK_MS;
+        let expires_at = 1_000 + GRACE_PERIOD_MS;
         node.leases.apply(&[LeaseChange::Set(Lease { id: 7, ttl: 1, expires_at, ending: false })]);
         until(|| node.has_no_leases()).await;
         assert!(started.elapsed() >= Duration::from_millis(expires_at), "took {:?}", started.elapsed());

@@ -88,7 +88,7 @@ impl Members {
     /// Handles a join request by having the leader admit the node. Does not wait for it to catch up.
     pub async fn handle_join(&self, request: JoinRequest) -> ManageResponse {
         let JoinRequest { id, addr, votes } = request;
-        match self.manage(ManageRequest::Admit { id, addr, votes }, self.node.request_timeout()).await {
+        match self.manage(ManageRequest::Join { id, addr, votes }, self.node.request_timeout()).await {
             Ok(response) => response,
             Err(error) => ManageResponse::Failed(ManageError::from_error(self.node.id(), error)),
         }

@@ -43,7 +43,7 @@ pub(in crate::members) async fn run(
         let membership = members.consensus.raft_status().membership;
         for id in empty_members.into_iter().filter(|_| members.consensus.is_leader()) {
             let Some(member) = membership.get_node(&id) else { continue };
-            match members.readmit_if_empty(id, &member.addr).await {
+            match members.rejoin_if_empty(id, &member.addr).await {
                 Ok(was_empty) => {
                     logged.remove(&id);
                     if was_empty {
@@ -74,18 +74,18 @@ pub(in crate::members) async fn run(
 
 impl Members {
     /// Readmits member `id` at `addr` if its data directory is empty. Returns whether it was empty.
-    async fn readmit_if_empty(&self, id: NodeId, addr: &str) -> Result<bool, Error> {
+    async fn rejoin_if_empty(&self, id: NodeId, addr: &str) -> Result<bool, Error> {
         let peer = self.probe(id, addr).await.map_err(|error| handshake_error(id, &error))?;
         // The report may predate the member's readmission.
         if peer.cluster_id.is_some() {
             return Ok(false);
         }
-        self.readmit(&peer, addr).await?;
+        self.join_empty_node(&peer, addr).await?;
         Ok(true)
     }
 
     /// Admits `peer` at `addr` to this node's cluster. Its handshake must have shown an empty data directory.
-    pub(in crate::members) async fn readmit(
+    pub(in crate::members) async fn join_empty_node(
         &self,
         peer: &HandshakeResponse,
         addr: &str,

@@ -223,7 +223,7 @@ impl Worker {
 
     /// Admits a connection and performs its TLS handshake, if any. Returns `None` if there is no permit for
     /// it or the handshake fails.
-    pub(in crate::network) async fn admit(
+    pub(in crate::network) async fn accept(
         self: Rc<Self>,
         stream: TcpStream,
     ) -> Option<(Socket, Option<SocketAddr>)> {

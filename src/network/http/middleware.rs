@@ -85,7 +85,7 @@ impl Middleware {
     ///
     /// # Errors
     /// The final response, if the request is rejected or is a CORS preflight.
-    pub(in crate::network) fn admit(
+    pub(in crate::network) fn check(
         &self,
         request: &Request,
         connection: &Connection,

@@ -321,8 +321,8 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
             return Either::Right(expect_continue::resume(&request));
         };
         connection.begin_request();
-        let admitted = middleware.admit(&request, &connection);
-        let pending = admitted.map(|extra_headers| (extra_headers, app.call(request)));
+        let checked = middleware.check(&request, &connection);
+        let pending = checked.map(|extra_headers| (extra_headers, app.call(request)));
         Either::Left(async move {
             let response = match pending {
                 Ok((extra_headers, pending)) => {
@@ -372,14 +372,14 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
     let admit = move |stream: TcpStream| {
         let (worker, shutdown) = (Rc::clone(&worker), shutdown.clone());
         async move {
-            let admitted = tokio::select! {
+            let accepted = tokio::select! {
                 biased;
-                admitted = worker.admit(stream) => admitted,
+                accepted = worker.accept(stream) => accepted,
                 // Abandon pending handshakes at shutdown.
                 () = shutdown.notified() => None,
             };
             // A rejected connection is closed by dropping it.
-            admitted.ok_or(DispatchError::DisconnectTimeout)
+            accepted.ok_or(DispatchError::DisconnectTimeout)
         }
     };
     actix_service::fn_service(admit).and_then(http)

@@ -65,7 +65,7 @@ fn read_fails_as_unavailable_after_raft_stops() {
 fn persisted_vote_confirms_only_the_current_leader() {
     let node = single_voter();
     let Replica { inbound, log, raft, .. } = &node.replica;
-    let sender = inbound.admit(Headers::default()).unwrap();
+    let sender = inbound.check_sender(Headers::default()).unwrap();
     let confirm = |vote| {
         let request = AppendEntriesRequest::<TypeConfig> {
             vote,
@@ -109,7 +109,7 @@ fn only_current_leader_can_trigger_divergence() {
     node.run(node.anonymous().write(Command::put("k", "v"))).unwrap();
     let Replica { inbound, raft, store, .. } = &node.replica;
     raft.runtime_config().elect(false);
-    let sender = inbound.admit(Headers::default()).unwrap();
+    let sender = inbound.check_sender(Headers::default()).unwrap();
     let append = |term, after_index: Option<u64>| {
         let vote = Vote::new_committed(term, 2);
         let prev_log_id = after_index.map(|index| crate::LogId::new(vote.leader_id, index));

@@ -56,7 +56,7 @@ impl Service {
     /// disconnecting.
     ///
     /// # Errors
-    /// [`Error::Access`] if the credentials are wrong or authentication is disabled, or another [`Error`] if
+    /// [`Error::Auth`] if the credentials are wrong or authentication is disabled, or another [`Error`] if
     /// the cluster cannot commit the login.
     pub async fn log_in(
         &self,
@@ -99,7 +99,7 @@ impl Service {
             let random = random_secret().map_err(|error| self.node.internal(error))?;
             let secret = token.secret.get_or_init(|| random);
             match token.full.get_or_try_init(|| self.replicate_login(name, secret, at, deadline)).await {
-                Err(Error::Access(AuthError::WrongPassword)) if attempts < MAX_LOGIN_ATTEMPTS => {}
+                Err(Error::Auth(AuthError::WrongPassword)) if attempts < MAX_LOGIN_ATTEMPTS => {}
                 result => return result.cloned(),
             }
         }
@@ -130,7 +130,7 @@ impl Service {
         }
         let secret = random_secret().map_err(|error| self.node.internal(error))?;
         let key = format!("{PEER_KEY_PREFIX}{secret}");
-        let command = Command::new(Write::Access(AuthChange::SetPeerKey { key }));
+        let command = Command::new(Write::Auth(AuthChange::SetPeerKey { key }));
         self.write(&command.with_principal(Principal::Operator), Deadline::after(timeout)).await.map(drop)
     }
 }

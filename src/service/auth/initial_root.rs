@@ -43,7 +43,7 @@ impl Service {
         self.ensure_peer_key(self.node.request_timeout()).await?;
         let step = next_step(&self.node.store.auth_store_arc(), hash.expose());
         let is_last = step == AuthChange::Enable;
-        self.write(&Command::new(Write::Access(step)), self.node.deadline()).await?;
+        self.write(&Command::new(Write::Auth(step)), self.node.deadline()).await?;
         if is_last {
             tracing::info!(
                 "authentication enabled; the root password is set from initial_root_password_hash"
@@ -104,7 +104,7 @@ mod tests {
 
         node.run(node.replica.members.init(Vec::new())).unwrap();
         let error = put(&node.anonymous()).unwrap_err();
-        assert!(matches!(error, Error::Access(AuthError::Anonymous)), "{error}");
+        assert!(matches!(error, Error::Auth(AuthError::Anonymous)), "{error}");
         let login = Some((ROOT.to_owned(), "first".to_owned()));
         let root = service.caller(Credentials { login, ..Credentials::default() });
         put(&root).unwrap();

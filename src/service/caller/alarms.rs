@@ -57,7 +57,7 @@ impl Caller {
     /// Returns the store revision and all raised alarms, in order.
     ///
     /// # Errors
-    /// [`Error::Access`] if the caller lacks permission, and [`Error::Unavailable`] or [`Error::ReadTimeout`]
+    /// [`Error::Auth`] if the caller lacks permission, and [`Error::Unavailable`] or [`Error::ReadTimeout`]
     /// if no leader confirms the read in time.
     pub async fn alarms(&self) -> Result<(i64, Vec<Alarm>), Error> {
         self.catch_up_and_authorize(Request::ClusterInfo, Consistency::Linearizable, self.deadline()).await?;

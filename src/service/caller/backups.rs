@@ -26,7 +26,7 @@ impl Caller {
     /// before this call or, with [`Consistency::Local`], whatever the node has applied.
     ///
     /// # Errors
-    /// [`Error::Access`] or [`Error::Unauthorized`] if the caller lacks permission, [`Error::Unavailable`] or
+    /// [`Error::Auth`] or [`Error::Unauthorized`] if the caller lacks permission, [`Error::Unavailable`] or
     /// [`Error::ReadTimeout`] if the node cannot catch up in time, and [`Error::Overloaded`] if no permit is
     /// available.
     pub async fn backup(&self, consistency: Consistency) -> Result<BackupPermit, Error> {
@@ -53,7 +53,7 @@ impl Caller {
     /// Returns the state of the archive as this node sees it, and whether the cluster is archiving.
     ///
     /// # Errors
-    /// [`Error::Access`] if the caller lacks permission, and [`Error::Overloaded`] if no permit is available.
+    /// [`Error::Auth`] if the caller lacks permission, and [`Error::Overloaded`] if no permit is available.
     /// An unreachable archive is reported in the status instead.
     pub async fn backup_status(&self) -> Result<BackupStatus, Error> {
         let principal = self.authorize(Request::ClusterInfo).await?;
@@ -98,7 +98,7 @@ impl Caller {
     /// is built, because it may contain a password hash that was set in the meantime.
     ///
     /// # Errors
-    /// [`Error::Access`] or [`Error::Unauthorized`] if the caller may not.
+    /// [`Error::Auth`] or [`Error::Unauthorized`] if the caller may not.
     pub async fn may_export(&self) -> Result<(), Error> {
         let has_hashes = self.service.node.store.auth_store().users().any(|(_, user)| !user.hash.is_empty());
         self.authorize(if has_hashes { Request::Passwords } else { Request::ListAuth }).await.map(drop)
@@ -110,7 +110,7 @@ impl BackupPermit {
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the disk is nearly full, [`Error::Internal`] on a storage failure, and
-    /// [`Error::Access`] if the permission has been revoked.
+    /// [`Error::Auth`] if the permission has been revoked.
     ///
     /// # Cancel safety
     /// If cancelled, the temporary files are removed shortly afterwards.

@@ -241,13 +241,13 @@ impl Caller {
     /// [`Error::Conflict`] if there is nothing to snapshot.
     pub async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
         let _permit = self.authorize_admin_work(Request::Manage).await?;
-        self.service.upkeep.build_snapshot().await
+        self.service.maintenance.build_snapshot().await
     }
 
     /// Queries every member for its status.
     ///
     /// # Errors
-    /// [`Error::Access`] if permission is denied. An unreachable member is reported in the response and is
+    /// [`Error::Auth`] if permission is denied. An unreachable member is reported in the response and is
     /// not an error.
     pub async fn members(&self) -> Result<ClusterStatus, Error> {
         let principal = self.authorize(Request::ClusterInfo).await?;
@@ -262,7 +262,7 @@ impl Caller {
     /// Returns this node's status.
     ///
     /// # Errors
-    /// [`Error::Access`] if permission is denied.
+    /// [`Error::Auth`] if permission is denied.
     pub async fn status(&self) -> Result<Status, Error> {
         let principal = self.authorize(Request::ClusterInfo).await?;
         let mut status = self.service.status();
@@ -292,7 +292,7 @@ impl Caller {
     /// Returns this node's latest slow requests, newest first, and the duration above which a request is slow.
     ///
     /// # Errors
-    /// [`Error::Access`] unless the caller has the `root` role, or the monitoring role and may read all keys.
+    /// [`Error::Auth`] unless the caller has the `root` role, or the monitoring role and may read all keys.
     pub async fn slow_requests(&self) -> Result<(Vec<SlowRequest>, Duration), Error> {
         self.authorize(Request::SlowRequests).await?;
         Ok((self.service.stats.slow.recent(), self.service.node.config.logging.slow_request))
@@ -301,7 +301,7 @@ impl Caller {
     /// Returns this node's recent reads and writes per key prefix, for the prefixes that the caller may read.
     ///
     /// # Errors
-    /// [`Error::Access`] if the caller may not read cluster information.
+    /// [`Error::Auth`] if the caller may not read cluster information.
     pub async fn load_by_prefix(&self) -> Result<LoadByPrefix, Error> {
         let principal = self.authorize(Request::ClusterInfo).await?;
         let auth_store = self.service.node.store.auth_store_arc();
@@ -317,7 +317,7 @@ impl Caller {
     /// milliseconds.
     ///
     /// # Errors
-    /// [`Error::Access`] if the caller may not read cluster information.
+    /// [`Error::Auth`] if the caller may not read cluster information.
     pub async fn metrics_history(&self) -> Result<(Vec<HistoryStep>, u64), Error> {
         self.authorize(Request::ClusterInfo).await?;
         let now_ms = unix_ms();
@@ -347,7 +347,7 @@ impl Caller {
     /// Checks that the caller may run node-level maintenance. Used by requests that are no-ops in Kvorum.
     ///
     /// # Errors
-    /// [`Error::Access`] if permission is denied.
+    /// [`Error::Auth`] if permission is denied.
     pub async fn may_operate(&self) -> Result<(), Error> {
         self.authorize(Request::ListAuth).await.map(drop)
     }

@@ -37,7 +37,7 @@ impl Caller {
     /// Reads versions of a key.
     ///
     /// # Errors
-    /// [`Error::Access`] if permission is denied, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// [`Error::Auth`] if permission is denied, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
     /// leader confirms the read in time.
     pub async fn history(&self, query: VersionsQuery, consistency: Consistency) -> Result<KeyHistory, Error> {
         let key = query.key.clone();
@@ -59,7 +59,7 @@ impl Caller {
     /// revision, in Unix milliseconds.
     ///
     /// # Errors
-    /// [`Error::Access`] for unauthenticated clients, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// [`Error::Auth`] for unauthenticated clients, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
     /// leader confirms the read in time.
     pub async fn recent_changes(
         &self,
@@ -90,7 +90,7 @@ impl Caller {
     /// `None` if the recorded times do not reach back that far.
     ///
     /// # Errors
-    /// [`Error::Access`] if the caller may not read cluster information.
+    /// [`Error::Auth`] if the caller may not read cluster information.
     pub async fn revision_at(&self, time_ms: u64) -> Result<RevisionTime, Error> {
         self.check_revision_times_readable().await?;
         let revision_times = &self.service.backups.revision_times;
@@ -102,7 +102,7 @@ impl Caller {
     /// readable history starts from an empty cluster.
     ///
     /// # Errors
-    /// [`Error::Access`] if the caller may not read cluster information, or another [`Error`] if storage
+    /// [`Error::Auth`] if the caller may not read cluster information, or another [`Error`] if storage
     /// fails.
     pub async fn oldest_revision_time(&self) -> Result<(RevisionTime, bool), Error> {
         self.check_revision_times_readable().await?;
@@ -117,7 +117,7 @@ impl Caller {
     /// Returns when this node first had `revision`.
     ///
     /// # Errors
-    /// [`Error::Access`] if the caller may not read cluster information.
+    /// [`Error::Auth`] if the caller may not read cluster information.
     pub async fn time_of(&self, revision: i64) -> Result<RevisionTime, Error> {
         self.check_revision_times_readable().await?;
         let time_ms = self.service.backups.revision_times.time_of(revision);

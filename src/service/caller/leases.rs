@@ -235,7 +235,7 @@ impl Caller {
     /// Returns the store revision and the ids of all live leases, ordered by expiry.
     ///
     /// # Errors
-    /// [`Error::Access`] unless the caller may read every key of every lease, [`Error::Unavailable`]
+    /// [`Error::Auth`] unless the caller may read every key of every lease, [`Error::Unavailable`]
     /// or [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn leases(&self, consistency: Consistency) -> Result<(i64, Vec<i64>), Error> {
         self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;

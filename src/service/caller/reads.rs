@@ -15,7 +15,7 @@ impl Caller {
     /// Reads one key, at the current revision or at `at`.
     ///
     /// # Errors
-    /// [`Error::Access`] if permission is denied, [`Error::Compacted`] or [`Error::FutureRevision`] if the
+    /// [`Error::Auth`] if permission is denied, [`Error::Compacted`] or [`Error::FutureRevision`] if the
     /// revision cannot be read, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no leader confirms the
     /// read in time.
     pub async fn get(&self, key: &[u8], at: Option<i64>, consistency: Consistency) -> Result<Lookup, Error> {

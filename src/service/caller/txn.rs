@@ -173,7 +173,7 @@ impl Caller {
             {
                 tokio::time::sleep(RECLAIM_POLL_INTERVAL).await;
             }
-            self.service.upkeep.request_defragmentation().await
+            self.service.maintenance.request_defragmentation().await
         };
         let timed_out =
             |_| still_running("is still freeing the space, or waiting for a long read that needs the data");

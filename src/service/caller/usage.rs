@@ -36,7 +36,7 @@ impl Caller {
     /// Reads one page of the usage of a prefix. The last page for all keys comes with this node's disk usage.
     ///
     /// # Errors
-    /// [`Error::Access`] unless the caller may read the whole prefix, [`Error::Unavailable`] or
+    /// [`Error::Auth`] unless the caller may read the whole prefix, [`Error::Unavailable`] or
     /// [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn usage(
         &self,

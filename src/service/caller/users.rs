@@ -22,7 +22,7 @@ impl Caller {
     /// Returns the auth store and the part of it that the caller may see.
     ///
     /// # Errors
-    /// [`Error::Access`] for unauthenticated clients, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// [`Error::Auth`] for unauthenticated clients, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
     /// leader confirms the read in time.
     pub async fn visible_auth_store(&self, consistency: Consistency) -> Result<VisibleAuthStore, Error> {
         self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
@@ -38,7 +38,7 @@ impl Caller {
     /// Returns the auth store, including every change acknowledged before the call.
     ///
     /// # Errors
-    /// [`Error::Access`] if `request` is denied, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// [`Error::Auth`] if `request` is denied, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
     /// leader confirms the read in time.
     async fn auth_store_for(&self, request: Request<'_>) -> Result<Arc<AuthStore>, Error> {
         self.catch_up_and_authorize(request, Consistency::Linearizable, self.deadline()).await?;
@@ -48,7 +48,7 @@ impl Caller {
     /// Returns whether authentication is enabled, and the auth revision. Requires no permission.
     ///
     /// # Errors
-    /// [`Error::Access`] for an invalid token, [`Error::Unavailable`] while the node is empty or being
+    /// [`Error::Auth`] for an invalid token, [`Error::Unavailable`] while the node is empty or being
     /// refilled.
     pub async fn auth_status(&self) -> Result<(bool, u64), Error> {
         self.authorize(Request::AuthStatus).await?;
@@ -60,7 +60,7 @@ impl Caller {
     /// Returns all users and roles.
     ///
     /// # Errors
-    /// [`Error::Access`] if permission is denied, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
+    /// [`Error::Auth`] if permission is denied, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no
     /// leader confirms the read in time.
     pub async fn auth_store(&self) -> Result<Arc<AuthStore>, Error> {
         self.auth_store_for(Request::ListAuth).await
@@ -106,11 +106,11 @@ impl Caller {
     /// Changes users or roles, and logs the principal and source address for auditing.
     ///
     /// # Errors
-    /// [`Error::Access`] if the change is denied or invalid, or any error of [`Self::write`].
+    /// [`Error::Auth`] if the change is denied or invalid, or any error of [`Self::write`].
     pub async fn change_auth(&self, change: AuthChange) -> Result<(), Error> {
         let description = format!("{change:?}");
         let is_enabling = change == AuthChange::Enable;
-        let command = Command::new(Write::Access(change));
+        let command = Command::new(Write::Auth(change));
         let by = match self.begin_write(&command).await? {
             Principal::User { name, at: _ } => format!("user {name:?}"),
             Principal::Operator => "an operator".to_owned(),

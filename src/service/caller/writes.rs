@@ -119,7 +119,7 @@ impl Caller {
         self.service.stats.prefix_sampler.record(Request::Write(command));
         match self.service.timed_write(command, self.deadline(), timer).await {
             // This node had not yet applied the entry that enabled authentication.
-            Err(Error::Access(AuthError::Anonymous))
+            Err(Error::Auth(AuthError::Anonymous))
                 if command.principal == Principal::Anonymous && self.has_credentials() =>
             {
                 self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;

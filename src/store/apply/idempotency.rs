@@ -55,7 +55,7 @@ pub(super) fn execute_idempotent(
         return Ok(rejected(session, Rejection::StaleStamp));
     }
     let last_use = idempotency.stamp.map(|_| Bytes::from(versioned(FORMAT_VERSION, &context.index)));
-    let mut table = DedupTable::load(session)?;
+    let mut table = IdempotencyTable::load(session)?;
     // The replicated clock is monotonic, regardless of the proposer's clock.
     table.clock = table.clock.max(idempotency.proposed_at_ms);
     table.clear_expired(session)?;
@@ -65,9 +65,9 @@ pub(super) fn execute_idempotent(
     let fingerprint = context.proposal.fingerprint();
     let scoped_key = scoped_key(&command.principal, &idempotency.key);
     let record_key = Bytes::from([&[RECORD], scoped_key.as_ref()].concat());
-    if let Some(stored) = session.dedup_get(&record_key)? {
+    if let Some(stored) = session.idempotency_get(&record_key)? {
         let cached =
-            DedupRecord::decode(stored).map_err(|source| corrupt("an idempotency record", source))?;
+            IdempotencyRecord::decode(stored).map_err(|source| corrupt("an idempotency record", source))?;
         let key = expiry_key(cached.expires_at, &scoped_key);
         if cached.expires_at > table.clock {
             if let Some((stamp, last_use)) = idempotency.stamp.zip(last_use)
@@ -76,11 +76,13 @@ pub(super) fn execute_idempotent(
                 // Another attempt may still carry this newer stamp. Extend the record to a full lifetime from
                 // now: if it were evicted sooner, the horizon would overtake other clients' fresh stamps.
                 let expires_at = expires_at.max(cached.expires_at);
-                session.dedup_delete(key);
-                session.dedup_put(expiry_key(expires_at, &scoped_key), last_use);
-                session.dedup_put(
+                session.idempotency_delete(key);
+                session.idempotency_put(expiry_key(expires_at, &scoped_key), last_use);
+                session.idempotency_put(
                     record_key,
-                    DedupRecord { expires_at, outcome: cached.outcome.clone(), ..cached }.encode().into(),
+                    IdempotencyRecord { expires_at, outcome: cached.outcome.clone(), ..cached }
+                        .encode()
+                        .into(),
                 );
             }
             table.save(session);
@@ -91,7 +93,7 @@ pub(super) fn execute_idempotent(
             });
         }
         // Remove both entries of the expired record, even if no new record replaces it.
-        let last_use = session.dedup_get(&key)?.unwrap_or_default();
+        let last_use = session.idempotency_get(&key)?.unwrap_or_default();
         let (expires_at, idempotency_key) = (cached.expires_at, scoped_key.clone());
         table.evict(session, Expiry { key, expires_at, idempotency_key, last_use })?;
     }
@@ -128,9 +130,9 @@ pub(super) fn execute_idempotent(
         let rejection = Rejection::ResponseUnavailable { revision: outcome.revision };
         Outcome { revision: outcome.revision, result: OutcomeResult::Rejected(rejection) }
     };
-    let idempotency_key = DedupRecord { fingerprint, expires_at, outcome: cached_outcome };
-    session.dedup_put(record_key, idempotency_key.encode().into());
-    session.dedup_put(expiry_key(expires_at, &scoped_key), last_use.unwrap_or_default());
+    let idempotency_key = IdempotencyRecord { fingerprint, expires_at, outcome: cached_outcome };
+    session.idempotency_put(record_key, idempotency_key.encode().into());
+    session.idempotency_put(expiry_key(expires_at, &scoped_key), last_use.unwrap_or_default());
     table.count += 1;
     table.save(session);
     Ok(outcome)
@@ -153,18 +155,18 @@ pub(super) fn scoped_key(principal: &Principal, key: &[u8]) -> Bytes {
 /// Makes all stamps issued before the entry at `index` stale. Enabling or disabling authentication changes
 /// the principal of a retry, which would then not find its record.
 pub(super) fn expire_stamps(session: &mut WriteSession<'_>, index: u64) {
-    session.dedup_put(Bytes::from_static(HORIZON), versioned(FORMAT_VERSION, &index).into());
+    session.idempotency_put(Bytes::from_static(HORIZON), versioned(FORMAT_VERSION, &index).into());
 }
 
 /// Returns whether the record with the expiry entry `key` was used after `stamp` was issued.
 fn is_used_after(session: &WriteSession<'_>, key: &[u8], stamp: u64) -> Result<bool, StorageError> {
-    let last_use = session.dedup_get(key)?.filter(|stored| !stored.is_empty());
+    let last_use = session.idempotency_get(key)?.filter(|stored| !stored.is_empty());
     Ok(last_use.map(read_index).transpose()? > Some(stamp))
 }
 
 /// Returns the horizon; zero until a key that was used with a stamp is evicted.
 fn horizon(session: &WriteSession<'_>) -> Result<u64, StorageError> {
-    session.dedup_get(HORIZON)?.map_or(Ok(0), read_index)
+    session.idempotency_get(HORIZON)?.map_or(Ok(0), read_index)
 }
 
 fn read_index(stored: Bytes) -> Result<u64, StorageError> {
@@ -190,13 +192,13 @@ pub(super) fn read_expiry_key(key: Bytes) -> Result<(u64, Bytes), DecodeError> {
 
 /// The stored record of an idempotency key.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct DedupRecord {
+pub(super) struct IdempotencyRecord {
     pub(super) fingerprint: u64,
     pub(super) expires_at: u64,
     pub(super) outcome: Outcome,
 }
 
-impl DedupRecord {
+impl IdempotencyRecord {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT_VERSION];
         out.put_u64_le(self.fingerprint);
@@ -217,7 +219,7 @@ impl DedupRecord {
 }
 
 /// The replicated clock and the number of records.
-pub(super) struct DedupTable {
+pub(super) struct IdempotencyTable {
     pub(super) clock: u64,
     pub(super) count: u64,
 }
@@ -225,17 +227,17 @@ pub(super) struct DedupTable {
 /// Returns whether an outcome is cached for the idempotency key of `command`.
 pub(in crate::store) fn has_cached_outcome(store: &Store, command: &Command) -> Result<bool, StorageError> {
     let Some(Idempotency { key, .. }) = &command.idempotency else { return Ok(false) };
-    Ok(store.dedup(&[&[RECORD], scoped_key(&command.principal, key).as_ref()].concat())?.is_some())
+    Ok(store.idempotency(&[&[RECORD], scoped_key(&command.principal, key).as_ref()].concat())?.is_some())
 }
 
 /// Returns the idempotency clock, in milliseconds.
 pub(in crate::store) fn idempotency_clock(store: &Store) -> Result<u64, StorageError> {
-    Ok(DedupTable::decode(store.dedup(CLOCK)?)?.clock)
+    Ok(IdempotencyTable::decode(store.idempotency(CLOCK)?)?.clock)
 }
 
-impl DedupTable {
+impl IdempotencyTable {
     pub(super) fn load(session: &mut WriteSession<'_>) -> Result<Self, StorageError> {
-        Self::decode(session.dedup_get(CLOCK)?)
+        Self::decode(session.idempotency_get(CLOCK)?)
     }
 
     fn decode(stored: Option<Bytes>) -> Result<Self, StorageError> {
@@ -254,7 +256,7 @@ impl DedupTable {
         let mut out = vec![FORMAT_VERSION];
         out.put_u64_le(self.clock);
         out.put_u64_le(self.count);
-        session.dedup_put(Bytes::from_static(CLOCK), out.into());
+        session.idempotency_put(Bytes::from_static(CLOCK), out.into());
     }
 
     fn clear_expired(&mut self, session: &mut WriteSession<'_>) -> Result<(), StorageError> {
@@ -280,10 +282,10 @@ impl DedupTable {
     fn evict(&mut self, session: &mut WriteSession<'_>, expiry: Expiry) -> Result<(), StorageError> {
         // Records do not expire in order of last use, so only ever raise the horizon.
         if !expiry.last_use.is_empty() && read_index(expiry.last_use.clone())? > horizon(session)? {
-            session.dedup_put(Bytes::from_static(HORIZON), expiry.last_use);
+            session.idempotency_put(Bytes::from_static(HORIZON), expiry.last_use);
         }
-        session.dedup_delete(expiry.key);
-        session.dedup_delete([&[RECORD], expiry.idempotency_key.as_ref()].concat().into());
+        session.idempotency_delete(expiry.key);
+        session.idempotency_delete([&[RECORD], expiry.idempotency_key.as_ref()].concat().into());
         self.count = self.count.saturating_sub(1);
         Ok(())
     }
@@ -299,7 +301,7 @@ struct Expiry {
 }
 
 fn first_to_expire(session: &mut WriteSession<'_>) -> Result<Option<Expiry>, StorageError> {
-    let Some((key, last_use)) = session.dedup_first(&[EXPIRY])? else { return Ok(None) };
+    let Some((key, last_use)) = session.idempotency_first(&[EXPIRY])? else { return Ok(None) };
     let (expires_at, idempotency_key) =
         read_expiry_key(key.clone()).map_err(|source| corrupt("an idempotency expiry", source))?;
     Ok(Some(Expiry { key, expires_at, idempotency_key, last_use }))

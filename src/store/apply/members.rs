@@ -31,7 +31,7 @@ pub type AttributesByMember = BTreeMap<NodeId, MemberAttributes>;
 /// # Errors
 /// [`StorageError`] if they cannot be read or decoded.
 pub fn stored_attributes(store: &Store) -> Result<AttributesByMember, StorageError> {
-    decode(store.dedup(ATTRIBUTES_KEY)?)
+    decode(store.idempotency(ATTRIBUTES_KEY)?)
 }
 
 /// Reads the pending address update from `store`.
@@ -39,7 +39,7 @@ pub fn stored_attributes(store: &Store) -> Result<AttributesByMember, StorageErr
 /// # Errors
 /// [`StorageError`] if it cannot be read or decoded.
 pub fn stored_address_update(store: &Store) -> Result<Option<AddressUpdate>, StorageError> {
-    decode_address_update(store.dedup(ADDRESS_UPDATE_KEY)?)
+    decode_address_update(store.idempotency(ADDRESS_UPDATE_KEY)?)
 }
 
 /// Returns the attributes of a member that has the `stored` ones and publishes its `own`.
@@ -57,7 +57,7 @@ pub(super) fn change(
     session: &mut WriteSession<'_>,
     change: &MemberChange,
 ) -> Result<OutcomeResult, StorageError> {
-    let mut by_member = decode(session.dedup_get(ATTRIBUTES_KEY)?)?;
+    let mut by_member = decode(session.idempotency_get(ATTRIBUTES_KEY)?)?;
     match change {
         MemberChange::Write { id, attributes } => {
             by_member.insert(*id, MemberAttributes::clone(attributes));
@@ -81,20 +81,21 @@ pub(super) fn change(
             }
         }
         MemberChange::UpdateAddress { expected, next } => {
-            if decode_address_update(session.dedup_get(ADDRESS_UPDATE_KEY)?)? == *expected {
-                session.dedup_put(Bytes::from_static(ADDRESS_UPDATE_KEY), versioned(VERSION, next).into());
+            if decode_address_update(session.idempotency_get(ADDRESS_UPDATE_KEY)?)? == *expected {
+                session
+                    .idempotency_put(Bytes::from_static(ADDRESS_UPDATE_KEY), versioned(VERSION, next).into());
             }
             return Ok(OutcomeResult::Nothing);
         }
     }
-    session.dedup_put(Bytes::from_static(ATTRIBUTES_KEY), encode(&by_member).into());
+    session.idempotency_put(Bytes::from_static(ATTRIBUTES_KEY), encode(&by_member).into());
     Ok(OutcomeResult::Nothing)
 }
 
 /// Deletes all member attributes and the pending address update, so that another cluster can use the state.
 pub(in crate::store) fn clear_member_attributes(session: &mut WriteSession<'_>) {
-    session.dedup_delete(Bytes::from_static(ATTRIBUTES_KEY));
-    session.dedup_delete(Bytes::from_static(ADDRESS_UPDATE_KEY));
+    session.idempotency_delete(Bytes::from_static(ATTRIBUTES_KEY));
+    session.idempotency_delete(Bytes::from_static(ADDRESS_UPDATE_KEY));
 }
 
 fn decode_address_update(stored: Option<Bytes>) -> Result<Option<AddressUpdate>, StorageError> {

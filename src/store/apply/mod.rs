@@ -136,7 +136,7 @@ pub fn apply(
     if let Some(denial) =
         auth.auth_store.authorize(&command.principal, Request::Write(command), &mut attached)?
     {
-        return Ok(rejected(session, Rejection::Access(denial)));
+        return Ok(rejected(session, Rejection::Auth(denial)));
     }
     session.set_author(author(command));
     match &command.idempotency {
@@ -233,13 +233,13 @@ fn execute(
             OutcomeResult::Nothing
         }
         Write::BumpRevision { revision } => bump(session, *revision)?,
-        Write::Access(change) => match apply_auth_change(session, auth, change, context.index) {
+        Write::Auth(change) => match apply_auth_change(session, auth, change, context.index) {
             Ok(()) => OutcomeResult::Nothing,
-            Err(denial) => OutcomeResult::Rejected(Rejection::Access(denial)),
+            Err(denial) => OutcomeResult::Rejected(Rejection::Auth(denial)),
         },
         Write::Login { name, token, at, time_ms } => {
             if !auth.auth_store.is_enabled() {
-                OutcomeResult::Rejected(Rejection::Access(AuthError::NotEnabled))
+                OutcomeResult::Rejected(Rejection::Auth(AuthError::NotEnabled))
             } else if auth.auth_store.is_login_valid(name, *at) {
                 auth.logins.push(Login {
                     token: token.clone(),
@@ -249,7 +249,7 @@ fn execute(
                 });
                 OutcomeResult::Nothing
             } else {
-                OutcomeResult::Rejected(Rejection::Access(AuthError::WrongPassword))
+                OutcomeResult::Rejected(Rejection::Auth(AuthError::WrongPassword))
             }
         }
         Write::Quota(change) => quotas::change(session, change)?,

@@ -6,7 +6,8 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::idempotency::{
-    CLEARED_PER_COMMAND, DedupRecord, DedupTable, EXPIRY, MAX_RECORDS, RECORD, expiry_key, read_expiry_key,
+    CLEARED_PER_COMMAND, EXPIRY, IdempotencyRecord, IdempotencyTable, MAX_RECORDS, RECORD, expiry_key,
+    read_expiry_key,
 };
 use super::*;
 use crate::command::{FEATURE_LEVEL, Idempotency};
@@ -88,9 +89,9 @@ impl Machine {
         self.store().get(key.as_bytes(), None).unwrap().record.map(|record| record.value)
     }
 
-    fn dedup_state(&self) -> (u64, u64) {
-        let dedup_state = DedupTable::load(&mut self.store().begin()).unwrap();
-        (dedup_state.clock, dedup_state.count)
+    fn idempotency_state(&self) -> (u64, u64) {
+        let idempotency_state = IdempotencyTable::load(&mut self.store().begin()).unwrap();
+        (idempotency_state.clock, idempotency_state.count)
     }
 
     /// Returns the number of idempotency records and of expiry index entries.
@@ -98,7 +99,7 @@ impl Machine {
         let session = self.store().begin();
         let count = |kind: u8| {
             let (mut from, mut count) = (vec![kind], 0);
-            while let Some((key, _)) = session.dedup_from(&[kind], &from).unwrap() {
+            while let Some((key, _)) = session.idempotency_from(&[kind], &from).unwrap() {
                 from = [key.as_ref(), &[0]].concat();
                 count += 1;
             }
@@ -358,7 +359,7 @@ fn idempotency_key_expires_by_replicated_clock() {
     machine.run(&idempotent("u", 1100, 100, Command::delete("other")));
     assert_eq!(machine.run(&idempotent("t", 1100, 100, put())), outcome(5, set(false, 2)));
     assert_eq!(machine.entries(), (2, 2));
-    assert_eq!(machine.dedup_state(), (1100, 2));
+    assert_eq!(machine.idempotency_state(), (1100, 2));
 }
 
 #[test]
@@ -369,12 +370,12 @@ fn idempotency_clock_is_monotonic_and_late_key_gets_full_ttl() {
     let behind = idempotent("behind", 1000, 10, Command::put("k", "v"));
     machine.run(&behind);
     machine.restart();
-    assert_eq!(machine.dedup_state(), (1_000_000, 2));
+    assert_eq!(machine.idempotency_state(), (1_000_000, 2));
     machine.run(&idempotent("x", 1_000_009, 10, Command::delete("a")));
     assert_eq!(machine.run(&behind), outcome(2, set(true, 1)));
     machine.run(&idempotent("y", 1_000_010, 10, Command::delete("a")));
     assert_eq!(machine.run(&behind), outcome(3, set(false, 2)));
-    assert_eq!(machine.dedup_state().0, 1_000_010);
+    assert_eq!(machine.idempotency_state().0, 1_000_010);
 }
 
 #[test]
@@ -404,17 +405,17 @@ fn expired_keys_are_cleared_incrementally_in_expiry_order() {
         ..Command::put("k", "v")
     };
     machine.batch(&(0..100).map(|number| command(number, 0).encode()).collect::<Vec<_>>());
-    assert_eq!((machine.entries(), machine.dedup_state().1), ((100, 100), 100));
+    assert_eq!((machine.entries(), machine.idempotency_state().1), ((100, 100), 100));
     for round in 1..=20 {
         machine.run(&command(1000 + round, 1000));
         let remaining = 100_u64.saturating_sub(round * CLEARED_PER_COMMAND as u64) + round;
         assert_eq!(machine.entries(), (remaining as usize, remaining as usize));
-        assert_eq!(machine.dedup_state(), (1000, remaining));
+        assert_eq!(machine.idempotency_state(), (1000, remaining));
     }
 }
 
 #[test]
-fn full_dedup_table_evicts_earliest_expiry() {
+fn full_idempotency_table_evicts_earliest_expiry() {
     let machine = Machine::new();
     let (early, late) = (
         idempotent("early", 0, 100, Command::put("e", "v")),
@@ -422,14 +423,14 @@ fn full_dedup_table_evicts_earliest_expiry() {
     );
     let (first, second) = (machine.run(&late), machine.run(&early));
     let mut session = machine.store().begin();
-    DedupTable { clock: 0, count: MAX_RECORDS }.save(&mut session);
+    IdempotencyTable { clock: 0, count: MAX_RECORDS }.save(&mut session);
     session.commit().unwrap();
 
     // A retry of a cached write evicts nothing.
     assert_eq!(machine.run(&early), second);
-    assert_eq!((machine.entries(), machine.dedup_state()), ((2, 2), (0, MAX_RECORDS)));
+    assert_eq!((machine.entries(), machine.idempotency_state()), ((2, 2), (0, MAX_RECORDS)));
     machine.run(&idempotent("new", 1, 500, Command::put("n", "v")));
-    assert_eq!((machine.entries(), machine.dedup_state()), ((2, 2), (1, MAX_RECORDS)));
+    assert_eq!((machine.entries(), machine.idempotency_state()), ((2, 2), (1, MAX_RECORDS)));
     assert_eq!(machine.run(&late), first);
     assert_eq!(machine.run(&early), outcome(5, set(false, 2)), "the key was evicted");
 }
@@ -439,7 +440,7 @@ fn eviction_finds_key_expiring_before_earlier_evictions() {
     let machine = Machine::new();
     machine.run(&idempotent("late", 0, 900, Command::put("k", "v")));
     let mut session = machine.store().begin();
-    DedupTable { clock: 0, count: MAX_RECORDS }.save(&mut session);
+    IdempotencyTable { clock: 0, count: MAX_RECORDS }.save(&mut session);
     session.commit().unwrap();
     // Each key is evicted by the next, whichever of them expires first.
     let mut revision = 2;
@@ -447,28 +448,28 @@ fn eviction_finds_key_expiring_before_earlier_evictions() {
         revision += 1;
         let done = machine.run(&idempotent(token, 0, lifetime, Command::put("k", "v")));
         assert_eq!(done.revision, revision);
-        assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (0, MAX_RECORDS)), "{token}");
+        assert_eq!((machine.entries(), machine.idempotency_state()), ((1, 1), (0, MAX_RECORDS)), "{token}");
     }
     // The same holds within one batch.
     let more = [("e", 90), ("f", 700), ("g", 80), ("h", 60)]
         .map(|(token, lifetime)| idempotent(token, 0, lifetime, Command::put("k", "v")).encode());
     assert_eq!(machine.batch(&more)[3].revision, revision + 4);
-    assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (0, MAX_RECORDS)));
+    assert_eq!((machine.entries(), machine.idempotency_state()), ((1, 1), (0, MAX_RECORDS)));
     // The last one expires by the replicated clock.
     machine.run(&idempotent("i", 60, 900, Command::put("k", "v")));
-    assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (60, MAX_RECORDS)));
+    assert_eq!((machine.entries(), machine.idempotency_state()), ((1, 1), (60, MAX_RECORDS)));
 }
 
 proptest! {
     #[test]
-    fn dedup_record_round_trips_and_expiry_keys_sort_by_time(
+    fn idempotency_record_round_trips_and_expiry_keys_sort_by_time(
         fingerprint in any::<u64>(),
         a in any::<u64>(),
         b in any::<u64>(),
         token in any::<Vec<u8>>(),
     ) {
-        let stored = DedupRecord { fingerprint, expires_at: a, outcome: outcome(7, set(true, 3)) };
-        prop_assert_eq!(DedupRecord::decode(stored.encode().into()), Ok(stored));
+        let stored = IdempotencyRecord { fingerprint, expires_at: a, outcome: outcome(7, set(true, 3)) };
+        prop_assert_eq!(IdempotencyRecord::decode(stored.encode().into()), Ok(stored));
         prop_assert_eq!(read_expiry_key(expiry_key(a, &token)), Ok((a, token.clone().into())));
         if a != b {
             prop_assert_eq!(expiry_key(a, &token) < expiry_key(b, &[]), a < b);
@@ -476,8 +477,8 @@ proptest! {
     }
 
     #[test]
-    fn dedup_decoding_never_panics(input in any::<Vec<u8>>()) {
-        let _ = DedupRecord::decode(input.clone().into());
+    fn idempotency_decoding_never_panics(input in any::<Vec<u8>>()) {
+        let _ = IdempotencyRecord::decode(input.clone().into());
         let _ = read_expiry_key(input.into());
     }
 }

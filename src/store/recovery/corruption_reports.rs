@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use crate::error::StorageError;
 
 /// Failed reads within this window count once, because one transient I/O fault may have caused them all.
-const DEDUP_WINDOW: Duration = Duration::from_secs(1);
+const IDEMPOTENCY_WINDOW: Duration = Duration::from_secs(1);
 /// Corruption that does not recur within this time is assumed to have been transient, and is forgotten.
 const REPORT_TTL: Duration = Duration::from_secs(24 * 3_600);
 
@@ -33,7 +33,7 @@ impl CorruptionReports {
     /// Records `error`, seen at `now`. Returns whether it counts as a new occurrence.
     fn add(&mut self, error: &StorageError, now: Instant) -> bool {
         let since = self.last.map(|last| now.duration_since(last));
-        if since.is_some_and(|since| since < DEDUP_WINDOW) {
+        if since.is_some_and(|since| since < IDEMPOTENCY_WINDOW) {
             return false;
         }
         if since.is_some_and(|since| since > REPORT_TTL) {
@@ -127,9 +127,9 @@ mod tests {
         let [first, second] = ["first", "second"].map(|block| database(&format!("Corruption: {block}")));
         for (error, after, count) in [
             (&first, Duration::ZERO, 1),
-            (&second, DEDUP_WINDOW / 2, 1),
-            (&second, DEDUP_WINDOW, 2),
-            (&second, DEDUP_WINDOW + 2 * REPORT_TTL, 1),
+            (&second, IDEMPOTENCY_WINDOW / 2, 1),
+            (&second, IDEMPOTENCY_WINDOW, 2),
+            (&second, IDEMPOTENCY_WINDOW + 2 * REPORT_TTL, 1),
         ] {
             reports.add(error, start + after);
             assert_eq!(reports.count, count, "{after:?}");

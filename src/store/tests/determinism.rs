@@ -31,7 +31,7 @@ fn commands() -> impl Strategy<Value = Command> {
             let kind = if corrupt { AlarmKind::Corrupt } else { AlarmKind::NoSpace };
             Write::Alarm { kind, member, raised: roll == 0 }
         }),
-        1 => auth_changes().prop_map(Write::Access),
+        1 => auth_changes().prop_map(Write::Auth),
         2 => quota_changes().prop_map(Write::Quota),
     ];
     let condition = proptest::option::of(prop_oneof![

@@ -10,8 +10,8 @@ use crate::scenario::Scenario;
 use crate::trace;
 
 const USAGE: &str = "\
-Usage: simulate.sh --seeds N [--from S] [--jobs J] [--canary restore|lie]
-       simulate.sh --seed S [--show] [--canary restore|lie]
+Usage: simulate.sh --seeds N [--from S] [--jobs J] [--canary restore|ignore-fsync]
+       simulate.sh --seed S [--show] [--canary restore|ignore-fsync]
        simulate.sh --scenario JSON [--seed S] [--show]
 
 Runs N seeds, each in its own process, or a single seed in this process.
@@ -19,7 +19,7 @@ Runs N seeds, each in its own process, or a single seed in this process.
 for '{\"fault\":\"kill_leader\",\"round_trip_ms\":150}'. See testing/simulation/src/scenario.rs.
 --show prints the trace.
 --canary injects a bug to verify that it is detected: `restore` lets a restarted leader
-resume its term, `lie` makes disks acknowledge syncs without performing them.
+resume its term, `ignore-fsync` makes disks acknowledge syncs without performing them.
 ";
 
 #[derive(Default)]
@@ -60,7 +60,7 @@ pub(crate) fn main() -> ExitCode {
     let canary = match args.canary.as_deref() {
         None => None,
         Some("restore") => Some(Canary::LeaderRestore),
-        Some("lie") => Some(Canary::LyingDisk),
+        Some("ignore-fsync") => Some(Canary::IgnoreFsync),
         Some(_) => {
             eprint!("{USAGE}");
             return ExitCode::from(2);

@@ -90,7 +90,7 @@ impl DirectClient {
             });
             match delivery {
                 Delivery::Response(Ok(token)) => self.token = Some(token),
-                Delivery::Response(Err(Error::Access(auth_error))) => {
+                Delivery::Response(Err(Error::Auth(auth_error))) => {
                     self.cluster
                         .report_problem(format!("{name} failed to log in at node {node}: {auth_error}"));
                 }
@@ -182,7 +182,7 @@ impl DirectClient {
             Delivery::NodeDown => Outcome::Failed { reason: "not sent: the node is down".to_owned() },
             Delivery::Response(Ok(outcome)) => outcome,
             Delivery::Response(Err(error)) => {
-                if matches!(error, Error::Access(AuthError::InvalidToken)) {
+                if matches!(error, Error::Auth(AuthError::InvalidToken)) {
                     self.token = None;
                 }
                 error_outcome(&error)
@@ -316,7 +316,7 @@ impl AdminTransport for DirectClient {
             Delivery::NodeDown => AuthChangeOutcome::NotApplied,
             Delivery::Response(Ok(())) => AuthChangeOutcome::Applied,
             // An earlier attempt was executed.
-            Delivery::Response(Err(Error::Access(
+            Delivery::Response(Err(Error::Auth(
                 AuthError::RoleExists
                 | AuthError::RoleNotFound
                 | AuthError::RoleNotGranted
@@ -355,7 +355,7 @@ fn seconds(number: i64) -> Option<Duration> {
 
 fn error_outcome(error: &Error) -> Outcome {
     let reason = match error {
-        Error::Access(auth_error) => format!("{}: {auth_error}", auth_error.code()),
+        Error::Auth(auth_error) => format!("{}: {auth_error}", auth_error.code()),
         Error::PermissionDenied(denial) => format!("{}: {denial}", error.code()),
         error => error.to_string(),
     };

@@ -76,7 +76,7 @@ pub(crate) enum Canary {
     /// A restarted leader resumes its term.
     LeaderRestore,
     /// Disks acknowledge syncs without performing them.
-    LyingDisk,
+    IgnoreFsync,
 }
 
 /// The parameters of a run.

@@ -135,7 +135,7 @@ fn install_watchdog() -> std::io::Result<()> {
 fn set_up(plan: &mut Plan, root: &Path) -> Rc<Cluster> {
     trace::record(|| format!("{plan:?}"));
     rocksdb::disk::begin(DiskRng { rng: plan.rng.fork(), flush_percent: plan.flush_percent });
-    if plan.canary == Some(Canary::LyingDisk) {
+    if plan.canary == Some(Canary::IgnoreFsync) {
         rocksdb::disk::ignore_syncs();
     }
     net::begin(plan.rng.fork(), plan.latency_us, plan.resets_per_10k);

@@ -57,13 +57,13 @@ pub(crate) async fn set_up_auth(cluster: &Rc<Cluster>) -> bool {
             for user in [User::Operator, User::Worker, User::Guest] {
                 let name = user.name().to_owned();
                 match operator.add_user(name.clone(), Some(name)).await {
-                    Ok(()) | Err(Error::Access(AuthError::UserExists)) => {}
+                    Ok(()) | Err(Error::Auth(AuthError::UserExists)) => {}
                     Err(error) => return Err(error),
                 }
             }
             for change in changes {
                 match operator.change_auth(change).await {
-                    Ok(()) | Err(Error::Access(AuthError::RoleExists)) => {}
+                    Ok(()) | Err(Error::Auth(AuthError::RoleExists)) => {}
                     Err(error) => return Err(error),
                 }
             }

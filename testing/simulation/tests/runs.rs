@@ -31,7 +31,7 @@ fn show_flag_prints_trace() {
 
 #[test]
 fn canary_lying_disk_is_detected() {
-    let output = run(&["--seeds", "12", "--canary", "lie"]);
+    let output = run(&["--seeds", "12", "--canary", "ignore-fsync"]);
     assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stdout));
 }
 

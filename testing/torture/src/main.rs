@@ -87,7 +87,7 @@ const MUTANTS: [(&str, &str); 12] = [
     ("deposed-lessor", "pause-leader,isolate-leader,one-way-leader"),
     ("unchecked-txn", "revoke-permission"),
     ("archive-gap", "kill-leader,isolate-leader,transfer"),
-    ("take-over-unread", BITROT),
+    ("unverified-transfer", BITROT),
     ("vote-after-loss", BITROT),
 ];
 

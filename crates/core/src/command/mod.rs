@@ -134,7 +134,7 @@ pub enum Write {
         revision: i64,
     },
     /// Changes users or roles.
-    Access(AuthChange),
+    Auth(AuthChange),
     /// Replicates an auth token for a user whose password was verified.
     Login {
         /// User name.
@@ -224,7 +224,7 @@ impl Write {
             Self::LeaseRevoke { id } => (Lease(*id), Effect::Changes, Administration),
             Self::Compact { .. } | Self::BumpRevision { .. } => (Store, Effect::Compacts, Administration),
             Self::Alarm { kind: AlarmKind::NoSpace | AlarmKind::Corrupt, .. }
-            | Self::Access(_)
+            | Self::Auth(_)
             | Self::Quota(QuotaChange::Set { .. } | QuotaChange::Remove { .. }) => {
                 (Store, Effect::None, Administration)
             }
@@ -343,7 +343,7 @@ impl Encode for Write {
             Self::Alarm { kind, member, raised } => out.tag(9).tag(kind.tag()).field(member).field(raised),
             Self::FeatureLevel { term, level } => out.tag(10).field(term).field(level),
             Self::BumpRevision { revision } => out.tag(11).field(revision),
-            Self::Access(change) => out.tag(12).field(change),
+            Self::Auth(change) => out.tag(12).field(change),
             Self::Login { name, token, at, time_ms } => {
                 out.tag(13).field(name).field(token).field(at).field(time_ms)
             }
@@ -524,7 +524,7 @@ impl Proposal {
             },
             10 => Write::FeatureLevel { term: r.u64("term")?, level: r.u8("level")? },
             11 => Write::BumpRevision { revision: r.i64("revision")? },
-            12 => Write::Access(AuthChange::decode_from(&mut r)?),
+            12 => Write::Auth(AuthChange::decode_from(&mut r)?),
             13 => Write::Login {
                 name: r.string("user")?,
                 token: r.bytes("token")?,

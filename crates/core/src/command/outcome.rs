@@ -112,7 +112,7 @@ pub enum Rejection {
     },
     /// Authorization failed, or the auth change is invalid.
     #[error(transparent)]
-    Access(AuthError),
+    Auth(AuthError),
     /// The write would exceed the quota of a key prefix.
     #[error(
         "the quota of {prefix} is {limit} bytes, and its usage would be {bytes}",
@@ -333,7 +333,7 @@ impl Encode for Rejection {
             Self::Corrupt { member } => out.tag(19).field(member),
             Self::DeletionTooLarge { max_keys, max_bytes } => out.tag(20).field(max_keys).field(max_bytes),
             Self::ScanTooLarge { max_keys, max_bytes } => out.tag(21).field(max_keys).field(max_bytes),
-            Self::Access(error) => out.tag(22).tag(error.tag()),
+            Self::Auth(error) => out.tag(22).tag(error.tag()),
             Self::QuotaExceeded { prefix, limit, bytes } => {
                 out.tag(23).field(prefix).field(limit).field(bytes)
             }
@@ -361,7 +361,7 @@ fn read_rejection(r: &mut Reader, tag: u8) -> Result<Rejection, DecodeError> {
         22 => {
             let number = r.u8("auth error")?;
             let error = AuthError::from_tag(number);
-            Rejection::Access(error.ok_or(DecodeError::UnknownTag { field: "auth error", tag: number })?)
+            Rejection::Auth(error.ok_or(DecodeError::UnknownTag { field: "auth error", tag: number })?)
         }
         23 => Rejection::QuotaExceeded {
             prefix: r.bytes("prefix")?,

@@ -143,7 +143,7 @@ fn commands() -> impl Strategy<Value = Command> {
             .prop_map(|(kind, member, raised)| Write::Alarm { kind, member, raised }),
         1 => any::<(u64, u8)>().prop_map(|(term, level)| Write::FeatureLevel { term, level }),
         1 => any::<i64>().prop_map(|revision| Write::BumpRevision { revision }),
-        1 => ".{0,9}".prop_map(|name| Write::Access(AuthChange::DeleteUser { name })),
+        1 => ".{0,9}".prop_map(|name| Write::Auth(AuthChange::DeleteUser { name })),
         1 => (".{0,9}", bytes(), any::<(u64, u64)>()).prop_map(|(name, token, (at, time_ms))| Write::Login { name, token, at, time_ms }),
         1 => quota_changes().prop_map(Write::Quota),
         1 => member_changes().prop_map(Write::Member),
@@ -239,7 +239,7 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
             .prop_map(|(max_keys, max_bytes)| Rejection::DeletionTooLarge { max_keys, max_bytes }),
         any::<(u64, u64)>().prop_map(|(max_keys, max_bytes)| Rejection::ScanTooLarge { max_keys, max_bytes }),
         any::<u64>().prop_map(|max_bytes| Rejection::RewriteTooLarge { max_bytes }),
-        proptest::sample::select(AuthError::all().collect::<Vec<_>>()).prop_map(Rejection::Access),
+        proptest::sample::select(AuthError::all().collect::<Vec<_>>()).prop_map(Rejection::Auth),
         (bytes(), any::<(u64, u64)>()).prop_map(|(prefix, (limit, bytes))| Rejection::QuotaExceeded {
             prefix,
             limit,

@@ -27,7 +27,7 @@ pub fn from_error(error: &Error) -> Status {
         Error::Unauthorized(_) | Error::ReadOnly { .. } => {
             return kvorum_status(Code::PermissionDenied, error);
         }
-        Error::Access(auth_error) => return from_auth_error(*auth_error, error),
+        Error::Auth(auth_error) => return from_auth_error(*auth_error, error),
         Error::PermissionDenied(_) => return from_auth_error(AuthError::Denied, error),
         Error::ConditionFailed { .. } | Error::Conflict { .. } => {
             return kvorum_status(Code::FailedPrecondition, error);

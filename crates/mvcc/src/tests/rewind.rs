@@ -189,17 +189,17 @@ fn rewind_clears_idempotency_table() {
     let remember = |key: &'static str| {
         let mut session = store.begin();
         session.put("k".into(), "v".into(), 0).unwrap();
-        session.dedup_put(key.into(), "answer".into());
+        session.idempotency_put(key.into(), "answer".into());
         session.commit().unwrap();
     };
     remember("c");
     remember("t");
     // Rewinding to the current revision is a no-op.
     store.rewind(3).unwrap();
-    assert!(store.dedup(b"t").unwrap().is_some());
+    assert!(store.idempotency(b"t").unwrap().is_some());
     let store = rewound(dir.path(), store, 2);
-    assert_eq!((store.dedup(b"c").unwrap(), store.dedup(b"t").unwrap()), (None, None));
-    assert_eq!(store.begin().dedup_first(b"").unwrap(), None);
+    assert_eq!((store.idempotency(b"c").unwrap(), store.idempotency(b"t").unwrap()), (None, None));
+    assert_eq!(store.begin().idempotency_first(b"").unwrap(), None);
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn unauthorized_watcher_gets_etcd_cancel_reason() {
         (AuthError::OldRevision, "InvalidArgument desc = etcdserver: revision of auth store is old"),
         (AuthError::Denied, "PermissionDenied desc = etcdserver: permission denied"),
     ] {
-        let reason = cancel_reason(&WatchCallError::Failed(Error::Access(error)));
+        let reason = cancel_reason(&WatchCallError::Failed(Error::Auth(error)));
         assert_eq!(reason, format!("rpc error: code = {expected}"));
     }
 }

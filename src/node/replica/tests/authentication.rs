@@ -70,7 +70,7 @@ pub(super) fn jwt_options(dir: &Path) -> String {
 #[track_caller]
 fn auth_error<T: std::fmt::Debug>(result: Result<T, Error>) -> AuthError {
     match result {
-        Err(Error::Access(error)) => error,
+        Err(Error::Auth(error)) => error,
         Err(Error::PermissionDenied(_)) => AuthError::Denied,
         other => panic!("{other:?}"),
     }
@@ -140,7 +140,7 @@ fn jwt_is_valid_until_auth_store_changes() {
         "the token is outdated for every request"
     );
     let watched = node.run(bob.watches().create(WatchRequest::new(KeyRange::One("b".into()))));
-    let is_old = matches!(watched, Err(WatchCallError::Failed(Error::Access(AuthError::OldRevision))));
+    let is_old = matches!(watched, Err(WatchCallError::Failed(Error::Auth(AuthError::OldRevision))));
     assert!(is_old, "{watched:?}");
     put(&node, &with_token(&node, &log_in()), "b").unwrap();
 

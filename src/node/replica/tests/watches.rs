@@ -49,7 +49,7 @@ fn progress_follows_cancellation_of_forbidden_watcher() {
 fn assert_only_running_watcher_continues(node: &Node, mut watches: Watches, expected: AuthError) {
     let second = node.run(watches.create(WatchRequest { from: Some(1), ..key("b") }));
     assert!(
-        matches!(second, Err(WatchCallError::Failed(Error::Access(error))) if error == expected),
+        matches!(second, Err(WatchCallError::Failed(Error::Auth(error))) if error == expected),
         "{second:?}"
     );
     node.run(with_names(node, &[ROOT], None).write(Command::put("b", "v"))).unwrap();

@@ -42,12 +42,12 @@ impl Script {
         self.run(&Command::new(Write::Txn(Txn { success, ..Txn::default() })))
     }
 
-    /// Compares the revision, the state hash, and the digest of the outcomes and the dedup table with
+    /// Compares the revision, the state hash, and the digest of the outcomes and the idempotency table with
     /// `agreement.txt`.
     fn assert_golden(&self, name: &str) {
         let session = self.machine.store().begin();
         let (mut from, mut digest) = (Vec::new(), self.digest);
-        while let Some((key, value)) = session.dedup_from(&[], &from).unwrap() {
+        while let Some((key, value)) = session.idempotency_from(&[], &from).unwrap() {
             digest = XxHash3_64::oneshot_with_seed(digest, &[key.as_ref(), &value].concat());
             from = [key.as_ref(), &[0]].concat();
         }
@@ -112,11 +112,11 @@ fn idempotency_key_eviction_is_pinned() {
     assert_eq!(script.machine.entries(), (3, 3), "one command clears eight keys");
 
     let mut session = script.machine.store().begin();
-    DedupTable { clock: 9, count: 1 << 20 }.save(&mut session);
+    IdempotencyTable { clock: 9, count: 1 << 20 }.save(&mut session);
     session.commit().unwrap();
     script.run(&token("l", 9, 100));
     script.run(&token("m", 9, 100));
-    assert_eq!(script.machine.dedup_state(), (9, 1 << 20));
+    assert_eq!(script.machine.idempotency_state(), (9, 1 << 20));
 
     // An outcome of 64 KiB is cached; one byte more is not.
     let read =

@@ -192,7 +192,7 @@ fn alarm_rejection_is_not_cached_and_cached_outcome_is_replayed() {
     raise(&machine, NO_SPACE, 1);
     let later = idempotent("later", 5, 1000, Command::put("k", "2"));
     assert_eq!(machine.run(&later), outcome(2, no_space(1)));
-    assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (5, 1)));
+    assert_eq!((machine.entries(), machine.idempotency_state()), ((1, 1), (5, 1)));
     assert_eq!(machine.run(&done), first);
     disarm(&machine, NO_SPACE, 1);
     assert_eq!(machine.run(&later), outcome(3, set(false, 2)));
@@ -209,14 +209,14 @@ fn expired_key_rejected_by_alarm_is_evicted_once() {
     // The first eight are cleared, the last is retried, and one remains.
     let again = idempotent("9", 1000, 10, Command::put("k", "v"));
     assert_eq!(machine.run(&again), outcome(11, no_space(1)));
-    assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (1000, 1)));
+    assert_eq!((machine.entries(), machine.idempotency_state()), ((1, 1), (1000, 1)));
     for _ in 0..2 {
         assert_eq!(machine.run(&again), outcome(11, no_space(1)));
-        assert_eq!((machine.entries(), machine.dedup_state()), ((0, 0), (1000, 0)));
+        assert_eq!((machine.entries(), machine.idempotency_state()), ((0, 0), (1000, 0)));
     }
     disarm(&machine, NO_SPACE, 1);
     assert_eq!(machine.run(&again), outcome(12, set(false, 11)));
-    assert_eq!((machine.entries(), machine.dedup_state()), ((1, 1), (1000, 1)));
+    assert_eq!((machine.entries(), machine.idempotency_state()), ((1, 1), (1000, 1)));
 }
 
 #[test]

@@ -10,7 +10,7 @@ fn text(text: &str) -> String {
 }
 
 fn change(change: AuthChange) -> Command {
-    Command::new(Write::Access(change)).with_principal(Principal::Operator)
+    Command::new(Write::Auth(change)).with_principal(Principal::Operator)
 }
 
 fn add_user(name: &str) -> Command {
@@ -51,7 +51,7 @@ fn with_auth() -> Machine {
 }
 
 fn rejected(denial: AuthError) -> OutcomeResult {
-    OutcomeResult::Rejected(Rejection::Access(denial))
+    OutcomeResult::Rejected(Rejection::Auth(denial))
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn each_revision_of_a_batch_records_its_own_author() {
         (Write::LeaseRevoke { id: 1 }, by("root")),
         (attach(2), Principal::Operator),
         (Write::LeaseTick { term: TERM, clock: 1 << 40, expired: vec![2] }, Principal::Anonymous),
-        (Write::Access(AuthChange::Disable), by("root")),
+        (Write::Auth(AuthChange::Disable), by("root")),
         (attach(0), Principal::Anonymous),
     ];
     machine.batch(&commands.map(|(write, principal)| Command::new(write).with_principal(principal).encode()));
@@ -166,6 +166,6 @@ fn each_revision_of_a_batch_records_its_own_author() {
 #[test]
 fn long_name_of_an_author_is_truncated() {
     let name = "é".repeat(200);
-    let command = Command::new(Write::Access(AuthChange::Disable)).with_principal(by(&name));
+    let command = Command::new(Write::Auth(AuthChange::Disable)).with_principal(by(&name));
     assert_eq!(super::super::author(&command), Some(Author::User(&name[..254])));
 }

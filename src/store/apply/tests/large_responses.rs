@@ -23,8 +23,8 @@ fn outcome_caching_is_independent_of_waiting_client() {
         let context = Context { proposal: &command.encode(), term: TERM, index: 1, wants_response };
         let response = apply(&mut session, &mut AuthBatch::default(), &command, context).unwrap();
         session.commit().unwrap();
-        let stored = machine.store().dedup(b"t\0\0\0\0t").unwrap().unwrap();
-        (response, DedupRecord::decode(stored).unwrap().outcome)
+        let stored = machine.store().idempotency(b"t\0\0\0\0t").unwrap().unwrap();
+        (response, IdempotencyRecord::decode(stored).unwrap().outcome)
     };
     for (replaced, sorted, is_cached) in [
         (10, 10, true),

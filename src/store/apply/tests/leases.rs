@@ -4,7 +4,7 @@ use super::*;
 use crate::command::{PutOp, Txn};
 use crate::mvcc::{Lease, LeaseChange};
 use crate::store::apply::leases::{MAX_KEYS_REVOKED, MIN_LEASE_TTL};
-use crate::store::lease_table::SLACK_MS;
+use crate::store::lease_table::GRACE_PERIOD_MS;
 use crate::store::lease_table::expiry;
 
 fn grant(machine: &Machine, id: i64, ttl: i64) -> OutcomeResult {
@@ -56,7 +56,7 @@ fn grant_enforces_min_ttl_and_rejects_duplicate_id() {
     let machine = Machine::new();
     assert_eq!(grant(&machine, 7, -3), OutcomeResult::LeaseGranted { id: 7, ttl: MIN_LEASE_TTL });
     assert_eq!(grant(&machine, 7, 60), OutcomeResult::Rejected(Rejection::LeaseExists { id: 7 }));
-    let granted = Lease { id: 7, ttl: 2, expires_at: 2_000 + SLACK_MS, ending: false };
+    let granted = Lease { id: 7, ttl: 2, expires_at: 2_000 + GRACE_PERIOD_MS, ending: false };
     assert_eq!(lease(&machine, 7), Some(granted));
     assert_eq!(machine.store().revision(), 1, "a grant consumes no revision");
 }
@@ -204,7 +204,7 @@ fn tick_respects_lease_and_key_limits() {
 fn renewal_earlier_in_log_prevents_expiry() {
     let machine = Machine::new();
     grant(&machine, 7, 2);
-    let due = 2_000 + SLACK_MS;
+    let due = 2_000 + GRACE_PERIOD_MS;
     tick(&machine, TERM, due - 1, &[7]);
     assert!(lease(&machine, 7).is_some(), "the lease is not due, even though the leader listed it");
     assert_eq!(renew(&machine, &[8, 7, 7]), OutcomeResult::LeasesRenewed { ttls: vec![0, 2, 2] });

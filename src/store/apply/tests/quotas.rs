@@ -190,7 +190,7 @@ fn quota_rejection_is_not_cached() {
     machine.run(&set_quota("k", 1));
     let command = idempotent("t", 0, 1_000, Command::put("k", "v"));
     assert!(matches!(machine.run(&command).result, OutcomeResult::Rejected(_)));
-    assert_eq!((machine.entries(), machine.dedup_state()), ((0, 0), (0, 0)));
+    assert_eq!((machine.entries(), machine.idempotency_state()), ((0, 0), (0, 0)));
     machine.run(&set_quota("k", 2));
     assert_eq!(machine.run(&command).result, set(true, 1));
 }

@@ -56,7 +56,7 @@ impl Log {
 
     fn fill_up(&self) {
         let mut session = self.machine.store().begin();
-        DedupTable { clock: self.now, count: MAX_RECORDS }.save(&mut session);
+        IdempotencyTable { clock: self.now, count: MAX_RECORDS }.save(&mut session);
         session.commit().unwrap();
     }
 }
@@ -194,7 +194,7 @@ fn future_stamp_is_rejected_without_affecting_other_writes() {
 fn duplicates_of_administrative_writes_are_rejected() {
     let writes = [
         Write::Quota(QuotaChange::Set { prefix: "team/".into(), limit: 1 }),
-        Write::Access(AuthChange::AddRole { name: "app".to_owned() }),
+        Write::Auth(AuthChange::AddRole { name: "app".to_owned() }),
         Write::LeaseRevoke { id: 7 },
         Write::Compact { revision: 9 },
         Write::Alarm { kind: AlarmKind::NoSpace, member: 1, raised: true },
@@ -241,7 +241,7 @@ proptest! {
 #[test]
 fn retry_as_another_principal_is_stale_after_auth_is_enabled_or_disabled() {
     let mut log = Log::new();
-    let change = |change| Command::new(Write::Access(change)).with_principal(Principal::Operator);
+    let change = |change| Command::new(Write::Auth(change)).with_principal(Principal::Operator);
     let name = || "root".to_owned();
     log.run(&change(AuthChange::AddUser { name: name(), hash: "hash".to_owned(), no_password: false }));
     log.run(&change(AuthChange::GrantRole { user: name(), role: name() }));

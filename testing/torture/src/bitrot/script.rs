@@ -134,7 +134,7 @@ impl Script {
                     && event == Some(&Event::RejoinWhileHealthyNodeDown)
             }
             // The leader must send its state before it has read the corrupt part.
-            "take-over-unread" => {
+            "unverified-transfer" => {
                 matches!(flip, Some((FileKind::StateTable | FileKind::StateBlob, NodeCondition::Running)))
                     && matches!(event, Some(Event::Rejoin | Event::Replace(_)))
                     && self.targets_leader

@@ -5,7 +5,7 @@ set -euo pipefail
 
 usage() {
     cat <<'TEXT'
-Usage: benches/sides.sh --binary KVORUM [--before KVORUM] [options]
+Usage: benches/overhead.sh --binary KVORUM [--before KVORUM] [options]
 
 Runs three-node clusters on loopback, one at a time and in rotating order: a baseline,
 and one each with authentication, TLS on all links, the access log, and idempotency keys

@@ -1,4 +1,4 @@
-"""Emulates a deployment without Docker or Kubernetes: rehearse.py compose|kubernetes BINARY.
+"""Emulates a deployment without Docker or Kubernetes: emulate.py compose|kubernetes BINARY.
 
 Commands, environment variables and mounts are read from the Compose file or the manifests. Each node gets its own
 network namespace, its host name, and its configuration at /etc/kvorum. The cluster must bootstrap unaided and
@@ -50,7 +50,7 @@ def kubernetes():
     return shlex.split(re.search(r"#   kvorum (setup .*)", text)[1]), nodes
 
 
-def rehearse(setup, nodes):
+def emulate(setup, nodes):
     password = kvorum(*setup).stdout.split()[-1]
     Path("hosts").write_text("".join(f"10.0.0.{n} {node[0]}\n" for n, node in enumerate(nodes, 1)))
     shell("mount -t proc none /proc && mount --bind hosts /etc/hosts && ip link add lan type bridge")
@@ -77,4 +77,4 @@ def rehearse(setup, nodes):
 # This mount is private to this process and its nodes, and disappears with them.
 shell("mount -t tmpfs none /mnt")
 os.chdir("/mnt")
-rehearse(*{"compose": compose, "kubernetes": kubernetes}[DEPLOYMENT]())
+emulate(*{"compose": compose, "kubernetes": kubernetes}[DEPLOYMENT]())
