@@ -56,7 +56,7 @@ pub(crate) struct NodeContext {
     pub(crate) addrs: Addrs,
     pub(crate) raft: Raft,
     pub(crate) log: RocksLogStore,
-    pub(crate) store: StateMachineStore,
+    pub(crate) state_machine: StateMachineStore,
     /// The data directory, which holds the node's identity.
     pub(crate) data: Arc<DataDir>,
     /// Tracks free space on the data directory's disk.
@@ -98,24 +98,24 @@ impl NodeContext {
 
     /// Returns the local store's revision.
     pub(crate) fn revision(&self) -> i64 {
-        self.store.store().revision()
+        self.state_machine.mvcc().revision()
     }
 
     /// Returns the cluster's feature level.
     pub(crate) fn feature_level(&self) -> u8 {
-        self.store.store().feature_level()
+        self.state_machine.mvcc().feature_level()
     }
 
     /// Returns whether this node is a cluster member, as of its last applied entry.
     pub(crate) fn is_member(&self) -> bool {
-        self.store.has_member(self.id()) && !self.data.needs_force_new_cluster()
+        self.state_machine.has_member(self.id()) && !self.data.needs_force_new_cluster()
     }
 
     /// Returns whether an initial root password is configured and this node has not yet applied the command
     /// that enables authentication.
     pub(crate) fn awaits_root(&self) -> bool {
         self.config.security.initial_root_password_hash.is_some()
-            && self.store.auth_store().was_never_enabled()
+            && self.state_machine.auth_store().was_never_enabled()
     }
 
     /// Returns whether this node has any Raft log or state, as every member does. Restored state counts only
@@ -138,10 +138,10 @@ impl NodeContext {
     /// [`Error::Unavailable`] until the node has applied at least one entry and reached its refill target.
     pub(crate) fn ensure_caught_up(&self) -> Result<(), Error> {
         self.ensure_not_diverged()?;
-        let is_applied = |target| self.store.applied_log_id().map(LogPosition::from) >= Some(target);
+        let is_applied = |target| self.state_machine.applied_log_id().map(LogPosition::from) >= Some(target);
         let reason = if self.is_refilling_log() || !self.data.refill_target().is_none_or(is_applied) {
             "is still receiving its data from the leader; use another node until it has caught up"
-        } else if self.store.applied_index().load(Ordering::Acquire) == 0 {
+        } else if self.state_machine.applied_index().load(Ordering::Acquire) == 0 {
             "has no data until its cluster is bootstrapped; use another node, or start all members"
         } else {
             return Ok(());
@@ -220,14 +220,14 @@ impl NodeContext {
             AlarmKind::LowDisk => Alarm { kind: AlarmKind::NoSpace, ..alarm },
             AlarmKind::NoSpace | AlarmKind::Corrupt => alarm,
         };
-        let alarms: BTreeSet<_> = self.store.store().alarms().into_iter().map(normalize).collect();
+        let alarms: BTreeSet<_> = self.state_machine.mvcc().alarms().into_iter().map(normalize).collect();
         alarms.into_iter().collect()
     }
 
     /// Rejects a read while a corruption alarm is active. Call it after waiting for the read index, so that a
     /// client that has seen the alarm can no longer read.
     pub(crate) fn ensure_no_corrupt_alarm(&self) -> Result<(), Error> {
-        match self.store.store().alarm_of(AlarmKind::Corrupt) {
+        match self.state_machine.mvcc().alarm_of(AlarmKind::Corrupt) {
             Some(Alarm { member, .. }) => Err(Error::CorruptAlarm { member }),
             None => Ok(()),
         }
@@ -235,7 +235,7 @@ impl NodeContext {
 
     /// Returns whether `command` is a retry of one whose outcome is recorded.
     pub(crate) fn has_recorded_outcome(&self, command: &Command) -> bool {
-        self.store.has_cached_outcome(command).unwrap_or(true)
+        self.state_machine.has_cached_outcome(command).unwrap_or(true)
     }
 
     /// Checks that this node can read from its store.
@@ -243,14 +243,14 @@ impl NodeContext {
     /// # Errors
     /// The storage failure, as an [`Error`].
     pub(crate) fn check_readable(&self) -> Result<(), Error> {
-        let found = self.store.store().get(HEALTH_PROBE_KEY, None);
+        let found = self.state_machine.mvcc().get(HEALTH_PROBE_KEY, None);
         found.map(drop).map_err(|error| self.read_error(error))
     }
 
     /// Converts a failed read to the client's error, and records any corruption that the read found.
     pub(crate) fn read_error(&self, error: ReadError) -> Error {
         if let ReadError::Storage(error) = &error {
-            self.store.record_corruption(error);
+            self.state_machine.record_corruption(error);
         }
         error.into_client_error(self.id())
     }
@@ -264,8 +264,8 @@ impl NodeContext {
         deadline: Deadline,
         read: impl Fn(&Store, &ScanBudget<'_>) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<T, Error> {
-        let store = self.store.clone();
-        let read = move |meter: &ScanBudget<'_>| read(&store.store(), meter);
+        let state_machine = self.state_machine.clone();
+        let read = move |meter: &ScanBudget<'_>| read(&state_machine.mvcc(), meter);
         let scanned = self.scans.run(&self.runtime, flow, Arc::new(read));
         match tokio::time::timeout_at(deadline.at, scanned).await {
             Ok(Ok(found)) => found.map_err(|error| self.read_error(error)),
@@ -319,8 +319,10 @@ impl NodeContext {
             Rejection::RewriteTooLarge { max_bytes } => Error::RewriteTooLarge { max_bytes },
             Rejection::Auth(error) => Error::Auth(error),
             Rejection::QuotaExceeded { prefix, limit, bytes } => {
-                let denial =
-                    self.store.auth_store().authorize_read(principal, &KeyRange::prefix(prefix.clone()));
+                let denial = self
+                    .state_machine
+                    .auth_store()
+                    .authorize_read(principal, &KeyRange::prefix(prefix.clone()));
                 let usage = denial.is_none().then_some((limit, bytes));
                 Error::QuotaExceeded { prefix: String::from_utf8_lossy(&prefix).into_owned(), usage }
             }

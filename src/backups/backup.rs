@@ -46,15 +46,15 @@ impl Backups {
     /// Checkpoints the state and starts streaming it. `permit` is held until the checkpoint is removed.
     pub(crate) async fn create(&self, permit: OwnedSemaphorePermit) -> Result<Backup, Error> {
         let (node, cluster) = (self.node.id(), self.node.cluster_id().unwrap_or_default());
-        let (store, space) = (self.node.store.clone(), Arc::clone(&self.node.space));
+        let (state_machine, space) = (self.node.state_machine.clone(), Arc::clone(&self.node.space));
         let (started, started_rx) = oneshot::channel();
         let (sender, chunks) = mpsc::channel(CHUNK_QUEUE_LEN);
         self.node.runtime.spawn_blocking(move || {
             // Released once the checkpoint is removed.
             let _permit = permit;
-            let copied = copy(&store, node, cluster);
+            let copied = copy(&state_machine, node, cluster);
             // Let the store close even while a slow client is reading.
-            drop(store);
+            drop(state_machine);
             match copied {
                 Ok((header, copy)) => {
                     if started.send(Ok(header.revision)).is_ok() {
@@ -93,17 +93,21 @@ fn backup_error(node: NodeId, reason: &str) -> Error {
 }
 
 /// Checkpoints the state and reads the backup header from the checkpoint.
-fn copy(store: &StateMachineStore, node: NodeId, cluster_id: String) -> Result<(Header, StateCopy), Error> {
+fn copy(
+    state_machine: &StateMachineStore,
+    node: NodeId,
+    cluster_id: String,
+) -> Result<(Header, StateCopy), Error> {
     let internal = |error: StorageError| backup_error(node, &error.to_string());
     // A checkpoint flushes the memtables, and a failed write would stop the node.
-    let DiskUsage { free, total } = DiskUsage::query(store.snapshots().dir()).map_err(internal)?;
+    let DiskUsage { free, total } = DiskUsage::query(state_machine.snapshots().dir()).map_err(internal)?;
     if total > 0 && free < MIN_FREE_DISK_BYTES {
         let reason = format!(
             "cannot create a backup on node {node}: its disk has {free} bytes free, and {MIN_FREE_DISK_BYTES} are needed; try another node"
         );
         return Err(Error::unavailable(reason));
     }
-    let copy = store.copy().map_err(internal)?;
+    let copy = state_machine.copy().map_err(internal)?;
     let created_ms = unix_ms();
     let header =
         copy.files.open_read_only().and_then(|state| backup_header(&state, node, cluster_id, created_ms));

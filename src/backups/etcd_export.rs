@@ -101,17 +101,18 @@ impl EtcdExport {
         // Dropping this future drops the receiver, which cancels the writer.
         let (waiter, _waiting) = oneshot::channel::<()>();
         let members = backups.etcd_members();
-        let store = backups.node.store.clone();
+        let state_machine = backups.node.state_machine.clone();
         let task = backups.node.runtime.spawn_blocking(move || {
-            let dir = store.snapshots().dir();
-            let file =
-                |purpose: &str| unlinked_file(dir, &format!("{purpose}-{}", store.snapshots().next_name()));
+            let dir = state_machine.snapshots().dir();
+            let file = |purpose: &str| {
+                unlinked_file(dir, &format!("{purpose}-{}", state_machine.snapshots().next_name()))
+            };
             let (snapshot, scratch) = (file("etcd")?, file("etcd-sort")?);
-            let current = store.store();
+            let current = state_machine.mvcc();
             // The snapshot's size is unknown, but hardly smaller than the compressed store.
             ensure_free_space(dir, current.disk_bytes().saturating_add(MIN_FREE_DISK_BYTES))?;
             let dump = current.dump()?;
-            let info = snapshot_info(&dump, store.applied_log_id(), members);
+            let info = snapshot_info(&dump, state_machine.applied_log_id(), members);
             let abort_check = abort_check(dir, MIN_FREE_DISK_BYTES, || waiter.is_closed());
             let finished = write(&dump, info, snapshot, scratch, abort_check)?;
             // The permit is held until here even if the caller has gone.

@@ -62,7 +62,7 @@ impl Backups {
                 node_id: node.id(),
                 cluster_id: node.cluster_id(),
                 log: node.log.clone(),
-                store: node.store.clone(),
+                state_machine: node.state_machine.clone(),
                 space: Arc::clone(&node.space),
                 read_index: consensus.read_index.clone(),
                 runtime: node.runtime.clone(),

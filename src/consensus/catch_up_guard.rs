@@ -27,7 +27,7 @@ impl Consensus {
             return checked;
         }
         let until = deadline.at.min(Instant::now() + APPLY_TIMEOUT);
-        let mut applied = node.store.watch_applied();
+        let mut applied = node.state_machine.watch_applied();
         loop {
             let checked = node.ensure_caught_up();
             if checked.is_ok() || !matches!(timeout_at(until, applied.changed()).await, Ok(Ok(()))) {

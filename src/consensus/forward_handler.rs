@@ -33,7 +33,7 @@ impl Consensus {
                     self.propose_forwarded(proposals, &mut times).await
                 };
                 // Read it after all outcomes are in, so that it covers all of these writes.
-                let applied_index = self.node.store.applied_index().load(Ordering::Acquire);
+                let applied_index = self.node.state_machine.applied_index().load(Ordering::Acquire);
                 ForwardResponse::Write { results, applied_index, times }
             }
             ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.read_index_for(sender).await),

@@ -21,7 +21,7 @@ use crate::store::StateMachineStore;
 /// A node's idempotency clock, which runs only while the node is the leader.
 #[derive(Debug)]
 pub(super) struct IdempotencyClock {
-    store: StateMachineStore,
+    state_machine: StateMachineStore,
     status: watch::Receiver<RaftStatus>,
     leader_term: Mutex<Option<LeaderTerm>>,
 }
@@ -37,8 +37,8 @@ struct LeaderTerm {
 
 impl IdempotencyClock {
     /// Creates the clock for the node with this state machine and Raft status.
-    pub(super) fn new(store: StateMachineStore, status: watch::Receiver<RaftStatus>) -> Self {
-        Self { store, status, leader_term: Mutex::default() }
+    pub(super) fn new(state_machine: StateMachineStore, status: watch::Receiver<RaftStatus>) -> Self {
+        Self { state_machine, status, leader_term: Mutex::default() }
     }
 
     /// Returns the timestamp for a new proposal, in milliseconds. Returns zero, which does not advance the
@@ -50,9 +50,9 @@ impl IdempotencyClock {
         };
         let Some(term) = term else { return 0 };
         let inherited = || {
-            let applied = self.store.applied_log_id()?;
+            let applied = self.state_machine.applied_log_id()?;
             // A failure to read the state is handled elsewhere.
-            let clock = self.store.idempotency_clock().ok()?;
+            let clock = self.state_machine.idempotency_clock().ok()?;
             (applied.leader_id.term == term).then_some(clock)
         };
         read(&mut self.leader_term.lock(), term, inherited, Instant::now()).unwrap_or(0)

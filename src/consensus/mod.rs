@@ -86,15 +86,15 @@ impl Consensus {
     /// Starts the consensus tasks of `node`. Responses from the leader count against the memory budget of
     /// `admission`.
     pub(crate) fn start(node: &Arc<NodeContext>, admission: &AdmissionController) -> Arc<Self> {
-        let NodeContext { config, raft, log, store, data, transport, runtime, .. } = &**node;
+        let NodeContext { config, raft, log, state_machine, data, transport, runtime, .. } = &**node;
         let counters = Arc::new(ConsensusCounters::default());
         let status = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
-        let clock = IdempotencyClock::new(store.clone(), status.clone());
+        let clock = IdempotencyClock::new(state_machine.clone(), status.clone());
         let proposer = proposer::start(raft.clone(), clock, log.timeline(), runtime, node.request_timeout());
         let forwarder = forwarder::start(
             transport.clone(),
             status.clone(),
-            forwarder::LocalProgress { applied: store.watch_applied(), timeline: log.timeline() },
+            forwarder::LocalProgress { applied: state_machine.watch_applied(), timeline: log.timeline() },
             runtime,
             node.request_timeout(),
             Arc::clone(admission.memory()),
@@ -106,7 +106,7 @@ impl Consensus {
             raft: raft.clone(),
             read_index: read_index.clone(),
             vote_guard: node.vote_guard.clone(),
-            applied: store.watch_applied(),
+            applied: state_machine.watch_applied(),
             status: status.clone(),
             heartbeat_interval: config.raft.heartbeat_interval,
             started: tokio::time::Instant::now(),
@@ -216,7 +216,7 @@ impl Consensus {
         if !is_retryable {
             return self.commit(&proposal, self.node.deadline(), &timer).await;
         }
-        let staged_batches = || self.node.store.store().staged_batches();
+        let staged_batches = || self.node.state_machine.mvcc().staged_batches();
         retry(|| self.node.deadline(), staged_batches, |deadline| self.commit(&proposal, deadline, &timer))
             .await
     }
@@ -299,7 +299,7 @@ impl Consensus {
             self.counters.writes_forwarded.increment();
             timer.enter(Stage::Forwarding);
             self.forwarder.enqueue(proposal)?
-        } else if self.node.store.has_no_state() {
+        } else if self.node.state_machine.has_no_state() {
             // Nothing may be proposed on top of a lost state, not even by this node's own tasks.
             return Err(ForwardError::Unavailable(
                 "the leader has lost its state and is transferring leadership".to_owned(),
@@ -331,11 +331,11 @@ struct UnfinishedWrite<'a> {
 
 impl Drop for UnfinishedWrite<'_> {
     fn drop(&mut self) {
-        let (NodeContext { log, store, .. }, Some(timer)) = (self.node, self.timer) else { return };
+        let (NodeContext { log, state_machine, .. }, Some(timer)) = (self.node, self.timer) else { return };
         timer.reassign(|waited| {
             if log.fsync_age() > waited / 2 {
                 Stage::Fsync
-            } else if log.committed() > store.applied_log_id() {
+            } else if log.committed() > state_machine.applied_log_id() {
                 Stage::Apply
             } else if self.is_leader {
                 Stage::Replication

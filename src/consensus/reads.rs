@@ -51,8 +51,8 @@ impl Consensus {
                 };
                 let confirmed = tokio::time::timeout_at(deadline.at, self.on_leader(deadline, confirm)).await;
                 let index = confirmed.unwrap_or_else(|_| Err(self.read_timeout_error(deadline)))?;
-                if let Some(timer) =
-                    timer.filter(|_| self.node.store.applied_index().load(Ordering::Acquire) < index.index)
+                if let Some(timer) = timer
+                    .filter(|_| self.node.state_machine.applied_index().load(Ordering::Acquire) < index.index)
                 {
                     timer.enter(Stage::Apply);
                 }
@@ -69,13 +69,13 @@ impl Consensus {
     /// cannot (`openraft_network/inbound.rs`).
     pub(crate) async fn wait_applied(&self, read: LogId, deadline: Deadline) -> Result<(), Error> {
         let is_applied = || {
-            let applied = self.node.store.applied_log_id();
+            let applied = self.node.state_machine.applied_log_id();
             applied.is_some_and(|applied| applied.index >= read.index && applied.leader_id >= read.leader_id)
         };
         if is_applied() {
             return Ok(());
         }
-        let mut progress = self.node.store.watch_applied();
+        let mut progress = self.node.state_machine.watch_applied();
         let reached = progress.wait_for(|_| is_applied());
         match tokio::time::timeout_at(deadline.at, reached).await {
             Ok(Ok(_)) => Ok(()),

@@ -96,7 +96,7 @@ impl Integrity {
             revision: self.node.revision(),
             hash,
             is_healthy: self.node.is_healthy(),
-            is_unverified: self.node.store.is_unverified(),
+            is_unverified: self.node.state_machine.is_unverified(),
             log_end: self.node.log.end().map_or(0, |end| end.index),
             release: RELEASE.to_owned(),
         }

@@ -65,9 +65,9 @@ async fn run(
     interval: Option<Duration>,
     mut raft_status: watch::Receiver<RaftStatus>,
 ) {
-    let initial = integrity
-        .upgrade()
-        .map(|integrity| (integrity.node.store.watch_corruption(), integrity.node.health.is_corrupt()));
+    let initial = integrity.upgrade().map(|integrity| {
+        (integrity.node.state_machine.watch_corruption(), integrity.node.health.is_corrupt())
+    });
     let Some((mut corruption, is_corrupt)) = initial else { return };
     // Tokio treats a sleep of `Duration::MAX` as a deadline in the far future.
     let interval = interval.unwrap_or(Duration::MAX);
@@ -124,7 +124,7 @@ impl Integrity {
             node.runtime.spawn(membership_cache::persist_membership(Arc::downgrade(node), raft_status()));
             node.runtime.spawn(membership_cache::persist_peer_key(
                 Arc::downgrade(node),
-                node.store.watch_auth_store(),
+                node.state_machine.watch_auth_store(),
             ));
         }
         if let Some(interval) = node.config.storage.scrub_interval {
@@ -135,7 +135,7 @@ impl Integrity {
 
     /// Quarantines the node for confirmed corruption, or retries a repair that was blocked.
     async fn quarantine_if_corrupt(&self) {
-        let reported = || self.node.store.corruption().map(|error| error.to_string());
+        let reported = || self.node.state_machine.corruption().map(|error| error.to_string());
         if let Some(corruption) = self.node.health.corruption().or_else(reported) {
             self.quarantine(&corruption).await;
         }
@@ -151,9 +151,9 @@ impl Integrity {
         }
         if first == Verdict::Same {
             self.node.health.set_hash_mismatch(None, false);
-            if self.node.store.is_unverified()
+            if self.node.state_machine.is_unverified()
                 && comparison.confirms(me)
-                && let Err(error) = self.node.store.mark_verified()
+                && let Err(error) = self.node.state_machine.mark_verified()
             {
                 tracing::warn!(
                     code = "metadata_write_failed",
@@ -249,7 +249,7 @@ impl Integrity {
     /// Returns whether the node should restart itself after a component has failed, because corruption may be
     /// the cause.
     pub fn should_restart_after_failure(&self) -> bool {
-        let reported = self.node.store.corruption().or_else(|| self.node.log.corruption());
+        let reported = self.node.state_machine.corruption().or_else(|| self.node.log.corruption());
         let Some(corruption) = reported.filter(|_| self.node.config.storage.auto_repair) else {
             return false;
         };
@@ -352,7 +352,7 @@ mod tests {
                 "no repair was scheduled: {:?}",
                 service.maintenance.integrity.corruption()
             );
-            node.replica.store.record_corruption(&corruption());
+            node.replica.state_machine.record_corruption(&corruption());
             std::thread::sleep(Duration::from_millis(10));
         }
         node.run(caller.write(Command::put("k", "w"))).unwrap();
@@ -369,7 +369,7 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(60);
         while !*node.replica.service.node.health.repair_scheduled.borrow() {
             assert!(Instant::now() < deadline, "no repair was scheduled");
-            node.replica.store.record_corruption(&corruption());
+            node.replica.state_machine.record_corruption(&corruption());
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -378,7 +378,7 @@ mod tests {
     fn auto_repair_decides_whether_a_node_restarts_after_corruption() {
         for auto_repair in [true, false] {
             let node = Node::start_single_voter(NOWHERE, |config| config.storage.auto_repair = auto_repair);
-            node.replica.store.record_corruption(&corruption());
+            node.replica.state_machine.record_corruption(&corruption());
             assert_eq!(
                 node.replica.service.maintenance.integrity.should_restart_after_failure(),
                 auto_repair

@@ -80,7 +80,7 @@ impl Integrity {
         self.node.transport.withhold_snapshots();
         let is_new = health.record_corruption(corruption);
         // A diverged state is not readable in this sense: the node would serve wrong data.
-        let is_readable = !self.node.store.has_no_state() && self.has_corrupt_files();
+        let is_readable = !self.node.state_machine.has_no_state() && self.has_corrupt_files();
         let is_last_copy = is_readable
             && (self.is_only_voter(&cached_membership) || self.is_irreplaceable(&cached_membership).await);
         let was_last_copy = health.set_last_resort(is_last_copy);
@@ -96,7 +96,7 @@ impl Integrity {
         }
         // The log is intact. While there is no leader, the others may need entries that only this node has.
         let may_lead = if is_last_copy {
-            !self.node.store.apply_halted()
+            !self.node.state_machine.apply_halted()
         } else {
             self.consensus.readiness.leader().is_none()
         };
@@ -142,7 +142,7 @@ impl Integrity {
 
     /// Returns whether files are corrupt on disk, as opposed to a state that has diverged from the peers'.
     fn has_corrupt_files(&self) -> bool {
-        self.node.store.corruption().is_some() || self.node.store.is_degraded()
+        self.node.state_machine.corruption().is_some() || self.node.state_machine.is_degraded()
     }
 
     /// Reports the corruption and keeps serving: no other node could take over, and most of the data is still

@@ -33,7 +33,7 @@ const STAGGER_SLOTS: u64 = 8;
 /// Scrubs every `interval`. Exits when the node is dropped or corruption is confirmed.
 pub(super) async fn run(node: Weak<NodeContext>, interval: Duration) {
     let Some(first) = node.upgrade() else { return };
-    let mut corruption = first.store.watch_corruption();
+    let mut corruption = first.state_machine.watch_corruption();
     let mut delay =
         interval / INTERVAL_SLOTS * (1 + u32::try_from(first.id() % STAGGER_SLOTS).unwrap_or_default());
     drop(first);
@@ -58,7 +58,7 @@ async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<()> {
     let (mut read, started) = (0, Instant::now());
     for database in [Database::State, Database::Log] {
         // A state that could not be opened has no files to read.
-        if matches!(database, Database::State) && node.upgrade()?.store.has_no_state() {
+        if matches!(database, Database::State) && node.upgrade()?.state_machine.has_no_state() {
             continue;
         }
         let mut scan = database.start_scan(node.upgrade()?.as_ref());
@@ -101,7 +101,7 @@ async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<()> {
             seconds,
             "a read hit corruption, but a full scrub found none"
         );
-    } else if !node.upgrade()?.store.has_no_state() {
+    } else if !node.upgrade()?.state_machine.has_no_state() {
         tracing::info!(read, seconds, "scrub of state and Raft log completed; no corruption found");
     }
     Some(())
@@ -117,7 +117,7 @@ enum Database {
 impl Database {
     fn start_scan(self, node: &NodeContext) -> FileVerifier {
         match self {
-            Self::State => FileVerifier::new(&node.store.dir()),
+            Self::State => FileVerifier::new(&node.state_machine.dir()),
             Self::Log => FileVerifier::new(&node.data.log()),
         }
     }
@@ -129,7 +129,7 @@ impl Database {
 
     fn record_corruption(self, node: &NodeContext, error: &StorageError) {
         match self {
-            Self::State => node.store.record_corruption(error),
+            Self::State => node.state_machine.record_corruption(error),
             Self::Log => node.log.record_corruption(error),
         }
     }

@@ -26,7 +26,7 @@ impl Integrity {
     /// Returns whether this node's log is contiguous from a local snapshot, or from its first entry. Reads
     /// the whole snapshot.
     pub(super) async fn has_recovery_base(&self) -> bool {
-        let (store, purged) = (self.node.store.clone(), self.node.log.purged());
+        let (store, purged) = (self.node.state_machine.clone(), self.node.log.purged());
         let check = tasks::spawn_blocking(move || store.snapshots().can_rebuild_from(purged));
         check.await.unwrap_or(false)
     }
@@ -47,7 +47,7 @@ impl Integrity {
         }
         let mut errors = Vec::new();
         for (id, addr) in members {
-            let received = self.node.store.await_repair_snapshot();
+            let received = self.node.state_machine.await_repair_snapshot();
             let response = self
                 .node
                 .transport
@@ -76,7 +76,7 @@ impl Integrity {
         if !self.node.is_healthy() {
             return Err(Error::unavailable("its own data is corrupt or incomplete".to_owned()));
         }
-        let applied = self.node.store.applied_index().load(Ordering::Acquire);
+        let applied = self.node.state_machine.applied_index().load(Ordering::Acquire);
         if applied < past {
             return Err(Error::unavailable(format!(
                 "it has applied the log up to index {applied}, but {past} is needed"
@@ -86,9 +86,9 @@ impl Integrity {
         let Some(addr) = raft_status.membership.get_node(&to).map(|member| member.addr.clone()) else {
             return Err(Error::NotFound(format!("node {to} is not a member")));
         };
-        let store = self.node.store.clone();
+        let state_machine = self.node.state_machine.clone();
         let copying = tasks::spawn_blocking(move || {
-            let copy = store.copy()?;
+            let copy = state_machine.copy()?;
             Ok::<_, crate::error::StorageError>((copy.files.meta()?, copy))
         });
         let copied = copying.await.map_err(|error| Error::unavailable(error.to_string()))?;

@@ -73,7 +73,7 @@ impl Leases {
         node.runtime.spawn(lessor::run(
             move || weak.upgrade(),
             consensus.raft_status.clone(),
-            node.store.leases().work(),
+            node.state_machine.leases().work(),
         ));
         leases
     }
@@ -104,7 +104,8 @@ impl Leases {
     /// Skips the batching interval if the first of `ids` has less than a third of its TTL left. Its client is
     /// behind schedule, perhaps because it renews sequentially while other clients keep the batches large.
     fn expedite_if_late(&self, ids: &[i64]) {
-        let first = ids.first().and_then(|id| self.node.store.leases().remaining(*id, Instant::now().into()));
+        let first =
+            ids.first().and_then(|id| self.node.state_machine.leases().remaining(*id, Instant::now().into()));
         if first.is_some_and(|(lease, remaining)| remaining.saturating_mul(3) < lease.ttl) {
             self.renewals.expedite();
         }
@@ -113,7 +114,7 @@ impl Leases {
     /// Serves renewals of `ids` by read index. Returns `None` unless all of them are no-ops in the latest
     /// state.
     async fn renew_by_read_index(&self, ids: &[i64]) -> Option<Vec<LeaseRenewed>> {
-        let fresh = |id: &i64| self.node.store.leases().fresh(*id);
+        let fresh = |id: &i64| self.node.state_machine.leases().fresh(*id);
         if ids.is_empty()
             || !ids.iter().all(|id| fresh(id).is_some())
             || self.read_index_timed_out.lock().is_some_and(|at| at.elapsed() < READ_INDEX_BACKOFF)
@@ -157,7 +158,7 @@ impl Renew for Weak<Leases> {
 
 impl Leader for Arc<Leases> {
     fn leases(&self) -> &LeaseTable {
-        self.node.store.leases()
+        self.node.state_machine.leases()
     }
 
     async fn confirm(&self) -> Result<(), ForwardError> {
@@ -173,7 +174,7 @@ impl Leader for Arc<Leases> {
     async fn tick(&self, term: u64, clock: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
         // While the alarm is active the tick would expire nothing, and would be proposed again immediately.
         if !expired.is_empty()
-            && let Some(alarm) = self.node.store.store().alarm_of(AlarmKind::Corrupt)
+            && let Some(alarm) = self.node.state_machine.mvcc().alarm_of(AlarmKind::Corrupt)
         {
             return Err(ForwardError::Unavailable(format!(
                 "cannot expire leases while the alarm {alarm} is active"

@@ -99,7 +99,7 @@ impl RevisionSampler {
 impl Maintenance {
     /// Samples this node's revision, and returns the revision to compact to, if any.
     fn sample_revision(&self, sampler: &mut RevisionSampler) -> Option<i64> {
-        let store = self.node.store.store();
+        let store = self.node.state_machine.mvcc();
         let (revision, compacted) = (store.revision(), store.compacted_revision());
         // Read the clock after the revision, so that no revision appears older than it is.
         sampler.record(revision, compacted, Instant::now())
@@ -108,7 +108,7 @@ impl Maintenance {
     /// Compacts to `revision` if a quorum confirms that this node is the leader.
     async fn compact_as_leader(&self, revision: i64) -> Result<(), ForwardError> {
         // Every attempt would be rejected, and only add an entry to the log.
-        if let Some(alarm) = self.node.store.store().alarm_of(AlarmKind::Corrupt) {
+        if let Some(alarm) = self.node.state_machine.mvcc().alarm_of(AlarmKind::Corrupt) {
             let reason = format!("compaction skipped: the alarm {alarm} is raised");
             return Err(ForwardError::Unavailable(reason));
         }

@@ -47,7 +47,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>, mut receiver: mpsc::Rece
         let Some(maintenance) = maintenance.upgrade().filter(|_| count != Ok(0)) else { return };
         let is_short = maintenance.node.space.level().min(maintenance.backend_quota.level()) < Level::Ample;
         let effort = if is_short || !requests.is_empty() { Effort::Thorough } else { Effort::Routine };
-        let due = (maintenance.node.store.store().reclaimed_revision(), effort);
+        let due = (maintenance.node.state_machine.mvcc().reclaimed_revision(), effort);
         let start = if due.0 != last.0 || due.1 > last.1 { earliest } else { latest };
         if requests.is_empty() && (Instant::now() < start || maintenance.needs_log_for_repair()) {
             continue;
@@ -89,16 +89,16 @@ impl Maintenance {
     }
 
     async fn defragment(&self, effort: Effort, is_requested: bool) -> Result<(), Error> {
-        let (mut work, mut store) = (Defragmentation::new(effort), self.node.store.pinned_store());
+        let (mut work, mut store) = (Defragmentation::new(effort), self.node.state_machine.pinned_store());
         let (mut before, mut is_snapshot_new) = (store.disk_bytes(), false);
         loop {
             // A compaction that meets a corrupt file stops all writes.
             if self.needs_log_for_repair() {
                 return Err(self.node.internal("its data is being repaired; defragment it afterwards"));
             }
-            if !std::ptr::eq(&raw const *store, &raw const *self.node.store.store()) {
+            if !std::ptr::eq(&raw const *store, &raw const *self.node.state_machine.mvcc()) {
                 // A peer's snapshot has replaced the state.
-                (work, store) = (Defragmentation::new(effort), self.node.store.pinned_store());
+                (work, store) = (Defragmentation::new(effort), self.node.state_machine.pinned_store());
                 before = store.disk_bytes();
             }
             let space = Arc::clone(&self.node.space);
@@ -135,7 +135,7 @@ impl Maintenance {
 
     /// Builds a new snapshot, if there is one, even if nothing has been applied since.
     async fn replace_snapshot(&self) -> Result<(), Error> {
-        let (snapshots, deadline) = (self.node.store.snapshots(), Instant::now() + SNAPSHOT_TIMEOUT);
+        let (snapshots, deadline) = (self.node.state_machine.snapshots(), Instant::now() + SNAPSHOT_TIMEOUT);
         let name = || snapshots.current().map(|(_, name)| name);
         // The first new snapshot may have been begun too early.
         for _ in 0..2 {
@@ -156,7 +156,7 @@ impl Maintenance {
     }
 
     fn unfinished(&self, reason: &str) -> Error {
-        let (node, compacted) = (self.node.id(), self.node.store.store().compacted_revision());
+        let (node, compacted) = (self.node.id(), self.node.state_machine.mvcc().compacted_revision());
         Error::StillRunning(format!(
             "revision {compacted} is compacted, but node {node} {reason}; it will free the remaining space when it can"
         ))

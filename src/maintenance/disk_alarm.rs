@@ -107,17 +107,17 @@ impl Maintenance {
     /// Measures free disk space and, if there is a quota, the size of the state.
     async fn check_space(&self) {
         let (space, backend_quota) = (Arc::clone(&self.node.space), Arc::clone(&self.backend_quota));
-        let store = self.node.store.clone();
+        let state_machine = self.node.state_machine.clone();
         let counted_up_to = self.has_small_quota().then_some(SMALL_QUOTA);
         // Counting scans the whole state, and a nearly full disk is checked far too often for that.
         let is_due = counted_up_to.is_none() || backend_quota.is_due(MAX_CHECK_INTERVAL / 2);
         // Some file systems are slow to respond.
         let checked = tasks::spawn_blocking(move || {
             if is_due {
-                let store = store.store();
+                let state_machine = state_machine.mvcc();
                 // A count includes no garbage.
-                let obsolete = || if counted_up_to.is_some() { 0 } else { store.obsolete_bytes() };
-                backend_quota.refresh(|| store.kept_bytes(counted_up_to), obsolete);
+                let obsolete = || if counted_up_to.is_some() { 0 } else { state_machine.obsolete_bytes() };
+                backend_quota.refresh(|| state_machine.kept_bytes(counted_up_to), obsolete);
             }
             space.refresh()?;
             space.ensure_ballast()
@@ -152,7 +152,7 @@ impl Maintenance {
     /// Raises or disarms this node's alarm according to free space and the quota.
     async fn update_own_alarm(&self) -> Result<(), Error> {
         let (member, space, backend_quota) = (self.node.id(), &self.node.space, &self.backend_quota);
-        let is_raised = self.node.store.store().alarms().contains(&low_disk(member));
+        let is_raised = self.node.state_machine.mvcc().alarms().contains(&low_disk(member));
         let level = space.level().min(backend_quota.level());
         let Some(raise) = alarm_change(level, is_raised) else { return Ok(()) };
         if self.consensus.raft_status().membership.get_node(&member).is_none() {
@@ -189,7 +189,7 @@ impl Maintenance {
 
     /// On the leader, disarms the alarms of removed or unreachable members.
     async fn disarm_for_absent(&self, absences: &mut AbsenceTracker) {
-        let raised = self.node.store.store().alarms();
+        let raised = self.node.state_machine.mvcc().alarms();
         let others = raised.iter().filter(|alarm| alarm.kind == AlarmKind::LowDisk);
         let others: Vec<_> = others.map(|alarm| alarm.member).filter(|id| *id != self.node.id()).collect();
         if !self.consensus.is_leader() || others.is_empty() {
@@ -244,7 +244,7 @@ impl Maintenance {
 
     /// Returns the first member that has no space for `write`.
     fn member_without_space(&self, write: &Write) -> Option<NodeId> {
-        let store = self.node.store.store();
+        let store = self.node.state_machine.mvcc();
         if store.alarm_of(AlarmKind::Corrupt).is_some() {
             // The corruption alarm takes precedence in the error.
             return None;

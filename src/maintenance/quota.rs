@@ -58,7 +58,7 @@ impl Maintenance {
 
     /// Returns the prefix of a quota that is not fully counted, and the next key to count.
     fn next_to_count(&self) -> Option<(Bytes, Bytes)> {
-        let store = self.node.store.store();
+        let store = self.node.state_machine.mvcc();
         // Corrupt data may have different sizes than on other nodes.
         if store.alarm_of(AlarmKind::Corrupt).is_some() {
             return None;
@@ -77,7 +77,7 @@ impl Maintenance {
     ) -> Result<(), Error> {
         let Write::Put { key, value, lease: 0 } = &command.write else { return Ok(()) };
         let quota_error = || {
-            let store = self.node.store.store();
+            let store = self.node.state_machine.mvcc();
             let found = store.quota_rejection(key, value.len());
             found
                 .ok()
@@ -99,7 +99,7 @@ impl Maintenance {
 
     /// Adds the metrics of the first `MAX_EXPORTED_QUOTAS` quotas that the caller may read.
     pub(crate) fn collect_quota_metrics(&self, out: &mut MetricSet, may_read: impl Fn(&KeyRange) -> bool) {
-        let quotas = self.node.store.store().quotas();
+        let quotas = self.node.state_machine.mvcc().quotas();
         // Escaping keeps the labels of different prefixes distinct.
         let label = |prefix: &Bytes| vec![("prefix", prefix.escape_ascii().to_string())];
         let is_visible = |prefix: &Bytes| may_read(&KeyRange::prefix(prefix.clone()));

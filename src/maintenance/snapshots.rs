@@ -66,7 +66,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
         if retention.is_due(&extent) {
             let (is_overdue, is_stale) =
                 (retention.is_overdue(extent.log_bytes, &extent), retention.is_stale(&extent));
-            maintenance.node.store.snapshots().request(is_overdue, is_stale);
+            maintenance.node.state_machine.snapshots().request(is_overdue, is_stale);
             if maintenance.node.raft.trigger().snapshot().await.is_err() {
                 return;
             }
@@ -80,19 +80,19 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
 impl Maintenance {
     /// Measures the files that only the snapshot pins.
     pub(super) async fn stale_bytes(&self) -> u64 {
-        let store = self.node.store.clone();
-        tasks::spawn_blocking(move || store.snapshots().stale_bytes()).await.unwrap_or(0)
+        let state_machine = self.node.state_machine.clone();
+        tasks::spawn_blocking(move || state_machine.snapshots().stale_bytes()).await.unwrap_or(0)
     }
 
     pub(super) fn log_extent(&self, stale_bytes: u64) -> LogExtent {
-        let store = &self.node.store;
-        let snapshot = store.snapshots().index();
-        let applied = store.applied_index().load(std::sync::atomic::Ordering::Acquire);
+        let state_machine = &self.node.state_machine;
+        let snapshot = state_machine.snapshots().index();
+        let applied = state_machine.applied_index().load(std::sync::atomic::Ordering::Acquire);
         LogExtent {
             entries: applied.saturating_sub(snapshot),
             log_bytes: self.node.log.bytes_after(snapshot),
             stale_bytes,
-            state_bytes: store.store().disk_bytes(),
+            state_bytes: state_machine.mvcc().disk_bytes(),
             is_low_on_disk: matches!(self.node.space.level(), Level::Critical | Level::Low),
         }
     }
@@ -138,7 +138,7 @@ impl Maintenance {
     /// internal error if Raft has stopped.
     pub(crate) async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
         let node = self.node.id();
-        let Some(applied) = self.node.store.applied_log_id() else {
+        let Some(applied) = self.node.state_machine.applied_log_id() else {
             return Err(Error::Conflict {
                 code: "conflict",
                 message: format!(
@@ -161,7 +161,7 @@ impl Maintenance {
                 )));
             }
         }
-        let Some((meta, snapshot_id)) = self.node.store.snapshots().current() else {
+        let Some((meta, snapshot_id)) = self.node.state_machine.snapshots().current() else {
             return Err(self.node.internal("the snapshot that was just built is missing"));
         };
         let log_id = meta.last_log_id.unwrap_or(applied);
@@ -195,6 +195,6 @@ impl Maintenance {
 
     /// Returns whether the log must not be purged, because the state may have to be rebuilt from it.
     pub(super) fn needs_log_for_repair(&self) -> bool {
-        self.node.store.is_degraded() || self.node.health.is_quarantined()
+        self.node.state_machine.is_degraded() || self.node.health.is_quarantined()
     }
 }

@@ -47,8 +47,8 @@ pub(super) async fn run(members: Weak<Members>, mut status: watch::Receiver<Raft
 impl Members {
     /// Returns all members' attributes from the local state.
     pub(crate) fn member_attributes(&self) -> AttributesByMember {
-        stored_attributes(&self.node.store.store()).unwrap_or_else(|error| {
-            self.node.store.record_corruption(&error);
+        stored_attributes(&self.node.state_machine.mvcc()).unwrap_or_else(|error| {
+            self.node.state_machine.record_corruption(&error);
             AttributesByMember::new()
         })
     }

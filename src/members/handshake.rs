@@ -162,7 +162,7 @@ impl Members {
             unreachable: self.node.transport.peer_status().unreachable(),
             // With authentication enabled, unauthenticated callers must not learn member addresses.
             membership: cluster_state
-                .filter(|_| knows_secret || !self.node.store.auth_store().is_enabled())
+                .filter(|_| knows_secret || !self.node.state_machine.auth_store().is_enabled())
                 .map(|_| CachedMembership::from_membership(&self.consensus.raft_status().membership)),
             initial_cluster_key: self.node.config.initial_cluster_key(),
             restored: self.node.config.restored_data().map(str::to_owned),
@@ -188,7 +188,7 @@ impl Members {
         let index = |log_id: Option<LogId>| log_id.map_or(0, |it| it.index);
         Some(LogProgress {
             log_end: index(self.node.log.end()),
-            applied: self.node.store.applied_index().load(Ordering::Acquire),
+            applied: self.node.state_machine.applied_index().load(Ordering::Acquire),
             members: index(*self.consensus.raft_status().membership.log_id()),
             leader: self.consensus.readiness.leader(),
         })

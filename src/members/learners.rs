@@ -148,7 +148,7 @@ impl Members {
         loop {
             self.consensus.require_leadership()?;
             let (last, matched) = self.progress_of(id);
-            let has_applied = self.node.store.applied_index().load(Ordering::Acquire) > 0;
+            let has_applied = self.node.state_machine.applied_index().load(Ordering::Acquire) > 0;
             if has_applied && matched >= target_index && is_caught_up(matched, last) {
                 return Ok(());
             }

@@ -46,7 +46,7 @@ impl Members {
     async fn request_promotion(&self) -> Result<(), Error> {
         let id = self.node.id();
         let membership = self.consensus.raft_status().membership;
-        let applied = self.node.store.applied_index().load(Ordering::Acquire);
+        let applied = self.node.state_machine.applied_index().load(Ordering::Acquire);
         // An uncommitted membership may be rolled back.
         let is_committed = membership.log_id().is_some_and(|set| set.index <= applied);
         if !is_committed || membership.get_node(&id).is_none() {

@@ -80,8 +80,8 @@ pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver
 impl Members {
     /// Returns the last requested update unless it was cleared. It may already be complete.
     fn stored_address_update(&self) -> Option<AddressUpdate> {
-        stored_address_update(&self.node.store.store()).unwrap_or_else(|error| {
-            self.node.store.record_corruption(&error);
+        stored_address_update(&self.node.state_machine.mvcc()).unwrap_or_else(|error| {
+            self.node.state_machine.record_corruption(&error);
             None
         })
     }

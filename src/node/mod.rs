@@ -263,10 +263,11 @@ impl Node {
         if service.node.raft.shutdown().await.is_err() {
             tracing::warn!(code = "shutdown_unclean", "failed to stop Raft cleanly");
         }
-        let store = service.node.store.clone();
-        let flushed = tokio::task::spawn_blocking(move || store.flush()).await.unwrap_or_else(|error| {
-            Err(StorageError::Database { action: "flushing the state", reason: error.to_string() })
-        });
+        let state_machine = service.node.state_machine.clone();
+        let flushed =
+            tokio::task::spawn_blocking(move || state_machine.flush()).await.unwrap_or_else(|error| {
+                Err(StorageError::Database { action: "flushing the state", reason: error.to_string() })
+            });
         let closed = service.node.log.close().await;
         if let Some(tracker) = service.admission.tracker.clone() {
             // Losing the last access log lines does not fail the shutdown.

@@ -131,7 +131,7 @@ pub struct Replica {
     /// The Raft log.
     pub log: RocksLogStore,
     /// The state machine.
-    pub store: StateMachineStore,
+    pub state_machine: StateMachineStore,
     /// Handler of incoming peer messages.
     pub inbound: Inbound,
     /// Memory budget for in-flight requests and responses, shared by all APIs.
@@ -169,10 +169,11 @@ pub async fn start_replica(
     let log = open_log(config, &data, &addrs.advertise, &engine, log_options, fatal).await?;
     tracing::debug!(last = log.durable().borrow().map(|last| last.index), "start: opened the Raft log");
     let inflight = MemoryBudget::new(config.limits.max_inflight_bytes);
-    let store = open_state(config, &data, &engine, &log, Arc::clone(&inflight)).await?;
-    let (applied, revision) = (store.applied_index().load(Ordering::Acquire), store.store().revision());
+    let state_machine = open_state(config, &data, &engine, &log, Arc::clone(&inflight)).await?;
+    let (applied, revision) =
+        (state_machine.applied_index().load(Ordering::Acquire), state_machine.mvcc().revision());
     tracing::debug!(applied, revision, "start: opened the state machine");
-    let level = store.store().feature_level();
+    let level = state_machine.mvcc().feature_level();
     if level > config.feature_level {
         return Err(StartError::OldRelease { level, known: config.feature_level });
     }
@@ -184,27 +185,28 @@ pub async fn start_replica(
     };
     let transport = Transport::new(client, Arc::clone(&data), encoding).with_urls_from(config);
     // An unreadable state is reported by whatever reads it next.
-    transport.set_peer_urls(&stored_attributes(&store.store()).unwrap_or_default());
-    transport.set_key_source(store.clone());
+    transport.set_peer_urls(&stored_attributes(&state_machine.mvcc()).unwrap_or_default());
+    transport.set_key_source(state_machine.clone());
     transport.advertise(&addrs.advertise);
 
     let network = Network::new(transport.clone(), SnapshotRate::from_config(config));
     let mut raft_config = raft_config(config)?;
     // Raft may start an election before the `VoteGuard` below takes effect.
     let is_caught_up = data.cluster_state().is_none_or(|it| it.vote_after.is_none());
-    raft_config.enable_elect = is_caught_up && !data.needs_force_new_cluster() && !store.is_degraded();
-    let raft = Raft::new(config.id, Arc::new(raft_config), network, log.clone(), store.clone())
+    raft_config.enable_elect =
+        is_caught_up && !data.needs_force_new_cluster() && !state_machine.is_degraded();
+    let raft = Raft::new(config.id, Arc::new(raft_config), network, log.clone(), state_machine.clone())
         .await
         .map_err(|fatal| {
             // Raft reads and applies the log's tail, but reports errors only as text, so ask the stores.
-            let corruption = store.corruption().or_else(|| log.corruption());
+            let corruption = state_machine.corruption().or_else(|| log.corruption());
             corruption.map_or_else(|| StartError::Raft(fatal.to_string()), StartError::Storage)
         })?;
-    tracing::debug!(revision = store.store().revision(), "start: Raft is running");
-    if !requires_secret && store.auth_store().peer_key().is_none() {
-        let unapplied = store.applied_index().load(Ordering::Acquire) + 1;
+    tracing::debug!(revision = state_machine.mvcc().revision(), "start: Raft is running");
+    if !requires_secret && state_machine.auth_store().peer_key().is_none() {
+        let unapplied = state_machine.applied_index().load(Ordering::Acquire) + 1;
         let logged = peer_key::find_in_log(log.clone(), unapplied).await;
-        if let Some(key) = logged.or_else(|| peer_key::load(&data).filter(|_| store.has_no_state())) {
+        if let Some(key) = logged.or_else(|| peer_key::load(&data).filter(|_| state_machine.has_no_state())) {
             transport.set_fallback_key(key);
         }
     }
@@ -225,7 +227,7 @@ pub async fn start_replica(
         addrs,
         raft: raft.clone(),
         log: log.clone(),
-        store: store.clone(),
+        state_machine: state_machine.clone(),
         data: Arc::clone(&data),
         space,
         vote_guard: vote_guard.clone(),
@@ -239,14 +241,14 @@ pub async fn start_replica(
         raft.clone(),
         data,
         vote_guard,
-        (log.clone(), store.clone()),
+        (log.clone(), state_machine.clone()),
         transport,
         requires_secret,
         runtime,
     );
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
     let integrity = Arc::clone(&service.maintenance.integrity);
-    Ok(Replica { service, consensus, members, integrity, raft, log, store, inbound, inflight })
+    Ok(Replica { service, consensus, members, integrity, raft, log, state_machine, inbound, inflight })
 }
 
 /// Opens the state machine. If the state is corrupt and could not be rebuilt, applying may be halted until a
@@ -261,24 +263,26 @@ async fn open_state(
     let marker = RepairMarker::load(data).filter(|last| last.is_pending(data) && config.storage.auto_repair);
     let purged = log.purged();
     let Some(marker) = marker else {
-        let store = StateMachineStore::open(data, engine, log.durable(), inflight)?;
-        store.check_log()?;
-        let reached = store.applied_index().load(Ordering::Acquire).max(store.snapshots().index());
+        let state_machine = StateMachineStore::open(data, engine, log.durable(), inflight)?;
+        state_machine.check_log()?;
+        let reached =
+            state_machine.applied_index().load(Ordering::Acquire).max(state_machine.snapshots().index());
         if purged.is_some_and(|purged| purged.index > reached) {
             return Err(DataDirError::LostState(data.state()).into());
         }
-        return Ok(store);
+        return Ok(state_machine);
     };
     let cached =
         CachedMembership::load(data).and_then(|membership| membership.into_membership(data.node_id()));
     let members = cached.unwrap_or_default();
     let has_others = members.membership().voter_ids().any(|id| id != data.node_id());
     let known = (purged, log.clone().read_committed().await?);
-    let store = StateMachineStore::open_degraded(data, engine, log.durable(), inflight, known, members)?;
-    if store.has_no_state() && !has_others {
+    let state_machine =
+        StateMachineStore::open_degraded(data, engine, log.durable(), inflight, known, members)?;
+    if state_machine.has_no_state() && !has_others {
         return Err(StartError::LostState(marker.corruption));
     }
-    Ok(store)
+    Ok(state_machine)
 }
 
 /// Opens the Raft log. If the state is marked for a new cluster, this bootstraps that cluster with this node,

@@ -209,7 +209,7 @@ struct Inner {
     data: Arc<DataDir>,
     vote_guard: VoteGuard,
     log: RocksLogStore,
-    store: StateMachineStore,
+    state_machine: StateMachineStore,
     /// Used for metrics and peer state, never for sending.
     transport: Transport,
     /// Whether peers must authenticate with the cluster secret.
@@ -226,13 +226,14 @@ impl Inbound {
         raft: Raft,
         data: Arc<DataDir>,
         vote_guard: VoteGuard,
-        (log, store): (RocksLogStore, StateMachineStore),
+        (log, state_machine): (RocksLogStore, StateMachineStore),
         transport: Transport,
         requires_secret: bool,
         runtime: Handle,
     ) -> Self {
         let closed = watch::Sender::new(false);
-        let inner = Inner { raft, data, vote_guard, log, store, transport, requires_secret, runtime, closed };
+        let inner =
+            Inner { raft, data, vote_guard, log, state_machine, transport, requires_secret, runtime, closed };
         Self { inner: Arc::new(inner) }
     }
 
@@ -314,14 +315,16 @@ impl Inbound {
     /// node 0.
     pub fn exchange(&self, from: Option<&str>) -> Arc<PeerCounters> {
         let from = from.and_then(|from| from.parse().ok());
-        self.inner.transport.counters(from.filter(|from| self.inner.store.has_member(*from)).unwrap_or(0))
+        self.inner
+            .transport
+            .counters(from.filter(|from| self.inner.state_machine.has_member(*from)).unwrap_or(0))
     }
 
     /// Verifies the peer key in constant time. Once authentication is enabled, the key substitutes for the
     /// cluster secret, so that clients cannot impersonate a member.
     fn check_key(&self, headers: Headers<'_>) -> Result<(), PeerRejection> {
-        let auth_store = self.inner.store.auth_store();
-        let key = if self.inner.store.has_no_state() {
+        let auth_store = self.inner.state_machine.auth_store();
+        let key = if self.inner.state_machine.has_no_state() {
             // Without a state, it is unknown whether authentication is enabled.
             self.inner.transport.fallback_key()
         } else {
@@ -344,8 +347,8 @@ impl Inbound {
         vote: &Vote,
         entries: impl IntoIterator<Item = LogId>,
     ) -> Result<(), PeerRejection> {
-        let Inner { log, store, vote_guard, .. } = &*self.inner;
-        let Some(committed) = log.committed().max(store.applied_log_id()) else { return Ok(()) };
+        let Inner { log, state_machine, vote_guard, .. } = &*self.inner;
+        let Some(committed) = log.committed().max(state_machine.applied_log_id()) else { return Ok(()) };
         let Some(theirs) = entries.into_iter().find(|entry| !can_share_log(entry, &committed)) else {
             return Ok(());
         };
@@ -579,13 +582,13 @@ impl Inbound {
         self.check_initialized(sender)?;
         let (announced, announcement) = oneshot::channel();
         let (proceed_tx, proceed_rx) = oneshot::channel();
-        let snapshots = self.inner.store.snapshots().dir().to_owned();
-        let name = self.inner.store.snapshots().next_name();
+        let snapshots = self.inner.state_machine.snapshots().dir().to_owned();
+        let name = self.inner.state_machine.snapshots().next_name();
         let receiving = tasks::spawn_waiting(&self.inner.runtime, async move {
             receive(chunks, encoding, &snapshots, &name, announced, proceed_rx).await
         });
         // A snapshot that this node requested for repair need not come from the leader.
-        let is_awaited = self.inner.store.awaits_repair_snapshot();
+        let is_awaited = self.inner.state_machine.awaits_repair_snapshot();
         if let Ok(theirs) = announcement.await {
             let mine: Vote = self.inner.raft.metrics().borrow_watched().vote;
             if mine > theirs && !is_awaited {
@@ -601,10 +604,10 @@ impl Inbound {
             tracing::error!(code = "corrupt_snapshot", error = %rejection, "rejected a corrupt snapshot");
             rejection
         })?;
-        self.inner.store.counters().snapshot_syncs.observe(fsync_time);
+        self.inner.state_machine.counters().snapshot_syncs.observe(fsync_time);
         if is_awaited {
-            let store = self.inner.store.clone();
-            let storing = tasks::spawn_blocking(move || store.save_repair_snapshot(&meta, &dir));
+            let state_machine = self.inner.state_machine.clone();
+            let storing = tasks::spawn_blocking(move || state_machine.save_repair_snapshot(&meta, &dir));
             storing.await.map_err(stopped)?.map_err(ReceiveError::from)?;
             return Err(PeerRejection::SnapshotStored);
         }

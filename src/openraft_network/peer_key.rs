@@ -97,7 +97,7 @@ mod tests {
         let find_in_log = |from| node.run(find_in_log(node.replica.log.clone(), from));
         assert_eq!(find_in_log(1), None);
         node.run(node.anonymous().add_user("bob".to_owned(), None)).unwrap();
-        let key = node.replica.store.auth_store().peer_key().unwrap().to_owned();
+        let key = node.replica.state_machine.auth_store().peer_key().unwrap().to_owned();
         assert_eq!((find_in_log(1), find_in_log(u64::MAX)), (Some(key), None));
     }
 }

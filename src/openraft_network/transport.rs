@@ -173,7 +173,7 @@ struct Inner {
     /// Set if no snapshots may be sent.
     withholds_snapshots: AtomicBool,
     /// Source of the peer key.
-    store: OnceLock<StateMachineStore>,
+    state_machine: OnceLock<StateMachineStore>,
     /// This node's advertised peer address.
     addr: OnceLock<HeaderValue>,
     /// The peer key, if it was found at startup in the data directory but not in the state.
@@ -197,7 +197,7 @@ impl Transport {
                 traffic: PeerTraffic::default(),
                 replication_cutoff: AtomicU64::new(0),
                 withholds_snapshots: AtomicBool::new(false),
-                store: OnceLock::new(),
+                state_machine: OnceLock::new(),
                 addr: OnceLock::new(),
                 fallback_key: OnceLock::new(),
                 incarnations: Mutex::default(),
@@ -242,9 +242,9 @@ impl Transport {
     }
 
     /// Sets the store whose peer key authenticates this node to its peers.
-    pub fn set_key_source(&self, store: StateMachineStore) {
+    pub fn set_key_source(&self, state_machine: StateMachineStore) {
         // Set once, at startup.
-        let _ = self.inner.store.set(store);
+        let _ = self.inner.state_machine.set(state_machine);
     }
 
     /// Sets the peer address advertised to followers. A follower with a corrupt log may have no other way to
@@ -280,7 +280,7 @@ impl Transport {
 
     /// Returns the header that authenticates this node to `target`, if there is a peer key.
     fn authorization(&self, target: NodeId) -> Option<HeaderValue> {
-        let auth_store = self.inner.store.get()?.auth_store();
+        let auth_store = self.inner.state_machine.get()?.auth_store();
         let key = auth_store.peer_key().or_else(|| self.fallback_key())?;
         let incarnations = self.inner.incarnations.lock();
         bearer(&peer_key::token(
@@ -350,8 +350,8 @@ impl Transport {
     /// Reports `error` to the store if it indicates corruption. Called when reading this node's state for a
     /// peer fails.
     pub(super) fn report_corruption(&self, error: &io::Error) {
-        if let Some(store) = self.inner.store.get() {
-            store.record_io_corruption(error);
+        if let Some(state_machine) = self.inner.state_machine.get() {
+            state_machine.record_io_corruption(error);
         }
     }
 

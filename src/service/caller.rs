@@ -323,7 +323,7 @@ impl Caller {
     /// Returns the principal, if valid credentials were presented and have already been verified.
     fn known_principal(&self) -> Option<Principal> {
         self.presented.as_ref()?;
-        self.principal(&self.service.node.store.auth_store()).ok()
+        self.principal(&self.service.node.state_machine.auth_store()).ok()
     }
 
     /// Charges `bytes` more of a request body to the user's in-flight limit.
@@ -376,37 +376,38 @@ impl Caller {
     /// [`Error::Auth`] if the credentials are missing or invalid, or another [`Error`] if they cannot be
     /// verified in time.
     pub async fn ensure_authenticated(&self) -> Result<(), Error> {
-        let store = &self.service.node.store;
+        let state_machine = &self.service.node.state_machine;
         self.await_root(self.deadline()).await?;
-        if !store.auth_store().is_enabled() {
+        if !state_machine.auth_store().is_enabled() {
             return Ok(());
         }
         if self.presented.is_none() {
             return Err(AuthError::Anonymous.into());
         }
         self.authenticate(self.deadline()).await?;
-        match self.principal(&store.auth_store()) {
+        match self.principal(&state_machine.auth_store()) {
             // This node may not have applied the certificate's user yet.
             Err(AuthError::Denied) => self.catch_up(Consistency::Linearizable, self.deadline()).await?,
             principal => return Ok(principal.map(drop)?),
         }
-        Ok(self.principal(&store.auth_store()).map(drop)?)
+        Ok(self.principal(&state_machine.auth_store()).map(drop)?)
     }
 
     /// Returns whether the token is valid, or `None` if there is no token or this node may be too far behind
     /// to know.
     fn token_validity(&self, presented: &PresentedCredentials) -> Option<bool> {
-        let store = &self.service.node.store;
+        let state_machine = &self.service.node.state_machine;
         let (is_known, is_applied) = match presented.token.as_ref()? {
             Token::Simple { fingerprint, from } => {
                 // Read the index before the lookup, since a login may be applied in between.
-                let is_applied = store.applied_index().load(Ordering::Acquire) >= *from;
-                (store.tokens().find(fingerprint, StdInstant::now()).is_some(), is_applied)
+                let is_applied = state_machine.applied_index().load(Ordering::Acquire) >= *from;
+                (state_machine.tokens().find(fingerprint, StdInstant::now()).is_some(), is_applied)
             }
             Token::Jwt { text, claims, verifier } => {
                 let claims = claims.get_or_init(|| verifier.verify(text)).as_ref();
                 // The token may refer to an auth revision that this node has not applied yet.
-                let is_early = claims.is_some_and(|claims| claims.revision > store.auth_store().revision());
+                let is_early =
+                    claims.is_some_and(|claims| claims.revision > state_machine.auth_store().revision());
                 (claims.is_some() && !is_early, !is_early)
             }
         };
@@ -417,7 +418,7 @@ impl Caller {
     /// its token, but not the revocation of the user's permissions.
     #[must_use]
     pub fn for_stream(&self) -> Self {
-        let principal = self.principal(&self.service.node.store.auth_store()).ok();
+        let principal = self.principal(&self.service.node.state_machine.auth_store()).ok();
         let user = principal.filter(|principal| matches!(principal, Principal::User { .. }));
         let presented = user.map(|principal| {
             Arc::new(PresentedCredentials { principal: Some(principal), ..PresentedCredentials::default() })
@@ -440,7 +441,7 @@ impl Caller {
         }
         match (&presented.token, &presented.login) {
             (Some(Token::Simple { fingerprint, from: _ }), _) => {
-                let found = self.service.node.store.tokens().find(fingerprint, StdInstant::now());
+                let found = self.service.node.state_machine.tokens().find(fingerprint, StdInstant::now());
                 let found = found.filter(|(name, at)| auth_store.is_login_valid(name, *at));
                 let (name, at) = found.ok_or(AuthError::InvalidToken)?;
                 Ok(Principal::User { name, at })
@@ -468,8 +469,8 @@ impl Caller {
     /// [`Error::Auth`] or [`Error::PermissionDenied`] if it is denied; the other methods write only the former for
     /// both. [`Error::Unauthorized`] if it needs the cluster secret, which is the only protection for management, backups and users while authentication is disabled.
     pub(super) fn check_permission(&self, request: Request<'_>) -> Result<Principal, Error> {
-        let store = &self.service.node.store;
-        let auth_store = store.auth_store();
+        let state_machine = &self.service.node.state_machine;
+        let auth_store = state_machine.auth_store();
         let principal = self.principal(&auth_store);
         if let Some(tracked) = &self.tracked {
             tracked.record(principal.as_ref().ok(), request)?;
@@ -478,7 +479,7 @@ impl Caller {
         if !auth_store.is_enabled() {
             return self.check_secret(request, &auth_store).map(|()| principal);
         }
-        let mut attached = |lease, from: &Bytes| store.store().first_lease_key(lease, from);
+        let mut attached = |lease, from: &Bytes| state_machine.mvcc().first_lease_key(lease, from);
         match auth_store.authorize(&principal, request, &mut attached) {
             Ok(None) => Ok(principal),
             Ok(Some(error)) => {
@@ -555,7 +556,7 @@ impl Caller {
         let Some(presented) = self.presented.as_ref().filter(|presented| !is_authenticated(presented)) else {
             return Ok(());
         };
-        if !self.service.node.store.auth_store().is_enabled() {
+        if !self.service.node.state_machine.auth_store().is_enabled() {
             return Ok(());
         }
         if presented.token.is_some() {
@@ -605,12 +606,12 @@ impl Caller {
             let checked = tokio::time::timeout(self.client_timeout.unwrap_or(Duration::MAX), checking).await;
             checked.unwrap_or_else(|_| Err(service.authenticator.overloaded())).map(|(at, _)| at)
         };
-        let auth_store = service.node.store.auth_store_arc();
+        let auth_store = service.node.state_machine.auth_store_arc();
         match check().await {
             Err(Error::Auth(error)) => {
                 // This node may not have applied the user or the new password yet.
                 self.catch_up(Consistency::Linearizable, self.deadline()).await?;
-                if Arc::ptr_eq(&auth_store, &service.node.store.auth_store_arc()) {
+                if Arc::ptr_eq(&auth_store, &service.node.state_machine.auth_store_arc()) {
                     return Err(error.into());
                 }
                 check().await
@@ -633,7 +634,7 @@ impl Caller {
     ) -> Result<(), Error> {
         self.service.consensus.wait_on(Reader::ApiWorker, consistency, deadline, timer).await.map_err(
             |error| {
-                let auth_store = self.service.node.store.auth_store();
+                let auth_store = self.service.node.state_machine.auth_store();
                 let is_known = match self.principal(&auth_store) {
                     Ok(Principal::User { name, at }) => auth_store.is_login_valid(&name, at),
                     Ok(Principal::Operator) => true,
@@ -684,10 +685,10 @@ impl Caller {
         self.await_root(deadline).await?;
         loop {
             // Sample before authenticating, which is a no-op while authentication is disabled.
-            let was_on = self.service.node.store.auth_store().is_enabled();
+            let was_on = self.service.node.state_machine.auth_store().is_enabled();
             self.authenticate(deadline).await?;
             let checked = self.check_permission(request);
-            let is_on = self.service.node.store.auth_store().is_enabled();
+            let is_on = self.service.node.state_machine.auth_store().is_enabled();
             if checked.is_ok() || was_on || !is_on {
                 let principal = checked?;
                 // Checked last, because these errors reveal more about the node than unauthenticated clients
@@ -757,7 +758,7 @@ impl Caller {
         let mut timer = self.service.stats.slow.time(request, self.client_addr);
         // Capture the auth store before authorizing, so that no later change is missed.
         let auth_store =
-            Some(self.service.node.store.auth_store()).filter(|auth_store| auth_store.is_enabled());
+            Some(self.service.node.state_machine.auth_store()).filter(|auth_store| auth_store.is_enabled());
         let auth_store = auth_store.map(|auth_store| Arc::clone(&auth_store));
         let class = read_class(request);
         let admitted = async {
@@ -801,7 +802,7 @@ impl Caller {
         size: impl FnOnce(&T) -> usize,
     ) -> Result<T, Error> {
         let is_unchanged = {
-            let auth_store = self.service.node.store.auth_store();
+            let auth_store = self.service.node.state_machine.auth_store();
             !auth_store.is_enabled()
                 || guard.auth_store.as_ref().is_some_and(|before| Arc::ptr_eq(before, &auth_store))
         };

@@ -91,7 +91,7 @@ impl Service {
     /// Returns the metrics that only the etcd API exposes.
     pub fn etcd_metrics(&self) -> EtcdMetrics {
         let (store, space, quota) =
-            (self.node.store.store(), &self.node.space, self.maintenance.backend_quota.read());
+            (self.node.state_machine.mvcc(), &self.node.space, self.maintenance.backend_quota.read());
         let used_bytes = quota.map_or_else(|| store.kept_bytes(None), |(used, _)| used);
         // Unflushed data is in use, but not on disk yet.
         let total_bytes = store.disk_bytes().max(used_bytes);
@@ -137,7 +137,7 @@ impl Service {
         metrics.process();
         match visibility {
             MetricsVisibility::Authenticated(principal) => {
-                let auth_store = self.node.store.auth_store_arc();
+                let auth_store = self.node.state_machine.auth_store_arc();
                 let may_read = |keys: &KeyRange| auth_store.authorize_read(principal, keys).is_none();
                 self.maintenance.collect_quota_metrics(&mut metrics, may_read);
             }
@@ -241,7 +241,7 @@ impl Service {
             self.node.log.fsync_age().as_secs(),
         );
         out.gauge("raft_log_cache_bytes", "Bytes of Raft log entries cached in memory", log.cache_bytes);
-        let apply = self.node.store.counters();
+        let apply = self.node.state_machine.counters();
         out.counter("applied_entries", "Log entries applied", get(&apply.entries));
         let batches = "Latency of applying a batch of log entries";
         out.histogram("apply_duration_seconds", batches, apply.batches.read());
@@ -269,7 +269,7 @@ impl Service {
             work.txns as u64 + reads.txns.get(),
         );
         out.counter("leases_granted", "Leases granted", work.grants as u64);
-        let store = self.node.store.store();
+        let store = self.node.state_machine.mvcc();
         let removed = "Old versions and tombstones removed by compaction";
         out.counter("compacted_versions", removed, store.compacted_versions());
         out.gauge("feature_level", "Feature level agreed by all members", store.feature_level());
@@ -343,7 +343,7 @@ impl Service {
         out.counter("read_index_failed_rounds", "Failed read index rounds", counters.read_index_failed.get());
         out.counter("txns", "Transaction requests received by this node", requests.txns.get());
         requests.slow.collect_metrics(out);
-        out.gauge("leases", "Live leases", self.node.store.leases().len());
+        out.gauge("leases", "Live leases", self.node.state_machine.leases().len());
         out.gauge("alarms", "Active alarms", self.node.known_alarms().len());
         out.counter("lease_renewals", "Leases renewed through this node", self.leases.renewed.get());
         out.counter(

@@ -98,7 +98,7 @@ impl Service {
         let message_bytes = defaults.message_bytes.min(node.limits().max_value_bytes + (512 << 10));
         let total_queue_bytes = node.config.storage.host.scaled(defaults.total_queue_bytes);
         let options = WatchOptions { progress_interval, total_queue_bytes, message_bytes, ..defaults };
-        let watch = WatchHub::start(node.store.clone(), options, &node.runtime);
+        let watch = WatchHub::start(node.state_machine.clone(), options, &node.runtime);
         let members = Members::start(&consensus);
         let leases = Leases::start(&consensus, admission.overload.clone());
         let backups = Backups::start(&members, admission.overload.clone());

@@ -126,7 +126,7 @@ impl Service {
 
     /// Returns whether authentication is enabled, according to this node's state.
     pub fn auth_enabled(&self) -> bool {
-        self.node.awaits_root() || self.node.store.auth_store().is_enabled()
+        self.node.awaits_root() || self.node.state_machine.auth_store().is_enabled()
     }
 
     /// Waits until the initial `root` user exists, if one is configured.
@@ -135,7 +135,7 @@ impl Service {
     /// [`Error::Unavailable`] if the node has no cluster or the deadline passes. The message names no other
     /// node, because the client is not authenticated yet.
     pub(super) async fn await_root(&self, deadline: Deadline) -> Result<(), Error> {
-        let mut auth_changes = self.node.store.watch_auth_store();
+        let mut auth_changes = self.node.state_machine.watch_auth_store();
         while self.node.awaits_root() {
             let has_no_cluster = self.consensus.bootstrap_blocker().is_some();
             if has_no_cluster || deadline.has_passed() {
@@ -169,7 +169,7 @@ impl Service {
     /// not apply up to it in time.
     pub(super) async fn sync_auth_state(&self, timeout: Duration) -> Result<(), Error> {
         let auth_required =
-            self.node.config.security.requires_secret() || self.node.store.auth_store().is_enabled();
+            self.node.config.security.requires_secret() || self.node.state_machine.auth_store().is_enabled();
         if auth_required || self.is_leader() {
             return Ok(());
         }

@@ -122,7 +122,9 @@ impl Service {
     /// the first call has an effect.
     pub fn report_security_warnings(self: &Arc<Self>, addrs: ListenAddrs) {
         if self.stats.listen_addrs.set(addrs).is_ok() {
-            self.node.runtime.spawn(log_changes(Arc::downgrade(self), self.node.store.watch_auth_store()));
+            self.node
+                .runtime
+                .spawn(log_changes(Arc::downgrade(self), self.node.state_machine.watch_auth_store()));
         }
     }
 

@@ -28,7 +28,7 @@ impl Service {
 
     /// Returns the log index of a stamp issued now.
     pub fn stamp_index(&self) -> u64 {
-        self.node.store.applied_index().load(Ordering::Acquire)
+        self.node.state_machine.applied_index().load(Ordering::Acquire)
     }
 
     /// Returns the log index in a client's stamp.

@@ -98,8 +98,9 @@ impl Service {
     /// Returns this node's status.
     pub fn status(&self) -> Status {
         let metrics = self.node.metrics();
-        let store = self.node.store.store();
-        let (revision, hash) = with_auth_hash(store.state_hash(), self.node.store.auth_store().hash());
+        let store = self.node.state_machine.mvcc();
+        let (revision, hash) =
+            with_auth_hash(store.state_hash(), self.node.state_machine.auth_store().hash());
         let disk = self.node.space.usage();
         let index = |log_id: Option<crate::LogId>| log_id.map(|it| it.index);
         let not_ready_reason = self.consensus.not_ready_reason();

@@ -62,7 +62,7 @@ impl Service {
         if needed <= self.node.feature_level() {
             return Ok(());
         }
-        let mut applied = self.node.store.watch_applied();
+        let mut applied = self.node.state_machine.watch_applied();
         let raised = applied.wait_for(|_| needed <= self.node.feature_level());
         if let Ok(Ok(_)) = tokio::time::timeout_at(deadline.at, raised).await {
             return Ok(());

@@ -79,7 +79,7 @@ impl Generation {
         self.retired.store(true, Ordering::Release);
     }
 
-    pub(super) fn store(&self) -> &Store {
+    pub(super) fn mvcc(&self) -> &Store {
         self.store.as_ref().expect("an open generation has its store until drop")
     }
 }

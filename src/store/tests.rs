@@ -242,7 +242,7 @@ impl Node {
     }
 
     fn hash(&self) -> (i64, u64) {
-        self.store.store().state_hash()
+        self.store.mvcc().state_hash()
     }
 
     async fn membership(&self) -> StoredMembership {
@@ -250,7 +250,7 @@ impl Node {
     }
 
     fn dump(&self) -> Dump {
-        dump(&self.store.store())
+        dump(&self.store.mvcc())
     }
 }
 

@@ -36,11 +36,11 @@ pub trait History: Send + Sync + 'static {
 
 impl History for StateMachineStore {
     fn revision(&self) -> i64 {
-        self.store().revision()
+        self.mvcc().revision()
     }
 
     fn compacted(&self) -> i64 {
-        self.store().compacted_revision()
+        self.mvcc().compacted_revision()
     }
 
     fn recent(&self) -> &RecentEvents {
@@ -55,7 +55,7 @@ impl History for StateMachineStore {
         keys: Option<&KeySet>,
     ) -> Result<Vec<RevisionEvents>, ReadError> {
         let read = || {
-            let store = self.store();
+            let store = self.mvcc();
             let (revision, events) = (store.revision(), store.events(from, limit, max_bytes, keys)?);
             if !events.is_empty() || from > revision {
                 return Ok(events);

@@ -72,11 +72,11 @@ pub(super) async fn create(
 }
 
 fn copy(handles: NodeHandles) -> Result<BaseBackup, ArchiverError> {
-    let NodeHandles { node_id, cluster_id, store, space, .. } = handles;
+    let NodeHandles { node_id, cluster_id, state_machine, space, .. } = handles;
     if matches!(space.level(), Level::Critical | Level::Low) {
         return Err(ArchiverError::LowDisk);
     }
-    let files = store.copy()?;
+    let files = state_machine.copy()?;
     let time_ms = unix_ms();
     let state = files.files.open_read_only()?;
     let hash_point = HashPoint::from_store(&state)?;
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn pinning_backup_is_aborted_before_disk_reserve_is_reached() {
         let node = Node::start_single_voter(NOWHERE, |_| {});
-        let copy = node.replica.store.copy().unwrap();
+        let copy = node.replica.state_machine.copy().unwrap();
         let with_free = |free| DiskSpace::with(Path::new("/"), 100, DiskUsage { free, total: 1_000 });
         // Simulate a file that the live state has since compacted away.
         fs::write(copy.files.path().join("merged.sst"), "table").unwrap();

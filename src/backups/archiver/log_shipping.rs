@@ -154,7 +154,7 @@ impl Archiver {
             let uploading = self.base_upload.as_ref().map(|uploading| uploading.at);
             let follows_base = begin == tail.base.begin || Some(begin) == uploading;
             let marks = if follows_base {
-                let oldest = node_handles()?.store.store().compacted_revision();
+                let oldest = node_handles()?.state_machine.mvcc().compacted_revision();
                 let mut marks = self.state.revision_times.marks(0, end.revision);
                 marks.retain(|mark| mark.revision >= oldest);
                 marks
@@ -191,10 +191,10 @@ impl Archiver {
 /// Returns the hash points after entry `index` at which a segment can end, the current state last, and the
 /// current time.
 async fn read_hash_points(handles: NodeHandles, index: u64) -> Result<(Vec<HashPoint>, u64), ArchiverError> {
-    let NodeHandles { store, runtime, .. } = handles;
+    let NodeHandles { state_machine, runtime, .. } = handles;
     // Use the node's blocking pool, as for log reads.
     let task = runtime.spawn_blocking(move || {
-        let hash_points = store.hash_points(index);
+        let hash_points = state_machine.hash_points(index);
         // Read the clock after the state, so that the state is no newer than the timestamp.
         (hash_points, unix_ms())
     });

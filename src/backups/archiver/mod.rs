@@ -53,7 +53,7 @@ pub(super) struct NodeHandles {
     /// `None` until the node belongs to a cluster.
     pub(super) cluster_id: Option<String>,
     pub(super) log: RocksLogStore,
-    pub(super) store: StateMachineStore,
+    pub(super) state_machine: StateMachineStore,
     pub(super) space: Arc<DiskSpace>,
     pub(super) read_index: ReadIndex,
     /// The node's runtime, whose blocking pool performs the archiver's reads.

@@ -175,8 +175,8 @@ impl Archiver {
         let all = main.timelines().await?;
         let mut found = None;
         if all.len() > 1 {
-            let NodeHandles { store, .. } = self.node_handles()?;
-            let applied = store.applied_index().load(std::sync::atomic::Ordering::Acquire);
+            let NodeHandles { state_machine, .. } = self.node_handles()?;
+            let applied = state_machine.applied_index().load(std::sync::atomic::Ordering::Acquire);
             for timeline in &all {
                 let Some(base) = timeline.authenticated_bases().await?.pop() else { continue };
                 let segments = timeline.segments(&base.begin).await?;

@@ -266,10 +266,10 @@ impl Archiver {
     /// Records in the archive which cluster this one replaces. A restore of the latest state then picks this
     /// cluster, and asks only if the target also holds unrelated clusters.
     async fn record_predecessor(&mut self, archive: &Archive) -> Result<(), ArchiverError> {
-        let NodeHandles { store, .. } = self.node_handles()?;
+        let NodeHandles { state_machine, .. } = self.node_handles()?;
         let Chain::Intact(tail) = &mut self.chain else { return Ok(()) };
         if !tail.predecessor_recorded {
-            if let Some(predecessor) = former_archive(&store.store())? {
+            if let Some(predecessor) = former_archive(&state_machine.mvcc())? {
                 archive.record_predecessor(&predecessor).await?;
             }
             tail.predecessor_recorded = true;

@@ -46,7 +46,7 @@ fn backup_to_file(node: &Node, caller: &Caller, consistency: Consistency) -> (Te
 
 /// Returns the number of backup checkpoints on disk.
 fn checkpoint_count(node: &Node) -> usize {
-    let entries = std::fs::read_dir(node.replica.store.snapshots().dir()).unwrap();
+    let entries = std::fs::read_dir(node.replica.state_machine.snapshots().dir()).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.starts_with("unfinished-")).count()
 }
@@ -73,7 +73,7 @@ fn backup_during_writes_is_consistent_at_header_revision() {
         let options = EngineOptions::new(1 << 20, 1 << 20);
         let store = Store::open(&into, &options).unwrap();
         assert_eq!(store.state_hash(), (header.revision, header.state_hash));
-        assert_eq!(node.replica.store.store().hash_at(header.revision).unwrap(), header.state_hash);
+        assert_eq!(node.replica.state_machine.mvcc().hash_at(header.revision).unwrap(), header.state_hash);
         let record = store.get(b"k", None).unwrap().record.unwrap();
         assert_eq!(record.mod_revision, header.revision, "every revision wrote the key");
     }
@@ -86,8 +86,9 @@ fn corrupt_file_aborts_backup_and_marks_node_corrupt() {
     let node = single_node();
     let noise: Vec<u8> = (0..300_000_u32).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 24) as u8).collect();
     node.run(node.anonymous().write(Command::put("large", noise))).unwrap();
-    node.replica.store.flush().unwrap();
-    let files = std::fs::read_dir(node.replica.store.dir()).unwrap().map(|entry| entry.unwrap().path());
+    node.replica.state_machine.flush().unwrap();
+    let files =
+        std::fs::read_dir(node.replica.state_machine.dir()).unwrap().map(|entry| entry.unwrap().path());
     let values = files.filter(|path| path.extension().is_some_and(|end| end == "blob"));
     let path = values.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
@@ -105,7 +106,7 @@ fn corrupt_file_aborts_backup_and_marks_node_corrupt() {
         }
     });
     assert!(error.contains(&format!("{} is corrupt", path.display())), "{error}");
-    assert!(node.replica.store.corruption().unwrap().to_string().contains("is corrupt"));
+    assert!(node.replica.state_machine.corruption().unwrap().to_string().contains("is corrupt"));
 }
 
 #[test]
@@ -142,7 +143,7 @@ fn backup_with_peer_key_requires_operator_even_without_auth() {
     let request_backup = |caller: &Caller| node.run(caller.backup(Consistency::Local));
     let early = request_backup(&node.anonymous()).expect("no peer key exists yet");
     node.run(node.anonymous().add_user("bob".to_owned(), Some("bob".to_owned()))).unwrap();
-    assert!(node.replica.store.auth_store().peer_key().is_some());
+    assert!(node.replica.state_machine.auth_store().peer_key().is_some());
     assert!(matches!(request_backup(&node.anonymous()), Err(Error::Unauthorized(_))));
     assert!(
         matches!(node.run(early.make()), Err(Error::Unauthorized(_))),
@@ -172,5 +173,5 @@ fn dropped_backup_releases_checkpoint_and_permit() {
     let reservation = node.run(node.anonymous().backup(Consistency::Local)).unwrap();
     drop(reservation.make());
     eventually(|| checkpoint_count(&node) == 0);
-    assert_eq!(node.replica.store.counters().snapshots_built.load(Ordering::Relaxed), 0);
+    assert_eq!(node.replica.state_machine.counters().snapshots_built.load(Ordering::Relaxed), 0);
 }

@@ -185,7 +185,8 @@ impl Members {
     /// join grants and would be stuck if the bootstrap node lost its data directory. The cluster is
     /// initialized even if this times out.
     async fn await_first_entry(&self) {
-        let (mut status, mut applied) = (self.consensus.raft_status.clone(), self.node.store.watch_applied());
+        let (mut status, mut applied) =
+            (self.consensus.raft_status.clone(), self.node.state_machine.watch_applied());
         let settled = async {
             let _ = status.wait_for(|status| status.leader.is_some()).await;
             // Wait for the leader's first entry, which follows the membership entry.

@@ -10,7 +10,7 @@ use crate::network::http::server::Timeouts;
 
 /// Counts the temporary checkpoints held for backups.
 fn checkpoint_count(t: &Fixture) -> usize {
-    let entries = std::fs::read_dir(t.node.replica.store.snapshots().dir()).unwrap();
+    let entries = std::fs::read_dir(t.node.replica.state_machine.snapshots().dir()).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.starts_with("unfinished-")).count()
 }

@@ -209,7 +209,7 @@ impl Fixture {
 
     /// Returns the value of a key, if it exists.
     pub(super) fn value(&self, key: &[u8]) -> Option<Bytes> {
-        self.node.replica.store.store().get(key, None).unwrap().record.map(|record| record.value)
+        self.node.replica.state_machine.mvcc().get(key, None).unwrap().record.map(|record| record.value)
     }
 
     /// Returns the store revision, which starts at 1 and increases with each write.

@@ -44,8 +44,8 @@ fn cancelled_raft_query_logs_no_error() {
 
 #[test]
 fn init_returns_once_membership_is_committed() {
-    let Replica { store, service, .. } = &single_voter().replica;
-    assert!(store.has_member(1) && service.is_leader());
+    let Replica { state_machine, service, .. } = &single_voter().replica;
+    assert!(state_machine.has_member(1) && service.is_leader());
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn persisted_vote_confirms_only_the_current_leader() {
 fn read_waits_for_an_entry_of_the_leader_that_confirmed_it() {
     let node = single_voter();
     node.run(node.anonymous().write(Command::put("k", "v"))).unwrap();
-    let applied = node.replica.store.applied_log_id().unwrap();
+    let applied = node.replica.state_machine.applied_log_id().unwrap();
     let wait = |leader_id| {
         let deadline = || crate::deadline::Deadline::after(std::time::Duration::from_millis(50));
         let read = crate::LogId::new(leader_id, applied.index);
@@ -107,7 +107,7 @@ fn read_waits_for_an_entry_of_the_leader_that_confirmed_it() {
 fn only_current_leader_can_trigger_divergence() {
     let node = single_voter();
     node.run(node.anonymous().write(Command::put("k", "v"))).unwrap();
-    let Replica { inbound, raft, store, .. } = &node.replica;
+    let Replica { inbound, raft, state_machine, .. } = &node.replica;
     raft.runtime_config().elect(false);
     let sender = inbound.check_sender(Headers::default()).unwrap();
     let append = |term, after_index: Option<u64>| {
@@ -122,7 +122,7 @@ fn only_current_leader_can_trigger_divergence() {
         node.run(inbound.append(sender, Encoding::Binary, request.encode(Encoding::Binary)))
     };
     append(8, None).unwrap();
-    let committed = store.applied_log_id().unwrap().index;
+    let committed = state_machine.applied_log_id().unwrap().index;
     assert!(append(7, Some(committed)).is_ok(), "Raft responds to a deposed leader with the higher vote");
     assert!(append(8, Some(committed + 1_000)).is_ok(), "this node is merely behind");
     assert_eq!(append(8, Some(committed)).unwrap_err().conflict_code(), Some("diverged_log"));
@@ -135,7 +135,7 @@ fn only_current_leader_can_trigger_divergence() {
 #[test]
 fn lease_renewal_is_logged_only_if_expiry_changes() {
     let node = single_voter();
-    let (caller, Replica { log, store, .. }) = (node.anonymous(), &node.replica);
+    let (caller, Replica { log, state_machine, .. }) = (node.anonymous(), &node.replica);
     let id = node.run(caller.lease_grant(0, 600)).unwrap().id;
     let renew = || node.run(caller.lease_keep_alive(id)).unwrap().ttl;
     // A lease clock tick may occur between any two steps, so retry.
@@ -143,10 +143,11 @@ fn lease_renewal_is_logged_only_if_expiry_changes() {
         let end = log.end();
         renew() == 600 && log.end() == end
     });
-    let (expiry, clock) = (store.leases().get(id).unwrap().expires_at, store.leases().clock());
-    eventually(|| store.leases().clock() > clock);
+    let (expiry, clock) =
+        (state_machine.leases().get(id).unwrap().expires_at, state_machine.leases().clock());
+    eventually(|| state_machine.leases().clock() > clock);
     assert_eq!(renew(), 600);
-    assert!(store.leases().get(id).unwrap().expires_at > expiry);
+    assert!(state_machine.leases().get(id).unwrap().expires_at > expiry);
     node.run(caller.lease_revoke(id)).unwrap();
     assert_eq!(renew(), 0);
 }
@@ -201,7 +202,7 @@ fn idempotency_keys_do_not_age_by_wall_clock() {
         let command = Command { idempotency: Some(idempotency), ..Command::put("k", key) };
         node.run(caller.write(command)).unwrap();
         // The idempotency clock starts at zero with the cluster.
-        let clock = node.replica.store.idempotency_clock().unwrap();
+        let clock = node.replica.state_machine.idempotency_clock().unwrap();
         assert!((before..day_ms).contains(&clock), "{clock} after {before}");
         before = clock;
     }
@@ -248,7 +249,7 @@ fn feature_level_rises_to_highest_common_level() {
         config.feature_level += 1;
         highest = config.feature_level;
     });
-    eventually(|| node.replica.store.store().feature_level() == highest);
+    eventually(|| node.replica.state_machine.mvcc().feature_level() == highest);
 }
 
 #[test]

@@ -529,7 +529,7 @@ fn installed_snapshot_equals_sender_state() {
     let target = node();
     let arrived = received(sent(Encoding::Json), Encoding::Json, target.store.snapshots().dir()).unwrap();
     block_on(async { target.store.clone().install_snapshot(&arrived.meta, arrived.dir).await.unwrap() });
-    assert_eq!(target.store.store().state_hash(), sample().node.store.store().state_hash());
+    assert_eq!(target.store.mvcc().state_hash(), sample().node.store.mvcc().state_hash());
     assert_eq!(target.store.applied_log_id(), sample().meta.last_log_id);
     assert_eq!(fs::read_dir(target.store.snapshots().dir()).unwrap().count(), 1);
 }

@@ -28,20 +28,21 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Tells the token table, ten times per token TTL, when this node last had every committed login. Exits when
 /// the node shuts down.
 pub(in crate::service) async fn track_freshness(weak: Weak<Service>) {
-    let Some(mut auth_store) = weak.upgrade().map(|service| service.node.store.watch_auth_store()) else {
+    let Some(mut auth_store) = weak.upgrade().map(|service| service.node.state_machine.watch_auth_store())
+    else {
         return;
     };
     while let Some(service) = weak.upgrade() {
-        let store = service.node.store.clone();
-        let (is_enabled, started) = (store.auth_store().is_enabled(), Instant::now());
-        let mut interval = store.tokens().ttl() / 10;
+        let state_machine = service.node.state_machine.clone();
+        let (is_enabled, started) = (state_machine.auth_store().is_enabled(), Instant::now());
+        let mut interval = state_machine.tokens().ttl() / 10;
         if is_enabled {
             match service.consensus.wait_for(Consistency::Linearizable, service.node.deadline()).await {
-                Ok(()) => store.tokens().mark_current(started),
+                Ok(()) => state_machine.tokens().mark_current(started),
                 Err(_) => interval = interval.min(RETRY_BACKOFF),
             }
         }
-        drop((service, store));
+        drop((service, state_machine));
         if is_enabled {
             tokio::time::sleep(interval).await;
         } else if auth_store.changed().await.is_err() {
@@ -78,13 +79,13 @@ impl Service {
                     error
                 }
             })?;
-            if !self.node.store.auth_store().is_enabled() {
+            if !self.node.state_machine.auth_store().is_enabled() {
                 return Err(AuthError::NotEnabled.into());
             }
             // Bypass the password cache: the cost of bcrypt also limits how fast a client can create tokens.
             let (at, token) = self.authenticator.verify_password(name, password, from).await?;
             if let Some(signed) = &self.authenticator.jwt {
-                let auth_store = self.node.store.auth_store_arc();
+                let auth_store = self.node.state_machine.auth_store_arc();
                 if !auth_store.is_login_valid(name, at) {
                     if attempts < MAX_LOGIN_ATTEMPTS {
                         continue;
@@ -117,7 +118,7 @@ impl Service {
             Write::Login { name: name.to_owned(), token: fingerprint(secret), at, time_ms: unix_ms() };
         self.write(&Command::new(login), deadline).await?;
         // This node has applied the login, so its log index is at most the applied index.
-        let index = self.node.store.applied_index().load(Ordering::Acquire);
+        let index = self.node.state_machine.applied_index().load(Ordering::Acquire);
         Ok(format!("{secret}.{index}"))
     }
 
@@ -125,7 +126,7 @@ impl Service {
     /// present it to each other. It is written before the first user change, so that all members have it
     /// before it is enforced.
     pub(in crate::service) async fn ensure_peer_key(&self, timeout: Duration) -> Result<(), Error> {
-        if self.node.store.auth_store().peer_key().is_some() {
+        if self.node.state_machine.auth_store().peer_key().is_some() {
             return Ok(());
         }
         let secret = random_secret().map_err(|error| self.node.internal(error))?;

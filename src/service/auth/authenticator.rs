@@ -45,7 +45,7 @@ impl PasswordAuthenticator {
         jwt: Option<JwtProvider>,
         overload: OverloadReporter,
     ) -> Self {
-        node.store.tokens().set_ttl(node.config.security.auth_token_ttl);
+        node.state_machine.tokens().set_ttl(node.config.security.auth_token_ttl);
         let bcrypt_pool = Arc::new(BcryptPool::new(node.config.security.bcrypt_cost, node.runtime.clone()));
         Self { node: Arc::clone(node), bcrypt_pool, overload, jwt, operator_token: OnceLock::new() }
     }
@@ -93,7 +93,7 @@ impl PasswordAuthenticator {
         password: &str,
         from: Option<SocketAddr>,
     ) -> Option<u64> {
-        let auth_store = self.node.store.auth_store();
+        let auth_store = self.node.state_machine.auth_store();
         let hash = auth_store.user(name).map_or("", |user| &user.hash);
         let at = self.bcrypt_pool.cached_revision(self.job_key(name, password, hash, from))?;
         Some(at).filter(|at| auth_store.is_login_valid(name, *at))
@@ -112,7 +112,7 @@ impl PasswordAuthenticator {
         from: Option<SocketAddr>,
     ) -> Result<(u64, Arc<SharedToken>), Error> {
         let (at, hash) = {
-            let auth_store = self.node.store.auth_store();
+            let auth_store = self.node.state_machine.auth_store();
             let user = auth_store.user(name).ok();
             if user.is_some_and(|user| user.no_password) {
                 return Err(AuthError::NoPassword.into());

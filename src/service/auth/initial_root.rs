@@ -41,7 +41,7 @@ impl Service {
         let hash = self.node.config.security.initial_root_password_hash.as_ref();
         let Some(hash) = hash.filter(|_| self.node.awaits_root()) else { return Ok(()) };
         self.ensure_peer_key(self.node.request_timeout()).await?;
-        let step = next_step(&self.node.store.auth_store_arc(), hash.expose());
+        let step = next_step(&self.node.state_machine.auth_store_arc(), hash.expose());
         let is_last = step == AuthChange::Enable;
         self.write(&Command::new(Write::Auth(step)), self.node.deadline()).await?;
         if is_last {

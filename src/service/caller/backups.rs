@@ -100,7 +100,8 @@ impl Caller {
     /// # Errors
     /// [`Error::Auth`] or [`Error::Unauthorized`] if the caller may not.
     pub async fn may_export(&self) -> Result<(), Error> {
-        let has_hashes = self.service.node.store.auth_store().users().any(|(_, user)| !user.hash.is_empty());
+        let has_hashes =
+            self.service.node.state_machine.auth_store().users().any(|(_, user)| !user.hash.is_empty());
         self.authorize(if has_hashes { Request::Passwords } else { Request::ListAuth }).await.map(drop)
     }
 }

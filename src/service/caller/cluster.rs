@@ -273,7 +273,8 @@ impl Caller {
     /// Clears the state hash unless `principal` may read all keys, because guessed values could be checked
     /// against it.
     fn redact_hash(&self, principal: &Principal, status: &mut Status) {
-        if self.service.node.store.auth_store().authorize_read(principal, &KeyRange::all()).is_some() {
+        if self.service.node.state_machine.auth_store().authorize_read(principal, &KeyRange::all()).is_some()
+        {
             status.state_hash.clear();
         }
     }
@@ -304,7 +305,7 @@ impl Caller {
     /// [`Error::Auth`] if the caller may not read cluster information.
     pub async fn load_by_prefix(&self) -> Result<LoadByPrefix, Error> {
         let principal = self.authorize(Request::ClusterInfo).await?;
-        let auth_store = self.service.node.store.auth_store_arc();
+        let auth_store = self.service.node.state_machine.auth_store_arc();
         let LoadByPrefix { seconds, mut prefixes } = self.service.stats.prefix_sampler.read();
         prefixes.retain(|load| {
             let keys = KeyRange::prefix(load.prefix.clone());

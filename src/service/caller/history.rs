@@ -74,7 +74,7 @@ impl Caller {
         let principal = self.authorize(Request::ClusterInfo).await?;
         let _permit = self.acquire(RequestClass::Ranges, &principal)?;
         node.ensure_no_corrupt_alarm()?;
-        let auth_store = node.store.auth_store_arc();
+        let auth_store = node.state_machine.auth_store_arc();
         let read = move |store: &Store, budget: &ScanBudget<'_>| {
             let may_read =
                 |key: &Bytes| auth_store.authorize_read(&principal, &KeyRange::One(key.clone())).is_none();
@@ -107,7 +107,7 @@ impl Caller {
     pub async fn oldest_revision_time(&self) -> Result<(RevisionTime, bool), Error> {
         self.check_revision_times_readable().await?;
         let node = &self.service.node;
-        let store = node.store.store();
+        let store = node.state_machine.mvcc();
         let first = self.service.backups.revision_times.first_from(store.compacted_revision());
         let (revision, time_ms) = first.map(|first| (first.revision, first.time_ms)).unzip();
         let is_empty = began_empty(&store).map_err(|error| node.read_error(error.into()))?;

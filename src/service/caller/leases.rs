@@ -97,7 +97,7 @@ impl Caller {
     pub fn generate_lease_id(&self) -> Result<i64, Error> {
         loop {
             let id = random_lease_id().map_err(|reason| Error::Internal { node: self.node_id(), reason })?;
-            if self.service.node.store.leases().get(id).is_none() {
+            if self.service.node.state_machine.leases().get(id).is_none() {
                 return Ok(id);
             }
         }
@@ -141,9 +141,9 @@ impl Caller {
                 Err(error) => return Err(error),
             }
             // The leader continues the revocation, throttled so that other writes can proceed.
-            let store = &self.service.node.store;
-            let mut applied = store.watch_applied();
-            let removed = applied.wait_for(|_| store.leases().get(id).is_none());
+            let state_machine = &self.service.node.state_machine;
+            let mut applied = state_machine.watch_applied();
+            let removed = applied.wait_for(|_| state_machine.leases().get(id).is_none());
             let _ = tokio::time::timeout(REVOKE_RETRY_INTERVAL, removed).await;
             if Instant::now() >= deadline {
                 return Err(still_revoking(id));
@@ -157,8 +157,9 @@ impl Caller {
     /// could hit a new lease with the same id.
     async fn wait_until_revoked(&self, id: i64, revision: i64, deadline: Instant) -> Result<i64, Error> {
         let node = &self.service.node;
-        let mut applied = node.store.watch_applied();
-        let removed = applied.wait_for(|_| node.store.leases().get(id).is_none_or(|lease| !lease.ending));
+        let mut applied = node.state_machine.watch_applied();
+        let removed =
+            applied.wait_for(|_| node.state_machine.leases().get(id).is_none_or(|lease| !lease.ending));
         match tokio::time::timeout_at(deadline, removed).await {
             Ok(Ok(_)) => Ok(node.revision().max(revision)),
             Ok(Err(_)) | Err(_) => Err(still_revoking(id)),
@@ -211,7 +212,7 @@ impl Caller {
         let request = if keys { Request::LeaseKeys(id) } else { Request::ClusterInfo };
         self.catch_up_and_authorize(request, consistency, deadline).await?;
         let service = &self.service;
-        let remaining = service.node.store.leases().remaining(id, StdInstant::now());
+        let remaining = service.node.state_machine.leases().remaining(id, StdInstant::now());
         let revision = service.node.revision();
         let Some((lease, ttl)) = remaining else {
             let (keys, reservation) = Default::default();
@@ -241,7 +242,7 @@ impl Caller {
         self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
         let principal = self.authorize(Request::ClusterInfo).await?;
         let node = &self.service.node;
-        let (auth_store, ids) = (node.store.auth_store_arc(), node.store.leases().ids());
+        let (auth_store, ids) = (node.state_machine.auth_store_arc(), node.state_machine.leases().ids());
         if auth_store.authorize_read(&principal, &KeyRange::all()).is_some() {
             // A few disk reads per lease cost as much as a range scan.
             let _permit = self.acquire(RequestClass::Ranges, &principal)?;

@@ -80,7 +80,7 @@ impl Caller {
             let mut budget = ResponseBudget::tracked(max_bytes, reservation);
             let result;
             if inline {
-                let found = read(&node.store.store(), &mut budget, &ScanBudget::unlimited());
+                let found = read(&node.state_machine.mvcc(), &mut budget, &ScanBudget::unlimited());
                 result = found.map_err(|error| node.read_error(error))?;
             } else {
                 let (read, slot) = (Arc::clone(&read), Mutex::new(budget));

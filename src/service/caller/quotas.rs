@@ -24,7 +24,7 @@ impl Caller {
     pub async fn set_quota(&self, prefix: Bytes, limit: u64) -> Result<(i64, Quota), Error> {
         self.may_manage().await?;
         check_key(&prefix, self.limits())?;
-        let existing = self.service.node.store.store().quotas();
+        let existing = self.service.node.state_machine.mvcc().quotas();
         if existing.len() >= MAX_QUOTAS && !existing.contains_key(&prefix) {
             return Err(Error::Invalid(format!("too many quotas ({}); remove some first", existing.len())));
         }
@@ -69,18 +69,18 @@ impl Caller {
         self.catch_up_and_authorize(Request::ClusterInfo, Consistency::Linearizable, self.deadline()).await?;
         let principal = self.authorize(Request::ClusterInfo).await?;
         // Read the current auth store and quotas together, with no await in between.
-        let auth_store = self.service.node.store.auth_store_arc();
+        let auth_store = self.service.node.state_machine.auth_store_arc();
         let is_visible = |prefix: &Bytes| {
             auth_store.authorize_read(&principal, &KeyRange::prefix(prefix.clone())).is_none()
         };
-        let quotas = self.service.node.store.store().quotas();
+        let quotas = self.service.node.state_machine.mvcc().quotas();
         let visible = quotas.iter().filter(|(prefix, _)| is_visible(prefix));
         let visible = visible.map(|(prefix, quota)| (prefix.clone(), quota.clone())).collect();
         Ok((self.service.node.revision(), visible))
     }
 
     fn local_quota(&self, prefix: &Bytes) -> Result<Quota, Error> {
-        let quotas = self.service.node.store.store().quotas();
+        let quotas = self.service.node.state_machine.mvcc().quotas();
         quotas.get(prefix).cloned().ok_or_else(|| {
             Error::NotFound(
                 "no quota is set on this exact prefix; `kvorum quota list` shows all quotas".to_owned(),

@@ -20,8 +20,13 @@ impl Caller {
     /// read in time.
     pub async fn get(&self, key: &[u8], at: Option<i64>, consistency: Consistency) -> Result<Lookup, Error> {
         let guard = self.begin_read(Request::ReadKey(key), consistency).await?;
-        let found =
-            self.service.node.store.store().get(key, at).map_err(|error| self.service.node.read_error(error));
+        let found = self
+            .service
+            .node
+            .state_machine
+            .mvcc()
+            .get(key, at)
+            .map_err(|error| self.service.node.read_error(error));
         self.end_read(guard, found, |found| {
             found.record.as_ref().map_or(0, |record| key.len() + record.value.len())
         })
@@ -74,7 +79,7 @@ impl Caller {
         if let SalvagedRange::Page { corruption: Some(corruption), .. }
         | SalvagedRange::Gap { corruption, .. } = &readable
         {
-            self.service.node.store.record_corruption(corruption);
+            self.service.node.state_machine.record_corruption(corruption);
         }
         Ok(readable)
     }

@@ -141,7 +141,7 @@ impl Caller {
     /// [`Error::Internal`] if the storage fails, and the errors of [`Self::may_operate`].
     pub async fn defragment(&self) -> Result<(), Error> {
         self.may_operate().await?;
-        let compacted = self.service.node.store.store().compacted_revision();
+        let compacted = self.service.node.state_machine.mvcc().compacted_revision();
         self.free_space(compacted).await
     }
 
@@ -156,18 +156,19 @@ impl Caller {
         };
         // A compaction takes effect when it is applied. This node may have forwarded it to the leader and not
         // applied it yet.
-        let mut applied = self.service.node.store.watch_applied();
-        let reached = applied.wait_for(|_| self.service.node.store.store().compacted_revision() >= revision);
+        let mut applied = self.service.node.state_machine.watch_applied();
+        let reached =
+            applied.wait_for(|_| self.service.node.state_machine.mvcc().compacted_revision() >= revision);
         match tokio::time::timeout_at(deadline.at, reached).await {
             Ok(Ok(_)) => {}
             Ok(Err(_)) => return Err(self.service.node.state_machine_stopped()),
             Err(_) => return Err(still_running("has not applied the compaction yet")),
         }
-        let store = self.service.node.store.clone();
+        let state_machine = self.service.node.state_machine.clone();
         let freed = async {
             // Polled, because a blocking wait would outlive a client that gives up.
-            while !store
-                .store()
+            while !state_machine
+                .mvcc()
                 .wait_reclaimed(Instant::now())
                 .map_err(|error| self.service.node.internal(error))?
             {

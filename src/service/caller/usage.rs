@@ -66,14 +66,14 @@ impl Caller {
         let node = Arc::clone(&self.service.node);
         let measured = tasks::spawn_blocking(move || {
             let FileUsage { state, history, garbage } =
-                FileUsage::estimate(&node.store.store(), large_values);
+                FileUsage::estimate(&node.state_machine.mvcc(), large_values);
             DiskUsage {
                 node_id: node.id(),
                 state_bytes: state,
                 history_bytes: history,
                 garbage_bytes: garbage,
                 log_bytes: node.data.log_bytes(),
-                snapshot_bytes: node.store.snapshots().stale_bytes(),
+                snapshot_bytes: node.state_machine.snapshots().stale_bytes(),
                 free_bytes: node.space.usage().free,
             }
         });

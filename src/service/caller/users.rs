@@ -27,7 +27,7 @@ impl Caller {
     pub async fn visible_auth_store(&self, consistency: Consistency) -> Result<VisibleAuthStore, Error> {
         self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
         // Read it first, so that the caller is authorized against this version or a later one.
-        let auth_store = self.service.node.store.auth_store_arc();
+        let auth_store = self.service.node.state_machine.auth_store_arc();
         let only_user = match self.authorize(Request::ClusterInfo).await? {
             Principal::User { name, at: _ } if !auth_store.user(&name)?.roles.contains(ROOT) => Some(name),
             Principal::User { .. } | Principal::Operator | Principal::Anonymous => None,
@@ -42,7 +42,7 @@ impl Caller {
     /// leader confirms the read in time.
     async fn auth_store_for(&self, request: Request<'_>) -> Result<Arc<AuthStore>, Error> {
         self.catch_up_and_authorize(request, Consistency::Linearizable, self.deadline()).await?;
-        Ok(self.service.node.store.auth_store_arc())
+        Ok(self.service.node.state_machine.auth_store_arc())
     }
 
     /// Returns whether authentication is enabled, and the auth revision. Requires no permission.
@@ -53,7 +53,7 @@ impl Caller {
     pub async fn auth_status(&self) -> Result<(bool, u64), Error> {
         self.authorize(Request::AuthStatus).await?;
         self.service.consensus.wait_caught_up(self.deadline()).await?;
-        let auth_store = self.service.node.store.auth_store_arc();
+        let auth_store = self.service.node.state_machine.auth_store_arc();
         Ok((auth_store.is_enabled(), auth_store.revision()))
     }
 
@@ -99,7 +99,7 @@ impl Caller {
         consistency: Consistency,
     ) -> Result<(Vec<String>, bool), Error> {
         self.catch_up_and_authorize(Request::User(name), consistency, self.deadline()).await?;
-        let auth_store = self.service.node.store.auth_store_arc();
+        let auth_store = self.service.node.state_machine.auth_store_arc();
         Ok((auth_store.roles_granting(name, permission, keys)?, auth_store.user(name)?.has_password()))
     }
 

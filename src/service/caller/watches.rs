@@ -48,7 +48,7 @@ impl Caller {
             caller: self.clone(),
             session: service.watch.session(),
             principal: None,
-            auth_changes: service.node.store.watch_auth_store(),
+            auth_changes: service.node.state_machine.watch_auth_store(),
             forbidden: HashMap::new(),
         }
     }
@@ -95,7 +95,7 @@ impl Watches {
 
     fn check_permission(&self, keys: &KeyRange) -> Option<AuthError> {
         let principal = self.principal.as_ref()?;
-        self.caller.service.node.store.auth_store().authorize_read(principal, keys)
+        self.caller.service.node.state_machine.auth_store().authorize_read(principal, keys)
     }
 
     /// Cancels a watcher; see [`WatchSession::cancel`].

@@ -145,10 +145,10 @@ impl Caller {
             }
             Some(_) | None => self.acquire(RequestClass::Writes, principal),
         };
-        let store = &self.service.node.store;
+        let state_machine = &self.service.node.state_machine;
         if admitted.is_err()
             && !command.write.may_add()
-            && store.store().alarm_of(AlarmKind::NoSpace).is_some()
+            && state_machine.mvcc().alarm_of(AlarmKind::NoSpace).is_some()
         {
             return self.acquire(RequestClass::Administration, principal);
         }

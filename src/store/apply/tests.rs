@@ -57,7 +57,7 @@ impl Machine {
         Self { store: Some(open(&dir)), dir }
     }
 
-    fn store(&self) -> &Store {
+    fn mvcc(&self) -> &Store {
         self.store.as_ref().unwrap()
     }
 
@@ -68,9 +68,9 @@ impl Machine {
 
     /// Applies the proposals as one batch.
     fn batch(&self, proposals: &[Proposal]) -> Vec<Outcome> {
-        let auth_store = Arc::new(load_auth_store(self.store()).unwrap());
+        let auth_store = Arc::new(load_auth_store(self.mvcc()).unwrap());
         let mut auth = AuthBatch { auth_store, logins: Vec::new() };
-        let mut session = self.store().begin();
+        let mut session = self.mvcc().begin();
         let apply = |proposal| apply_with(&mut session, &mut auth, proposal).unwrap();
         let outcomes = proposals.iter().map(apply).collect();
         session.commit().unwrap();
@@ -86,17 +86,17 @@ impl Machine {
     }
 
     fn value(&self, key: &str) -> Option<Bytes> {
-        self.store().get(key.as_bytes(), None).unwrap().record.map(|record| record.value)
+        self.mvcc().get(key.as_bytes(), None).unwrap().record.map(|record| record.value)
     }
 
     fn idempotency_state(&self) -> (u64, u64) {
-        let idempotency_state = IdempotencyTable::load(&mut self.store().begin()).unwrap();
+        let idempotency_state = IdempotencyTable::load(&mut self.mvcc().begin()).unwrap();
         (idempotency_state.clock, idempotency_state.count)
     }
 
     /// Returns the number of idempotency records and of expiry index entries.
     fn entries(&self) -> (usize, usize) {
-        let session = self.store().begin();
+        let session = self.mvcc().begin();
         let count = |kind: u8| {
             let (mut from, mut count) = (vec![kind], 0);
             while let Some((key, _)) = session.idempotency_from(&[kind], &from).unwrap() {
@@ -147,24 +147,24 @@ fn disk_space_of_a_large_range_delete_is_reclaimed_without_further_writes() {
             twox_hash::XxHash3_64::oneshot_with_seed(key, &word.to_le_bytes()).to_le_bytes()
         })
     };
-    let mut session = machine.store().begin();
+    let mut session = machine.mvcc().begin();
     for key in 0..20_480 {
         session.put(format!("{key:05}").into(), noise(key).collect(), 0).unwrap();
     }
     session.commit().unwrap();
-    machine.store().flush().unwrap();
-    let before = machine.store().disk_bytes();
+    machine.mvcc().flush().unwrap();
+    let before = machine.mvcc().disk_bytes();
     let all = crate::command::DeleteOp { keys: crate::keyspace::KeyRange::all(), want_previous: false };
     machine.run(&Command::new(Write::Txn(crate::command::Txn::from_op(Op::Delete(all)))));
     let revision = machine.put("later", "v").revision;
     machine.run(&Command::new(Write::Compact { revision }));
     for _ in 0..6_000 {
-        if machine.store().kept_bytes(None) < before / 4 && machine.store().disk_bytes() < before / 4 {
+        if machine.mvcc().kept_bytes(None) < before / 4 && machine.mvcc().disk_bytes() < before / 4 {
             return;
         }
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
-    panic!("{} of {before} bytes are still on disk", machine.store().disk_bytes());
+    panic!("{} of {before} bytes are still on disk", machine.mvcc().disk_bytes());
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn put_attaches_lease() {
     let machine = Machine::new();
     machine.run(&Command::new(Write::LeaseGrant { id: 77, ttl: 10 }));
     machine.run(&Command::new(Write::Put { key: "k".into(), value: "v".into(), lease: 77 }));
-    assert_eq!(machine.store().get(b"k", None).unwrap().record.unwrap().lease, 77);
+    assert_eq!(machine.mvcc().get(b"k", None).unwrap().record.unwrap().lease, 77);
 }
 
 #[test]
@@ -196,11 +196,11 @@ fn feature_level_rises_only_in_proposing_term() {
     let machine = Machine::new();
     let raise = |term, level| machine.run(&Command::new(Write::FeatureLevel { term, level }));
     raise(TERM - 1, 7);
-    assert_eq!(machine.store().feature_level(), 1);
+    assert_eq!(machine.mvcc().feature_level(), 1);
     assert_eq!(raise(TERM, 3), outcome(1, OutcomeResult::Nothing));
-    assert_eq!(machine.store().feature_level(), 3);
+    assert_eq!(machine.mvcc().feature_level(), 3);
     raise(TERM, 2);
-    assert_eq!(machine.store().feature_level(), 3, "the feature level never decreases");
+    assert_eq!(machine.mvcc().feature_level(), 3, "the feature level never decreases");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn conditions_are_evaluated_and_failure_changes_nothing() {
     machine.put("there", "v");
     machine.put("gone", "v");
     machine.run(&Command::delete("gone"));
-    let revision = machine.store().revision();
+    let revision = machine.mvcc().revision();
     let cases = [
         ("there", Condition::Exists, None),
         ("there", Condition::Absent, Some(2)),
@@ -225,7 +225,7 @@ fn conditions_are_evaluated_and_failure_changes_nothing() {
     ];
     for (key, condition, rejected_at) in cases {
         for command in [Command::put(key, "new"), Command::delete(key)] {
-            let mut session = machine.store().begin();
+            let mut session = machine.mvcc().begin();
             let found = apply_proposal(&mut session, &command.only_if(condition).encode()).unwrap();
             match rejected_at {
                 Some(at) => assert_eq!(found, outcome(revision, failed(at)), "{key} {condition:?}"),
@@ -237,7 +237,7 @@ fn conditions_are_evaluated_and_failure_changes_nothing() {
             // The session is dropped, so the next case sees the same state.
         }
     }
-    assert_eq!(machine.store().revision(), revision);
+    assert_eq!(machine.mvcc().revision(), revision);
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn condition_sees_earlier_commands_in_batch() {
 fn undecodable_command_is_rejected_without_effect() {
     let machine = Machine::new();
     machine.put("k", "v");
-    let hash = machine.store().state_hash();
+    let hash = machine.mvcc().state_hash();
     let whole = Command::put("k", "w").encode().as_bytes().clone();
     let mut unversioned = whole.to_vec();
     unversioned[0] = 0;
@@ -281,7 +281,7 @@ fn undecodable_command_is_rejected_without_effect() {
         assert!(matches!(outcome.result, OutcomeResult::Rejected(Rejection::Undecodable(_))), "{outcome:?}");
         assert_eq!(outcome.revision, 2);
     }
-    assert_eq!(machine.store().state_hash(), hash);
+    assert_eq!(machine.mvcc().state_hash(), hash);
     assert_eq!(machine.put("k", "w"), outcome(3, set(false, 2)));
 }
 
@@ -290,7 +290,7 @@ fn command_from_newer_release_stops_node() {
     let machine = Machine::new();
     let mut newer = Command::put("k", "w").encode().as_bytes().to_vec();
     newer[0] = FEATURE_LEVEL + 1;
-    let store = machine.store();
+    let store = machine.mvcc();
     let error = apply_proposal(&mut store.begin(), &Proposal::from_bytes(newer.into())).unwrap_err();
     assert!(matches!(error, StorageError::NewerRelease(_)) && !error.is_corruption(), "{error}");
 }
@@ -308,7 +308,7 @@ fn idempotent_retry_returns_cached_outcome() {
     assert_eq!(machine.value("k"), Some("2".into()));
     machine.restart();
     assert_eq!(machine.run(&retry), first);
-    assert_eq!(machine.store().revision(), 3);
+    assert_eq!(machine.mvcc().revision(), 3);
     assert_eq!(machine.entries(), (1, 1));
 }
 
@@ -422,7 +422,7 @@ fn full_idempotency_table_evicts_earliest_expiry() {
         idempotent("late", 0, 900, Command::put("l", "v")),
     );
     let (first, second) = (machine.run(&late), machine.run(&early));
-    let mut session = machine.store().begin();
+    let mut session = machine.mvcc().begin();
     IdempotencyTable { clock: 0, count: MAX_RECORDS }.save(&mut session);
     session.commit().unwrap();
 
@@ -439,7 +439,7 @@ fn full_idempotency_table_evicts_earliest_expiry() {
 fn eviction_finds_key_expiring_before_earlier_evictions() {
     let machine = Machine::new();
     machine.run(&idempotent("late", 0, 900, Command::put("k", "v")));
-    let mut session = machine.store().begin();
+    let mut session = machine.mvcc().begin();
     IdempotencyTable { clock: 0, count: MAX_RECORDS }.save(&mut session);
     session.commit().unwrap();
     // Each key is evicted by the next, whichever of them expires first.

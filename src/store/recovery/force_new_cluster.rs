@@ -57,7 +57,7 @@ pub fn adopt_state(
     }
     remove_log(data)?;
     let generation = generation::open_current(&data.state(), options)?;
-    let store = generation.store();
+    let store = generation.mvcc();
     let id = data.node_id();
     // Term 0, like the first entry of every new cluster, sorts before everything that a leader writes.
     let log_id = LogId::new(LeaderId::new(0, id), Applied::load(store)?.index() + 1);

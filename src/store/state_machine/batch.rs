@@ -145,7 +145,7 @@ impl StateMachineStore {
     /// Applies the entries as one write batch, and then responds.
     fn commit_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> Result<(), StorageError> {
         let generation = self.shared.state.generation.load();
-        let store = generation.store();
+        let store = generation.mvcc();
         let has_watchers = self.shared.recent.is_enabled();
         let mut pending = PendingApply::new(
             store,
@@ -195,7 +195,7 @@ impl StateMachineStore {
         let committed = session.commit()?;
         if auth_changed && must_flush {
             // A node that crashes must not restart with an older auth store and serve by it.
-            self.shared.state.generation.load().store().flush()?;
+            self.shared.state.generation.load().mvcc().flush()?;
         }
         self.shared.leases.apply(&committed.leases);
         #[expect(clippy::disallowed_methods, reason = "tokens are not part of the replicated state")]

@@ -101,7 +101,7 @@ impl StateMachineStore {
     /// [`StorageError`] if the state cannot be read.
     pub fn hash_points(&self, index: u64) -> Result<Vec<HashPoint>, StorageError> {
         let mut hash_points = self.shared.hash_points.after(index);
-        let store = self.store();
+        let store = self.mvcc();
         let current = HashPoint::from_dump(&store.dump()?)?;
         hash_points.retain(|point| point.next_index < current.next_index);
         hash_points.push(current);
@@ -111,7 +111,7 @@ impl StateMachineStore {
     /// Accounts for `entries` entries, with `bytes` of proposals, that are about to be applied.
     pub(super) fn record_hash_point(&self, entries: usize, bytes: usize) {
         let here = || {
-            let revision_and_hash = with_auth_hash(self.store().state_hash(), self.auth_store().hash());
+            let revision_and_hash = with_auth_hash(self.mvcc().state_hash(), self.auth_store().hash());
             HashPoint::after(self.applied_log_id(), revision_and_hash)
         };
         self.shared.hash_points.record(entries, bytes, here);

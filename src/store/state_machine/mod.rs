@@ -160,7 +160,7 @@ impl CurrentAuthStore {
 impl StateMachineStore {
     /// Returns the current store. Hold it for one request only, because a snapshot from a peer may replace
     /// it.
-    pub fn store(&self) -> StoreRef {
+    pub fn mvcc(&self) -> StoreRef {
         StoreRef { generation: self.shared.state.generation.load() }
     }
 
@@ -221,7 +221,7 @@ impl StateMachineStore {
     /// # Errors
     /// [`StorageError`] if the store cannot be read.
     pub fn idempotency_clock(&self) -> Result<u64, StorageError> {
-        apply::idempotency_clock(&self.store())
+        apply::idempotency_clock(&self.mvcc())
     }
 
     /// Returns whether an outcome is cached for this idempotency key, as of the last applied log entry.
@@ -229,7 +229,7 @@ impl StateMachineStore {
     /// # Errors
     /// [`StorageError`] if the store cannot be read.
     pub fn has_cached_outcome(&self, command: &Command) -> Result<bool, StorageError> {
-        apply::has_cached_outcome(&self.store(), command)
+        apply::has_cached_outcome(&self.mvcc(), command)
     }
 
     /// Returns the node's snapshots.
@@ -290,7 +290,7 @@ impl StateMachineStore {
     /// # Errors
     /// [`StorageError`] if RocksDB fails.
     pub fn flush(&self) -> Result<(), StorageError> {
-        self.store().flush()
+        self.mvcc().flush()
     }
 }
 
@@ -306,6 +306,6 @@ impl std::ops::Deref for StoreRef {
     type Target = Store;
 
     fn deref(&self) -> &Store {
-        self.generation.store()
+        self.generation.mvcc()
     }
 }

@@ -41,7 +41,7 @@ impl StateMachineStore {
         inflight: Arc<MemoryBudget>,
     ) -> Result<Self, StorageError> {
         let generation = generation::open_current(&data.state(), options)?;
-        let applied = Applied::load(generation.store())?;
+        let applied = Applied::load(generation.mvcc())?;
         let initial = InitialState { generation, applied, degraded: DegradedMode::default() };
         Self::with_state(data, options, initial, durable_log, inflight)
     }
@@ -63,7 +63,7 @@ impl StateMachineStore {
     ) -> Result<Self, StorageError> {
         let options = &EngineOptions { auto_compaction: false, ..options.clone() };
         let opened = generation::open_current(&data.state(), options).and_then(|generation| {
-            let applied = Applied::load(generation.store())?;
+            let applied = Applied::load(generation.mvcc())?;
             let initial = InitialState { generation, applied, degraded: DegradedMode::enabled(false) };
             Self::with_state(data, options, initial, durable_log.clone(), Arc::clone(&inflight))
         });
@@ -87,9 +87,9 @@ impl StateMachineStore {
     ) -> Result<Self, StorageError> {
         let snapshots = Snapshots::recover(data.snapshots())?;
         let leases = LeaseTable::default();
-        leases.load(generation.store())?;
-        let auth_store = ArcSwap::from_pointee(apply::load_auth_store(generation.store())?);
-        let recent = RecentEvents::new(generation.store().revision(), EVENT_CACHE_BYTES);
+        leases.load(generation.mvcc())?;
+        let auth_store = ArcSwap::from_pointee(apply::load_auth_store(generation.mvcc())?);
+        let recent = RecentEvents::new(generation.mvcc().revision(), EVENT_CACHE_BYTES);
         let (index, generation) = (applied.index(), ArcSwap::from_pointee(generation));
         let unverified = Marker::load(data, "state-unverified");
         let shared = Shared {

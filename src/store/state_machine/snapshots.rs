@@ -139,7 +139,7 @@ impl StateMachineStore {
     pub fn copy(&self) -> Result<StateCopy, StorageError> {
         let Shared { state, snapshots, corruption, .. } = &*self.shared;
         let generation = state.generation.load_full();
-        let files = snapshot::copy(generation.store(), &snapshots.dir, &snapshots.next_name())?;
+        let files = snapshot::copy(generation.mvcc(), &snapshots.dir, &snapshots.next_name())?;
         Ok(StateCopy { files, state: state.dir_of(&generation), corruption: corruption.clone() })
     }
 
@@ -166,7 +166,7 @@ impl StateMachineStore {
             return Ok((meta.clone(), dir.clone()));
         }
         let generation = state.generation.load_full();
-        let (meta, dir) = snapshot::build(generation.store(), &snapshots.dir, &snapshots.next_name())?;
+        let (meta, dir) = snapshot::build(generation.mvcc(), &snapshots.dir, &snapshots.next_name())?;
         counters.snapshots_built.fetch_add(1, Ordering::Relaxed);
         Ok(snapshots.publish(meta, dir))
     }
@@ -178,7 +178,7 @@ impl StateMachineStore {
         let previous = state.generation.load_full();
         let number = generation::unused(&state.dir, previous.number());
         let generation = previous.successor(&state.dir, number, received, &state.options)?;
-        let applied = Applied::load(generation.store())?;
+        let applied = Applied::load(generation.mvcc())?;
         let actual = applied.clone().into_meta();
         if actual != *meta {
             return Err(StorageError::Database {
@@ -191,7 +191,7 @@ impl StateMachineStore {
         // finds the snapshot ahead of the state and installs it.
         {
             let _one_at_a_time = snapshots.building.lock();
-            let (meta, dir) = snapshot::build(generation.store(), &snapshots.dir, &snapshots.next_name())?;
+            let (meta, dir) = snapshot::build(generation.mvcc(), &snapshots.dir, &snapshots.next_name())?;
             snapshots.publish(meta, dir);
         }
         if Mutant::TornInstall.is_active() {
@@ -200,9 +200,9 @@ impl StateMachineStore {
         }
         state.switch_to(&generation)?;
         // Load these before publishing the applied index, so that its waiters see them.
-        leases.load(generation.store())?;
-        auth_store.publish(Arc::new(apply::load_auth_store(generation.store())?));
-        let revision = generation.store().revision();
+        leases.load(generation.mvcc())?;
+        auth_store.publish(Arc::new(apply::load_auth_store(generation.mvcc())?));
+        let revision = generation.mvcc().revision();
         state.generation.store(Arc::new(generation));
         // Reset only after the switch: watchers that fall back to the store must find everything up to this
         // revision there.
@@ -235,7 +235,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachineStore {
                     tracing::info!(log_id = ?meta.last_log_id, ?elapsed, snapshot = snapshot.id(), "built a snapshot");
                     return Ok(openraft::storage::Snapshot { meta, snapshot });
                 }
-                Err(error) if self.store().poison().is_some() => {
+                Err(error) if self.mvcc().poison().is_some() => {
                     // Record it here, because Raft stops on this error and keeps only its message.
                     self.shared.corruption.record(&error);
                     return Err(error.into());

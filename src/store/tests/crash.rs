@@ -53,7 +53,7 @@ struct Child {
 
 impl Child {
     fn print_applied(&self) {
-        let (revision, hash) = self.store.store().state_hash();
+        let (revision, hash) = self.store.mvcc().state_hash();
         println!("applied {} {revision} {hash}", next_index(self.store.applied_log_id()));
     }
 
@@ -245,11 +245,11 @@ async fn verify(
     let (applied, end) = (store.applied_log_id(), next_index(state.last_log_id));
     let found = next_index(applied);
 
-    let hash = store.store().state_hash();
+    let hash = store.mvcc().state_hash();
     assert_eq!(hash, expected.after(found).await, "the state does not match the log at {applied:?}");
     if let Some(applied) = applied {
         at.apply_to(applied.index).await;
-        assert_same(&dump(&store.store()), &at.dump());
+        assert_same(&dump(&store.mvcc()), &at.dump());
         assert_eq!(store.clone().applied_state().await.unwrap().1, at.membership().await);
     }
     assert!(found <= end || installs.contains(&(found - 1)), "the state is ahead: {found} of {end}");
@@ -277,7 +277,7 @@ async fn verify(
     if found < end {
         let entries = log.clone().get_log_reader().await.try_get_log_entries(found..end).await.unwrap();
         apply(&store, entries).await;
-        assert_eq!(store.store().state_hash(), expected.after(end).await);
+        assert_eq!(store.mvcc().state_hash(), expected.after(end).await);
     }
     log.close().await.unwrap();
     (found, end)

@@ -310,7 +310,7 @@ async fn batches_to_delete_all(deletions: u64) -> u64 {
     apply(&node.store, (KEYS..).zip(commands).map(|(index, command)| normal(index, &command))).await;
     let left = node
         .store
-        .store()
+        .mvcc()
         .read(
             &RangeRequest::new(KeyRange::all()),
             &mut ResponseBudget::new(1 << 20),
@@ -416,7 +416,7 @@ async fn acknowledged_write_is_immediately_readable() {
                 let key = Bytes::from(format!("{writer}/{round}"));
                 let response = raft.client_write(Command::put(key.clone(), "v").encode()).await.unwrap();
                 let [outcome] = response.data.0.as_slice() else { panic!("{}", response.data) };
-                let found = store.store().get(&key, None).unwrap();
+                let found = store.mvcc().get(&key, None).unwrap();
                 assert_eq!(found.record.unwrap().mod_revision, outcome.revision);
                 assert!(found.revision >= outcome.revision);
                 assert!(store.applied_log_id().unwrap() >= response.log_id);

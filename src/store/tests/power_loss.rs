@@ -111,15 +111,15 @@ async fn crashed_state_is_at_batch_boundary_and_catches_up_from_log() {
         }
         if found.is_some() {
             reference.apply_to(index).await;
-            assert_eq!((found, store.store().state_hash()), (Some(log_id(index)), reference.hash()));
+            assert_eq!((found, store.mvcc().state_hash()), (Some(log_id(index)), reference.hash()));
             if found_at.insert(index) {
-                assert_same(&dump(&store.store()), &reference.dump());
+                assert_same(&dump(&store.mvcc()), &reference.dump());
             }
         }
         if number % 4 == 0 {
             let next = found.map_or(0, |found| found.index + 1);
             apply(&store, (next..=LAST).map(entry)).await;
-            assert_eq!(store.store().state_hash(), end.hash());
+            assert_eq!(store.mvcc().state_hash(), end.hash());
         }
     }
     println!("states found at {found_at:?}");

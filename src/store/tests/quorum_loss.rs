@@ -51,7 +51,7 @@ async fn finish_log_applies_whole_log() {
     let intact = Node::new();
     intact.apply_to(60).await;
     assert_eq!(store.applied_log_id(), Some(log_id(60)));
-    assert_same(&dump(&store.store()), &intact.dump());
+    assert_same(&dump(&store.mvcc()), &intact.dump());
 }
 
 /// Returns the last log id of a node whose log has one entry from each of `leaders`, all in the same term.
@@ -88,7 +88,7 @@ async fn pending_snapshot_is_installed_with_or_without_log() {
 
         let store = finish_log(&data, has_log, &small()).await.unwrap();
         assert_eq!(store.applied_log_id(), Some(log_id(200)));
-        assert_eq!(store.store().state_hash(), ahead.hash());
+        assert_eq!(store.mvcc().state_hash(), ahead.hash());
     }
 }
 
@@ -123,7 +123,7 @@ async fn assert_recovers_fully(staged: StagedState, data: &DataDir) {
     let store = finish_log(data, true, &small()).await.unwrap();
     let intact = Node::new();
     intact.apply_to(60).await;
-    assert_same(&dump(&store.store()), &intact.dump());
+    assert_same(&dump(&store.mvcc()), &intact.dump());
 }
 
 #[tokio::test]
@@ -216,7 +216,7 @@ async fn logs_corrupt_at_different_offsets_merge_into_complete_log() {
             .unwrap();
         let intact = Node::new();
         intact.apply_to(60).await;
-        assert_same(&dump(&finish_log(&one, false, &small()).await.unwrap().store()), &intact.dump());
+        assert_same(&dump(&finish_log(&one, false, &small()).await.unwrap().mvcc()), &intact.dump());
     }
 }
 

@@ -55,11 +55,11 @@ impl Archived {
     /// Returns the node's position, on a clock that advances with the log.
     fn position(&self) -> Position {
         let index = self.node.store.applied_log_id().map_or(0, |log_id| log_id.index + 1);
-        Position { index, revision: self.node.store.store().revision(), time_ms: 1_000 * index }
+        Position { index, revision: self.node.store.mvcc().revision(), time_ms: 1_000 * index }
     }
 
     fn state_hash(&self) -> u64 {
-        let store = self.node.store.store();
+        let store = self.node.store.mvcc();
         with_auth_hash(store.state_hash(), load_auth_store(&store).unwrap().hash()).1
     }
 
@@ -69,7 +69,7 @@ impl Archived {
             apply(&self.node.store, [entry(index)]).await;
             let Position { revision: after, time_ms, .. } = self.position();
             self.marks.push(Mark { time_ms, revision: after });
-            let store = self.node.store.store();
+            let store = self.node.store.mvcc();
             for revision in before..=after {
                 let seen = self.seen.entry(revision).or_insert_with(|| {
                     let (hash, items) = (store.hash_at(revision).unwrap(), items_at(&store, revision));
@@ -114,13 +114,13 @@ impl Archived {
     async fn archive_base_with(&self, corrupt: impl FnOnce(&Path)) {
         let at = self.position();
         let copy = self.tmp.path().join(format!("copy-{}", at.index));
-        self.node.store.store().checkpoint(&copy).unwrap();
+        self.node.store.mvcc().checkpoint(&copy).unwrap();
         corrupt(&copy);
         let header = Header {
             cluster_id: CLUSTER.to_owned(),
             node_id: NODE,
             revision: at.revision,
-            compacted: self.node.store.store().compacted_revision(),
+            compacted: self.node.store.mvcc().compacted_revision(),
             state_hash: self.state_hash(),
             created_ms: at.time_ms,
             release: "0.1.0".to_owned(),

@@ -85,10 +85,10 @@ async fn snapshot_metadata_matches_contents_under_concurrent_writes() {
 async fn snapshot_flushes_state() {
     let (node, (meta, _)) = snapshot_at(100).await;
     node.apply_to(150).await;
-    let durable = node.store.store().durable_meta("applied").unwrap();
+    let durable = node.store.mvcc().durable_meta("applied").unwrap();
     let other = snapshot_at(100).await;
     // A crash now would keep at least what the snapshot covers, so the log may be purged up to there (I5).
-    assert_eq!(durable, other.0.store.store().meta("applied").unwrap());
+    assert_eq!(durable, other.0.store.mvcc().meta("applied").unwrap());
     assert_eq!(meta, other.1.0);
 }
 
@@ -195,23 +195,23 @@ async fn snapshot_includes_alarms() {
     node.install(source.build().await).await.unwrap();
     let hash = node.hash();
     for node in [&node, &source] {
-        assert_eq!(node.store.store().alarms(), [alarm]);
+        assert_eq!(node.store.mvcc().alarms(), [alarm]);
         apply(&node.store, [normal(22, &Command::put("k", "v"))]).await;
         assert_eq!(node.hash(), hash, "the put is rejected");
     }
     assert_same(&node.dump(), &source.dump());
 
     let node = node.restart();
-    assert_eq!(node.store.store().alarms(), [alarm]);
+    assert_eq!(node.store.mvcc().alarms(), [alarm]);
     apply(&node.store, [set(23, false), normal(24, &Command::put("k", "v"))]).await;
-    assert_eq!((node.store.store().alarms(), node.hash().0), (Vec::new(), hash.0 + 1));
+    assert_eq!((node.store.mvcc().alarms(), node.hash().0), (Vec::new(), hash.0 + 1));
 }
 
 #[tokio::test]
 async fn old_generation_lives_until_last_reader_drops() {
     let node = Node::new();
     node.apply_to(100).await;
-    let old = node.store.store();
+    let old = node.store.mvcc();
     let (hash, page) = (old.state_hash(), old.changes(1, usize::MAX).unwrap());
     let (_source, built) = snapshot_at(400).await;
     node.install(built).await.unwrap();
@@ -254,7 +254,7 @@ async fn readers_see_old_or_new_state_during_install() {
                 let mut seen = 0;
                 while !done.load(Ordering::Relaxed) {
                     let applied = node.store.applied_log_id();
-                    let store = node.store.store();
+                    let store = node.store.mvcc();
                     let (revision, hash) = store.state_hash();
                     let at = known.iter().position(|state| *state == (revision, hash)).unwrap();
                     assert!(at >= seen, "the state regressed");
@@ -489,7 +489,7 @@ async fn unreadable_snapshot_is_dropped_at_startup_without_fallback() {
 async fn corruption_during_snapshot_build_is_recorded() {
     let node = Node::new();
     node.apply_to(20).await;
-    let store = node.store.store();
+    let store = node.store.mvcc();
     store.flush().unwrap();
     let generation = node.data.state().join("gen-000001");
     // A background compaction hits the corruption, after which all writes fail. Repeat, because a running

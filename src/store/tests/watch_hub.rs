@@ -49,7 +49,7 @@ async fn historical_watch_matches_live_events() {
         node.apply_to(last).await;
         assert_eq!(read(&mut live, &mut received).await, None);
     }
-    let (last, oldest) = (node.store.store().revision(), node.store.store().compacted_revision());
+    let (last, oldest) = (node.store.mvcc().revision(), node.store.mvcc().compacted_revision());
     assert!(received.len() > 500 && last - oldest > 50, "the log must produce enough events");
     drop(live);
     assert_eq!(node.store.recent().bytes(), 0, "from here on, all events are read from disk");
@@ -110,10 +110,10 @@ async fn watcher_continues_across_snapshot_or_is_compacted() {
             node.apply_to(last).await;
             assert_eq!(read(&mut session, &mut received).await, None);
         }
-        let seen = node.store.store().revision();
+        let seen = node.store.mvcc().revision();
         node.install(leader.build().await).await.unwrap();
         let canceled = read(&mut session, &mut received).await;
-        let compacted = leader.store.store().compacted_revision();
+        let compacted = leader.store.mvcc().compacted_revision();
         if seen + 1 < compacted {
             assert_eq!(canceled, Some(compacted));
             continue;
@@ -141,7 +141,7 @@ async fn revision_bump_cancels_watches_before_it() {
     let mut live = hub.session();
     live.create(all(2)).unwrap();
     assert_eq!(read(&mut live, &mut Vec::new()).await, None);
-    let seen = node.store.store().revision();
+    let seen = node.store.mvcc().revision();
     let bumped = seen + 1_000;
     // One watcher resumes at a revision that this state never had, and one waits for a revision after the
     // bump.

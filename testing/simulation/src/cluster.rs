@@ -247,7 +247,7 @@ impl Cluster {
             core.inbound.close();
             core.service.cancel_watches().await;
             let _ = core.raft.shutdown().await;
-            core.store.flush().and(core.log.close().await).map_err(|error| error.to_string())
+            core.state_machine.flush().and(core.log.close().await).map_err(|error| error.to_string())
         });
         let problem = match tokio::time::timeout(Duration::from_secs(30), stopping).await {
             Ok(Ok(stopped)) => stopped.err().filter(|_| !self.may_fail(id)),

@@ -335,7 +335,9 @@ async fn wait_for_convergence(cluster: &Rc<Cluster>) -> Option<BTreeSet<NodeId>>
             (members, metrics.last_log_index)
         };
         let has_applied_all = |node: &NodeId| {
-            cluster.core(*node).is_some_and(|core| core.store.applied_log_id().map(|id| id.index) == last)
+            cluster
+                .core(*node)
+                .is_some_and(|core| core.state_machine.applied_log_id().map(|id| id.index) == last)
         };
         if members.iter().all(has_applied_all) {
             return Some(members);
@@ -350,13 +352,13 @@ fn states(cluster: &Rc<Cluster>, members: &BTreeSet<NodeId>) -> Vec<NodeState> {
     let mut levels = BTreeSet::new();
     for node in members {
         let Some(core) = cluster.core(*node) else { continue };
-        let level = core.store.store().feature_level();
+        let level = core.state_machine.mvcc().feature_level();
         if level > cluster.max_feature_level(*node) {
             cluster
                 .report_problem(format!("node {node} does not support the cluster's feature level {level}"));
         }
         levels.insert(level);
-        let read = core.store.store().read(
+        let read = core.state_machine.mvcc().read(
             &RangeRequest::new(KeyRange::all()),
             &mut ResponseBudget::new(usize::MAX),
             &ScanBudget::unlimited(),
@@ -365,11 +367,11 @@ fn states(cluster: &Rc<Cluster>, members: &BTreeSet<NodeId>) -> Vec<NodeState> {
             cluster.report_problem(format!("failed to read the state of node {node}"));
             continue;
         };
-        let (revision, hash) = core.store.store().state_hash();
+        let (revision, hash) = core.state_machine.mvcc().state_hash();
         states.push(NodeState {
             node: *node,
             revision,
-            applied_index: core.store.applied_log_id().map_or(0, |id| id.index),
+            applied_index: core.state_machine.applied_log_id().map_or(0, |id| id.index),
             state_hash: format!("{hash:016x}"),
             records: found
                 .items

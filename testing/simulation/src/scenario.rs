@@ -339,7 +339,7 @@ impl Scenario {
         if self.idle {
             start_clients();
         }
-        let revision = |node: &NodeId| cluster.core(*node).map(|it| it.store.store().revision());
+        let revision = |node: &NodeId| cluster.core(*node).map(|it| it.state_machine.mvcc().revision());
         let (target, mut caught_up) = (revision(&leader), None);
         while begin.elapsed() < FAULT_TIME {
             if followers.iter().all(|follower| revision(follower) >= target) {
@@ -351,7 +351,7 @@ impl Scenario {
         let former_leader_not_ready = ready(cluster, leader).await.err().map(|error| error.to_string());
         let is_lost = |(node, id): &&(NodeId, i64)| {
             followers.contains(node)
-                && cluster.core(*node).is_none_or(|it| it.store.leases().get(*id).is_none())
+                && cluster.core(*node).is_none_or(|it| it.state_machine.leases().get(*id).is_none())
         };
         let is_failed_read = |(node, request): &&_| followers.contains(node) && *request == Request::Read;
         let latency =

@@ -488,11 +488,11 @@ impl SurvivingNode {
                 format!("the state has not reached {}", LogPosition::from(end)),
             ));
         }
-        let revision = store.store().revision();
-        let verified = staged.map(|_| store.store().verify_hash_chain()).transpose()?;
-        let bumped = bump_revision(&store.store(), unseen_revision(revision))?;
-        let auth_enabled = load_auth_store(&store.store())?.is_enabled();
-        set_former_archive(&store.store(), &self.cluster_state.cluster_id.to_string())?;
+        let revision = store.mvcc().revision();
+        let verified = staged.map(|_| store.mvcc().verify_hash_chain()).transpose()?;
+        let bumped = bump_revision(&store.mvcc(), unseen_revision(revision))?;
+        let auth_enabled = load_auth_store(&store.mvcc())?.is_enabled();
+        set_former_archive(&store.mvcc(), &self.cluster_state.cluster_id.to_string())?;
         store.flush()?;
         drop(store);
         // From here on, the node can finish the recovery at its next start.

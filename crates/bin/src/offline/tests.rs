@@ -336,8 +336,8 @@ fn recovered_node_leads_new_cluster_despite_interruptions() {
         let cluster = node.replica.service.cluster_id();
         assert!(cluster.is_some() && cluster != former);
         assert!(node.replica.service.status().last_log_index > Some(end.index));
-        assert!(node.replica.store.has_member(1));
-        assert_eq!(former_archive(&node.replica.store.store()).unwrap(), former);
+        assert!(node.replica.state_machine.has_member(1));
+        assert_eq!(former_archive(&node.replica.state_machine.mvcc()).unwrap(), former);
     }
 }
 

@@ -293,7 +293,7 @@ fn concurrent_logins_share_one_token() {
     let tokens: BTreeSet<_> = logins.into_iter().map(|login| node.run(login).unwrap().unwrap()).collect();
     // On a busy machine, some logins may arrive after the first check has finished.
     assert!(tokens.len() < 100, "{}", tokens.len());
-    assert_eq!(node.replica.store.tokens().len(), tokens.len());
+    assert_eq!(node.replica.state_machine.tokens().len(), tokens.len());
     assert!(!tokens.contains(&log_in(&node, "slow", "slow").unwrap()));
 }
 

@@ -62,7 +62,7 @@ fn expired_token_creates_no_watcher_on_an_open_stream() {
     let node = with_auth(|_| {});
     let mut watches = with_token(&node, &log_in(&node, "bob", "bob").unwrap()).watches();
     node.run(watches.create(key("b"))).unwrap();
-    node.replica.store.tokens().set_ttl(Duration::ZERO);
+    node.replica.state_machine.tokens().set_ttl(Duration::ZERO);
     assert_only_running_watcher_continues(&node, watches, AuthError::InvalidToken);
 }
 

@@ -45,13 +45,13 @@ impl Script {
     /// Compares the revision, the state hash, and the digest of the outcomes and the idempotency table with
     /// `agreement.txt`.
     fn assert_golden(&self, name: &str) {
-        let session = self.machine.store().begin();
+        let session = self.machine.mvcc().begin();
         let (mut from, mut digest) = (Vec::new(), self.digest);
         while let Some((key, value)) = session.idempotency_from(&[], &from).unwrap() {
             digest = XxHash3_64::oneshot_with_seed(digest, &[key.as_ref(), &value].concat());
             from = [key.as_ref(), &[0]].concat();
         }
-        let (revision, hash) = self.machine.store().state_hash();
+        let (revision, hash) = self.machine.mvcc().state_hash();
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/store/apply/tests/agreement.txt");
         let golden = std::fs::read_to_string(file).unwrap();
         let actual = format!("{name}: revision {revision}, state {hash:016x}, answers {digest:016x}");
@@ -78,9 +78,9 @@ fn lease_expiry_is_pinned() {
     assert_eq!(script.run(&grant(1, 1)), OutcomeResult::LeaseGranted { id: 1, ttl: 2 });
     script.run(&put_with_lease(0, 1));
     script.run(&tick(2_499, vec![1]));
-    assert!(script.machine.store().lease(1).unwrap().is_some());
+    assert!(script.machine.mvcc().lease(1).unwrap().is_some());
     script.run(&tick(2_500, vec![1]));
-    assert!(script.machine.store().lease(1).unwrap().is_none());
+    assert!(script.machine.mvcc().lease(1).unwrap().is_none());
 
     for (id, keys) in [(2, 1_000), (3, 1_001)] {
         script.run(&grant(id, 60));
@@ -97,8 +97,8 @@ fn lease_expiry_is_pinned() {
 
     script.run_all(&(10..511).map(|id| grant(id, 5)).collect::<Vec<_>>());
     script.run(&tick(60_000, (10..511).collect()));
-    assert!(script.machine.store().lease(509).unwrap().is_none());
-    assert!(script.machine.store().lease(510).unwrap().is_some());
+    assert!(script.machine.mvcc().lease(509).unwrap().is_none());
+    assert!(script.machine.mvcc().lease(510).unwrap().is_some());
     script.assert_golden("leases");
 }
 
@@ -111,7 +111,7 @@ fn idempotency_key_eviction_is_pinned() {
     script.run(&token("k", 9, 100));
     assert_eq!(script.machine.entries(), (3, 3), "one command clears eight keys");
 
-    let mut session = script.machine.store().begin();
+    let mut session = script.machine.mvcc().begin();
     IdempotencyTable { clock: 9, count: 1 << 20 }.save(&mut session);
     session.commit().unwrap();
     script.run(&token("l", 9, 100));
@@ -275,7 +275,7 @@ fn revision_bump_is_pinned() {
         set(false, 3),
     ];
     assert_eq!(responses, expected);
-    assert_eq!(script.machine.store().revision(), (1 << 52) + 1);
+    assert_eq!(script.machine.mvcc().revision(), (1 << 52) + 1);
     script.assert_golden("revisions");
 }
 
@@ -284,7 +284,7 @@ fn quota_accounting_is_pinned() {
     let mut script = Script::new();
     let change = |change| Command::new(Write::Quota(change));
     let (keys, large) = (Bytes::from_static(b"key "), Bytes::from_static(b"large/"));
-    let state = |script: &Script, prefix: &Bytes| script.machine.store().quotas()[prefix].clone();
+    let state = |script: &Script, prefix: &Bytes| script.machine.mvcc().quotas()[prefix].clone();
 
     // One command counts 5,000 keys, here of 10 bytes each with a one-byte value.
     script.run_all(&(0..10_002).map(|number| Command::put(key(number), "v")).collect::<Vec<_>>());

@@ -84,34 +84,34 @@ fn alarms_persist_by_kind_and_member_without_revision() {
     machine.restart();
     let raised = |kind, member| Alarm { kind, member };
     let all = [raised(NO_SPACE, 0), raised(NO_SPACE, 3), raised(CORRUPT, 1)];
-    assert_eq!(machine.store().alarms(), all);
+    assert_eq!(machine.mvcc().alarms(), all);
     assert_eq!(disarm(&machine, NO_SPACE, 0), set_before(true));
     assert_eq!(disarm(&machine, NO_SPACE, 0), set_before(false));
-    assert_eq!(machine.store().alarm_of(NO_SPACE), Some(raised(NO_SPACE, 3)));
+    assert_eq!(machine.mvcc().alarm_of(NO_SPACE), Some(raised(NO_SPACE, 3)));
     assert_eq!(disarm(&machine, NO_SPACE, 3), set_before(true));
-    assert_eq!(machine.store().alarm_of(NO_SPACE), None);
-    assert_eq!(machine.store().alarm_of(CORRUPT), Some(raised(CORRUPT, 1)));
+    assert_eq!(machine.mvcc().alarm_of(NO_SPACE), None);
+    assert_eq!(machine.mvcc().alarm_of(CORRUPT), Some(raised(CORRUPT, 1)));
 }
 
 #[test]
 fn dropped_session_raises_no_alarm() {
     let machine = Machine::new();
-    let mut session = machine.store().begin();
+    let mut session = machine.mvcc().begin();
     session.set_alarm(Alarm { kind: NO_SPACE, member: 1 }, true);
     assert!(session.alarm_of(NO_SPACE).is_some());
     drop(session);
-    assert_eq!(machine.store().alarms(), []);
+    assert_eq!(machine.mvcc().alarms(), []);
 }
 
 #[test]
 fn nospace_alarm_rejects_only_writes_that_add_data() {
     let machine = filled();
     raise(&machine, NO_SPACE, 3);
-    let hash = machine.store().state_hash();
+    let hash = machine.mvcc().state_hash();
     for command in storing() {
         assert_eq!(machine.run(&command), outcome(2, no_space(3)), "{command:?}");
     }
-    assert_eq!(machine.store().state_hash(), hash);
+    assert_eq!(machine.mvcc().state_hash(), hash);
     let renewed = machine.run(&Command::new(Write::LeaseRenew { ids: vec![7] })).result;
     assert_eq!(renewed, OutcomeResult::LeasesRenewed { ttls: vec![60] });
     for command in removing() {
@@ -138,20 +138,20 @@ fn corrupt_alarm_rejects_all_changes() {
     let machine = filled();
     raise(&machine, NO_SPACE, 1);
     raise(&machine, CORRUPT, 2);
-    let hash = machine.store().state_hash();
+    let hash = machine.mvcc().state_hash();
     for command in storing().into_iter().chain(removing()) {
         assert_eq!(machine.run(&command), outcome(2, corrupt(2)), "{command:?}");
     }
     // The lease clock advances, but no lease expires.
     let tick = |clock| Command::new(Write::LeaseTick { term: TERM, clock, expired: vec![7] });
     machine.run(&tick(200_000));
-    assert_eq!(machine.store().lease_clock().unwrap(), 200_000);
-    assert!(machine.store().lease(7).unwrap().is_some());
-    assert_eq!(machine.store().state_hash(), hash);
+    assert_eq!(machine.mvcc().lease_clock().unwrap(), 200_000);
+    assert!(machine.mvcc().lease(7).unwrap().is_some());
+    assert_eq!(machine.mvcc().state_hash(), hash);
     disarm(&machine, CORRUPT, 2);
     assert_eq!(machine.put("k", "v").result, no_space(1));
     machine.run(&tick(200_001));
-    assert!(machine.store().lease(7).unwrap().is_none());
+    assert!(machine.mvcc().lease(7).unwrap().is_none());
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn with_auth() -> Machine {
         .map(|command| command.encode()),
     );
     assert!(outcomes.iter().all(|outcome| outcome.result == OutcomeResult::Nothing), "{outcomes:?}");
-    assert_eq!(load_auth_store(machine.store()).unwrap().revision(), AUTH_REVISION);
+    assert_eq!(load_auth_store(machine.mvcc()).unwrap().revision(), AUTH_REVISION);
     machine
 }
 
@@ -57,7 +57,7 @@ fn rejected(denial: AuthError) -> OutcomeResult {
 #[test]
 fn auth_store_survives_restart() {
     let mut machine = with_auth();
-    assert_eq!(machine.store().revision(), 1, "auth changes consume no revision");
+    assert_eq!(machine.mvcc().revision(), 1, "auth changes consume no revision");
     machine.restart();
     let put =
         |key: &'static str, principal| machine.run(&Command::put(key, "v").with_principal(principal)).result;
@@ -123,9 +123,9 @@ fn lease_revoke_requires_write_permission_on_all_keys() {
 #[test]
 fn login_is_rejected_if_user_changed() {
     let machine = with_auth();
-    let auth_store = Arc::new(load_auth_store(machine.store()).unwrap());
+    let auth_store = Arc::new(load_auth_store(machine.mvcc()).unwrap());
     let mut auth = AuthBatch { auth_store, logins: Vec::new() };
-    let mut session = machine.store().begin();
+    let mut session = machine.mvcc().begin();
     let mut run = |command: &Command| apply_with(&mut session, &mut auth, &command.encode()).unwrap().result;
     let login =
         |name: &str, at| Command::new(Write::Login { name: text(name), token: "t".into(), at, time_ms: 5 });
@@ -155,7 +155,7 @@ fn each_revision_of_a_batch_records_its_own_author() {
     machine.batch(&commands.map(|(write, principal)| Command::new(write).with_principal(principal).encode()));
     let query =
         VersionsQuery { key: "b".into(), before: None, limit: 9, max_bytes: 999, without_values: true };
-    let versions = machine.store().versions(&query, &ScanBudget::unlimited()).unwrap().items;
+    let versions = machine.mvcc().versions(&query, &ScanBudget::unlimited()).unwrap().items;
     let authors: Vec<_> = versions.into_iter().rev().map(|it| it.author).collect();
     let known =
         [Author::User(text("bob")), Author::User(text("root")), Author::Operator, Author::LeaseExpiry]

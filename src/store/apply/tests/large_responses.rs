@@ -19,11 +19,11 @@ fn outcome_caching_is_independent_of_waiting_client() {
         let machine = Machine::new();
         machine.run(&Command::put("k", vec![7; replaced]));
         machine.run(&Command::put("other", vec![b'z'; sorted]));
-        let mut session = machine.store().begin();
+        let mut session = machine.mvcc().begin();
         let context = Context { proposal: &command.encode(), term: TERM, index: 1, wants_response };
         let response = apply(&mut session, &mut AuthBatch::default(), &command, context).unwrap();
         session.commit().unwrap();
-        let stored = machine.store().idempotency(b"t\0\0\0\0t").unwrap().unwrap();
+        let stored = machine.mvcc().idempotency(b"t\0\0\0\0t").unwrap().unwrap();
         (response, IdempotencyRecord::decode(stored).unwrap().outcome)
     };
     for (replaced, sorted, is_cached) in [
@@ -57,5 +57,5 @@ fn txn_with_oversized_response_still_executes() {
     let command = idempotent("t", 0, 1000, command);
     assert_eq!(machine.run(&command), lost(4));
     assert_eq!(machine.run(&command), lost(4), "once");
-    assert_eq!(machine.store().revision(), 4);
+    assert_eq!(machine.mvcc().revision(), 4);
 }

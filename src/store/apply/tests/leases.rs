@@ -29,11 +29,11 @@ fn tick(machine: &Machine, term: u64, clock: u64, expired: &[i64]) {
 }
 
 fn lease(machine: &Machine, id: i64) -> Option<Lease> {
-    machine.store().lease(id).unwrap()
+    machine.mvcc().lease(id).unwrap()
 }
 
 fn keys(machine: &Machine, id: i64) -> Vec<Bytes> {
-    machine.store().lease_keys(id, None, usize::MAX).unwrap()
+    machine.mvcc().lease_keys(id, None, usize::MAX).unwrap()
 }
 
 fn no_lease(id: i64) -> OutcomeResult {
@@ -58,7 +58,7 @@ fn grant_enforces_min_ttl_and_rejects_duplicate_id() {
     assert_eq!(grant(&machine, 7, 60), OutcomeResult::Rejected(Rejection::LeaseExists { id: 7 }));
     let granted = Lease { id: 7, ttl: 2, expires_at: 2_000 + GRACE_PERIOD_MS, ending: false };
     assert_eq!(lease(&machine, 7), Some(granted));
-    assert_eq!(machine.store().revision(), 1, "a grant consumes no revision");
+    assert_eq!(machine.mvcc().revision(), 1, "a grant consumes no revision");
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn key_belongs_to_lease_of_last_put() {
     machine.run(&Command::delete("k"));
     assert!(keys(&machine, 8).is_empty());
     machine.restart();
-    assert_eq!(machine.store().leases(i64::MIN, 9).unwrap().len(), 2);
+    assert_eq!(machine.mvcc().leases(i64::MIN, 9).unwrap().len(), 2);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn revoke_deletes_keys_in_order_at_one_revision() {
     }
     machine.put("d", "stays");
     assert_eq!(revoke(&machine, 7), outcome(6, OutcomeResult::LeaseRevoked { more: false }));
-    let changes = machine.store().changes(6, 9).unwrap();
+    let changes = machine.mvcc().changes(6, 9).unwrap();
     let found: Vec<_> = changes.iter().map(|change| (change.main, change.sub, change.key.as_ref())).collect();
     assert_eq!(found, [(6, 0, b"a".as_slice()), (6, 1, b"b"), (6, 2, b"c")]);
     assert_eq!(revoke(&machine, 7).result, no_lease(7));
@@ -115,12 +115,12 @@ fn large_lease_loses_its_keys_at_one_revision_in_a_command_of_its_own() {
     attach(&machine, "small", 6);
     grant(&machine, 7, 2);
     attach_many(&machine, 7, 3 * MAX_KEYS_REVOKED);
-    let before = machine.store().revision();
+    let before = machine.mvcc().revision();
     tick(&machine, TERM, 9_000, &[6, 7]);
     assert_eq!((lease(&machine, 6), keys(&machine, 7).len()), (None, 3 * MAX_KEYS_REVOKED));
     tick(&machine, TERM, 9_000, &[7]);
     assert_eq!((lease(&machine, 7), keys(&machine, 7).len(), machine.value("key 01500")), (None, 0, None));
-    assert_eq!(machine.store().revision(), before + 2);
+    assert_eq!(machine.mvcc().revision(), before + 2);
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn lease_over_the_limit_is_revoked_at_once_and_deleted_incrementally() {
     let mut machine = Machine::new();
     grant(&machine, 7, 60);
     attach_many(&machine, 7, 2 * MAX_KEYS_REVOKED + 1);
-    let mut session = machine.store().begin();
+    let mut session = machine.mvcc().begin();
     let lowered = DeleteLimit { keys: 2 * MAX_KEYS_REVOKED as u64, ..MAX_REMOVAL };
     let revoked = crate::store::apply::leases::revoke(&mut session, 7, lowered).unwrap();
     assert_eq!(revoked, OutcomeResult::LeaseRevoked { more: true });
@@ -171,13 +171,13 @@ fn lease_expiry_deletes_keys_at_one_revision() {
             machine.batch(&(0..100).map(put).collect::<Vec<_>>());
         }
     }
-    let before = machine.store().revision();
+    let before = machine.mvcc().revision();
     tick(&machine, TERM, 9_000, &[1, 2]);
-    assert_eq!((machine.store().revision(), lease(&machine, 1)), (before + 1, None));
+    assert_eq!((machine.mvcc().revision(), lease(&machine, 1)), (before + 1, None));
     // The second lease's keys exceeded the remaining budget, so it is deferred.
     assert_eq!((lease(&machine, 2).map(|lease| lease.ending), keys(&machine, 2).len()), (Some(false), 600));
     tick(&machine, TERM, 9_000, &[2]);
-    assert_eq!((machine.store().revision(), lease(&machine, 2)), (before + 2, None));
+    assert_eq!((machine.mvcc().revision(), lease(&machine, 2)), (before + 2, None));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn tick_respects_lease_and_key_limits() {
         grant(&machine, *id, 2);
     }
     tick(&machine, TERM, 3_000, &ids);
-    assert_eq!(machine.store().leases(i64::MIN, 9).unwrap().len(), 1);
+    assert_eq!(machine.mvcc().leases(i64::MIN, 9).unwrap().len(), 1);
 
     grant(&machine, 2_001, 2);
     attach_many(&machine, 2_001, MAX_KEYS_REVOKED);
@@ -222,10 +222,10 @@ fn lease_clock_is_monotonic_and_ignores_other_terms() {
     for other in [TERM - 1, TERM + 1] {
         tick(&machine, other, 60_000, &[7]);
     }
-    assert_eq!((machine.store().lease_clock().unwrap(), lease(&machine, 7).is_some()), (0, true));
+    assert_eq!((machine.mvcc().lease_clock().unwrap(), lease(&machine, 7).is_some()), (0, true));
     tick(&machine, TERM, 1_500, &[]);
     tick(&machine, TERM, 900, &[7]);
-    assert_eq!(machine.store().lease_clock().unwrap(), 1_500);
+    assert_eq!(machine.mvcc().lease_clock().unwrap(), 1_500);
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn lease_commands_see_earlier_commands_in_batch() {
     .into_iter()
     .map(|write| Command::new(write).encode())
     .collect();
-    let mut session = machine.store().begin();
+    let mut session = machine.mvcc().begin();
     let results: Vec<_> =
         proposals.iter().map(|proposal| apply_proposal(&mut session, proposal).unwrap().result).collect();
     assert_eq!(

@@ -15,17 +15,17 @@ fn write(id: u64, name: &str) -> Command {
 #[test]
 fn attributes_change_per_member_without_revision() {
     let mut machine = Machine::new();
-    let stored = |machine: &Machine| stored_attributes(machine.store()).unwrap();
+    let stored = |machine: &Machine| stored_attributes(machine.mvcc()).unwrap();
     assert!(stored(&machine).is_empty());
-    let before = machine.store().state_hash();
+    let before = machine.mvcc().state_hash();
     let remove = Command::new(Write::Member(MemberChange::Remove { id: 1 }));
     let changes = [write(1, "a"), write(2, "b"), write(2, "c"), remove, write(3, "d")];
     machine.batch(&changes.each_ref().map(Command::encode));
     machine.restart();
     assert_eq!(stored(&machine), AttributesByMember::from([(2, attributes("c")), (3, attributes("d"))]));
-    assert_eq!(machine.store().state_hash(), before);
+    assert_eq!(machine.mvcc().state_hash(), before);
 
-    let mut session = machine.store().begin();
+    let mut session = machine.mvcc().begin();
     clear_member_attributes(&mut session);
     session.commit().unwrap();
     assert!(stored(&machine).is_empty());
@@ -37,7 +37,7 @@ fn updated_peer_urls_survive_publishing_and_keep_former_ones_until_confirmed() {
     let urls = |name| attributes(name).peer_urls;
     let apply = |change| {
         machine.batch(&[Command::new(Write::Member(change)).encode()]);
-        let stored = stored_attributes(machine.store()).unwrap().remove(&1).unwrap();
+        let stored = stored_attributes(machine.mvcc()).unwrap().remove(&1).unwrap();
         (stored.name, stored.peer_urls, stored.former_peer_urls)
     };
     assert_eq!(apply(MemberChange::Publish { id: 1, attributes: attributes("a").into() }).1, urls("a"));
@@ -57,12 +57,12 @@ fn first_of_concurrent_address_updates_wins() {
         |expected, next| Command::new(Write::Member(MemberChange::UpdateAddress { expected, next })).encode();
     machine.batch(&[change(None, update(1)), change(None, update(2)), change(update(2), None)]);
     machine.restart();
-    assert_eq!(stored_address_update(machine.store()).unwrap(), update(1));
+    assert_eq!(stored_address_update(machine.mvcc()).unwrap(), update(1));
     machine.batch(&[change(update(1), None), change(None, update(2))]);
-    assert_eq!(stored_address_update(machine.store()).unwrap(), update(2));
+    assert_eq!(stored_address_update(machine.mvcc()).unwrap(), update(2));
 
-    let mut session = machine.store().begin();
+    let mut session = machine.mvcc().begin();
     clear_member_attributes(&mut session);
     session.commit().unwrap();
-    assert_eq!(stored_address_update(machine.store()).unwrap(), None);
+    assert_eq!(stored_address_update(machine.mvcc()).unwrap(), None);
 }

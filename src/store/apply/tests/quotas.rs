@@ -39,15 +39,15 @@ fn scanned_usage(store: &Store, prefix: &Bytes, quota: &Quota) -> u64 {
 }
 
 fn check_counts(machine: &Machine) {
-    for (prefix, quota) in &*machine.store().quotas() {
-        assert_eq!(quota.used, scanned_usage(machine.store(), prefix, quota), "{prefix:?}: {quota:?}");
+    for (prefix, quota) in &*machine.mvcc().quotas() {
+        assert_eq!(quota.used, scanned_usage(machine.mvcc(), prefix, quota), "{prefix:?}: {quota:?}");
     }
 }
 
 /// Asserts that an executed command pushed no usage further over its quota than it was `before`, and that a
 /// rejected one changed nothing.
 fn check_limits(machine: &Machine, before: &Quotas, outcome: &Outcome) {
-    let now = machine.store().quotas();
+    let now = machine.mvcc().quotas();
     if let OutcomeResult::Rejected(Rejection::QuotaExceeded { prefix, limit, bytes }) = &outcome.result {
         assert_eq!((before[prefix].limit, &*now), (*limit, before));
         assert!(bytes > limit);
@@ -113,7 +113,7 @@ proptest! {
         for (commands, percent) in &rounds {
             let mut unbatched = Vec::new();
             for command in commands {
-                let before = one.store().quotas();
+                let before = one.mvcc().quotas();
                 let outcome = one.run(command);
                 check_counts(&one);
                 check_limits(&one, &before, &outcome);
@@ -127,11 +127,11 @@ proptest! {
                 rest = later;
             }
             prop_assert_eq!(unbatched, batched);
-            prop_assert_eq!(one.store().quotas(), other.store().quotas());
+            prop_assert_eq!(one.mvcc().quotas(), other.mvcc().quotas());
 
-            let revision = 1 + (one.store().revision() - 1) * percent / 100;
+            let revision = 1 + (one.mvcc().revision() - 1) * percent / 100;
             for machine in [&mut one, &mut other] {
-                machine.store().rewind(revision).unwrap();
+                machine.mvcc().rewind(revision).unwrap();
                 machine.restart();
                 check_counts(machine);
             }
@@ -145,7 +145,7 @@ fn quota_rejects_growth_but_allows_shrinking() {
     machine.run(&Command::new(Write::LeaseGrant { id: LEASE, ttl: 60 }));
     machine.run(&Command::new(Write::Put { key: "a/1".into(), value: "12345".into(), lease: LEASE }));
     machine.run(&set_quota("a/", 8));
-    let revision = machine.store().revision();
+    let revision = machine.mvcc().revision();
     let exceeded = |bytes| {
         let rejection = Rejection::QuotaExceeded { prefix: "a/".into(), limit: 8, bytes };
         outcome(revision, OutcomeResult::Rejected(rejection))
@@ -170,7 +170,7 @@ fn quota_rejects_growth_but_allows_shrinking() {
     machine.run(&set_quota("a/", 1));
     assert_eq!(machine.put("a/2", "1234").result, set(false, 2));
     machine.run(&Command::delete("a/2"));
-    assert_eq!(machine.store().quotas()[b"a/".as_slice()].used, 0);
+    assert_eq!(machine.mvcc().quotas()[b"a/".as_slice()].used, 0);
 }
 
 #[test]
@@ -200,12 +200,12 @@ fn quotas_survive_restart_and_dropped_session_changes_none() {
     let mut machine = Machine::new();
     machine.put("a/1", "1");
     machine.run(&set_quota("a/", 9));
-    let mut session = machine.store().begin();
+    let mut session = machine.mvcc().begin();
     session.set_quota(b"b/", 1);
     session.remove_quota(b"a/");
     drop(session);
-    let quotas = machine.store().quotas();
+    let quotas = machine.mvcc().quotas();
     assert_eq!(*quotas, Quotas::from([("a/".into(), Quota { limit: 9, used: 4, next: None })]));
     machine.restart();
-    assert_eq!(machine.store().quotas(), quotas);
+    assert_eq!(machine.mvcc().quotas(), quotas);
 }

@@ -26,9 +26,9 @@ impl Log {
     /// Applies the commands as one log entry.
     fn entry(&mut self, commands: &[Command]) -> Vec<OutcomeResult> {
         self.applied += 1;
-        let auth_store = Arc::new(load_auth_store(self.machine.store()).unwrap());
+        let auth_store = Arc::new(load_auth_store(self.machine.mvcc()).unwrap());
         let mut auth = AuthBatch { auth_store, logins: Vec::new() };
-        let mut session = self.machine.store().begin();
+        let mut session = self.machine.mvcc().begin();
         let apply = |command: &Command| {
             let proposal = &command.encode().proposed_at(self.now);
             let context = Context { proposal, term: TERM, index: self.applied, wants_response: true };
@@ -55,7 +55,7 @@ impl Log {
     }
 
     fn fill_up(&self) {
-        let mut session = self.machine.store().begin();
+        let mut session = self.machine.mvcc().begin();
         IdempotencyTable { clock: self.now, count: MAX_RECORDS }.save(&mut session);
         session.commit().unwrap();
     }
@@ -234,7 +234,7 @@ proptest! {
                 succeeded.insert(token);
             }
         }
-        prop_assert_eq!(log.machine.store().revision(), 1 + i64::try_from(succeeded.len()).unwrap());
+        prop_assert_eq!(log.machine.mvcc().revision(), 1 + i64::try_from(succeeded.len()).unwrap());
     }
 }
 
