@@ -174,6 +174,9 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /ready, port: http, scheme: HTTPS}
+            # Until DNS caches expire, other followers may not reach this pod, so no other pod may stop. Before
+            # Kubernetes 1.34, an update of parallel pods ignores minReadySeconds.
+            initialDelaySeconds: 35
             periodSeconds: 5
             timeoutSeconds: 5
           resources:

@@ -100,7 +100,7 @@ class Pod:
         self.path = f"{self.base}/pods/{self.name}"
         [self.container] = self.spec["containers"]
         self.process = self.address = self.status = None
-        self.probed, self.failures = 0, 0
+        self.started, self.probed, self.failures = 0, 0, 0
 
     def run(self):
         api(f"{self.path}/binding", "POST", {"metadata": {"name": self.name}, "target": {"name": "machine"}})
@@ -142,6 +142,8 @@ class Pod:
             api(f"{self.path}/status", "PATCH", {"status": status})
 
     def probe(self, probe):
+        if time.monotonic() < self.started + probe.get("initialDelaySeconds", 0):
+            return
         was_up = self.name in self.kubelet.up
         if was_up and time.monotonic() < self.probed + probe["periodSeconds"]:
             return
@@ -214,4 +216,5 @@ class Pod:
                 ["unshare", "--mount", "--net", "sh", "-ec", "\n".join(script), self.kubelet.binary, *command],
                 env=self.environment(), stdout=log, stderr=log,
             )
+        self.started = time.monotonic()
         self.report("Running", False)

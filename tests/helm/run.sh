@@ -44,6 +44,11 @@ versions_match() {
     grep -x "version: $version" "$CHART/Chart.yaml" && grep -x "appVersion: $version" "$CHART/Chart.yaml"
 }
 
+# CoreDNS caches an address for up to 30 seconds. The scenario lowers the delay.
+delay_outlasts_dns_cache() {
+    (($(helm template "$CHART" | awk '$1 == "initialDelaySeconds:" { print $2 }') >= 35))
+}
+
 manifest_is_current() {
     "$ROOT/packaging/helm/manifest.sh" | diff -u "$ROOT/packaging/kubernetes/kvorum.yaml" - ||
         { say 'run: packaging/helm/manifest.sh >packaging/kubernetes/kvorum.yaml' && return 1; }
@@ -64,6 +69,7 @@ failed=0
 part 'chart passes helm lint' passes_lint || failed=1
 part 'values schema rejects invalid values' schema_rejects_invalid_values || failed=1
 part 'chart has the version of the server' versions_match || failed=1
+part 'readiness delay outlasts the DNS cache' delay_outlasts_dns_cache || failed=1
 part 'plain manifest is current' manifest_is_current || failed=1
 # Every process, address and mount of the scenario vanishes with these namespaces.
 isolated=(unshare --mount --net --pid --fork --kill-child --mount-proc)

@@ -143,7 +143,7 @@ def install():
     use_namespace("kvorum")
     password = re.search(r"shown only once:\s+(\S+)", run(from_guide("--from-file=kvorum-setup/pod\n")))[1]
     login.update(name="kvorum", namespace="kvorum", ca="kvorum-setup/admin/ca.crt", password=password)
-    run(f"helm install kvorum {CHART} --wait")
+    run(f"helm install kvorum {CHART} --set readinessDelaySeconds=0 --wait")
     until(lambda: run(kvorum("put first kept")))
     settles(3)
     refused(kvorum("get first").split(" --user")[0], "authenticat")
@@ -151,10 +151,12 @@ def install():
 
 
 def restart():
-    """an upgrade restarts one pod at a time"""
-    run(upgrade("--set podAnnotations.restart=first"))
+    """an upgrade restarts one pod at a time, and waits for the readiness delay"""
+    run(upgrade("--set readinessDelaySeconds=6"))
     settles(3)
     equal(stopped(), [("kvorum-3", 2), ("kvorum-2", 2), ("kvorum-1", 2)])
+    first, second, third = (kubelet.pods[f"kvorum-{pod}"].started for pod in (3, 2, 1))
+    assert min(second - first, third - second) >= 6, (first, second, third)
 
 
 def refuse():
@@ -177,7 +179,7 @@ def repair():
     """a repair restarts no pod, and applies to one upgrade only"""
     option = repair_option()
     refused(upgrade(f"{option} --set replicas=1"), "a repair cannot scale")
-    run(upgrade(f"{option} --set podAnnotations.restart=second"))
+    run(upgrade(f"{option} --set readinessDelaySeconds=0"))
     refused(upgrade(), "pod kvorum-1 is not ready")
     run("kubectl delete pod kvorum-1")
     kubelet.broken.clear()

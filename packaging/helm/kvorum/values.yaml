@@ -36,6 +36,10 @@ podAnnotations: {}
 # An existing service account, such as one with a role for the backup bucket.
 serviceAccountName: ""
 
+# The time for which a started pod is not ready, which delays an update's next restart. It must exceed the time for
+# which cluster DNS caches the pod's previous address (30 seconds by default), or an update can lose quorum.
+readinessDelaySeconds: 35
+
 # Further server options, such as [{name: KVORUM_QUOTA_BYTES, value: 8GiB}].
 env: []
 
