@@ -12,6 +12,7 @@ tolerations: [{key: dedicated, operator: Exists}]
 priorityClassName: system-cluster-critical
 podAnnotations: {team: storage}
 serviceAccountName: default
+podSecurityContext: {runAsUser: 1000660000, runAsGroup: 0, fsGroup: 1000660000}
 readinessDelaySeconds: 1
 env: [{name: KVORUM_QUOTA_BYTES, value: 8GiB}]
 backup: {url: s3://backups/store, credentialsSecret: bucket}

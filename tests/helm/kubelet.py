@@ -200,7 +200,7 @@ class Pod:
             self.kubelet.publish(f"{self.spec['hostname']}.{self.spec['subdomain']}.{self.namespace}.svc", self.address)
         mounts = {path: path for path in ("/usr", "/bin", "/lib", "/lib64", "/proc", "/dev") if os.path.exists(path)}
         mounts |= {it["mountPath"]: self.volume(it["name"]) for it in self.container["volumeMounts"]}
-        user = "{runAsUser}:{runAsGroup}".format(**self.spec["securityContext"])
+        user = "{runAsUser}:{runAsGroup} --groups {fsGroup}".format(**self.spec["securityContext"])
         script = [
             f"ip link add eth type veth peer name to{number} netns 1",
             f"nsenter -n -t 1 ip link set to{number} master lan up",

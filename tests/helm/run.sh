@@ -33,7 +33,7 @@ passes_lint() {
 
 schema_rejects_invalid_values() {
     local value
-    for value in replicas=2 replica=3 storage.size=large backup.url=/backups; do
+    for value in replicas=2 replica=3 storage.size=large backup.url=/backups podSecurityContext.runAsNonRoot=false; do
         ! helm template "$CHART" --set "$value" 2>"$ETCD_WORK/error" && grep schema "$ETCD_WORK/error" || return
     done
 }
@@ -47,6 +47,12 @@ versions_match() {
 # CoreDNS caches an address for up to 30 seconds. The scenario lowers the delay.
 delay_outlasts_dns_cache() {
     (($(helm template "$CHART" | awk '$1 == "initialDelaySeconds:" { print $2 }') >= 35))
+}
+
+ids_can_be_unset() {
+    helm template "$CHART" --set=podSecurityContext.{runAsUser,runAsGroup,fsGroup}=null >"$ETCD_WORK/rendered" &&
+        grep 'runAsNonRoot: true' "$ETCD_WORK/rendered" &&
+        ! grep -E '(runAsUser|runAsGroup|fsGroup):' "$ETCD_WORK/rendered"
 }
 
 manifest_is_current() {
@@ -70,6 +76,7 @@ part 'chart passes helm lint' passes_lint || failed=1
 part 'values schema rejects invalid values' schema_rejects_invalid_values || failed=1
 part 'chart has the version of the server' versions_match || failed=1
 part 'readiness delay outlasts the DNS cache' delay_outlasts_dns_cache || failed=1
+part 'user and group IDs can be unset' ids_can_be_unset || failed=1
 part 'plain manifest is current' manifest_is_current || failed=1
 # Every process, address and mount of the scenario vanishes with these namespaces.
 isolated=(unshare --mount --net --pid --fork --kill-child --mount-proc)

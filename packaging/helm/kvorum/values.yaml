@@ -35,6 +35,11 @@ priorityClassName: ""
 podAnnotations: {}
 # An existing service account, such as one with a role for the backup bucket.
 serviceAccountName: ""
+# Set all three to null where the platform assigns the IDs, as OpenShift does. The pods never run as root.
+podSecurityContext:
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
 
 # The time for which a started pod is not ready, which delays an update's next restart. It must exceed the time for
 # which cluster DNS caches the pod's previous address (30 seconds by default), or an update can lose quorum.
