@@ -192,8 +192,12 @@ spec:
               drop: [ALL]
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvorum}
+            # For commands such as `kvorum restore --dry-run`.
+            - {name: tmp, mountPath: /tmp}
             - {name: secret, mountPath: /etc/kvorum, readOnly: true}
       volumes:
+        - name: tmp
+          emptyDir: {}
         - name: secret
           secret: {secretName: kvorum, defaultMode: 0440}
   volumeClaimTemplates:

@@ -1,7 +1,7 @@
 """Stands in for the scheduler, the kubelet and cluster DNS, by running each pod's command as a local process.
 
 A pod gets a network namespace with a new address, its environment, its Secrets and volumes, and its user. It can write
-only to its volume. Only readiness is probed, and resource limits, affinity and Service addresses are ignored.
+only to its volumes. Only readiness is probed, and resource limits, affinity and Service addresses are ignored.
 """
 
 import base64
@@ -133,7 +133,8 @@ class Pod:
     def enter(self):
         """Returns the prefix with which a command runs in this pod, as with `kubectl exec`."""
         variables = shlex.join(f"{name}={value}" for name, value in self.environment().items())
-        return f"nsenter --target {self.process.pid} --mount --net --root --wd env -i {variables}"
+        user = "--reuid {runAsUser} --regid {runAsGroup} --groups {fsGroup}".format(**self.spec["securityContext"])
+        return f"nsenter --target {self.process.pid} --mount --net --root --wd setpriv {user} env -i {variables}"
 
     def report(self, phase, ready):
         status = {"phase": phase, "conditions": [{"type": "Ready", "status": str(ready)}]}
@@ -185,6 +186,11 @@ class Pod:
                 (directory / key).write_text(value)
                 (directory / key).chmod(volume["secret"]["defaultMode"])
                 os.chown(directory / key, 0, group)
+        elif "emptyDir" in volume:
+            directory = Path(f"volumes/{self.uid}-{name}")
+            directory.mkdir(parents=True, exist_ok=True)
+            os.chown(directory, 0, group)
+            directory.chmod(0o2777)
         else:
             claim = api(f"{self.base}/persistentvolumeclaims/{volume['persistentVolumeClaim']['claimName']}")
             directory = Path("volumes", claim["metadata"]["uid"])

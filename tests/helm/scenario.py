@@ -150,6 +150,16 @@ def install():
     run(from_guide("kubectl exec").replace("kubectl exec kvorum-1 --", kubelet.pods["kvorum-1"].enter()))
 
 
+def read_backup():
+    """commands that need a temporary directory work in a pod"""
+    pod, backup = kubelet.pods["kvorum-1"].enter(), "/var/lib/kvorum/test.backup"
+    run(f"{pod} kvorum backup create {backup} --endpoints localhost:21001"
+        " --cacert /etc/kvorum/ca.crt --token-file /etc/kvorum/secret")
+    run(f"{pod} kvorum restore --from {backup} --dry-run")
+    assert "kept" in run(f"{pod} kvorum history first --archive {backup}")
+    run(f"{pod} rm {backup}")
+
+
 def restart():
     """an upgrade restarts one pod at a time, and waits for the readiness delay"""
     run(upgrade("--set readinessDelaySeconds=6"))
@@ -373,8 +383,8 @@ Path("bin/kvorum").symlink_to(BINARY)
 os.environ.update(PATH=f"{os.getcwd()}/bin:{os.environ['PATH']}", no_proxy="*", NO_PROXY="*")
 start_control_plane()
 kubelet = Kubelet(BINARY)
-for part in (install, restart, refuse, repair, bad_image, lose_volume, scale_up, scale_down, fail_to_scale_down,
-             scale_up_again, enlarge, scale_by_hand, uninstall, all_options, monitoring):
+for part in (install, read_backup, restart, refuse, repair, bad_image, lose_volume, scale_up, scale_down,
+             fail_to_scale_down, scale_up_again, enlarge, scale_by_hand, uninstall, all_options, monitoring):
     started, result = time.monotonic(), "FAILED"
     try:
         part()

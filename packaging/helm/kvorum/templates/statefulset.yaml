@@ -123,11 +123,15 @@ spec:
             {{- include "kvorum.containerSecurity" . | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvorum}
+            # For commands such as `kvorum restore --dry-run`.
+            - {name: tmp, mountPath: /tmp}
             - {name: secret, mountPath: /etc/kvorum, readOnly: true}
             {{- if .Values.certManager.issuerRef }}
             - {name: tls, mountPath: /etc/kvorum-tls, readOnly: true}
             {{- end }}
       volumes:
+        - name: tmp
+          emptyDir: {}
         - name: secret
           secret: {secretName: {{ include "kvorum.secret" . }}, defaultMode: 0440}
         {{- if .Values.certManager.issuerRef }}
