@@ -76,6 +76,12 @@ release_is_complete() {
         ! "$PACKAGING/release.sh" --binary "$BINARY" "$ETCD_WORK/without-a-maintainer"
 }
 
+# A link to the alert rules would dangle outside the checkout, which fails the comparison.
+chart_is_complete() {
+    mkdir "$ETCD_WORK/chart" && tar -xzf "$RELEASE/kvorum-$VERSION-chart.tgz" -C "$ETCD_WORK/chart" &&
+        diff -r "$PACKAGING/helm/kvorum" "$ETCD_WORK/chart/kvorum"
+}
+
 # sbom_lists KIND NAME...: succeeds if the SBOM lists each component with a version.
 sbom_lists() {
     jq --exit-status '$ARGS.positional - [.components[] | select(.version | test("^[0-9]+[.][0-9]")).name]
@@ -391,6 +397,7 @@ part 'release builds' build_release || exit 1
 # This takes as long as everything else together, so run it in the background.
 spawn_group part 'Debian package passes lintian' passes_lintian
 part 'release is complete' release_is_complete || failed=1
+part 'chart archive is complete' chart_is_complete || failed=1
 part 'failed step aborts the release' failure_aborts_release || failed=1
 part 'SBOMs list the components' sboms_are_complete || failed=1
 part 'systemd unit is valid and hardened' unit_is_valid || failed=1

@@ -45,6 +45,13 @@ compress() {
     gzip --no-name "${FAST:---best}"
 }
 
+# Creates the Helm chart's archive, with a copy of the alert rules instead of the link to them.
+make_chart() {
+    mkdir "$WORK/chart"
+    cp --recursive --dereference --no-preserve=mode "$ROOT/packaging/helm/kvorum" "$WORK/chart"
+    reproducible_tar "$WORK/chart" kvorum | compress >"$OUT/kvorum-$VERSION-chart.tgz"
+}
+
 # make_archive ARCH BINARY: creates the tarball and its SBOM.
 make_archive() {
     local name=kvorum-$VERSION-linux-$1
@@ -265,6 +272,7 @@ mkdir "$OUT"
 
 make_archive "$ARCH" "$BINARY"
 [[ -z $ARM64_BINARY ]] || make_archive aarch64 "$ARM64_BINARY"
+make_chart
 make_image kvorum kvorum image
 make_image etcd kvorum/etcd etcd-image
 "$ROOT/packaging/deb.sh" --binary "$BINARY" --maintainer "$MAINTAINER" --output "$OUT/" $FAST >/dev/null
