@@ -12,14 +12,12 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use futures_util::{Stream, StreamExt as _};
-use openraft::storage::EntryResponder;
 use parking_lot::Mutex;
 
 use super::StateMachineStore;
+use crate::SnapshotMeta;
 use crate::error::StorageError;
 use crate::store::snapshot::{self, SnapshotDir};
-use crate::{SnapshotMeta, TypeConfig};
 
 /// Whether the state machine is degraded, and whether apply has halted.
 #[derive(Debug, Default)]
@@ -67,6 +65,16 @@ impl StateMachineStore {
         self.shared.degraded.is_halted.load(Ordering::Acquire)
     }
 
+    /// Halts apply at an entry that failed with `error`.
+    pub(super) fn halt_apply(&self, error: &io::Error) {
+        tracing::error!(
+            code = "apply_halted",
+            %error,
+            "apply halted at an entry that depends on unreadable data; the log keeps growing"
+        );
+        self.shared.degraded.is_halted.store(true, Ordering::Release);
+    }
+
     /// Returns whether the state machine is degraded: corruption halts apply instead of stopping the node,
     /// and no snapshot is built.
     pub fn is_degraded(&self) -> bool {
@@ -98,31 +106,6 @@ impl StateMachineStore {
         let saved = snapshot::finish(received, meta, &self.shared.snapshots.dir)?;
         if let Some(awaited) = self.shared.degraded.awaited.lock().upgrade() {
             *awaited.lock() = Some(saved.id());
-        }
-        Ok(())
-    }
-
-    /// Applies `entries` until apply halts. The remaining entries are skipped, and get no response.
-    pub(super) async fn apply_or_halt(
-        &self,
-        mut entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
-    ) -> io::Result<()> {
-        if !self.apply_halted() {
-            let Err(error) = self.apply_all(&mut entries).await else { return Ok(()) };
-            // Record it here, because Raft stops on this error and keeps only its message.
-            let is_corruption = self.shared.corruption.record_io(&error);
-            if !is_corruption || !self.is_degraded() {
-                return Err(error);
-            }
-            tracing::error!(
-                code = "apply_halted",
-                %error,
-                "apply halted at an entry that depends on unreadable data; the log keeps growing"
-            );
-            self.shared.degraded.is_halted.store(true, Ordering::Release);
-        }
-        while let Some(entry) = entries.next().await {
-            entry?;
         }
         Ok(())
     }

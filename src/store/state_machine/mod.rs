@@ -13,7 +13,7 @@
 //! `hash_points.rs`, `batch.rs`, `degraded.rs` and `snapshots.rs`; last `open.rs`, and the Openraft trait in
 //! `raft.rs`.
 
-pub(super) mod batch;
+pub(super) mod applier;
 mod degraded;
 mod hash_points;
 mod open;
@@ -30,7 +30,7 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::batch::Applier;
+use self::applier::Applier;
 use self::degraded::DegradedMode;
 pub use self::hash_points::HashPoint;
 use self::hash_points::HashPoints;

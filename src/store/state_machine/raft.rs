@@ -2,13 +2,13 @@
 
 use std::io;
 
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt as _};
 use openraft::OptionalSend;
 use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 
 use super::StateMachineStore;
-use super::batch::run_blocking;
+use super::applier::run_blocking;
 use crate::store::snapshot::SnapshotDir;
 use crate::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
@@ -21,11 +21,24 @@ impl RaftStateMachine<TypeConfig> for StateMachineStore {
         Ok((applied.log_id, applied.membership))
     }
 
-    async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
+    /// Applies `entries` until apply halts. The remaining entries are skipped, and get no response.
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        self.apply_or_halt(entries).await
+        if !self.apply_halted() {
+            let Err(error) = self.apply_all(&mut entries).await else { return Ok(()) };
+            // Record it here, because Raft stops on this error and keeps only its message.
+            let is_corruption = self.shared.corruption.record_io(&error);
+            if !is_corruption || !self.is_degraded() {
+                return Err(error);
+            }
+            self.halt_apply(&error);
+        }
+        while let Some(entry) = entries.next().await {
+            entry?;
+        }
+        Ok(())
     }
 
     /// Defers a new snapshot while the current one is being sent. The log is purged after each snapshot, and

@@ -343,7 +343,7 @@ async fn deletes_of_large_values_do_not_fill_batch() {
 
 #[test]
 fn only_few_small_single_key_writes_apply_inline() {
-    use crate::store::state_machine::batch::is_large;
+    use crate::store::state_machine::applier::is_large;
 
     let token = Idempotency { key: "t".into(), proposed_at_ms: 0, expires_at_ms: 1, stamp: None };
     let small = [
