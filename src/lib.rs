@@ -12,6 +12,7 @@ pub mod context;
 mod deadline;
 #[cfg(not(feature = "simulation"))]
 pub mod etcd_api;
+pub mod exit;
 pub mod integrity;
 pub mod leases;
 pub mod maintenance;

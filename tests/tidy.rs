@@ -8,7 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Base modules: any module may import them, and they import only each other.
-const BASE_MODULES: [&str; 6] = ["admission", "config", "deadline", "raft_types", "simulation", "tasks"];
+const BASE_MODULES: [&str; 7] =
+    ["admission", "config", "deadline", "exit", "raft_types", "simulation", "tasks"];
 
 /// Modules of the MVCC crate that `src/lib.rs` re-exports. The layers apply to them too.
 const REEXPORTED: [&str; 2] = ["mvcc", "engine"];

@@ -29,8 +29,5 @@ pub use disk_space::{BackendQuota, DiskSpace, Level};
 pub use event_cache::{RecentEvents, Since};
 pub use lease_table::LeaseTable;
 pub use log::metrics::LogMetrics;
-pub use log::{
-    FatalHook, LogOptions, LogReader, RocksLogStore, exit_immediately, exit_on_failure, exit_with_signal,
-    reset_signal,
-};
+pub use log::{FatalHook, LogOptions, LogReader, RocksLogStore, exit_on_failure};
 pub use state_machine::{HashPoint, MAX_PINNED_TIME, StateMachineStore};

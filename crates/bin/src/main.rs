@@ -21,9 +21,10 @@ use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser};
 use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs};
+use kvorum::exit::{exit_immediately, exit_with_signal, reset_signal};
 use kvorum::node::StartError;
 use kvorum::node::sd_notify::{self, Notification};
-use kvorum::store::{exit_immediately, exit_on_failure, exit_with_signal, reset_signal};
+use kvorum::store::exit_on_failure;
 use kvorum::{Node, start_node};
 use kvorum_cli::{ClusterAccess, usage};
 use rustix::fs::Mode;
