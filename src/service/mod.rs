@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use self::auth::authenticator::PasswordAuthenticator;
+use self::auth::passwords::PasswordAuthenticator;
 use self::stats::Stats;
 use crate::admission::controller::AdmissionController;
 use crate::backups::Backups;
@@ -117,7 +117,7 @@ impl Service {
             stats,
             config_check: Mutex::default(),
         });
-        service.node.runtime.spawn(auth::authenticate::track_freshness(Arc::downgrade(&service)));
+        service.node.runtime.spawn(auth::login::track_freshness(Arc::downgrade(&service)));
         if service.node.awaits_root() {
             service.node.runtime.spawn(auth::initial_root::run(Arc::downgrade(&service)));
         }

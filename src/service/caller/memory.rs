@@ -23,6 +23,18 @@ impl Caller {
         own.unwrap_or_else(|| Arc::clone(self.service.admission.memory_of(self.flow_key())))
     }
 
+    /// Charges `bytes` more of a request body to the user's in-flight limit.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`] if the user exceeds that limit.
+    pub fn record_upload(&self, bytes: usize) -> Result<(), Error> {
+        let recorded = self
+            .tracked
+            .as_ref()
+            .and_then(|tracked| Some(tracked.record_upload(&self.known_principal()?, bytes)));
+        recorded.unwrap_or(Ok(()))
+    }
+
     /// Reserves `bytes` for a read, or the whole budget if that is less. The request must hold no other memory.
     ///
     /// # Errors

@@ -1,9 +1,19 @@
 //! Key and range reads. A linearizable read waits for the read index, then reads the local state.
 
-use super::Caller;
-use crate::auth::Request;
+use std::sync::Arc;
+
+use crate::admission::connections::Authenticator;
+use crate::admission::controller::ConcurrencyPermit;
+use crate::admission::slow_log::SlowRequestTimer;
+use crate::admission::stages::Stage;
+use crate::auth::{AuthStore, Request};
+use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
+use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::keyspace::KeyRange;
+
+use super::Caller;
 use crate::mvcc::{KeyValue, Lookup, Page, RangeQuery, SalvagedRange, ScanBudget, Store};
 
 /// Returns the bytes of keys and values in `items`.
@@ -11,7 +21,94 @@ pub(super) fn item_bytes(items: &[KeyValue]) -> usize {
     items.iter().map(|item| item.key.len() + item.record.value.len()).sum()
 }
 
+/// Guard for a read in progress.
+pub(super) struct ReadGuard<'a> {
+    /// The deadline for reading the data.
+    pub(super) deadline: Deadline,
+    /// The auth store when the read began, if authentication was enabled.
+    auth_store: Option<Arc<AuthStore>>,
+    _permit: ConcurrencyPermit<'a>,
+    request: Request<'a>,
+    pub(super) timer: SlowRequestTimer<'a>,
+}
+
 impl Caller {
+    /// Begins a read. Every read goes through these steps:
+    ///
+    /// 1. Unauthenticated clients and clients over their limits are rejected before they cause any work.
+    /// 2. The leader confirms the read index, and this node applies the log up to it.
+    /// 3. The request is authorized against the auth store of that state.
+    /// 4. No corruption alarm may be active.
+    /// 5. The data is read, and [`Self::end_read`] checks that the read is still authorized.
+    ///
+    /// # Errors
+    /// [`Error::Auth`], [`Error::Overloaded`], [`Error::Unavailable`], [`Error::ReadTimeout`] or
+    /// [`Error::CorruptAlarm`], depending on the step that fails.
+    pub(super) async fn begin_read<'a>(
+        &'a self,
+        request: Request<'a>,
+        consistency: Consistency,
+    ) -> Result<ReadGuard<'a>, Error> {
+        let deadline = self.verify_pending_password(self.deadline()).await?;
+        // Start timing only now, because password verification is deliberately slow.
+        let mut timer = self.service.stats.slow.time(request, self.client_addr);
+        // Capture the auth store before authorizing, so that no later change is missed.
+        let auth_store =
+            Some(self.service.node.state_machine.auth_store()).filter(|auth_store| auth_store.is_enabled());
+        let auth_store = auth_store.map(|auth_store| Arc::clone(&auth_store));
+        let class = read_class(request);
+        let admitted = async {
+            let mut permit = None;
+            if consistency != Consistency::Local
+                && let Some(principal) = self.preauthorize(deadline, request).await?
+            {
+                permit = Some(self.acquire(class, &principal)?);
+                timer.principal = Some(principal);
+                timer.stages.enter(Stage::ReadIndex);
+            }
+            self.timed_catch_up(consistency, deadline, Some(&timer.stages)).await?;
+            // Authorize again: before catching up, this node may have considered authentication disabled.
+            let principal = self.authorize_until(deadline, request).await?;
+            let permit = permit.map_or_else(|| self.acquire(class, &principal), Ok)?;
+            timer.principal = Some(principal);
+            self.service.node.ensure_no_corrupt_alarm().map(|()| permit)
+        };
+        let permit = match admitted.await {
+            Ok(permit) => permit,
+            Err(error) => {
+                timer.finish(&Err(error.clone()), |()| 0);
+                return Err(error);
+            }
+        };
+        timer.stages.enter(Stage::Scan);
+        self.service.stats.prefix_sampler.record(request);
+        self.service.stats.reads.ranges.increment();
+        Ok(ReadGuard { deadline: self.read_deadline(deadline), auth_store, _permit: permit, request, timer })
+    }
+
+    /// Ends a read and returns its `result`, after authorizing it again if the auth store has changed: it may
+    /// contain keys written after the permission was revoked. `size` returns its bytes of keys and values.
+    ///
+    /// # Errors
+    /// As for [`Self::check_permission`], and otherwise that of `result`.
+    pub(super) async fn end_read<T>(
+        &self,
+        guard: ReadGuard<'_>,
+        mut result: Result<T, Error>,
+        size: impl FnOnce(&T) -> usize,
+    ) -> Result<T, Error> {
+        let is_unchanged = {
+            let auth_store = self.service.node.state_machine.auth_store();
+            !auth_store.is_enabled()
+                || guard.auth_store.as_ref().is_some_and(|before| Arc::ptr_eq(before, &auth_store))
+        };
+        if !is_unchanged {
+            result = self.authorize_until(guard.deadline, guard.request).await.and(result);
+        }
+        guard.timer.finish(&result, size);
+        result
+    }
+
     /// Reads one key, at the current revision or at `at`.
     ///
     /// # Errors
@@ -83,4 +180,11 @@ impl Caller {
         }
         Ok(readable)
     }
+}
+
+/// Returns the request class of a read.
+fn read_class(request: Request<'_>) -> RequestClass {
+    let is_point_read = matches!(request, Request::ReadKey(_) | Request::Read(KeyRange::One(_)))
+        || matches!(request, Request::Txn(txn) if txn.has_only_point_ops());
+    if is_point_read { RequestClass::Reads } else { RequestClass::Ranges }
 }
