@@ -23,9 +23,7 @@ use openraft::Instant as _;
 use tokio::time::Instant;
 
 use super::Maintenance;
-use crate::command::{Alarm, AlarmKind, Command, Effect, Write};
-use crate::consensus::consistency::Consistency;
-use crate::deadline::Deadline;
+use crate::command::{Alarm, AlarmKind, Write};
 use crate::error::Error;
 use crate::store::Level;
 use crate::{NodeId, tasks};
@@ -218,44 +216,6 @@ impl Maintenance {
                 );
             }
         }
-    }
-
-    /// Rejects a write that apply would reject for lack of space, before it uses log space on every node.
-    /// Also rejects deletes when this node's reserve is nearly exhausted, because deleted data is kept until
-    /// compaction.
-    pub(crate) async fn check_space_for_write(
-        &self,
-        command: &Command,
-        deadline: Deadline,
-    ) -> Result<(), Error> {
-        if self.member_without_space(&command.write).is_none() {
-            return Ok(());
-        }
-        // A lagging node could reject a write that has since been executed. If it cannot catch up by read
-        // index, leave the decision to apply.
-        if self.consensus.wait_for(Consistency::Linearizable, deadline).await.is_err() {
-            return Ok(());
-        }
-        match self.member_without_space(&command.write) {
-            Some(member) if !self.node.has_recorded_outcome(command) => Err(Error::NoSpace { member }),
-            Some(_) | None => Ok(()),
-        }
-    }
-
-    /// Returns the first member that has no space for `write`.
-    fn member_without_space(&self, write: &Write) -> Option<NodeId> {
-        let store = self.node.state_machine.mvcc();
-        if store.alarm_of(AlarmKind::Corrupt).is_some() {
-            // The corruption alarm takes precedence in the error.
-            return None;
-        }
-        if let Some(Alarm { member, .. }) = store.alarm_of(AlarmKind::NoSpace)
-            && write.may_add()
-        {
-            return Some(member);
-        }
-        let needs_space = write.traits().effect >= Effect::Changes;
-        (needs_space && self.node.space.level() == Level::Critical).then(|| self.node.id())
     }
 }
 

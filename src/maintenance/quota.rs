@@ -16,10 +16,7 @@ use tokio::sync::watch;
 
 use super::Maintenance;
 use crate::command::{AlarmKind, Command, OutcomeResult, QuotaChange, Write};
-use crate::consensus::consistency::Consistency;
 use crate::consensus::raft_status::RaftStatus;
-use crate::deadline::Deadline;
-use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::metrics::MetricSet;
 
@@ -67,36 +64,6 @@ impl Maintenance {
         quotas.iter().find_map(|(prefix, quota)| Some((prefix.clone(), quota.next.clone()?)))
     }
 
-    /// Rejects a put that apply would reject for a quota, before it uses log space on every node: a client
-    /// over its quota often keeps retrying. A write whose outcome depends on more than its key is left to
-    /// apply.
-    pub(crate) async fn check_prefix_quota(
-        &self,
-        command: &Command,
-        deadline: Deadline,
-    ) -> Result<(), Error> {
-        let Write::Put { key, value, lease: 0 } = &command.write else { return Ok(()) };
-        let quota_error = || {
-            let store = self.node.state_machine.mvcc();
-            let found = store.quota_rejection(key, value.len());
-            found
-                .ok()
-                .flatten()
-                .map(|rejection| self.node.rejection_error(rejection, &command.principal, store.revision()))
-        };
-        if command.condition.is_some() || quota_error().is_none() {
-            return Ok(());
-        }
-        // As with alarms, a lagging node could reject a write that fits by now.
-        if self.consensus.wait_for(Consistency::Linearizable, deadline).await.is_err() {
-            return Ok(());
-        }
-        match quota_error() {
-            Some(quota_error) if !self.node.has_recorded_outcome(command) => Err(quota_error),
-            Some(_) | None => Ok(()),
-        }
-    }
-
     /// Adds the metrics of the first `MAX_EXPORTED_QUOTAS` quotas that the caller may read.
     pub(crate) fn collect_quota_metrics(&self, out: &mut MetricSet, may_read: impl Fn(&KeyRange) -> bool) {
         let quotas = self.node.state_machine.mvcc().quotas();
@@ -115,6 +82,8 @@ impl Maintenance {
 mod tests {
     use super::*;
     use crate::command::{Op, PutOp, Txn};
+    use crate::consensus::consistency::Consistency;
+    use crate::error::Error;
     use crate::node::replica::testing::{NOWHERE, Node};
 
     fn eventually(what: &str, condition: impl Fn() -> bool) {

@@ -14,7 +14,6 @@ pub mod peers;
 pub mod probes;
 pub mod stamps;
 pub mod status;
-pub mod writes;
 
 mod auth;
 mod config_monitor;

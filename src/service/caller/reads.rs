@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::admission::connections::Authenticator;
 use crate::admission::controller::ConcurrencyPermit;
 use crate::admission::slow_log::SlowRequestTimer;
 use crate::admission::stages::Stage;

@@ -1,19 +1,27 @@
-//! Client writes: validation, authorization and admission.
+//! The write path, from [`Caller::write`] to consensus: validation, authorization, admission, and early rejection of
+//! what apply would reject.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::Caller;
+use crate::NodeId;
 use crate::admission::controller::ConcurrencyPermit;
 use crate::admission::stages::StageTimer;
 use crate::auth::{AuthError, Principal, Request};
-use crate::command::{AlarmKind, Command, Idempotency, Outcome, OutcomeResult, Subject, Write};
+use crate::command::{
+    Alarm, AlarmKind, Command, Effect, Idempotency, Outcome, OutcomeResult, Proposal, Subject, Write,
+};
 use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
+use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::service::Service;
 use crate::service::probes::no_leader;
 use crate::service::validate::{check_deleted_key, check_key, check_value};
+use crate::store::Level;
 
 /// Maximum length of an idempotency key.
 const MAX_IDEMPOTENCY_KEY_BYTES: usize = 256;
@@ -153,5 +161,149 @@ impl Caller {
             return self.acquire(RequestClass::Administration, principal);
         }
         admitted
+    }
+}
+
+impl Service {
+    /// Commits and applies a command that is already authorized or originates from this node.
+    pub(in crate::service) async fn write(
+        &self,
+        command: &Command,
+        deadline: Deadline,
+    ) -> Result<Outcome, Error> {
+        self.timed_write(command, deadline, &StageTimer::start()).await
+    }
+
+    /// Like [`Self::write`], and records the stages in `timer`.
+    async fn timed_write(
+        &self,
+        command: &Command,
+        deadline: Deadline,
+        timer: &StageTimer,
+    ) -> Result<Outcome, Error> {
+        self.stats.writes.increment();
+        let started = Instant::now();
+        let result = self.propose(command, deadline, timer).await;
+        match &result {
+            Ok(_) => self.stats.write_latency.observe(started.elapsed()),
+            Err(error) => self.stats.write_failures.add(error),
+        }
+        result
+    }
+
+    async fn propose(
+        &self,
+        command: &Command,
+        deadline: Deadline,
+        timer: &StageTimer,
+    ) -> Result<Outcome, Error> {
+        let _permit = self.consensus.backlog.acquire_local()?;
+        let proposal = command.encode();
+        self.check_feature_level(&proposal, deadline).await?;
+        if let Write::Txn(_) = command.write {
+            self.check_size(&proposal)?;
+        }
+        self.check_space(command, deadline).await?;
+        let outcome = self.consensus.commit(&proposal, deadline, timer).await?;
+        self.consensus.backlog.record_completed(1);
+        if let OutcomeResult::Rejected(rejection) = outcome.result {
+            return Err(self.node.rejection_error(rejection, &command.principal, outcome.revision));
+        }
+        Ok(outcome)
+    }
+
+    /// Rejects a command that needs a higher feature level than the cluster has. It waits until the deadline
+    /// first, because the level rises within seconds of an upgrade.
+    async fn check_feature_level(&self, proposal: &Proposal, deadline: Deadline) -> Result<(), Error> {
+        let needed = proposal.feature_level();
+        if needed <= self.node.feature_level() {
+            return Ok(());
+        }
+        let mut applied = self.node.state_machine.watch_applied();
+        let raised = applied.wait_for(|_| needed <= self.node.feature_level());
+        if let Ok(Ok(_)) = tokio::time::timeout_at(deadline.at, raised).await {
+            return Ok(());
+        }
+        let agreed = self.node.feature_level();
+        let reason = format!(
+            "this request requires feature level {needed}, but the cluster is at {agreed}; upgrade all members, and run `kvorum upgrade finalize` if `auto_finalize` is off"
+        );
+        Err(Error::unavailable(reason))
+    }
+
+    fn check_size(&self, proposal: &Proposal) -> Result<(), Error> {
+        let (size, limit) = (proposal.as_bytes().len(), self.node.limits().max_request_bytes);
+        if size <= limit {
+            return Ok(());
+        }
+        Err(Error::TooLarge { what: "the transaction", size, limit, option: "max_request_bytes" })
+    }
+
+    /// Rejects a write that apply would reject for lack of disk space or for a quota, before it uses log space on
+    /// every node: such a client often keeps retrying.
+    async fn check_space(&self, command: &Command, deadline: Deadline) -> Result<(), Error> {
+        let rejection = || {
+            let no_space = self.member_without_space(&command.write).map(|member| Error::NoSpace { member });
+            no_space.or_else(|| self.quota_error(command))
+        };
+        // A lagging node could reject a write that fits by now, or has been executed. If it cannot catch up by read
+        // index, leave the decision to apply.
+        if rejection().is_none()
+            || self.consensus.wait_for(Consistency::Linearizable, deadline).await.is_err()
+        {
+            return Ok(());
+        }
+        rejection().filter(|_| !self.node.has_recorded_outcome(command)).map_or(Ok(()), Err)
+    }
+
+    /// Returns the first member that has no space for `write`. When this node's reserve is nearly exhausted, that
+    /// includes deletes, because deleted data is kept until compaction.
+    fn member_without_space(&self, write: &Write) -> Option<NodeId> {
+        let store = self.node.state_machine.mvcc();
+        if store.alarm_of(AlarmKind::Corrupt).is_some() {
+            // The corruption alarm takes precedence in the error.
+            return None;
+        }
+        if let Some(Alarm { member, .. }) = store.alarm_of(AlarmKind::NoSpace)
+            && write.may_add()
+        {
+            return Some(member);
+        }
+        let needs_space = write.traits().effect >= Effect::Changes;
+        (needs_space && self.node.space.level() == Level::Critical).then(|| self.node.id())
+    }
+
+    /// Returns the error for a put that exceeds a quota. A write whose outcome depends on more than its key is left
+    /// to apply.
+    fn quota_error(&self, command: &Command) -> Option<Error> {
+        let (Write::Put { key, value, lease: 0 }, None) = (&command.write, &command.condition) else {
+            return None;
+        };
+        let store = self.node.state_machine.mvcc();
+        let rejection = store.quota_rejection(key, value.len()).ok()??;
+        Some(self.node.rejection_error(rejection, &command.principal, store.revision()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::command::FEATURE_LEVEL;
+    use crate::node::replica::testing::{NOWHERE, Node};
+
+    #[test]
+    fn command_is_rejected_until_the_cluster_has_its_feature_level() {
+        let next = FEATURE_LEVEL + 1;
+        let check = |supported, timeout| {
+            let node = Node::start_single_voter(NOWHERE, |config| config.feature_level = supported);
+            let proposal = Proposal::from_bytes(vec![next].into());
+            let service = &node.replica.service;
+            node.run(async { service.check_feature_level(&proposal, Deadline::after(timeout)).await })
+        };
+        let rejected = check(FEATURE_LEVEL, Duration::from_millis(100));
+        assert!(matches!(rejected, Err(Error::Unavailable { .. })), "{rejected:?}");
+        check(next, Duration::from_secs(60)).unwrap();
     }
 }
