@@ -1,63 +1,81 @@
-//! The write backlog: limits the writes awaiting their outcome on this node, and estimates their latency.
+//! The write backlog: counts the writes that await their outcome on this node, and estimates their latency.
+//!
+//! Admission control bounds the writes of this node's clients. Logins are bounded by the rate of password checks,
+//! and the releases of abandoned locks by the number of waiters. Forwarded writes are limited here.
 
-mod permits;
-
-pub(super) mod latency_estimate;
-
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
-use self::latency_estimate::LatencyEstimator;
-use self::permits::{AcquireError, WritePermits};
-use crate::admission::overload::OverloadReporter;
+use super::latency_estimate::LatencyEstimator;
+use crate::NodeId;
 use crate::error::Error;
-use crate::overload_limit::LimitKind;
+use crate::memory_budget::try_add;
+
+/// Interval at which a stopping node checks whether its writes have completed.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The writes awaiting their outcome.
 pub(crate) struct Backlog {
-    overload: OverloadReporter,
-    /// Permits for writes from this node's clients.
-    local: WritePermits,
-    /// Permits for writes forwarded by other nodes; separate, so that neither kind starves the other.
-    forwarded: WritePermits,
+    node: NodeId,
+    local: AtomicUsize,
+    forwarded: AtomicUsize,
+    max_forwarded: usize,
+    is_stopping: AtomicBool,
     latency: LatencyEstimator,
 }
 
+/// Writes that count in the backlog until this is dropped.
+pub(crate) struct PendingWrites<'a>(&'a AtomicUsize, usize);
+
+impl Drop for PendingWrites<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::SeqCst);
+    }
+}
+
 impl Backlog {
-    /// Creates a backlog that allows `max` local writes and as many forwarded ones.
-    pub(super) fn new(overload: OverloadReporter, max: usize) -> Self {
-        let [local, forwarded] = [max; 2].map(WritePermits::new);
-        Self { overload, local, forwarded, latency: LatencyEstimator::new(Instant::now()) }
+    pub(super) fn new(node: NodeId, max_forwarded: usize) -> Self {
+        let (local, forwarded, is_stopping) = Default::default();
+        Self {
+            node,
+            local,
+            forwarded,
+            max_forwarded,
+            is_stopping,
+            latency: LatencyEstimator::new(Instant::now()),
+        }
     }
 
-    /// Acquires a permit for one local write.
+    /// Adds a write from this node.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] if the backlog is full, and [`Error::Unavailable`] if the node is stopping.
-    pub(crate) fn acquire_local(&self) -> Result<SemaphorePermit<'_>, Error> {
-        self.local.try_acquire(1).map_err(|reason| match reason {
-            AcquireError::Full => self.overload.reject(LimitKind::PendingProposals),
-            AcquireError::Stopping => self.stopping(),
-        })
+    /// [`Error::Unavailable`] if the node is stopping.
+    pub(crate) fn add_local(&self) -> Result<PendingWrites<'_>, Error> {
+        self.add(&self.local, 1, usize::MAX)
     }
 
-    /// Acquires permits for forwarded writes. The forwarding node retries, so a failure does not count as a
-    /// rejected request here.
-    pub(super) fn acquire_forwarded(&self, writes: usize) -> Result<SemaphorePermit<'_>, Error> {
-        self.forwarded.try_acquire(u32::try_from(writes).unwrap_or(u32::MAX)).map_err(|reason| match reason {
-            AcquireError::Full => Error::overloaded(self.overload.node, LimitKind::PendingProposals),
-            AcquireError::Stopping => self.stopping(),
-        })
+    /// Adds forwarded writes.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the node is stopping or has too many of them. The forwarding node retries.
+    pub(super) fn add_forwarded(&self, writes: usize) -> Result<PendingWrites<'_>, Error> {
+        self.add(&self.forwarded, writes, self.max_forwarded)
     }
 
-    fn stopping(&self) -> Error {
-        Error::unavailable(format!("node {} is stopping", self.overload.node))
+    fn add<'a>(&self, count: &'a AtomicUsize, writes: usize, max: usize) -> Result<PendingWrites<'a>, Error> {
+        // Count first, so that `drain` sees every write that does not see the flag.
+        let pending = try_add(count, writes, max).then(|| PendingWrites(count, writes));
+        if self.is_stopping.load(Ordering::SeqCst) {
+            return Err(Error::unavailable(format!("node {} is stopping", self.node)));
+        }
+        pending
+            .ok_or_else(|| Error::unavailable(format!("node {} has too many pending proposals", self.node)))
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.local.in_use() + self.forwarded.in_use()
+        self.local.load(Ordering::SeqCst) + self.forwarded.load(Ordering::SeqCst)
     }
 
     /// Records completed writes.
@@ -73,6 +91,30 @@ impl Backlog {
 
     /// Rejects new writes and waits up to `timeout` for the pending ones.
     pub(super) async fn drain(&self, timeout: Duration) {
-        tokio::join!(self.local.drain(timeout), self.forwarded.drain(timeout));
+        self.is_stopping.store(true, Ordering::SeqCst);
+        let deadline = Instant::now() + timeout;
+        while self.len() > 0 && Instant::now() < deadline {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn backlog_limits_forwarded_writes_and_drains() {
+        let backlog = Backlog::new(1, 3);
+        let pending = [backlog.add_forwarded(3).unwrap(), backlog.add_local().unwrap()];
+        assert!(backlog.add_forwarded(1).is_err());
+        let mut drained = Box::pin(backlog.drain(Duration::from_secs(3_600)));
+        assert!(drained.as_mut().now_or_never().is_none());
+        assert!(backlog.add_local().is_err());
+        assert_eq!(backlog.len(), 4);
+        drop(pending);
+        drained.await;
     }
 }

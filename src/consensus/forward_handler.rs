@@ -79,8 +79,8 @@ impl Consensus {
             let reason = format!("node {} cannot propose the command: {error}", self.node.id());
             return vec![Err(ForwardError::Unavailable(reason)); count];
         }
-        let _permit = match self.backlog.acquire_forwarded(count) {
-            Ok(permit) => permit,
+        let _pending = match self.backlog.add_forwarded(count) {
+            Ok(pending) => pending,
             Err(error) => return vec![Err(ForwardError::Unavailable(error.to_string())); count],
         };
         let deadline = self.node.deadline();

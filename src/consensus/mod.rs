@@ -20,6 +20,7 @@ mod failure_detector;
 mod forward_handler;
 mod forwarder;
 mod idempotency_clock;
+mod latency_estimate;
 mod proposer;
 mod quorum_check;
 mod reads;
@@ -120,7 +121,7 @@ impl Consensus {
             timeout: config.raft.election_timeout_max,
         };
         runtime.spawn(failure_detector.run());
-        let backlog = Backlog::new(admission.overload.clone(), config.limits.max_inflight_requests);
+        let backlog = Backlog::new(node.id(), config.limits.max_inflight_requests);
         let has_join_list = config.etcd.is_some() || !config.network.join.is_empty();
         let blocker = Mutex::new((!has_join_list).then(|| INIT_HINT.to_owned()));
         let node = Arc::clone(node);

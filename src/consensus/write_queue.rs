@@ -5,7 +5,7 @@
 //! each write immediately. The next batch normally starts when the previous one completes. It starts earlier
 //! if enough writes have accumulated, or if peer latency makes each batch slow.
 //!
-//! A write waits at most 20 ms for its batch, and wakes no thread while the batch accumulates.
+//! A write waits at most 20 ms for its batch, unless 16 batches are in flight. It wakes no thread meanwhile.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -49,9 +49,8 @@ pub(super) struct BatchLimits {
     pub(super) bytes: usize,
 }
 
-/// FIFO queue that passes writes to a consumer in batches. Producers bound its length, since each holds a
-/// permit (`backlog/permits.rs`). Cancelled writes no longer hold one, and are purged once they take much
-/// memory.
+/// FIFO queue that passes writes to a consumer in batches. Admission control and the `Backlog` bound its length.
+/// They do not count cancelled writes, which are purged once they take much memory.
 #[derive(Debug, Clone)]
 pub(super) struct WriteQueue {
     shared: Arc<CloseOnDrop>,

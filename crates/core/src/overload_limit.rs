@@ -28,8 +28,6 @@ pub enum LimitKind {
     Streams,
     /// Requests waiting for a lock or an election.
     LockWaiters,
-    /// Pending proposals.
-    PendingProposals,
     /// Lease renewals waiting to be proposed.
     LeaseKeepalives,
     /// Queued password checks.
@@ -40,7 +38,7 @@ pub enum LimitKind {
 
 impl LimitKind {
     /// Every limit.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 13] = [
         Self::Unauthenticated,
         Self::InflightRequests,
         Self::InflightBytes,
@@ -51,7 +49,6 @@ impl LimitKind {
         Self::UserInflight,
         Self::Streams,
         Self::LockWaiters,
-        Self::PendingProposals,
         Self::LeaseKeepalives,
         Self::PasswordChecks,
         Self::Exports,
@@ -74,7 +71,6 @@ impl LimitKind {
             Self::UserInflight => ("user_inflight", "too many requests or bytes in flight for this user"),
             Self::Streams => ("streams", "too many streams or watchers"),
             Self::LockWaiters => ("lock_waiters", "too many requests waiting for a lock or an election"),
-            Self::PendingProposals => ("pending_proposals", "too many pending proposals"),
             Self::LeaseKeepalives => ("lease_keepalives", "too many pending lease renewals"),
             Self::PasswordChecks => ("password_checks", "too many pending password checks"),
             Self::Exports => ("exports", "too many backups or snapshots in progress"),

@@ -197,7 +197,7 @@ impl Service {
         deadline: Deadline,
         timer: &StageTimer,
     ) -> Result<Outcome, Error> {
-        let _permit = self.consensus.backlog.acquire_local()?;
+        let _pending = self.consensus.backlog.add_local()?;
         let proposal = command.encode();
         self.check_feature_level(&proposal, deadline).await?;
         if let Write::Txn(_) = command.write {
