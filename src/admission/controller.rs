@@ -1,13 +1,13 @@
 //! The admission controller, which every client request passes through on either API.
 //!
-//! Admission has two stages, because little is known about a request at first:
+//! A request takes two permits, because little is known about it at first:
 //!
 //! 1. [`AdmissionController::admit_headers`], before the body is read, applies the API's limit on requests in
-//!    flight. From then on the request's bytes count against its caller's [`AdmissionController::memory_of`].
-//! 2. `AdmissionController::acquire`, once the user and the request are known, applies the concurrency limit,
-//!    with reserved permits per request class and a fair share per caller (`concurrency`), and the configured
-//!    rate limits (`rate_limit`). A write that would complete after its deadline is rejected
-//!    (`deadline_error`).
+//!    flight. That bounds clients that send slowly. From then on the request's bytes count against its caller's
+//!    [`AdmissionController::memory_of`].
+//! 2. `AdmissionController::admit`, once the request is authorized, applies the concurrency limit, with reserved
+//!    permits per request class and a fair share per caller, and the configured rate limits. That keeps a greedy
+//!    client from starving the others.
 //!
 //! A request waits only for memory, and only while it holds none: a large body before it is read
 //! ([`AdmissionController::reserve_body`]), and a read before it runs (`service/caller/memory.rs`). No check takes a
@@ -22,13 +22,11 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub(crate) use super::concurrency::ConcurrencyPermit;
-use super::concurrency::{AcquireError, ConcurrencyLimiter};
-pub(crate) use super::fair_queue::{FairQueue, FairQueuePermit};
 use super::overload::OverloadReporter;
 use super::rate_limit::{RateLimited, RateLimiter};
 use super::request_tracker::{RequestTracker, TrackerOptions};
@@ -37,7 +35,7 @@ use crate::NodeId;
 use crate::auth::Principal;
 use crate::config::{Limits, RequestClass};
 use crate::error::{Error, RETRY_AFTER, StorageError};
-use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, Reservation};
+use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, Reservation, may_hold_more};
 use crate::metrics::MetricSet;
 use crate::overload_limit::LimitKind;
 
@@ -85,6 +83,14 @@ pub const LARGE_BODY_BYTES: usize = 32 << 10;
 /// leave some of a connection's window for the requests that they wait for.
 pub const MAX_WAITING_BODIES: usize = 96;
 
+/// Minimum number of concurrency permits. With fewer, the fair shares would reject requests that the API servers have
+/// admitted.
+const MIN_PERMITS: usize = 256;
+/// Each class reserves one permit in this many.
+const RESERVED_DIVISOR: usize = 32;
+/// Number of per-caller counters in each class.
+const COUNTERS: usize = 4_096;
+
 /// The API on which a request arrived. Each has its own `max_inflight_requests` permits, so that slow clients
 /// of one cannot starve the other.
 #[derive(Debug, Clone, Copy)]
@@ -102,6 +108,8 @@ pub(crate) struct Requester<'a> {
     /// The source address, if the request came over the network.
     pub(crate) from: Option<IpAddr>,
     pub(crate) flow_key: FlowKey,
+    /// Whether it continues work that was already admitted, and must not be interrupted.
+    pub(crate) is_exempt: bool,
 }
 
 impl fmt::Display for Requester<'_> {
@@ -231,11 +239,14 @@ impl AdmissionController {
     ///
     /// # Errors
     /// [`Error::Overloaded`] if no permit is available, or the caller exceeds its fair share or a rate limit.
-    pub(crate) fn acquire(
+    pub(crate) fn admit(
         &self,
         class: RequestClass,
         requester: Requester<'_>,
     ) -> Result<ConcurrencyPermit<'_>, Error> {
+        if requester.is_exempt {
+            return Ok(self.concurrency.force_acquire(class).0);
+        }
         let node = self.overload.node;
         let permit = self.concurrency.try_acquire(class, requester.flow_key).map_err(|reason| match reason {
             AcquireError::Exhausted => {
@@ -261,14 +272,34 @@ impl AdmissionController {
         Ok(permit)
     }
 
-    /// Acquires a permit regardless of the limit, for a request that continues earlier work and must not be
-    /// interrupted.
-    pub(crate) fn acquire_exempt(&self, class: RequestClass) -> ConcurrencyPermit<'_> {
-        self.concurrency.force_acquire(class).0
+    /// Like [`Self::admit`], for a write with an `expected` latency whose client waits for `timeout`. If `frees_space`,
+    /// it falls back to the administration class, so that a full cluster can be repaired under overload.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`], also if the write would miss its deadline. It would only time out with an unknown
+    /// outcome, and delay the others.
+    pub(crate) fn admit_write(
+        &self,
+        class: RequestClass,
+        requester: Requester<'_>,
+        (expected, timeout): (Option<Duration>, Duration),
+        frees_space: impl FnOnce() -> bool,
+    ) -> Result<ConcurrencyPermit<'_>, Error> {
+        if class != RequestClass::Writes || requester.is_exempt {
+            return self.admit(class, requester);
+        }
+        let admitted = match expected.filter(|expected| *expected > timeout) {
+            Some(expected) => Err(self.deadline_error(expected, timeout)),
+            None => self.admit(class, requester),
+        };
+        if admitted.is_err() && frees_space() {
+            self.admit(RequestClass::Administration, requester)
+        } else {
+            admitted
+        }
     }
 
-    /// Returns the rejection for a write whose `expected` latency exceeds the caller's `timeout`.
-    pub(crate) fn deadline_error(&self, expected: Duration, timeout: Duration) -> Error {
+    fn deadline_error(&self, expected: Duration, timeout: Duration) -> Error {
         let reason = format!(
             "estimated write latency on node {} is {:.1} s, which exceeds the {:.1} s deadline",
             self.overload.node,
@@ -295,102 +326,136 @@ impl AdmissionController {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Why a request was denied a permit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AcquireError {
+    /// All permits are in use.
+    Exhausted,
+    /// The caller already holds this many, which exhausts its fair share.
+    OverFairShare(usize),
+}
 
-    fn open(limits: &Limits) -> Arc<AdmissionController> {
-        AdmissionController::open(7, limits, &MemoryBudget::new(1), None).unwrap()
+/// Tracks the concurrency permits in use, per class and per caller.
+///
+/// Each class has some reserved permits, and all classes share the rest. Within a class, a caller that holds many
+/// permits gets no more while few are free (`memory_budget/fair_share.rs`). Callers are hashed onto a few thousand
+/// counters, and two that collide count as one.
+struct ConcurrencyLimiter {
+    reads: ClassUsage,
+    ranges: ClassUsage,
+    writes: ClassUsage,
+    watches: ClassUsage,
+    administration: ClassUsage,
+    /// Number of permits reserved for each class.
+    reserved: usize,
+    /// Number of permits shared by all classes, and how many of those are in use.
+    shared: usize,
+    shared_in_use: AtomicUsize,
+}
+
+struct ClassUsage {
+    in_use: AtomicUsize,
+    callers: Box<[AtomicU32]>,
+}
+
+impl ClassUsage {
+    fn new() -> Self {
+        let callers = (0..COUNTERS).map(|_| AtomicU32::new(0)).collect();
+        Self { in_use: AtomicUsize::new(0), callers }
     }
+}
 
-    #[test]
-    fn requests_above_limit_are_rejected_unless_exempt() {
-        let admission = open(&Limits { max_inflight_requests: 2, ..Limits::default() });
-        let put = || admission.admit_headers(Api::Http, "PUT", "/v1/kv/k");
-        let (first, _second) = (put().unwrap(), put().unwrap());
-        assert!(matches!(put(), Err(Error::Overloaded { limit: LimitKind::InflightRequests, .. })));
-        admission.admit_headers(Api::Http, "GET", "/v1/leases/7").unwrap_err();
-        admission
-            .admit_headers(Api::Etcd, "POST", "/etcdserverpb.KV/Put")
-            .expect("each API has its own permits");
-        for (method, path) in [("DELETE", "/v1/kv/k"), ("POST", "/v1/leases/7/keep-alive")] {
-            let spare: Vec<_> =
-                std::iter::from_fn(|| admission.admit_headers(Api::Http, method, path).ok()).collect();
-            assert_eq!(spare.len(), SPARE_REQUESTS);
+/// A request's concurrency permit, released on drop.
+pub(crate) struct ConcurrencyPermit<'a> {
+    limiter: &'a ConcurrencyLimiter,
+    usage: &'a ClassUsage,
+    caller: Option<&'a AtomicU32>,
+}
+
+impl Drop for ConcurrencyPermit<'_> {
+    fn drop(&mut self) {
+        if let Some(caller) = self.caller {
+            caller.fetch_sub(1, Ordering::Relaxed);
         }
-        drop(first);
-        put().unwrap();
-    }
-
-    #[tokio::test]
-    async fn large_bodies_wait_for_memory_up_to_a_limit() {
-        use futures_util::FutureExt as _;
-        let (admission, budget) = (open(&Limits::default()), MemoryBudget::new(10));
-        let reserve = |timeout| Box::pin(admission.reserve_body(&budget, 10, timeout));
-        let first = reserve(Duration::ZERO).await.unwrap();
-        reserve(Duration::from_millis(1)).await.unwrap_err();
-        let mut waiting: Vec<_> =
-            (0..MAX_WAITING_BODIES).map(|_| reserve(Duration::from_secs(3_600))).collect();
-        assert!(waiting.iter_mut().all(|body| tokio::task::unconstrained(body).now_or_never().is_none()));
-        let rejected = reserve(Duration::from_secs(3_600)).await;
-        assert!(matches!(rejected, Err(Error::Overloaded { limit: LimitKind::InflightBytes, .. })));
-        drop(first);
-        for body in waiting {
-            body.await.unwrap();
-        }
-    }
-
-    #[test]
-    fn rejection_names_caller_limit_and_retry_delay() {
-        let rates = vec!["user=ci,class=writes,per_second=2".parse().unwrap()];
-        let admission = open(&Limits { max_inflight_requests: 256, rates, ..Limits::default() });
-        let ci = Principal::User { name: "ci".to_owned(), at: 1 };
-        let user = Requester { principal: &ci, from: None, flow_key: FlowKey::user("ci") };
-        let from = [10, 0, 0, 1].into();
-        let client = Requester {
-            principal: &Principal::Anonymous,
-            from: Some(from),
-            flow_key: FlowKey::from_addr(from),
-        };
-        let message = |rejected: Result<ConcurrencyPermit<'_>, Error>| rejected.err().unwrap().to_string();
-
-        let _two = [
-            admission.acquire(RequestClass::Writes, user).unwrap(),
-            admission.acquire(RequestClass::Writes, user).unwrap(),
-        ];
-        let rejected = message(admission.acquire(RequestClass::Writes, user));
-        assert!(rejected.starts_with("user \"ci\" exceeds its rate limit on node 7"), "{rejected}");
-        assert!(rejected.contains("(user=ci,class=writes,per_second=2)"), "{rejected}");
-        assert!(rejected.ends_with("not executed, retry in 1 s"), "{rejected}");
-
-        let mut held = Vec::new();
-        let rejected = loop {
-            match admission.acquire(RequestClass::Ranges, client) {
-                Ok(permit) => held.push(permit),
-                rejected @ Err(_) => break message(rejected),
-            }
-        };
-        let expected =
-            "client 10.0.0.1 exceeds its fair share on node 7, with 180 requests of class \"ranges\"";
-        assert!(rejected.starts_with(expected), "{rejected}");
-        assert!(admission.acquire(RequestClass::Ranges, user).is_ok());
-
-        let late = admission.deadline_error(Duration::from_millis(12_300), Duration::from_secs(5));
-        assert_eq!(
-            late.to_string(),
-            "estimated write latency on node 7 is 12.3 s, which exceeds the 5.0 s deadline (limit: deadline); not executed, retry in 8 s"
-        );
-        assert_eq!(late.code(), "overloaded");
-        let mut metrics = MetricSet::default();
-        admission.collect_metrics(&mut metrics);
-        let text = metrics.encode(crate::metrics::ExpositionFormat::Classic);
-        for labels in
-            [r#""writes",reason="deadline""#, r#""writes",reason="rate""#, r#""ranges",reason="fair_share""#]
-        {
-            assert!(
-                text.contains(&format!("kvorum_requests_rejected_total{{class={labels}}} 1\n")),
-                "{text}"
-            );
+        // Every permit above the class's reservation also counts as a shared one, on acquire and on release.
+        if self.usage.in_use.fetch_sub(1, Ordering::Relaxed) > self.limiter.reserved {
+            self.limiter.shared_in_use.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
+
+impl ConcurrencyLimiter {
+    /// Creates a limiter with `max` permits across all classes.
+    fn new(max: usize) -> Self {
+        let all = max.max(MIN_PERMITS);
+        let reserved = all / RESERVED_DIVISOR;
+        Self {
+            reads: ClassUsage::new(),
+            ranges: ClassUsage::new(),
+            writes: ClassUsage::new(),
+            watches: ClassUsage::new(),
+            administration: ClassUsage::new(),
+            reserved,
+            shared: all - reserved * RequestClass::ALL.len(),
+            shared_in_use: AtomicUsize::new(0),
+        }
+    }
+
+    fn usage(&self, class: RequestClass) -> &ClassUsage {
+        match class {
+            RequestClass::Reads => &self.reads,
+            RequestClass::Ranges => &self.ranges,
+            RequestClass::Writes => &self.writes,
+            RequestClass::Watches => &self.watches,
+            RequestClass::Administration => &self.administration,
+        }
+    }
+
+    /// Returns the number of permits that `class` holds.
+    fn in_use(&self, class: RequestClass) -> usize {
+        self.usage(class).in_use.load(Ordering::Relaxed)
+    }
+
+    /// Acquires a permit even if none is free. Also returns how many were free beforehand.
+    fn force_acquire(&self, class: RequestClass) -> (ConcurrencyPermit<'_>, usize) {
+        let usage = self.usage(class);
+        let in_use = usage.in_use.fetch_add(1, Ordering::Relaxed);
+        let shared_in_use = if in_use < self.reserved {
+            self.shared_in_use.load(Ordering::Relaxed)
+        } else {
+            self.shared_in_use.fetch_add(1, Ordering::Relaxed)
+        };
+        // A release may be counted before a concurrent acquire, making the count briefly negative.
+        let shared_in_use = usize::try_from(shared_in_use.cast_signed()).unwrap_or(0);
+        let free = self.reserved.saturating_sub(in_use) + self.shared.saturating_sub(shared_in_use);
+        (ConcurrencyPermit { limiter: self, usage, caller: None }, free)
+    }
+
+    /// Acquires a permit for a request from `caller`.
+    ///
+    /// # Errors
+    /// [`AcquireError::Exhausted`] if no permit is free, [`AcquireError::OverFairShare`] if the caller must
+    /// leave the free ones to others.
+    fn try_acquire(
+        &self,
+        class: RequestClass,
+        caller: FlowKey,
+    ) -> Result<ConcurrencyPermit<'_>, AcquireError> {
+        // On rejection the permit is dropped, which undoes the accounting.
+        let (mut permit, free) = self.force_acquire(class);
+        if free == 0 {
+            return Err(AcquireError::Exhausted);
+        }
+        permit.caller = caller.bucket(&permit.usage.callers);
+        if let Some(caller) = permit.caller {
+            let held = caller.fetch_add(1, Ordering::Relaxed) as usize;
+            if !may_hold_more(held, free) {
+                return Err(AcquireError::OverFairShare(held));
+            }
+        }
+        Ok(permit)
+    }
+}
+
+#[cfg(test)]
+mod tests;

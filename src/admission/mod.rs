@@ -7,15 +7,15 @@
 //! 2. `cors` decides which web origins may send requests.
 //! 3. `request_metrics` counts the request, and `request_tracker` applies per-user limits and writes the
 //!    access log.
-//! 4. The `controller` grants a `semaphore` permit and a share of the memory budget, or sheds the request
-//!    with an `overload` error that names the limit.
+//! 4. The [`controller`] grants an in-flight permit and a share of the memory budget, and after authorization a
+//!    concurrency permit. Otherwise it sheds the request with an `overload` error that names the limit. A scan also
+//!    waits in the `fair_queue` of the `scan_limiter`.
 //! 5. `slow_log` reports a slow request, with the time of its `stages`.
 //! 6. `slow_client` disconnects a client that stops reading responses.
 //!
 //! Each API server accepts connections, times out headers, reads bodies and encodes rejections itself.
 
 mod access_log;
-mod concurrency;
 mod fair_queue;
 mod preauth_pool;
 mod rate_limit;

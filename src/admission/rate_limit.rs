@@ -110,7 +110,7 @@ mod tests {
 
     fn requester(principal: &Principal, last: u8) -> Requester<'_> {
         let from = [10, 0, 0, last].into();
-        Requester { principal, from: Some(from), flow_key: FlowKey::from_addr(from) }
+        Requester { principal, from: Some(from), flow_key: FlowKey::from_addr(from), is_exempt: false }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::task::JoinError;
 
-use crate::admission::controller::{FairQueue, FairQueuePermit};
+use super::fair_queue::{FairQueue, FairQueuePermit};
 use crate::memory_budget::FlowKey;
 use crate::mvcc::{ReadError, ScanBudget};
 use crate::tasks::Handle;

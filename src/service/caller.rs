@@ -116,26 +116,21 @@ impl Caller {
         self.flow_key.get()
     }
 
+    /// Identifies this caller, authorized as `principal`, to the admission controller.
+    fn requester<'a>(&self, principal: &'a Principal) -> Requester<'a> {
+        if let (Principal::User { name, at: _ }, false) = (principal, self.is_exempt) {
+            self.flow_key.set(FlowKey::user(name));
+        }
+        let from = self.client_addr.map(|from| from.ip());
+        Requester { principal, from, flow_key: self.flow_key(), is_exempt: self.is_exempt }
+    }
+
     /// Acquires a concurrency permit in request class `class` on behalf of `principal`.
     ///
     /// # Errors
     /// [`Error::Overloaded`] if no permit is available.
-    pub(super) fn acquire(
-        &self,
-        class: RequestClass,
-        principal: &Principal,
-    ) -> Result<ConcurrencyPermit<'_>, Error> {
-        let admission = &self.service.admission;
-        if self.is_exempt {
-            return Ok(admission.acquire_exempt(class));
-        }
-        if let Principal::User { name, at: _ } = principal {
-            self.flow_key.set(FlowKey::user(name));
-        }
-        admission.acquire(
-            class,
-            Requester { principal, from: self.client_addr.map(|from| from.ip()), flow_key: self.flow_key() },
-        )
+    fn admit(&self, class: RequestClass, principal: &Principal) -> Result<ConcurrencyPermit<'_>, Error> {
+        self.service.admission.admit(class, self.requester(principal))
     }
 
     /// Attaches the tracked request on which this caller's activity is recorded.

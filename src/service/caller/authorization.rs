@@ -130,13 +130,13 @@ impl Caller {
     /// Authorizes an expensive administrative request, and acquires a concurrency permit for it.
     ///
     /// # Errors
-    /// As for [`Self::check_permission`] and [`Self::acquire`].
+    /// As for [`Self::check_permission`] and [`Self::admit`].
     pub(super) async fn authorize_admin_work(
         &self,
         request: Request<'_>,
     ) -> Result<ConcurrencyPermit<'_>, Error> {
         let principal = self.authorize(request).await?;
-        self.acquire(RequestClass::Administration, &principal)
+        self.admit(RequestClass::Administration, &principal)
     }
 
     /// Checks that the caller may change membership, leadership and alarms.

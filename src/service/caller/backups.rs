@@ -59,7 +59,7 @@ impl Caller {
         let principal = self.authorize(Request::ClusterInfo).await?;
         let service = &self.service;
         let checking = async {
-            let _permit = self.acquire(RequestClass::Administration, &principal)?;
+            let _permit = self.admit(RequestClass::Administration, &principal)?;
             let round = service.check_config().await;
             // One slow response from the leader must not be reported as an outage.
             Ok::<_, Error>(if round.leader.is_some() { round } else { service.check_config().await })

@@ -72,7 +72,7 @@ impl Caller {
         // revoked is returned.
         query.before = Some(query.before.unwrap_or(i64::MAX).min(node.revision() + 1));
         let principal = self.authorize(Request::ClusterInfo).await?;
-        let _permit = self.acquire(RequestClass::Ranges, &principal)?;
+        let _permit = self.admit(RequestClass::Ranges, &principal)?;
         node.ensure_no_corrupt_alarm()?;
         let auth_store = node.state_machine.auth_store_arc();
         let read = move |store: &Store, budget: &ScanBudget<'_>| {

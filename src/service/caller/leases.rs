@@ -245,7 +245,7 @@ impl Caller {
         let (auth_store, ids) = (node.state_machine.auth_store_arc(), node.state_machine.leases().ids());
         if auth_store.authorize_read(&principal, &KeyRange::all()).is_some() {
             // A few disk reads per lease cost as much as a range scan.
-            let _permit = self.acquire(RequestClass::Ranges, &principal)?;
+            let _permit = self.admit(RequestClass::Ranges, &principal)?;
             let ids = ids.clone();
             let authorize = move |store: &Store, budget: &ScanBudget<'_>| {
                 let mut attached = |lease, from: &Bytes| -> Result<_, ReadError> {

@@ -61,14 +61,14 @@ impl Caller {
             if consistency != Consistency::Local
                 && let Some(principal) = self.preauthorize(deadline, request).await?
             {
-                permit = Some(self.acquire(class, &principal)?);
+                permit = Some(self.admit(class, &principal)?);
                 timer.principal = Some(principal);
                 timer.stages.enter(Stage::ReadIndex);
             }
             self.timed_catch_up(consistency, deadline, Some(&timer.stages)).await?;
             // Authorize again: before catching up, this node may have considered authentication disabled.
             let principal = self.authorize_until(deadline, request).await?;
-            let permit = permit.map_or_else(|| self.acquire(class, &principal), Ok)?;
+            let permit = permit.map_or_else(|| self.admit(class, &principal), Ok)?;
             timer.principal = Some(principal);
             self.service.node.ensure_no_corrupt_alarm().map(|()| permit)
         };

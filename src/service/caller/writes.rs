@@ -8,13 +8,11 @@ use tokio::time::Instant;
 
 use super::Caller;
 use crate::NodeId;
-use crate::admission::controller::ConcurrencyPermit;
 use crate::admission::stages::StageTimer;
 use crate::auth::{AuthError, Principal, Request};
 use crate::command::{
     Alarm, AlarmKind, Command, Effect, Idempotency, Outcome, OutcomeResult, Proposal, Subject, Write,
 };
-use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -122,7 +120,16 @@ impl Caller {
     }
 
     async fn write_authorized(&self, command: &Command, timer: &StageTimer) -> Result<Outcome, Error> {
-        let admitted = self.admit_write(command, &command.principal);
+        let Service { admission, consensus, node, .. } = &*self.service;
+        let (class, requester) = (command.write.traits().class, self.requester(&command.principal));
+        let frees_space =
+            || !command.write.may_add() && node.state_machine.mvcc().alarm_of(AlarmKind::NoSpace).is_some();
+        let admitted = admission.admit_write(
+            class,
+            requester,
+            (consensus.expected_wait(), self.client_timeout()),
+            frees_space,
+        );
         let _permit = admitted.inspect_err(|error| self.service.stats.record_rejected_write(error))?;
         self.service.stats.prefix_sampler.record(Request::Write(command));
         match self.service.timed_write(command, self.deadline(), timer).await {
@@ -130,37 +137,12 @@ impl Caller {
             Err(Error::Auth(AuthError::Anonymous))
                 if command.principal == Principal::Anonymous && self.has_credentials() =>
             {
-                self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
+                consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
                 let command = command.clone().with_principal(self.begin_write(command).await?);
                 self.service.timed_write(&command, self.deadline(), timer).await
             }
             result => result,
         }
-    }
-
-    /// Acquires a permit for a write, unless the write would miss its deadline. While the `NOSPACE` alarm is
-    /// raised, writes that add no data fall back to the administration class, so that space can be freed.
-    fn admit_write(&self, command: &Command, principal: &Principal) -> Result<ConcurrencyPermit<'_>, Error> {
-        let class = command.write.traits().class;
-        if class != RequestClass::Writes || self.is_exempt {
-            return self.acquire(class, principal);
-        }
-        // Shed a write whose deadline is shorter than the queueing delay: it would only time out with an
-        // unknown outcome and delay the others.
-        let admitted = match self.service.consensus.expected_wait() {
-            Some(expected) if expected > self.client_timeout() => {
-                Err(self.service.admission.deadline_error(expected, self.client_timeout()))
-            }
-            Some(_) | None => self.acquire(RequestClass::Writes, principal),
-        };
-        let state_machine = &self.service.node.state_machine;
-        if admitted.is_err()
-            && !command.write.may_add()
-            && state_machine.mvcc().alarm_of(AlarmKind::NoSpace).is_some()
-        {
-            return self.acquire(RequestClass::Administration, principal);
-        }
-        admitted
     }
 }
 
