@@ -62,7 +62,7 @@ impl Caller {
     }
 
     /// Authorizes `request` and returns the principal. A denial is rechecked against the latest auth store.
-    pub(super) async fn begin(&self, request: Request<'_>) -> Result<Principal, Error> {
+    pub(super) async fn authorize_latest(&self, request: Request<'_>) -> Result<Principal, Error> {
         let deadline = self.verify_pending_password(self.deadline()).await?;
         match self.authorize_until(deadline, request).await {
             // This node may not have applied the permission yet.
@@ -74,20 +74,12 @@ impl Caller {
         }
     }
 
-    /// Authorizes a write, and returns the principal.
-    ///
-    /// # Errors
-    /// As for [`Self::check_permission`].
-    pub(super) async fn begin_write(&self, command: &Command) -> Result<Principal, Error> {
-        self.begin(Request::Write(command)).await
-    }
-
     /// Authorizes a watch on `keys`, and returns the principal.
     ///
     /// # Errors
     /// As for [`Self::check_permission`].
-    pub(super) async fn begin_watch(&self, keys: &KeyRange) -> Result<Principal, Error> {
-        let authorized = self.begin(Request::Read(keys)).await;
+    pub(super) async fn authorize_watch(&self, keys: &KeyRange) -> Result<Principal, Error> {
+        let authorized = self.authorize_latest(Request::Read(keys)).await;
         if let Some(tracked) = &self.tracked {
             let outcome = authorized.as_ref().map_or_else(Error::code, |_| "OK");
             let principal = authorized.as_ref().ok().cloned().or_else(|| self.known_principal());
@@ -161,14 +153,15 @@ impl Caller {
     /// # Errors
     /// [`Error::Auth`] if it may not, and [`Error::ReadOnly`] for a write from a read-only page.
     pub async fn may_write(&self, txn: &Txn) -> Result<(), Error> {
-        self.begin(Request::Txn(txn)).await.map(drop)
+        self.authorize_latest(Request::Txn(txn)).await.map(drop)
     }
 
     /// Authorizes `request` against this node's current auth store, and returns the principal.
     ///
     /// # Errors
-    /// [`Error::Auth`] or [`Error::PermissionDenied`] if it is denied; the other methods write only the former for
-    /// both. [`Error::Unauthorized`] if it needs the cluster secret, which is the only protection for management, backups and users while authentication is disabled.
+    /// [`Error::Auth`] or [`Error::PermissionDenied`] if it is denied; elsewhere, the documentation names only the
+    /// former. [`Error::Unauthorized`] if it needs the cluster secret, which is the only protection for management,
+    /// backups and users while authentication is disabled.
     pub(super) fn check_permission(&self, request: Request<'_>) -> Result<Principal, Error> {
         let state_machine = &self.service.node.state_machine;
         let auth_store = state_machine.auth_store();

@@ -172,7 +172,7 @@ impl Caller {
     /// [`Error::Overloaded`] if too many renewals are pending, or any error of [`Self::write`] except an
     /// unknown outcome: renewals are idempotent, so they are retried until the deadline.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseRenewed, Error> {
-        self.begin(Request::Renew(&[id])).await?;
+        self.authorize_latest(Request::Renew(&[id])).await?;
         self.service.leases.renew(id).await
     }
 
@@ -182,7 +182,9 @@ impl Caller {
     /// which permission is denied is rejected along with all later ones.
     pub async fn lease_keep_alive_batch(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
         let leases = &self.service.leases;
-        let Err(error) = self.begin(Request::Renew(ids)).await else { return leases.renew_all(ids).await };
+        let Err(error) = self.authorize_latest(Request::Renew(ids)).await else {
+            return leases.renew_all(ids).await;
+        };
         let mut allowed = Vec::new();
         if error.is_permission_denied() {
             for id in ids {

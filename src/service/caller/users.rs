@@ -111,7 +111,7 @@ impl Caller {
         let description = format!("{change:?}");
         let is_enabling = change == AuthChange::Enable;
         let command = Command::new(Write::Auth(change));
-        let by = match self.begin_write(&command).await? {
+        let by = match self.authorize_latest(Request::Write(&command)).await? {
             Principal::User { name, at: _ } => format!("user {name:?}"),
             Principal::Operator => "an operator".to_owned(),
             Principal::Anonymous => "anonymous".to_owned(),

@@ -71,7 +71,7 @@ impl Watches {
         self.ensure_caught_up().await?;
         // Refresh before authorizing the new watcher, so that any later permission change applies to it too.
         self.reauthorize_if_changed();
-        let principal = self.caller.begin_watch(&request.keys).await?;
+        let principal = self.caller.authorize_watch(&request.keys).await?;
         let _permit = self.caller.admit(RequestClass::Watches, &principal)?;
         // While authentication is off every caller is anonymous, which must not replace a known user.
         if self.principal.is_none() || !matches!(principal, Principal::Anonymous) {

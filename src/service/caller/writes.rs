@@ -105,7 +105,7 @@ impl Caller {
             check_key(key, self.limits())?;
             check_value(value_bytes, self.limits())?;
         }
-        let principal = self.begin_write(&command).await?;
+        let principal = self.authorize_latest(Request::Write(&command)).await?;
         let command = command.with_principal(principal.clone());
         let mut timer = self.service.stats.slow.time(Request::Write(&command), self.client_addr);
         timer.principal = Some(principal);
@@ -138,7 +138,8 @@ impl Caller {
                 if command.principal == Principal::Anonymous && self.has_credentials() =>
             {
                 consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
-                let command = command.clone().with_principal(self.begin_write(command).await?);
+                let command =
+                    command.clone().with_principal(self.authorize_latest(Request::Write(command)).await?);
                 self.service.timed_write(&command, self.deadline(), timer).await
             }
             result => result,
