@@ -14,8 +14,7 @@ table. The report goes to standard output, progress to standard error.
   --bench FILE         the load generator [default: KVORUM bench]
   --before FILE        an earlier kvorum build to measure as well
   --peer-binary FILE   an etcd binary; repeatable [default: etcd in the PATH]
-  --parts LIST         what to measure [default: matrix], of: matrix, requests, failover,
-                       fanout, idle, range, keepalive, expiry, revoke
+  --parts LIST         what to measure [default: matrix], of: matrix, requests, failover
   --runs N             runs per server; medians are shown [default: 5]
   --duration SECONDS   length of each "matrix" and "requests" measurement [default: 10]
   --warmup SECONDS     warmup before each measurement [default: 2]
@@ -25,10 +24,6 @@ table. The report goes to standard output, progress to standard error.
   --connections N      maximum connections, spread over the nodes [default: 16]
   --keys N             distinct keys, loaded before measuring [default: 1000000]
   --value-size BYTES   [default: 256]
-  --watchers N         watchers for "fanout" and "idle" [default: 10000, 100000]
-  --leases N           leases for "keepalive" and "expiry" [default: 100000]
-  --lease-keys N       keys for "revoke" [default: 1000000]
-  --range-keys N       keys for "range" [default: 100000]
   --base-port PORT     first of 40 ports [default: 24201]
   --dir DIR            parent of the work directory [default: TMPDIR, else /tmp]
   --keep               keep the work directory (logs, JSON results)
@@ -39,10 +34,10 @@ TEXT
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 BINARY='' BENCH='' BEFORE='' PARTS=matrix RUNS=5 DURATION=10 WARMUP=2 WORKLOADS=put,get,get-local CLIENTS=256
-CONNECTIONS=16 KEYS=1000000 VALUE_SIZE=256 WATCHERS='' LEASES=100000 LEASE_KEYS=1000000 RANGE_KEYS=100000
+CONNECTIONS=16 KEYS=1000000 VALUE_SIZE=256
 BASE_PORT=24201 DIR=${TMPDIR:-/tmp} KEEP=''
-read_options '--before --peer-binary --workloads --watchers --leases --lease-keys --range-keys' "$@"
-only_parts matrix requests failover fanout idle range keepalive expiry revoke
+read_options '--before --peer-binary --workloads' "$@"
+only_parts matrix requests failover
 if ((${#PEERS[@]} == 0)); then
     PEERS=("$(command -v etcd)") || usage_error "etcd not found in the PATH; pass --peer-binary"
 fi
@@ -259,70 +254,6 @@ report_failover() {
     echo "### Leader killed with SIGKILL under 64 writers (medians of $RUNS)"
     echo
     compare failover
-}
-
-measure_fanout() {
-    run_bench "$1.json" watch-fanout --watchers "${WATCHERS:-10000}" --streams 1
-    run_bench "$1.streams" watch-fanout --watchers 1000 --streams 1000
-    mv "$1.streams" "$WORK/streams-${1#"$WORK"/fanout-}.json"
-}
-report_fanout() {
-    echo "### Event fan-out to ${WATCHERS:-10000} watchers on one stream (medians of $RUNS)"
-    echo
-    compare fanout
-    echo
-    echo "### Event fan-out to 1,000 watchers on separate streams (medians of $RUNS)"
-    echo
-    compare streams
-}
-
-measure_idle() { run_bench "$1.json" watch-idle --watchers "${WATCHERS:-100000}"; }
-report_idle() {
-    echo "### ${WATCHERS:-100000} idle watchers (medians of $RUNS)"
-    echo
-    compare idle
-}
-
-# etcd before 3.7 has no RangeStream, so it returns the whole range in one response.
-measure_range() {
-    local arguments=(range-stream --keys "$RANGE_KEYS" --value-size "$VALUE_SIZE")
-    if ((RUNNING < KVORUMS)); then
-        run_bench "$1.json" "${arguments[@]}"
-        run_bench "$1.unary" "${arguments[@]}" --no-fill --unary
-    else
-        run_bench "$1.unary" "${arguments[@]}" --unary
-    fi
-    mv "$1.unary" "$WORK/unary-${1#"$WORK"/range-}.json"
-}
-report_range() {
-    echo "### Reading $RANGE_KEYS keys by RangeStream (medians of $RUNS)"
-    echo
-    compare range
-    echo
-    echo "### Reading $RANGE_KEYS keys in one response (medians of $RUNS)"
-    echo
-    compare unary
-}
-
-measure_keepalive() { run_bench "$1.json" lease-keep-alive --leases "$LEASES"; }
-report_keepalive() {
-    echo "### $LEASES leases, each kept alive every 10 s (medians of $RUNS)"
-    echo
-    compare keepalive
-}
-
-measure_expiry() { run_bench "$1.json" lease-expiry --leases "$LEASES"; }
-report_expiry() {
-    echo "### Simultaneous expiry of $LEASES single-key leases under 16 writers (medians of $RUNS)"
-    echo
-    compare expiry
-}
-
-measure_revoke() { run_bench "$1.json" lease-revoke --keys "$LEASE_KEYS" --value-size "$VALUE_SIZE"; }
-report_revoke() {
-    echo "### Revoking a lease with $LEASE_KEYS keys under 16 writers (medians of $RUNS)"
-    echo
-    compare revoke
 }
 
 create_work_dir

@@ -73,14 +73,11 @@ async fn execute(mut args: Args) -> Exit {
     Ok(exit_code(&outcome))
 }
 
-async fn run_scenario(scenario: &Scenario) -> Exit {
-    let results = scenario.execute().await.map_err(|error| {
+async fn run_scenario(Scenario::Requests(requests): &Scenario) -> Exit {
+    let results = requests.execute().await.map_err(|error| {
         let code = match error {
             ScenarioError::Invalid(_) | ScenarioError::Run(RunError::NoProcess(_)) => USAGE,
-            ScenarioError::Wrong(_)
-            | ScenarioError::Memory(_)
-            | ScenarioError::Run(_)
-            | ScenarioError::TaskLost => FAILED,
+            ScenarioError::Wrong(_) | ScenarioError::Run(_) | ScenarioError::TaskLost => FAILED,
             ScenarioError::Connect { .. }
             | ScenarioError::Stream(_)
             | ScenarioError::Rpc(_)
@@ -88,7 +85,7 @@ async fn run_scenario(scenario: &Scenario) -> Exit {
         };
         (code, error.to_string())
     })?;
-    let text = match scenario.servers().output {
+    let text = match requests.servers.output {
         Output::Text => results.text(),
         Output::Json => format!("{:#}", results.json()),
     };

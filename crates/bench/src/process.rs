@@ -23,25 +23,6 @@ pub(crate) fn usage(pid: u32) -> Option<Usage> {
     Some(Usage { cpu: parse_cpu(&stat)?, resident_bytes: parse_memory(&status, "VmRSS:")? })
 }
 
-/// Resets the process's peak resident memory, and returns its current resident memory in bytes. Returns
-/// `None` if that is not permitted.
-pub(crate) fn reset_peak(pid: u32) -> Option<u64> {
-    fs::write(format!("/proc/{pid}/clear_refs"), "5").ok()?;
-    usage(pid).map(|usage| usage.resident_bytes)
-}
-
-/// Returns the process's peak resident memory since the last reset, in bytes.
-pub(crate) fn peak(pid: u32) -> Option<u64> {
-    parse_memory(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?, "VmHWM:")
-}
-
-/// Returns the bytes that the process has caused to be written to disk, or `None` if reading that is not
-/// permitted.
-pub(crate) fn bytes_written(pid: u32) -> Option<u64> {
-    let io = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-    io.lines().find_map(|line| line.strip_prefix("write_bytes:"))?.trim().parse().ok()
-}
-
 fn parse_cpu(stat: &str) -> Option<Duration> {
     // The name in parentheses can contain anything, so count from its end: the state is field 3, and user and
     // system time are fields 14 and 15.
@@ -112,7 +93,6 @@ mod tests {
     #[test]
     fn usage_is_available_only_for_existing_process() {
         assert!(usage(std::process::id()).unwrap().resident_bytes > 0);
-        assert!(bytes_written(std::process::id()).is_some() && bytes_written(u32::MAX).is_none());
         assert!(ProcessMonitor::start(u32::MAX).is_none());
     }
 }

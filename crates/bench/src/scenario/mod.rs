@@ -1,12 +1,7 @@
-//! Benchmark scenarios for what put and get throughput does not show: watches, large responses and leases.
+//! `kvorum bench requests`: what put and get throughput does not show, through etcd's API.
 //!
-//! Each scenario prepares servers through etcd's API, exercises one feature, and reports a few results. Run
-//! them against dedicated servers, because they leave keys and leases behind.
+//! Run it against dedicated servers, because it leaves keys and leases behind.
 
-mod concurrent_requests;
-mod lease;
-mod lists;
-mod range;
 mod requests;
 mod results;
 mod watch;
@@ -22,11 +17,9 @@ use tonic::transport::{Channel, Endpoint};
 use crate::connect::Connector;
 use crate::exchange::Failure;
 use crate::grpc::{Connection, RpcError};
-use crate::login::LoginOptions;
-use crate::plan::{Api, Args, InvalidOptions, Output, Plan, endpoint, seconds};
+use crate::plan::{Api, InvalidOptions, Output, endpoint, seconds};
 use crate::process::ProcessMonitor;
-use crate::run::{RunError, execute};
-use crate::workload::Workload;
+use crate::run::RunError;
 
 pub(crate) use results::Results;
 
@@ -35,20 +28,6 @@ pub(crate) use results::Results;
 pub enum Scenario {
     /// Throughput of transactions, paginated reads, watched puts, lease renewals or locks.
     Requests(requests::Requests),
-    /// Many watchers on one key: latency from a put until the last watcher receives it.
-    WatchFanout(watch::Fanout),
-    /// Many watchers on keys that never change: server memory.
-    WatchIdle(watch::Idle),
-    /// One response that contains every key: server memory.
-    RangeStream(range::Stream),
-    /// Listing many keys with large values: latency, and bytes on disk.
-    Lists(lists::Lists),
-    /// Many leases kept alive: server CPU time.
-    LeaseKeepAlive(lease::KeepAlive),
-    /// Many leases that expire at once, under concurrent puts.
-    LeaseExpiry(lease::Expiry),
-    /// Revoking one lease with many keys, under concurrent puts.
-    LeaseRevoke(lease::Revoke),
 }
 
 /// The servers that a scenario runs against.
@@ -85,8 +64,6 @@ pub(crate) enum ScenarioError {
     Timeout(&'static str),
     #[error("unexpected server behavior: {0}")]
     Wrong(String),
-    #[error("cannot read the memory usage of process {0}, or reset its peak")]
-    Memory(u32),
     #[error(transparent)]
     Run(#[from] RunError),
     #[error("a load generator task exited unexpectedly")]
@@ -102,39 +79,6 @@ impl From<Failure> for ScenarioError {
 impl From<InvalidOptions> for ScenarioError {
     fn from(invalid: InvalidOptions) -> Self {
         Self::Invalid(invalid.to_string())
-    }
-}
-
-impl Scenario {
-    pub(crate) fn servers(&self) -> &Servers {
-        match self {
-            Self::Requests(requests::Requests { servers, .. })
-            | Self::WatchFanout(watch::Fanout { servers, .. })
-            | Self::WatchIdle(watch::Idle { servers, .. })
-            | Self::RangeStream(range::Stream { servers, .. })
-            | Self::Lists(lists::Lists { servers, .. })
-            | Self::LeaseKeepAlive(lease::KeepAlive { servers, .. })
-            | Self::LeaseExpiry(lease::Expiry { servers, .. })
-            | Self::LeaseRevoke(lease::Revoke { servers, .. }) => servers,
-        }
-    }
-
-    /// Runs the scenario.
-    ///
-    /// # Errors
-    /// [`ScenarioError`] if the options are invalid, or a server is unreachable, rejects a request, times out
-    /// or sends a wrong response.
-    pub(crate) async fn execute(&self) -> Result<Results, ScenarioError> {
-        match self {
-            Self::Requests(calls) => calls.execute().await,
-            Self::WatchFanout(fanout) => fanout.execute().await,
-            Self::WatchIdle(idle) => idle.execute().await,
-            Self::RangeStream(stream) => stream.execute().await,
-            Self::Lists(lists) => lists.execute().await,
-            Self::LeaseKeepAlive(keep_alive) => keep_alive.execute().await,
-            Self::LeaseExpiry(expiry) => expiry.execute().await,
-            Self::LeaseRevoke(revoke) => revoke.execute().await,
-        }
     }
 }
 
@@ -178,39 +122,10 @@ impl Servers {
         Ok(channels.into_iter().cycle().take(streams).collect())
     }
 
-    /// Writes each of the load generator's first `keys` keys once.
-    async fn fill(&self, keys: u64, value_size: usize) -> Result<(), ScenarioError> {
-        let mut plan = self.plan(Workload::Load, 64, keys)?;
-        plan.args.value_size = value_size;
-        let filled = execute(plan).await?.stats.operations();
-        if filled < keys {
-            return Err(ScenarioError::Wrong(format!("only {filled} keys were written")));
-        }
-        Ok(())
-    }
-
     /// Starts monitoring the servers' processes.
     fn processes(&self) -> Result<Vec<ProcessMonitor>, ScenarioError> {
         let watched = |&pid| ProcessMonitor::start(pid).ok_or(ScenarioError::Run(RunError::NoProcess(pid)));
         self.pids.iter().map(watched).collect()
-    }
-
-    /// Builds a load generator plan for these servers.
-    fn plan(&self, workload: Workload, clients: usize, keys: u64) -> Result<Plan, ScenarioError> {
-        let args = Args {
-            endpoints: self.endpoints.clone(),
-            api: Api::Grpc,
-            workload,
-            clients,
-            keys,
-            timeout: self.timeout,
-            abort_after: self.timeout.saturating_mul(2),
-            interval: Duration::ZERO,
-            tls: self.tls.clone(),
-            login: LoginOptions::default(),
-            ..Args::default()
-        };
-        Ok(Plan::new(args)?)
     }
 }
 

@@ -39,7 +39,7 @@ pub struct Requests {
     #[arg(value_enum)]
     kind: Kind,
     #[command(flatten)]
-    pub(super) servers: Servers,
+    pub(crate) servers: Servers,
     /// Number of closed-loop clients.
     #[arg(long, default_value_t = 64, value_name = "N")]
     clients: usize,
@@ -99,7 +99,7 @@ struct KeepAliveStream {
 }
 
 impl Requests {
-    pub(super) async fn execute(&self) -> Result<Results, ScenarioError> {
+    pub(crate) async fn execute(&self) -> Result<Results, ScenarioError> {
         let (clients, connections) = (self.clients as u64, self.connections as u64);
         at_least_one(&[("--clients", clients), ("--connections", connections), ("--keys", self.keys)])?;
         // The store's revision distinguishes this run's keys from those of earlier runs.
