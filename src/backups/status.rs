@@ -5,101 +5,32 @@
 
 use std::time::Duration;
 
+use kvorum_api::{ArchivePoint, ArchiveWindow, BackupStatus, TestRestore};
 use kvorum_archive::{Catalog, Position, TestRestoreRecord};
-use serde::Serialize;
 use tokio::time::Instant;
-use utoipa::ToSchema;
 
 use super::Backups;
 use super::catalog_cache::{ArchiveLocation, Listing};
 use super::revision_times::unix_ms;
 use crate::deadline::millis;
-use crate::members::config_check::Mismatch;
-use crate::members::status::ArchiverStatus;
 use crate::metrics::MetricSet;
+use kvorum_api::ArchiverStatus;
 
-/// Status of the cluster's archive, as seen by the responding node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, ToSchema)]
-pub struct BackupStatus {
-    /// Name of the cluster's directory in the archive: its id as 16 hexadecimal digits, followed by a dash
-    /// and 8 more if another cluster with that id archived there first.
-    pub cluster_id: Option<String>,
-    /// Bucket or directory of the archive. Absent if this node has none; then only `blocking_error`,
-    /// `stopped` and `mismatches` are meaningful.
-    pub target: Option<String>,
-    /// Latest restorable time, in Unix milliseconds; absent until known.
-    pub latest_restorable_ms: Option<u64>,
-    /// Age of the latest restorable time in milliseconds, or the node's uptime until that is known.
-    pub lag_ms: Option<u64>,
-    /// Time windows available for point-in-time recovery, oldest first.
-    pub windows: Vec<ArchiveWindow>,
-    /// Number of base backups in the archive.
-    pub bases: u64,
-    /// Number of log segments in the archive.
-    pub segments: u64,
-    /// Total size of the archive in bytes.
-    pub bytes: u64,
-    /// The last completed test restore.
-    pub last_test_restore: Option<TestRestore>,
-    /// Why the archive currently cannot be written or read, and what to do.
-    pub last_error: Option<String>,
-    /// An archive problem that persists until an operator fixes it, and how to fix it.
-    pub blocking_error: Option<String>,
-    /// Why the cluster is not archiving now, whichever node is the cause, and what to do; null if it is
-    /// archiving, or no member has `archive_url`.
-    pub stopped: Option<String>,
-    /// The cluster-wide settings whose values differ between members.
-    pub mismatches: Vec<Mismatch>,
+fn archive_point(Position { revision, time_ms, .. }: Position) -> ArchivePoint {
+    ArchivePoint { revision, time_ms }
 }
 
-/// A time window in which any point can be restored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
-pub struct ArchiveWindow {
-    /// Earliest restorable point.
-    pub from: ArchivePoint,
-    /// Latest restorable point.
-    pub to: ArchivePoint,
-}
-
-/// A point in time: a revision and when it was current.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
-pub struct ArchivePoint {
-    /// The revision.
-    pub revision: i64,
-    /// The time, in Unix milliseconds.
-    pub time_ms: u64,
-}
-
-impl From<Position> for ArchivePoint {
-    fn from(Position { revision, time_ms, .. }: Position) -> Self {
-        Self { revision, time_ms }
-    }
-}
-
-/// Result of a test restore, which verifies the archive.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
-pub struct TestRestore {
-    /// The node that ran it.
-    pub node_id: u64,
-    /// When it ended, in Unix milliseconds.
-    pub finished_ms: u64,
-    /// The point that was restored; absent if the restore failed.
-    pub restored: Option<ArchivePoint>,
-    /// Number of keys in the restored state.
-    pub keys: u64,
-    /// Bytes read from the archive.
-    pub bytes: u64,
-    /// Why it failed, naming the offending object.
-    pub error: Option<String>,
-}
-
-impl TestRestore {
-    /// Returns `None` for a test restore that is still running.
-    fn from_check(check: TestRestoreRecord) -> Option<Self> {
-        let TestRestoreRecord { node_id, finished_ms, end, keys, bytes, error, .. } = check;
-        let restored = end.map(ArchivePoint::from);
-        Some(Self { node_id, finished_ms: finished_ms?, restored, keys, bytes, error })
-    }
+/// Returns `None` for a test restore that is still running.
+fn completed_test_restore(record: TestRestoreRecord) -> Option<TestRestore> {
+    let TestRestoreRecord { node_id, finished_ms, end, keys, bytes, error, .. } = record;
+    Some(TestRestore {
+        node_id,
+        finished_ms: finished_ms?,
+        restored: end.map(archive_point),
+        keys,
+        bytes,
+        error,
+    })
 }
 
 impl Backups {
@@ -129,10 +60,11 @@ impl Backups {
         let metrics = self.archiver.metrics();
         status.last_error = metrics.last_error.or(failure).or(unknown);
         status.blocking_error = metrics.blocking_error;
-        status.last_test_restore = last_test_restore.and_then(TestRestore::from_check);
+        status.last_test_restore = last_test_restore.and_then(completed_test_restore);
         if let Some(Catalog { windows, bases, segments, bytes }) = catalog {
             let windows = windows.into_iter();
-            let windows = windows.map(|it| ArchiveWindow { from: it.from.into(), to: it.to.into() });
+            let windows =
+                windows.map(|it| ArchiveWindow { from: archive_point(it.from), to: archive_point(it.to) });
             status.windows = windows.collect();
             (status.bases, status.segments, status.bytes) = (bases, segments, bytes);
         }

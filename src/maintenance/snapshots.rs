@@ -3,18 +3,17 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use kvorum_api::{LogPosition, SnapshotInfo};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use utoipa::ToSchema;
 
 use super::Maintenance;
 use super::retention::{LogExtent, Retention};
 use crate::error::Error;
 use crate::store::Level;
-use crate::{NodeId, TypeConfig, tasks};
+use crate::{TypeConfig, tasks};
 
 /// Interval between checks whether a snapshot is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -25,26 +24,6 @@ const STALE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between attempts to trigger a snapshot.
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Term, leader and index of a Raft log entry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct LogPosition {
-    /// The term in which the entry was proposed.
-    pub term: u64,
-    /// The ID of the leader that proposed the entry.
-    pub node_id: NodeId,
-    /// The log index of the entry.
-    pub index: u64,
-}
-
-/// A completed Raft snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct SnapshotInfo {
-    /// The name of the snapshot in the data directory.
-    pub snapshot_id: String,
-    /// The last log entry included in the snapshot.
-    pub log_id: LogPosition,
-}
 
 /// Triggers snapshots and log purges until the node is dropped.
 pub(super) async fn run(maintenance: Weak<Maintenance>) {

@@ -6,12 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use kvorum_api::{ConfigCheck, MemberBackupError, Mismatch, SettingValue};
 
-use super::status::{ArchiverStatus, Status};
 use crate::NodeId;
 use crate::config::UNSET;
+use kvorum_api::{ArchiverStatus, Status};
 
 /// The setting that names the archive's target.
 pub(crate) const ARCHIVE_URL: &str = "archive_url";
@@ -21,50 +20,6 @@ const VISIBILITY_DELAY_MS: u64 = 90_000;
 const REPORT_SKEW_MS: u64 = 5_000;
 /// The archive lag above which the archive counts as behind.
 const MAX_LAG_MS: u64 = 300_000;
-
-/// The result of comparing the members that responded.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
-pub struct ConfigCheck {
-    /// The cluster-wide settings whose values differ between members.
-    pub mismatches: Vec<Mismatch>,
-    /// Why the leader is not archiving; null if it is, if no member has `archive_url`, or without a leader.
-    pub backup_stopped: Option<String>,
-    /// The members that cannot use the archive. Archiving may stop when one of them becomes the leader.
-    pub backup_errors: Vec<MemberBackupError>,
-}
-
-/// A setting that must be equal on all members, and is not.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Mismatch {
-    /// The option's name in the configuration file.
-    #[schema(example = "archive_url")]
-    pub setting: String,
-    /// Its distinct values, the most common one first.
-    pub values: Vec<SettingValue>,
-    /// The setting, its values and their nodes as one sentence.
-    pub message: String,
-    /// The consequence, and what to do.
-    pub advice: String,
-}
-
-/// One value of a setting, and the members that have it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct SettingValue {
-    /// The value in canonical form, or `unset`. A key is shown as a fingerprint, and credentials as `***`.
-    pub value: String,
-    /// The ids of the members.
-    pub nodes: Vec<u64>,
-}
-
-/// A member that cannot use the archive.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct MemberBackupError {
-    /// The member.
-    pub node_id: u64,
-    /// The cause, and what to do.
-    pub message: String,
-}
 
 /// The part of a member's [`Status`] that is compared.
 #[derive(Debug, Clone, Copy)]
@@ -96,27 +51,25 @@ impl<'a> Report<'a> {
     }
 }
 
-impl ConfigCheck {
-    /// Compares the `reports` of the members that responded, in the order of their ids.
-    pub(crate) fn from_reports<'a>(
-        reports: impl Iterator<Item = Report<'a>>,
-        leader: Option<NodeId>,
-    ) -> Self {
-        let reports: Vec<_> = reports.collect();
-        let leader = reports.iter().copied().find(|report| Some(report.id) == leader);
-        let settings: BTreeSet<_> = reports.iter().flat_map(|report| report.settings.keys()).collect();
-        let mut backup_errors: Vec<MemberBackupError> = Vec::new();
-        for report in &reports {
-            let fault = backup_error(*report, leader);
-            // All members report a second cluster in the archive with the same message.
-            let fault = fault.filter(|message| backup_errors.iter().all(|seen| seen.message != *message));
-            backup_errors.extend(fault.map(|message| MemberBackupError { node_id: report.id, message }));
-        }
-        Self {
-            mismatches: settings.into_iter().filter_map(|setting| mismatch(setting, &reports)).collect(),
-            backup_stopped: leader.and_then(|leader| backup_stopped(leader, &reports)),
-            backup_errors,
-        }
+/// Compares the `reports` of the members that responded, in the order of their ids.
+pub(crate) fn check_reports<'a>(
+    reports: impl Iterator<Item = Report<'a>>,
+    leader: Option<NodeId>,
+) -> ConfigCheck {
+    let reports: Vec<_> = reports.collect();
+    let leader = reports.iter().copied().find(|report| Some(report.id) == leader);
+    let settings: BTreeSet<_> = reports.iter().flat_map(|report| report.settings.keys()).collect();
+    let mut backup_errors: Vec<MemberBackupError> = Vec::new();
+    for report in &reports {
+        let fault = backup_error(*report, leader);
+        // All members report a second cluster in the archive with the same message.
+        let fault = fault.filter(|message| backup_errors.iter().all(|seen| seen.message != *message));
+        backup_errors.extend(fault.map(|message| MemberBackupError { node_id: report.id, message }));
+    }
+    ConfigCheck {
+        mismatches: settings.into_iter().filter_map(|setting| mismatch(setting, &reports)).collect(),
+        backup_stopped: leader.and_then(|leader| backup_stopped(leader, &reports)),
+        backup_errors,
     }
 }
 
@@ -241,7 +194,7 @@ mod tests {
         let reports = (1..).zip(members);
         let reports =
             reports.map(|(id, (settings, archiver))| Report { id, settings, archiver: archiver.as_ref() });
-        ConfigCheck::from_reports(reports, Some(leader))
+        check_reports(reports, Some(leader))
     }
 
     #[test]

@@ -41,7 +41,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
         stats::metrics_history, stats::slow_requests,
         document, redirect_to_swagger_ui, swagger_ui, console::redirect_root, console::redirect_to_index, console::file,
     ),
-    components(schemas(kv::CountResponse, watch::ChangeMessage, watch::ProgressMessage)),
+    components(schemas(kvorum_api::CountResponse, watch::ChangeMessage, watch::ProgressMessage)),
     tags(
         (name = "simple", description = "UTF-8 keys and values in JSON; reads are local by default"),
         (name = "kv", description = "raw bytes, conditional requests and pagination; linearizable by default"),

@@ -4,6 +4,7 @@
 
 use actix_web::HttpResponse;
 use actix_web::http::header;
+use kvorum_api::VersionResponse;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -21,16 +22,6 @@ const STORAGE_FORMAT: u32 = 1;
 pub(super) struct HealthResponse {
     #[schema(example = "alive")]
     status: &'static str,
-}
-
-/// Version information.
-#[derive(Serialize, ToSchema)]
-pub(super) struct VersionResponse {
-    #[schema(example = "kvorum")]
-    name: &'static str,
-    version: &'static str,
-    /// Storage format version.
-    format: u32,
 }
 
 /// Returns the response to a liveness check.
@@ -72,8 +63,12 @@ pub(super) async fn ready(ctx: PublicRequest) -> Result<HttpResponse, HttpError>
     responses((status = 200, description = "name, version and storage format", body = VersionResponse)))]
 pub(super) async fn version(ctx: PublicRequest) -> Result<HttpResponse, HttpError> {
     ctx.query(&[])?;
-    let version = env!("CARGO_PKG_VERSION");
-    Ok(HttpResponse::Ok().json(VersionResponse { name: "kvorum", version, format: STORAGE_FORMAT }))
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    Ok(HttpResponse::Ok().json(VersionResponse {
+        name: "kvorum".to_owned(),
+        version,
+        format: STORAGE_FORMAT,
+    }))
 }
 
 /// Get the status of this node.

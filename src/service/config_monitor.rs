@@ -14,8 +14,9 @@ use super::Service;
 use crate::NodeId;
 use crate::config::UNSET;
 use crate::consensus::raft_status::RaftStatus;
-use crate::members::config_check::{ARCHIVE_URL, ConfigCheck, Report, SettingValue, describe};
+use crate::members::config_check::{ARCHIVE_URL, Report, check_reports, describe};
 use crate::metrics::MetricSet;
+use kvorum_api::{ConfigCheck, SettingValue};
 
 /// Interval between checks while the membership and the leader are unchanged.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -50,7 +51,7 @@ impl Service {
         let responses = join_all(requests).await;
         let unreachable: BTreeSet<_> = responses.iter().filter_map(|it| it.as_ref().err().copied()).collect();
         let leader = self.consensus.readiness.leader().filter(|leader| !unreachable.contains(leader));
-        let check = ConfigCheck::from_reports(responses.iter().flatten().map(Report::from), leader);
+        let check = check_reports(responses.iter().flatten().map(Report::from), leader);
         Round { check, leader, unreachable }
     }
 
@@ -200,7 +201,7 @@ impl Logged {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::config_check::Mismatch;
+    use kvorum_api::Mismatch;
 
     /// Builds a round in which nodes 1, 2, … have these quotas; `-` is a node that does not respond.
     fn round(quotas: &str) -> Round {

@@ -19,8 +19,8 @@ use utoipa::ToSchema;
 use super::Service;
 use crate::NodeId;
 use crate::backups::revision_times::unix_ms;
-use crate::members::status::Status;
 use crate::metrics::Buckets;
+use kvorum_api::Status;
 
 /// The length of a step, in milliseconds.
 pub const STEP_MS: u64 = 10_000;

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::Service;
 use crate::NodeId;
 use crate::config::Config;
-use crate::members::status::SecurityWarning;
+use kvorum_api::SecurityWarning;
 
 /// The addresses on which a node listens.
 #[derive(Debug, Clone, Default)]

@@ -3,64 +3,18 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvorum_api::{ClusterStatus, MemberRole, MemberStatus, NodeRole};
 use openraft::ServerState;
 use openraft::metrics::RaftMetrics;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::Service;
+use crate::command::Alarm;
 use crate::error::Error;
-use crate::members::config_check::{ConfigCheck, Report};
-use crate::members::status::{RaisedAlarm, Status};
+use crate::members::config_check::{Report, check_reports};
 use crate::metrics::resident_bytes;
 use crate::store::apply::with_auth_hash;
 use crate::{NodeId, TypeConfig};
-
-/// One member, as seen by the responding node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct MemberStatus {
-    /// The member's id.
-    pub id: NodeId,
-    /// Its name, if it has one. Of a member that is down, the last that this node has seen.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub name: Option<String>,
-    /// The member's peer address.
-    pub addr: String,
-    /// The address of its HTTP API.
-    pub client_addr: String,
-    /// Its new address while an address update is pending; otherwise absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pending_addr: Option<String>,
-    /// `voter` or `learner`.
-    pub role: String,
-    /// Whether it is the leader.
-    pub leader: bool,
-    /// Whether it responded to this status request.
-    pub reachable: bool,
-    /// Highest index at which its log matches the leader's.
-    pub matched_index: Option<u64>,
-    /// Number of entries by which it lags the leader's log.
-    pub lag: Option<u64>,
-    /// Its own status, if it responded.
-    pub status: Option<Status>,
-    /// Why it did not respond.
-    pub error: Option<String>,
-}
-
-/// The cluster, as seen by the responding node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Members)]
-pub struct ClusterStatus {
-    /// The cluster id, as 16 hexadecimal digits.
-    pub cluster_id: Option<String>,
-    /// The leader; absent if it is unconfirmed or did not respond.
-    pub leader_id: Option<NodeId>,
-    /// All voters and learners.
-    pub members: Vec<MemberStatus>,
-    /// The configuration check across the members that responded.
-    #[serde(flatten)]
-    pub config_check: ConfigCheck,
-}
+use kvorum_api::{RaisedAlarm, Status};
 
 /// The responding node's identity, as given in etcd response headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +36,11 @@ pub struct StateHash {
     pub revision: i64,
     /// The compact revision; zero if nothing has been compacted.
     pub compacted: i64,
+}
+
+/// Converts an alarm to its API representation.
+pub fn raised_alarm(Alarm { kind, member }: Alarm) -> RaisedAlarm {
+    RaisedAlarm { member_id: member, alarm: kind.to_string() }
 }
 
 impl Service {
@@ -116,7 +75,7 @@ impl Service {
             addr: self.node.addrs.advertise.clone(),
             http_addr: self.node.addrs.http.to_string(),
             grpc_addr: self.node.addrs.advertised_grpc(),
-            role: self.role(&metrics).to_owned(),
+            role: self.role(&metrics),
             term: metrics.current_term,
             leader_id: self.consensus.readiness.leader(),
             ready: not_ready_reason.is_none(),
@@ -131,14 +90,14 @@ impl Service {
             purged_index: index(metrics.purged),
             revision,
             compacted_revision: store.compacted_revision(),
-            state_hash: format!("{hash:016x}"),
+            state_hash: Some(format!("{hash:016x}")),
             data_bytes: store.disk_bytes() + self.node.data.log_bytes(),
             disk_free_bytes: disk.free,
             disk_total_bytes: disk.total,
             disk_reserve_bytes: self.node.space.reserve(),
             resident_bytes: resident_bytes(),
             uptime_seconds: self.stats.started.elapsed().as_secs(),
-            alarms: self.node.known_alarms().into_iter().map(RaisedAlarm::from_alarm).collect(),
+            alarms: self.node.known_alarms().into_iter().map(raised_alarm).collect(),
             peers_authenticated: self.node.config.security.authenticates_peers(),
             cert_expires_in_days: self.stats.cert_expires_in_days.get().map(|days| days()),
             corruption: self.node.divergence().or_else(|| self.maintenance.integrity.corruption()),
@@ -151,15 +110,15 @@ impl Service {
         }
     }
 
-    fn role(&self, metrics: &RaftMetrics<TypeConfig>) -> &'static str {
+    fn role(&self, metrics: &RaftMetrics<TypeConfig>) -> NodeRole {
         let is_member = metrics.membership_config.get_node(&self.node.id()).is_some();
         match metrics.state {
-            ServerState::Leader => "leader",
-            ServerState::Follower => "follower",
-            ServerState::Candidate => "candidate",
-            ServerState::Learner if !is_member && metrics.last_log_index.is_none() => "uninitialized",
-            ServerState::Learner => "learner",
-            ServerState::Shutdown => "stopping",
+            ServerState::Leader => NodeRole::Leader,
+            ServerState::Follower => NodeRole::Follower,
+            ServerState::Candidate => NodeRole::Candidate,
+            ServerState::Learner if !is_member && metrics.last_log_index.is_none() => NodeRole::Uninitialized,
+            ServerState::Learner => NodeRole::Learner,
+            ServerState::Shutdown => NodeRole::Stopping,
         }
     }
 
@@ -180,7 +139,7 @@ impl Service {
         let responded =
             |id: NodeId| nodes.iter().zip(&statuses).any(|((node, _), status)| *node == id && status.is_ok());
         let leader_id = self.consensus.readiness.leader().filter(|leader| responded(*leader));
-        let config_check = ConfigCheck::from_reports(statuses.iter().flatten().map(Report::from), leader_id);
+        let config_check = check_reports(statuses.iter().flatten().map(Report::from), leader_id);
         let pending_updates = self.members.pending_address_updates();
         let members = nodes.iter().zip(statuses).map(|((id, addr), status)| {
             let (last_log_index, matched) = &progress;
@@ -202,7 +161,7 @@ impl Service {
                 addr: addr.clone(),
                 client_addr: self.members.http_addr(*id, addr),
                 pending_addr: pending_updates.iter().find(|it| it.id == *id).map(|it| it.addr.clone()),
-                role: if voters.contains(id) { "voter" } else { "learner" }.to_owned(),
+                role: if voters.contains(id) { MemberRole::Voter } else { MemberRole::Learner },
                 leader: leader_id == Some(*id),
                 reachable: status.is_some(),
                 matched_index,

@@ -2,6 +2,7 @@
 //! purged.
 
 use kvorum::config::{ByteSize, Millis};
+use kvorum_client::NodeRole;
 
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
@@ -77,7 +78,7 @@ async fn learner_joins_by_snapshot_when_log_is_purged() {
     load.progress(50).await;
     let acknowledged = load.stop().await;
     cluster.assert_has_all(&acknowledged).await;
-    assert_eq!(cluster.status(2).await.role, "learner");
+    assert_eq!(cluster.status(2).await.role, NodeRole::Learner);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use kvorum::config::PeerEncoding;
 use kvorum::service::Status;
 use kvorum::{NodeId, TypeConfig, Vote};
+use kvorum_client::NodeRole;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde_json::json;
 
@@ -31,7 +32,7 @@ async fn send(
 }
 
 /// Returns the status fields that a rejected message must not change.
-fn raft_state(status: &Status) -> (u64, Option<NodeId>, Option<u64>, i64, String) {
+fn raft_state(status: &Status) -> (u64, Option<NodeId>, Option<u64>, i64, Option<String>) {
     (status.term, status.leader_id, status.last_log_index, status.revision, status.state_hash.clone())
 }
 
@@ -142,7 +143,7 @@ async fn cluster_secret_is_required_for_peers_and_admin_but_not_clients() {
     }
     cluster.add_node(4).await;
     cluster.add_learner(1, 4).await.ok();
-    assert_eq!(cluster.status(4).await.role, "learner");
+    assert_eq!(cluster.status(4).await.role, NodeRole::Learner);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -160,7 +161,7 @@ async fn node_of_other_cluster_cannot_be_added() {
     let fresh = Builder::new().second_cluster().start(1).await;
     let body = json!([[1, fresh.addr(1)], [2, other.addr(2)]]);
     fresh.http.post(fresh.addr(1), "/init", &body).await.error(409, "already_initialized");
-    assert_eq!(fresh.status(1).await.role, "uninitialized");
+    assert_eq!(fresh.status(1).await.role, NodeRole::Uninitialized);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

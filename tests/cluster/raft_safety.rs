@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use kvorum::NodeId;
 use kvorum::config::Millis;
+use kvorum_client::NodeRole;
 use serde_json::json;
 
 use crate::support::cluster::{Builder, TestCluster};
@@ -31,7 +32,7 @@ async fn restarted_leader_does_not_resume_its_term() {
         let started = Instant::now();
         while started.elapsed() < Duration::from_millis(300) {
             let status = cluster.status(leader).await;
-            assert!(status.role != "leader", "resumed leadership without a quorum: {status:?}");
+            assert!(status.role != NodeRole::Leader, "resumed leadership without a quorum: {status:?}");
             assert!(status.leader_id != Some(leader), "believes that it is the leader: {status:?}");
         }
         for other in &others {
@@ -179,8 +180,8 @@ async fn voter_that_lost_its_data_dir_does_not_vote() {
     cluster.node(wiped).start().await;
     // The request waits through several election timeouts.
     cluster.put_once(third, "k", "must not commit").await.error(503, "unavailable");
-    assert_ne!(cluster.status(third).await.role, "leader");
-    assert_eq!(cluster.status(wiped).await.role, "uninitialized");
+    assert_ne!(cluster.status(third).await.role, NodeRole::Leader);
+    assert_eq!(cluster.status(wiped).await.role, NodeRole::Uninitialized);
     // With the old leader back, a quorum has intact data and replicates it to the wiped node.
     cluster.node(leader).start().await;
     cluster.converge().await;
@@ -204,7 +205,7 @@ async fn voter_that_lost_its_log_does_not_vote() {
     }
     cluster.node(wiped).start().await;
     cluster.put_once(third, "k", "must not commit").await.error(503, "unavailable");
-    assert_eq!(cluster.status(wiped).await.role, "uninitialized");
+    assert_eq!(cluster.status(wiped).await.role, NodeRole::Uninitialized);
     // Nor may it bootstrap a cluster of its own.
     let init = cluster.http.call("POST", cluster.addr(wiped), "/init", &[], "[]").await;
     assert!(init.error(409, "already_initialized").0.contains("lost its data directory"));
@@ -299,7 +300,7 @@ async fn deliver_stale_responses_during_read(cluster: &TestCluster, key: &str) -
         .await;
     }
     let status = cluster.status(old).await;
-    arrived &= status.role == "leader" && status.term == before.term;
+    arrived &= status.role == NodeRole::Leader && status.term == before.term;
 
     // Nothing fresh can reach the old leader, so its read must not succeed.
     let read = reading.await.unwrap();

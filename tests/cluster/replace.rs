@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use kvorum::NodeId;
 use kvorum::config::ByteSize;
 use kvorum::service::ClusterStatus;
+use kvorum_client::{MemberRole, NodeRole};
 use serde_json::json;
 
 use crate::cli::Cli;
@@ -24,7 +25,7 @@ pub(crate) async fn wait_for_voters(
     eventually("the voters are as expected", async || {
         let response = cluster.http.call("GET", cluster.addr(from), "/v1/members", headers, "").await.ok();
         let members: ClusterStatus = serde_json::from_value(response.json()).unwrap();
-        let voters = members.members.into_iter().filter(|member| member.role == "voter");
+        let voters = members.members.into_iter().filter(|member| member.role == MemberRole::Voter);
         let voters: Vec<_> = voters.map(|member| member.id).collect();
         if voters == expected { Ok(()) } else { Err(format!("{voters:?}")) }
     })
@@ -142,7 +143,7 @@ async fn rejected_join_logs_cause_and_remedy() {
         let mut outside = outside.options(|options| options.join = Some(join.clone())).start(0).await;
         outside.add_node(id).await;
         wait_for_log(&outside, id, advice).await;
-        assert_eq!(outside.status(id).await.role, "uninitialized");
+        assert_eq!(outside.status(id).await.role, NodeRole::Uninitialized);
     }
     assert_eq!(cluster.members(1).await.members.len(), 1);
 }

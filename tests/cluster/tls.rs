@@ -13,6 +13,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use kvorum::config::Options;
 use kvorum_certs::{CertAndKey, CertificateAuthority, Role, Subject};
+use kvorum_client::NodeRole;
 use kvorum_tls::{AnyServer, HTTP_1, PEER_PROTOCOL};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{CertificateParams, Issuer, KeyPair};
@@ -513,5 +514,5 @@ async fn leader_with_expired_certificate_stays_if_no_other_can_reach_quorum() {
     expire_certificates(&certificates, &cluster, &[leader]).await;
     wait_for_expiry_warning(&cluster, leader).await;
     cluster.put(leader, "a", "1").await.ok();
-    assert_eq!(cluster.status(leader).await.role, "leader");
+    assert_eq!(cluster.status(leader).await.role, NodeRole::Leader);
 }

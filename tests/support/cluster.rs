@@ -7,6 +7,7 @@ use std::time::Duration;
 use kvorum::NodeId;
 use kvorum::config::{Millis, Options};
 use kvorum::service::{ClusterStatus, Status};
+use kvorum_client::{MemberRole, NodeRole};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -293,7 +294,11 @@ impl TestCluster {
     /// Returns the voter IDs as seen by node `from`.
     pub(crate) async fn voters(&self, from: NodeId) -> Vec<NodeId> {
         let members = self.members(from).await.members;
-        members.into_iter().filter(|member| member.role == "voter").map(|member| member.id).collect()
+        members
+            .into_iter()
+            .filter(|member| member.role == MemberRole::Voter)
+            .map(|member| member.id)
+            .collect()
     }
 
     /// Returns the value of a node's counter metric.
@@ -315,11 +320,12 @@ impl TestCluster {
             let mut seen = Vec::new();
             for id in nodes {
                 let status = self.try_status(&self.nodes[id]).await?;
-                if status.role != "uninitialized" {
+                if status.role != NodeRole::Uninitialized {
                     seen.push((status.node_id, status.role, status.term, status.leader_id));
                 }
             }
-            let Some((leader, _, term, _)) = seen.iter().find(|(_, role, _, _)| role == "leader") else {
+            let Some((leader, _, term, _)) = seen.iter().find(|(_, role, _, _)| *role == NodeRole::Leader)
+            else {
                 return Err(format!("{seen:?}"));
             };
             if seen

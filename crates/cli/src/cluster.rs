@@ -270,7 +270,7 @@ async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let Member { id, addr, client_addr, pending_addr, role, leader, reachable, lag, .. } = member;
         vec![
             id.to_string(),
-            or_dash(client_addr.as_ref()),
+            client_addr.clone(),
             pending_addr.as_ref().map_or_else(|| addr.clone(), |new| format!("{addr} -> {new}")),
             role.name().to_owned(),
             if *leader { "yes" } else { "no" }.to_owned(),
@@ -381,7 +381,7 @@ pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), 
         io.json(&json!({ "snapshots": snapshots }))?;
     } else if !rows.is_empty() {
         let rows = rows.into_iter().map(|(endpoint, built)| {
-            vec![endpoint.to_owned(), or_dash(built.log_id.map(|log_id| log_id.index)), built.snapshot_id]
+            vec![endpoint.to_owned(), built.log_id.index.to_string(), built.snapshot_id]
         });
         io.rows(&["ENDPOINT", "LOG INDEX", "SNAPSHOT"], rows)?;
         if io.out_is_terminal {

@@ -336,7 +336,7 @@ fn from_member(member: Member) -> Node {
         id: Some(member.id),
         role: if reported.role.is_empty() { member.role.name().to_owned() } else { reported.role },
         name: member.name,
-        client_addr: member.client_addr.unwrap_or_else(|| member.addr.clone()),
+        client_addr: member.client_addr,
         addr: member.addr,
         leader: member.leader,
         membership: Some(member.role),
@@ -390,6 +390,7 @@ fn from_status(status: NodeStatus) -> Node {
         NodeRole::Candidate => "candidate",
         NodeRole::Learner => "learner",
         NodeRole::Uninitialized => "uninitialized",
+        NodeRole::Stopping => "stopping",
         NodeRole::Unknown => "unknown",
     };
     Node {
@@ -424,7 +425,7 @@ fn from_status(status: NodeStatus) -> Node {
         error: None,
         membership: None,
         follows: status.leader_id,
-        disk: status.disk_free_bytes.zip(status.disk_reserve_bytes),
+        disk: Some((status.disk_free_bytes, status.disk_reserve_bytes)),
     }
 }
 

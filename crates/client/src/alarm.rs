@@ -1,39 +1,12 @@
 //! Alarms, which block writes or reads across the cluster.
 
+use crate::{Alarms, Disarmed};
 use reqwest::Method;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::credentials::AuthScope;
 use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
-
-/// An active or disarmed alarm.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Alarm {
-    /// The member that the alarm is for. Can be any number if a client raised it.
-    pub member_id: u64,
-    /// `NOSPACE` or `CORRUPT`.
-    pub alarm: String,
-}
-
-/// All active alarms.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Alarms {
-    /// The store's revision.
-    pub revision: i64,
-    /// The alarms.
-    pub alarms: Vec<Alarm>,
-}
-
-/// The result of disarming alarms.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Disarmed {
-    /// The store's revision after the request.
-    pub revision: i64,
-    /// The alarms that were disarmed.
-    pub disarmed: Vec<Alarm>,
-}
 
 impl Client {
     /// Returns the active alarms.
@@ -66,6 +39,7 @@ mod tests {
     use kvorum_mock_server::{MockServer, Step};
 
     use super::*;
+    use crate::Alarm;
 
     #[tokio::test]
     async fn alarm_requests_match_api() {

@@ -3,6 +3,7 @@
 //! The model and the requests are etcd's: a user has roles, a role has permissions on keys, and the `root`
 //! role allows everything. While authentication is disabled, every client has full access.
 
+use crate::PermissionCheck;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -58,23 +59,6 @@ pub struct AuthStatus {
     pub enabled: bool,
     /// Increases with every change to users, roles or permissions.
     pub revision: u64,
-}
-
-/// The result of a permission check.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct PermissionCheck {
-    /// Whether the user has the permission.
-    pub allowed: bool,
-    /// The roles that together grant the permission; empty if it is denied.
-    #[serde(default)]
-    pub roles: Vec<String>,
-    /// Whether the user has a password. Users without one authenticate with a certificate.
-    #[serde(default = "default_true")]
-    pub has_password: bool,
-}
-
-fn default_true() -> bool {
-    true
 }
 
 /// etcd's responses omit zero and empty fields.

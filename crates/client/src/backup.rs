@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use crate::ArchiveStatus;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use crate::credentials::AuthScope;
 use crate::error::root_cause;
 use crate::request::{ApiRequest, StreamingReply};
-use crate::{Client, Consistency, Error, Mismatch};
+use crate::{Client, Consistency, Error};
 
 /// Idle timeout of a backup stream. A node's disk may be busy, but not for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -17,75 +17,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct Backup {
     stream: StreamingReply,
-}
-
-/// Status of the archive that a cluster continuously backs up to.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveStatus {
-    /// The cluster ID.
-    pub cluster_id: Option<String>,
-    /// The bucket or directory; `None` if there is no archive.
-    pub target: Option<String>,
-    /// The latest restorable time in Unix milliseconds, if known.
-    pub latest_restorable_ms: Option<u64>,
-    /// Age of the latest restorable time, in milliseconds.
-    pub lag_ms: Option<u64>,
-    /// The point-in-time recovery windows, oldest first.
-    pub windows: Vec<ArchiveWindow>,
-    /// Number of base backups.
-    pub bases: u64,
-    /// Number of log segments.
-    pub segments: u64,
-    /// Total size in bytes.
-    pub bytes: u64,
-    /// The last completed test restore.
-    pub last_test_restore: Option<TestRestore>,
-    /// Why the archive currently cannot be written or read, and what to do.
-    pub last_error: Option<String>,
-    /// An archive error that persists until an operator fixes it, and how to fix it.
-    #[serde(default)]
-    pub blocking_error: Option<String>,
-    /// Why the cluster is not archiving now, whichever node is the cause, and what to do.
-    #[serde(default)]
-    pub stopped: Option<String>,
-    /// The cluster-wide settings whose values differ between members.
-    #[serde(default)]
-    pub mismatches: Vec<Mismatch>,
-}
-
-/// A range in which every point in time can be restored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveWindow {
-    /// The earliest restorable point.
-    pub from: ArchivePoint,
-    /// The latest restorable point.
-    pub to: ArchivePoint,
-}
-
-/// A revision and its time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchivePoint {
-    /// The revision.
-    pub revision: i64,
-    /// The time, in Unix milliseconds.
-    pub time_ms: u64,
-}
-
-/// A test restore that was run to verify the archive.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TestRestore {
-    /// The node that ran it.
-    pub node_id: u64,
-    /// When it finished, in Unix milliseconds.
-    pub finished_ms: u64,
-    /// The point in time that was restored, if the restore got that far.
-    pub restored: Option<ArchivePoint>,
-    /// Number of keys in the restored state.
-    pub keys: u64,
-    /// Bytes read from the archive.
-    pub bytes: u64,
-    /// Why it failed.
-    pub error: Option<String>,
 }
 
 impl Client {

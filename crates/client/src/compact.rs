@@ -1,21 +1,13 @@
 //! Compaction of old revisions, and the revision bump after a restore.
 
+use crate::Compacted;
 use reqwest::Method;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::json;
 
 use crate::item::without_defaults;
 use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
-
-/// The response to a compaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Compacted {
-    /// The store's revision.
-    pub revision: i64,
-    /// The oldest revision that can still be read.
-    pub compacted_revision: i64,
-}
 
 impl Client {
     /// Discards all revisions below `revision`. With `physical`, returns only once the responding node has

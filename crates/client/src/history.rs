@@ -204,7 +204,7 @@ fn unknown(oldest_samples: &[OldestBody]) -> RevisionLookup {
 /// Returns a node's client address: the host of its peer address and the port of its HTTP API.
 fn client_addr(status: &NodeStatus) -> Option<String> {
     let (host, _) = status.addr.rsplit_once(':')?;
-    let (_, port) = status.http_addr.as_ref()?.rsplit_once(':')?;
+    let (_, port) = status.http_addr.rsplit_once(':')?;
     Some(format!("{host}:{port}"))
 }
 

@@ -2,10 +2,10 @@
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
+use crate::{Deleted, Written};
 use bytes::Bytes;
 use reqwest::Method;
 use reqwest::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
-use serde::{Deserialize, Serialize};
 
 use crate::history::now_ms;
 use crate::query::encode;
@@ -77,26 +77,6 @@ pub struct GetOptions {
     pub revision: Option<i64>,
     /// The read consistency level.
     pub consistency: Consistency,
-}
-
-/// The response to a put.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Written {
-    /// The revision of this write, which is now the key's `mod_revision`.
-    pub revision: i64,
-    /// Whether the write created the key.
-    pub created: bool,
-    /// Number of writes since the key was created.
-    pub version: i64,
-}
-
-/// The response to a delete.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deleted {
-    /// The store's revision after the delete.
-    pub revision: i64,
-    /// Number of keys deleted: 0 or 1.
-    pub deleted: u64,
 }
 
 /// A key's value and metadata.

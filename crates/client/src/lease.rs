@@ -5,25 +5,15 @@
 
 use std::time::Duration;
 
+use crate::{Lease, Leases, Revoked};
 use bytes::Bytes;
 use reqwest::Method;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
 use serde_json::json;
 
 use crate::item::KeyBody;
 use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
-
-/// A lease and its TTL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
-    /// The store's revision.
-    pub revision: i64,
-    /// The lease ID.
-    pub id: i64,
-    /// Seconds until the lease expires unless it is renewed.
-    pub ttl: i64,
-}
 
 /// The status of a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -39,24 +29,6 @@ pub struct LeaseStatus {
     /// The attached keys, if they were requested.
     #[serde(default, deserialize_with = "read_keys")]
     pub keys: Option<Vec<Bytes>>,
-}
-
-/// All leases.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leases {
-    /// The store's revision.
-    pub revision: i64,
-    /// The lease IDs.
-    pub leases: Vec<i64>,
-}
-
-/// The response to a revocation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revoked {
-    /// The store's revision after the revocation.
-    pub revision: i64,
-    /// The ID of the revoked lease.
-    pub revoked: i64,
 }
 
 impl Client {

@@ -10,7 +10,6 @@ mod changes;
 mod cluster;
 mod cluster_id_check;
 mod compact;
-mod config_check;
 mod credentials;
 mod endpoint;
 mod error;
@@ -35,28 +34,29 @@ mod txn;
 mod usage;
 mod watch;
 
-pub use alarm::{Alarm, Alarms, Disarmed};
-pub use auth::{AuthStatus, Permission, PermissionCheck, PermissionType};
-pub use backup::{ArchivePoint, ArchiveStatus, ArchiveWindow, Backup, TestRestore};
+pub use auth::{AuthStatus, Permission, PermissionType};
+pub use backup::Backup;
 pub use batch::BatchResponse;
 pub use builder::{Builder, Client, DEFAULT_TIMEOUT};
 pub use changes::{ChangedKeys, Changes, ChangesOptions};
-pub use cluster::{
-    LogId, Member, MemberRole, Members, NodeRole, NodeStatus, SecurityWarning, Snapshot, VersionInfo,
-};
-pub use compact::Compacted;
-pub use config_check::{BackupError, ConfigCheck, Mismatch, SettingValue};
 pub use error::{Error, UnavailableCause};
 pub use history::{Author, History, HistoryOptions, KeyVersion, RevisionLookup};
 pub use item::{Item, insert_bytes};
 pub use keep_alive::KeepAlive;
-pub use kv::{
-    Condition, Consistency, DeleteOptions, Deleted, Found, GetOptions, PutOptions, Written,
-    new_idempotency_key,
+pub use kv::{Condition, Consistency, DeleteOptions, Found, GetOptions, PutOptions, new_idempotency_key};
+#[doc(inline)]
+pub use kvorum_api::{
+    AlarmsResponse as Alarms, ArchivePoint, ArchiveWindow, ArchiverStatus, BackupStatus as ArchiveStatus,
+    CanResponse as PermissionCheck, ClusterStatus as Members, CompactResponse as Compacted, ConfigCheck,
+    CountResponse as Count, DeleteResponse as Deleted, DisarmResponse as Disarmed, DiskUsage,
+    LeaseTtlResponse as Lease, LeasesResponse as Leases, LogPosition as LogId,
+    MemberBackupError as BackupError, MemberRole, MemberStatus as Member, Mismatch, NodeRole,
+    PutResponse as Written, RaisedAlarm as Alarm, RevokeResponse as Revoked, SecurityWarning, SettingValue,
+    SnapshotInfo as Snapshot, Status as NodeStatus, TestRestore, VersionResponse as VersionInfo,
 };
 pub use kvorum_client_tls::{Tls, TlsFault};
-pub use lease::{Lease, LeaseStatus, Leases, Revoked};
-pub use list::{Count, ListOptions, Page, Scan};
+pub use lease::LeaseStatus;
+pub use list::{ListOptions, Page, Scan};
 pub use lock::{Candidate, Leader, Observer, Ownership};
 pub use quota::Quota;
 pub use range::Range;
@@ -65,5 +65,5 @@ pub use slow_requests::{SlowRequest, SlowRequests};
 pub use txn::{
     Compare, Get, Operation, OperationResult, Put, Relation, SortBy, Target, Txn, TxnOptions, TxnResponse,
 };
-pub use usage::{DiskUsage, Usage, UsageEntry, UsageOptions, UsagePage};
+pub use usage::{Usage, UsageEntry, UsageOptions, UsagePage};
 pub use watch::{Event, EventKind, Watch, WatchMessage, WatchOptions};

@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use crate::Count;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, Stream};
@@ -61,15 +62,6 @@ fn read_prefixes<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<Bytes>, D::
     let bodies = Vec::<PrefixBody>::deserialize(source)?.into_iter();
     let prefixes: Option<_> = bodies.map(|body| text_or_base64(body.prefix, body.prefix_base64)).collect();
     prefixes.ok_or_else(|| D::Error::custom("a common prefix in the response has no text"))
-}
-
-/// The number of keys in a range.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, serde::Serialize)]
-pub struct Count {
-    /// The revision at which the keys were counted.
-    pub revision: i64,
-    /// The number of keys.
-    pub count: u64,
 }
 
 impl Client {

@@ -2,6 +2,7 @@
 
 use std::ops::AddAssign;
 
+use crate::DiskUsage;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -54,25 +55,6 @@ pub struct UsageEntry {
     pub is_prefix: bool,
     /// The counts.
     pub usage: Usage,
-}
-
-/// What a node's files hold.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskUsage {
-    /// The node's ID.
-    pub node_id: u64,
-    /// Estimated bytes of the current keys, leases and other state.
-    pub state_bytes: u64,
-    /// Estimated bytes of the history, which compaction turns into garbage.
-    pub history_bytes: u64,
-    /// Estimated bytes of garbage, which the node frees by itself.
-    pub garbage_bytes: u64,
-    /// Bytes of the Raft log.
-    pub log_bytes: u64,
-    /// Bytes of the files that only the Raft snapshot still holds.
-    pub snapshot_bytes: u64,
-    /// Free bytes on its disk.
-    pub free_bytes: u64,
 }
 
 /// One page of a measurement.

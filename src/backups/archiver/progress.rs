@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::POLL_INTERVAL;
 use crate::deadline::millis;
-use crate::members::status::ArchiverStatus;
+use kvorum_api::ArchiverStatus;
 
 /// How long one attempt may run without progress before the archiver counts as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -110,7 +110,7 @@ fn assert_restores(node: &Node, archive: &Archive) {
     let status = node.replica.service.status();
     assert_eq!(
         (restored.revision, format!("{:016x}", restored.state_hash)),
-        (status.revision, status.state_hash)
+        (status.revision, status.state_hash.unwrap())
     );
 }
 

@@ -118,7 +118,7 @@ fn backup_header_matches_node_status() {
     let (_dir, path) = backup_to_file(&node, &operator(&node), Consistency::Linearizable);
     let (header, status) = (kvorum_backup_format::read_header(&path).unwrap(), node.replica.service.status());
     let reported = (header.revision, header.compacted, format!("{:016x}", header.state_hash));
-    assert_eq!(reported, (status.revision, status.compacted_revision, status.state_hash));
+    assert_eq!(reported, (status.revision, status.compacted_revision, status.state_hash.unwrap()));
     let reported = (header.node_id, Some(header.cluster_id), header.release);
     assert_eq!(reported, (status.node_id, status.cluster_id, status.version));
     assert!(header.created_ms > 1_700_000_000_000);

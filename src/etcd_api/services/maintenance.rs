@@ -136,7 +136,7 @@ impl Maintenance for Services {
             raft_applied_index: node_status.applied_index.unwrap_or(0),
             errors: no_leader.into_iter().chain(alarms.into_iter().map(alarm_text)).collect(),
             db_size_in_use: size(etcd_metrics.used_bytes),
-            is_learner: node_status.role == "learner",
+            is_learner: node_status.role == kvorum_api::NodeRole::Learner,
             storage_version: ETCD_VERSION.to_owned(),
             db_size_quota,
             downgrade_info: Some(pb::DowngradeInfo::default()),

@@ -1,32 +1,12 @@
 //! `/v1/alarms`: lists and disarms the alarms that block writes or reads.
 
 use actix_web::HttpResponse;
-use serde::Serialize;
-use utoipa::ToSchema;
+use kvorum_api::{AlarmsResponse, DisarmResponse};
 
 use crate::command::{Alarm, AlarmKind};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::Query;
 use crate::network::http::request::HttpRequestContext;
-use crate::service::RaisedAlarm;
-
-/// The active alarms.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct AlarmsResponse {
-    /// The store's revision.
-    revision: i64,
-    /// The alarms.
-    alarms: Vec<RaisedAlarm>,
-}
-
-/// The alarms that were disarmed.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct DisarmResponse {
-    /// The store's revision afterwards.
-    revision: i64,
-    /// The alarms.
-    disarmed: Vec<RaisedAlarm>,
-}
 
 /// List the active alarms.
 #[utoipa::path(
@@ -43,7 +23,7 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
     ctx.query(&[])?;
     let _permit = ctx.admit().await?;
     let (revision, alarms) = ctx.caller().alarms().await?;
-    let alarms = alarms.into_iter().map(RaisedAlarm::from_alarm).collect();
+    let alarms = alarms.into_iter().map(crate::service::status::raised_alarm).collect();
     Ok(HttpResponse::Ok().json(AlarmsResponse { revision, alarms }))
 }
 
@@ -77,7 +57,7 @@ pub(in crate::network) async fn disarm(ctx: HttpRequestContext) -> Result<HttpRe
     let mut disarmed = Vec::new();
     for alarm in raised.into_iter().filter(is_selected) {
         revision = ctx.caller().set_alarm(alarm, false).await?.0;
-        disarmed.push(RaisedAlarm::from_alarm(alarm));
+        disarmed.push(crate::service::status::raised_alarm(alarm));
     }
     Ok(HttpResponse::Ok().json(DisarmResponse { revision, disarmed }))
 }

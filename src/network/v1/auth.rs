@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use actix_web::HttpResponse;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kvorum_api::CanResponse;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -18,17 +19,6 @@ use crate::network::http::query::{CONSISTENCY, Query};
 use crate::network::http::request::HttpRequestContext;
 use crate::network::http::streaming_body::{self, MeteredJson};
 use crate::service::{Consistency, VisibleAuthStore};
-
-/// The result of a permission check.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct CanResponse {
-    /// Whether the access is allowed.
-    allowed: bool,
-    /// The roles that allow it: either one, or several that each cover part of the keys.
-    roles: Vec<String>,
-    /// Whether the user has a password. Users without one authenticate by client certificate.
-    has_password: bool,
-}
 
 /// Check a user's permission.
 ///

@@ -1,6 +1,7 @@
 //! `/v1/compact` and `/v1/bump-revision`: discard MVCC history.
 
 use actix_web::HttpResponse;
+use kvorum_api::CompactResponse;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -18,15 +19,6 @@ pub(in crate::network) struct CompactBody {
     /// Wait until this node has freed the disk space of the compacted data.
     #[serde(default)]
     physical: bool,
-}
-
-/// Result of a compaction.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct CompactResponse {
-    /// Current store revision.
-    revision: i64,
-    /// Oldest readable revision.
-    compacted_revision: i64,
 }
 
 /// Compact the history.

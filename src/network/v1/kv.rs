@@ -5,6 +5,7 @@ use actix_web::http::header::{self, ContentType, HeaderName, HeaderValue};
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use kvorum_api::{CountResponse, DeleteResponse, PutResponse};
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
@@ -44,26 +45,6 @@ const LIST_PARAMETERS: &[&str] = &[
     "revision",
     CONSISTENCY,
 ];
-
-/// Result of a put.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct PutResponse {
-    /// The revision of this write, which is now the key's modification revision.
-    revision: i64,
-    /// True if the key did not exist before.
-    created: bool,
-    /// Number of writes to the key since its creation.
-    version: i64,
-}
-
-/// Result of a delete.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct DeleteResponse {
-    /// Store revision after the delete.
-    revision: i64,
-    /// Number of keys deleted: 1, or 0 if the key did not exist.
-    deleted: u64,
-}
 
 /// Set a key.
 ///
@@ -330,15 +311,6 @@ pub(in crate::network) struct ListResponse<'a> {
     more: bool,
     /// Cursor for the next page; null on the last page.
     cursor: Option<String>,
-}
-
-/// Result of a `count_only` listing.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct CountResponse {
-    /// The revision at which the keys were counted.
-    revision: i64,
-    /// Number of keys in the range.
-    count: u64,
 }
 
 /// List keys.

@@ -5,6 +5,7 @@
 use actix_web::HttpResponse;
 use actix_web::http::header;
 use bytes::Bytes;
+use kvorum_api::{LeaseTtlResponse, LeasesResponse, RevokeResponse};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -26,26 +27,6 @@ pub(in crate::network) struct GrantBody {
     ttl: i64,
     /// Lease ID; assigned by the server if absent or zero.
     id: Option<i64>,
-}
-
-/// A lease that was just granted or renewed.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct LeaseTtlResponse {
-    /// Current store revision.
-    revision: i64,
-    /// Lease ID.
-    id: i64,
-    /// Granted TTL in seconds; raised to the minimum if the requested TTL was too short.
-    ttl: i64,
-}
-
-/// All leases.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct LeasesResponse {
-    /// Current store revision.
-    revision: i64,
-    /// Lease IDs, ordered by expiry, soonest first.
-    leases: Vec<i64>,
 }
 
 /// The current state of a lease.
@@ -81,15 +62,6 @@ impl<'a> KeyItem<'a> {
         let (key, key_base64) = text_or_base64(key);
         Self { key, key_base64 }
     }
-}
-
-/// Result of a lease revocation.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct RevokeResponse {
-    /// Store revision after the attached keys were deleted.
-    revision: i64,
-    /// ID of the revoked lease.
-    revoked: i64,
 }
 
 /// Grant a lease.

@@ -8,12 +8,12 @@ use super::Caller;
 use crate::auth::Request;
 use crate::backups::backup::Backup;
 use crate::backups::etcd_export::EtcdExport;
-use crate::backups::status::BackupStatus;
 use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::service::config_monitor::Round;
+use kvorum_api::BackupStatus;
 
 /// Permit to take one backup.
 pub struct BackupPermit {

@@ -18,15 +18,16 @@ use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::maintenance::snapshots::SnapshotInfo;
 use crate::members::handshake::HandshakeResponse;
 use crate::members::learners::check_member;
 use crate::members::list::ClusterMember;
-use crate::members::status::Status;
 use crate::service::hot_prefixes::LoadByPrefix;
 use crate::service::metrics::MetricsVisibility;
 use crate::service::metrics_history::HistoryStep;
-use crate::service::status::{ClusterStatus, StateHash};
+use crate::service::status::StateHash;
+use kvorum_api::ClusterStatus;
+use kvorum_api::SnapshotInfo;
+use kvorum_api::Status;
 
 /// Maximum number of unstarted members. The leader polls each of them.
 const MAX_UNSTARTED_MEMBERS: usize = 100;
@@ -275,7 +276,7 @@ impl Caller {
     fn redact_hash(&self, principal: &Principal, status: &mut Status) {
         if self.service.node.state_machine.auth_store().authorize_read(principal, &KeyRange::all()).is_some()
         {
-            status.state_hash.clear();
+            status.state_hash = None;
         }
     }
 

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use serde::Serialize;
-use utoipa::ToSchema;
+use kvorum_api::DiskUsage;
 
 use super::Caller;
 use crate::auth::Request;
@@ -11,26 +10,7 @@ use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::mvcc::{FileUsage, LargeValueBytes, UsagePage, UsageQuery};
-use crate::{NodeId, tasks};
-
-/// What a node's files hold.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
-pub struct DiskUsage {
-    /// The node's ID.
-    pub node_id: NodeId,
-    /// Estimated bytes of the current keys, leases and other state.
-    pub state_bytes: u64,
-    /// Estimated bytes of the history, which compaction turns into garbage.
-    pub history_bytes: u64,
-    /// Estimated bytes of garbage, which the node frees by itself.
-    pub garbage_bytes: u64,
-    /// Bytes of the Raft log.
-    pub log_bytes: u64,
-    /// Bytes of the files that only the Raft snapshot still holds.
-    pub snapshot_bytes: u64,
-    /// Free bytes on its disk.
-    pub free_bytes: u64,
-}
+use crate::tasks;
 
 impl Caller {
     /// Reads one page of the usage of a prefix. The last page for all keys comes with this node's disk usage.

@@ -4,6 +4,7 @@
 //! keep-alive. It listens on a free loopback port and stops on drop. [`TlsProxy`] terminates TLS in front of
 //! it, or of any other server.
 
+mod status;
 mod tls;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,6 +13,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
+pub use status::complete_status;
 pub use tls::{TlsProxy, TlsSettings};
 
 /// A received request.
@@ -61,8 +63,17 @@ pub enum Step {
 
 impl Step {
     /// Creates a response with a body.
+    /// A node's or cluster's status is [completed](complete_status).
     pub fn reply(status: u16, body: impl Into<Vec<u8>>) -> Self {
-        Self::Reply { status, headers: Vec::new(), body: body.into() }
+        let body = body.into();
+        let completed = serde_json::from_slice(&body).ok().and_then(|given: serde_json::Value| {
+            Some(complete_status(given.clone())).filter(|all| *all != given)
+        });
+        Self::Reply {
+            status,
+            headers: Vec::new(),
+            body: completed.map_or(body, |all| all.to_string().into()),
+        }
     }
 
     /// Creates a stream of server-sent events, each given as type, id and data. The stream then closes,

@@ -34,7 +34,7 @@ impl Cluster {
             }
             "/v3/auth/user/get" if request.body != br#"{"name":"bob"}"# => json!({ "roles": ["root"] }),
             target if target.starts_with("/v1/auth/can") => {
-                json!({ "allowed": true, "has_password": !self.root_has_no_password })
+                json!({ "allowed": true, "roles": [], "has_password": !self.root_has_no_password })
             }
             _ => json!({}),
         }
@@ -146,21 +146,21 @@ async fn can_reports_by_text_and_exit_code() {
     for (line, response, target, shown, expected) in [
         (
             &["auth", "can", "bob", "read", "a/", "--prefix"][..],
-            r#"{"allowed":true,"roles":["app"]}"#,
+            r#"{"allowed":true,"roles":["app"],"has_password":true}"#,
             "prefix=a%2F",
             "yes, through role app\n",
             Exit::Done,
         ),
         (
             &["auth", "can", "bob", "read", "k"],
-            r#"{"allowed":true,"roles":["a","b"]}"#,
+            r#"{"allowed":true,"roles":["a","b"],"has_password":true}"#,
             "key=k",
             "yes, through roles a, b combined\n",
             Exit::Done,
         ),
         (
             &["auth", "can", "bob", "read", "k"],
-            r#"{"allowed":false,"roles":[]}"#,
+            r#"{"allowed":false,"roles":[],"has_password":true}"#,
             "key=k",
             "no\n",
             Exit::ConditionFailed,

@@ -130,7 +130,11 @@ async fn snapshot_lists_result_per_endpoint() {
 #[tokio::test]
 async fn snapshot_reports_each_failed_endpoint() {
     let rejecting = MockServer::steps([Step::error(401, "invalid_cluster_secret")]).await;
-    let built = MockServer::steps([Step::reply(200, r#"{"snapshot_id":"s-1","log_id":null}"#)]).await;
+    let built = MockServer::steps([Step::reply(
+        200,
+        r#"{"snapshot_id":"s-1","log_id":{"term":1,"node_id":1,"index":1}}"#,
+    )])
+    .await;
     let timing_out = MockServer::steps([Step::error(504, "outcome_unknown")]).await;
     let endpoints = [&rejecting, &built, &timing_out].map(MockServer::addr).join(",");
     let failed = [(&rejecting, "invalid_cluster_secret"), (&timing_out, "outcome_unknown")];

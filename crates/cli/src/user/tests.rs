@@ -55,9 +55,10 @@ async fn each_change_sends_one_request_and_prints_confirmation() {
 
 #[tokio::test]
 async fn passwd_fails_for_passwordless_user() {
-    for (response, expected) in
-        [(r#"{"allowed":true}"#, Exit::Done), (r#"{"allowed":true,"has_password":false}"#, Exit::Failed)]
-    {
+    for (response, expected) in [
+        (r#"{"allowed":true,"roles":[],"has_password":true}"#, Exit::Done),
+        (r#"{"allowed":true,"roles":[],"has_password":false}"#, Exit::Failed),
+    ] {
         let steps = vec![Step::reply(200, "{}"), Step::reply(200, response)];
         let line = ["user", "passwd", "bob", "--new-password", "q"];
         let (exit, captured, sent) = run(steps, Captured::default(), &line).await;

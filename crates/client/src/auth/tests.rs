@@ -68,7 +68,7 @@ async fn responses_with_omitted_fields_parse() {
         Step::reply(200, "{}"),
         Step::reply(200, r#"{"roles":["app"]}"#),
         Step::reply(200, permissions.to_string()),
-        Step::reply(200, r#"{"allowed":true,"roles":["app"]}"#),
+        Step::reply(200, r#"{"allowed":true,"roles":["app"],"has_password":true}"#),
     ])
     .await;
     let client = client(&node);

@@ -1,6 +1,7 @@
 //! Tests of management requests and the parsing of their responses.
 
 use super::*;
+use crate::{MemberRole, NodeRole};
 use kvorum_mock_server::{MockServer, Step};
 
 const STATUS: &str = r#"{"node_id":1,"cluster_id":null,"version":"0.1.0","addr":"127.0.0.1:21001",
@@ -39,7 +40,8 @@ async fn members_with_unreachable_node_parse() {
 
 #[tokio::test]
 async fn management_requests_match_api() {
-    let (node, client) = node(r#"{"id":4,"leader_id":2,"snapshot_id":"s","log_id":null}"#).await;
+    let (node, client) =
+        node(r#"{"id":4,"leader_id":2,"snapshot_id":"s","log_id":{"term":1,"node_id":1,"index":1}}"#).await;
     client.add_member(4, "d:1").await.unwrap();
     assert_eq!(client.add_node(None, "d:1", false).await.unwrap(), 4);
     assert_eq!(client.add_node(Some(4), "d:1", true).await.unwrap(), 4);

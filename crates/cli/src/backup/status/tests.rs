@@ -21,7 +21,7 @@ fn healthy() -> Value {
     json!({
         "cluster_id": "00000000000000ab", "target": "s3://b/kvorum", "latest_restorable_ms": BEGIN + 3 * HOUR,
         "lag_ms": 4_200, "windows": [window(BEGIN, BEGIN + 2 * HOUR)], "bases": 2, "segments": 70,
-        "bytes": 1_572_864, "last_error": null,
+        "bytes": 1_572_864, "last_error": null, "mismatches": [],
         "last_test_restore": {
             "node_id": 2, "finished_ms": now_ms() - HOUR, "restored": { "revision": 80, "time_ms": BEGIN },
             "keys": 12, "bytes": 2_048, "error": null
@@ -122,7 +122,7 @@ async fn lagging_or_unverified_archive_fails_with_hint() {
 async fn missing_archive_explains_how_to_enable_one() {
     let none = json!({
         "cluster_id": "00000000000000ab", "target": null, "latest_restorable_ms": null, "lag_ms": null,
-        "windows": [], "bases": 0, "segments": 0, "bytes": 0, "last_test_restore": null, "last_error": null
+        "windows": [], "bases": 0, "segments": 0, "bytes": 0, "last_test_restore": null, "last_error": null, "mismatches": []
     });
     let (exit, captured) = run(&none, &["backup", "status"]).await;
     assert_eq!(

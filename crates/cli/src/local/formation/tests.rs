@@ -21,7 +21,7 @@ fn members(leader: Option<u64>, members: &[(u64, &str, &str)]) -> Members {
         )
         .collect();
     let body = json!({ "cluster_id": "ab", "leader_id": leader, "members": members });
-    serde_json::from_value(body).unwrap()
+    serde_json::from_value(kvorum_mock_server::complete_status(body)).unwrap()
 }
 
 const ONE: (u64, &str, &str) = (1, "127.0.0.1:21001", "voter");

@@ -1,0 +1,14 @@
+//! The JSON types of Kvorum's HTTP API that the server and its clients share.
+//!
+//! Their documentation is also the `OpenAPI` description. Types that contain keys or values are not here: the server
+//! serializes those from borrowed data, and the client decodes them into bytes.
+
+mod backup;
+mod cluster;
+mod kv;
+mod maintenance;
+
+pub use backup::*;
+pub use cluster::*;
+pub use kv::*;
+pub use maintenance::*;
