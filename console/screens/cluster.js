@@ -62,27 +62,33 @@ addTexts('state.', {
   down: ['down', '已停机'],
   unknown: ['unknown', '未知'],
 });
-addTexts('issue.', {
+const REPORTED = ['Node {id} reports: {reason}', '节点 {id} 报告：{reason}'];
+// The keys include the codes of the server's advice.
+const ISSUES = {
   more: ['If that does not help', '如果仍未解决'],
-  quorum: ['Start the other nodes with their existing data directories. No data will be lost.', '请用原数据目录启动其余节点，数据不会丢失。'],
-  reported: ['Node {id} reports: {reason}', '节点 {id} 报告：{reason}'],
-  cannotVote: ['Node {id} cannot vote yet: {reason}', '节点 {id} 暂时不能投票：{reason}'],
-  down: ['Node {id} at {addr} is not responding. Start it.', '位于 {addr} 的节点 {id} 无响应，请启动它。'],
-  lag: ['Node {id} is {lag} entries behind. If this persists, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
-  NOSPACE: ['Node {id} is out of space. Find the largest prefixes, delete keys, then compact to the revision that the delete prints.', '节点 {id} 空间不足。请找出最大的前缀，删除键，再压缩到该命令输出的修订号。'],
-  CORRUPT: ['The CORRUPT alarm on node {id} blocks all reads and writes. Disarm it once the data is repaired.', '节点 {id} 的 CORRUPT 告警已阻止所有读写。数据修复后请解除告警。'],
-  disk: ['Node {id} has {free} of disk space left. Below {reserve}, writes that add data are rejected.', '节点 {id} 磁盘剩余 {free}，低于 {reserve} 时无法新增数据。'],
-  upgrade: ['An upgrade is not finalized, so the nodes can still be rolled back. Finalizing it enables the new features and prevents a rollback.', '升级尚未最终确认，节点仍可回滚。确认后将启用新功能，且无法再回滚。'],
+  other: ['Problem: {message}', '问题：{message}'],
+  no_leader: ['The voters are running, but have no leader.', '投票节点正在运行，但没有领导者。'],
+  too_few_can_vote: ['Too few of the running voters can vote.', '运行中的投票节点里，可投票的不足。'],
+  disk_stalled: ['The disk of node {id} has stalled.', '节点 {id} 的磁盘已无响应。'],
+  peer_port_blocked: ['Node {id} is running, but its peer port is unreachable.', '节点 {id} 正在运行，但其对等端口无法访问。'],
+  no_quorum: ['Start the other nodes with their existing data directories. No data will be lost.', '请用原数据目录启动其余节点，数据不会丢失。'],
+  not_ready: REPORTED,
+  corruption: REPORTED,
+  cannot_vote: ['Node {id} cannot vote yet: {reason}', '节点 {id} 暂时不能投票：{reason}'],
+  unreachable: ['Node {name} at {addr} is not responding. Start it.', '位于 {addr} 的节点 {name} 无响应，请启动它。'],
+  lagging: ['Node {id} is {lag} entries behind. If this persists, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
+  alarm_nospace: ['Node {id} is out of space. Find the largest prefixes, delete keys, then compact to the revision that the delete prints.', '节点 {id} 空间不足。请找出最大的前缀，删除键，再压缩到该命令输出的修订号。'],
+  alarm_corrupt: ['The CORRUPT alarm on node {id} blocks all reads and writes. Disarm it once the data is repaired.', '节点 {id} 的 CORRUPT 告警已阻止所有读写。数据修复后请解除告警。'],
+  low_disk: ['Node {id} has {free} of disk space left. Below {reserve}, writes that add data are rejected.', '节点 {id} 磁盘剩余 {free}，低于 {reserve} 时无法新增数据。'],
+  upgrade_not_finalized: ['An upgrade is not finalized, so the nodes can still be rolled back. Finalizing it enables the new features and prevents a rollback.', '升级尚未最终确认，节点仍可回滚。确认后将启用新功能，且无法再回滚。'],
   insecure: ['Security warning on {n|node|nodes} {ids}: {reason}', '节点 {ids} 存在安全警告：{reason}'],
-  certificate: ['The certificate of node {id} expires in {days} {days|day|days}. Replace it; no restart is needed.', '节点 {id} 的证书将在 {days} 天后过期。请替换，无需重启。'],
-});
+  certificate_expiry: ['The certificate of node {id} expires in {days} {days|day|days}. Replace it; no restart is needed.', '节点 {id} 的证书将在 {days} 天后过期。请替换，无需重启。'],
+};
+addTexts('issue.', ISSUES);
 
 const STATUS = `kvorum status ${TARGET}`;
 const BACKUP_STATUS = `kvorum backup status ${TARGET}`;
-const FREE_SPACE = `kvorum du ${TARGET}
-kvorum del --prefix PREFIX ${TARGET}
-kvorum compact REVISION ${TARGET}
-# compaction discards the history before that revision, so this deletion cannot be undone`;
+const LEVELS = { critical: 'down', error: 'bad', warning: 'warn' };
 
 // Quotes text from a node as one shell word.
 const quote = (text) => shellQuote(nameOf(text));
@@ -93,50 +99,24 @@ function parseMetric(text, name) {
   return value === undefined ? null : Number(value);
 }
 
-// Finds problems in the responses of `/v1/members` and `/metrics`, most severe first. Each has `steps`: commands, of
-// which the first usually suffices.
-function findIssues({ leader_id: leader, members, ...check }, texts, rate, now) {
+// Lists the server's advice and the other problems in `/v1/members` and `/metrics`, most severe first. Each has
+// `steps`: commands, of which the first usually suffices.
+function findIssues({ leader_id: leader, members, advice = [], ...check }, texts, now) {
   const issues = [];
   const report = (level, key, values, ...steps) => issues.push({ level, key, values, steps });
-  const quorum = quorumOf(members);
-  const live = members.find(({ status }) => status);
-  const isLocal = members.every(({ addr }) => addr.startsWith('127.0.0.1:'));
-  const start = (where) => (isLocal ? '# to start a node again, run the command that `kvorum local` printed' : `sudo systemctl start kvorum   # ${where}`);
-  if (leader === null && quorum.up < quorum.need) {
-    const survivor = `${session.cluster.name ? `${TARGET} ` : ''}--endpoints ${quote(clientAddr(live, members))}`;
-    report('down', 'quorum', {}, start('on their machines'), `# only if they are permanently lost, save the remaining data:
-kvorum backup create before.backup --consistency local ${survivor}
-# then, on that node's machine (this is a dry run):
-sudo systemctl stop kvorum
-sudo -u kvorum kvorum recover --data-dir /var/lib/kvorum`);
-  } else if (leader === null) {
-    report('down', 'reported', { id: live.id, reason: live.status.not_ready_reason ?? t('head.down') }, STATUS);
-  }
-  const alarms = new Map(members.flatMap(({ status }) => status?.alarms ?? []).map((one) => [one.alarm + one.member_id, one]));
-  for (const { alarm, member_id: id } of alarms.values()) {
-    if (alarm === 'NOSPACE') report('bad', alarm, { id }, FREE_SPACE);
-    else report('down', alarm, { id }, STATUS, `kvorum alarm disarm corrupt ${TARGET}`);
-  }
-
-  for (const member of members) {
-    const { id, name, addr, role, leader: leads, lag, status } = member;
-    if (status) {
-      const { corruption, ready, cert_expires_in_days: days, disk_free_bytes: free, disk_reserve_bytes: reserve } = status;
-      if (corruption) report('bad', 'reported', { id, reason: corruption }, STATUS);
-      else if (role === 'voter' && status.cannot_vote) report('warn', 'cannotVote', { id, reason: status.cannot_vote }, STATUS);
-      else if (leader !== null && !ready) report('warn', 'reported', { id, reason: status.not_ready_reason }, STATUS);
-      else if (!leads && lag > Math.max(1_000, 5 * rate)) report('warn', 'lag', { id, lag: count(lag) }, `kvorum member list ${TARGET}`);
-      if (days < 14) {
-        report(days < 0 ? 'bad' : 'warn', 'certificate', { id, days: Math.max(0, days) },
-          'kvorum setup --renew\nsudo install -m 600 -o kvorum node.crt node.key /etc/kvorum/   # on its machine');
-      }
-      if (free < 2 * reserve && !alarms.size) report('warn', 'disk', { id, free: size(free), reserve: size(reserve) }, FREE_SPACE);
-    } else if (leader !== null) {
-      report('warn', 'down', { id: name ? `${id} (${name})` : id, addr: clientAddr(member, members) }, start('on its machine'),
-        `# if it is permanently lost:
-kvorum setup --nodes NAME=NEW-HOST${name ? ` --remove ${quote(name)}` : ''}   # then copy its directory and start it, as setup prints
-kvorum member replace ${id} NEW-HOST:${/\d*$/.exec(addr)} ${TARGET}`);
-    }
+  const survivor = () => `${session.cluster.name ? `${TARGET} ` : ''}--endpoints ${quote(clientAddr(members.find(({ status }) => status), members))}`;
+  for (const { code: kind, severity, node_id: id, message, steps } of advice) {
+    // Without a leader, the advice on the quorum covers these.
+    if (leader === null && ['unreachable', 'not_ready'].includes(kind)) continue;
+    const member = members.find((one) => one.id === id);
+    const status = member?.status ?? {};
+    const values = {
+      id, message, name: member?.name ? `${id} (${member.name})` : id, addr: member && clientAddr(member, members),
+      reason: status[kind] ?? status.not_ready_reason, lag: count(member?.lag ?? 0), days: Math.max(0, status.cert_expires_in_days),
+      free: size(status.disk_free_bytes ?? 0), reserve: size(status.disk_reserve_bytes ?? 0),
+    };
+    const commands = steps.map((step) => step.replaceAll('{cluster}', TARGET).replaceAll('{node}', survivor));
+    report(LEVELS[severity] ?? 'warn', Object.hasOwn(ISSUES, kind) ? kind : 'other', values, ...(commands.length ? commands : [STATUS]));
   }
 
   // Group identical security warnings across nodes.
@@ -145,12 +125,6 @@ kvorum member replace ${id} NEW-HOST:${/\d*$/.exec(addr)} ${TARGET}`);
     const ids = warnings.filter((one) => one.message + one.command === identity).map(({ id }) => id);
     report('warn', 'insecure', { id: identity, ids: ids.join(', '), n: ids.length, reason: message },
       command.replace(/^kvorum auth enable/, `$& ${TARGET}`));
-  }
-
-  // A follower may not have applied the latest feature level yet.
-  const level = Math.max(...members.map(({ status }) => status?.feature_level));
-  if (members.every(({ status }) => status?.max_feature_level > level) && members.some(({ status }) => status.auto_finalize === false)) {
-    report('warn', 'upgrade', {}, `kvorum upgrade finalize ${TARGET}`);
   }
 
   if (check.backup_stopped) report('bad', 'archive.stopped', { reason: check.backup_stopped }, BACKUP_STATUS);
@@ -265,7 +239,7 @@ export function show(route, { root, title, signal }) {
   const hour = panel(t('chart.title'), gapList, h('div.charts', charts.map(({ node }) => node)));
   root.append(top, issueList, list);
 
-  let [members, updatedAt, rate] = [[], 0, 0];
+  let [members, updatedAt] = [[], 0];
 
   function drawHour(history) {
     const { steps, step_ms: step } = history;
@@ -274,7 +248,6 @@ export function show(route, { root, title, signal }) {
     if (!steps.length) return update(gapList, h('li', t('chart.soon')));
     const [gaps, from] = [gapsOf(history, members), steps[0].time_ms];
     const to = Math.max(from + MIN_CHART_MS, steps.at(-1).time_ms);
-    rate = steps.at(-1).writes;
     Object.entries(CHARTS).forEach(([name, format], at) => charts[at].draw(steps.map((one) => ({
       time: one.time_ms, values: format === latency ? one[`${name}_us`]?.map((micros) => micros / 1e6) ?? [] : [one[name]],
     })), { from, to, step, gaps, note: t(format === latency ? 'chart.slowest' : 'chart.all') }));
@@ -315,7 +288,7 @@ export function show(route, { root, title, signal }) {
     }
     [members, updatedAt] = [data.members, Date.now()];
     if (history.ok) drawHour(history.data);
-    const issues = findIssues(data, texts, rate, updatedAt);
+    const issues = findIssues(data, texts, updatedAt);
     draw(t(`head.${issues[0]?.level ?? 'ok'}`, { n: issues.length }), subtitle(data.leader_id), issues, false);
   });
 }

@@ -170,10 +170,12 @@ impl Service {
                 error,
             }
         });
+        let members: Vec<_> = members.collect();
         Ok(ClusterStatus {
+            advice: kvorum_api::advise(&members, leader_id),
             cluster_id: self.node.cluster_id(),
             leader_id,
-            members: members.collect(),
+            members,
             config_check,
         })
     }

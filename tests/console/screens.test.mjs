@@ -140,24 +140,28 @@ test('every referenced text exists in both languages', () => withPage(cluster, '
   assert.deepEqual(missing, []);
 }, { before: asRoot }));
 
-// Patches to the second member's status and to the member itself, each with the expected text and command.
+// Patches to the second member's status and to the member itself, the server's advice, and the expected text and command.
+const advice = (code, ...steps) => [{ code, severity: 'warning', node_id: 2, message: 'node 2 is odd', steps }];
 const ISSUES = [
-  [{ alarms: [{ alarm: 'NOSPACE', member_id: 2 }] }, {}, 'Node 2 is out of space.', /^kvorum du --context prod\n.*\nkvorum compact REVISION --context prod/m],
-  [{ alarms: [{ alarm: 'CORRUPT', member_id: 2 }] }, {}, 'The CORRUPT alarm on node 2', 'kvorum status'],
-  [{ corruption: 'a block is broken' }, {}, 'Node 2 reports: a block is broken', 'kvorum status'],
-  [{ ready: false, not_ready_reason: 'it is starting' }, {}, 'Node 2 reports: it is starting', 'kvorum status'],
-  [{ cert_expires_in_days: 1 }, {}, 'The certificate of node 2 expires in 1 day.', 'kvorum setup --renew'],
-  [{ disk_free_bytes: 3 * 2 ** 30, disk_reserve_bytes: 2 * 2 ** 30 }, {}, 'Node 2 has 3 GiB of disk space left. Below 2 GiB', 'kvorum du --context prod'],
-  [{ security_warnings: [{ code: 'w', message: 'auth is disabled', command: 'kvorum auth enable' }] }, {}, 'Security warning on node 2: auth is disabled', 'kvorum auth enable --context prod'],
-  [{}, { status: null, addr: '10.0.0.2:21002' }, 'Node 2 (kv2) at', 'sudo systemctl start kvorum   # on its machine'],
-  [{}, { lag: 50_000 }, 'Node 2 is 50,000 entries behind.', 'kvorum member list --context prod'],
+  [{}, {}, advice('alarm_nospace', 'kvorum du {cluster}\nkvorum compact REVISION {cluster}'), 'Node 2 is out of space.', /^kvorum du --context prod\nkvorum compact REVISION --context prod/m],
+  [{}, {}, advice('alarm_corrupt', 'kvorum status {cluster}', 'kvorum alarm disarm corrupt {cluster}'), 'The CORRUPT alarm on node 2', 'kvorum status'],
+  [{ corruption: 'a block is broken' }, {}, advice('corruption'), 'Node 2 reports: a block is broken', 'kvorum status'],
+  [{ not_ready_reason: 'it is starting' }, {}, advice('not_ready'), 'Node 2 reports: it is starting', 'kvorum status'],
+  [{ cannot_vote: 'it is empty' }, {}, advice('cannot_vote'), 'Node 2 cannot vote yet: it is empty'],
+  [{ cert_expires_in_days: 1 }, {}, advice('certificate_expiry'), 'The certificate of node 2 expires in 1 day.'],
+  [{ disk_free_bytes: 3 * 2 ** 30, disk_reserve_bytes: 2 * 2 ** 30 }, {}, advice('low_disk'), 'Node 2 has 3 GiB of disk space left. Below 2 GiB'],
+  [{ security_warnings: [{ code: 'w', message: 'auth is disabled', command: 'kvorum auth enable' }] }, {}, [], 'Security warning on node 2: auth is disabled', 'kvorum auth enable --context prod'],
+  [{}, { status: null }, advice('unreachable', 'sudo systemctl start kvorum'), 'Node 2 (kv2) at', 'sudo systemctl start kvorum'],
+  [{}, { lag: 50_000 }, advice('lagging'), 'Node 2 is 50,000 entries behind.'],
+  [{}, {}, advice('upgrade_not_finalized'), 'An upgrade is not finalized, so the nodes can still be rolled back.'],
+  [{}, {}, advice('added_by_a_later_release'), 'Problem: node 2 is odd'],
 ];
 
 test('every problem is reported with its remedy', () => withPage(cluster, '#/cluster', async (page) => {
-  for (const [status, member, ...texts] of ISSUES) {
+  for (const [status, member, problems, ...texts] of ISSUES) {
     await page.evaluate((...patches) => {
       window.patches = patches;
-    }, status, member);
+    }, status, member, problems);
     await waitForText(page, ...texts);
     assert.doesNotMatch(await page.title(), /healthy/);
     assert.deepEqual(await a11yViolations(page), []);
@@ -170,27 +174,8 @@ test('every problem is reported with its remedy', () => withPage(cluster, '#/clu
     const data = await response.json();
     Object.assign(data.members[1].status, window.patches[0]);
     Object.assign(data.members[1], window.patches[1]);
+    data.advice = window.patches[2];
     return new Response(JSON.stringify(data), response);
-  };
-}` }));
-
-test('unfinalized upgrade is reported only if it waits for the operator', () => withPage(cluster, '#/cluster', async (page) => {
-  const [ready, manual] = [{ feature_level: 1, max_feature_level: 2, auto_finalize: true }, { feature_level: 1, max_feature_level: 3, auto_finalize: false }];
-  const report = (...statuses) => page.evaluate((all) => Object.assign(window, { statuses: all }) && null, statuses);
-  for (const others of [[ready, ready], [{ ...ready, max_feature_level: 1 }, manual], [null, manual]]) {
-    await report(ready, ready, manual);
-    await waitForText(page, 'An upgrade is not finalized, so the nodes can still be rolled back.', 'kvorum upgrade finalize --context prod');
-    await report(ready, ...others);
-    await waitForNoText(page, 'not finalized');
-  }
-}, { before: `${asRoot}{
-  const { fetch } = window;
-  window.fetch = async (url, options) => {
-    const response = await fetch(url, options);
-    if (!window.statuses || !url.endsWith('/v1/members')) return response;
-    const data = await response.json();
-    data.members.forEach((member, at) => Object.assign(member, { status: window.statuses[at] && { ...member.status, ...window.statuses[at] } }));
-    return Response.json(data);
   };
 }` }));
 

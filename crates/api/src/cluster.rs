@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ArchiverStatus, RaisedAlarm};
+use crate::{Advice, ArchiverStatus, RaisedAlarm};
 
 /// A node's current Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -217,6 +217,10 @@ pub struct ClusterStatus {
     pub leader_id: Option<u64>,
     /// All voters and learners.
     pub members: Vec<MemberStatus>,
+    /// The problems of the cluster, and how to fix them.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub advice: Vec<Advice>,
     /// The configuration check across the members that responded.
     #[serde(flatten)]
     pub config_check: ConfigCheck,

@@ -3,11 +3,13 @@
 //! Their documentation is also the `OpenAPI` description. Types that contain keys or values are not here: the server
 //! serializes those from borrowed data, and the client decodes them into bytes.
 
+mod advice;
 mod backup;
 mod cluster;
 mod kv;
 mod maintenance;
 
+pub use advice::*;
 pub use backup::*;
 pub use cluster::*;
 pub use kv::*;

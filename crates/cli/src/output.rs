@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, Table, presets};
+pub(crate) use kvorum_api::human_size;
 use kvorum_client::{Item, insert_bytes};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -412,25 +413,6 @@ pub(crate) fn item_json(item: &Item) -> Object {
     .bytes("key", key)
     .some_bytes("value", value.as_ref())
     .some("lease", *lease)
-}
-
-/// Formats a size in binary units: `512 B`, `1.5 MiB`.
-pub(crate) fn human_size(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut size = bytes as f64;
-    let mut unit = "B";
-    for next in UNITS {
-        // Rounded to one decimal, 1023.95 would print as 1024.0.
-        if size < 1023.95 {
-            break;
-        }
-        size /= 1024.0;
-        unit = next;
-    }
-    format!("{size:.1} {unit}")
 }
 
 /// Formats `value`, or a dash for `None`.

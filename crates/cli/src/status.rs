@@ -13,7 +13,8 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use kvorum_client::{
-    Alarm, Client, ConfigCheck, Error, Member, MemberRole, Members, NodeRole, NodeStatus, SecurityWarning,
+    Advice, Alarm, Client, ConfigCheck, Error, Member, MemberRole, Members, NodeRole, NodeStatus,
+    SecurityWarning,
 };
 use serde::Serialize;
 
@@ -100,18 +101,17 @@ struct Node {
     /// The leader according to this node.
     #[serde(skip)]
     follows: Option<u64>,
-    /// Free bytes on its disk, and the reserve that must stay free.
-    #[serde(skip)]
-    disk: Option<(u64, u64)>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct Overview {
     cluster_id: Option<String>,
     leader_id: Option<u64>,
     /// The alarms reported by any node.
     alarms: BTreeSet<Alarm>,
     nodes: Vec<Node>,
+    #[serde(skip)]
+    advice: Vec<Advice>,
     #[serde(flatten)]
     config_check: ConfigCheck,
 }
@@ -126,22 +126,15 @@ impl Overview {
         !lacks_quorum && !self.nodes.iter().any(|node| self.has_stale_leader(node))
     }
 
-    /// Returns the nodes that `node` calls, but that cannot connect to it.
-    fn blocked_callers(&self, node: &Node) -> Vec<u64> {
-        let callers = self.nodes.iter().filter(|it| node.id.is_some_and(|id| it.blocked_peers.contains(&id)));
-        callers.filter_map(|it| it.id).collect()
-    }
-
     /// Returns the error for a node that is running, but has a stalled disk or a blocked peer port.
     fn gray_failure(&self) -> Option<Failure> {
-        self.nodes.iter().find_map(|node| {
-            let id = node.id?;
-            let (code, message) = if node.stalled_fsync_seconds.is_some() {
-                ("disk_stalled", format!("the disk of node {id} has stalled"))
-            } else if self.blocked_callers(node).is_empty() {
-                return None;
-            } else {
-                ("peer_port_blocked", format!("the peer port of node {id} is unreachable"))
+        self.advice.iter().find_map(|advice| {
+            let (code, message) = match (advice.code.as_str(), advice.node_id?) {
+                ("disk_stalled", id) => ("disk_stalled", format!("the disk of node {id} has stalled")),
+                ("peer_port_blocked", id) => {
+                    ("peer_port_blocked", format!("the peer port of node {id} is unreachable"))
+                }
+                _ => return None,
             };
             Some(Failure::failed(code, message).hint("see \"Gray failures\" in docs/how-to/operations.md"))
         })
@@ -325,6 +318,7 @@ fn from_members(members: Members) -> Overview {
         leader_id: members.leader_id,
         alarms,
         nodes,
+        advice: members.advice,
         config_check: members.config_check,
     }
 }
@@ -350,15 +344,14 @@ fn from_member(member: Member) -> Node {
 
 async fn from_endpoints(client: &Client) -> Overview {
     let endpoints: Vec<_> = client.endpoints().map(str::to_owned).collect();
-    let (alarms, nodes) = (BTreeSet::new(), Vec::new());
-    let mut overview =
-        Overview { cluster_id: None, leader_id: None, alarms, nodes, config_check: ConfigCheck::default() };
+    let (mut overview, mut members) = (Overview::default(), Vec::new());
     let responses = endpoints.iter().map(|endpoint| async { client.only(endpoint)?.status().await });
     for (addr, response) in endpoints.iter().zip(join_all(responses).await) {
         let node = match response {
             Ok(status) => {
                 overview.cluster_id = overview.cluster_id.or_else(|| status.cluster_id.clone());
                 overview.alarms.extend(status.alarms.iter().cloned());
+                members.push(as_member(addr, status.clone()));
                 Node { client_addr: addr.clone(), ..from_status(status) }
             }
             Err(error) => {
@@ -380,7 +373,28 @@ async fn from_endpoints(client: &Client) -> Overview {
     for node in &mut overview.nodes {
         node.leader = node.id.is_some() && node.id == overview.leader_id;
     }
+    overview.advice = kvorum_api::advise(&members, overview.leader_id);
+    // That needs the status of every member.
+    overview.advice.retain(|advice| advice.code != "upgrade_not_finalized");
     overview
+}
+
+/// Describes the node that reported `status` at `endpoint`, whose role in the membership is unknown.
+fn as_member(endpoint: &str, status: NodeStatus) -> Member {
+    Member {
+        id: status.node_id,
+        name: status.name.clone(),
+        addr: status.addr.clone(),
+        client_addr: endpoint.to_owned(),
+        pending_addr: None,
+        role: MemberRole::Unknown,
+        leader: false,
+        reachable: true,
+        matched_index: None,
+        lag: None,
+        status: Some(status),
+        error: None,
+    }
 }
 
 fn from_status(status: NodeStatus) -> Node {
@@ -425,7 +439,6 @@ fn from_status(status: NodeStatus) -> Node {
         error: None,
         membership: None,
         follows: status.leader_id,
-        disk: Some((status.disk_free_bytes, status.disk_reserve_bytes)),
     }
 }
 
@@ -445,10 +458,11 @@ pub(crate) fn add_names(header: &mut Vec<&str>, rows: &mut [Vec<String>], names:
 }
 
 fn row(overview: &Overview, node: &Node) -> Vec<String> {
+    let is_blocked = overview.advice.iter().any(|it| it.code == "peer_port_blocked" && it.node_id == node.id);
     // A node considers itself leader until it hears otherwise, even without a quorum.
     let role = match node.role.as_str() {
         _ if node.leader => "leader *",
-        _ if !node.reachable && overview.blocked_callers(node).is_empty() => "down",
+        _ if !node.reachable && !is_blocked => "down",
         "leader" => "voter",
         role => role,
     };

@@ -46,13 +46,14 @@ pub use keep_alive::KeepAlive;
 pub use kv::{Condition, Consistency, DeleteOptions, Found, GetOptions, PutOptions, new_idempotency_key};
 #[doc(inline)]
 pub use kvorum_api::{
-    AlarmsResponse as Alarms, ArchivePoint, ArchiveWindow, ArchiverStatus, BackupStatus as ArchiveStatus,
-    CanResponse as PermissionCheck, ClusterStatus as Members, CompactResponse as Compacted, ConfigCheck,
-    CountResponse as Count, DeleteResponse as Deleted, DisarmResponse as Disarmed, DiskUsage,
-    LeaseTtlResponse as Lease, LeasesResponse as Leases, LogPosition as LogId,
-    MemberBackupError as BackupError, MemberRole, MemberStatus as Member, Mismatch, NodeRole,
-    PutResponse as Written, RaisedAlarm as Alarm, RevokeResponse as Revoked, SecurityWarning, SettingValue,
-    SnapshotInfo as Snapshot, Status as NodeStatus, TestRestore, VersionResponse as VersionInfo,
+    Advice, AlarmsResponse as Alarms, ArchivePoint, ArchiveWindow, ArchiverStatus,
+    BackupStatus as ArchiveStatus, CanResponse as PermissionCheck, ClusterStatus as Members,
+    CompactResponse as Compacted, ConfigCheck, CountResponse as Count, DeleteResponse as Deleted,
+    DisarmResponse as Disarmed, DiskUsage, LeaseTtlResponse as Lease, LeasesResponse as Leases,
+    LogPosition as LogId, MemberBackupError as BackupError, MemberRole, MemberStatus as Member, Mismatch,
+    NodeRole, PutResponse as Written, RaisedAlarm as Alarm, RevokeResponse as Revoked, SecurityWarning,
+    SettingValue, Severity, SnapshotInfo as Snapshot, Status as NodeStatus, TestRestore,
+    VersionResponse as VersionInfo,
 };
 pub use kvorum_client_tls::{Tls, TlsFault};
 pub use lease::LeaseStatus;

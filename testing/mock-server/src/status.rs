@@ -4,8 +4,10 @@ use serde_json::{Value, json};
 
 /// Adds the required fields that a response of `/v1/status` or `/v1/members` lacks. Other bodies stay as they are.
 pub fn complete_status(mut body: Value) -> Value {
-    if let Some(members) = body.get_mut("members").and_then(Value::as_array_mut) {
-        for member in members.iter_mut().filter(|member| member.get("role").is_some()) {
+    // The members in etcd's API have no role.
+    let is_ours = |members: &&mut Vec<Value>| members.iter().all(|member| member.get("role").is_some());
+    if let Some(members) = body.get_mut("members").and_then(Value::as_array_mut).filter(is_ours) {
+        for member in members {
             fill(member, json!({ "client_addr": member.get("addr"), "leader": false, "reachable": false }));
             if let Some(status) = member.get_mut("status") {
                 *status = complete_status(status.take());

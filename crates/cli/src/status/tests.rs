@@ -1,6 +1,7 @@
 //! Tests of `status` on healthy, degraded and unbootstrapped clusters.
 
-use kvorum_mock_server::{MockServer, Step};
+use kvorum_client::Members;
+use kvorum_mock_server::{MockServer, Step, complete_status};
 use serde_json::{Value, json};
 
 use crate::failure::Exit;
@@ -37,7 +38,12 @@ async fn run(members: Step, own: Step, line: &[&str]) -> (Exit, Captured) {
     (exit, captured)
 }
 
+/// Responds with `body`, and with the advice that a node adds to the membership.
 fn reply(body: &Value) -> Step {
+    let mut body = complete_status(body.clone());
+    if let Ok(cluster) = serde_json::from_value::<Members>(body.clone()) {
+        body["advice"] = json!(kvorum_api::advise(&cluster.members, cluster.leader_id));
+    }
     Step::reply(200, body.to_string())
 }
 
@@ -283,6 +289,47 @@ async fn advice_warns_of_lag_cert_expiry_and_low_disk() {
     assert!(out.contains("this deletion cannot be undone"), "{out}");
     let mut commands = out.lines().filter(|line| line.starts_with("  kvorum ") && !line.contains(" cert "));
     assert!(commands.all(|line| line.contains(" --endpoints 127.")), "{out}");
+}
+
+#[tokio::test]
+async fn advice_keeps_shell_syntax_out_of_commands() {
+    let mut body = three(2);
+    for (name, expected) in
+        [("kv3", "--remove kv3 "), ("a b", "--remove OLD-NAME "), ("{node}", "--remove OLD-NAME ")]
+    {
+        body["members"][2]["name"] = json!(name);
+        assert!(rendered(&body).await.contains(expected), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn advice_on_upgrade_appears_only_if_it_waits_for_the_operator() {
+    for (running, supported, is_automatic, waits) in
+        [(3, 2, false, true), (3, 2, true, false), (3, 1, false, false), (2, 2, false, false)]
+    {
+        let mut body = three(running);
+        for (at, member) in
+            body["members"].as_array_mut().unwrap().iter_mut().take(running as usize).enumerate()
+        {
+            member["status"]["feature_level"] = json!(1);
+            member["status"]["max_feature_level"] = json!(if at == 0 { supported } else { 3 });
+            member["status"]["auto_finalize"] = json!(at == 0 || is_automatic);
+        }
+        assert_eq!(rendered(&body).await.contains("kvorum upgrade finalize"), waits, "{body}");
+    }
+}
+
+#[tokio::test]
+async fn advice_is_given_without_the_membership() {
+    let mut own = status(1, "leader");
+    (own["cert_expires_in_days"], own["max_feature_level"]) = (json!(-1), json!(9));
+    let (_, captured) = run(Step::error(409, "not_initialized"), reply(&own), &["status"]).await;
+    assert!(
+        captured.out().contains("has an expired certificate\n  kvorum setup --renew"),
+        "{}",
+        captured.out()
+    );
+    assert!(!captured.out().contains("finalize"), "{}", captured.out());
 }
 
 #[tokio::test]
