@@ -10,6 +10,29 @@
 //! batch.
 //!
 //! `docs/design/storage-format.md` describes every stored byte.
+//!
+//! # Example
+//!
+//! An empty store is at revision 1. These are its column families after each of four commands. `x@2` is a record
+//! with the value `x` and the mod revision 2.
+//!
+//! | Command | `current` | `changes` | `history` | Head in `meta` |
+//! | --- | --- | --- | --- | --- |
+//! | put a x | a: x@2 | 2: put a | | revision 2, compacted 0 |
+//! | put a y | a: y@3 | 2: put a; 3: put a, was x@2 | | revision 3, compacted 0 |
+//! | delete a | | 2: put a; 3: put a, was x@2; 4: delete a, was y@3 | a at 4 | revision 4, compacted 0 |
+//! | compact 3 | | 3: put a, was x@2; 4: delete a, was y@3 | a at 4 | revision 4, compacted 3 |
+//!
+//! A change holds the record that it replaced, not the one that it wrote. Each value is therefore stored once, and
+//! a key's versions form a backward chain. `history` lists where to enter that chain: at every delete, which leaves
+//! no record in `current`, and at some overwrites, to keep the walk short.
+//!
+//! After the delete, a read of `a` at revision 2 finds no current record. It enters the chain at change 4, finds
+//! `y@3` too new, follows it to change 3, and returns `x@2`. The compaction rejects that read at once, and removes
+//! change 2 in the background. A watch from revision 3 still reads changes 3 and 4 in order.
+//!
+//! `values` would hold a value of 1,024 bytes or more in place of its record. The other families are for leases
+//! and idempotency keys.
 
 use std::sync::Arc;
 

@@ -17,6 +17,7 @@ mod bulk_load;
 mod count_cache;
 mod disk_usage;
 mod dump;
+mod example;
 mod large_deletes;
 mod model;
 mod revision_bump;
