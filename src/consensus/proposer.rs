@@ -68,6 +68,11 @@ async fn respond_all(
         match tokio::time::timeout_at(until, written.next()).await {
             Ok(Some(Ok(Ok(response)))) => {
                 let times = times(response.log_id.index);
+                debug_assert_eq!(
+                    response.response.0.len(),
+                    *count,
+                    "each write of an entry gets its own outcome"
+                );
                 let mut outcomes = response.response.0.into_iter();
                 for _ in 0..*count {
                     let lost =

@@ -115,6 +115,7 @@ impl RoundOwner {
         this.collect_readers(kind).await;
         let (waiting, slow_rounds) = {
             let mut queue = this.queue(kind).lock();
+            debug_assert!(queue.busy, "only the owner of a queue starts its rounds");
             (mem::take(&mut queue.waiting), Arc::strong_count(&queue.slow_rounds) - 1)
         };
         if waiting.is_empty() {
@@ -281,7 +282,12 @@ impl ReadIndex {
     async fn confirm(&self) -> Confirmation {
         let deadline = Instant::now() + self.inner.timeout;
         let before = self.inner.raft.metrics().borrow_watched().vote;
+        let known = cfg!(debug_assertions).then(|| self.inner.log.committed()).flatten();
         let index = self.committed(deadline).await?;
+        debug_assert!(
+            known.is_none_or(|known| known.index <= index),
+            "a read index covers all that was committed before its round (I7)"
+        );
         let (vote, membership) = {
             let metrics = self.inner.raft.metrics();
             let metrics = metrics.borrow_watched();

@@ -233,6 +233,7 @@ impl Batches {
                 responders.push(responder);
             }
         }
+        debug_assert!(!state.jobs.is_empty() || state.bytes == 0, "the size of the queue is exact (I10)");
         (proposals, responders)
     }
 }

@@ -246,6 +246,7 @@ impl RocksLogStore {
         let slot = self.queue.reserve().await.map_err(|_| closed())?;
         let mut tail = self.shared.tail.lock();
         let op = prepare(&mut tail)?;
+        debug_assert!(tail.purged <= tail.last, "the log ends at or after its purged prefix");
         tail.seq += 1;
         slot.send(Request { op, seq: tail.seq, last: tail.last, committed: tail.committed });
         self.shared.counters.set_cache_bytes(tail.cache.bytes());
@@ -286,6 +287,10 @@ impl RocksLogStore {
         let mut removed = None;
         self.enqueue(|tail| {
             let (range, cached) = tail.truncate(last)?;
+            debug_assert!(
+                range.is_empty() || tail.committed.is_none_or(|committed| committed.index < range.start),
+                "a committed entry is never truncated (I1)"
+            );
             removed = Some(cached);
             Ok(Op::Truncate { range, done })
         })

@@ -137,6 +137,10 @@ impl Shared {
     pub(in crate::store) fn written(&self, seq: u64, vote: Option<Vote>) {
         let mut tail = self.tail.lock();
         let evicted = tail.cache.written(seq);
+        debug_assert!(
+            vote.zip(tail.vote).is_none_or(|(new, old)| new.leader_id.term >= old.leader_id.term),
+            "the durable term never decreases (I2)"
+        );
         tail.vote = vote.or(tail.vote);
         self.counters.set_cache_bytes(tail.cache.bytes());
         drop(tail);

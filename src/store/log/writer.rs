@@ -283,6 +283,10 @@ impl<P: Probe> Writer<P> {
 
     fn prepare(&self, requests: Vec<Request>) -> Prepared {
         *self.shared.counters.sync_started.lock() = Some(Instant::now());
+        debug_assert!(
+            requests.is_sorted_by(|one, next| one.seq + 1 == next.seq),
+            "the disk receives the requests in the order of the tail"
+        );
         let end = requests.last().map(|request| (request.seq, request.last));
         let committed = requests.last().and_then(|request| request.committed);
         let mut effects = BatchEffects::default();
@@ -359,6 +363,10 @@ impl<P: Probe> Writer<P> {
         }
         self.probe.before_write()?;
         let started = Instant::now();
+        debug_assert!(
+            effects.purged.is_none() || effects.purged >= self.purged,
+            "the purged prefix only grows"
+        );
         // Fsync even a batch without waiters, such as a lone purge: WAL verification depends on it.
         db.write(batch)?;
         let took = started.elapsed();

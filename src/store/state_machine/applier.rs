@@ -154,6 +154,14 @@ impl StateMachineStore {
             has_watchers,
         );
         for (entry, responder) in batch {
+            let previous = pending.batch.applied.log_id;
+            // Openraft's test suite skips indexes.
+            let follows = |index| cfg!(test) || index + 1 == entry.log_id.index;
+            debug_assert!(
+                previous.is_none_or(|previous| follows(previous.index) && previous < entry.log_id),
+                "entries are applied once each, in log order (I3): {} after {previous:?}",
+                entry.log_id
+            );
             let commands = decode_commands(&entry)?;
             if pending.batch.is_full_for(&commands) {
                 let applied = pending.batch.applied.clone();
@@ -171,6 +179,7 @@ impl StateMachineStore {
                 // Charge the memory budget only now, so that it cannot affect the stored state.
                 outcomes.push(outcome.reserve_in(&self.shared.applier.inflight));
             })?;
+            debug_assert_eq!(outcomes.len(), commands.len().max(1), "each command has one outcome");
             if entry.log_id.index <= self.shared.applier.replayed_to {
                 // Tokens do not survive a restart, so skip the logins that are being reapplied.
                 pending.batch.auth.logins.clear();
@@ -189,6 +198,11 @@ impl StateMachineStore {
         let EntryBatch { mut session, auth, applied, has_membership } = batch;
         applied.put(&mut session, has_membership);
         let revision = session.revision();
+        debug_assert!(
+            applied.log_id <= *self.shared.applier.durable_log.borrow(),
+            "the state is never ahead of the durable log (I1)"
+        );
+        debug_assert!(revision >= self.mvcc().revision(), "revisions only increase (I11)");
         // Publish the auth store before any later change becomes readable.
         let must_flush = auth.auth_store.is_enabled();
         let auth_changed = self.shared.auth_store.publish(auth.auth_store);
@@ -210,6 +224,11 @@ impl StateMachineStore {
         self.shared.counters.ops.lock().add(committed.op_counts);
         self.shared.counters.batches.observe(started.elapsed());
         // Respond last: a client that receives a revision must be able to read it.
+        debug_assert_eq!(
+            self.mvcc().revision(),
+            revision,
+            "a write is readable before it is acknowledged (I1)"
+        );
         for (responder, outcome) in responses {
             responder.send(outcome);
         }
