@@ -1,8 +1,8 @@
 //! Kvorum: a strongly consistent, replicated key-value store.
 //!
 //! Each process is one node: an Openraft instance on RocksDB, served over HTTP. Start reading at
-//! [`start_node`], which wires up the components in dependency order and says what each one owns. Requests
-//! flow one way: `network` (or a peer) → `service` → `consensus` → Raft → `store` → `mvcc`.
+//! [`start_node`], which starts the components in dependency order. Requests flow
+//! one way: `network` (or a peer) → `service` → `consensus` → Raft → `store` → `mvcc`.
 
 pub mod admission;
 pub mod backups;

@@ -73,6 +73,7 @@ pub struct Node {
 /// # Errors
 /// See [`StartError`].
 pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError> {
+    // The data directory is locked, and repaired if need be, before any port is open.
     let connections = Connections::new(fd_budget(config)?);
     take_over_restored(config).map_err(StartError::Restored)?;
     if config.etcd.is_some() {
@@ -84,6 +85,8 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let tls = NodeTls::load(config, &data)?;
     let runtime = build_runtime("kvorum-raft", config.raft.raft_workers)?;
     runtime.block_on(repair::repair_if_pending(config, &data, &tls))?;
+
+    // Bind before Raft starts, because the replica advertises these addresses. Nothing is served yet.
     let listeners = Listeners::bind(config)?;
     let addrs = Addrs {
         advertise: advertised(&config.network.advertise_addr, listeners.peer_addr()?),
@@ -95,6 +98,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     tracing::debug!(advertise = addrs.advertise, "start: bound the listeners");
     let runtime_guard = runtime.enter();
 
+    // The replica owns the log, the state machine, Raft and the service, whose tasks run on `runtime`.
     let replica = start_replica(
         config,
         Arc::clone(&data),
@@ -113,6 +117,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     service.monitor_config();
     connections.set_authenticator(&service, service.admission.overload.clone());
 
+    // The servers own the listeners and their own threads, and reach the replica through `service` and `inbound`.
     let origins = origins(config);
     let http_origins = with_member_origins(&origins, config, &service);
     let options = HttpOptions {
@@ -172,6 +177,8 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         http_workers = config.serving.http_workers,
         "the node is running"
     );
+
+    // Creating or joining a cluster comes last, because peers must be able to call back.
     bootstrap::start(config, &service.members, runtime.handle());
     drop(runtime_guard);
     let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));

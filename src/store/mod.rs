@@ -1,7 +1,8 @@
 //! Persistent storage: the node's identity, the Raft log, the replicated state and its snapshots.
 //!
-//! Only the Raft log is fsynced on the write path. It treats entries as opaque bytes at an index. The state
-//! machine applies them to the MVCC store and relies on the log for durability.
+//! The Raft log is fsynced on the write path. It treats entries as opaque bytes at an index. The state machine
+//! applies them to the MVCC store and relies on the log for durability. It flushes during apply only when users or
+//! roles change while authentication is enabled, and later writes wait for that.
 
 pub mod apply;
 pub mod auth_tokens;

@@ -240,8 +240,8 @@ impl Progress {
             Ok(true) => state.done = target,
             Ok(false) => return false,
             Err(error) => {
-                // The store is still correct, only larger. If a write failed, the next write of the Raft log
-                // stops the node.
+                // The store is still correct, only larger. If a write failed, the next apply fails with
+                // `Poisoned`.
                 tracing::error!(
                     code = "compaction_failed",
                     %error,

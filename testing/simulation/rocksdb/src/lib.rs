@@ -2,7 +2,7 @@
 //!
 //! It provides the guarantees that Kvorum relies on and no more. A batch is atomic. With the WAL, synced
 //! writes survive a crash, along with some prefix of the unsynced ones. Without the WAL, all column families
-//! recover to the same batch, which is no older than the last flush. Beyond that, [`disk::Fate`] decides at
+//! recover to the same batch, which is no older than the last flush. Beyond that, [`disk::crash`] decides at
 //! random what survives. It must never preserve more than RocksDB guarantees.
 
 pub mod checkpoint;
