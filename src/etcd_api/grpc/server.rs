@@ -62,7 +62,7 @@ pub(super) const STREAM_WINDOW: u32 = 128 << 10;
 pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// Maximum size of HTTP/1.1 request headers. Tokens can be several kilobytes.
-const MAX_HEADER_BYTES: usize = 32 << 10;
+const MAX_HEADER_BYTES: usize = 64 << 10;
 
 /// Maximum size of gRPC request metadata. Proxies and tracing add to it, and clients assume no limit. Large
 /// headers count against the memory budget.
@@ -247,7 +247,7 @@ fn builder(options: &ServerOptions, streams: StreamExecutor) -> Builder<StreamEx
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
-        .max_buf_size(2 * MAX_HEADER_BYTES);
+        .max_buf_size(MAX_HEADER_BYTES);
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -312,6 +312,12 @@ fn add_port_info<B>(mut response: hyper::Response<B>, port_info: Option<PortInfo
     response
 }
 
+fn headers_too_large<B: Default>() -> hyper::Response<B> {
+    let mut response = hyper::Response::default();
+    *response.status_mut() = hyper::StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+    response
+}
+
 async fn serve_connection(
     (stream, client): (Socket, Client),
     conn_state: &Arc<ConnectionState>,
@@ -321,8 +327,7 @@ async fn serve_connection(
 ) {
     let remote = client.addr;
     let (shared, streams) = (Connection::default(), StreamExecutor::new(conn_state));
-    let (received, headers_budget) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let counts = Arc::new(Counts { received, headers_budget });
+    let counts = Arc::new(Counts { received: AtomicUsize::new(0), headers_budget: AtomicUsize::new(0) });
     let (metrics, rewriter) = (Arc::clone(api.metrics()), AuthorityRewriter::default());
     let stream = CountingSocket {
         stream,
@@ -336,9 +341,11 @@ async fn serve_connection(
         // A request has arrived, so the preface check is satisfied.
         counts.received.fetch_max(PREFACE_BYTES, Ordering::Relaxed);
         let (headers, is_exclusive) = (request.headers(), request.version() != Version::HTTP_2);
-        let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+        let sizes = || headers.iter().map(|(name, value)| name.as_str().len() + value.len());
         let header = |name: &str| headers.get(name).map(HeaderValue::as_bytes);
-        let auth_state = conn_state.receive(&client, header, sizes, is_exclusive);
+        // Hyper's buffer can outgrow its limit, depending on how the bytes arrive.
+        let is_too_large = is_exclusive && sizes().sum::<usize>() > MAX_HEADER_BYTES;
+        let auth_state = conn_state.receive(&client, header, sizes(), is_exclusive);
         let request_context =
             RequestContext::new(client.clone(), Some(shared.clone()), auth_state.clone(), headers);
         let (preauth_permit, mut open) = (request_context.preauth_permit().cloned(), conn_state.open());
@@ -347,6 +354,8 @@ async fn serve_connection(
             conn_state.record_rejection();
             conn_state.close();
             Box::pin(pending())
+        } else if is_too_large {
+            Box::pin(std::future::ready(Ok(headers_too_large())))
         } else if options.only_probes {
             api.probe(&request)
         } else if let Some(response) = upgrade.handshake(&mut request, &api) {

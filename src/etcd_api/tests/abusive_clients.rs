@@ -67,8 +67,10 @@ async fn idle_client_that_acks_pings_stays_connected() {
 #[tokio::test]
 async fn header_size_is_limited() {
     let fixture = Fixture::new();
-    let long = format!("X: {}\r\n", "a".repeat(100_000));
-    assert_eq!(fixture.call_with("GET", "/version", &long, "").await.status, 431);
+    for (bytes, status) in [(60_000, 200), (66_000, 431), (100_000, 431)] {
+        let long = format!("X: {}\r\n", "a".repeat(bytes));
+        assert_eq!(fixture.call_with("GET", "/version", &long, "").await.status, status, "{bytes} bytes");
+    }
     fixture.assert_serves().await;
 }
 
