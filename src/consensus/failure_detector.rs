@@ -41,14 +41,21 @@ pub(super) struct LeaderFailureDetector {
 }
 
 impl LeaderFailureDetector {
-    /// Runs until Raft stops.
+    /// Runs until Raft stops. On a leader, it also resumes replication as soon as a follower is back.
     pub(super) async fn run(self) {
         let mut status = self.status.clone();
         loop {
-            tokio::select! {
+            let is_recovery = tokio::select! {
                 biased;
                 _ = status.wait_for(|_| false) => return,
-                () = self.transport.peer_status().hangup() => {}
+                () = self.transport.peer_status().hangup() => false,
+                () = self.transport.peer_status().recovery() => true,
+            };
+            if is_recovery {
+                // Otherwise a restarted follower gets no entries for seconds, and its clients wait. An error means that
+                // Raft has stopped.
+                let _ = self.raft.trigger().reset_backoff([]).await;
+                continue;
             }
             let current = status.borrow().clone();
             let node = self.transport.node_id();

@@ -37,6 +37,8 @@ pub struct PeerStatus {
     uninitialized_changed: Notify,
     /// Notified when a peer closes its append stream.
     hangup: Notify,
+    /// Notified when an unreachable peer responds again.
+    recovery: Notify,
     /// For each follower, notified when it acknowledges a heartbeat.
     heartbeat_acks: Mutex<BTreeMap<NodeId, Arc<Notify>>>,
     /// When this node last suspected that its leader had failed.
@@ -85,6 +87,14 @@ impl PeerStatus {
         self.hangup.notified().await;
     }
 
+    /// Waits until an unreachable peer has responded again since the last call.
+    ///
+    /// # Cancel safety
+    /// Cancel safe, with a single waiting task.
+    pub async fn recovery(&self) {
+        self.recovery.notified().await;
+    }
+
     /// Returns the signal that wakes all waiters when `follower` acknowledges a heartbeat.
     pub(super) fn heartbeat_acks(&self, follower: NodeId) -> Arc<Notify> {
         Arc::clone(self.heartbeat_acks.lock().entry(follower).or_default())
@@ -129,6 +139,7 @@ impl PeerStatus {
         match reachable {
             Ok(()) if down.remove(&target).is_some() => {
                 tracing::info!(node = target, addr, "peer is reachable again");
+                self.recovery.notify_one();
             }
             Ok(()) => {}
             Err(reason) => {

@@ -49,6 +49,8 @@ enum Fault {
     RestartFollowers,
     /// Likewise, and then the leader's process is killed.
     RestartFollowersThenKillLeader,
+    /// A follower's process is killed, and started again after this long.
+    FollowerDowntime(u64),
     /// Each fsync takes this long on the leader.
     LeaderFsync(u64),
     /// Each fsync takes this long on the leader, and on the follower with the highest id.
@@ -413,6 +415,12 @@ impl Scenario {
             Fault::RestartFollowersThenKillLeader => {
                 restart(cluster, followers).await?;
                 cluster.crash(leader, Crash::Process).await;
+            }
+            Fault::FollowerDowntime(ms) => {
+                let follower = followers.last().copied().unwrap_or(leader);
+                cluster.crash(follower, Crash::Process).await;
+                sleep(Duration::from_millis(ms)).await;
+                cluster.start(follower).await;
             }
             Fault::LeaderFsync(ms) => slow_disks(&[leader], ms),
             Fault::TwoNodesFsync(ms) => {

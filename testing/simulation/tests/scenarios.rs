@@ -97,6 +97,17 @@ fn cluster_on_a_long_link_bootstraps_and_its_restarted_followers_become_ready() 
     assert_at_most(&scenario, &[("terms", 0)]);
 }
 
+/// The leader's backoff for the follower has grown to seconds by then.
+#[test]
+fn restarted_follower_catches_up_at_once() {
+    for downtime_ms in [1_700, 3_300, 7_500] {
+        assert_at_most(
+            &json!({"fault": {"follower_downtime": downtime_ms}}),
+            &[("terms", 0), ("catch_up_ms", 400)],
+        );
+    }
+}
+
 #[test]
 fn leader_with_a_hung_disk_transfers_leadership() {
     for (round_trip_ms, gap_ms) in [(0, 2_000), (150, 4_000)] {
