@@ -228,3 +228,6 @@ impl From<PeerRejection> for Error {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Creates a format fixture: a data directory written by this release that covers each on-disk format, and
-# the release's responses to queries on it. tests/cluster/data_dir.rs checks that later releases respond the
-# same.
+# Creates a format fixture: a data directory, a backup, an archive and an encrypted archive that this release wrote from
+# the same data, and its responses to queries on that data. tests/cluster/data_dir.rs checks that later releases
+# respond the same from each of them.
 #
 #   tests/format_fixtures/make.sh KVORUM     creates tests/format_fixtures/VERSION.tar.gz and VERSION.txt
 #
@@ -14,19 +14,36 @@ version=$("$binary" --version | awk '{print $2}')
 work=$(mktemp -d)
 node=''
 finish() {
-    if [[ -n $node ]]; then kill "$node" 2>/dev/null || true; fi
+    if [[ -n $node ]]; then kill "$node" 2>/dev/null && wait "$node" || true; fi
     rm -rf "$work"
 }
 trap finish EXIT
 addr=127.0.0.1:${PORT:-24471}
 export KVORUM_ENDPOINTS=$addr
 
-# RocksDB records the host name in its files, so run under a neutral one.
-# shellcheck disable=SC2016  # expanded by the inner shell
-unshare --uts sh -c 'hostname kvorum; exec "$0" "$@"' "$binary" serve --id 1 --data-dir "$work/data" --http-addr "$addr" 2>"$work/log" &
-node=$!
+# start OPTION...: RocksDB records the host name in its files, so run under a neutral one.
+start() {
+    # shellcheck disable=SC2016  # expanded by the inner shell
+    unshare --uts sh -c 'hostname kvorum; exec "$0" "$@"' "$binary" serve --id 1 --data-dir "$work/data" \
+        --http-addr "$addr" --archive-interval-seconds 1 "$@" 2>>"$work/log" &
+    node=$!
+}
+# stop_when_archived RESTORE-OPTION...
+stop_when_archived() {
+    until kv restore --dry-run --to-revision "$revision" "$@" >/dev/null 2>&1; do
+        ((SECONDS < 120)) || { cat "$work/log"; exit 1; }
+        sleep 0.2
+    done
+    kill -INT "$node"
+    wait "$node" || true
+    node=''
+}
 kv() { "$binary" "$@"; }
+start --archive-url "$work/archive"
 timeout 30 bash -c "until '$binary' init >/dev/null 2>&1; do sleep 0.2; done" || { cat "$work/log"; exit 1; }
+
+# The base backup comes first, so that a restore replays every command.
+timeout 30 bash -c "until ls '$work'/archive/*/base/* >/dev/null 2>&1; do sleep 0.2; done"
 
 # A key with more versions than fit in one history entry, deleted keys, and non-ASCII and binary data.
 for value in $(seq 1 20); do kv put versions "$value"; done
@@ -53,6 +70,10 @@ kv user add alice --no-password
 kv user grant alice reader
 kv quota set team/ 1MiB
 kv put team/a 1
+# A password hash, a login, and a record with an author.
+kv auth enable --new-password fixture --allow-unauthenticated-peers
+kv put authored value --user root:fixture
+kv auth disable --user root:fixture
 # Later writes are only in the Raft log, so that both the snapshot and the log have content.
 kv snapshot
 for value in $(seq 21 40); do kv put versions "$value"; done
@@ -71,13 +92,19 @@ record() {
     for back in 0 1 5 7 8 9 17 19; do record get versions --revision $((newest - back)); done
     record user get alice --detail
     record role get reader
+    record user list
     record lease list
     record quota list
 } >"$fixtures_dir/$version.txt"
-kill -INT "$node"
-wait "$node" || true
-node=''
+revision=$(kv get large -o json | sed 's/.*"mod_revision":\([0-9]*\).*/\1/')
+kv backup create "$work/backup" --token-file "$work/data/operator-token"
+stop_when_archived --from "$work/archive"
+# A key for this fixture only.
+printf '%064d\n' 1 >"$work/archive.key"
+start --archive-url "$work/encrypted" --archive-key-file "$work/archive.key"
+stop_when_archived --from "$work/encrypted" --key-file "$work/archive.key"
 rm -f "$work/data/operator-token"
 # Exclude RocksDB's info logs, which contain the host name.
-tar --exclude=LOG --exclude="LOG.old.*" --sort=name --owner=0 --group=0 --numeric-owner -C "$work" -cf - data | gzip -9n >"$fixtures_dir/$version.tar.gz"
+tar --exclude=LOG --exclude="LOG.old.*" --sort=name --owner=0 --group=0 --numeric-owner -C "$work" -cf - \
+    data backup archive encrypted archive.key | gzip -9n >"$fixtures_dir/$version.tar.gz"
 ls -l "$fixtures_dir/$version".*

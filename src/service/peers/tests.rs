@@ -1,0 +1,209 @@
+//! Checks peer messages against those that release 0.1.0 exchanges, with which a later release shares a cluster during
+//! a rolling upgrade. A failure means that a format has changed: see "Changing storage and wire formats" in
+//! CONTRIBUTING.md.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvorum_api::Status;
+use openraft::EntryPayload;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::admission::stages::CommitTimes;
+use crate::command::{Command, Outcome, OutcomeResult, Proposal};
+use crate::members::bootstrap::join::JoinRequest;
+use crate::members::handshake::{HandshakeRequest, HandshakeResponse};
+use crate::openraft_network::forward::{
+    ForwardError, ForwardRequest, ForwardResponse, ManageRequest, ManageResponse,
+};
+use crate::openraft_network::wire::{Encoding, Message, SnapshotFile, SnapshotFrame, encode_frame};
+use crate::store::log::codec::LeaderId;
+use crate::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote};
+
+/// One message per line: its kind, and its bytes in hexadecimal or its JSON.
+const FIXTURE: &str = include_str!("../../../tests/format_fixtures/0.1.0.peer");
+
+fn recorded(kind: &str) -> Vec<&'static str> {
+    let messages: Vec<_> =
+        FIXTURE.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')).collect();
+    assert!(!messages.is_empty(), "the fixture has no {kind}");
+    messages
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").unwrap();
+        text
+    })
+}
+
+fn from_hex(text: &str) -> Bytes {
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+}
+
+/// The round-trip tests show that what is encoded as recorded is also decoded as it was.
+#[track_caller]
+fn assert_encoded(kind: &str, messages: impl IntoIterator<Item = Bytes>) {
+    assert_eq!(messages.into_iter().map(|bytes| hex(&bytes)).collect::<Vec<_>>(), recorded(kind), "{kind}");
+}
+
+#[track_caller]
+fn assert_messages<M: Message>(kind: &str, messages: &[M]) {
+    assert_encoded(kind, messages.iter().map(|message| message.encode(Encoding::Binary)));
+}
+
+/// Returns a log ID whose fields all differ from each other, and from those for another `index`.
+fn log_id(index: u64) -> LogId {
+    LogId::new(LeaderId { term: index + 100, node_id: index + 200 }, index)
+}
+
+fn joint_membership() -> Membership {
+    let nodes: BTreeMap<_, _> = (1..=4).map(|id| (id, Member { addr: format!("kv{id}:21002") })).collect();
+    Membership::new(vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])], nodes).unwrap()
+}
+
+#[test]
+fn raft_messages_keep_their_encoding() {
+    type C = TypeConfig;
+    let (leader, candidate) = (Vote::new_committed(5, 1), Vote::new(6, 2));
+    let (first, second) = (Some(log_id(7)), Some(log_id(8)));
+    assert_messages(
+        "vote-request",
+        &[false, true].map(|leadership_transfer| VoteRequest::<C> {
+            vote: candidate,
+            last_log_id: first,
+            leadership_transfer,
+        }),
+    );
+    assert_messages(
+        "vote-response",
+        &[VoteResponse::<C> { vote: candidate, vote_granted: true, last_log_id: None }],
+    );
+
+    let payloads = [
+        EntryPayload::Blank,
+        EntryPayload::Normal(Command::put("k", "v").encode()),
+        EntryPayload::Membership(joint_membership()),
+    ];
+    let entries =
+        (9..).zip(payloads).map(|(index, payload)| Entry { log_id: log_id(index), payload }).collect();
+    let append =
+        AppendEntriesRequest::<C> { vote: leader, prev_log_id: second, entries, leader_commit: first };
+    assert_encoded("append-frame", [encode_frame(&append, Encoding::Binary)]);
+    assert_messages("append-request", &[append]);
+    assert_messages::<AppendEntriesResponse<C>>(
+        "append-response",
+        &[
+            AppendEntriesResponse::Success,
+            AppendEntriesResponse::PartialSuccess(first),
+            AppendEntriesResponse::Conflict,
+            AppendEntriesResponse::HigherVote(candidate),
+        ],
+    );
+    assert_messages::<StreamAppendResult<C>>(
+        "stream-response",
+        &[
+            Ok(first),
+            Err(StreamAppendError::Conflict(log_id(8))),
+            Err(StreamAppendError::HigherVote(candidate)),
+        ],
+    );
+
+    assert_messages("transfer-request", &[TransferLeaderRequest::<C>::new(leader, 3, first)]);
+    assert_messages::<TransferLeaderResponse<C>>(
+        "transfer-response",
+        &[
+            Ok(()),
+            Err(TransferLeaderError::VoteChanged { expected: leader, actual: candidate }),
+            Err(TransferLeaderError::LogNotFlushed { expected: second, actual: first }),
+        ],
+    );
+
+    let meta = SnapshotMeta {
+        last_log_id: second,
+        last_membership: StoredMembership::new(first, joint_membership()),
+    };
+    let files = vec![SnapshotFile { name: "000012.sst".into(), size: 4 }];
+    assert_messages(
+        "snapshot-frame",
+        &[
+            SnapshotFrame::Begin { vote: leader, meta, files },
+            SnapshotFrame::Chunk { checksum: 11, data: "data".into() },
+            SnapshotFrame::End { checksum: 12 },
+        ],
+    );
+    assert_messages("snapshot-response", &[SnapshotResponse::<C>::new(leader)]);
+}
+
+#[test]
+fn forwarded_messages_keep_their_encoding() {
+    let write = ForwardRequest::Write(vec![Command::put("k", "v").encode(), Command::delete("k").encode()]);
+    assert_encoded(
+        "forward-request",
+        [write, ForwardRequest::ReadLogId, ForwardRequest::Committed].map(|it| it.encode()),
+    );
+    let results = vec![
+        Ok(Outcome { revision: 9, result: OutcomeResult::Nothing }),
+        Err(ForwardError::NotLeader { leader: Some((2, "kv2:21002".to_owned())) }),
+        Err(ForwardError::Unavailable("not executed".to_owned())),
+        Err(ForwardError::Unknown("possibly executed".to_owned())),
+        Err(ForwardError::NotMember),
+    ];
+    let [fsync, replication, apply] = [1, 2, 3].map(Duration::from_micros);
+    let write = ForwardResponse::Write {
+        results,
+        applied_index: 7,
+        times: CommitTimes { fsync, replication, apply },
+    };
+    let responses = [write, ForwardResponse::ReadLogId(Ok(log_id(7))), ForwardResponse::Committed(Ok(8))];
+    assert_encoded("forward-response", responses.map(|it| it.encode()));
+}
+
+/// The fixture has every variant of both.
+#[test]
+fn commands_and_outcomes_keep_their_encoding() {
+    let command = |text| Proposal::from_bytes(from_hex(text)).decode().unwrap().encode().as_bytes().clone();
+    assert_encoded("command", recorded("command").into_iter().map(command));
+    let outcome = |text| Bytes::from(Outcome::decode(from_hex(text)).unwrap().encode());
+    assert_encoded("outcome", recorded("outcome").into_iter().map(outcome));
+}
+
+/// Returns whether `sent` has all of `recorded`. JSON messages may gain fields.
+fn extends(sent: &Value, recorded: &Value) -> bool {
+    match (sent, recorded) {
+        (Value::Object(sent), Value::Object(recorded)) => {
+            recorded.iter().all(|(name, value)| sent.get(name).is_some_and(|sent| extends(sent, value)))
+        }
+        (Value::Array(sent), Value::Array(recorded)) => {
+            sent.len() == recorded.len()
+                && sent.iter().zip(recorded).all(|(sent, value)| extends(sent, value))
+        }
+        _ => sent == recorded,
+    }
+}
+
+#[track_caller]
+fn assert_json<M: Serialize + DeserializeOwned>(kind: &str) {
+    for text in recorded(kind) {
+        let sent = serde_json::to_value(serde_json::from_str::<M>(text).expect(text)).unwrap();
+        assert!(extends(&sent, &serde_json::from_str(text).unwrap()), "{text} became {sent}");
+    }
+}
+
+#[test]
+fn json_messages_keep_their_fields() {
+    assert_json::<HandshakeRequest>("handshake-request");
+    assert_json::<HandshakeResponse>("handshake-response");
+    assert_json::<JoinRequest>("join-request");
+    assert_json::<ManageRequest>("manage-request");
+    assert_json::<ManageResponse>("manage-response");
+    assert_json::<Status>("status");
+}
