@@ -66,3 +66,6 @@ impl Maintenance {
         maintenance
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -113,10 +113,18 @@ impl Maintenance {
     /// Builds a snapshot on this node and purges the log up to it.
     ///
     /// # Errors
-    /// [`Error::Conflict`] if nothing has been applied yet, [`Error::StillRunning`] on timeout, or an
-    /// internal error if Raft has stopped.
+    /// [`Error::Conflict`] if nothing has been applied yet or the data is corrupt, [`Error::StillRunning`] on
+    /// timeout, or an internal error if Raft has stopped.
     pub(crate) async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
         let node = self.node.id();
+        if self.needs_log_for_repair() {
+            return Err(Error::Conflict {
+                code: "conflict",
+                message: format!(
+                    "node {node} has corrupt data and needs its whole log for the repair; retry afterwards"
+                ),
+            });
+        }
         let Some(applied) = self.node.state_machine.applied_log_id() else {
             return Err(Error::Conflict {
                 code: "conflict",
@@ -174,6 +182,6 @@ impl Maintenance {
 
     /// Returns whether the log must not be purged, because the state may have to be rebuilt from it.
     pub(super) fn needs_log_for_repair(&self) -> bool {
-        self.node.state_machine.is_degraded() || self.node.health.is_quarantined()
+        self.node.state_machine.is_degraded() || self.node.health.is_corrupt()
     }
 }

@@ -1,0 +1,22 @@
+//! Tests of the maintenance tasks on a running node.
+
+use crate::command::Command;
+use crate::error::Error;
+use crate::node::replica::testing::{NOWHERE, Node};
+
+/// A node that has the last copy is not quarantined, and keeps applying entries.
+#[test]
+fn corrupt_node_keeps_its_log_and_files_even_if_it_still_serves() {
+    for is_last_copy in [false, true] {
+        let node = Node::start_single_voter(NOWHERE, |config| config.storage.auto_repair = false);
+        node.run(node.anonymous().write(Command::put("k", "v"))).unwrap();
+        let maintenance = &node.replica.service.maintenance;
+        maintenance.node.health.record_corruption("block checksum mismatch");
+        maintenance.node.health.set_last_resort(is_last_copy);
+
+        let snapshot = node.run(maintenance.build_snapshot());
+        assert!(matches!(snapshot, Err(Error::Conflict { .. })), "{snapshot:?}");
+        let defragmentation = node.run(maintenance.request_defragmentation()).unwrap_err();
+        assert!(defragmentation.to_string().contains("being repaired"), "{defragmentation}");
+    }
+}
