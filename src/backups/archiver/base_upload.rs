@@ -1,4 +1,4 @@
-//! Uploads base backups to the archive, concurrently with log shipping.
+//! Uploads base backups to the archive, concurrently with log shipping, and prunes old ones.
 //!
 //! A base backup is taken when the last one is old, or when the log does not continue from the end of the
 //! archive. In the second case it starts a new chain. Meanwhile another leader that has retained more log may
@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvorum_archive::{Archive, ChainEnd, Position, StoredObject};
+use kvorum_archive::{Archive, ChainEnd, Position, Pruned, StoredObject};
 use tokio::task::JoinHandle;
 
 use super::Archiver;
@@ -22,6 +22,10 @@ use crate::tasks;
 
 /// Initial and maximum backoff after a failed base backup.
 const BASE_BACKUP_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1_800));
+/// Interval between prunes, which also follow each base backup.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Initial and maximum backoff after a failed prune.
+const PRUNE_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), PRUNE_INTERVAL);
 
 /// A base backup upload in progress.
 pub(super) struct BaseUpload {
@@ -72,7 +76,7 @@ impl Archiver {
         Ok(())
     }
 
-    /// Records the result of a finished upload, and prunes objects past their retention.
+    /// Records the result of a finished upload.
     pub(super) async fn finish_base_backup(&mut self, archive: &Archive) {
         let Some(upload) = self.base_upload.take_if(|upload| upload.task.is_finished()) else { return };
         let BaseUpload { at, timeline, log_bytes, started, task } = upload;
@@ -121,23 +125,30 @@ impl Archiver {
             }
             Chain::Unknown | Chain::Broken | Chain::Intact(_) => {}
         }
+        self.prune_retry.not_before = None;
+    }
+
+    /// Deletes objects past their retention, if that is due. This must not depend on a successful upload,
+    /// which is impossible while the target is full.
+    pub(super) async fn prune(&mut self, archive: &Archive) {
+        if !self.prune_retry.is_due() {
+            return;
+        }
         let keep_ms = millis(self.state.options.retention);
         // Base backups are at least daily, so keeping one per day of retention stops a clock that is far
         // ahead from pruning too much.
         let min_bases = usize::try_from(keep_ms / DAY_MS + 1).unwrap_or(usize::MAX);
         match archive.prune(unix_ms().saturating_sub(keep_ms), min_bases).await {
-            Ok(pruned) if pruned.objects > 0 => {
-                let (objects, bytes) = (pruned.objects, pruned.bytes);
-                tracing::info!(objects, bytes, "pruned expired objects from the archive");
+            Ok(Pruned { objects, bytes }) => {
+                if objects > 0 {
+                    tracing::info!(objects, bytes, "pruned expired objects from the archive");
+                }
+                self.prune_retry =
+                    Retry { not_before: Some(Instant::now() + PRUNE_INTERVAL), ..Retry::default() };
             }
-            Ok(_) => {}
             Err(error) => {
-                tracing::warn!(
-                    code = "archiving_failed",
-                    %error,
-                    "failed to prune the archive; retrying after the next base backup"
-                );
-                self.base_retry.failure = Some(format!("failed to prune the archive: {error}"));
+                tracing::warn!(code = "archiving_failed", %error, "failed to prune the archive; retrying after backoff");
+                self.prune_retry.back_off(PRUNE_BACKOFF, format!("failed to prune the archive: {error}"));
             }
         }
     }

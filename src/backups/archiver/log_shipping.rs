@@ -80,7 +80,8 @@ impl ChainTail {
         let is_old = now_ms.abs_diff(self.base.begin.time_ms) >= DAY_MS;
         let is_log_large =
             self.log_bytes > self.base.bytes.saturating_mul(LOG_TO_BASE_RATIO).max(MIN_LOG_BYTES);
-        self.end.position.index > self.base.begin.index && (is_old || is_log_large)
+        // An idle cluster needs them too, because only segments before a base backup can be pruned.
+        self.end.position > self.base.begin && (is_old || is_log_large)
     }
 }
 

@@ -83,6 +83,7 @@ struct Archiver {
     other_timelines: Option<String>,
     base_upload: Option<BaseUpload>,
     base_retry: Retry,
+    prune_retry: Retry,
     /// Retry state of the probe that checks write, read and delete access to the target; `None` once it has
     /// succeeded.
     probe_retry: Option<Retry>,
@@ -106,6 +107,7 @@ impl Archiver {
             other_timelines: None,
             base_upload: None,
             base_retry: Retry::default(),
+            prune_retry: Retry::default(),
             probe_retry: Some(Retry::default()),
             leader_term: None,
             known_dir_id: None,

@@ -207,6 +207,31 @@ fn early_log_purge_starts_new_chain() {
 }
 
 #[test]
+fn idle_archive_gets_daily_bases_and_is_pruned_without_an_upload() {
+    let (temp, node) = (tempfile::tempdir().unwrap(), single_node());
+    let mut manual = ManualArchiver::new(&node, temp.path(), &node);
+    write(&node, "a");
+    manual.step_until_bases(1);
+    // Wait for the first idle segment.
+    eventually(|| {
+        manual.step().unwrap();
+        matches!(&manual.archiver.chain, Chain::Intact(tail) if tail.end.position > tail.base.begin)
+    });
+    let Chain::Intact(tail) = &mut manual.archiver.chain else { unreachable!() };
+    tail.base.begin.time_ms -= log_shipping::DAY_MS;
+    manual.step_until_bases(2);
+
+    // An operator lowers the retention and restarts the node, as on a full target.
+    let mut restarted = ManualArchiver::new(&node, temp.path(), &node);
+    restarted.archiver.state.options.retention = Duration::ZERO;
+    restarted.step().unwrap();
+    assert_eq!(restarted.bases(), 1);
+    write(&node, "b");
+    restarted.step().unwrap();
+    assert_restores(&node, &restarted.archive);
+}
+
+#[test]
 fn rolled_back_data_dir_starts_new_timeline() {
     let (temp, node, rolled_back) = (tempfile::tempdir().unwrap(), single_node(), single_node());
     let mut manual = ManualArchiver::new(&node, temp.path(), &node);

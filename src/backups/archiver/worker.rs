@@ -8,7 +8,7 @@ use openraft::ServerState;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 
-use super::error::ArchiverError;
+use super::error::{ArchiverError, Retry};
 use super::log_shipping::{Chain, ChainTail};
 use super::progress::ArchiveMetrics;
 use super::{Archiver, ArchiverState, NodeHandles, POLL_INTERVAL};
@@ -135,8 +135,9 @@ impl Archiver {
     pub(super) async fn follow(&mut self, archive: &Archive) -> Option<Result<(), ArchiverError>> {
         self.chain = Chain::Unknown;
         self.abort_base_backup().await;
-        // Base backups are no longer this node's job.
+        // Base backups and pruning are no longer this node's job.
         self.base_retry.failure = None;
+        self.prune_retry = Retry::default();
         // A failure is reported to all members, so retry on every iteration.
         if !self.is_failing && self.last_poll.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
             return None;
@@ -211,7 +212,8 @@ impl Archiver {
             .other_timelines
             .as_ref()
             .or(self.probe_retry.as_ref().and_then(|retry| retry.failure.as_ref()));
-        let failure = failure.or_else(|| self.base_retry.failure.as_ref().or(blocking_error).cloned());
+        let deferred = self.base_retry.failure.as_ref().or(self.prune_retry.failure.as_ref());
+        let failure = failure.or_else(|| deferred.or(blocking_error).cloned());
         self.state.progress.update(|metrics| {
             (metrics.last_error, metrics.blocking_error) = (failure, blocking_error.cloned());
         });
@@ -244,6 +246,7 @@ impl Archiver {
 
     async fn extend_archive(&mut self, archive: &Archive) -> Result<(), ArchiverError> {
         self.finish_base_backup(archive).await;
+        self.prune(archive).await;
         let seen_ms = self.ship(archive, None).await?;
         if self.is_base_backup_due() {
             self.start_base_backup(archive).await?;
