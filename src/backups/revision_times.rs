@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use kvorum_archive::Mark;
+pub(crate) use kvorum_archive::Mark;
 use parking_lot::Mutex;
 
 use crate::deadline::millis;
@@ -95,6 +95,12 @@ impl RevisionTimes {
     /// Returns the first sample at or after `revision`.
     pub(crate) fn first_from(&self, revision: i64) -> Option<Mark> {
         self.samples.lock().entries.iter().find(|sample| sample.revision >= revision).copied()
+    }
+
+    /// Returns all samples in revision order, or none if they are not those of `cluster`.
+    pub(crate) fn all(&self, cluster: ClusterId) -> Vec<Mark> {
+        let samples = self.samples.lock();
+        if samples.cluster == Some(cluster) { samples.entries.iter().copied().collect() } else { Vec::new() }
     }
 
     /// Returns the samples after `after_ms` and up to `up_to_revision`, ordered by both time and revision,
@@ -372,5 +378,6 @@ mod tests {
         record(&revision_times, &[(1_000, 500)]);
         assert!(revision_times.record(ClusterId(8), Mark { time_ms: 2_000, revision: 3 }));
         assert_eq!((revision_times.revision_at(1_500), revision_times.revision_at(2_000)), (None, Some(3)));
+        assert_eq!([CLUSTER, ClusterId(8)].map(|cluster| revision_times.all(cluster).len()), [0, 1]);
     }
 }

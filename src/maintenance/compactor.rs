@@ -1,8 +1,11 @@
 //! Auto-compaction: the leader compacts history that is past its retention.
 //!
 //! Every node samples its revision over time, by its monotonic clock, so that any new leader can continue
-//! from its own samples. The log only receives a revision, never a time (I3). A node that has just started
-//! has no samples, and a lagging node samples low revisions, so both compact late and never early.
+//! from its own samples. The log only receives a revision, never a time (I3). A lagging node samples low
+//! revisions, so it compacts late and never early.
+//!
+//! A node that starts derives its first samples from its revision times. Otherwise a cluster that is restarted
+//! more often than the retention period would never compact.
 //!
 //! Watchers do not hold back compaction. With the default retention, one that still needs the compacted
 //! history has a client that has read nothing for a day, or started that far back. With a shorter retention
@@ -17,6 +20,7 @@ use tokio::time::Instant;
 
 use super::Maintenance;
 use crate::auth::Principal;
+use crate::backups::revision_times::Mark;
 use crate::command::{AlarmKind, Command, OutcomeResult, Rejection, Write};
 use crate::config::HistoryRetention;
 use crate::consensus::raft_status::RaftStatus;
@@ -29,14 +33,19 @@ const MIN_SAMPLES: u32 = 10;
 const MAX_SAMPLES: u32 = 500;
 /// Minimum and maximum sampling interval. The maximum is exceeded if it would give too many samples.
 const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(300));
+/// Fraction of the retention period (1/N) that the gap between two revision times counts for at most. They
+/// are by the wall clock, so a longer gap may be a clock jump.
+const GAP_DIVISOR: u32 = 100;
 
-/// Runs the compactor until Raft stops, as signaled by `raft_status`, or the node is dropped.
+/// Runs the compactor until Raft stops, as signaled by `raft_status`, or the node is dropped. `marks` are the
+/// revision times from before the node started, oldest first.
 pub(super) async fn run(
     maintenance: Weak<Maintenance>,
     retention: HistoryRetention,
+    marks: Vec<Mark>,
     mut raft_status: watch::Receiver<RaftStatus>,
 ) {
-    let mut sampler = RevisionSampler { retention, samples: VecDeque::new() };
+    let mut sampler = RevisionSampler::resume(retention, marks, Instant::now());
     loop {
         let Some(maintenance) = maintenance.upgrade() else { return };
         let due = maintenance.sample_revision(&mut sampler);
@@ -74,11 +83,23 @@ struct Sample {
 #[derive(Debug)]
 struct RevisionSampler {
     retention: HistoryRetention,
-    /// Oldest first. Of those older than the retention period, only the latest is kept.
+    /// Oldest first. Of those older than the retention period, `record` keeps only the latest.
     samples: VecDeque<Sample>,
 }
 
 impl RevisionSampler {
+    /// Starts with the samples in `marks`, as if the last one had been taken `now`.
+    fn resume(retention: HistoryRetention, marks: Vec<Mark>, now: Instant) -> Self {
+        let (mut samples, mut by, mut later_ms) = (VecDeque::new(), now, 0_u64);
+        for Mark { time_ms, revision } in marks.into_iter().rev() {
+            let gap = Duration::from_millis(later_ms.saturating_sub(time_ms));
+            let Some(earlier) = by.checked_sub(gap.min(retention.time / GAP_DIVISOR)) else { break };
+            (by, later_ms) = (earlier, time_ms);
+            samples.push_front(Sample { revision, by });
+        }
+        Self { retention, samples }
+    }
+
     /// Records that `revision` was reached by `now`. Returns the revision to compact to, if it is above
     /// `compacted`.
     fn record(&mut self, revision: i64, compacted: i64, now: Instant) -> Option<i64> {
@@ -164,6 +185,22 @@ mod tests {
         ] {
             let now = start + MINUTE * minute;
             assert_eq!(sampler.record(revision, compacted, now), due, "after {minute} minutes");
+        }
+    }
+
+    #[test]
+    fn retention_continues_after_a_restart_but_ignores_clock_jumps() {
+        let (start, retention) = (Instant::now(), HistoryRetention { time: MINUTE * 100, revisions: 0 });
+        let year = 365 * 24 * 60;
+        // Revision N is reached after N minutes, and the clock jumps at revision 120.
+        for (jump, due) in [(0, 50), (year, 50), (-year, 49)] {
+            let mark = |revision: i64| {
+                let minutes = 2 * year + revision + if revision >= 120 { jump } else { 0 };
+                Mark { time_ms: minutes.cast_unsigned() * 60_000, revision }
+            };
+            let mut sampler = RevisionSampler::resume(retention, (1..=150).map(mark).collect(), start);
+            assert_eq!(sampler.record(150, 0, start), Some(due), "after a jump of {jump} minutes");
+            assert_eq!(sampler.record(150, due, start + MINUTE * 10), Some(due + 10));
         }
     }
 

@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 
 use self::retention::Retention;
 use super::integrity::Integrity;
+use crate::backups::Backups;
 use crate::backups::archiver::progress::Progress;
 use crate::consensus::Consensus;
 use crate::context::NodeContext;
@@ -42,7 +43,7 @@ pub(crate) struct Maintenance {
 
 impl Maintenance {
     /// Spawns the tasks. They exit with Raft, and hold only weak references while they wait.
-    pub(crate) fn start(members: &Arc<Members>, archiver: Arc<Progress>, watch: WatchHub) -> Arc<Self> {
+    pub(crate) fn start(members: &Arc<Members>, backups: &Backups, watch: WatchHub) -> Arc<Self> {
         let (node, consensus) = (&members.node, &members.consensus);
         let (defragment_requests, requests) = mpsc::channel(defragmenter::MAX_REQUESTS);
         let maintenance = Arc::new(Self {
@@ -51,7 +52,7 @@ impl Maintenance {
             backend_quota: Arc::new(BackendQuota::new(node.config.storage.quota_bytes)),
             retention: Retention::new(&node.config, &node.space),
             defragment_requests,
-            archiver,
+            archiver: Arc::clone(&backups.archiver),
             compactions: Counter::default(),
             integrity: Integrity::start(members, watch),
         });
@@ -61,7 +62,13 @@ impl Maintenance {
         node.runtime.spawn(defragmenter::run(weak(), requests));
         node.runtime.spawn(quota::run(weak(), consensus.raft_status.clone()));
         if let Some(history_retention) = node.config.storage.history_retention {
-            node.runtime.spawn(compactor::run(weak(), history_retention, consensus.raft_status.clone()));
+            let marks = node.data.cluster_state().map(|state| backups.revision_times.all(state.cluster_id));
+            node.runtime.spawn(compactor::run(
+                weak(),
+                history_retention,
+                marks.unwrap_or_default(),
+                consensus.raft_status.clone(),
+            ));
         }
         maintenance
     }

@@ -102,7 +102,7 @@ impl Service {
         let members = Members::start(&consensus);
         let leases = Leases::start(&consensus, admission.overload.clone());
         let backups = Backups::start(&members, admission.overload.clone());
-        let maintenance = Maintenance::start(&members, Arc::clone(&backups.archiver), watch.clone());
+        let maintenance = Maintenance::start(&members, &backups, watch.clone());
         let stats = Stats::new(&node.config.logging);
         let service = Arc::new(Self {
             node,
