@@ -88,7 +88,11 @@ impl TokenTable {
                 evict_lru(&mut tokens);
             }
             let logged_in = now.saturating_sub_unsigned(unix_ms.saturating_sub(time_ms)).max(current_at);
-            tokens.insert(token, Entry { name, at, last_used: AtomicI64::new(logged_in) });
+            // The token is a slice of a whole replication message, which must not stay in memory with it.
+            tokens.insert(
+                Bytes::copy_from_slice(&token),
+                Entry { name, at, last_used: AtomicI64::new(logged_in) },
+            );
         }
     }
 
@@ -140,6 +144,14 @@ mod tests {
 
     fn login(token: &'static str) -> Login {
         Login { token: token.into(), name: "bob".to_owned(), at: 3, time_ms: 0 }
+    }
+
+    #[test]
+    fn token_does_not_keep_its_message_in_memory() {
+        let (table, message) = (TokenTable::default(), Bytes::from(vec![7; 1_000]));
+        table.add(vec![Login { token: message.slice(..32), ..login("") }], table.started, UNIX_EPOCH);
+        assert!(table.find(&[7; 32], table.started).is_some());
+        assert!(message.is_unique());
     }
 
     #[test]
