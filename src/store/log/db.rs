@@ -519,6 +519,8 @@ fn database_options(write_buffer_bytes: usize) -> Options {
     // them are recycled.
     options.set_recycle_log_file_num(6);
     options.set_manifest_preallocation_size(64 * 1024);
+    // By default it grows to 1 GiB until a restart, which then has to read it all.
+    options.set_max_manifest_file_size(16 * MIB);
     options.set_wal_compression_type(DBCompressionType::None);
     // The rarely flushed meta column family would otherwise keep every old WAL file alive.
     options.set_max_total_wal_size(4 * write_buffer_bytes as u64);
