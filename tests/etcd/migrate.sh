@@ -102,7 +102,7 @@ migrate_from_etcd 3.5 3
 
 fill "$NEW" here
 state "$NEW" >"$ETCD_WORK/expected"
-# Authentication is disabled on the etcd, so it rejects the token that is meant for Kvorum.
+# The token is meant for Kvorum. The etcd has authentication disabled, and would reject and log it.
 start_migration "127.0.0.1:$NEW" "$BACK" "$ETCD_WORK/new.db" --token-file "$ETCD_WORK/new-0/operator-token"
 ctl "$NEW" put last value
 peers=http://127.0.0.1:$((BACK + 10))
@@ -112,4 +112,5 @@ start_etcd back 3.5 "$BACK" 1
 finish_migration "$NEW" "$BACK"
 diff "$ETCD_WORK/expected" <(state "$BACK" | grep -v "\"$(printf last | base64)\"") || fail 'the keys differ after migrating back to etcd'
 [[ $(ctl "$BACK" get last --print-value-only) == value ]] || fail 'the last change is missing'
+! grep -qF -f "$ETCD_WORK/new-0/operator-token" "$ETCD_WORK/back-0.log" || fail 'the token was sent to etcd'
 say 'round trip preserved all keys, revisions, leases and users'

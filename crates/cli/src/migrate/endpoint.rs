@@ -64,9 +64,15 @@ impl AuthToken {
         Ok(Self(Some(value)))
     }
 
-    /// Returns this token, or no token if the node only accepts anonymous requests. With authentication
-    /// disabled, etcd rejects every token, including the cluster secret that the other side needs.
-    async fn drop_if_rejected(self, channel: Channel) -> Result<Self, Status> {
+    /// Returns this token, or no token if the node only accepts anonymous requests. The token may be meant for
+    /// the other side, which needs its cluster secret.
+    async fn drop_if_unneeded(self, channel: Channel) -> Result<Self, Status> {
+        // Never try the token on such an etcd: up to 3.5, it logs every token that it rejects.
+        match is_etcd_without_auth(channel.clone()).await {
+            Ok(true) => return Ok(Self::default()),
+            Err(status) if !is_auth_error(&status) => return Err(status),
+            Ok(false) | Err(_) => {}
+        }
         let send = |auth_token: Self| {
             let mut client = MaintenanceClient::with_interceptor(channel.clone(), auth_token);
             async move { client.alarm(pb::AlarmRequest::default()).await }
@@ -81,6 +87,25 @@ impl AuthToken {
             },
         }
     }
+}
+
+/// Returns whether the node is etcd, as opposed to Kvorum, and serves anonymous requests. If it requires
+/// authentication, the result may also be an [auth error](is_auth_error).
+async fn is_etcd_without_auth(channel: Channel) -> Result<bool, Status> {
+    let alarms = MaintenanceClient::new(channel.clone()).alarm(pb::AlarmRequest::default()).await?;
+    if alarms.metadata().contains_key(STAMP) {
+        return Ok(false);
+    }
+    // Older releases of etcd list alarms for anyone.
+    let request = pb::RangeRequest { key: first_key(), count_only: true, ..Default::default() };
+    KvClient::new(channel).range(request).await.map(|_| true)
+}
+
+/// Returns whether a request failed for lack of valid credentials or permissions.
+fn is_auth_error(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
+        || status.message().ends_with("user name is empty")
+        || status.message().contains("authentication failed")
 }
 
 impl Interceptor for AuthToken {
@@ -312,7 +337,7 @@ impl Side {
     async fn log_in(&self, channel: Channel) -> Result<AuthToken, Status> {
         let request = match &self.credentials {
             Credentials::Anonymous => return Ok(AuthToken::default()),
-            Credentials::Token(token) => return AuthToken::new(token)?.drop_if_rejected(channel).await,
+            Credentials::Token(token) => return AuthToken::new(token)?.drop_if_unneeded(channel).await,
             Credentials::User { name, password } => {
                 pb::AuthenticateRequest { name: name.clone(), password: password.clone() }
             }
@@ -374,11 +399,7 @@ impl Side {
         if let Some(fault) = fault {
             return Failure::new(Exit::Unavailable, MIGRATION, message).hint(fault.hint());
         }
-        let (code, server_message) = (status.code(), status.message());
-        let is_auth_error = matches!(code, Code::PermissionDenied | Code::Unauthenticated)
-            || server_message.ends_with("user name is empty")
-            || server_message.contains("authentication failed");
-        if is_auth_error {
+        if is_auth_error(status) {
             return Failure::failed(MIGRATION, message)
                 .hint("pass a user with the root role with --user, or a token with --token-file");
         }
@@ -388,7 +409,7 @@ impl Side {
             return Failure::new(Exit::Unavailable, "unavailable", message).hint(hint);
         }
         let failure = Failure::failed(MIGRATION, message);
-        if server_message.contains("compacted") { failure.hint(RESTART_HINT) } else { failure }
+        if status.message().contains("compacted") { failure.hint(RESTART_HINT) } else { failure }
     }
 }
 
