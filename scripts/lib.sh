@@ -166,7 +166,7 @@ build() {
     if [[ -f $ROCKSDB_LIB_DIR/librocksdb.a ]]; then
         say "building Kvorum: up to six minutes on two cores, seconds if nothing has changed"
     else
-        say "building RocksDB (first time only) and Kvorum: about ten minutes on two cores"
+        say "building RocksDB (first time only) and Kvorum: 10 to 30 minutes on two cores"
     fi
     # Use a separate process group, which is killed when this script exits.
     set -m
