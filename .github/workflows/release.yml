@@ -31,11 +31,12 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Check that the tag names the version
+      - name: Check the tag and the release notes
         run: |
           source scripts/lib.sh
           version=$(locked_version kvorum)
           [[ $GITHUB_REF_NAME == "v$version" ]] || die "the tag is $GITHUB_REF_NAME, but the version is $version"
+          [[ -f docs/releases/$version.md ]] || die "docs/releases/$version.md is missing; write the release notes"
       - name: Update the libraries that the images copy
         run: apt-get update && DEBIAN_FRONTEND=noninteractive apt-get upgrade --yes
       - run: packaging/release.sh --maintainer "$MAINTAINER" /tmp/dist
@@ -63,7 +64,8 @@ jobs:
       - run: sha256sum kvorum* >SHA256SUMS
       - run: >-
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Kvorum ${GITHUB_REF_NAME#v}"
-          --notes "See CHANGELOG.md." kvorum* SHA256SUMS
+          --notes "See the [release notes]($DOCS/releases/${GITHUB_REF_NAME#v}.md)." kvorum* SHA256SUMS
         env:
+          DOCS: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.ref_name }}/docs
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}
