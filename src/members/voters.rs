@@ -9,14 +9,15 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 
-use openraft::ChangeMembers;
+use futures_util::future::join_all;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::{ChangeMembers, ServerState};
 
 use super::Members;
 use super::admin_rpc::CHANGE_TIMEOUT;
 use super::progress::{POLL_INTERVAL, is_caught_up, target_voters};
 use super::quorum::Availability;
-use crate::consensus::raft_status::leader_of;
+use crate::consensus::raft_status::{RaftStatus, leader_of};
 use crate::error::Error;
 use crate::{Member, NodeId, TypeConfig};
 
@@ -29,8 +30,55 @@ impl Members {
         force: bool,
         timeout: Duration,
     ) -> Result<(), Error> {
-        self.prepare_voter_change(&voters, force).await?;
-        self.change(ChangeMembers::ReplaceAllVoters(voters), "changing the membership", timeout).await
+        let change = ChangeMembers::ReplaceAllVoters(voters.clone());
+        self.change_voters(change, &voters, force, "changing the membership", timeout).await
+    }
+
+    /// Validates and commits `change`, which results in `voters`.
+    async fn change_voters(
+        &self,
+        change: Change,
+        voters: &BTreeSet<NodeId>,
+        force: bool,
+        what: &str,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        self.prepare_voter_change(voters, force).await?;
+        tokio::select! {
+            biased;
+            result = self.change(change, what, timeout) => result,
+            Some(()) = self.confirm_own_removal(voters) => Ok(()),
+        }
+    }
+
+    /// Waits until this node has been deposed after proposing the configuration `voters`, which excludes it,
+    /// and one of them has committed that configuration. Returns `None` if Raft stops.
+    ///
+    /// The new voters can elect a leader as soon as they have the entry, and a sole voter does so at once. That
+    /// leader does not replicate to this node, so Openraft would never report the commit here.
+    async fn confirm_own_removal(&self, voters: &BTreeSet<NodeId>) -> Option<()> {
+        let is_deposed = |status: &RaftStatus| {
+            status.state != ServerState::Leader
+                && status.membership.get_node(&self.node.id()).is_none()
+                && status.membership.voter_ids().eq(voters.iter().copied())
+        };
+        let mut status = self.consensus.raft_status.clone();
+        let index = (*status.wait_for(is_deposed).await.ok()?.membership.log_id())?.index;
+        loop {
+            let handshakes = join_all(voters.iter().map(|id| self.probe_member(*id))).await;
+            // If the entry was lost, the new leader completes the joint configuration at a later index.
+            let is_committed = handshakes
+                .into_iter()
+                .flatten()
+                .filter(|peer| peer.cluster_id == self.node.cluster_id())
+                .filter(|peer| peer.membership.as_ref().is_none_or(|it| it.voters.iter().eq([voters])))
+                .filter_map(|peer| peer.log_progress)
+                .any(|progress| (index..=progress.applied).contains(&progress.members));
+            if is_committed {
+                return Some(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Checks that `voters` can form a quorum, and transfers leadership if this node is not among them.
@@ -75,9 +123,9 @@ impl Members {
         }
         self.require_caught_up(id).await?;
         voters.insert(id);
-        self.prepare_voter_change(&voters, false).await?;
         // Add only this voter: an interrupted change may have completed since the membership was read.
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), "promoting the learner", timeout).await
+        let change = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
+        self.change_voters(change, &voters, false, "promoting the learner", timeout).await
     }
 
     /// Checks that a learner is reachable and has caught up. Otherwise its promotion would make the quorum
@@ -138,11 +186,11 @@ impl Members {
         if voters.is_empty() {
             return Err(Error::Invalid(format!("node {id} is the last voter and cannot be removed")));
         }
-        self.prepare_voter_change(&voters, force).await?;
         // Change only these two nodes, as in `promote_local`.
         let adding = ChangeMembers::AddVoterIds(successor.into_iter().collect());
         let removing = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
-        self.change(ChangeMembers::Batch(vec![adding, removing]), "removing the voter", timeout).await
+        let change = ChangeMembers::Batch(vec![adding, removing]);
+        self.change_voters(change, &voters, force, "removing the voter", timeout).await
     }
 
     async fn change(&self, change: Change, what: &str, timeout: Duration) -> Result<(), Error> {

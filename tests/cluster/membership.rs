@@ -1,5 +1,7 @@
 //! Tests membership changes: adding and removing nodes, and rejecting unsafe changes.
 
+use std::time::Duration;
+
 use kvorum::config::Millis;
 use serde_json::json;
 
@@ -274,6 +276,23 @@ async fn new_leader_accepts_membership_changes_immediately() {
     }
     cluster.node(3).terminate().await;
     cluster.converge().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_deposed_while_removing_itself_reports_success() {
+    let mut cluster = Builder::new().with_links().bootstrap(1).await;
+    cluster.add_node(2).await;
+    cluster.add_learner(1, 2).await.ok();
+    // Node 2 elects itself once it is the sole voter. Its acknowledgement of that entry is still in transit
+    // then, and is lost with the connection.
+    cluster.links.delay(2, 1, Duration::from_millis(300));
+    let lose_acknowledgement = async {
+        cluster.leader_among(&[2]).await;
+        cluster.links.reset(1, 2);
+    };
+    let (response, ()) = tokio::join!(cluster.change_membership(1, &[2]), lose_acknowledgement);
+    response.ok();
+    assert_eq!(cluster.voters(2).await, [2]);
 }
 
 /// Starts three voters with node 1 as leader, and wipes node 3. Its catch-up outlasts the test.
