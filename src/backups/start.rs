@@ -2,7 +2,7 @@
 
 #[cfg(not(feature = "simulation"))]
 use super::test_restore;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use tokio::sync::Semaphore;
@@ -65,6 +65,7 @@ impl Backups {
                 state_machine: node.state_machine.clone(),
                 space: Arc::clone(&node.space),
                 read_index: consensus.read_index.clone(),
+                consensus: Weak::clone(&weak),
                 runtime: node.runtime.clone(),
             })
         };

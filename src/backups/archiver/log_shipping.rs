@@ -19,6 +19,7 @@ use super::error::ArchiverError;
 use super::log_reader::{SegmentData, read_segment_data};
 use super::{Archiver, NodeHandles};
 use crate::backups::revision_times::unix_ms;
+use crate::command::Write;
 use crate::mutants::Mutant;
 use crate::store::HashPoint;
 
@@ -80,8 +81,12 @@ impl ChainTail {
         let is_old = now_ms.abs_diff(self.base.begin.time_ms) >= DAY_MS;
         let is_log_large =
             self.log_bytes > self.base.bytes.saturating_mul(LOG_TO_BASE_RATIO).max(MIN_LOG_BYTES);
-        // An idle cluster needs them too, because only segments before a base backup can be pruned.
-        self.end.position > self.base.begin && (is_old || is_log_large)
+        self.has_entries() && (is_old || is_log_large)
+    }
+
+    /// Returns whether any log entry has been shipped since the latest base backup.
+    fn has_entries(&self) -> bool {
+        self.end.position.index > self.base.begin.index
     }
 }
 
@@ -89,6 +94,21 @@ impl Archiver {
     /// Returns the identity of the archive's directory, if the target is a file system.
     pub(super) fn dir_id(&self) -> Option<(u64, u64)> {
         self.leader_term.and_then(|(_, dir_id)| dir_id)
+    }
+
+    /// Commits a no-op if no log entry follows the latest base backup in the archive.
+    ///
+    /// A cluster recognizes its timeline by the entries after that backup. The entry also makes the next one
+    /// due, without which the segments of an idle cluster could never be pruned.
+    pub(super) async fn ensure_entry_after_base(&self) -> Result<(), ArchiverError> {
+        if matches!(&self.chain, Chain::Intact(tail) if !tail.has_entries()) {
+            let consensus = self.node_handles()?.consensus.upgrade().ok_or(ArchiverError::NotLeader)?;
+            let no_op = Write::LeaseRenew { ids: Vec::new() };
+            if let Err(error) = consensus.commit_internal(no_op).await {
+                tracing::debug!(%error, "failed to commit a no-op after the base backup; retrying");
+            }
+        }
+        Ok(())
     }
 
     /// Ships the log up to `base_backup`, or else up to the present. Returns the time up to which the archive
@@ -129,8 +149,9 @@ impl Archiver {
             // Right after an election, this node may not have applied all committed entries yet.
             return Ok(None);
         };
-        let is_idle =
-            tail.state_hash == Some(last.state_hash) && tail.shipped.elapsed() < IDLE_SEGMENT_INTERVAL;
+        let is_idle = tail.has_entries()
+            && tail.state_hash == Some(last.state_hash)
+            && tail.shipped.elapsed() < IDLE_SEGMENT_INTERVAL;
         if (base_backup.is_none() && is_idle) || (base_backup.is_some() && last.next_index == first) {
             return Ok(Some(now_ms));
         }

@@ -26,7 +26,7 @@ mod log_shipping;
 pub(crate) mod progress;
 mod timeline;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use kvorum_archive::Archive;
@@ -38,6 +38,7 @@ use self::log_shipping::Chain;
 use self::progress::Progress;
 use super::revision_times::RevisionTimes;
 use crate::config::ArchiveConfig;
+use crate::consensus::Consensus;
 use crate::consensus::raft_status::RaftStatus;
 use crate::consensus::read_index::ReadIndex;
 use crate::store::{DiskSpace, RocksLogStore, StateMachineStore};
@@ -56,6 +57,7 @@ pub(super) struct NodeHandles {
     pub(super) state_machine: StateMachineStore,
     pub(super) space: Arc<DiskSpace>,
     pub(super) read_index: ReadIndex,
+    pub(super) consensus: Weak<Consensus>,
     /// The node's runtime, whose blocking pool performs the archiver's reads.
     pub(super) runtime: Handle,
 }

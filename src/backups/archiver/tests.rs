@@ -64,6 +64,20 @@ impl<'a> ManualArchiver<'a> {
         });
     }
 
+    /// Makes the latest base backup a day old, and steps until the chain continues from the next one.
+    fn take_daily_base(&mut self) {
+        // Run the periodic check now, while the base backup still has its real name.
+        self.archiver.last_poll = None;
+        self.step().unwrap();
+        let Chain::Intact(tail) = &mut self.archiver.chain else { panic!("there is no chain") };
+        let previous = tail.base.begin;
+        tail.base.begin.time_ms -= log_shipping::DAY_MS;
+        eventually(|| {
+            self.step().unwrap();
+            matches!(&self.archiver.chain, Chain::Intact(tail) if tail.base.begin > previous)
+        });
+    }
+
     fn bases(&self) -> usize {
         self.node.run(self.timeline().bases()).unwrap().len()
     }
@@ -212,14 +226,7 @@ fn idle_archive_gets_daily_bases_and_is_pruned_without_an_upload() {
     let mut manual = ManualArchiver::new(&node, temp.path(), &node);
     write(&node, "a");
     manual.step_until_bases(1);
-    // Wait for the first idle segment.
-    eventually(|| {
-        manual.step().unwrap();
-        matches!(&manual.archiver.chain, Chain::Intact(tail) if tail.end.position > tail.base.begin)
-    });
-    let Chain::Intact(tail) = &mut manual.archiver.chain else { unreachable!() };
-    tail.base.begin.time_ms -= log_shipping::DAY_MS;
-    manual.step_until_bases(2);
+    manual.take_daily_base();
 
     // An operator lowers the retention and restarts the node, as on a full target.
     let mut restarted = ManualArchiver::new(&node, temp.path(), &node);
@@ -265,6 +272,13 @@ fn rolled_back_data_dir_starts_new_timeline() {
     next.archiver.last_poll = None;
     next.step().unwrap();
     assert_eq!(next.blocking_error(), None);
+
+    // So does a leader after a base backup that no write follows.
+    next.take_daily_base();
+    let mut idle = ManualArchiver::new(&rolled_back, temp.path(), &node);
+    idle.step().unwrap();
+    assert_eq!(idle.timeline().cluster_id(), forked.timeline().cluster_id());
+    assert_eq!(idle.blocking_error(), None);
 }
 
 #[test]

@@ -247,6 +247,7 @@ impl Archiver {
     async fn extend_archive(&mut self, archive: &Archive) -> Result<(), ArchiverError> {
         self.finish_base_backup(archive).await;
         self.prune(archive).await;
+        self.ensure_entry_after_base().await?;
         let seen_ms = self.ship(archive, None).await?;
         if self.is_base_backup_due() {
             self.start_base_backup(archive).await?;
