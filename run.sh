@@ -39,9 +39,16 @@ build_with_progress() {
     wait
 }
 
+# The README's quick start uses etcdctl, but Kvorum runs without it. etcd's server would take port 2379.
+install_etcdctl() {
+    command -v etcdctl >/dev/null || (install_packages etcd-client) ||
+        say 'warning: failed to install etcdctl (package etcd-client); only one example in the README needs it'
+}
+
 if command -v apt-get >/dev/null && command -v dpkg-query >/dev/null; then
     # shellcheck disable=SC2119  # the default packages are enough
     install_system_packages
+    [[ ${1:-} == build ]] || install_etcdctl
     require_cargo
     build_with_progress
 else

@@ -38,6 +38,9 @@
 # It times out after STEP_TIMEOUT seconds (default 1200), or three times that for builds and the longest suites.
 # TEST_SEED (default 1) seeds the unit tests and the comparison with etcd.
 #
+# The short suite sees only the programs that a fresh machine has after this script has installed its packages.
+# EXTRA_PROGRAMS names any others that your Cargo configuration needs, such as "sccache mold".
+#
 # The output ends with the name and message of each failure, and a count of the steps. A scenario part that was not
 # reached counts as failed.
 set -euo pipefail
@@ -68,10 +71,33 @@ SERVER_TARGETS=('kvorum_core lib' 'kvorum_mvcc lib' 'kvorum lib' 'kvorum bin')
 # mask a failed build.
 BINARY=$STEPS_WORK/bin/kvorum
 
+# ---- the PATH of the short suite ----
+
+# The packages that every part installs, in addition to the build dependencies.
+PACKAGES=(e2fsprogs etcd-client jq mount python3)
+# The programs of those packages and of the build dependencies.
+INSTALLED_PROGRAMS=(
+    ar as c++ cc clang clang++ curl g++ gcc ld make objcopy pkg-config ranlib
+    e2fsck etcdctl jq mkfs.ext4 mount python3 umount
+)
+TOOLCHAIN=(cargo rustc rustdoc rustup)
+# Utilities that every Debian or Ubuntu system has, even a minimal container.
+BASE_UTILITIES=(
+    awk base64 basename bash cat chmod cksum cp cut date dd df diff dirname env fallocate find flock grep gzip head
+    install ln ls mkdir mktemp mv nproc printf prlimit readlink realpath rm sed seq sh sha256sum sleep sort split
+    stat tail tar tee timeout touch tr true false uname unshare wc xargs
+)
+
+# bare COMMAND...: runs a command with only those programs on its PATH. A test that needs another one then fails on
+# every machine, and not just on those that lack it.
+bare() {
+    PATH=$STEPS_WORK/path "$@"
+}
+
 # ---- builds ----
 
 server() {
-    long_step 'build the server' build_and_keep SERVER kvorum
+    bare long_step 'build the server' build_and_keep SERVER kvorum
 }
 
 server_and_torture() {
@@ -86,7 +112,7 @@ build_and_keep() {
 }
 
 tests() {
-    long_step 'build the tests' build_tests
+    bare long_step 'build the tests' build_tests
 }
 
 build_tests() {
@@ -129,8 +155,8 @@ make_scratch() {
 # ---- the short suite ----
 
 unit() {
-    TMPDIR=$SCRATCH step "unit tests: server (seed $TEST_SEED)" server_tests
-    step "unit tests: other packages (seed $TEST_SEED)" other_tests
+    TMPDIR=$SCRATCH bare step "unit tests: server (seed $TEST_SEED)" server_tests
+    bare step "unit tests: other packages (seed $TEST_SEED)" other_tests
 }
 
 server_tests() {
@@ -153,12 +179,12 @@ other_tests() {
 }
 
 nodes() {
-    TESTED_BINARY=$BINARY step 'cluster tests' run_tests cluster test
+    TESTED_BINARY=$BINARY bare step 'cluster tests' run_tests cluster test
 }
 
 cluster() {
-    step 'scenario' with_parts tests/scenario/cluster.sh "$BINARY"
-    step 'generated references are current' scripts/reference.py "$BINARY" --check
+    bare step 'scenario' with_parts tests/scenario/cluster.sh "$BINARY"
+    bare step 'generated references are current' scripts/reference.py "$BINARY" --check
 }
 
 # Runs a script that reports a result for each of its parts.
@@ -167,7 +193,7 @@ with_parts() {
 }
 
 mutants() {
-    step 'planted bugs are caught' catch_mutants
+    bare step 'planted bugs are caught' catch_mutants
 }
 
 # The test that tests/mutants.txt lists for a mutant must fail while that mutant is enabled. `unit` shows that it
@@ -358,11 +384,11 @@ packages() {
 # password inside a lane.
 install_for() {
     local required=()
-    if [[ $* =~ etcd|compare|kubernetes ]]; then required+=(etcd-server etcd-client openssl perl); fi
+    if [[ $* =~ etcd|compare|kubernetes ]]; then required+=(etcd-server openssl perl); fi
     if [[ $* == *helm* ]]; then required+=(iproute2 openssl util-linux); fi
     if [[ $* == *etcd* ]]; then required+=(libprotobuf-dev protobuf-compiler); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db rpm systemd util-linux); fi
-    if [[ $* == *packages* ]]; then required+=(etcd-client tzdata); fi
+    if [[ $* == *packages* ]]; then required+=(tzdata); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
     if [[ $* =~ etcd|console|openapi|examples ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
     if [[ $* == *torture* ]] && ! command -v node >/dev/null; then required+=(nodejs); fi
@@ -441,12 +467,14 @@ case $PART in
 esac
 [[ $PART == of || $PART == etcd ]] || ((${#ARGUMENTS[@]} == 0)) || die "$PART takes no arguments; see ./test.sh --help"
 
-install_system_packages e2fsprogs jq mount python3
+install_system_packages "${PACKAGES[@]}"
 require_cargo
+# shellcheck disable=SC2086  # a list of names
+link_programs "$STEPS_WORK/path" "${TOOLCHAIN[@]}" "${BASE_UTILITIES[@]}" "${INSTALLED_PROGRAMS[@]}" ${EXTRA_PROGRAMS-}
 use_libraries
 SCRATCH=$(make_scratch)
 TEMP_DIRS+=("$SCRATCH")
-if [[ $PART == of ]]; then tests_of "${ARGUMENTS[@]}"; exit; fi
+if [[ $PART == of ]]; then bare tests_of "${ARGUMENTS[@]}"; exit; fi
 cd "$ROOT"
 
 case $PART in

@@ -83,15 +83,20 @@ update_package_lists() {
 
 # Installs whichever of the build dependencies and the given packages are missing.
 install_system_packages() {
-    local packages=(ca-certificates clang curl g++ libclang-dev libjemalloc-dev libzstd-dev make pkg-config "$@")
-    local missing=() as_root=()
+    local missing=()
     if ! command -v apt-get >/dev/null || ! command -v dpkg-query >/dev/null; then
         mapfile -t missing < <(missing_commands curl "$@")
         ((${#missing[@]} == 0)) || die "this system has no apt-get, and these commands are missing: ${missing[*]}." \
             "Install them and libclang (on Fedora: clang clang-devel gcc-c++ make pkgconf curl jq) and retry."
         return
     fi
-    mapfile -t missing < <(missing_packages "${packages[@]}")
+    install_packages ca-certificates clang curl g++ libclang-dev libjemalloc-dev libzstd-dev make pkg-config "$@"
+}
+
+# Installs whichever of the given Debian packages are missing, without those that they recommend.
+install_packages() {
+    local missing=() as_root=()
+    mapfile -t missing < <(missing_packages "$@")
     ((${#missing[@]} > 0)) || return 0
     if ((EUID != 0)); then
         command -v sudo >/dev/null || die "run this as root, or install these packages: ${missing[*]}"
@@ -111,6 +116,16 @@ require_cargo() {
     fi
     command -v cargo >/dev/null || die "cargo is not installed. Install Rust from https://rustup.rs:" \
         "curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh"
+}
+
+# link_programs DIR PROGRAM...: fills DIR with links to those of the programs that exist, for use as the whole PATH.
+link_programs() {
+    local program found
+    mkdir -p "$1"
+    for program in "${@:2}"; do
+        found=$(PATH=$PATH:/usr/sbin:/sbin type -P "$program") || continue
+        ln -sf "$(absolute "$found")" "$1/$program"
+    done
 }
 
 # Prints a package's version from Cargo.lock.

@@ -4,6 +4,8 @@
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use crate::docs::{Operator, Step, line_matches, parse_transcript};
 use crate::support::cluster::Builder;
 use crate::support::eventually;
@@ -24,7 +26,7 @@ struct LocalCluster(Child);
 
 impl Drop for LocalCluster {
     fn drop(&mut self) {
-        let _ = Command::new("kill").arg(self.0.id().to_string()).status();
+        let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
         let _ = self.0.wait();
     }
 }
@@ -65,6 +67,8 @@ async fn readme_commands_print_expected_output() {
     let (mut operator, no_cluster) = (Operator::new(), Builder::new().start(0).await);
     operator.set("KVORUM_ENDPOINTS", export.command.split_once('=').unwrap().1);
     operator.set("no_proxy", "*");
+    // As the README advises for etcdctl 3.3, which Ubuntu 22.04 has.
+    operator.set("ETCDCTL_API", "3");
 
     let log = File::create(operator.path("terminal")).unwrap();
     let mut local = Command::new(binary());
@@ -77,8 +81,7 @@ async fn readme_commands_print_expected_output() {
     })
     .await;
 
-    let has_etcdctl = operator.run("command -v etcdctl", &no_cluster).await.0;
-    for step in steps.iter().filter(|step| has_etcdctl || !step.command.contains(" etcdctl ")) {
+    for step in &steps {
         if step.command.starts_with("kill -9 ") {
             let leader = eventually("there is a leader", async || {
                 let (_, status) = operator.run("kvorum status", &no_cluster).await;

@@ -419,7 +419,7 @@ pub(crate) fn kill_leftovers(dir: &Path) -> Result<()> {
         let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let data = entry.path().canonicalize().unwrap_or_default().join("disk");
         if String::from_utf8_lossy(&command).contains(&*data.to_string_lossy()) {
-            let killed = Command::new("kill").args(["-9", &pid]).status();
+            let killed = Command::new("sh").args(["-c", "kill -9 $0", &pid]).status();
             killed.with_context(|| format!("killing the leftover process {pid}"))?;
         }
     }
