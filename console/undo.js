@@ -137,7 +137,7 @@ function parseTime(text) {
 // Resolves a revision or time to a revision, or to 0 if no node's records go back that far. Uses the median across
 // nodes, because one that was down or has clock skew disagrees with the rest.
 async function resolveRevision(text, signal) {
-  // Revisions have 16 digits after a restore. They are never bumped beyond 2^52, so a double holds them exactly.
+  // Revisions have up to 16 digits after a bump. They stay below 2^53, so a double holds them exactly.
   if (/^\d+$/.test(text) && Number.isSafeInteger(Number(text))) return Number(text);
   const at = parseTime(text);
   if (!(at >= 0)) throw { message: t('undo.wrong', { text }) };

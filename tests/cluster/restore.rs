@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::Cli;
 use crate::support::cluster::Builder;
@@ -66,4 +66,30 @@ async fn key_whose_lease_has_ended_is_deleted_after_restore_to_earlier_revision(
     })
     .await;
     assert_eq!(cluster.get(1, "live", "linearizable").await.as_deref(), Some("v"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bumped_revision_has_14_digits_at_most_or_comes_with_a_warning() {
+    let mut cluster = Builder::new().bootstrap(1).await;
+    let (cli, data) = (Cli::new(&cluster), cluster.nodes[&1].data_dir());
+    let (file, data) = (data.with_extension("backup"), data.to_str().unwrap());
+    let file = file.to_str().unwrap();
+    // The second revision is the highest that `bump-revision` accepts.
+    for (seen, is_long) in [(1_000, false), (1_i64 << 52, true)] {
+        cluster.converge().await;
+        cli.ok(&["bump-revision", &seen.to_string()]).await;
+        let _ = fs::remove_file(file);
+        cli.ok(&["backup", "create", file]).await;
+        cluster.node(1).terminate().await;
+        for command in
+            [&["restore", "--from", file, "--dry-run"][..], &["recover", "--data-dir", data, "--yes"]]
+        {
+            let report: Value = cli.ok(&[command, &["--json"]].concat()).await.parse().unwrap();
+            let bumped = report["bumped_revision"].as_i64().unwrap();
+            assert!(bumped > seen + 1_000_000_000, "{report}");
+            assert_eq!(bumped.to_string().len() > 14, is_long, "{report}");
+            assert_eq!(report["warnings"].to_string().contains("more than 14 digits"), is_long, "{report}");
+        }
+        cluster.node(1).start().await;
+    }
 }

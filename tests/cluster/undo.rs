@@ -213,7 +213,7 @@ async fn undo_until_respects_later_put_and_delete() {
         let puts: Vec<_> = keys.iter().map(|key| json!({ "put": { "key": key, "value": "v" } })).collect();
         cluster.http.post(cluster.addr(1), "/v1/batch", &json!({ "operations": puts })).await.ok();
     };
-    // Revisions have 16 digits after a restore.
+    // Revisions have up to 16 digits after a bump.
     cli.ok(&["bump-revision", "1798368904567008"]).await;
     put_all(["p/alice", "p/bob", "p/many/0000", "p/many/kept"].map(String::from).to_vec()).await;
     let since = cluster.converge().await.revision;

@@ -171,7 +171,7 @@ test('undo command quotes the prefix exactly, or is omitted', () => withPage(clu
 
 const itemsOf = async (prefix) => (await cluster.requestOk('GET', `/v1/kv?prefix=${prefix}`)).data.items;
 
-// From here on, revisions have the 16 digits that follow a restore.
+// From here on, revisions have the 16 digits that a bump can give them.
 test('undo works after a revision bump, and respects a later put followed by a delete', async () => {
   await cluster.requestOk('POST', '/v1/bump-revision', { revision: 1_798_368_904_567_008 });
   await putMany('admins/', 5);

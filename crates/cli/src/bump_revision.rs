@@ -28,8 +28,23 @@ pub struct BumpArgs {
     pub(crate) client: ClientArgs,
 }
 
+/// Returns a warning if `revision` is too long for some clients: APISIX's JSON encoder, lua-cjson, rounds numbers to
+/// 14 digits, and a node rejects a rounded revision.
+pub fn long_revision_warning(revision: i64) -> Option<String> {
+    (revision >= 10_i64.pow(14)).then(|| {
+        format!(
+            "revision {revision} has more than 14 digits, so watches and conditional writes fail for clients that \
+             round such numbers, as APISIX does; for them, copy the keys to a new cluster with `kvorum export` and \
+             `kvorum import`"
+        )
+    })
+}
+
 pub(crate) async fn bump_revision(args: BumpArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let revision = args.client.client()?.bump_revision(args.revision).await?;
+    if let Some(warning) = long_revision_warning(revision) {
+        io.notice(&format!("warning: {warning}"));
+    }
     let text = format!("the revision is now {revision}");
     io.record(&text, &json!({ "revision": revision }), ["REVISION"], [&revision])
 }
@@ -40,6 +55,16 @@ mod tests {
 
     use crate::failure::Exit;
     use crate::testing::Captured;
+
+    #[tokio::test]
+    async fn bump_warns_from_15_digits() {
+        for (revision, warns) in [("99999999999999", false), ("100000000000000", true)] {
+            let node = MockServer::steps([Step::reply(200, format!(r#"{{"revision":{revision}}}"#))]).await;
+            let mut captured = Captured::default();
+            assert_eq!(captured.run(&node, &["bump-revision", revision]).await, Exit::Done);
+            assert_eq!(captured.err().contains("more than 14 digits"), warns, "{}", captured.err());
+        }
+    }
 
     #[tokio::test]
     async fn bump_prints_resulting_revision() {

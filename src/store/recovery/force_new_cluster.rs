@@ -25,7 +25,6 @@ use bytes::Bytes;
 use openraft::vote::RaftLeaderId as _;
 
 use crate::codec::{read_versioned, versioned};
-use crate::command::MAX_BUMPED_REVISION;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, OLDEST_REVISION, RangeQuery, ReadError, ScanBudget, Store};
 use crate::store::applied_state::Applied;
@@ -157,15 +156,13 @@ pub fn complete_state(state: &Path) -> Result<(), StorageError> {
     generation::set_current(state, generation::FIRST)
 }
 
-/// Prepares a restored store for clients that have seen later revisions: bumps the revision to `unseen`,
+/// Prepares a restored store for clients that have seen later revisions: bumps it to `revision`,
 /// which no client can know, and compacts all earlier ones. Resets every lease that has not ended to its full
 /// TTL, because no client could renew it meanwhile. Returns the new revision.
 ///
 /// # Errors
 /// [`StorageError`] if storage fails.
-pub fn bump_revision(store: &Store, unseen: i64) -> Result<i64, StorageError> {
-    // Without the `max`, a store already at the bump limit would reuse revisions.
-    let revision = unseen.min(MAX_BUMPED_REVISION).max(store.revision() + 1);
+pub fn bump_revision(store: &Store, revision: i64) -> Result<i64, StorageError> {
     let mut session = store.begin();
     session.bump_revision(revision)?;
     session.commit()?;

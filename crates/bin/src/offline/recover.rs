@@ -27,7 +27,7 @@ use kvorum::store::recovery::inspect::{DataDirReport, Readability, finish_log};
 use kvorum::store::recovery::marker::{RepairMarker, Stage};
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
 use kvorum::{Entry, NodeId};
-use kvorum_cli::{Format, OutputArgs, pluralize};
+use kvorum_cli::{Format, OutputArgs, long_revision_warning, pluralize};
 use serde_json::{Value, json};
 
 use super::ENGINE_OPTIONS;
@@ -169,6 +169,8 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         ));
     }
     lines.push(format!("recovered: revision {revision}, bumped to {bumped}"));
+    let warning = long_revision_warning(bumped);
+    lines.extend(warning.iter().map(|warning| format!("note: {warning}")));
     lines.push("clients that held locks must restart".to_owned());
     lines.extend(chosen.former_member_warnings());
     lines.extend(next_steps(
@@ -181,6 +183,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     if let Some(object) = json.as_object_mut() {
         object.insert("revision".to_owned(), revision.into());
         object.insert("bumped_revision".to_owned(), bumped.into());
+        object.insert("warnings".to_owned(), Vec::from_iter(warning).into());
     }
     Ok(Report { lines, json })
 }
@@ -243,6 +246,9 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
         bumped_revision = bumped,
         "forced a new cluster with this node as its only member"
     );
+    if let Some(detail) = long_revision_warning(bumped) {
+        tracing::warn!(code = "revision_too_long", detail, "the revision is too long for some clients");
+    }
     for line in node.former_member_warnings() {
         tracing::warn!(code = "new_cluster_forced", advice = %line, "former members must stay stopped");
     }

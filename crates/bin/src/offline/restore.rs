@@ -15,7 +15,7 @@ use kvorum::store::replay::Replayed;
 use kvorum_backup_format::Header;
 use kvorum_cli::history::undo_command;
 use kvorum_cli::time_spec::format_time;
-use kvorum_cli::{Format, OutputArgs, pluralize};
+use kvorum_cli::{Format, OutputArgs, long_revision_warning, pluralize};
 use serde_json::{Value, json};
 
 use super::report::{Failure, Report};
@@ -169,6 +169,7 @@ impl Restored {
         store.close()?;
         complete_state(state)?;
         let mut warnings = origin.warnings();
+        warnings.extend(long_revision_warning(bumped));
         if let (Source::Archive(archived), None, true) = (source, keys_omitted, args.dry_run) {
             match archived.keys_changed_between(revision, origin.newest(), &store_dir) {
                 Ok(keys) => keys_omitted = keys,

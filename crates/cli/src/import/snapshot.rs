@@ -41,6 +41,9 @@ pub(super) async fn import(
     let ttls = ttls.collect::<Result<_, _>>().map_err(read_error)?;
 
     let bumped = bump_revision(client, revision, bump).await?;
+    if let Some(warning) = bumped.and_then(crate::long_revision_warning) {
+        io.notice(&format!("warning: {warning}"));
+    }
     let mut source =
         SnapshotSource { keys: reader.keys(), live, ttls, number: 0, expired: 0, locks: 0, path };
     let mut imported = run(client, &mut source, 0, io).await?;
