@@ -310,6 +310,7 @@ async fn open_log(
         data.reset_after_log_loss()?;
     }
     let log = RocksLogStore::open(&data.log(), options, fatal)?;
+    check_vote(&log, data)?;
     if let Some(end) = adopted {
         log.start_after(end).await?;
     }
@@ -320,6 +321,20 @@ async fn open_log(
         tracing::info!(%cluster, addr, "bootstrapped a new cluster from the state in the data directory");
     }
     Ok(log)
+}
+
+/// Rejects a log that has lost its vote, with which the node could confirm a deposed leader. A node saves a leader's
+/// vote before it appends that leader's entries.
+fn check_vote(log: &RocksLogStore, data: &DataDir) -> Result<(), StorageError> {
+    let term = log.vote().map_or(0, |vote| vote.leader_id.term);
+    match log.end().filter(|last| Some(*last) != log.purged() && last.leader_id.term > term) {
+        Some(last) => {
+            let why =
+                format!("its vote is from term {term}, but its last entry from term {}", last.leader_id.term);
+            Err(StorageError::CorruptLog { path: data.log(), at: 0, why })
+        }
+        None => Ok(()),
+    }
 }
 
 fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {

@@ -267,3 +267,20 @@ fn low_disk_alarm_is_disarmed_when_reserve_is_disabled() {
     node.run(node.anonymous().write(Command::new(alarm))).unwrap();
     eventually(|| node.replica.service.known_alarms().is_empty());
 }
+
+#[tokio::test]
+async fn log_whose_vote_is_older_than_its_last_entry_is_corrupt() {
+    use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
+
+    let dir = tempfile::tempdir().unwrap();
+    let data = super::DataDir::open(dir.path(), 1).unwrap();
+    let fatal = std::sync::Arc::new(|error: &_| panic!("{error}"));
+    let mut log = super::RocksLogStore::open(&data.log(), super::LogOptions::default(), fatal).unwrap();
+    let log_id = crate::LogId::new(crate::Vote::new(2, 3).leader_id, 0);
+    log.blocking_append([crate::Entry { log_id, payload: openraft::EntryPayload::Blank }]).await.unwrap();
+    for (term, is_corrupt) in [(1, true), (2, false)] {
+        log.save_vote(&crate::Vote::new(term, 3)).await.unwrap();
+        let checked = super::check_vote(&log, &data);
+        assert_eq!(matches!(checked, Err(super::StorageError::CorruptLog { .. })), is_corrupt, "{checked:?}");
+    }
+}

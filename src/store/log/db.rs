@@ -21,7 +21,7 @@ use super::codec::{
 #[cfg(not(feature = "simulation"))]
 use super::sync_watermark::{SyncWatermark, read_watermark};
 #[cfg(not(feature = "simulation"))]
-use super::wal_verify::{Flushed, Visit, verify_wal, visit_puts};
+use super::wal_verify::{Flushed, Visit, record_first_wal, verify_wal, visit_puts};
 use crate::codec::DecodeError;
 use crate::engine::options_with_checksums;
 use crate::error::StorageError;
@@ -248,6 +248,7 @@ impl LogDb {
         })?;
         #[cfg(not(feature = "simulation"))]
         {
+            record_first_wal(dir)?;
             log.synced = Some(SyncWatermark::open(dir)?);
             log.advance_watermark()?;
         }

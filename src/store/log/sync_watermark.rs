@@ -7,6 +7,9 @@
 //! The watermark itself is not fsynced on the write path, which would double the cost of a write. It survives
 //! any process exit. After a power loss it may be a few seconds old, so it may understate what is durable but
 //! never overstates it.
+//!
+//! A second file of the same format names the first WAL file since the log was opened. RocksDB only records a lower
+//! bound for it, which could not tell whether that file has been deleted.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -14,18 +17,41 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use crate::error::StorageError;
+use crate::store::data_dir::write_atomically;
 
 /// Name of the file in the log directory. It holds a RocksDB sequence number and its CRC-32C, both
 /// little-endian.
 const FILE_NAME: &str = "synced";
+/// Name of the file that holds the number of the first WAL file.
+const FIRST_WAL: &str = "first-wal";
 
 /// Reads the watermark in the log directory `dir`. Returns `None` if it is corrupt or missing.
 ///
 /// # Errors
 /// [`StorageError`] if the file cannot be read.
 pub(in crate::store) fn read_watermark(dir: &Path) -> Result<Option<u64>, StorageError> {
-    let path = dir.join(FILE_NAME);
-    let bytes = match fs::read(&path) {
+    read_number(&dir.join(FILE_NAME))
+}
+
+/// Reads the number of the first WAL file since the log in `dir` was last opened. Returns `None` if it is corrupt or
+/// missing.
+///
+/// # Errors
+/// [`StorageError`] if the file cannot be read.
+pub(in crate::store) fn read_first_wal(dir: &Path) -> Result<Option<u64>, StorageError> {
+    read_number(&dir.join(FIRST_WAL))
+}
+
+/// Records the `number` of the first WAL file, before anything is written to it. Durable on return.
+///
+/// # Errors
+/// [`StorageError`] on I/O errors.
+pub(in crate::store) fn write_first_wal(dir: &Path, number: u64) -> Result<(), StorageError> {
+    write_atomically(dir, FIRST_WAL, &encode(number.to_le_bytes()))
+}
+
+fn read_number(path: &Path) -> Result<Option<u64>, StorageError> {
+    let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(StorageError::file("reading", path, &error)),

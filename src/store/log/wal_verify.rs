@@ -3,8 +3,8 @@
 //! RocksDB's recovery reads the WAL up to the first bad record, and treats the rest as leftovers of a
 //! recycled file. That is correct for the last batch before a power loss, which was never acknowledged. After
 //! a bit flip, it silently drops acknowledged entries. This module therefore reads the files first, and
-//! rejects a WAL that continues after a bad record or ends before the writer's sync watermark
-//! (`sync_watermark.rs`).
+//! rejects a WAL that lacks its oldest file, continues after a bad record, or ends before the writer's sync
+//! watermark (`sync_watermark.rs`).
 //!
 //! It relies on one invariant: each batch is fsynced before the next is written, so no record of the same log
 //! can follow a torn batch. Breaking that invariant would keep nodes from restarting after a power loss.
@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 
 use kvorum_rocksdb_manifest::{unmask_crc, varint};
 
+use super::sync_watermark::{read_first_wal, write_first_wal};
 use crate::error::StorageError;
 
 const BLOCK: usize = 32 * 1024;
@@ -44,7 +45,7 @@ pub(in crate::store) struct Flushed {
     pub(in crate::store) sequence: u64,
 }
 
-/// Checks that the WAL in `dir` has lost nothing, either in the middle or at its end up to the sequence
+/// Checks that the WAL in `dir` has lost nothing, at its start, in the middle, or at its end up to the sequence
 /// number `synced`. If `flushed` is `None`, there is no database, so the WAL must be empty.
 ///
 /// # Errors
@@ -54,8 +55,11 @@ pub(in crate::store) fn verify_wal(
     flushed: Option<Flushed>,
     synced: Option<u64>,
 ) -> Result<(), StorageError> {
-    let mut before: Option<End> = None;
-    for (number, path) in files(dir)? {
+    let (mut before, files): (Option<End>, _) = (None, files(dir)?);
+    // Entries are flushed long before the vote, so no gap in the sequence numbers shows that the oldest file is gone.
+    let oldest = flushed.zip(read_first_wal(dir)?).map(|(flushed, first)| flushed.oldest.max(first));
+    let missing = oldest.filter(|oldest| files.iter().all(|(number, _)| number != oldest));
+    for (number, path) in files {
         if flushed.is_some_and(|flushed| number < flushed.oldest) {
             continue;
         }
@@ -68,6 +72,15 @@ pub(in crate::store) fn verify_wal(
             if flushed.is_none() {
                 let why = "the accompanying file CURRENT is missing".to_owned();
                 return Err(StorageError::CorruptLog { path, at: 0, why });
+            }
+            // Without batches, this may be a start that crashed before it recorded its first file.
+            if let Some(missing) = missing {
+                let why = format!("the file is missing, but the log continues in {number:06}.log");
+                return Err(StorageError::CorruptLog {
+                    path: dir.join(format!("{missing:06}.log")),
+                    at: 0,
+                    why,
+                });
             }
             if let Some(end) = before.as_ref().filter(|end| end.next.is_none_or(|next| next < first)) {
                 let why =
@@ -90,6 +103,14 @@ pub(in crate::store) fn verify_wal(
     let (path, at) = before.map_or_else(|| (dir.to_owned(), 0), |end| (end.path, end.stop));
     let why = "the log ends there, but later records had been fsynced".to_owned();
     Err(StorageError::CorruptLog { path, at, why })
+}
+
+/// Records the WAL file that RocksDB has just created in opening `dir`, so that [`verify_wal`] can require it.
+///
+/// # Errors
+/// [`StorageError`] on I/O errors.
+pub(in crate::store) fn record_first_wal(dir: &Path) -> Result<(), StorageError> {
+    files(dir)?.last().map_or(Ok(()), |(number, _)| write_first_wal(dir, *number))
 }
 
 /// Callback that receives the key and value of each put, or `None` for a gap of unreadable records.

@@ -378,6 +378,38 @@ fn gap_between_wal_files_is_rejected() {
     }
 }
 
+#[test]
+fn missing_oldest_wal_file_is_rejected() {
+    let mut log = Log::with_batches(&SIZES, BUFFER);
+    // After a restart, the oldest file has another number than the one that RocksDB reports.
+    let DiskImage { dir, .. } = log.image_after_sync();
+    log = Log { db: LogDb::open(dir.path(), BUFFER).unwrap(), dir, locations: Vec::new(), synced_before: 0 };
+    let mut deleted = BTreeSet::new();
+    while deleted.len() < 3 {
+        log.write(noise(log.locations.len() as u64, 9_000));
+        let image = log.image_after_sync();
+        image.verify().unwrap();
+        let oldest = log.needed(&image)[0].file.clone();
+        if oldest != log.last().file {
+            fs::remove_file(image.path().join(&oldest)).unwrap();
+            let Err(StorageError::CorruptLog { path, .. }) = image.verify() else { panic!("{oldest:?}") };
+            assert_eq!(path, image.path().join(&oldest));
+            deleted.insert(oldest);
+        }
+    }
+}
+
+#[test]
+fn crash_before_first_wal_file_is_recorded_is_recoverable() {
+    let image = Log::with_batches(&SIZES, 1 << 20).image_after_sync();
+    let record = image.path().join("first-wal");
+    let earlier = fs::read(&record).unwrap();
+    for _ in 0..3 {
+        assert_eq!(entries(image.path()), SIZES.len() as u64);
+        fs::write(&record, &earlier).unwrap();
+    }
+}
+
 /// Each start creates a WAL file, which stays empty if the node writes nothing.
 #[test]
 fn empty_wal_files_from_earlier_starts_are_no_gap() {
