@@ -401,7 +401,7 @@ options! {
     corrupt_check_interval_ms: Millis = Some(Millis(30_000));
 
     /// Seconds between scrubs, which read all state files to detect corruption while other members still have
-    /// intact copies; 0 disables them (default 86400)
+    /// intact copies; 0 disables periodic scrubs (default 86400)
     #[arg(env = "KVORUM_SCRUB_INTERVAL_SECONDS", value_name = "S", help_heading = RESOURCES)]
     scrub_interval_seconds: Seconds = Some(Seconds(86_400));
 

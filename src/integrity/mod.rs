@@ -36,6 +36,7 @@ use crate::context::NodeContext;
 use crate::error::Error;
 use crate::members::Members;
 use crate::store::Level;
+use crate::store::recovery::health::request_scrub;
 use crate::store::recovery::marker::remove_old_copy;
 use crate::tasks;
 use crate::watch::WatchHub;
@@ -127,9 +128,7 @@ impl Integrity {
                 node.state_machine.watch_auth_store(),
             ));
         }
-        if let Some(interval) = node.config.storage.scrub_interval {
-            node.runtime.spawn(scrub::run(Arc::downgrade(node), interval));
-        }
+        node.runtime.spawn(scrub::run(Arc::downgrade(node), node.config.storage.scrub_interval));
         integrity
     }
 
@@ -247,12 +246,14 @@ impl Integrity {
     }
 
     /// Returns whether the node should restart itself after a component has failed, because corruption may be
-    /// the cause.
+    /// the cause. If it may be, the next start scrubs in any case.
     pub fn should_restart_after_failure(&self) -> bool {
         let reported = self.node.state_machine.corruption().or_else(|| self.node.log.corruption());
-        let Some(corruption) = reported.filter(|_| self.node.config.storage.auto_repair) else {
+        let Some(corruption) = reported else { return false };
+        request_scrub(&self.node.data);
+        if !self.node.config.storage.auto_repair {
             return false;
-        };
+        }
         match restart_for_repair(&self.node.data, &corruption) {
             Ok(purpose) => {
                 tracing::warn!(
@@ -383,6 +384,31 @@ mod tests {
                 node.replica.service.maintenance.integrity.should_restart_after_failure(),
                 auto_repair
             );
+        }
+    }
+
+    #[test]
+    fn node_that_corruption_has_stopped_scrubs_at_its_next_start() {
+        for auto_repair in [true, false] {
+            let dir = tempfile::tempdir().unwrap();
+            let configure = |config: &mut Config| {
+                config.data_dir = dir.path().to_owned();
+                (config.storage.auto_repair, config.storage.scrub_interval) = (auto_repair, None);
+            };
+            let node = Node::start_single_voter(NOWHERE, configure);
+            // The scrubber does not watch the log's reports, so this stands for a node that fails before it can act.
+            node.replica.log.record_corruption(&corruption());
+            node.replica.integrity.should_restart_after_failure();
+            drop(node);
+            let marker = dir.path().join("scrub-pending");
+            assert!(marker.exists());
+            let node = Node::start(NOWHERE, configure);
+            let deadline = Instant::now() + Duration::from_secs(60);
+            while marker.exists() {
+                assert!(Instant::now() < deadline, "no scrub has passed");
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            assert!(!node.replica.service.node.health.is_scrub_pending());
         }
     }
 

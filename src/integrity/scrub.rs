@@ -5,6 +5,9 @@
 //! startup would, and verifies each against the checksum recorded when it was written. It is rate limited.
 //! When another read hits corruption, it scrubs immediately and faster, to find out whether that was a
 //! transient read error. When it hits corruption itself, it rereads the file after a delay.
+//!
+//! From a report of corruption until a scrub has passed, the node keeps its log, from which the state may have to be
+//! rebuilt. A node that restarts in between scrubs at once.
 
 use std::ops::ControlFlow;
 use std::sync::Weak;
@@ -18,11 +21,14 @@ use super::RECHECK_DELAY;
 use crate::context::NodeContext;
 use crate::error::StorageError;
 use crate::store::FileVerifier;
+use crate::tasks;
 
 /// Maximum read rate: a small fraction of a disk's throughput, yet a terabyte per day.
 const BYTES_PER_SEC: u64 = 16 << 20;
 /// Maximum read rate of an urgent scrub, which still leaves bandwidth for other I/O.
 const URGENT_BYTES_PER_SEC: u64 = 128 << 20;
+/// Interval between scrubs while they fail. A peer's snapshot or an operator may have replaced the files.
+const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// Shorter delays accumulate until they are worth sleeping for.
 const MIN_SLEEP: Duration = Duration::from_millis(5);
 /// The interval is divided into this many slots, and the first scrub starts after 1 to [`STAGGER_SLOTS`] of
@@ -30,30 +36,53 @@ const MIN_SLEEP: Duration = Duration::from_millis(5);
 const INTERVAL_SLOTS: u32 = 24;
 const STAGGER_SLOTS: u64 = 8;
 
-/// Scrubs every `interval`. Exits when the node is dropped or corruption is confirmed.
-pub(super) async fn run(node: Weak<NodeContext>, interval: Duration) {
-    let Some(first) = node.upgrade() else { return };
-    let mut corruption = first.state_machine.watch_corruption();
-    let mut delay =
-        interval / INTERVAL_SLOTS * (1 + u32::try_from(first.id() % STAGGER_SLOTS).unwrap_or_default());
-    drop(first);
+/// Scrubs every `interval`, if there is one, and whenever corruption is suspected. Exits when the node is dropped.
+pub(super) async fn run(node: Weak<NodeContext>, interval: Option<Duration>) -> Option<()> {
+    let mut corruption = node.upgrade()?.state_machine.watch_corruption();
+    // Tokio treats a timeout this long as a deadline in the far future.
+    let interval = interval.unwrap_or(Duration::MAX);
+    let slot = u32::try_from(node.upgrade()?.id() % STAGGER_SLOTS).unwrap_or_default();
+    let mut delay = interval / INTERVAL_SLOTS * (1 + slot);
     loop {
-        let woken = tokio::time::timeout(delay, corruption.changed()).await;
-        let is_urgent = match woken {
-            Ok(Ok(())) => true,
-            Ok(Err(_)) => return,
-            Err(_) => false,
+        if !node.upgrade()?.health.is_scrub_pending()
+            && let Ok(reported) = tokio::time::timeout(delay, corruption.changed()).await
+        {
+            reported.ok()?;
+            set_pending(&node, true).await?;
+        }
+        corruption.mark_unchanged();
+        let is_urgent = node.upgrade()?.health.is_scrub_pending();
+        // Reads may find corruption meanwhile, also of a kind that no checksum shows.
+        let mut reports = corruption.clone();
+        let keep_log = async {
+            if reports.changed().await.is_ok() {
+                set_pending(&node, true).await;
+            }
+            std::future::pending().await
         };
-        let is_confirmed = corruption.borrow_and_update().count > 1;
-        if is_confirmed || read_all(&node, is_urgent).await.is_none() {
-            return;
+        let has_passed = tokio::select! {
+            has_passed = read_all(&node, is_urgent) => has_passed?,
+            never = keep_log => never,
+        };
+        let is_suspect = corruption.has_changed().ok()?;
+        if has_passed || is_suspect {
+            set_pending(&node, is_suspect).await?;
+        }
+        if node.upgrade()?.health.is_scrub_pending() && (is_urgent || !has_passed) {
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         delay = interval;
     }
 }
 
-/// Reads all files once, stopping at the first corruption. Returns `None` if the node is dropped.
-async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<()> {
+async fn set_pending(node: &Weak<NodeContext>, is_pending: bool) -> Option<()> {
+    let node = node.upgrade()?;
+    tasks::spawn_blocking(move || node.health.set_scrub_pending(is_pending)).await.ok()
+}
+
+/// Reads all files once, stopping at the first failure. Returns whether the state is intact, or `None` if the node is
+/// dropped.
+async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<bool> {
     let rate = if is_urgent { URGENT_BYTES_PER_SEC } else { BYTES_PER_SEC };
     let (mut read, started) = (0, Instant::now());
     for database in [Database::State, Database::Log] {
@@ -88,23 +117,28 @@ async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<()> {
                         %error,
                         "scrub failed to read a file; check the disk"
                     );
-                    return Some(());
+                    // Only a purge removes a corrupt file from the log.
+                    return Some(matches!(database, Database::Log));
                 }
             }
         }
     }
     let seconds = started.elapsed().as_secs();
-    if is_urgent {
+    let node = node.upgrade()?;
+    if node.state_machine.has_no_state() {
+        return Some(false);
+    }
+    if is_urgent && node.state_machine.corruption().is_some() {
         tracing::warn!(
             code = "corruption_suspected",
             read,
             seconds,
             "a read hit corruption, but a full scrub found none"
         );
-    } else if !node.upgrade()?.state_machine.has_no_state() {
+    } else {
         tracing::info!(read, seconds, "scrub of state and Raft log completed; no corruption found");
     }
-    Some(())
+    Some(true)
 }
 
 /// One of the node's two databases.

@@ -121,7 +121,7 @@ impl Maintenance {
             return Err(Error::Conflict {
                 code: "conflict",
                 message: format!(
-                    "node {node} has corrupt data and needs its whole log for the repair; retry afterwards"
+                    "node {node} has or suspects corrupt data, and needs its whole log for a repair; retry afterwards"
                 ),
             });
         }
@@ -182,6 +182,7 @@ impl Maintenance {
 
     /// Returns whether the log must not be purged, because the state may have to be rebuilt from it.
     pub(super) fn needs_log_for_repair(&self) -> bool {
-        self.node.state_machine.is_degraded() || self.node.health.is_corrupt()
+        let health = &self.node.health;
+        self.node.state_machine.is_degraded() || health.is_corrupt() || health.is_scrub_pending()
     }
 }

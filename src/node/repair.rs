@@ -17,6 +17,7 @@ use crate::openraft_network::wire::Encoding;
 use crate::service::{QuarantinedNode, restart_for_repair};
 use crate::store::DiskSpace;
 use crate::store::data_dir::DataDir;
+use crate::store::recovery::health::request_scrub;
 use crate::store::recovery::marker::{self, RepairMarker, Scope};
 use crate::store::recovery::rebuild_state::{RecoveryBase, find_recovery_base};
 
@@ -111,9 +112,11 @@ pub(super) fn restart_if_corrupt(error: StartError, config: &Config, data: &Data
         !matches!(corruption, StorageError::LogBehindState { .. }) || !marker::log_is_on_separate_disk(data)
     };
     let corruption = error.corruption().filter(is_certain).cloned();
-    let Some(corruption) = corruption.filter(|_| config.storage.auto_repair) else {
+    let Some(corruption) = corruption else { return error };
+    request_scrub(data);
+    if !config.storage.auto_repair {
         return error;
-    };
+    }
     match restart_for_repair(data, &corruption) {
         Ok(purpose) => StartError::RestartForRepair(format!(
             "this node's data is corrupt ({corruption}); restarting {purpose}"

@@ -14,6 +14,7 @@ use kvorum::service::Status;
 use serde_json::json;
 
 use crate::cli::Cli;
+use crate::replace::wait_for_log;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 use crate::support::load::{Acknowledged, Load};
@@ -193,6 +194,29 @@ async fn single_node_rebuilds_corrupt_state_from_snapshot_and_log() {
         cluster.node(1).start().await;
         wait_until_repaired(&cluster, 1).await;
         cluster.assert_has_all(&acknowledged).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_copy_remembers_corruption_across_restarts_and_keeps_its_log() {
+    for auto_repair in [true, false] {
+        let builder = frequent_checks().options(|options| options.auto_repair = Some(auto_repair));
+        let mut cluster = builder.bootstrap(1).await;
+        write_through(&cluster, &[1], 300).await;
+        corrupt_state_and_snapshot(&mut cluster, 1).await;
+        cluster.node(1).start().await;
+        wait_for_log(&cluster, 1, "scrub_failed").await;
+        cluster.node(1).terminate().await;
+
+        let logged = cluster.nodes[&1].log().len();
+        cluster.node(1).options_mut().scrub_interval_seconds = Some(Seconds(0));
+        cluster.node(1).start().await;
+        cluster.http.post(cluster.addr(1), "/v1/snapshot", &json!({})).await.error(409, "conflict");
+        eventually("the node has scrubbed", async || {
+            let log = cluster.nodes[&1].log().split_off(logged);
+            if log.contains("scrub found a possibly corrupt file") { Ok(()) } else { Err(log) }
+        })
+        .await;
     }
 }
 

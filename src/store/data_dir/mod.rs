@@ -11,6 +11,7 @@
 //! DATA/membership.json   cached membership, for startup without a readable state
 //! DATA/peer-urls.json    cached peer URLs, likewise
 //! DATA/state-unverified  present while the state is an unverified copy from a peer
+//! DATA/scrub-pending     present from a report of corruption until a scrub has passed
 //! DATA/repair.json       time and cause of the last or pending repair
 //! DATA/corrupt/          the files from before the repair, if disk space allowed
 //! DATA/tls/              self-signed certificates, if enabled

@@ -10,8 +10,22 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::NodeId;
-use crate::store::data_dir::DataDir;
+use crate::store::data_dir::{DataDir, Marker};
 use crate::store::recovery::marker::{RepairMarker, Stage};
+
+/// Name of the marker file that is present from a report of corruption until a scrub has passed.
+const SCRUB_PENDING: &str = "scrub-pending";
+
+/// Makes the next start scrub at once, and keep its log until that has passed.
+pub(crate) fn request_scrub(data: &DataDir) {
+    set_or_warn(&Marker::load(data, SCRUB_PENDING), true);
+}
+
+fn set_or_warn(scrub_pending: &Marker, is_set: bool) {
+    if let Err(error) = scrub_pending.set(is_set) {
+        tracing::warn!(code = "metadata_write_failed", %error, "failed to record whether a scrub is pending");
+    }
+}
 
 /// What this node knows about the health of its data.
 #[derive(Debug)]
@@ -22,6 +36,9 @@ pub(crate) struct StorageHealth {
     /// True while no other voter has intact data either, so that no node could serve in this one's place.
     is_last_resort: AtomicBool,
     findings: Mutex<Findings>,
+    scrub_marker: Marker,
+    /// Mirrors `scrub_marker`, also if the disk does not accept that file.
+    is_scrub_pending: AtomicBool,
     /// True while replicas differ and no majority agrees on one hash.
     is_undecided: AtomicBool,
     /// When the peers were last asked whether they have a quorum without this node.
@@ -55,8 +72,11 @@ impl StorageHealth {
         let due = last.as_ref().filter(|last| auto_repair && last.is_pending(data));
         let corruption = due.map(|last| last.corruption.clone());
         let last_peer_check = corruption.is_some().then(Instant::now);
+        let scrub_marker = Marker::load(data, SCRUB_PENDING);
         Self {
             node: data.node_id(),
+            is_scrub_pending: AtomicBool::new(scrub_marker.is_set()),
+            scrub_marker,
             is_corrupt: AtomicBool::new(corruption.is_some()),
             is_last_resort: AtomicBool::new(false),
             findings: Mutex::new(Findings { corruption, ..Findings::default() }),
@@ -72,6 +92,18 @@ impl StorageHealth {
     /// Returns whether the data is corrupt and must not be relied on.
     pub(crate) fn is_corrupt(&self) -> bool {
         self.is_corrupt.load(Ordering::Acquire)
+    }
+
+    /// Returns whether corruption was reported, before or since the start, and no scrub has passed since.
+    pub(crate) fn is_scrub_pending(&self) -> bool {
+        self.is_scrub_pending.load(Ordering::Acquire)
+    }
+
+    /// Records whether a scrub is pending. Blocks on the disk if that changes.
+    pub(crate) fn set_scrub_pending(&self, is_pending: bool) {
+        if self.is_scrub_pending.swap(is_pending, Ordering::AcqRel) != is_pending {
+            set_or_warn(&self.scrub_marker, is_pending);
+        }
     }
 
     /// Returns whether the node is quarantined: it serves no data, and its peers serve instead.
