@@ -56,6 +56,21 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
+    /// Archives the rest of the applied log and stops the archiver, or gives up at `deadline`.
+    #[cfg(not(feature = "simulation"))]
+    pub(crate) async fn stop_archiver(&self, deadline: tokio::time::Instant) {
+        if self.node.config.archive.is_none() || self.node.health.is_quarantined() {
+            return;
+        }
+        self.archiver.stop_requested.notify_one();
+        if tokio::time::timeout_at(deadline, self.archiver.stopped.notified()).await.is_err() {
+            tracing::warn!(
+                code = "archive_incomplete",
+                "timed out archiving the last writes before stopping"
+            );
+        }
+    }
+
     /// Acquires a permit for one export or import. Dropping it releases the permit.
     ///
     /// # Errors

@@ -6,7 +6,8 @@
 //!
 //! A corrupt data directory is repaired, and the listeners are bound, before the databases open. At shutdown,
 //! a leader transfers leadership (3 s at most) while still serving; in-flight requests finish, backups are
-//! aborted and append streams close; Raft stops; the state is flushed; and the log is flushed and closed.
+//! aborted and append streams close; meanwhile that leader archives the last writes; Raft stops; the state is
+//! flushed; and the log is flushed and closed.
 //! `shutdown_timeout` bounds the whole sequence, and hitting it loses no more than a crash would.
 
 mod bootstrap;
@@ -253,6 +254,10 @@ impl Node {
     /// A [`StorageError`] if the final flush fails. No acknowledged write is lost in that case.
     pub async fn stop(self) -> Result<(), StorageError> {
         let Self { service, inbound, servers, etcd, etcd_runtime, runtime } = self;
+        // A quarter of the time is left for the final flush.
+        let archive_deadline =
+            tokio::time::Instant::now() + service.node.config.serving.shutdown_timeout / 4 * 3;
+        let was_leader = service.is_leader();
         // Transfer while this node still responds: the successor may need its vote.
         if tokio::time::timeout(RESIGN_TIMEOUT, service.members.resign()).await.is_err() {
             tracing::info!("leadership transfer timed out; stopping anyway");
@@ -264,7 +269,13 @@ impl Node {
         etcd.close();
         inbound.close();
         service.cancel_watches().await;
-        if let Err(error) = servers.stop().await {
+        let archiving = async {
+            // A successor may be stopping too, or lose its quorum with this node.
+            if was_leader || service.is_leader() {
+                service.backups.stop_archiver(archive_deadline).await;
+            }
+        };
+        if let (Err(error), ()) = tokio::join!(servers.stop(), archiving) {
             tracing::warn!(code = "shutdown_unclean", %error, "failed to stop a server cleanly");
         }
         if service.node.raft.shutdown().await.is_err() {

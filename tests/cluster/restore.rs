@@ -1,7 +1,8 @@
-//! Tests the first start of a node from a restored data directory.
+//! Tests what a restore contains, and the first start of a node from a restored data directory.
 
 use std::fs;
 
+use kvorum::config::{Millis, Options, Seconds};
 use serde_json::{Value, json};
 
 use crate::cli::Cli;
@@ -92,4 +93,66 @@ async fn bumped_revision_has_14_digits_at_most_or_comes_with_a_warning() {
         }
         cluster.node(1).start().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopping_all_nodes_archives_every_acknowledged_write() {
+    // The last node has a quorum, has never had one as the leader, or has lost it.
+    for order in [&[1][..], &[1, 2, 3], &[2, 3, 1]] {
+        let archive = tempfile::tempdir().unwrap();
+        let from = archive.path().to_str().unwrap();
+        let archived = |options: &mut Options| {
+            options.archive_url = Some(from.to_owned());
+            options.archive_interval_seconds = Some(Seconds(3_600));
+            options.shutdown_timeout_ms = Some(Millis(50_000));
+        };
+        let mut cluster = Builder::new().options(archived).bootstrap(1).await;
+        // The interval never ends, so only a shutdown archives anything. This one uploads the base backup.
+        cluster.node(1).terminate().await;
+        cluster.node(1).start().await;
+        cluster.converge().await;
+        for id in 2..=order.len() as u64 {
+            cluster.add_node(id).await;
+            cluster.add_learner(1, id).await.ok();
+        }
+        cluster.change_membership(1, order).await.ok();
+        let mut revision = Value::Null;
+        for (stopped, id) in order.iter().enumerate() {
+            if 2 * stopped < order.len() {
+                revision = cluster.put(*id, "k", "v").await.ok().json()["revision"].clone();
+            }
+            assert_eq!(cluster.node(*id).terminate().await.0, Some(0));
+        }
+        let output = Cli::new(&cluster).ok(&["restore", "--from", from, "--dry-run"]).await;
+        assert!(output.contains(&format!("restored: revision {revision} at")), "{order:?}: {output}");
+        assert!(output.contains("omitted: nothing that was archived;"), "{output}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shutdown_archives_writes_that_change_no_key() {
+    let archive = tempfile::tempdir().unwrap();
+    let from = archive.path().to_str().unwrap();
+    let archived = |options: &mut Options| {
+        (options.archive_url, options.archive_interval_seconds) = (Some(from.to_owned()), Some(Seconds(1)));
+        options.shutdown_timeout_ms = Some(Millis(50_000));
+    };
+    let mut cluster = Builder::new().options(archived).bootstrap(1).await;
+    let (cli, data) = (Cli::new(&cluster), cluster.nodes[&1].data_dir());
+    // The first write may be in the base backup, and the second is in a segment.
+    for _ in 0..2 {
+        let revision = cluster.put(1, "k", "v").await.ok().json()["revision"].to_string();
+        eventually("the write is archived", async || {
+            let code = cli.code(&["restore", "--from", from, "--dry-run", "--to-revision", &revision]).await;
+            if code == Some(0) { Ok(()) } else { Err(format!("{code:?}")) }
+        })
+        .await;
+    }
+    cli.ok(&["lease", "grant", "1h", "--id", "7"]).await;
+    cluster.node(1).terminate().await;
+    fs::remove_dir_all(&data).unwrap();
+    cli.ok(&["restore", "--from", from, "--data-dir", data.to_str().unwrap()]).await;
+    cluster.node(1).start().await;
+    cluster.converge().await;
+    cli.ok(&["lease", "show", "7"]).await;
 }

@@ -78,7 +78,14 @@ impl Archiver {
 
     /// Records the result of a finished upload.
     pub(super) async fn finish_base_backup(&mut self, archive: &Archive) {
-        let Some(upload) = self.base_upload.take_if(|upload| upload.task.is_finished()) else { return };
+        if self.base_upload.as_ref().is_some_and(|upload| upload.task.is_finished()) {
+            self.await_base_backup(archive).await;
+        }
+    }
+
+    /// Waits for the upload in progress, if any, and records its result.
+    pub(super) async fn await_base_backup(&mut self, archive: &Archive) {
+        let Some(upload) = self.base_upload.take() else { return };
         let BaseUpload { at, timeline, log_bytes, started, task } = upload;
         let is_current_timeline = timeline == archive.cluster_id();
         let on_join_error = |error: tokio::task::JoinError| {

@@ -149,7 +149,9 @@ impl Archiver {
             // Right after an election, this node may not have applied all committed entries yet.
             return Ok(None);
         };
-        let is_idle = tail.has_entries()
+        // Entries that change no key, such as lease grants, wait for a later segment, unless there will be none.
+        let is_idle = !self.is_stopping
+            && tail.has_entries()
             && tail.state_hash == Some(last.state_hash)
             && tail.shipped.elapsed() < IDLE_SEGMENT_INTERVAL;
         if (base_backup.is_none() && is_idle) || (base_backup.is_some() && last.next_index == first) {

@@ -5,7 +5,9 @@
 //! permissions do not interfere. Followers poll the archive's progress, because every node retains unarchived
 //! log entries for as long as it can afford to (`maintenance/snapshots.rs`).
 //!
-//! The archiver never blocks the node. It runs on its own low-priority thread, and a failing, full or slow
+//! A node that led until its shutdown ships once more, because it may be the last to stop.
+//!
+//! The archiver never blocks a running node. It runs on its own low-priority thread, and a failing, full or slow
 //! target only makes it lag. Only its reads run on the node's threads (`log_reader.rs`).
 //!
 //! It archives the applied log rather than a watch stream: committed entries are the same under any leader,
@@ -98,6 +100,8 @@ struct Archiver {
     last_poll: Option<Instant>,
     /// Whether the last iteration failed.
     is_failing: bool,
+    /// Whether the node is shutting down, so that it may no longer have a quorum or be the leader.
+    is_stopping: bool,
 }
 
 impl Archiver {
@@ -115,6 +119,7 @@ impl Archiver {
             known_dir_id: None,
             last_poll: None,
             is_failing: false,
+            is_stopping: false,
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use kvorum_archive::Position;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::POLL_INTERVAL;
 use crate::deadline::millis;
@@ -19,6 +20,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     metrics: Mutex<ArchiveMetrics>,
+    /// Tells the archiver to ship the log once more and exit.
+    pub(crate) stop_requested: Notify,
+    /// Notified when it has done so, or failed to.
+    pub(crate) stopped: Notify,
 }
 
 /// A snapshot of [`Progress`].

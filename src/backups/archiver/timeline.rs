@@ -61,6 +61,8 @@ impl Archiver {
         let (timeline, chain) = match (intact, unusable) {
             (Some((timeline, found)), _) => (timeline.clone(), Chain::Intact(found)),
             (None, Some(timeline)) => (timeline.clone(), Chain::Broken),
+            // Only a confirmed leader knows that an entry which it lacks is not its cluster's.
+            (None, None) if is_foreign && self.is_stopping => return Err(ArchiverError::NotLeader),
             (None, None) if is_foreign => (new_timeline(main), Chain::Broken),
             (None, None) if self.known_dir_id.is_some() && self.known_dir_id != self.dir_id() => {
                 return Err(ArchiverError::Moved { cluster: main.cluster_id().to_owned() });
@@ -104,9 +106,13 @@ impl Archiver {
         Ok(TimelineEnd::Intact(ChainTail::new(end, base, log_bytes)))
     }
 
-    /// Returns the commit index. Nothing that this cluster archived before the call lies beyond it.
+    /// Returns the commit index. Nothing that this cluster archived before the call lies beyond it, unless the
+    /// node is stopping and only has its own applied index to go by.
     async fn commit_index(&self) -> Result<u64, ArchiverError> {
-        let NodeHandles { read_index, .. } = self.node_handles()?;
+        let NodeHandles { read_index, state_machine, .. } = self.node_handles()?;
+        if self.is_stopping {
+            return Ok(state_machine.applied_index().load(std::sync::atomic::Ordering::Acquire));
+        }
         read_index.get_as_leader().await.map(|read| read.index).map_err(|_| ArchiverError::NotLeader)
     }
 

@@ -88,9 +88,40 @@ impl Archiver {
             delay = if has_failed && is_leader { delay * 2 } else { self.state.options.interval };
             delay = delay.min(MAX_BACKOFF.max(self.state.options.interval));
             self.state.progress.update(|metrics| metrics.health.busy_since = None);
-            tokio::time::sleep(delay).await;
+            if tokio::time::timeout(delay, self.state.progress.stop_requested.notified()).await.is_ok() {
+                break;
+            }
             self.state.progress.update(|metrics| metrics.health.busy_since = Some(Instant::now()));
         }
+        if let Err(error) = self.ship_last(&target).await {
+            tracing::warn!(code = "archive_incomplete", %error, "failed to archive the last writes before stopping");
+        }
+        self.state.progress.stopped.notify_one();
+    }
+
+    /// Ships the rest of the applied log at shutdown. That needs no leadership, because those entries are committed.
+    async fn ship_last(&mut self, target: &Target) -> Result<(), ArchiverError> {
+        let Some(cluster) = self.node_handles()?.cluster_id else { return Ok(()) };
+        self.is_stopping = true;
+        let archive = match self.current_timeline(&target.archive(&cluster)).await {
+            // The successor is ahead of this node.
+            Err(ArchiverError::NotLeader) => return Ok(()),
+            found => found?,
+        };
+        if matches!(self.chain, Chain::Broken) {
+            // Leave it to a successor. Among several timelines, the next start could not recognize its own by a base
+            // backup alone.
+            let is_leader = self.state.raft_status.borrow().state == ServerState::Leader;
+            if is_leader && self.other_timelines.is_none() {
+                if self.is_base_backup_due() {
+                    self.start_base_backup(&archive).await?;
+                }
+                self.await_base_backup(&archive).await;
+            }
+        }
+        let no_chain = ArchiverError::Gap("it has no usable base backup");
+        self.ship(&archive, None).await?.ok_or(no_chain)?;
+        self.record_predecessor(&archive).await
     }
 
     /// Records the identity of the target directory. If an empty directory later appears at that path (an
@@ -229,6 +260,12 @@ impl Archiver {
             return Err(ArchiverError::NotLeader);
         }
         drop(read_index);
+        let timeline = self.current_timeline(main).await?;
+        self.extend_archive(&timeline).await
+    }
+
+    /// Returns the timeline to extend, after finding its end if that is unknown.
+    async fn current_timeline(&mut self, main: &Archive) -> Result<Archive, ArchiverError> {
         let vote = self.state.raft_status.borrow().vote;
         let leader_term = (vote, main.dir_identity().await?);
         if self.leader_term.replace(leader_term) != Some(leader_term) {
@@ -237,11 +274,10 @@ impl Archiver {
         }
         if matches!(self.chain, Chain::Unknown) {
             self.find_timeline(main).await?;
-        } else if self.last_poll.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
+        } else if !self.is_stopping && self.last_poll.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
             self.verify_timeline(main).await?;
         }
-        let timeline = self.timeline.clone().unwrap_or_else(|| main.clone());
-        self.extend_archive(&timeline).await
+        Ok(self.timeline.clone().unwrap_or_else(|| main.clone()))
     }
 
     async fn extend_archive(&mut self, archive: &Archive) -> Result<(), ArchiverError> {

@@ -239,8 +239,14 @@ impl Restored {
     fn loss_summary(&self) -> String {
         let later = self.origin.newest() - self.revision;
         if later == 0 {
-            let lost =
-                if self.origin.is_truncated() { "the unreadable end of the archive" } else { "nothing" };
+            // The source cannot know what its cluster acknowledged later.
+            let lost = match self.origin {
+                Origin::Archive(_) if self.origin.is_truncated() => "the unreadable end of the archive",
+                Origin::Archive(_) => "nothing that was archived; any later writes are lost",
+                Origin::Backup(_) | Origin::Etcd(_) => {
+                    "nothing that is in the file; any later writes are lost"
+                }
+            };
             return format!("omitted: {lost}");
         }
         let mut loss = format!("omitted: {}", pluralize(later.unsigned_abs(), "later revision"));
