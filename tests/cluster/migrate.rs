@@ -97,3 +97,40 @@ async fn migration_rejects_unrelated_target_and_copies_full_history_to_empty_one
     assert_eq!(new_cli.ok(&["get", "k-a"]).await, "last");
     assert_eq!(new_cli.ok(&["get", "k-a", "--revision", "2"]).await, "0");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn migration_gives_each_cluster_only_its_own_credentials() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut sides = Vec::new();
+    for (secret, builder) in [
+        ("correct-horse-battery-staple", with_grpc()),
+        ("another-horse-another-staple", with_grpc().second_cluster()),
+    ] {
+        let file = dir.path().join(secret).to_str().unwrap().to_owned();
+        std::fs::write(&file, secret).unwrap();
+        let cluster =
+            builder.options(|options| options.bcrypt_cost = Some(4)).secret(secret).bootstrap(1).await;
+        let enable = ["auth", "enable", "--new-password", secret, "--token-file", &file];
+        Cli::new(&cluster).ok(&enable).await;
+        sides.push((etcd_addr(&cluster).await, file, cluster));
+    }
+    let [(from, old_secret, old), (to, new_secret, _)] = &sides[..] else { unreachable!() };
+    let migrate = async |credentials: &[&str]| {
+        let args =
+            [&["migrate", "--from", from, "--to", to, "--cutover", "--no-alarms"], credentials].concat();
+        String::from_utf8(Cli::new(old).output(&args, b"").await.stderr).unwrap()
+    };
+    // These would be valid for the side that they are not named for.
+    for (credentials, denied) in [
+        (&["--token-file", old_secret][..], "the old cluster"),
+        (&["--user", "root:correct-horse-battery-staple"], "the old cluster"),
+        (&["--from-token-file", old_secret], "the new cluster"),
+    ] {
+        let error = migrate(credentials).await;
+        assert!(error.contains(&format!("error: {denied} at ")), "{error}");
+        assert!(error.contains("user name is empty") || error.contains("permission denied"), "{error}");
+    }
+    let error =
+        migrate(&["--from-user", "root:correct-horse-battery-staple", "--token-file", new_secret]).await;
+    assert!(!error.contains("error"), "{error}");
+}

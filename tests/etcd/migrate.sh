@@ -102,8 +102,9 @@ migrate_from_etcd 3.5 3
 
 fill "$NEW" here
 state "$NEW" >"$ETCD_WORK/expected"
-# The token is meant for Kvorum. The etcd has authentication disabled, and would reject and log it.
-start_migration "127.0.0.1:$NEW" "$BACK" "$ETCD_WORK/new.db" --token-file "$ETCD_WORK/new-0/operator-token"
+# The exported token is meant for Kvorum. The etcd would reject and log it.
+token=$ETCD_WORK/new-0/operator-token
+KVORUM_TOKEN_FILE=$token start_migration "127.0.0.1:$NEW" "$BACK" "$ETCD_WORK/new.db" --from-token-file "$token"
 ctl "$NEW" put last value
 peers=http://127.0.0.1:$((BACK + 10))
 "$(etcd_path 3.5 etcdutl)" snapshot restore "$ETCD_WORK/new.db" --name n0 --data-dir "$ETCD_WORK/back-0" \
@@ -112,5 +113,5 @@ start_etcd back 3.5 "$BACK" 1
 finish_migration "$NEW" "$BACK"
 diff "$ETCD_WORK/expected" <(state "$BACK" | grep -v "\"$(printf last | base64)\"") || fail 'the keys differ after migrating back to etcd'
 [[ $(ctl "$BACK" get last --print-value-only) == value ]] || fail 'the last change is missing'
-! grep -qF -f "$ETCD_WORK/new-0/operator-token" "$ETCD_WORK/back-0.log" || fail 'the token was sent to etcd'
+! grep -qF -f "$token" "$ETCD_WORK/back-0.log" || fail 'the token was sent to etcd'
 say 'round trip preserved all keys, revisions, leases and users'

@@ -180,6 +180,13 @@ impl LoginArgs {
         self.user.as_ref().is_some_and(|user| !user.is_flag && !user.value.is_empty())
     }
 
+    /// Returns whether the password comes from an environment variable.
+    pub(crate) fn is_password_exported(&self) -> bool {
+        let is_inline = self.user.as_ref().is_some_and(|user| user.value.contains(':'));
+        !is_inline
+            && self.password.as_ref().is_some_and(|password| !password.is_flag && !password.value.is_empty())
+    }
+
     /// Returns the credentials that the options select.
     pub(crate) fn credentials(&self) -> Result<Credentials, Failure> {
         match self.login()? {

@@ -50,10 +50,13 @@ impl Dispatch {
         let parts = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
         let found =
             parts.and_then(|(requested, _)| self.services.iter().find(|(name, _)| *name == requested));
-        match found {
-            Some((_, handler)) => handler(request),
-            None => Box::pin(ready(Ok(Status::unimplemented("").into_http()))),
+        if let Some((_, handler)) = found {
+            return handler(request);
         }
+        let mut response = Status::unimplemented("").into_http();
+        // By this, `kvorum migrate` tells Kvorum from etcd before it sends a token.
+        response.extensions_mut().insert(crate::etcd_api::UnknownPath);
+        Box::pin(ready(Ok(response)))
     }
 }
 

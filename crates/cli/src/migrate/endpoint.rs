@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use kvorum_client::new_idempotency_key;
-use kvorum_client_tls::{Tls, TlsFault};
+use kvorum_client_tls::{PortInfo, Tls, TlsFault};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
@@ -21,11 +21,13 @@ use pb::maintenance_client::MaintenanceClient;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 use tokio::time::{Instant, sleep, timeout};
+use tonic::codegen::http;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
+use tower::ServiceExt as _;
 
 use super::connect::channel;
 use crate::credential_args::Credentials;
@@ -63,42 +65,18 @@ impl AuthToken {
             token.parse().map_err(|_| Status::invalid_argument("the token contains non-ASCII characters"))?;
         Ok(Self(Some(value)))
     }
-
-    /// Returns this token, or no token if the node only accepts anonymous requests. The token may be meant for
-    /// the other side, which needs its cluster secret.
-    async fn drop_if_unneeded(self, channel: Channel) -> Result<Self, Status> {
-        // Never try the token on such an etcd: up to 3.5, it logs every token that it rejects.
-        match is_etcd_without_auth(channel.clone()).await {
-            Ok(true) => return Ok(Self::default()),
-            Err(status) if !is_auth_error(&status) => return Err(status),
-            Ok(false) | Err(_) => {}
-        }
-        let send = |auth_token: Self| {
-            let mut client = MaintenanceClient::with_interceptor(channel.clone(), auth_token);
-            async move { client.alarm(pb::AlarmRequest::default()).await }
-        };
-        match send(self.clone()).await {
-            Ok(_) => Ok(self),
-            Err(status) if status.code() != Code::Unauthenticated => Err(status),
-            Err(status) => match send(Self::default()).await {
-                Ok(_) => Ok(Self::default()),
-                Err(other) if other.code() == Code::Unavailable => Err(other),
-                Err(_) => Err(status),
-            },
-        }
-    }
 }
 
-/// Returns whether the node is etcd, as opposed to Kvorum, and serves anonymous requests. If it requires
-/// authentication, the result may also be an [auth error](is_auth_error).
-async fn is_etcd_without_auth(channel: Channel) -> Result<bool, Status> {
-    let alarms = MaintenanceClient::new(channel.clone()).alarm(pb::AlarmRequest::default()).await?;
-    if alarms.metadata().contains_key(STAMP) {
-        return Ok(false);
+/// Returns whether the node is Kvorum, which describes its port in the response to an unknown method.
+async fn is_kvorum(channel: Channel) -> Result<bool, Status> {
+    let request = http::Request::post("/kvorum.Unknown/Unknown").header("content-type", "application/grpc");
+    let request = request.body(tonic::body::Body::empty()).expect("the request is valid");
+    let response = channel.oneshot(request).await.map_err(|error| Status::from_error(error.into()))?;
+    match Status::from_header_map(response.headers()) {
+        // An overloaded node rejects the request before it looks at the method.
+        Some(status) if matches!(status.code(), Code::Unavailable | Code::ResourceExhausted) => Err(status),
+        Some(_) | None => Ok(response.headers().contains_key(PortInfo::HEADER)),
     }
-    // Older releases of etcd list alarms for anyone.
-    let request = pb::RangeRequest { key: first_key(), count_only: true, ..Default::default() };
-    KvClient::new(channel).range(request).await.map(|_| true)
 }
 
 /// Returns whether a request failed for lack of valid credentials or permissions.
@@ -117,6 +95,15 @@ impl Interceptor for AuthToken {
     }
 }
 
+/// How to authenticate to one side. No other side ever gets these credentials.
+pub(super) struct Login {
+    pub(super) credentials: Credentials,
+    /// Whether to withhold them from etcd, because they belong to a Kvorum cluster.
+    pub(super) is_for_kvorum: bool,
+    /// What to do if the side rejects them.
+    pub(super) hint: &'static str,
+}
+
 /// The source or destination cluster of a migration.
 pub(super) struct Side {
     /// Name used in messages.
@@ -124,9 +111,9 @@ pub(super) struct Side {
     nodes: Vec<(String, Channel)>,
     /// Number of failovers so far, which selects the current node.
     current: AtomicUsize,
-    credentials: Credentials,
-    /// `None` until the client has authenticated.
-    auth_token: Mutex<Option<AuthToken>>,
+    login: Login,
+    /// The address of the node at which the client has authenticated, and the result. Each node is identified anew.
+    auth_token: Mutex<Option<(String, AuthToken)>>,
     /// When the stamp was last fetched, and the stamp if the cluster issues them.
     stamp: tokio::sync::Mutex<Option<(Instant, Option<AsciiMetadataValue>)>>,
 }
@@ -166,12 +153,12 @@ impl Side {
         name: &'static str,
         addresses: &[String],
         tls: Option<&Tls>,
-        credentials: Credentials,
+        login: Login,
     ) -> Result<Self, Failure> {
         let node = |address: &String| Ok((address.clone(), channel(address, tls)?));
         let nodes = addresses.iter().map(node).collect::<Result<Vec<_>, Failure>>()?;
         let (current, auth_token, stamp) = Default::default();
-        Ok(Self { name, nodes, current, credentials, auth_token, stamp })
+        Ok(Self { name, nodes, current, login, auth_token, stamp })
     }
 
     calls! {
@@ -322,22 +309,25 @@ impl Side {
 
     /// Returns an authenticated channel to the current node.
     async fn authenticated_channel(&self) -> Result<AuthChannel, Status> {
-        let channel = self.node().1.clone();
-        let cached = self.auth_token().clone();
-        let auth_token = if let Some(auth_token) = cached {
+        let (address, channel) = self.node().clone();
+        let cached = self.auth_token().clone().filter(|(at, _)| *at == address);
+        let auth_token = if let Some((_, auth_token)) = cached {
             auth_token
         } else {
             let auth_token = self.log_in(channel.clone()).await?;
-            *self.auth_token() = Some(auth_token.clone());
+            *self.auth_token() = Some((address, auth_token.clone()));
             auth_token
         };
         Ok(InterceptedService::new(channel, auth_token))
     }
 
     async fn log_in(&self, channel: Channel) -> Result<AuthToken, Status> {
-        let request = match &self.credentials {
+        if self.login.is_for_kvorum && !is_kvorum(channel.clone()).await? {
+            return Ok(AuthToken::default());
+        }
+        let request = match &self.login.credentials {
             Credentials::Anonymous => return Ok(AuthToken::default()),
-            Credentials::Token(token) => return AuthToken::new(token)?.drop_if_unneeded(channel).await,
+            Credentials::Token(token) => return AuthToken::new(token),
             Credentials::User { name, password } => {
                 pb::AuthenticateRequest { name: name.clone(), password: password.clone() }
             }
@@ -350,7 +340,7 @@ impl Side {
         }
     }
 
-    fn auth_token(&self) -> MutexGuard<'_, Option<AuthToken>> {
+    fn auth_token(&self) -> MutexGuard<'_, Option<(String, AuthToken)>> {
         self.auth_token.lock().expect("the lock is never poisoned")
     }
 
@@ -377,7 +367,7 @@ impl Side {
     pub(super) fn is_retryable(&self, status: &Status) -> bool {
         let (code, message) = (status.code(), status.message());
         let is_token_expired = code == Code::Unauthenticated || message.ends_with("auth store is old");
-        if is_token_expired && matches!(self.credentials, Credentials::User { .. }) {
+        if is_token_expired && matches!(self.login.credentials, Credentials::User { .. }) {
             *self.auth_token() = None;
             return true;
         }
@@ -397,11 +387,15 @@ impl Side {
         let reason = fault.as_ref().map_or_else(|| status.message().to_owned(), ToString::to_string);
         let message = format!("{} at {}: {reason}", self.name, self.node().0);
         if let Some(fault) = fault {
-            return Failure::new(Exit::Unavailable, MIGRATION, message).hint(fault.hint());
+            let hint = if matches!(fault, TlsFault::CertificateRequired | TlsFault::CertificateRejected(_)) {
+                "pass a client certificate for the old cluster with --from-cert and --from-key, and for the new one with --cert and --key"
+            } else {
+                fault.hint()
+            };
+            return Failure::new(Exit::Unavailable, MIGRATION, message).hint(hint);
         }
         if is_auth_error(status) {
-            return Failure::failed(MIGRATION, message)
-                .hint("pass a user with the root role with --user, or a token with --token-file");
+            return Failure::failed(MIGRATION, message).hint(self.login.hint);
         }
         // A status with a source is a transport error: a different service may be listening on that port.
         if self.is_retryable(status) || std::error::Error::source(status).is_some() {
@@ -440,17 +434,63 @@ fn timed_out() -> Status {
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+    use std::sync::Arc;
+
+    use tonic::transport::Server;
+    use tonic::transport::server::TcpIncoming;
+
     use super::*;
 
     #[tokio::test]
     async fn concurrent_failures_fail_over_once() {
         let nodes = ["a:1", "b:1"].map(str::to_owned);
-        let side = Side::new("the cluster", &nodes, None, Credentials::Anonymous).unwrap();
+        let login = Login { credentials: Credentials::Anonymous, is_for_kvorum: false, hint: "" };
+        let side = Side::new("the cluster", &nodes, None, login).unwrap();
         assert_eq!(side.node().0, "a:1");
         let failovers = side.failovers();
         tokio::join!(side.fail_over(failovers), side.fail_over(failovers));
         assert_eq!(side.node().0, "b:1");
         side.fail_over(side.failovers()).await;
         assert_eq!(side.node().0, "a:1");
+    }
+
+    /// Starts a server that implements no method. Returns its address, and the path and token of each request.
+    fn recording_server(is_kvorum: bool) -> (String, Arc<Mutex<Vec<String>>>) {
+        let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let (addr, seen) = (incoming.local_addr().unwrap().to_string(), Arc::<Mutex<Vec<_>>>::default());
+        let record = Arc::clone(&seen);
+        let service = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
+            record.lock().unwrap().push(format!(
+                "{} {:?}",
+                request.uri().path(),
+                request.headers().get("token")
+            ));
+            let mut response = Status::unimplemented("").into_http::<tonic::body::Body>();
+            if is_kvorum {
+                response.headers_mut().insert(PortInfo::HEADER, "etcd".parse().unwrap());
+            }
+            async { Ok::<_, Infallible>(response) }
+        });
+        tokio::spawn(Server::builder().serve_with_incoming(service, incoming));
+        (addr, seen)
+    }
+
+    #[tokio::test]
+    async fn credentials_for_kvorum_are_not_sent_to_another_server() {
+        let user = Credentials::User { name: "root".to_owned(), password: "p".to_owned() };
+        for (credentials, sent) in
+            [(Credentials::Token("secret".to_owned()), "secret"), (user, "Authenticate")]
+        {
+            let (kvorum, other) = (recording_server(true), recording_server(false));
+            let login = Login { credentials, is_for_kvorum: true, hint: "" };
+            let side = Side::new("a side", &[kvorum.0, other.0], None, login).unwrap();
+            for (seen, is_sent) in [(kvorum.1, true), (other.1, false)] {
+                side.alarms(Duration::ZERO).await.unwrap_err();
+                side.fail_over(side.failovers()).await;
+                let seen = seen.lock().unwrap().join(", ");
+                assert!(!seen.is_empty() && seen.contains(sent) == is_sent, "{seen}");
+            }
+        }
     }
 }

@@ -25,17 +25,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use kvorum_client_tls::{Options as TlsOptions, Tls};
+use kvorum_client_tls::Options as TlsOptions;
 use serde_json::json;
 use tonic::Status;
 
 use self::change_feed::Feed;
-use self::endpoint::{MIGRATION, RESTART_HINT, RETRY_TIMEOUT, Side};
+use self::endpoint::{Login, MIGRATION, RESTART_HINT, RETRY_TIMEOUT, Side};
 use self::replay::Replay;
 use self::verify::{Comparison, count_keys};
 use self::write_freeze::WriteFreeze;
-use crate::args::{OutputArgs, help};
-use crate::credential_args::LoginArgs;
+use crate::args::{OutputArgs, help, read_secret};
+use crate::credential_args::{Credentials, LoginArgs, no_password};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, pluralize};
 use crate::signals::StopSignals;
@@ -66,8 +66,9 @@ Clients that still use the old cluster then get `etcdserver: corrupt cluster`. N
 corrupt: that is etcd's message for the alarm. With --no-alarms, you must stop all writers
 yourself.
 
-The TLS and user options apply to both sides; --from-cacert, --from-cert and --from-key
-apply only to the old one. If authentication is enabled, the user needs the root role."
+Each side gets only its own credentials: --from-user, --from-token-file and --from-cert are for
+the old cluster, and --user, --token-file and --cert for the new one. A user needs the root
+role. A token file, KVORUM_USER and KVORUM_PASSWORD are never sent to etcd."
 );
 
 /// Arguments of `migrate`.
@@ -92,12 +93,21 @@ pub struct MigrateArgs {
     /// CA certificates for the old cluster, if different from --cacert
     #[arg(long, value_name = "FILE")]
     from_cacert: Option<PathBuf>,
-    /// Client certificate for the old cluster, if different from --cert
+    /// Client certificate for the old cluster
     #[arg(long, value_name = "FILE", requires = "from_key")]
     from_cert: Option<PathBuf>,
     /// The private key of that certificate
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
+    /// The user for the old cluster; prompts for the password if none is given
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    from_user: Option<String>,
+    /// That user's password
+    #[arg(long, value_name = "PASSWORD", env = "KVORUM_FROM_PASSWORD", hide_env_values = true)]
+    from_password: Option<String>,
+    /// A file with a token or the cluster secret, if the old cluster is Kvorum
+    #[arg(long, value_name = "FILE", conflicts_with = "from_user")]
+    from_token_file: Option<PathBuf>,
     #[command(flatten)]
     tls: TlsOptions,
     #[command(flatten)]
@@ -123,27 +133,57 @@ impl MigrateArgs {
     }
 
     /// Returns clients for the old cluster and, if given, the new one.
-    fn sides(&self) -> Result<(Arc<Side>, Option<Side>), Failure> {
-        let tls = self.tls.tls().map_err(Failure::usage)?;
-        let mut to_old = tls.clone().unwrap_or_default();
-        if let Some(ca) = &self.from_cacert {
-            to_old = to_old.ca(ca);
+    fn sides(&self, io: &mut Io<'_>) -> Result<(Arc<Side>, Option<Side>), Failure> {
+        let tls = TlsOptions {
+            ca: self.from_cacert.clone().map(Into::into).or_else(|| self.tls.ca.clone()),
+            certificate: self.from_cert.clone().map(Into::into),
+            key: self.from_key.clone().map(Into::into),
+            skip_verify: self.tls.skip_verify,
+        };
+        let hint = "pass a user with the root role with --from-user, or Kvorum's cluster secret with --from-token-file";
+        let login = Login {
+            credentials: self.old_credentials(io)?,
+            is_for_kvorum: self.from_token_file.is_some(),
+            hint,
+        };
+        let old =
+            Side::new("the old cluster", &self.from, tls.tls().map_err(Failure::usage)?.as_ref(), login)?;
+        if self.to.is_empty() {
+            return Ok((Arc::new(old), None));
         }
-        if let (Some(certificate), Some(key)) = (&self.from_cert, &self.from_key) {
-            to_old = to_old.certificate(certificate, key);
-        }
-        let to_old = Some(to_old).filter(|to_old| *to_old != Tls::new());
+        self.login.prompt_for_password(io)?;
         let credentials = self.login.credentials()?;
-        let old = Side::new("the old cluster", &self.from, to_old.as_ref(), credentials.clone())?;
-        let new = || Side::new("the new cluster", &self.to, tls.as_ref(), credentials);
-        let new = (!self.to.is_empty()).then(new).transpose()?;
-        Ok((Arc::new(old), new))
+        // The variables are exported for a Kvorum cluster, which is the old one in a migration back to etcd.
+        let is_for_kvorum = matches!(credentials, Credentials::Token(_))
+            || self.login.is_user_exported()
+            || self.login.is_password_exported();
+        let hint = "pass a user with the root role with --user, or Kvorum's cluster secret with --token-file; for etcd, unset KVORUM_PASSWORD";
+        let (tls, login) =
+            (self.tls.tls().map_err(Failure::usage)?, Login { credentials, is_for_kvorum, hint });
+        Ok((Arc::new(old), Some(Side::new("the new cluster", &self.to, tls.as_ref(), login)?)))
+    }
+
+    fn old_credentials(&self, io: &mut Io<'_>) -> Result<Credentials, Failure> {
+        if let Some(file) = &self.from_token_file {
+            let hint = "pass the correct file with --from-token-file";
+            return read_secret(file, "the token", "token_file", hint).map(Credentials::Token);
+        }
+        let Some(user) = &self.from_user else { return Ok(Credentials::Anonymous) };
+        let (name, password) = match (user.split_once(':'), &self.from_password) {
+            (Some((name, password)), _) => (name, Some(password.to_owned())),
+            (None, Some(password)) => (user.as_str(), Some(password.clone())),
+            (None, None) => (
+                user.as_str(),
+                io.terminal.prompt_hidden(&format!("Password for {user} in the old cluster: "))?,
+            ),
+        };
+        let missing = || no_password(name).hint("pass it with KVORUM_FROM_PASSWORD or --from-password");
+        Ok(Credentials::User { name: name.to_owned(), password: password.ok_or_else(missing)? })
     }
 }
 
 pub(crate) async fn migrate(args: MigrateArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    args.login.prompt_for_password(io)?;
-    let (old, new) = args.sides()?;
+    let (old, new) = args.sides(io)?;
     let mut stop = StopSignals::new()?;
     let mut freeze = WriteFreeze::new(!args.no_alarms);
     let phase = Mutex::new(Phase::Sync);
