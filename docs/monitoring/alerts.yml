@@ -77,6 +77,18 @@ groups:
             differ and no majority agrees. `kvorum status` shows the node and what blocks the repair.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatacorrupt
 
+      - alert: KvorumSplitBrain
+        expr: max by (job) (kvorum_split_brain) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Two clusters serve at the addresses of {{ $labels.job }}.
+          description: >-
+            Clients may write to both, and the writes to one will have to be discarded. `kvorum status`
+            names the clusters.
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumsplitbrain
+
       - alert: KvorumDataRepaired
         expr: time() - (kvorum_last_repair_timestamp_seconds > 0) < 86400
         labels:

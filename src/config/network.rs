@@ -23,6 +23,8 @@ pub struct NetworkConfig {
     pub join: Vec<String>,
     /// The role in which it joins.
     pub join_as: JoinAs,
+    /// Whether a restored node stays ready while a listed peer serves the cluster that it replaces.
+    pub allow_split_brain: bool,
 }
 
 impl NetworkConfig {
@@ -41,6 +43,7 @@ impl NetworkConfig {
             grpc_addr: options.grpc_addr.clone(),
             join: options.join.clone().unwrap_or_default(),
             join_as: named!(options.join_as).required()?,
+            allow_split_brain: options.allow_split_brain == Some(true),
         };
         network.validate().map(|()| network)
     }

@@ -128,6 +128,10 @@ impl Consensus {
             .divergence()
             .or_else(|| self.node.health.quarantine_reason())
             .or_else(|| self.bootstrap_blocker())
+            .or_else(|| {
+                let split_brain = self.node.transport.peer_status().split_brain();
+                split_brain.filter(|it| it.makes_unready).map(|it| it.description)
+            })
             .or_else(|| self.stalled_disk_reason())
     }
 

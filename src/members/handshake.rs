@@ -16,6 +16,7 @@ use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIM
 use crate::openraft_network::{JoinError, Transport};
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{ClusterId, LogPosition};
+use crate::store::recovery::force_new_cluster::former_archive;
 use crate::{LogId, NodeId};
 
 /// The request of a handshake.
@@ -99,6 +100,18 @@ pub struct HandshakeResponse {
     /// Whether it has started to bootstrap a cluster that has no log yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bootstrap_started: bool,
+    /// Where its cluster's data came from. Absent unless that was restored or recovered from a Kvorum cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+}
+
+/// The source of a restored or recovered cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The id of the source cluster, as 16 hexadecimal digits.
+    pub cluster_id: String,
+    /// The revision that the restored cluster has reached.
+    pub revision: i64,
 }
 
 /// How much of the cluster's data a node has. A peer uses it to decide whether its own copy is safe to wipe.
@@ -171,7 +184,15 @@ impl Members {
             join_granted: !initialized && cluster_state.is_some_and(|it| it.vote_after.is_none()),
             bootstrap_addr: (!initialized && would_vote).then(|| self.node.addrs.advertise.clone()),
             bootstrap_started: !initialized && cluster_state.is_some_and(|it| !it.joined),
+            origin: self.origin(),
         })
+    }
+
+    /// Returns the source of this node's cluster, if it has one and the state is readable.
+    pub(super) fn origin(&self) -> Option<Origin> {
+        let archive = former_archive(&self.node.state_machine.mvcc()).ok()??;
+        // A timeline's name has a suffix after the cluster id.
+        Some(Origin { cluster_id: archive.split('-').next()?.to_owned(), revision: self.node.revision() })
     }
 
     /// Returns the seconds until this node's peer certificate expires, if it has one that does.

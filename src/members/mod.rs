@@ -7,7 +7,7 @@
 //! 2. `leader_transfer`, `bootstrap::rejoin`, `voters` and `learners`: the leader's individual steps.
 //! 3. `changes`: a whole membership change, from whichever node receives the request.
 //! 4. The rest of `bootstrap`, `promotion`, `attributes`, `update_address`, `cert_expiry`, `feature_level`,
-//!    `auto_transfer`, `config_check` and `list`: the features built on those.
+//!    `auto_transfer`, `split_brain`, `config_check` and `list`: the features built on those.
 
 pub(crate) mod admin_rpc;
 pub(crate) mod bootstrap;
@@ -30,6 +30,7 @@ mod leader_transfer;
 pub(crate) mod learners;
 mod promotion;
 mod quorum;
+mod split_brain;
 mod update_address;
 
 use std::sync::{Arc, OnceLock};
@@ -79,6 +80,7 @@ impl Members {
         node.runtime.spawn(bootstrap::rejoin::run(weak(), node.transport.clone(), status()));
         node.runtime.spawn(joint_consensus::run(node.raft.clone(), status()));
         node.runtime.spawn(keep_connected::run(node.transport.clone(), status()));
+        node.runtime.spawn(split_brain::run(weak(), node.transport.clone(), status()));
         if node.config.raft.auto_leader_transfer {
             node.runtime.spawn(auto_transfer::run(weak(), status()));
         }

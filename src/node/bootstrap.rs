@@ -64,12 +64,6 @@ pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) {
                 cluster = members.node.cluster_id(),
                 "ignoring --join: this node already belongs to a cluster; joining another one requires an empty data directory"
             );
-            for (addr, other) in members.other_clusters().await {
-                tracing::error!(
-                    code = "split_brain",
-                    %addr, other_cluster = %other, "split brain: a node listed in --join belongs to another cluster, and clients may write to both; stop the nodes of the unwanted cluster and restart them with empty data directories"
-                );
-            }
         } else {
             tracing::info!(list = ?members.node.config.network.join, "this node has no cluster yet; contacting the nodes listed in --join");
             become_member(&members, required_rounds).await;

@@ -96,20 +96,6 @@ pub enum PeerRejection {
     /// The message is from another cluster.
     #[error("{0}")]
     WrongCluster(DataDirError),
-    /// The message is from the cluster that this node was recovered from.
-    #[error(
-        "cluster {former} was abandoned: node {node} was recovered on its own and continues as cluster \
-         {mine}; writes to the two will diverge permanently. Stop the members of the unwanted cluster, \
-         and rejoin them to the other with empty data directories"
-    )]
-    ClusterLeft {
-        /// The sender's cluster.
-        former: ClusterId,
-        /// This node.
-        node: NodeId,
-        /// This node's cluster.
-        mine: ClusterId,
-    },
     /// The message cannot be decoded.
     #[error(transparent)]
     Malformed(#[from] WireError),
@@ -141,8 +127,6 @@ pub enum PeerRejection {
 impl PeerRejection {
     /// Code of [`Self::NoCluster`], which prompts a leader to admit the node.
     pub const NO_CLUSTER: &str = "no_cluster";
-    /// Code of [`Self::ClusterLeft`], which informs former members that another cluster has replaced theirs.
-    pub const CLUSTER_LEFT: &str = "cluster_left";
     /// Code of [`Self::CorruptSnapshot`], which prompts the sender to verify its own files.
     pub const CORRUPT_SNAPSHOT: &str = "corrupt_snapshot";
     /// Code returned by a node quarantined with a corrupt log. It has no variant, because Raft does not run
@@ -156,7 +140,6 @@ impl PeerRejection {
             Self::WrongNode { .. } => Some("wrong_node"),
             Self::WrongCluster(_) | Self::SenderUninitialized(_) => Some("wrong_cluster"),
             Self::NoCluster => Some(Self::NO_CLUSTER),
-            Self::ClusterLeft { .. } => Some(Self::CLUSTER_LEFT),
             Self::CatchingUp { .. } | Self::Corrupt => Some("may_not_vote"),
             Self::Diverged { .. } => Some("diverged_log"),
             Self::OutdatedLeader { .. } => Some("outdated_leader"),
@@ -248,19 +231,23 @@ impl Inbound {
     /// tool may omit them, so a missing header is not a mismatch.
     ///
     /// # Errors
-    /// [`PeerRejection::Unauthorized`], [`PeerRejection::WrongNode`], [`PeerRejection::WrongCluster`] or [`PeerRejection::ClusterLeft`] if a
+    /// [`PeerRejection::Unauthorized`], [`PeerRejection::WrongNode`] or [`PeerRejection::WrongCluster`] if a
     /// check fails, and [`PeerRejection::Stopped`] during shutdown.
     pub fn check_sender(&self, headers: Headers<'_>) -> Result<Sender, PeerRejection> {
+        let checked = self.identify_sender(headers);
+        if headers.from.is_some() && checked.is_err() {
+            self.inner.transport.peer_status().record_other_cluster();
+        }
+        checked
+    }
+
+    fn identify_sender(&self, headers: Headers<'_>) -> Result<Sender, PeerRejection> {
         self.check_key(headers)?;
         self.check_handshake(headers)?;
         let cluster = headers.cluster.map(|cluster| cluster.parse().unwrap_or(ClusterId(0)));
         if let (Some(other), Some(cluster_state)) = (cluster, self.inner.data.cluster_state())
             && cluster_state.cluster_id != other
         {
-            if self.inner.data.has_left(other) {
-                let (node, mine) = (self.inner.data.node_id(), cluster_state.cluster_id);
-                return Err(PeerRejection::ClusterLeft { former: other, node, mine });
-            }
             return Err(PeerRejection::WrongCluster(DataDirError::OtherCluster {
                 mine: cluster_state.cluster_id,
                 other,

@@ -1,4 +1,4 @@
-//! Peer status: which peers are unreachable, uninitialized, or have left this cluster.
+//! Peer status: which peers are unreachable, uninitialized, or belong to another cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +26,15 @@ struct Outage {
     failed_after_call: [Option<Instant>; 2],
 }
 
+/// Another cluster that serves at the address of a member or a listed peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SplitBrain {
+    /// Names both clusters and the address, and says what to do.
+    pub description: String,
+    /// Whether this node must report that it is not ready.
+    pub makes_unready: bool,
+}
+
 /// Tracks the peers that do not respond like healthy members.
 #[derive(Debug, Default)]
 pub struct PeerStatus {
@@ -43,35 +52,39 @@ pub struct PeerStatus {
     heartbeat_acks: Mutex<BTreeMap<NodeId, Arc<Notify>>>,
     /// When this node last suspected that its leader had failed.
     leader_suspected_at: Mutex<Option<Instant>>,
-    /// Peers that have left to form another cluster, with their error messages.
-    departed: Mutex<BTreeMap<NodeId, String>>,
+    /// Notified when a message to or from a peer is rejected, because the peer may belong to another cluster.
+    other_cluster: Notify,
+    split_brain: Mutex<Option<SplitBrain>>,
     /// What followers have acknowledged, and which of them have lost it.
     pub followers: Followers,
 }
 
 impl PeerStatus {
-    /// Records that a peer has accepted a message.
-    pub(super) fn record_response(&self, target: NodeId) {
-        self.departed.lock().remove(&target);
-    }
-
-    /// Records that a peer has rejected a message with this `code` and `message`.
-    pub(super) fn record_rejection(&self, target: NodeId, addr: &str, code: Option<&str>, message: &str) {
+    /// Records that a peer has rejected a message with this `code`.
+    pub(super) fn record_rejection(&self, target: NodeId, code: Option<&str>) {
         if code == Some(PeerRejection::NO_CLUSTER) && target != ANY_NODE {
             self.uninitialized.lock().insert(target);
             self.uninitialized_changed.notify_one();
         }
-        if code == Some(PeerRejection::CLUSTER_LEFT)
-            && self.departed.lock().insert(target, message.to_owned()).is_none()
+        // A peer checks the sender's credentials and its own id before the cluster.
+        if target != ANY_NODE
+            && matches!(code, Some("wrong_cluster" | "wrong_node" | "invalid_cluster_secret"))
         {
-            tracing::error!(
-                code = "superseded",
-                node = target,
-                addr,
-                reason = message,
-                "peer has left this cluster"
-            );
+            self.record_other_cluster();
         }
+    }
+
+    /// Records that a peer may belong to another cluster.
+    pub(super) fn record_other_cluster(&self) {
+        self.other_cluster.notify_one();
+    }
+
+    /// Waits for a sign, since the last call, that a peer belongs to another cluster.
+    ///
+    /// # Cancel safety
+    /// Cancel safe, with a single waiting task.
+    pub async fn other_cluster(&self) {
+        self.other_cluster.notified().await;
     }
 
     /// Records that a peer has closed its append stream, as happens when a leader's process dies.
@@ -110,9 +123,21 @@ impl PeerStatus {
         self.leader_suspected_at.lock().map(|at| at.elapsed())
     }
 
-    /// Returns the error message of a peer that has left to form another cluster, if any.
-    pub fn departed(&self) -> Option<String> {
-        self.departed.lock().values().next().cloned()
+    /// Returns the split brain that the last check found, if any.
+    pub fn split_brain(&self) -> Option<SplitBrain> {
+        self.split_brain.lock().clone()
+    }
+
+    /// Records the result of a check for split brain, and logs a change.
+    pub fn set_split_brain(&self, found: Option<SplitBrain>) {
+        if std::mem::replace(&mut *self.split_brain.lock(), found.clone()) == found {
+            return;
+        }
+        if let Some(SplitBrain { description: detail, makes_unready }) = found {
+            tracing::error!(code = "split_brain", detail, makes_unready, "a peer serves another cluster");
+        } else {
+            tracing::info!("the split brain has ended");
+        }
     }
 
     /// Waits for peers that reported belonging to no cluster, and returns them. Repeated reports between two
@@ -184,7 +209,6 @@ impl PeerStatus {
     /// Stops tracking `peer`.
     pub fn forget(&self, peer: NodeId) {
         self.down.lock().remove(&peer);
-        self.departed.lock().remove(&peer);
     }
 
     /// Returns whether the peer was reachable at the last attempt.

@@ -456,7 +456,6 @@ impl Transport {
         inner.peer_status.record_reachable(target, addr, Ok(()));
         if response.status() == StatusCode::OK {
             attempt.succeed();
-            inner.peer_status.record_response(target);
             return Ok(response);
         }
         let status = response.status();
@@ -465,7 +464,7 @@ impl Transport {
                 Ok(body) => parse_error_body(&body.to_bytes()),
                 Err(error) => (None, error.to_string()),
             };
-        inner.peer_status.record_rejection(target, addr, code.as_deref(), &message);
+        inner.peer_status.record_rejection(target, code.as_deref());
         Err(PeerError::Rejected { target, addr: addr.to_owned(), status, code, message })
     }
 

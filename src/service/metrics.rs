@@ -311,6 +311,11 @@ impl Service {
             "Whether this node knows of a hash mismatch between members, or of corruption on the only voter (0 or 1)",
             u64::from(health.hash_mismatch().is_some()),
         );
+        out.gauge(
+            "split_brain",
+            "Whether a member or a listed peer of this node serves another cluster (0 or 1)",
+            u64::from(self.node.transport.peer_status().split_brain().is_some()),
+        );
         let hash_checks = health.hash_checks.load(Ordering::Relaxed);
         out.counter("hash_checks", "Hash checks of this node's data against its peers", hash_checks);
         let scrubbed = health.scrubbed_bytes.load(Ordering::Relaxed);

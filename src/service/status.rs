@@ -103,7 +103,7 @@ impl Service {
             corruption: self.node.divergence().or_else(|| self.maintenance.integrity.corruption()),
             log_diverged: self.node.divergence().is_some(),
             last_repair_ms: self.node.health.last_repair_ms,
-            superseded: self.node.transport.peer_status().departed(),
+            split_brain: self.node.transport.peer_status().split_brain().map(|it| it.description),
             settings: self.node.config.shared_settings(),
             archiver: self.backups.archiver_status(),
             security_warnings: self.security_warnings(),

@@ -131,5 +131,5 @@ async fn join_list_with_node_of_other_cluster_is_logged() {
     cluster.node(1).kill();
     cluster.node(1).options_mut().join = Some(cluster.addrs());
     cluster.node(1).start().await;
-    wait_for_log(&cluster, 1, "listed in --join belongs to another cluster").await;
+    wait_for_log(&cluster, 1, "a peer serves another cluster").await;
 }

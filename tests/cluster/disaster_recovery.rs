@@ -129,9 +129,9 @@ async fn survivor_of_quorum_loss_forms_cluster_isolated_from_former_members() {
     assert_eq!(cluster.get(5, "side", "linearizable").await.as_deref(), Some("new"));
     let new_cluster_id = cluster.status(3).await.cluster_id.unwrap();
     for id in [1, 2] {
-        eventually("a former member learns that its cluster was superseded", async || {
-            let superseded = cluster.status(id).await.superseded.unwrap_or_default();
-            if superseded.contains(&new_cluster_id) { Ok(()) } else { Err(superseded) }
+        eventually("a former member learns of the new cluster", async || {
+            let split_brain = cluster.status(id).await.split_brain.unwrap_or_default();
+            if split_brain.contains(&new_cluster_id) { Ok(()) } else { Err(split_brain) }
         })
         .await;
     }

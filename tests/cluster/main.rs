@@ -90,6 +90,8 @@ mod single_node;
 #[cfg(test)]
 mod slow_requests;
 #[cfg(test)]
+mod split_brain;
+#[cfg(test)]
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(test)]

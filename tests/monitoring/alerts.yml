@@ -87,6 +87,26 @@ tests:
                 machine's disk and memory.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatarepaired
 
+  - name: a restored node finds the cluster that it replaces
+    interval: 30s
+    input_series:
+      - series: 'kvorum_split_brain{job="kvorum", instance="n1"}'
+        values: '0 1 0 0 1x10'
+      - series: 'kvorum_split_brain{job="kvorum", instance="n2"}'
+        values: '0x14'
+    alert_rule_test:
+      - { eval_time: 90s, alertname: KvorumSplitBrain }
+      - eval_time: 4m
+        alertname: KvorumSplitBrain
+        exp_alerts:
+          - exp_labels: { severity: critical, job: kvorum }
+            exp_annotations:
+              summary: Two clusters serve at the addresses of kvorum.
+              description: >-
+                Clients may write to both, and the writes to one will have to be discarded. `kvorum status`
+                names the clusters.
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumsplitbrain
+
   - name: one of three nodes is down and the cluster stays available
     interval: 30s
     input_series:

@@ -149,9 +149,9 @@ pub struct Status {
     /// When its corrupt data was last discarded and replaced from its peers, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_repair_ms: Option<u64>,
-    /// Describes the new cluster that was created from a former member's data; absent if none is known.
+    /// Describes another cluster that serves at the address of a member or a listed peer; absent if none is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub superseded: Option<String>,
+    pub split_brain: Option<String>,
     /// The node's values of the cluster-wide settings, by option name; without secrets.
     pub settings: BTreeMap<String, String>,
     /// The state of the node's archiver; absent without `archive_url`.

@@ -90,7 +90,7 @@ struct Node {
     #[serde(skip_serializing_if = "Option::is_none")]
     last_repair_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    superseded: Option<String>,
+    split_brain: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     security_warnings: Vec<SecurityWarning>,
     error: Option<String>,
@@ -185,11 +185,11 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         }
     };
     let _ = tokio::time::timeout(args.client.timeout_or(kvorum_client::DEFAULT_TIMEOUT) / 2, settling).await;
-    let superseded = overview.nodes.iter().find_map(|node| node.superseded.as_ref()).map(|superseded| {
-        let hint = "clients may write to both; see \"Quorum loss\" in docs/how-to/disaster-recovery.md";
-        Failure::failed("superseded", superseded).hint(hint)
+    let reported = overview.nodes.iter().find_map(|node| node.split_brain.as_ref()).map(|description| {
+        let hint = "clients may write to both; see \"Split brain\" in docs/how-to/disaster-recovery.md";
+        Failure::failed("split_brain", description).hint(hint)
     });
-    let split_brain = superseded.or(split_brain);
+    let split_brain = reported.or(split_brain);
     let connection = &args.client.connection;
     let cluster = args.repeated.with_cluster(connection, &client).text();
     if io.is_json() {
@@ -434,7 +434,7 @@ fn from_status(status: NodeStatus) -> Node {
         corruption: status.corruption,
         log_diverged: status.log_diverged,
         last_repair_ms: status.last_repair_ms,
-        superseded: status.superseded,
+        split_brain: status.split_brain,
         security_warnings: status.security_warnings,
         error: None,
         membership: None,

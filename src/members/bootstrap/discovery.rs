@@ -181,14 +181,9 @@ impl Members {
         }
     }
 
-    /// Returns the listed addresses that belong to a different cluster, each with that cluster's id.
-    pub async fn other_clusters(&self) -> Vec<(String, String)> {
-        let probes = self.listed_peers().into_iter().map(|it| async move {
-            let peer = self.probe(ANY_NODE, it.addr).await.ok().filter(is_formed)?;
-            let other = peer.cluster_id.filter(|other| Some(other) != self.node.cluster_id().as_ref())?;
-            Some((it.addr.to_owned(), other))
-        });
-        join_all(probes).await.into_iter().flatten().collect()
+    /// Returns the addresses in the peer list, without this node's where it can be identified.
+    pub(in crate::members) fn listed_addrs(&self) -> Vec<&str> {
+        self.listed_peers().into_iter().map(|it| it.addr).collect()
     }
 
     /// Returns the peer list, without this node where it can be identified.

@@ -30,12 +30,6 @@ impl DataDir {
         !self.recovery_in_progress && self.root.join(FORMER_IDENTITY).exists()
     }
 
-    /// Returns whether the node left `cluster` through a [recovery](Self::begin_recovery), which bootstrapped
-    /// its current cluster from that cluster's data.
-    pub fn has_left(&self, cluster: ClusterId) -> bool {
-        self.former_cluster == Some(cluster) && self.cluster_state().is_none_or(|it| it.cluster_id != cluster)
-    }
-
     /// Blocks the node from starting until the directory is marked to [force a new
     /// cluster](force_new_cluster_at_start), because from now on its state may contain entries that its cluster never
     /// committed. Saves the current identity as `IDENTITY.old`. Durable on return, and idempotent.

@@ -129,12 +129,6 @@ pub fn force_new_cluster_at_start(root: &Path, node_id: NodeId) -> Result<(), St
     write_identity(root, &Identity { force_new_cluster: true, ..Identity::new(node_id, None) })
 }
 
-/// Returns the cluster that `root` belonged to before a recovery, if there was one.
-pub(super) fn former_cluster(root: &Path) -> Option<ClusterId> {
-    let former = read_identity(&root.join(FORMER_IDENTITY)).ok()?;
-    former.cluster_state(root).ok()?.map(|it| it.cluster_id)
-}
-
 pub(super) fn read_identity(path: &Path) -> Result<Identity, DataDirError> {
     #[derive(Deserialize)]
     struct FormatOnly {
@@ -174,23 +168,5 @@ mod tests {
         drop(DataDir::open(tmp.path(), 1).unwrap());
         fs::write(tmp.path().join("IDENTITY"), "{").unwrap();
         assert!(matches!(DataDir::open(tmp.path(), 1), Err(DataDirError::Corrupt { .. })));
-    }
-
-    #[test]
-    fn recovered_dir_remembers_former_cluster() {
-        let tmp = tempfile::tempdir().unwrap();
-        let dir = DataDir::open(tmp.path(), 1).unwrap();
-        dir.bootstrap(ClusterId(7)).unwrap();
-        // Like forcing a new cluster on a node that already was the only member.
-        dir.mark_sole_member().unwrap();
-        drop(dir);
-        let dir = DataDir::open(tmp.path(), 1).unwrap();
-        assert!(!dir.has_left(ClusterId(7)) && !dir.has_left(ClusterId(8)));
-        dir.begin_recovery().unwrap();
-        drop(dir);
-        force_new_cluster_at_start(tmp.path(), 1).unwrap();
-        let dir = DataDir::open(tmp.path(), 1).unwrap();
-        dir.bootstrap(ClusterId(8)).unwrap();
-        assert!(dir.has_left(ClusterId(7)) && !dir.has_left(ClusterId(8)));
     }
 }

@@ -54,7 +54,7 @@ use self::atomic_write::{create_root, create_subdirs, ensure_no_unrelated_files}
 pub use self::cluster_state::claim_restored;
 pub use self::etcd_files::move_restored_into;
 pub use self::identity::{ClusterId, ClusterState, LogPosition, force_new_cluster_at_start};
-use self::identity::{Identity, former_cluster, read_identity, write_identity};
+use self::identity::{Identity, read_identity, write_identity};
 use self::lock::lock;
 pub use self::marker::Marker;
 use crate::NodeId;
@@ -174,8 +174,6 @@ pub struct DataDir {
     force_new_cluster: bool,
     /// Whether a recovery was in progress when the directory was opened.
     recovery_in_progress: bool,
-    /// The cluster that the node belonged to before a recovery.
-    former_cluster: Option<ClusterId>,
     /// The lock is released when the file is closed.
     _lock: File,
 }
@@ -252,7 +250,6 @@ impl DataDir {
             caught_up_to: Mutex::new(None),
             force_new_cluster: identity.force_new_cluster,
             recovery_in_progress: identity.recovery_in_progress,
-            former_cluster: former_cluster(root),
             _lock: lock,
         })
     }

@@ -183,12 +183,12 @@ async fn corruption_is_reported_once_and_fails() {
 }
 
 #[tokio::test]
-async fn superseded_cluster_is_reported_and_fails() {
+async fn split_brain_is_reported_and_fails() {
     let mut body = members(Some(1));
-    body["members"][0]["status"]["superseded"] = json!("cluster 5 was superseded");
+    body["members"][0]["status"]["split_brain"] = json!("a peer serves cluster 5");
     let (exit, captured) = run(reply(&body), Step::Close, &["status"]).await;
     assert_eq!(exit, Exit::Failed);
-    assert!(captured.err().starts_with("error: cluster 5 was superseded\n"), "{}", captured.err());
+    assert!(captured.err().starts_with("error: a peer serves cluster 5\n"), "{}", captured.err());
     assert!(!captured.out().contains("member replace"), "{}", captured.out());
 }
 
