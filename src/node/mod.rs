@@ -14,6 +14,7 @@ mod bootstrap;
 mod listeners;
 mod repair;
 pub mod replica;
+pub mod running_quorum;
 pub mod sd_notify;
 mod sd_status;
 mod servers;

@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::cli::Cli;
 use crate::rollback::{make_node_1_leader, roll_back, take_copy};
 use crate::support::cluster::{Builder, TestCluster};
+use crate::support::node::copy_dir;
 
 /// Returns the output of `recover` for `directories`, and checks that its JSON output agrees.
 async fn report(cluster: &TestCluster, directories: &[&PathBuf]) -> String {
@@ -126,4 +127,39 @@ async fn recover_detects_directories_from_different_times_and_histories() {
     let [two, three] = [2, 3].map(|id| stop(&mut cluster, id));
     let diverged = report(&cluster, &[&one, &two, &three]).await;
     assert!(diverged.contains("Node 1 has committed entries that conflict with this log"), "{diverged}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recover_refuses_while_a_quorum_is_running_unless_forced() {
+    let secret = "correct-horse-battery-staple";
+    let mut cluster = Builder::new().secret(secret).bootstrap(3).await;
+    let (three, cli) = (stop(&mut cluster, 3), Cli::new(&cluster));
+    let (config, copy) = (three.with_extension("toml"), three.with_extension("copy"));
+    std::fs::write(&config, format!("cluster_secret = {secret:?}")).unwrap();
+    copy_dir(&three, &copy);
+    let config = format!("--config={}", config.display());
+    let recover = async |dir: &PathBuf, more: &[&str]| {
+        let output =
+            cli.output(&[&["recover", "--data-dir", dir.to_str().unwrap()], more].concat(), b"").await;
+        (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    };
+    let (certain, uncertain) = ("still has a quorum: the voters 1, 2 are", "may still have a quorum");
+    for (more, succeeds, expected) in [
+        (&["--yes"][..], false, uncertain),
+        (&["--yes", &config], false, certain),
+        (&[&config], true, certain),
+    ] {
+        let (succeeded, output) = recover(&three, more).await;
+        assert!(succeeded == succeeds && output.contains(expected), "{more:?}: {output}");
+    }
+    assert!(recover(&copy, &["--yes", "--force"]).await.0);
+    cluster.node(3).start().await;
+    cluster.converge().await;
+
+    // A node that has lost its data is no part of a quorum.
+    stop(&mut cluster, 3);
+    std::fs::remove_dir_all(stop(&mut cluster, 2)).unwrap();
+    cluster.node(2).start().await;
+    let (succeeded, output) = recover(&three, &["--yes", &config]).await;
+    assert!(succeeded, "{output}");
 }

@@ -233,6 +233,11 @@ async fn runbooks_replace_a_disk_and_a_node_and_recover_from_quorum_loss() {
     site.destroy("kv3").await;
     site.follow("dead-node").await;
     site.check(4, "after-dead-node").await;
+    let refused = "$ # on kv1\n$ sudo systemctl stop kvorum\n\
+        $ kvorum recover --data-dir /var/lib/kvorum --yes\nerror: the cluster may still have a quorum: …\n\
+        $ kvorum recover --data-dir /var/lib/kvorum --yes --config /etc/kvorum/kvorum.toml\n\
+        error: the cluster still has a quorum: …";
+    site.execute(parse_transcript(refused)).await;
     let join = site.ok("grep -h '^join' kvorum-setup/kv[124]/kvorum.toml").await;
     assert!(!join.contains("127.0.0.3") && join.matches("127.0.0.4").count() == 3, "{join}");
     drop(site);

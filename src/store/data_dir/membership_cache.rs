@@ -35,6 +35,17 @@ impl CachedMembership {
         }
     }
 
+    /// Returns whether `node` is in any voter set.
+    pub fn is_voter(&self, node: NodeId) -> bool {
+        self.voters.iter().any(|voters| voters.contains(&node))
+    }
+
+    /// Returns whether `nodes` include a majority of each voter set, and there is one.
+    pub fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let is_majority = |voters: &BTreeSet<NodeId>| 2 * voters.intersection(nodes).count() > voters.len();
+        !self.voters.is_empty() && self.voters.iter().all(is_majority)
+    }
+
     /// Returns the voters other than `node`.
     pub fn other_voters(&self, node: NodeId) -> BTreeSet<NodeId> {
         self.voters.iter().flatten().copied().filter(|voter| *voter != node).collect()

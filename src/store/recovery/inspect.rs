@@ -290,8 +290,12 @@ impl DataDirReport {
 
     /// Returns whether `present` form a quorum, and so can continue as the existing cluster.
     pub fn has_quorum(&self, present: &BTreeSet<NodeId>) -> bool {
-        let is_majority = |voters: &BTreeSet<NodeId>| 2 * voters.intersection(present).count() > voters.len();
-        self.memberships.last().is_some_and(|last| last.get_joint_config().iter().all(is_majority))
+        self.membership().is_quorum(present)
+    }
+
+    /// Returns the last membership, which is empty if there is none.
+    pub fn membership(&self) -> CachedMembership {
+        self.memberships.last().map(CachedMembership::from_membership).unwrap_or_default()
     }
 }
 

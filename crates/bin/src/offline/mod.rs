@@ -9,7 +9,8 @@
 //!   point-in-time recovery (`from_archive.rs`) for each cluster in it (`select_cluster.rs`). Given an
 //!   earlier revision, it rolls back later changes.
 //! - `recover.rs` handles permanent quorum loss. It takes the directory of the most up-to-date surviving node
-//!   and applies the rest of its log. `data_loss.rs` decides whether acknowledged writes may be missing.
+//!   and applies the rest of its log. `data_loss.rs` decides whether acknowledged writes may be missing,
+//!   and `quorum_check.rs` whether the quorum is lost at all.
 //! - `backups/etcd_import/restored_dir.rs` runs at node startup, on a directory restored by etcd's own tools.
 //! - `archive_reader.rs` opens stored states in a temporary directory for `kvorum undo`, `diff` and `history`.
 //! - A new cluster's revision is bumped far above any that clients can have seen, and everything before it is
@@ -26,6 +27,7 @@ mod data_loss;
 mod from_archive;
 mod input_file;
 mod progress;
+mod quorum_check;
 mod recover;
 mod report;
 mod restore;

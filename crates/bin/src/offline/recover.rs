@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use kvorum::config::locate_data_dir;
 use kvorum::error::StorageError;
@@ -32,6 +33,7 @@ use serde_json::{Value, json};
 
 use super::ENGINE_OPTIONS;
 use super::data_loss::{Risk, assess_risk};
+use super::quorum_check::objection;
 use super::report::{Failure, Report};
 use super::restore::next_steps;
 use super::revision_bump::unseen_revision;
@@ -46,7 +48,7 @@ Recovers from permanent quorum loss: half or more of the voters have lost their 
 If they may come back, wait instead, to avoid data loss. The given nodes must be stopped. Each
 directory is read in full, which can take a while. With --yes, the most up-to-date one becomes the
 only member of a new cluster; copy it first. The others are left unchanged, and are only used to
-repair a corrupt state or log.
+repair a corrupt state or log. The command refuses while a quorum of the old cluster responds.
 
 Exit codes:
   0  success
@@ -64,6 +66,12 @@ pub(crate) struct RecoverArgs {
     /// Create the new cluster; without this, nothing is changed
     #[arg(long)]
     yes: bool,
+    /// The node's configuration file, whose secret and certificates are used to contact the other members
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Recover even if a quorum of the old cluster is running
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -76,7 +84,7 @@ impl RecoverArgs {
 
 /// The data directory of a surviving node.
 struct SurvivingNode {
-    data: DataDir,
+    data: Arc<DataDir>,
     cluster_state: ClusterState,
     report: DataDirReport,
 }
@@ -97,7 +105,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         let mut report = DataDirReport::inspect(&data)?;
         report.read_all(&data)?;
         report.correct_single_bit(&data)?;
-        all.push(SurvivingNode { data, cluster_state, report });
+        all.push(SurvivingNode { data: Arc::new(data), cluster_state, report });
     }
     if all.is_empty() {
         return Err(
@@ -110,13 +118,17 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         node.report.record_memberships(&beyond);
     }
     let chosen = all.iter().find(|node| node.data.root() == root).expect("the chosen node is in the list");
-    let directories: Vec<_> = all.iter().map(|node| (&node.data, &node.report)).collect();
+    let directories: Vec<_> = all.iter().map(|node| (&*node.data, &node.report)).collect();
     let end = beyond.last().map(|last| last.log_id).or(chosen.report.end);
-    let risk = assess_risk((&chosen.data, &chosen.report), end, &directories)?;
+    let risk = assess_risk((&*chosen.data, &chosen.report), end, &directories)?;
     let healthy = all.iter().filter(|node| node.is_healthy()).map(|node| node.data.node_id());
     let has_quorum = chosen.report.has_quorum(&healthy.collect());
     let others = chosen.others_of(&all);
     let interrupted = all.iter().find(|node| node.data.is_recovery_incomplete());
+    // An interrupted recovery has passed this check, and its node cannot start until it completes.
+    let is_checked = !args.force && interrupted.is_none();
+    let objection = is_checked.then(|| objection(&chosen.data, &chosen.report, args.config.as_deref()));
+    let objection = objection.transpose()?.flatten();
 
     let dir = chosen.data.root().display().to_string();
     lines.extend(all.iter().flat_map(SurvivingNode::lines));
@@ -134,20 +146,28 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     if has_quorum && interrupted.is_none() && !args.yes {
         lines.push(quorum_advice(risk).to_owned());
     }
-    let mut json = json!({
+    let json = json!({
         "data_dirs": all.iter().map(SurvivingNode::json).collect::<Vec<_>>(),
         "chosen": dir,
         "may_lack_writes": risk.is_some(),
         "has_quorum": has_quorum,
+        "quorum_running": objection.is_some(),
         "is_interrupted": interrupted.is_some(),
         "state_from": source.as_ref().map(source_name),
         "last_log_id": beyond.last().map(|last| LogPosition::from(last.log_id)),
         "recovered": args.yes,
     });
     if !args.yes {
-        lines.extend(closing_lines(interrupted));
+        lines.extend(closing_lines(interrupted, objection));
         return Ok(Report { lines, json });
     }
+    objection.map_or(Ok(()), Err)?;
+    execute(RecoveryPlan { chosen, source, beyond }, Report { lines, json })
+}
+
+/// Carries out `plan`, and adds the outcome to the report of the inspection.
+fn execute(plan: RecoveryPlan<'_>, Report { mut lines, mut json }: Report) -> Result<Report, Failure> {
+    let RecoveryPlan { chosen, source, beyond } = plan;
     let staged = chosen.stage(source, &beyond).map_err(|error| {
         let unchanged = "nothing has changed. To use a less up-to-date directory, pass it alone; to use a \
                          backup or an archive, run `kvorum restore`";
@@ -236,7 +256,7 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
         );
         return Ok(());
     }
-    let node = SurvivingNode { data, cluster_state, report };
+    let node = SurvivingNode { data: Arc::new(data), cluster_state, report };
     let RecoveryPlan { source, beyond, .. } = RecoveryPlan::best(std::slice::from_ref(&node))?;
     let staged = node.stage(source, &beyond)?;
     let Recovered { revision, bumped, .. } = node.recover(staged, &beyond)?;
@@ -269,7 +289,13 @@ fn quorum_advice(risk: Option<Risk>) -> &'static str {
 }
 
 /// Returns the closing lines of an inspection, naming the directory whose recovery was interrupted, if any.
-fn closing_lines(interrupted: Option<&SurvivingNode>) -> [String; 2] {
+fn closing_lines(interrupted: Option<&SurvivingNode>, objection: Option<Failure>) -> [String; 2] {
+    if let Some(Failure { message, hint, .. }) = objection {
+        return [
+            format!("Nothing was changed, and {message}."),
+            format!("hint: {}", hint.unwrap_or_default()),
+        ];
+    }
     let (status, advice) = if let Some(node) = interrupted {
         let dir = node.data.root().display();
         let status = format!("The recovery of {dir} was interrupted, and its node will not start until it");
@@ -445,7 +471,7 @@ impl SurvivingNode {
     /// Returns the entries past this node's position that can be salvaged from its own log and those of
     /// `others`.
     fn beyond_log(&self, others: &[&Self]) -> Result<Vec<Entry>, StorageError> {
-        let others: Vec<_> = others.iter().map(|other| &other.data).collect();
+        let others: Vec<_> = others.iter().map(|other| &*other.data).collect();
         beyond_log(&self.data, &self.report, &others)
     }
 

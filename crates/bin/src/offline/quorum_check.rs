@@ -1,0 +1,55 @@
+//! Keeps `kvorum recover` from replacing a cluster that is still running.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use clap::{Args as _, FromArgMatches as _};
+use kvorum::config::{Config, ServeArgs};
+use kvorum::node::running_quorum::{RunningQuorum, running_quorum};
+use kvorum::store::data_dir::DataDir;
+use kvorum::store::recovery::inspect::DataDirReport;
+
+use super::report::Failure;
+
+/// Returns the reason not to recover `data`, if a quorum of its cluster responds. The credentials come from the
+/// configuration `file` and the environment, as the node's do.
+pub(super) fn objection(
+    data: &Arc<DataDir>,
+    report: &DataDirReport,
+    file: Option<&Path>,
+) -> Result<Option<Failure>, Failure> {
+    let invalid = |error: &dyn std::fmt::Display| {
+        Failure::new("invalid_input", format!("cannot contact the other members: {error}"))
+            .hint("correct --config and the KVORUM_ variables, or add --force to skip this check")
+    };
+    let matches = ServeArgs::augment_args(clap::Command::new("kvorum")).try_get_matches_from(["kvorum"]);
+    let mut args =
+        matches.and_then(|it| ServeArgs::from_arg_matches(&it)).map_err(|error| invalid(&error))?;
+    args.config = file.map(Path::to_owned).or(args.config);
+    (args.options.id, args.options.data_dir) = (Some(data.node_id()), Some(data.root().to_owned()));
+    let config = Config::load(args).map_err(|error| invalid(&error))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| invalid(&error))?;
+    let found = runtime.block_on(running_quorum(&config, data, report.membership()));
+    // Do not wait for a name lookup that hangs.
+    runtime.shutdown_background();
+    let Some(RunningQuorum { voters, is_certain }) = found.map_err(|error| invalid(&error))? else {
+        return Ok(None);
+    };
+    let voters = voters.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let (message, hint) = if is_certain {
+        (
+            format!("the cluster still has a quorum: the voters {voters} are running"),
+            "start this node or replace it instead. To replace the cluster anyway, or to recover a copy for use at \
+             another address, add --force",
+        )
+    } else {
+        (
+            format!(
+                "the cluster may still have a quorum: nodes that require credentials run at the addresses of the voters {voters}"
+            ),
+            "pass the node's configuration file with --config, so that they can be identified; or stop them; or add --force",
+        )
+    };
+    Ok(Some(Failure::new("quorum_running", message).hint(hint)))
+}

@@ -1,0 +1,72 @@
+//! Finds out, on behalf of a stopped node, whether its cluster still has a quorum. `kvorum recover` asks first.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use hyper::StatusCode;
+
+use super::StartError;
+use super::tls::NodeTls;
+use crate::NodeId;
+use crate::config::Config;
+use crate::members::handshake::send_handshake;
+use crate::openraft_network::Transport;
+use crate::openraft_network::transport::PeerError;
+use crate::openraft_network::wire::Encoding;
+use crate::store::data_dir::DataDir;
+use crate::store::data_dir::membership_cache::CachedMembership;
+
+/// Running voters that form a quorum.
+#[derive(Debug)]
+pub struct RunningQuorum {
+    /// The voters.
+    pub voters: BTreeSet<NodeId>,
+    /// False if the quorum needs nodes that demand a secret or TLS. They may also be empty, or in another cluster.
+    pub is_certain: bool,
+}
+
+/// Contacts the voters of `membership`, or of a newer one that they report, with the credentials in `config`. Returns
+/// those that can vote in the cluster of `data`, if they are a quorum.
+///
+/// # Errors
+/// [`StartError::Config`] if the certificates or the secret cannot be loaded.
+pub async fn running_quorum(
+    config: &Config,
+    data: &Arc<DataDir>,
+    mut membership: CachedMembership,
+) -> Result<Option<RunningQuorum>, StartError> {
+    let client = NodeTls::load(config, data)?.peer_client(config);
+    let transport = &Transport::new(client, Arc::clone(data), Encoding::Json).with_urls_from(config);
+    let cluster = data.cluster_state().map(|it| it.cluster_id.to_string());
+    loop {
+        // Include this node's own address: the directory may be a copy.
+        let members = membership.addrs.clone().into_iter();
+        let probes =
+            members.map(|(id, addr)| async move { (id, send_handshake(transport, id, &addr, None).await) });
+        let (mut certain, mut voters, known) = (BTreeSet::new(), BTreeSet::new(), membership.index);
+        for (id, response) in join_all(probes).await {
+            match response {
+                Ok(peer) if peer.cluster_id == cluster && !peer.cannot_vote => {
+                    certain.insert(id);
+                    voters.insert(id);
+                    membership =
+                        peer.membership.filter(|it| it.index > membership.index).unwrap_or(membership);
+                }
+                // A TLS port responds to plaintext with 400.
+                Err(
+                    PeerError::Rejected { status: StatusCode::UNAUTHORIZED, .. }
+                    | PeerError::Rejected { status: StatusCode::BAD_REQUEST, code: None, .. },
+                ) => {
+                    voters.insert(id);
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
+        if membership.index == known {
+            voters.retain(|id| membership.is_voter(*id));
+            let is_certain = membership.is_quorum(&certain);
+            return Ok(membership.is_quorum(&voters).then_some(RunningQuorum { voters, is_certain }));
+        }
+    }
+}
