@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIMEOUT, PeerError, Purpose};
 use crate::openraft_network::{JoinError, Transport};
 use crate::store::data_dir::membership_cache::CachedMembership;
-use crate::store::data_dir::{ClusterId, LogPosition};
+use crate::store::data_dir::{ClusterId, LogPosition, ReplacedCluster};
 use crate::store::recovery::force_new_cluster::former_archive;
 use crate::{LogId, NodeId};
 
@@ -103,6 +103,9 @@ pub struct HandshakeResponse {
     /// Where its cluster's data came from. Absent unless that was restored or recovered from a Kvorum cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
+    /// The clusters that it was recovered from, and whose members it fences.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<ReplacedCluster>,
 }
 
 /// The source of a restored or recovered cluster.
@@ -185,6 +188,7 @@ impl Members {
             bootstrap_addr: (!initialized && would_vote).then(|| self.node.addrs.advertise.clone()),
             bootstrap_started: !initialized && cluster_state.is_some_and(|it| !it.joined),
             origin: self.origin(),
+            replaced: self.node.data.replaced_clusters().to_vec(),
         })
     }
 

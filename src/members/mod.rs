@@ -56,6 +56,8 @@ pub struct Members {
     cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set while this learner should request promotion once it has caught up.
     promotion: Marker,
+    /// Set to the reason once this node is fenced.
+    fenced: tokio::sync::watch::Sender<Option<String>>,
 }
 
 impl Members {
@@ -71,6 +73,7 @@ impl Members {
             client_addrs: ClientAddrs::default(),
             cert_expires_in_seconds: OnceLock::new(),
             promotion: Marker::load(&node.data, "promote-pending"),
+            fenced: tokio::sync::watch::Sender::new(None),
         });
         let weak = || Arc::downgrade(&members);
         node.runtime.spawn(feature_level::run(weak(), status()));

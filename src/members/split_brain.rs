@@ -6,9 +6,14 @@
 //!
 //! Both clusters report the split brain. Only one that was restored from the other becomes unready, so a restore
 //! cannot take a running cluster out of service.
+//!
+//! A recovery does: a node that finds one of its voters recovered into a new cluster is **fenced**. It exits, and
+//! does not start again (`store/data_dir/fence.rs`). It believes only the response to a request of its own, at that
+//! voter's address and authenticated like any peer, so neither a copy elsewhere nor a client can fence it. It does not
+//! pass the news on.
 
 use std::collections::BTreeSet;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -19,7 +24,9 @@ use super::handshake::HandshakeResponse;
 use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::Transport;
 use crate::openraft_network::peer_status::SplitBrain;
-use crate::openraft_network::transport::ANY_NODE;
+use crate::store::data_dir::membership_cache::CachedMembership;
+use crate::store::data_dir::{DataDirError, Fence};
+use crate::tasks;
 
 /// Minimum interval between checks.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,9 +64,7 @@ impl Members {
         let others = membership.nodes().filter(|(id, _)| **id != self.node.id());
         let addrs: BTreeSet<_> =
             others.map(|(_, member)| member.addr.as_str()).chain(listed.clone()).collect();
-        // Accept any id, because a restored node may have another one.
-        let probes =
-            addrs.into_iter().map(|addr| async move { Some((addr, self.probe(ANY_NODE, addr).await.ok()?)) });
+        let probes = addrs.into_iter().map(async |addr| Some((addr, self.examine(&own, addr).await?)));
         let (fellows, mut strangers): (Vec<_>, Vec<_>) = join_all(probes)
             .await
             .into_iter()
@@ -77,6 +82,46 @@ impl Members {
         } else {
             SILENT_PEER_BACKOFF
         }
+    }
+
+    /// Returns the handshake of whichever node is at `addr`. If that has replaced the cluster `own`, fences this node
+    /// without waiting for other probes.
+    async fn examine(&self, own: &str, addr: &str) -> Option<HandshakeResponse> {
+        let (response, uses_tls) = self.node.transport.identify(addr).await?;
+        let peer: HandshakeResponse = serde_json::from_slice(&response).ok()?;
+        // While a secret or TLS is being introduced, the transport also accepts peers without.
+        let config = &self.node.config;
+        let is_trusted = uses_tls || !(self.node.secret().is_some() || config.serves_peers_over_tls());
+        let membership = CachedMembership::from_membership(&self.consensus.raft_status().membership);
+        if let Some(fence) = fence_by(&peer, addr, own, &membership).filter(|_| is_trusted) {
+            self.fence(fence).await;
+        }
+        Some(peer)
+    }
+
+    /// Persists `fence` and stops the node, unless an operator has lifted it.
+    async fn fence(&self, fence: Fence) {
+        let data = Arc::clone(&self.node.data);
+        let persist = move || {
+            if data.has_lifted(&fence) {
+                return None;
+            }
+            if let Err(error) = data.fence(&fence) {
+                tracing::warn!(code = "metadata_write_failed", %error, "failed to record that this node is fenced");
+            }
+            tracing::error!(code = "fenced", reason = %fence, "this node's cluster has been replaced; exiting");
+            Some(DataDirError::Fenced { path: data.root().to_owned(), fence }.to_string())
+        };
+        if let Ok(Some(reason)) = tasks::spawn_blocking(persist).await {
+            self.fenced.send_replace(Some(reason));
+        }
+    }
+
+    /// Waits until this node is fenced, and returns the reason. The node must then exit.
+    pub async fn fenced(&self) -> String {
+        let mut fenced = self.fenced.subscribe();
+        let reason = fenced.wait_for(Option::is_some).await.expect("`self` owns the sender");
+        reason.clone().unwrap_or_default()
     }
 
     /// Describes the split brain between cluster `own` and that of `peer`, which is at `addr`.
@@ -97,6 +142,51 @@ impl Members {
                  {relation}; stop the nodes of the unwanted cluster, and restart them with empty data directories"
             ),
             makes_unready: is_replaced && !self.node.config.network.allow_split_brain,
+        }
+    }
+}
+
+/// Returns the fence that `peer`, which responds at `addr`, puts on a member of the cluster `own`.
+fn fence_by(peer: &HandshakeResponse, addr: &str, own: &str, membership: &CachedMembership) -> Option<Fence> {
+    let cluster_id = peer.cluster_id.clone().filter(|other| other != own)?;
+    let replaced = peer.replaced.iter().find(|it| it.cluster_id == own)?;
+    let is_at_own_addr = membership.addrs.get(&peer.node_id).is_some_and(|known| known == addr);
+    // The peer was a voter as far as it knew, but the later of the two memberships decides.
+    let was_voter = membership.is_voter(peer.node_id) || replaced.membership_index > membership.index;
+    (is_at_own_addr && (was_voter || replaced.is_explicit)).then(|| Fence {
+        node_id: peer.node_id,
+        addr: addr.to_owned(),
+        cluster_id,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_recovered_voter_at_its_own_address_fences() {
+        let addrs = (1..=4).map(|id| (id, format!("kv{id}:1"))).collect();
+        let membership = CachedMembership { voters: vec![BTreeSet::from([1, 2, 3])], addrs, index: 10 };
+        for (case, node_id, addr, cluster_id, (replaced, index, is_explicit), fences) in [
+            ("a voter", 3, "kv3:1", "b", ("a", 10, false), true),
+            ("a copy at another member's address", 3, "kv2:1", "b", ("a", 10, true), false),
+            ("a copy at a listed address", 3, "kv9:1", "b", ("a", 10, true), false),
+            ("a removed voter", 5, "kv5:1", "b", ("a", 5, true), false),
+            ("a node recovered from another cluster", 3, "kv3:1", "b", ("c", 10, true), false),
+            ("a node that has joined again", 3, "kv3:1", "a", ("a", 10, true), false),
+            ("a voter that has missed its demotion", 4, "kv4:1", "b", ("a", 9, false), false),
+            ("a voter whose promotion this node has missed", 4, "kv4:1", "b", ("a", 11, false), true),
+            ("a learner with --fence", 4, "kv4:1", "b", ("a", 10, true), true),
+        ] {
+            let peer = json!({
+                "node_id": node_id, "cluster_id": cluster_id, "initialized": true, "feature_level": 1, "incarnation": "",
+                "replaced": [{ "cluster_id": replaced, "membership_index": index, "is_explicit": is_explicit }],
+            });
+            let fence = fence_by(&serde_json::from_value(peer).unwrap(), addr, "a", &membership);
+            assert_eq!(fence.is_some(), fences, "{case}");
         }
     }
 }

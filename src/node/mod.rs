@@ -219,7 +219,8 @@ impl Node {
         bootstrap::removed(Arc::clone(&self.service.consensus))
     }
 
-    /// Waits until a component that the node cannot work without has failed, and returns the reason.
+    /// Waits until a component that the node cannot work without has failed, or the node is fenced, and returns the
+    /// reason.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -244,6 +245,7 @@ impl Node {
         };
         tokio::select! {
             reason = raft => reason,
+            reason = self.service.members.fenced() => reason,
             reason = self.servers.failed() => reason,
         }
     }

@@ -31,6 +31,10 @@ pub struct SendError {
     pub reason: String,
 }
 
+/// Marks a response that arrived without TLS, so that neither a certificate nor the secret vouches for its sender.
+#[derive(Debug, Clone, Copy)]
+pub struct Plaintext;
+
 /// Error code for a request that reached a port other than the peer port.
 pub const WRONG_PORT: &str = WrongPort::CODE;
 
@@ -58,7 +62,7 @@ mod real {
     use tokio::time::error::Elapsed;
     use tower_service::Service;
 
-    use super::{PeerBody, Purpose, Request, Response, SendError};
+    use super::{PeerBody, Plaintext, Purpose, Request, Response, SendError};
 
     /// Timeout for establishing a connection.
     const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -260,7 +264,11 @@ mod real {
 
     impl Connection for PeerConnection {
         fn connected(&self) -> Connected {
-            Connected::new()
+            if matches!(self.0.inner(), Stream::Plain(_)) {
+                Connected::new().extra(Plaintext)
+            } else {
+                Connected::new()
+            }
         }
     }
 

@@ -12,6 +12,7 @@ use kvorum::config::{Options, Seconds};
 use serde_json::json;
 
 use crate::docs::{Operator, parse_transcript};
+use crate::fencing::assert_fenced;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 use crate::support::http::Http;
@@ -93,7 +94,7 @@ async fn node_recovers_from_disk_loss_and_helps_replace_dead_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn survivor_of_quorum_loss_forms_cluster_isolated_from_former_members() {
+async fn survivor_of_quorum_loss_forms_cluster_and_fences_former_members() {
     let mut cluster = Builder::new().secret(SECRET).bootstrap(3).await;
     let operator = Operator::with_secret(SECRET);
     let acknowledged = write_some(&cluster).await;
@@ -119,12 +120,23 @@ async fn survivor_of_quorum_loss_forms_cluster_isolated_from_former_members() {
     assert_eq!(cluster.voters(3).await, [3, 4, 5]);
     cluster.put(3, "side", "new").await.ok();
 
-    // Split brain: the lost nodes return, and have a quorum of the old cluster.
+    // The lost nodes return, and would have a quorum of the old cluster.
+    for id in [1, 2] {
+        assert_fenced(&mut cluster, id).await;
+    }
+    // They stay fenced without the recovered node, until an operator decides to keep them.
+    cluster.node(3).pause();
+    for id in [1, 2] {
+        assert_fenced(&mut cluster, id).await;
+        operator.follow("unfence", &mut cluster, id).await;
+    }
+    cluster.node(3).resume();
     for id in [1, 2] {
         cluster.node(id).start().await;
     }
     cluster.leader_among(&[1, 2]).await;
     cluster.put(1, "side", "former").await.ok();
+    assert_eq!(cluster.scan(1, "load-", "linearizable").await, acknowledged);
     assert_eq!(cluster.get(2, "side", "linearizable").await.as_deref(), Some("former"));
     assert_eq!(cluster.get(5, "side", "linearizable").await.as_deref(), Some("new"));
     let new_cluster_id = cluster.status(3).await.cluster_id.unwrap();

@@ -558,6 +558,17 @@ async fn force_new_cluster_applies_again_only_after_a_start_without_it() {
     members[0].start_with(&alone, "new", &force);
     wait_for_agreement(&members[..1]).await;
     assert_all_serve(&members[..1]).await;
+
+    // The abandoned member is fenced. Bitnami's image would delete its data if it logged etcd's line.
+    for _ in 0..2 {
+        members[1].start(&both, "existing");
+        assert_eq!(members[1].wait_for_exit().await.code(), Some(1));
+    }
+    let log = fs::read_to_string(members[1].log()).unwrap();
+    assert!(log.matches("this node is fenced").count() == 2 && !log.contains("permanently removed"), "{log}");
+    kvorum(&["unfence", "--data-dir", members[1].data().to_str().unwrap()]).await;
+    members[1].start(&both, "existing");
+    members[1].wait_for_log("a peer serves another cluster").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

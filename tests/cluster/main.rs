@@ -42,6 +42,8 @@ mod failover;
 #[cfg(test)]
 mod fd_limit;
 #[cfg(test)]
+mod fencing;
+#[cfg(test)]
 mod full_disk;
 #[cfg(test)]
 mod http_api;

@@ -300,6 +300,15 @@ impl TestNode {
         }
     }
 
+    /// Waits until the process exits by itself, and returns its exit code.
+    pub(crate) async fn wait_for_exit(&mut self) -> Option<i32> {
+        let Instance::Process(child) = &mut self.instance else { panic!("node {} has no process", self.id) };
+        let exited = async || child.try_wait().unwrap().ok_or_else(|| "it is running".to_owned());
+        let status = super::eventually("the node exits", exited).await;
+        self.instance = Instance::Stopped;
+        status.code()
+    }
+
     /// Pauses the node with `SIGSTOP`. Its connections stay open, but it does not respond.
     pub(crate) fn pause(&mut self) {
         signal(self.child(), "STOP");

@@ -32,7 +32,7 @@ use rustix::process::umask;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::etcd_flags::{Action, GatewayOptions, Launch};
-use self::offline::{RecoverArgs, RestoreArgs};
+use self::offline::{RecoverArgs, RestoreArgs, UnfenceArgs};
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
@@ -77,6 +77,9 @@ enum Command {
     /// Recover from permanent quorum loss by forming a new cluster from the surviving data
     #[command(after_help = offline::RECOVER_HELP)]
     Recover(Box<RecoverArgs>),
+    /// Let a node start again whose cluster a recovery has replaced
+    #[command(after_help = offline::UNFENCE_HELP)]
+    Unfence(Box<UnfenceArgs>),
     /// Benchmark a cluster with closed-loop clients
     Bench {
         #[command(flatten)]
@@ -103,6 +106,7 @@ fn main() -> ExitCode {
         Command::Etcd { options } => run_as_etcd(options),
         Command::Restore(args) => ExitCode::from(offline::restore(&args)),
         Command::Recover(args) => ExitCode::from(offline::recover(&args)),
+        Command::Unfence(args) => ExitCode::from(offline::unfence(&args)),
         Command::Bench { args, context } => ExitCode::from(bench(*args, context)),
         Command::Client(mut command) => match offline::open_archive(&mut command) {
             Ok(()) => ExitCode::from(kvorum_cli::run(command, || usage::with_help_layout(Cli::command()))),

@@ -21,7 +21,10 @@ const GROUPS: [(&str, &[&str]); 8] = [
         ],
     ),
     ("Users and certificates", &["auth", "user", "role", "cert"]),
-    ("Back up and recover", &["backup", "restore", "recover", "bump-revision", "export", "import"]),
+    (
+        "Back up and recover",
+        &["backup", "restore", "recover", "unfence", "bump-revision", "export", "import"],
+    ),
     ("etcd migration and tools", &["migrate", "etcd", "bench", "completions"]),
 ];
 /// Heading for commands without a group. Tests check that it does not appear.

@@ -4,6 +4,8 @@
 //! DATA/LOCK              held by the running process
 //! DATA/IDENTITY          format version, node id, cluster id (JSON)
 //! DATA/IDENTITY.old      identity before a recovery or a forced new cluster; marks that one happened
+//! DATA/replaced.json     the clusters that this node was recovered from, and whose members it fences
+//! DATA/FENCED            present if the node's cluster was replaced; `FENCED.lifted-ID` once that is lifted
 //! DATA/BALLAST           optional: reserved space, released to start on a full disk
 //! DATA/secret            the cluster secret, if an operator has put it here
 //! DATA/operator-token    grants all permissions on this node until it restarts
@@ -31,12 +33,13 @@
 //! create.
 //!
 //! `identity.rs` handles `IDENTITY`, `cluster_state.rs` the node's cluster membership, `lock.rs` `LOCK`,
-//! `marker.rs` the marker files, `etcd_files.rs` the files of an etcd restore, and `atomic_write.rs` the
-//! crash-safe creation of files and directories.
+//! `marker.rs` the marker files, `fence.rs` fencing, `etcd_files.rs` the files of an etcd restore, and
+//! `atomic_write.rs` the crash-safe creation of files and directories.
 
 mod atomic_write;
 mod cluster_state;
 mod etcd_files;
+mod fence;
 mod identity;
 mod lock;
 mod marker;
@@ -53,6 +56,7 @@ pub use self::atomic_write::{create_dir, missing_dirs, remove_dir, reserve, sync
 use self::atomic_write::{create_root, create_subdirs, ensure_no_unrelated_files};
 pub use self::cluster_state::claim_restored;
 pub use self::etcd_files::move_restored_into;
+pub use self::fence::{Fence, ReplacedCluster};
 pub use self::identity::{ClusterId, ClusterState, LogPosition, force_new_cluster_at_start};
 use self::identity::{Identity, read_identity, write_identity};
 use self::lock::lock;
@@ -128,6 +132,16 @@ pub enum DataDirError {
         "recovery of data directory {dir} was interrupted; rerun `kvorum recover --data-dir {dir} --yes`", dir = .0.display()
     )]
     RecoveryIncomplete(PathBuf),
+    /// The node's cluster has been replaced.
+    #[error(
+        "this node is fenced: {fence}. Its data is unchanged. To join the new cluster, move {dir} aside and start with an empty directory; to keep the old cluster instead, stop the new one and run `kvorum unfence --data-dir {dir}`", dir = path.display()
+    )]
+    Fenced {
+        /// The data directory.
+        path: PathBuf,
+        /// The recovered node and its cluster.
+        fence: Fence,
+    },
     /// The target for a new data directory already is one.
     #[error("{} is already a node's data directory; choose another directory, or move this one aside", .0.display())]
     AlreadyExists(PathBuf),
@@ -174,6 +188,7 @@ pub struct DataDir {
     force_new_cluster: bool,
     /// Whether a recovery was in progress when the directory was opened.
     recovery_in_progress: bool,
+    replaced_clusters: Vec<ReplacedCluster>,
     /// The lock is released when the file is closed.
     _lock: File,
 }
@@ -183,7 +198,7 @@ impl DataDir {
     ///
     /// # Errors
     /// [`DataDirError`] if the directory is locked, contains unrelated files, belongs to another node, has a
-    /// newer format or a corrupt identity, or is partly restored or recovered.
+    /// newer format or a corrupt identity, is partly restored or recovered, or is fenced.
     pub fn open(root: &Path, node_id: NodeId) -> Result<Self, DataDirError> {
         let identity_path = root.join("IDENTITY");
         if !identity_path.exists() {
@@ -213,6 +228,7 @@ impl DataDir {
         if identity.recovery_in_progress {
             return Err(DataDirError::RecoveryIncomplete(root.into()));
         }
+        fence::ensure_not_fenced(root)?;
         // A crash can leave one behind, and it is as large as the state.
         if let Err(error) = remove_test_restore(root) {
             tracing::warn!(
@@ -250,6 +266,7 @@ impl DataDir {
             caught_up_to: Mutex::new(None),
             force_new_cluster: identity.force_new_cluster,
             recovery_in_progress: identity.recovery_in_progress,
+            replaced_clusters: fence::read_replaced(root),
             _lock: lock,
         })
     }

@@ -11,6 +11,7 @@
 //! - `recover.rs` handles permanent quorum loss. It takes the directory of the most up-to-date surviving node
 //!   and applies the rest of its log. `data_loss.rs` decides whether acknowledged writes may be missing,
 //!   and `quorum_check.rs` whether the quorum is lost at all.
+//! - `unfence.rs` lets a member of the cluster that a recovery has replaced start again.
 //! - `backups/etcd_import/restored_dir.rs` runs at node startup, on a directory restored by etcd's own tools.
 //! - `archive_reader.rs` opens stored states in a temporary directory for `kvorum undo`, `diff` and `history`.
 //! - A new cluster's revision is bumped far above any that clients can have seen, and everything before it is
@@ -37,6 +38,7 @@ mod source;
 mod staging_dir;
 #[cfg(test)]
 mod tests;
+mod unfence;
 
 use kvorum::backups::etcd_import::ENGINE_OPTIONS;
 use kvorum::backups::etcd_import::restored_dir::take_over_restored;
@@ -46,6 +48,7 @@ use self::report::{FAILED, Failure, USAGE, report};
 
 pub(crate) use recover::{HELP as RECOVER_HELP, RecoverArgs};
 pub(crate) use restore::{HELP as RESTORE_HELP, RestoreArgs};
+pub(crate) use unfence::{HELP as UNFENCE_HELP, UnfenceArgs};
 
 /// Runs `kvorum restore`, prints the result and returns the exit code.
 pub(crate) fn restore(args: &RestoreArgs) -> u8 {
@@ -70,6 +73,11 @@ pub(crate) fn open_archive(command: &mut kvorum_cli::Command) -> Result<(), u8> 
 /// Runs `kvorum recover`, prints the result and returns the exit code.
 pub(crate) fn recover(args: &RecoverArgs) -> u8 {
     report(args.form(), recover::recover(args))
+}
+
+/// Runs `kvorum unfence`, prints the result and returns the exit code.
+pub(crate) fn unfence(args: &UnfenceArgs) -> u8 {
+    report(args.output.format, unfence::unfence(args))
 }
 
 /// Turns a stopped node into a single-member cluster at its next start, keeping its data, like etcd's

@@ -20,8 +20,8 @@ use kvorum::config::locate_data_dir;
 use kvorum::error::StorageError;
 use kvorum::store::apply::load_auth_store;
 use kvorum::store::data_dir::{
-    ClusterState, DataDir, DataDirError, LogPosition, claim_restored, force_new_cluster_at_start, sync_dir,
-    write_atomically,
+    ClusterState, DataDir, DataDirError, LogPosition, ReplacedCluster, claim_restored,
+    force_new_cluster_at_start, sync_dir, write_atomically,
 };
 use kvorum::store::recovery::force_new_cluster::{bump_revision, remove_log, set_former_archive};
 use kvorum::store::recovery::inspect::{DataDirReport, Readability, finish_log};
@@ -50,6 +50,9 @@ directory is read in full, which can take a while. With --yes, the most up-to-da
 only member of a new cluster; copy it first. The others are left unchanged, and are only used to
 repair a corrupt state or log. The command refuses while a quorum of the old cluster responds.
 
+Once a recovered voter runs at its old address, the other members exit when they reach it, and do
+not start again; see `kvorum unfence`.
+
 Exit codes:
   0  success
   1  failure; rerun the same command
@@ -72,6 +75,9 @@ pub(crate) struct RecoverArgs {
     /// Recover even if a quorum of the old cluster is running
     #[arg(long)]
     force: bool,
+    /// Fence the old members even if the recovered node was a learner
+    #[arg(long)]
+    fence: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -162,11 +168,15 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         return Ok(Report { lines, json });
     }
     objection.map_or(Ok(()), Err)?;
-    execute(RecoveryPlan { chosen, source, beyond }, Report { lines, json })
+    execute(RecoveryPlan { chosen, source, beyond }, args.fence, Report { lines, json })
 }
 
-/// Carries out `plan`, and adds the outcome to the report of the inspection.
-fn execute(plan: RecoveryPlan<'_>, Report { mut lines, mut json }: Report) -> Result<Report, Failure> {
+/// Carries out `plan`, and adds the outcome to the report of the inspection. With `fence`, even a learner fences.
+fn execute(
+    plan: RecoveryPlan<'_>,
+    fence: bool,
+    Report { mut lines, mut json }: Report,
+) -> Result<Report, Failure> {
     let RecoveryPlan { chosen, source, beyond } = plan;
     let staged = chosen.stage(source, &beyond).map_err(|error| {
         let unchanged = "nothing has changed. To use a less up-to-date directory, pass it alone; to use a \
@@ -174,7 +184,7 @@ fn execute(plan: RecoveryPlan<'_>, Report { mut lines, mut json }: Report) -> Re
         Failure::from(error).hint(unchanged)
     })?;
     let Recovered { revision, bumped, auth_enabled, verified } =
-        chosen.recover(staged, &beyond).map_err(|failure| {
+        chosen.recover(staged, &beyond, fence).map_err(|failure| {
             failure
                 .hint("the node will not start until recovery completes: fix the cause and rerun the command")
         })?;
@@ -192,7 +202,7 @@ fn execute(plan: RecoveryPlan<'_>, Report { mut lines, mut json }: Report) -> Re
     let warning = long_revision_warning(bumped);
     lines.extend(warning.iter().map(|warning| format!("note: {warning}")));
     lines.push("clients that held locks must restart".to_owned());
-    lines.extend(chosen.former_member_warnings());
+    lines.extend(chosen.former_member_warnings(fence));
     lines.extend(next_steps(
         chosen.data.root(),
         chosen.data.node_id(),
@@ -259,7 +269,7 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
     let node = SurvivingNode { data: Arc::new(data), cluster_state, report };
     let RecoveryPlan { source, beyond, .. } = RecoveryPlan::best(std::slice::from_ref(&node))?;
     let staged = node.stage(source, &beyond)?;
-    let Recovered { revision, bumped, .. } = node.recover(staged, &beyond)?;
+    let Recovered { revision, bumped, .. } = node.recover(staged, &beyond, false)?;
     tracing::warn!(
         code = "new_cluster_forced",
         revision,
@@ -269,7 +279,7 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
     if let Some(detail) = long_revision_warning(bumped) {
         tracing::warn!(code = "revision_too_long", detail, "the revision is too long for some clients");
     }
-    for line in node.former_member_warnings() {
+    for line in node.former_member_warnings(false) {
         tracing::warn!(code = "new_cluster_forced", advice = %line, "former members must stay stopped");
     }
     Ok(())
@@ -487,23 +497,43 @@ impl SurvivingNode {
         source.map(|source| source.stage(&self.data, beyond, &ENGINE_OPTIONS)).transpose()
     }
 
+    /// Returns the node's cluster, if the node is to fence its other members: it was a voter, or `is_explicit`.
+    fn replaced_cluster(&self, is_explicit: bool) -> Option<ReplacedCluster> {
+        let (membership, cluster_id) = (self.report.membership(), self.cluster_state.cluster_id.to_string());
+        let fences = is_explicit || membership.is_voter(self.data.node_id());
+        fences.then_some(ReplacedCluster { cluster_id, membership_index: membership.index, is_explicit })
+    }
+
     /// Returns warnings about the former members.
-    fn former_member_warnings(&self) -> Vec<String> {
+    fn former_member_warnings(&self, fence: bool) -> Vec<String> {
         let (mine, cluster) = (self.data.node_id(), self.cluster_state.cluster_id);
         let others = self.report.members().into_iter().filter(|(id, ..)| *id != mine);
         let others: Vec<_> = others.map(|(id, addr, _)| format!("{id} at {addr}")).collect();
         if others.is_empty() {
             return Vec::new();
         }
+        let fencing = match self.replaced_cluster(fence) {
+            Some(_) => "they are fenced only once they reach this node at its old address",
+            None => "this node was no voter and does not fence them without --fence",
+        };
         vec![
-            format!("The other members of cluster {cluster} must not start again with their data: {}.", others.join(", ")),
-            "Disable their automatic restart, or remove their data directories: otherwise clients would see two clusters (split brain)."
-                .to_owned(),
+            format!(
+                "The other members of cluster {cluster} must not start again with their data: {}.",
+                others.join(", ")
+            ),
+            format!(
+                "Disable their automatic restart, or remove their data directories: {fencing}, so clients could see two clusters (split brain)."
+            ),
         ]
     }
 
     /// Makes this node the only member of a new cluster. It is safe to interrupt at any point and rerun.
-    fn recover(&self, staged: Option<StagedState>, beyond: &[Entry]) -> Result<Recovered, Failure> {
+    fn recover(
+        &self,
+        staged: Option<StagedState>,
+        beyond: &[Entry],
+        fence: bool,
+    ) -> Result<Recovered, Failure> {
         let data = &self.data;
         data.begin_recovery()?;
         staged.map_or(Ok(()), |staged| staged.install(data))?;
@@ -527,6 +557,7 @@ impl SurvivingNode {
         set_former_archive(&store.mvcc(), &self.cluster_state.cluster_id.to_string())?;
         store.flush()?;
         drop(store);
+        data.record_replacement(self.replaced_cluster(fence))?;
         // From here on, the node can finish the recovery at its next start.
         force_new_cluster_at_start(data.root(), data.node_id())?;
         remove_log(data)?;
