@@ -1,8 +1,8 @@
 //! Tests of which node behaviour is allowed, with a shell script in place of the server.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use kvorum_harness::links::Links;
@@ -25,8 +25,10 @@ fn node(root: &TempDir, script: &str) -> Node {
 
 fn node_with(root: &TempDir, script: &str, set: impl FnOnce(&mut Settings)) -> Node {
     let binary = root.path().join("server");
-    fs::write(&binary, format!("#!/bin/sh\n{FUNCTIONS}\n{script}\n")).unwrap();
-    fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
+    let source = binary.with_extension("sh");
+    fs::write(&source, format!("#!/bin/sh\n{FUNCTIONS}\n{script}\n")).unwrap();
+    // If this process wrote the executable, another test's child could inherit the descriptor and cause ETXTBSY.
+    assert!(Command::new("install").arg(&source).arg(&binary).status().unwrap().success());
     let mut settings = Settings::new(binary, root.path(), 1);
     set(&mut settings);
     Node::new(1, &settings, &mut Ports::new(20_000..27_000), &Links::default()).unwrap()
