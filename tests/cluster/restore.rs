@@ -90,6 +90,7 @@ async fn bumped_revision_has_14_digits_at_most_or_comes_with_a_warning() {
             assert!(bumped > seen + 1_000_000_000, "{report}");
             assert_eq!(bumped.to_string().len() > 14, is_long, "{report}");
             assert_eq!(report["warnings"].to_string().contains("more than 14 digits"), is_long, "{report}");
+            assert_eq!(report["warnings"].to_string().contains("ahead of this machine"), is_long, "{report}");
         }
         cluster.node(1).start().await;
     }

@@ -28,7 +28,7 @@ use kvorum::store::recovery::inspect::{DataDirReport, Readability, finish_log};
 use kvorum::store::recovery::marker::{RepairMarker, Stage};
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
 use kvorum::{Entry, NodeId};
-use kvorum_cli::{Format, OutputArgs, long_revision_warning, pluralize};
+use kvorum_cli::{Format, OutputArgs, pluralize};
 use serde_json::{Value, json};
 
 use super::ENGINE_OPTIONS;
@@ -36,7 +36,7 @@ use super::data_loss::{Risk, assess_risk};
 use super::quorum_check::objection;
 use super::report::{Failure, Report};
 use super::restore::next_steps;
-use super::revision_bump::unseen_revision;
+use super::revision_bump::{revision_warnings, unseen_revision};
 
 /// Text at the end of the command's help.
 pub(crate) const HELP: &str = "Examples:
@@ -199,8 +199,8 @@ fn execute(
         ));
     }
     lines.push(format!("recovered: revision {revision}, bumped to {bumped}"));
-    let warning = long_revision_warning(bumped);
-    lines.extend(warning.iter().map(|warning| format!("note: {warning}")));
+    let warnings = revision_warnings(bumped);
+    lines.extend(warnings.iter().map(|warning| format!("note: {warning}")));
     lines.push("clients that held locks must restart".to_owned());
     lines.extend(chosen.former_member_warnings(fence));
     lines.extend(next_steps(
@@ -213,7 +213,7 @@ fn execute(
     if let Some(object) = json.as_object_mut() {
         object.insert("revision".to_owned(), revision.into());
         object.insert("bumped_revision".to_owned(), bumped.into());
-        object.insert("warnings".to_owned(), Vec::from_iter(warning).into());
+        object.insert("warnings".to_owned(), warnings.into());
     }
     Ok(Report { lines, json })
 }
@@ -276,8 +276,8 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
         bumped_revision = bumped,
         "forced a new cluster with this node as its only member"
     );
-    if let Some(detail) = long_revision_warning(bumped) {
-        tracing::warn!(code = "revision_too_long", detail, "the revision is too long for some clients");
+    for detail in revision_warnings(bumped) {
+        tracing::warn!(code = "revision_too_high", detail, "the new revision is unusually high");
     }
     for line in node.former_member_warnings(false) {
         tracing::warn!(code = "new_cluster_forced", advice = %line, "former members must stay stopped");

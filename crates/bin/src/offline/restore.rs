@@ -15,11 +15,11 @@ use kvorum::store::replay::Replayed;
 use kvorum_backup_format::Header;
 use kvorum_cli::history::undo_command;
 use kvorum_cli::time_spec::format_time;
-use kvorum_cli::{Format, OutputArgs, long_revision_warning, pluralize};
+use kvorum_cli::{Format, OutputArgs, pluralize};
 use serde_json::{Value, json};
 
 use super::report::{Failure, Report};
-use super::revision_bump::unseen_revision;
+use super::revision_bump::{revision_warnings, unseen_revision};
 use super::source::{Origin, RestoredState, Source, SourceArgs};
 use super::staging_dir::StagingDir;
 
@@ -169,7 +169,7 @@ impl Restored {
         store.close()?;
         complete_state(state)?;
         let mut warnings = origin.warnings();
-        warnings.extend(long_revision_warning(bumped));
+        warnings.extend(revision_warnings(bumped));
         if let (Source::Archive(archived), None, true) = (source, keys_omitted, args.dry_run) {
             match archived.keys_changed_between(revision, origin.newest(), &store_dir) {
                 Ok(keys) => keys_omitted = keys,

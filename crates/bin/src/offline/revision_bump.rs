@@ -6,26 +6,52 @@
 
 use std::time::{Duration, SystemTime};
 
+use kvorum_cli::long_revision_warning;
+
 /// 2026-01-01T00:00:00Z, as Unix time.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
 /// With 100,000 ticks a second, revisions have at most 14 digits until 2057. APISIX rounds longer numbers.
 const TICK: Duration = Duration::from_micros(10);
-/// The smallest bump of a revision that is ahead of the clock. It is more revisions than a cluster produces during a
-/// backup's useful life.
-const MIN_BUMP: i64 = 1_000_000_000;
+/// A revision that is less than this ahead of the clock, about 28 hours, is put down to clock skew.
+const MAX_SKEW: i64 = 10_000_000_000;
 
 /// Returns a revision that no client can have seen, given the `newest` known one.
 pub(super) fn unseen_revision(newest: i64) -> i64 {
-    #[expect(clippy::disallowed_methods, reason = "replicas never run this; they receive its result")]
-    let now = SystemTime::now();
-    unseen_at(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(), newest)
+    unseen_at(unix_time(), newest)
 }
 
+/// Returns what the operator must know about a cluster that continues from `revision`.
+pub(super) fn revision_warnings(revision: i64) -> Vec<String> {
+    let ahead = (revision > ticks(unix_time())).then(|| {
+        format!(
+            "revision {revision} is ahead of this machine's clock, so a later restore may not exceed it; check the \
+             clock, and after such a restore run `kvorum bump-revision`"
+        )
+    });
+    long_revision_warning(revision).into_iter().chain(ahead).collect()
+}
+
+fn unix_time() -> Duration {
+    #[expect(clippy::disallowed_methods, reason = "replicas never run this; they receive its result")]
+    let now = SystemTime::now();
+    now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
+fn ticks(unix_time: Duration) -> i64 {
+    i64::try_from(unix_time.saturating_sub(EPOCH).as_micros() / TICK.as_micros()).unwrap_or(0)
+}
+
+/// In each case the result grows with the clock, so that a second restore of the same source exceeds the first.
 fn unseen_at(unix_time: Duration, newest: i64) -> i64 {
-    let ticks = i64::try_from(unix_time.saturating_sub(EPOCH).as_micros() / TICK.as_micros()).unwrap_or(0);
-    // Add nothing to the clock: the next restore must be able to exceed the result by its own. For the same reason, a
-    // revision that is ahead of the clock is bumped by an amount that grows with time.
-    if ticks > newest { ticks } else { newest.saturating_add(ticks.max(MIN_BUMP)) }
+    let ticks = ticks(unix_time);
+    if newest < ticks {
+        ticks
+    } else if newest - ticks < MAX_SKEW && ticks > 0 {
+        // The clock overtakes this soon.
+        ticks + MAX_SKEW
+    } else {
+        newest.saturating_add(ticks.max(MAX_SKEW))
+    }
 }
 
 #[cfg(test)]
@@ -59,7 +85,16 @@ mod tests {
     }
 
     #[test]
+    fn clock_skew_does_not_put_the_revision_ahead_for_long() {
+        let now = EPOCH + 400 * DAY;
+        let newest = unseen_at(now + Duration::from_secs(60), 0);
+        let bumped = unseen_at(now, newest);
+        assert!(newest + 1_000_000_000 < bumped && bumped < unseen_at(now + 2 * DAY, 0), "{bumped}");
+        assert!(bumped < unseen_at(now + Duration::from_secs(1), newest));
+    }
+
+    #[test]
     fn revision_is_bumped_if_the_clock_is_unset() {
-        assert_eq!(unseen_at(Duration::ZERO, 3_000_000_000_000), 3_001_000_000_000);
+        assert_eq!(unseen_at(Duration::ZERO, 3_000_000_000_000), 3_010_000_000_000);
     }
 }
