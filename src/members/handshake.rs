@@ -16,7 +16,7 @@ use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIM
 use crate::openraft_network::{JoinError, Transport};
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{ClusterId, LogPosition, ReplacedCluster};
-use crate::store::recovery::force_new_cluster::former_archive;
+use crate::store::recovery::force_new_cluster::{cluster_of, former_archive, root_cluster};
 use crate::{LogId, NodeId};
 
 /// The request of a handshake.
@@ -113,6 +113,8 @@ pub struct HandshakeResponse {
 pub struct Origin {
     /// The id of the source cluster, as 16 hexadecimal digits.
     pub cluster_id: String,
+    /// The id of the first cluster in the series of restores and recoveries.
+    pub root_id: String,
     /// The revision that the restored cluster has reached.
     pub revision: i64,
 }
@@ -194,9 +196,9 @@ impl Members {
 
     /// Returns the source of this node's cluster, if it has one and the state is readable.
     pub(super) fn origin(&self) -> Option<Origin> {
-        let archive = former_archive(&self.node.state_machine.mvcc()).ok()??;
-        // A timeline's name has a suffix after the cluster id.
-        Some(Origin { cluster_id: archive.split('-').next()?.to_owned(), revision: self.node.revision() })
+        let store = self.node.state_machine.mvcc();
+        let cluster_id = cluster_of(&former_archive(&store).ok()??).to_owned();
+        Some(Origin { cluster_id, root_id: root_cluster(&store).ok()??, revision: store.revision() })
     }
 
     /// Returns the seconds until this node's peer certificate expires, if it has one that does.

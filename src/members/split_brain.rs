@@ -4,8 +4,8 @@
 //! until every listed peer has responded as a member of its own cluster, and whenever a message is rejected because
 //! it comes from another cluster. A peer that is silent, is not Kvorum or has no leader does not count.
 //!
-//! Both clusters report the split brain. Only one that was restored from the other becomes unready, so a restore
-//! cannot take a running cluster out of service.
+//! Both clusters report the split brain. If they descend from the same data, the later one becomes unready, so a
+//! restore cannot take a running cluster out of service.
 //!
 //! A recovery does: a node that finds one of its voters recovered into a new cluster is **fenced**. It exits, and
 //! does not start again (`store/data_dir/fence.rs`). It believes only the response to a request of its own, at that
@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use super::Members;
-use super::handshake::HandshakeResponse;
+use super::handshake::{HandshakeResponse, Origin};
 use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::Transport;
 use crate::openraft_network::peer_status::SplitBrain;
@@ -127,14 +127,8 @@ impl Members {
     /// Describes the split brain between cluster `own` and that of `peer`, which is at `addr`.
     fn describe(&self, own: &str, addr: &str, peer: &HandshakeResponse) -> SplitBrain {
         let other = peer.cluster_id.as_deref().unwrap_or_default();
-        let is_replaced = self.origin().is_some_and(|origin| {
-            // Of two restores from one source, the later one has the higher revision.
-            let is_earlier_restore = peer
-                .origin
-                .as_ref()
-                .is_some_and(|it| it.cluster_id == origin.cluster_id && it.revision < origin.revision);
-            origin.cluster_id == other || is_earlier_restore
-        });
+        let is_replaced =
+            self.origin().is_some_and(|origin| replaces((own, &origin), (other, peer.origin.as_ref())));
         let (node, relation) = (self.node.id(), if is_replaced { "that it replaces" } else { "instead" });
         SplitBrain {
             description: format!(
@@ -144,6 +138,14 @@ impl Members {
             makes_unready: is_replaced && !self.node.config.network.allow_split_brain,
         }
     }
+}
+
+/// Returns whether a restored cluster is meant to replace another. Each is given by its id and origin.
+fn replaces((own, ours): (&str, &Origin), (other, theirs): (&str, Option<&Origin>)) -> bool {
+    // Of two descendants of one cluster, the later one has the higher revision.
+    let is_earlier =
+        |it: &Origin| it.root_id == ours.root_id && it.cluster_id != own && it.revision < ours.revision;
+    ours.cluster_id == other || ours.root_id == other || theirs.is_some_and(is_earlier)
 }
 
 /// Returns the fence that `peer`, which responds at `addr`, puts on a member of the cluster `own`.

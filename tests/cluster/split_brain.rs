@@ -1,6 +1,7 @@
 //! Tests two clusters at the addresses of one, as after a restore into only one of its data directories.
 
 use std::fs;
+use std::time::Duration;
 
 use kvorum::NodeId;
 
@@ -55,7 +56,9 @@ async fn restored_node_is_unready_while_the_replaced_cluster_serves() {
     wait_for(&cluster, 1, true, false).await;
     cluster.node(2).start().await;
     wait_for(&cluster, 2, false, true).await;
-    wait_for(&cluster, 1, true, false).await;
+    // Node 2's pre-votes make node 1 probe it.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(!cluster.nodes[&1].log().contains("split_brain"));
 
     cluster.node(3).start().await;
     wait_for(&cluster, 1, false, true).await;
@@ -71,6 +74,9 @@ async fn restored_node_is_unready_while_the_replaced_cluster_serves() {
 
     for (is_allowed, is_ready) in [(true, true), (false, false)] {
         cluster.node(1).kill();
+        // The replaced cluster is no longer the immediate source after this.
+        let data = cluster.nodes[&1].data_dir();
+        Cli::new(&cluster).ok(&["recover", "--yes", "--data-dir", data.to_str().unwrap()]).await;
         cluster.node(1).options_mut().allow_split_brain = Some(is_allowed);
         cluster.node(1).start().await;
         wait_for(&cluster, 1, is_ready, true).await;

@@ -37,6 +37,8 @@ use crate::{LogId, Member, Membership, NodeId, StoredMembership};
 
 /// Metadata key that names the archive of the cluster whose state this one was bootstrapped from.
 const FORMER_ARCHIVE_KEY: &str = "former";
+/// Metadata key that names the first cluster in a series of restores and recoveries.
+const ROOT_CLUSTER_KEY: &str = "root";
 const FORMER_VERSION: u8 = 1;
 /// Number of leases, or of their keys, read at a time.
 const LEASES_PER_BATCH: usize = 4_096;
@@ -111,13 +113,16 @@ pub fn clear(dir: &Path) -> Result<(), StorageError> {
 }
 
 /// Records in the initial state of a new cluster that its earlier history is in the archive `former`, which
-/// is usually the former cluster's id. All members receive it with the state.
+/// is usually the former cluster's id. All members receive it with the state. That cluster also becomes the
+/// [root](root_cluster), unless it had one.
 ///
 /// # Errors
 /// [`StorageError`] if storage fails.
 pub fn set_former_archive(store: &Store, former: &str) -> Result<(), StorageError> {
+    let root = root_cluster(store)?.unwrap_or_else(|| cluster_of(former).to_owned());
     let mut session = store.begin();
     session.set_meta(FORMER_ARCHIVE_KEY, versioned(FORMER_VERSION, &former.to_owned()));
+    session.set_meta(ROOT_CLUSTER_KEY, versioned(FORMER_VERSION, &root));
     session.commit().map(drop)
 }
 
@@ -127,7 +132,24 @@ pub fn set_former_archive(store: &Store, former: &str) -> Result<(), StorageErro
 /// # Errors
 /// [`StorageError`] if storage fails or the value cannot be decoded.
 pub fn former_archive(store: &Store) -> Result<Option<String>, StorageError> {
-    let Some(stored) = store.meta(FORMER_ARCHIVE_KEY)? else { return Ok(None) };
+    read_name(store, FORMER_ARCHIVE_KEY)
+}
+
+/// Returns the id of the first cluster from which this one descends through restores and recoveries, if any.
+///
+/// # Errors
+/// [`StorageError`] if storage fails or the value cannot be decoded.
+pub fn root_cluster(store: &Store) -> Result<Option<String>, StorageError> {
+    read_name(store, ROOT_CLUSTER_KEY)
+}
+
+/// Returns the cluster id in the name of an `archive`, which has a suffix if it is a later timeline.
+pub fn cluster_of(archive: &str) -> &str {
+    archive.split_once('-').map_or(archive, |(id, _)| id)
+}
+
+fn read_name(store: &Store, key: &str) -> Result<Option<String>, StorageError> {
+    let Some(stored) = store.meta(key)? else { return Ok(None) };
     let name = read_versioned(stored, "name of the former archive", FORMER_VERSION, |r| r.string("name"));
     let name = name.map_err(|source| StorageError::Corrupt { what: "the former archive", source })?;
     Ok(Some(name).filter(|name| !name.is_empty()))
