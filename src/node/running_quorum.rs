@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use hyper::StatusCode;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::StartError;
 use super::tls::NodeTls;
@@ -12,7 +14,7 @@ use crate::NodeId;
 use crate::config::Config;
 use crate::members::handshake::send_handshake;
 use crate::openraft_network::Transport;
-use crate::openraft_network::transport::PeerError;
+use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_TIMEOUT, PeerError};
 use crate::openraft_network::wire::Encoding;
 use crate::store::data_dir::DataDir;
 use crate::store::data_dir::membership_cache::CachedMembership;
@@ -22,11 +24,11 @@ use crate::store::data_dir::membership_cache::CachedMembership;
 pub struct RunningQuorum {
     /// The voters.
     pub voters: BTreeSet<NodeId>,
-    /// False if the quorum needs nodes that demand a secret or TLS. They may also be empty, or in another cluster.
+    /// False if the quorum needs nodes that demand another secret or certificate. They may also be empty, or in another cluster.
     pub is_certain: bool,
 }
 
-/// Contacts the voters of `membership`, or of a newer one that they report, with the credentials in `config`. Returns
+/// Contacts the voters of `membership`, or of a newer one that they or the listed peers report, with the credentials in `config`. Returns
 /// those that can vote in the cluster of `data`, if they are a quorum.
 ///
 /// # Errors
@@ -39,6 +41,13 @@ pub async fn running_quorum(
     let client = NodeTls::load(config, data)?.peer_client(config);
     let transport = &Transport::new(client, Arc::clone(data), Encoding::Json).with_urls_from(config);
     let cluster = data.cluster_state().map(|it| it.cluster_id.to_string());
+    // An old directory may know none of today's voters.
+    for peer in
+        join_all(config.network.join.iter().map(|addr| send_handshake(transport, ANY_NODE, addr, None))).await
+    {
+        let theirs = peer.ok().filter(|peer| peer.cluster_id == cluster).and_then(|peer| peer.membership);
+        membership = theirs.filter(|it| it.index > membership.index).unwrap_or(membership);
+    }
     loop {
         // Include this node's own address: the directory may be a copy.
         let members = membership.addrs.clone().into_iter();
@@ -59,6 +68,11 @@ pub async fn running_quorum(
                     | PeerError::Rejected { status: StatusCode::BAD_REQUEST, code: None, .. },
                 ) => {
                     voters.insert(id);
+                }
+                // If something listens there, it was the TLS handshake that failed.
+                Err(PeerError::Unreachable { addr, .. }) => {
+                    let connected = timeout(HANDSHAKE_TIMEOUT, TcpStream::connect(addr)).await;
+                    voters.extend(connected.is_ok_and(|connected| connected.is_ok()).then_some(id));
                 }
                 Ok(_) | Err(_) => {}
             }

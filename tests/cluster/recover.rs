@@ -144,8 +144,13 @@ async fn recover_refuses_while_a_quorum_is_running_unless_forced() {
         (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
     let (certain, uncertain) = ("still has a quorum: the voters 1, 2 are", "may still have a quorum");
+    // With this, no TLS handshake succeeds.
+    let with_tls = three.with_extension("tls");
+    std::fs::write(&with_tls, "peer_auto_tls = true").unwrap();
+    let with_tls = format!("--config={}", with_tls.display());
     for (more, succeeds, expected) in [
         (&["--yes"][..], false, uncertain),
+        (&["--yes", &with_tls], false, uncertain),
         (&["--yes", &config], false, certain),
         (&[&config], true, certain),
     ] {

@@ -48,7 +48,7 @@ pub(super) fn objection(
             format!(
                 "the cluster may still have a quorum: nodes that require credentials run at the addresses of the voters {voters}"
             ),
-            "pass the node's configuration file with --config, so that they can be identified; or stop them; or add --force",
+            "pass the node's configuration file with --config, and check its secret and certificates, so that they can be identified; or stop them; or add --force",
         )
     };
     Ok(Some(Failure::new("quorum_running", message).hint(hint)))
