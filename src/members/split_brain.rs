@@ -21,8 +21,10 @@ use tokio::sync::watch;
 
 use super::Members;
 use super::handshake::{HandshakeResponse, Origin};
+use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::Transport;
+use crate::openraft_network::http_client::Authentication;
 use crate::openraft_network::peer_status::SplitBrain;
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{DataDirError, Fence};
@@ -87,13 +89,16 @@ impl Members {
     /// Returns the handshake of whichever node is at `addr`. If that has replaced the cluster `own`, fences this node
     /// without waiting for other probes.
     async fn examine(&self, own: &str, addr: &str) -> Option<HandshakeResponse> {
-        let (response, uses_tls) = self.node.transport.identify(addr).await?;
+        let (response, authentication) = self.node.transport.identify(addr).await?;
         let peer: HandshakeResponse = serde_json::from_slice(&response).ok()?;
         // While a secret or TLS is being introduced, the transport also accepts peers without.
-        let config = &self.node.config;
-        let is_trusted = uses_tls || !(self.node.secret().is_some() || config.serves_peers_over_tls());
+        let is_trusted = match self.node.secret() {
+            Some(_) => authentication == Authentication::Secret,
+            None => authentication != Authentication::None || !self.node.config.serves_peers_over_tls(),
+        };
         let membership = CachedMembership::from_membership(&self.consensus.raft_status().membership);
-        if let Some(fence) = fence_by(&peer, addr, own, &membership).filter(|_| is_trusted) {
+        if let Some(fence) = fence_by(&peer, addr, (self.node.id(), own), &membership).filter(|_| is_trusted)
+        {
             self.fence(fence).await;
         }
         Some(peer)
@@ -148,14 +153,21 @@ fn replaces((own, ours): (&str, &Origin), (other, theirs): (&str, Option<&Origin
     ours.cluster_id == other || ours.root_id == other || theirs.is_some_and(is_earlier)
 }
 
-/// Returns the fence that `peer`, which responds at `addr`, puts on a member of the cluster `own`.
-fn fence_by(peer: &HandshakeResponse, addr: &str, own: &str, membership: &CachedMembership) -> Option<Fence> {
+/// Returns the fence that `peer`, which responds at `addr`, puts on the member `node` of the cluster `own`.
+fn fence_by(
+    peer: &HandshakeResponse,
+    addr: &str,
+    (node, own): (NodeId, &str),
+    membership: &CachedMembership,
+) -> Option<Fence> {
     let cluster_id = peer.cluster_id.clone().filter(|other| other != own)?;
     let replaced = peer.replaced.iter().find(|it| it.cluster_id == own)?;
     let is_at_own_addr = membership.addrs.get(&peer.node_id).is_some_and(|known| known == addr);
     // The peer was a voter as far as it knew, but the later of the two memberships decides.
     let was_voter = membership.is_voter(peer.node_id) || replaced.membership_index > membership.index;
-    (is_at_own_addr && (was_voter || replaced.is_explicit)).then(|| Fence {
+    // `recover` has made sure that no quorum is running, but only among the members that it knew.
+    let was_checked = replaced.members.contains(&node);
+    (is_at_own_addr && ((was_voter && was_checked) || replaced.is_explicit)).then(|| Fence {
         node_id: peer.node_id,
         addr: addr.to_owned(),
         cluster_id,
@@ -185,9 +197,9 @@ mod tests {
         ] {
             let peer = json!({
                 "node_id": node_id, "cluster_id": cluster_id, "initialized": true, "feature_level": 1, "incarnation": "",
-                "replaced": [{ "cluster_id": replaced, "membership_index": index, "is_explicit": is_explicit }],
+                "replaced": [{ "cluster_id": replaced, "members": [1], "membership_index": index, "is_explicit": is_explicit }],
             });
-            let fence = fence_by(&serde_json::from_value(peer).unwrap(), addr, "a", &membership);
+            let fence = fence_by(&serde_json::from_value(peer).unwrap(), addr, (1, "a"), &membership);
             assert_eq!(fence.is_some(), fences, "{case}");
         }
     }

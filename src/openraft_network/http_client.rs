@@ -31,9 +31,16 @@ pub struct SendError {
     pub reason: String,
 }
 
-/// Marks a response that arrived without TLS, so that neither a certificate nor the secret vouches for its sender.
-#[derive(Debug, Clone, Copy)]
-pub struct Plaintext;
+/// How the connection that carried a response has authenticated the peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Authentication {
+    /// It is plaintext.
+    None,
+    /// The peer has presented a certificate that this node accepts.
+    Certificate,
+    /// The peer has proven the cluster secret, in addition to any certificate.
+    Secret,
+}
 
 /// Error code for a request that reached a port other than the peer port.
 pub const WRONG_PORT: &str = WrongPort::CODE;
@@ -62,7 +69,7 @@ mod real {
     use tokio::time::error::Elapsed;
     use tower_service::Service;
 
-    use super::{PeerBody, Plaintext, Purpose, Request, Response, SendError};
+    use super::{Authentication, PeerBody, Purpose, Request, Response, SendError};
 
     /// Timeout for establishing a connection.
     const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -264,11 +271,11 @@ mod real {
 
     impl Connection for PeerConnection {
         fn connected(&self) -> Connected {
-            if matches!(self.0.inner(), Stream::Plain(_)) {
-                Connected::new().extra(Plaintext)
-            } else {
-                Connected::new()
-            }
+            Connected::new().extra(match self.0.inner() {
+                stream if stream.has_proven_secret() => Authentication::Secret,
+                Stream::Tls(_) => Authentication::Certificate,
+                Stream::Plain(_) => Authentication::None,
+            })
         }
     }
 

@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
 pub use super::http_client::PeerResponseBody;
-use super::http_client::{PeerHttpClient, Plaintext, SendError, WRONG_PORT};
+use super::http_client::{Authentication, PeerHttpClient, SendError, WRONG_PORT};
 use super::metrics::{PeerCounters, PeerMetrics, PeerTraffic};
 use super::peer_key;
 use super::peer_status::PeerStatus;
@@ -372,15 +372,15 @@ impl Transport {
         }
     }
 
-    /// Sends a handshake to whichever node is at `addr`. Returns its response, and whether that arrived over TLS.
-    pub async fn identify(&self, addr: &str) -> Option<(Bytes, bool)> {
+    /// Sends a handshake to whichever node is at `addr`. Returns its response, and how it was authenticated.
+    pub async fn identify(&self, addr: &str) -> Option<(Bytes, Authentication)> {
         let handshake = async {
             let body = full_body("{}".into());
             let response =
                 self.send(Purpose::Heartbeat, ANY_NODE, addr, HANDSHAKE_PATH, JSON, body).await.ok()?;
-            let uses_tls = response.extensions().get::<Plaintext>().is_none();
+            let authentication = response.extensions().get().copied().unwrap_or(Authentication::None);
             let body = Limited::new(response.into_body(), MAX_SMALL_RESPONSE_BYTES).collect().await.ok()?;
-            Some((body.to_bytes(), uses_tls))
+            Some((body.to_bytes(), authentication))
         };
         timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()?
     }

@@ -96,7 +96,8 @@ async fn node_recovers_from_disk_loss_and_helps_replace_dead_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survivor_of_quorum_loss_forms_cluster_and_fences_former_members() {
     let mut cluster = Builder::new().secret(SECRET).bootstrap(3).await;
-    let operator = Operator::with_secret(SECRET);
+    let mut operator = Operator::with_secret(SECRET);
+    operator.substitute("sudo ", "");
     let acknowledged = write_some(&cluster).await;
     let revision = cluster.converge().await.revision;
     for id in [1, 2] {

@@ -7,6 +7,7 @@ use kvorum::NodeId;
 use serde_json::json;
 
 use crate::cli::Cli;
+use crate::rollback::{roll_back, take_copy};
 use crate::split_brain::wait_for;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::node::{copy_dir, free_addr};
@@ -102,9 +103,10 @@ async fn unrelated_recovered_cluster_at_a_members_address_fences_nobody() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovered_voter_fences_only_with_the_secret() {
-    // With these settings, the members even talk to a node that has no secret.
-    let builder =
-        Builder::new().secret(SECRET).options(|options| options.cluster_secret_optional = Some(true));
+    // With these settings, the members even talk, over TLS, to a node that has no secret.
+    let builder = Builder::new().secret(SECRET).options(|options| {
+        (options.cluster_secret_optional, options.peer_auto_tls) = (Some(true), Some(true));
+    });
     let mut cluster = builder.bootstrap(3).await;
     recover(&mut cluster, 3, &[]).await;
     (cluster.node(3).secret, cluster.node(3).options_mut().cluster_secret_optional) = (None, None);
@@ -143,4 +145,27 @@ async fn recovered_voter_fences_only_with_a_peer_certificate() {
     for id in [1, 2] {
         assert_fenced(&mut cluster, id).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_copy_of_a_sole_voter_does_not_fence_later_members() {
+    let mut cluster = Builder::new().start(3).await;
+    cluster.http.post(cluster.addr(3), "/init", &json!([])).await.ok();
+    let copy = take_copy(&mut cluster, 3).await;
+    cluster.leader().await;
+    for id in [1, 2] {
+        cluster.add_learner(3, id).await.ok();
+    }
+    cluster.change_membership(3, &[1, 2, 3]).await.ok();
+    cluster.converge().await;
+    roll_back(&mut cluster, 3, copy);
+
+    // Only the list of peers leads to the running quorum.
+    let (cli, data) = (Cli::new(&cluster), cluster.nodes[&3].data_dir());
+    let args = ["recover", "--yes", "--data-dir", data.to_str().unwrap()];
+    let refused = cli.command(&args).env("KVORUM_JOIN", cluster.addr(1)).output().await.unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("still has a quorum"), "{refused:?}");
+    cli.ok(&args).await;
+    cluster.node(3).start().await;
+    assert_not_fenced(&cluster).await;
 }

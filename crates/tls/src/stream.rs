@@ -7,6 +7,8 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 
+use crate::{PEER_AND_SECRET_PROTOCOL, SECRET_PROTOCOL};
+
 /// A plaintext or TLS stream over `S`.
 #[derive(Debug)]
 pub enum Stream<S> {
@@ -20,6 +22,12 @@ impl<S> Stream<S> {
     /// Returns whether the stream uses TLS.
     pub fn is_encrypted(&self) -> bool {
         matches!(self, Self::Tls(_))
+    }
+
+    /// Returns whether the handshake selected a protocol in which both sides prove the cluster secret.
+    pub fn has_proven_secret(&self) -> bool {
+        let Self::Tls(stream) = self else { return false };
+        matches!(stream.get_ref().1.alpn_protocol(), Some(SECRET_PROTOCOL | PEER_AND_SECRET_PROTOCOL))
     }
 
     /// Returns the underlying stream.

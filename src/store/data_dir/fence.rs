@@ -4,6 +4,7 @@
 //! (`members/split_brain.rs`) writes `FENCED`, and does not start again. Lifting the fence renames that file after the
 //! new cluster, which can then no longer fence the node.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -23,9 +24,11 @@ const FENCED: &str = "FENCED";
 pub struct ReplacedCluster {
     /// Its id, as 16 hexadecimal digits.
     pub cluster_id: String,
-    /// Log index of the last membership that the node knew, in which it was a voter unless `is_explicit`.
+    /// The last members that the node knew, among which it was a voter unless `is_explicit`.
+    pub members: BTreeSet<NodeId>,
+    /// Log index of that membership.
     pub membership_index: u64,
-    /// Whether the operator asked for fencing whatever the node's role.
+    /// Whether the operator asked for fencing whatever the node's role, and even of members that it did not know.
     pub is_explicit: bool,
 }
 

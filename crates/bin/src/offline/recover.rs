@@ -75,7 +75,7 @@ pub(crate) struct RecoverArgs {
     /// Recover even if a quorum of the old cluster is running
     #[arg(long)]
     force: bool,
-    /// Fence the old members even if the recovered node was a learner
+    /// Fence the old members even if the recovered node was a learner, or did not know them yet
     #[arg(long)]
     fence: bool,
     #[command(flatten)]
@@ -501,7 +501,13 @@ impl SurvivingNode {
     fn replaced_cluster(&self, is_explicit: bool) -> Option<ReplacedCluster> {
         let (membership, cluster_id) = (self.report.membership(), self.cluster_state.cluster_id.to_string());
         let fences = is_explicit || membership.is_voter(self.data.node_id());
-        fences.then_some(ReplacedCluster { cluster_id, membership_index: membership.index, is_explicit })
+        let members = membership.addrs.into_keys().collect();
+        fences.then_some(ReplacedCluster {
+            cluster_id,
+            members,
+            membership_index: membership.index,
+            is_explicit,
+        })
     }
 
     /// Returns warnings about the former members.

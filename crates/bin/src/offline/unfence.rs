@@ -40,7 +40,7 @@ pub(super) fn unfence(args: &UnfenceArgs) -> Result<Report, Failure> {
         Some(fence) => vec![
             format!("node {node} is no longer fenced"),
             format!(
-                "Before you start it, stop node {} at {} and the rest of cluster {}, or clients will see both clusters.",
+                "Node {} at {} and the rest of cluster {} must stay stopped, or clients will see both clusters.",
                 fence.node_id, fence.addr, fence.cluster_id
             ),
         ],
