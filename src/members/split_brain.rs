@@ -67,19 +67,19 @@ impl Members {
         let addrs: BTreeSet<_> =
             others.map(|(_, member)| member.addr.as_str()).chain(listed.clone()).collect();
         let probes = addrs.into_iter().map(async |addr| Some((addr, self.examine(&own, addr).await?)));
-        let (fellows, mut strangers): (Vec<_>, Vec<_>) = join_all(probes)
+        let (ours, mut foreign): (Vec<_>, Vec<_>) = join_all(probes)
             .await
             .into_iter()
             .flatten()
             .partition(|(_, peer)| peer.cluster_id.as_ref() == Some(&own));
         let is_leaderless = |peer: &HandshakeResponse| peer.log_progress.is_none_or(|it| it.leader.is_none());
-        let has_strangers = strangers.iter().any(|(_, peer)| peer.cluster_id.is_some());
-        strangers.retain(|(_, peer)| !is_leaderless(peer));
-        let found = strangers.iter().map(|(addr, peer)| self.describe(&own, addr, peer));
+        let has_other_cluster = foreign.iter().any(|(_, peer)| peer.cluster_id.is_some());
+        foreign.retain(|(_, peer)| !is_leaderless(peer));
+        let found = foreign.iter().map(|(addr, peer)| self.describe(&own, addr, peer));
         self.node.transport.peer_status().set_split_brain(found.max_by_key(|found| found.makes_unready));
-        if has_strangers {
+        if has_other_cluster {
             Duration::ZERO
-        } else if listed.iter().all(|listed| fellows.iter().any(|(addr, _)| addr == listed)) {
+        } else if listed.iter().all(|listed| ours.iter().any(|(addr, _)| addr == listed)) {
             Duration::MAX
         } else {
             SILENT_PEER_BACKOFF

@@ -171,7 +171,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     execute(RecoveryPlan { chosen, source, beyond }, args.fence, Report { lines, json })
 }
 
-/// Carries out `plan`, and adds the outcome to the report of the inspection. With `fence`, even a learner fences.
+/// Executes `plan`, and adds the outcome to the report of the inspection. With `fence`, even a learner fences.
 fn execute(
     plan: RecoveryPlan<'_>,
     fence: bool,

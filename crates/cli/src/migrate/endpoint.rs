@@ -112,7 +112,7 @@ pub(super) struct Side {
     /// Number of failovers so far, which selects the current node.
     current: AtomicUsize,
     login: Login,
-    /// The address of the node at which the client has authenticated, and the result. Each node is identified anew.
+    /// The address of the node at which the client has authenticated, and the result. A failover repeats that.
     auth_token: Mutex<Option<(String, AuthToken)>>,
     /// When the stamp was last fetched, and the stamp if the cluster issues them.
     stamp: tokio::sync::Mutex<Option<(Instant, Option<AsciiMetadataValue>)>>,
