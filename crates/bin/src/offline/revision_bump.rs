@@ -41,7 +41,8 @@ fn ticks(unix_time: Duration) -> i64 {
     i64::try_from(unix_time.saturating_sub(EPOCH).as_micros() / TICK.as_micros()).unwrap_or(0)
 }
 
-/// In each case the result grows with the clock, so that a second restore of the same source exceeds the first.
+/// Within each case the result grows with the clock, so that a second restore of the same source exceeds the first.
+/// It falls back when the clock overtakes `newest`, which is why [`revision_warnings`] warns of the last two cases.
 fn unseen_at(unix_time: Duration, newest: i64) -> i64 {
     let ticks = ticks(unix_time);
     if newest < ticks {
