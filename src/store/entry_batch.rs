@@ -18,7 +18,7 @@ use crate::{Entry, StoredMembership};
 
 /// Size at which a write batch accepts no more entries; even a short delete command can produce many changes.
 /// Batch boundaries do not affect the resulting state (I3).
-const MAX_BATCH_BYTES: usize = 16 << 20;
+const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// A write batch under construction.
 pub(super) struct EntryBatch<'a> {

@@ -266,9 +266,9 @@ pub enum Error {
         /// The maximum bytes of keys and values.
         max_bytes: u64,
     },
-    /// The puts of a transaction would keep or overwrite too many bytes of values. Not executed.
+    /// The puts of a transaction would rewrite or overwrite too many bytes. Not executed.
     #[error(
-        "the puts of the transaction would keep or overwrite more than {max_bytes} bytes of values; put fewer keys at a time"
+        "the puts of the transaction would rewrite or overwrite more than {max_bytes} bytes; put fewer keys at a time"
     )]
     RewriteTooLarge {
         /// The maximum bytes of values.

@@ -98,12 +98,6 @@ impl WriteSession<'_> {
         self.committed.leases.push(LeaseChange::Removed(id));
     }
 
-    /// Records that the lease `id` accepts no new keys and has none up to `key`, so that later lookups can
-    /// skip that prefix. This is only an optimization, and does not change their results.
-    pub fn mark_lease_swept(&mut self, id: i64, key: Bytes) {
-        self.swept.insert(id, Some(key));
-    }
-
     /// Returns the key up to which the lease is known to have no keys.
     fn swept(&self, id: i64) -> Option<Bytes> {
         match self.swept.get(&id) {

@@ -45,6 +45,7 @@ mod bulk_load;
 mod compaction;
 mod count_cache;
 mod defragment;
+mod delete_limit;
 mod dump;
 pub mod engine;
 mod feature_level;
@@ -76,6 +77,7 @@ pub use bulk_load::BulkLoader;
 #[cfg(feature = "simulation")]
 pub use compaction::{SPAWN, Task};
 pub use defragment::{Defragmentation, DefragmentationStatus, Effort};
+pub use delete_limit::DeleteLimit;
 pub use dump::{Dump, DumpedChange};
 pub use kvorum_core::keyspace::{KeyValue, Record};
 pub use large_revision::LargeRevision;
@@ -94,7 +96,7 @@ pub use txn::TxnLimits;
 pub use usage::{
     FileUsage, LargeValueBytes, Usage, UsageCursor, UsageGroup, UsagePage, UsagePosition, UsageQuery,
 };
-pub use write::large_deletes::DeleteLimit;
+pub use write::large_deletes::LeaseDeletion;
 pub use write::{Committed, OpCounts, PutResult, WriteSession};
 
 /// Number of changes to other keys after which [`Store::events`] stops: a few milliseconds of work.
@@ -237,7 +239,7 @@ pub struct RevisionEvents {
     pub large: Option<Arc<LargeRevision>>,
 }
 
-/// Size of the keys and previous records of a revision above which its events are not held in memory.
+/// Size of the keys and records of a revision above which its events are not held in memory.
 const MAX_EVENT_BYTES: usize = 16 << 20;
 
 impl From<LargeRevision> for RevisionEvents {

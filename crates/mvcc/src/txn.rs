@@ -17,8 +17,9 @@ use kvorum_core::command::{DeleteOp, Op, OpOutcome, PutOp, Rejection, Txn, TxnOu
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::{KeyRange, KeySet, RangeRequest};
 
+use crate::delete_limit::DeleteTally;
 use crate::range::{ResponseBudget, Source, eval_compare, read_range};
-use crate::write::large_deletes::DeleteTally;
+use crate::schema::{LARGE_VALUE_BYTES, StoredValue};
 use crate::{DeleteLimit, Extent, KeyValue, OpCounts, ReadError, ScanBudget, WriteSession};
 
 /// Limits on the work of one command. A command that exceeds them is rejected before anything changes.
@@ -31,9 +32,11 @@ pub struct TxnLimits {
     pub returned: Extent,
     /// The total that its compares and range reads may scan.
     pub scanned: Extent,
-    /// The total bytes of the values that its puts keep, each of which is written again.
+    /// The total bytes that its puts write although the command does not contain them: the values that they keep, the
+    /// small values that they replace, and the other copies of each key. They count against the disk space of its
+    /// deletions, and twice against their memory.
     pub rewritten_bytes: u64,
-    /// The total bytes of the values that its puts overwrite, all of which are loaded for watchers.
+    /// The total bytes of the values that its puts overwrite, which a watcher may receive in one message.
     pub overwritten_bytes: u64,
 }
 
@@ -42,9 +45,9 @@ pub struct TxnLimits {
 struct Effects<'t> {
     /// The keys that are put, with the lengths of their values.
     puts: BTreeMap<&'t [u8], usize>,
-    /// Bytes of the values that are kept.
+    /// See [`TxnLimits::rewritten_bytes`].
     rewritten_bytes: u64,
-    /// Bytes of the values that are overwritten, including those.
+    /// Bytes of the values that are overwritten or kept.
     overwritten_bytes: u64,
     deleted: Deletions<'t>,
     /// The deletions that return the previous records.
@@ -56,15 +59,34 @@ struct Effects<'t> {
 struct Deletions<'t> {
     keys: BTreeSet<&'t Bytes>,
     ranges: KeySet,
+    /// The part of each range that no earlier one covers.
+    parts: Vec<KeyRange>,
 }
 
 impl<'t> Deletions<'t> {
     fn add(&mut self, keys: &'t KeyRange) {
-        match keys {
-            KeyRange::One(key) => drop(self.keys.insert(key)),
-            KeyRange::From(_) | KeyRange::Between { .. } => self.ranges.add(keys),
+        if let KeyRange::One(key) = keys {
+            self.keys.insert(key);
+            return;
         }
+        let mut from = Some(keys.start().clone());
+        while let Some(start) =
+            from.and_then(|from| self.ranges.first_outside(&from)).filter(|it| keys.contains(it))
+        {
+            from = self.ranges.next_start(&start).into_iter().chain(keys.end()).min();
+            self.parts.push(KeyRange::from_bounds(start, from.clone()));
+        }
+        self.ranges.add(keys);
     }
+}
+
+/// A key that a transaction deletes.
+struct Deleted<'a> {
+    key: &'a [u8],
+    value: StoredValue<'a>,
+    lease: i64,
+    /// Its position in its range; `None` if it is deleted on its own.
+    position: Option<u64>,
 }
 
 /// A transaction's steps after all compares are evaluated. Compares always see the state before the
@@ -113,15 +135,20 @@ impl WriteSession<'_> {
                 return Ok(Err(Rejection::RewriteTooLarge { max_bytes }));
             }
         }
-        let mut tally = DeleteTally::new(limits.removed);
-        if !self.all_deleted(&effects.deleted, |key, value| tally.add(key, value))? {
-            return Ok(Err(Rejection::DeletionTooLarge {
-                max_keys: limits.removed.keys,
-                max_bytes: tally.max_bytes(),
-            }));
+        let memory_bytes = limits.removed.memory_bytes.saturating_sub(2 * effects.rewritten_bytes);
+        let mut tally = DeleteTally::new(DeleteLimit { memory_bytes, ..limits.removed });
+        let fits = self.all_deleted(&effects.deleted, |Deleted { key, value, lease, position }| {
+            let Some(position) = position else { return tally.add_key(key, value, false) };
+            if position == 0 {
+                tally.begin_range();
+            }
+            tally.add_in_range(key, value, lease)
+        })?;
+        if !fits {
+            return Ok(Err(tally.rejection()));
         }
         let mut remaining = limits.returned;
-        if !self.all_deleted(&effects.returned, |key, value| remaining.take(key.len() + value))? {
+        if !self.all_deleted(&effects.returned, |it| remaining.take(it.key.len() + it.value.len()))? {
             let Extent { keys, bytes } = limits.returned;
             return Ok(Err(Rejection::DeletionTooLarge { max_keys: keys, max_bytes: bytes }));
         }
@@ -219,13 +246,22 @@ impl WriteSession<'_> {
         put: &'t PutOp,
         effects: &mut Effects<'t>,
     ) -> Result<Option<Rejection>, StorageError> {
-        let before = self.value_len(&put.key)?;
-        if before.is_none() && (put.value.is_none() || put.lease.is_none()) {
+        let previous = self.get_lazy(&put.key)?;
+        if previous.is_none() && (put.value.is_none() || put.lease.is_none()) {
             return Ok(Some(Rejection::KeyNotFound));
         }
-        let before = before.unwrap_or_default();
+        let (before, lease) = previous.as_ref().map_or((0, 0), |it| (it.value().len(), it.header().lease));
         effects.overwritten_bytes += before as u64;
-        effects.rewritten_bytes += if put.value.is_none() { before as u64 } else { 0 };
+        // A replaced small value is copied into the change, which also takes more memory to write than a kept one.
+        let copied = if before < LARGE_VALUE_BYTES { 2 * before } else { 0 };
+        let values =
+            put.value.as_ref().map_or(before + copied, |value| copied.saturating_sub(2 * value.len()));
+        // The key is also in its change and in the history index, and twice for each lease that it leaves or joins.
+        let leases = put
+            .lease
+            .filter(|new| *new != lease)
+            .map_or(0, |new| usize::from(new != 0) + usize::from(lease != 0));
+        effects.rewritten_bytes += ((3 + 2 * leases) * put.key.len() + values) as u64;
         effects.puts.insert(&put.key, put.value.as_ref().map_or(before, Bytes::len));
         self.attach_rejection(put.lease.unwrap_or_default())
     }
@@ -238,22 +274,30 @@ impl WriteSession<'_> {
         Ok(Some(Rejection::LeaseNotFound { id }))
     }
 
-    /// Returns whether `accept` holds for every key that `deleted` covers and the length of its value.
+    /// Returns whether `accept` holds for every key that `deleted` covers.
     /// Each key is visited once, however many deletions cover it, and the scan stops at the first failure.
     fn all_deleted(
         &mut self,
         deleted: &Deletions<'_>,
-        mut accept: impl FnMut(&[u8], usize) -> bool,
+        mut accept: impl FnMut(Deleted<'_>) -> bool,
     ) -> Result<bool, StorageError> {
         for key in deleted.keys.iter().filter(|key| !deleted.ranges.contains(key)) {
-            if self.value_len(key)?.is_some_and(|value| !accept(key, value)) {
+            if let Some(record) = self.get_lazy(key)?
+                && !accept(Deleted {
+                    key,
+                    value: record.value(),
+                    lease: record.header().lease,
+                    position: None,
+                })
+            {
                 return Ok(false);
             }
         }
-        for keys in deleted.ranges.ranges() {
-            let mut is_accepted = true;
-            let walked = self.walk(&keys, None, true, &ScanBudget::unlimited(), &mut |found| {
-                is_accepted = accept(found.key, found.value.len());
+        for keys in &deleted.parts {
+            let (mut is_accepted, mut positions) = (true, 0..);
+            let walked = self.walk(keys, None, true, &ScanBudget::unlimited(), &mut |found| {
+                let (key, value, lease) = (found.key, found.value, found.header.lease);
+                is_accepted = accept(Deleted { key, value, lease, position: positions.next() });
                 Ok(if is_accepted { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
             });
             walked.map_err(ReadError::into_storage_error)?;
@@ -278,8 +322,8 @@ impl WriteSession<'_> {
                 growth.remove(key, before);
             }
         }
-        self.all_deleted(&effects.deleted, |key, value| {
-            growth.remove(key, value);
+        self.all_deleted(&effects.deleted, |deleted| {
+            growth.remove(deleted.key, deleted.value.len());
             true
         })?;
         Ok(growth.rejection())

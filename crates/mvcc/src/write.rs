@@ -24,9 +24,7 @@ use crate::gaps::{GapCursor, SessionGaps};
 use crate::large_values::LazyRecord;
 use crate::quota::QuotaDelta;
 use crate::range::{ScanItem, Source, Visitor};
-use crate::schema::{
-    self, ChangeKind, HEAD_KEY, Head, LARGE_VALUE_BYTES, RecordCodec as _, StoredChange, StoredValue,
-};
+use crate::schema::{self, ChangeKind, HEAD_KEY, Head, LARGE_VALUE_BYTES, RecordCodec as _, StoredChange};
 use crate::staging::Staging;
 use crate::store::{Shared, WriteGuard};
 use crate::view::{Bounds, View, check_readable, corrupt_record};
@@ -37,6 +35,10 @@ use crate::{
 
 /// Maximum capacity preallocated for a batch.
 const MAX_PREALLOCATED_BYTES: usize = 4 << 20;
+/// Maximum bytes of the records that a session caches for having read them.
+const MAX_CACHED_BYTES: usize = 4 << 20;
+/// Approximate memory of a key's entries in the collections of a session, beyond its own length.
+const KEY_OVERHEAD_BYTES: usize = 200;
 
 /// The result of a put.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,9 +97,9 @@ pub struct WriteSession<'a> {
     head: Head,
     /// The revision before the session's changes.
     start_revision: i64,
-    /// Bytes of the records written.
+    /// Memory of the records written and the keys deleted.
     written_bytes: usize,
-    /// Bytes of replaced records kept for events.
+    /// Memory of the collected events.
     event_bytes: usize,
     /// The existing keys that were read or written, with their current records.
     pub(super) records: BTreeMap<Bytes, LazyRecord>,
@@ -118,7 +120,7 @@ pub struct WriteSession<'a> {
     idempotency_fronts: BTreeMap<Bytes, Bytes>,
     /// Keys that were created (1) or deleted (-1).
     created: Vec<(Bytes, i64)>,
-    /// Bytes of stored values cached in `records`.
+    /// Memory of the stored records that are cached in `records` and `absent`.
     read_bytes: usize,
     /// The modified leases; `None` if removed.
     pub(super) leases: BTreeMap<i64, Option<Lease>>,
@@ -126,7 +128,7 @@ pub struct WriteSession<'a> {
     pub(super) attached: BTreeSet<Bytes>,
     /// The index keys of those that were removed, even if they were added again.
     pub(super) detached: BTreeSet<Bytes>,
-    /// For each lease, the key up to which none remain; `None` once the lease is removed.
+    /// For each lease that accepts no new keys, the key up to which none remain; `None` once the lease is removed.
     pub(super) swept: BTreeMap<i64, Option<Bytes>>,
     /// The new lease clock, if it was advanced.
     pub(super) lease_clock: Option<u64>,
@@ -230,16 +232,17 @@ impl<'a> WriteSession<'a> {
     }
 
     /// Returns the current record of `key` without loading a large value.
-    pub(super) fn get_lazy(&mut self, key: &[u8]) -> Result<Option<&LazyRecord>, StorageError> {
-        if !self.records.contains_key(key) && !self.absent.contains(key) {
-            let record = self.stored(key)?;
-            if let Some(StoredValue::Inline(value)) = record.as_ref().map(LazyRecord::value) {
-                self.read_bytes += value.len();
-            }
-            // Cache the record, because a compare is usually followed by a write to the same key.
-            self.set_record(Bytes::copy_from_slice(key), record);
+    pub(super) fn get_lazy(&mut self, key: &[u8]) -> Result<Option<LazyRecord>, StorageError> {
+        if self.records.contains_key(key) || self.absent.contains(key) || self.read_bytes >= MAX_CACHED_BYTES
+        {
+            return self.peek(key);
         }
-        Ok(self.records.get(key))
+        let record = self.stored(key)?;
+        self.read_bytes +=
+            KEY_OVERHEAD_BYTES + key.len() + record.as_ref().map_or(0, |record| record.header().value.len());
+        // Cache the record, because a compare is usually followed by a write to the same key.
+        self.set_record(Bytes::copy_from_slice(key), record.clone());
+        Ok(record)
     }
 
     fn set_record(&mut self, key: Bytes, record: Option<LazyRecord>) {
@@ -405,6 +408,7 @@ impl<'a> WriteSession<'a> {
         record: Option<&Record>,
     ) -> Result<(), StorageError> {
         self.log_change(kind, key, previous, record)?;
+        self.written_bytes += KEY_OVERHEAD_BYTES + key.len();
         // A new record is written at commit.
         if record.is_none() {
             self.batch.delete(self.families.current, key);
@@ -436,7 +440,7 @@ impl<'a> WriteSession<'a> {
         let scratch = &mut self.scratch;
         let hash = schema::next_hash(scratch, self.head.hash, (revision, sub), key, record);
         if let Some(record) = record {
-            self.written_bytes += key.len() + record.value.len() + self.author.len();
+            self.written_bytes += record.value.len() + self.author.len();
             if record.value.len() >= LARGE_VALUE_BYTES {
                 self.batch.put(self.families.values, &schema::value_key(revision, key), &record.value);
             }
@@ -478,7 +482,7 @@ impl<'a> WriteSession<'a> {
         Ok(())
     }
 
-    /// Records the event for a change, with its previous record. If a batch replaces too much data, its
+    /// Records the event for a change, with its previous record. If a batch changes too much data, its
     /// events are dropped and watchers read them from the store.
     fn record_event(
         &mut self,
@@ -489,8 +493,8 @@ impl<'a> WriteSession<'a> {
         record: Option<&Record>,
     ) -> Result<(), StorageError> {
         let Some(revisions) = &mut self.committed.revisions else { return Ok(()) };
-        self.event_bytes +=
-            previous.map_or(0, |previous| size_of::<Event>() + key.len() + previous.value().len());
+        let value_bytes = previous.map_or(0, |it| it.value().len()) + record.map_or(0, |it| it.value.len());
+        self.event_bytes += size_of::<Event>() + key.len() + value_bytes;
         if self.event_bytes > MAX_EVENT_BYTES {
             self.committed.revisions = None;
             return Ok(());
@@ -504,6 +508,11 @@ impl<'a> WriteSession<'a> {
         };
         RevisionEvents::append(revisions, revision, event);
         Ok(())
+    }
+
+    /// Returns whether the session has deleted the stored record of `key`, if it has one.
+    fn is_deleted(&self, key: &[u8]) -> bool {
+        self.absent.contains(key) || self.deleted.contains(key)
     }
 
     fn peek(&self, key: &[u8]) -> Result<Option<LazyRecord>, StorageError> {
@@ -722,8 +731,7 @@ impl WriteSession<'_> {
         let upper = bounds.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let mut changed = self.records.range((Bound::Included(bounds.start.clone()), upper)).peekable();
         // If a deleted key is put again, its stored record is still irrelevant, so the gap remains valid.
-        let (gaps, is_deleted) =
-            (Some(&self.gaps.current), |key: &[u8]| self.absent.contains(key) || self.deleted.contains(key));
+        let (gaps, is_deleted) = (Some(&self.gaps.current), |key: &[u8]| self.is_deleted(key));
         let mut stored = GapCursor::open(self.shared, schema::CURRENT, bounds.scan(), gaps, is_deleted)?;
         loop {
             // The session's record takes precedence over the stored one.

@@ -11,6 +11,8 @@ use crate::store::lease_table::expiry;
 /// Maximum number of lease keys that one command deletes, so that expiring many leases does not stall other writes.
 /// A single lease may have more: it loses all its keys at one revision if they are within [`MAX_REMOVAL`].
 pub(super) const MAX_KEYS_REVOKED: usize = 1_000;
+/// Maximum memory for those keys, which matters only if they are long.
+const MAX_REVOKED_MEMORY_BYTES: u64 = 16 << 20;
 /// Number of keys deleted from a lease beyond that limit each time a command names it.
 pub const KEYS_PER_REVOKE_STEP: usize = 100;
 /// Maximum number of leases that one command expires, also to avoid stalling other writes.
@@ -46,60 +48,66 @@ pub(super) fn revoke(
     let Some(lease) = session.lease(id)? else {
         return Ok(OutcomeResult::Rejected(Rejection::LeaseNotFound { id }));
     };
-    let revocation = revoke_lease(session, lease, MAX_KEYS_REVOKED, max)?;
-    Ok(OutcomeResult::LeaseRevoked { more: !matches!(revocation, Revocation::Complete { .. }) })
+    let revocation = Revoker::new(max).revoke(session, lease)?;
+    Ok(OutcomeResult::LeaseRevoked { more: revocation != Revocation::Complete })
 }
 
 /// Progress of a lease revocation.
+#[derive(PartialEq, Eq)]
 enum Revocation {
-    /// The lease and its remaining keys are deleted, which takes `keys` of the budget.
-    Complete { keys: usize },
-    /// The lease has expired or been revoked, and `keys` keys are deleted, but more remain.
-    Partial { keys: usize },
+    /// The lease and its remaining keys are deleted.
+    Complete,
+    /// The lease has expired or been revoked, and some keys are deleted, but more remain.
+    Partial,
     /// The lease is unchanged, because its keys exceed the command's remaining budget.
     Deferred,
 }
 
-/// Revokes a lease and deletes its keys at one revision, if there are at most `budget` or the command has
-/// deleted nothing yet. If they exceed `max`, marks the lease as `ending` and deletes one batch of them.
-fn revoke_lease(
-    session: &mut WriteSession<'_>,
-    lease: Lease,
-    budget: usize,
+/// Revokes the leases of one command.
+struct Revoker {
+    /// What the first lease with any keys may delete at one revision.
     max: DeleteLimit,
-) -> Result<Revocation, StorageError> {
-    let limit = if lease.ending { budget.min(KEYS_PER_REVOKE_STEP) } else { budget };
-    let mut keys = session.lease_keys(lease.id, limit.saturating_add(1))?;
-    let is_last = keys.len() <= limit;
-    if !is_last {
-        if !lease.ending && budget < MAX_KEYS_REVOKED {
+    /// What the command may still delete otherwise.
+    budget: DeleteLimit,
+}
+
+impl Revoker {
+    fn new(max: DeleteLimit) -> Self {
+        Self {
+            max,
+            budget: DeleteLimit {
+                keys: MAX_KEYS_REVOKED as u64,
+                memory_bytes: MAX_REVOKED_MEMORY_BYTES,
+                ..max
+            },
+        }
+    }
+
+    /// Revokes `lease` and deletes its keys at one revision. If no command could, marks it as `ending` and deletes some
+    /// of them.
+    fn revoke(&mut self, session: &mut WriteSession<'_>, lease: Lease) -> Result<Revocation, StorageError> {
+        let is_first = self.budget.keys == MAX_KEYS_REVOKED as u64;
+        let step = DeleteLimit { keys: self.budget.keys.min(KEYS_PER_REVOKE_STEP as u64), ..self.budget };
+        let whole = if is_first { self.max } else { self.budget };
+        let mut plan = session.plan_lease_deletion(lease.id, if lease.ending { step } else { whole })?;
+        if !plan.is_complete && !lease.ending && is_first {
+            plan = session.plan_lease_deletion(lease.id, step)?;
+        }
+        let is_complete = plan.is_complete;
+        if !is_complete && (plan.size.keys == 0 || !(lease.ending || is_first)) {
             return Ok(Revocation::Deferred);
         }
-        if !lease.ending && session.delete_lease_keys(lease.id, max)? {
+        self.budget = self.budget.saturating_sub(plan.size);
+        session.delete_lease_keys(plan)?;
+        if is_complete {
             session.remove_lease(lease.id);
-            return Ok(Revocation::Complete { keys: budget });
+            return Ok(Revocation::Complete);
         }
-        keys.truncate(limit.min(KEYS_PER_REVOKE_STEP));
-    }
-    let count = keys.len();
-    let last = keys.last().cloned();
-    session.at_one_revision(|session| {
-        for key in keys {
-            session.delete(key)?;
+        if !lease.ending {
+            session.set_lease(Lease { ending: true, ..lease });
         }
-        Ok(())
-    })?;
-    if is_last {
-        session.remove_lease(lease.id);
-        return Ok(Revocation::Complete { keys: count });
+        Ok(Revocation::Partial)
     }
-    if !lease.ending {
-        session.set_lease(Lease { ending: true, ..lease });
-    }
-    if let Some(last) = last {
-        session.mark_lease_swept(lease.id, last);
-    }
-    Ok(Revocation::Partial { keys: count })
 }
 
 pub(super) fn renew(session: &mut WriteSession<'_>, ids: &[i64]) -> Result<OutcomeResult, StorageError> {
@@ -138,16 +146,12 @@ pub(super) fn tick(
     if session.alarm_of(AlarmKind::Corrupt).is_some() {
         return Ok(());
     }
-    let mut budget = MAX_KEYS_REVOKED;
+    let mut revoker = Revoker::new(MAX_REMOVAL);
     for id in expired.iter().take(MAX_LEASES_EXPIRED) {
         // A renewal earlier in the log takes precedence.
         let due = session.lease(*id)?.filter(|lease| lease.ending || lease.expires_at <= clock || is_deposed);
         let Some(lease) = due else { continue };
-        match revoke_lease(session, lease, budget, MAX_REMOVAL)? {
-            Revocation::Complete { keys } | Revocation::Partial { keys } => budget -= keys,
-            Revocation::Deferred => break,
-        }
-        if budget == 0 {
+        if revoker.revoke(session, lease)? == Revocation::Deferred || revoker.budget.keys == 0 {
             break;
         }
     }

@@ -41,17 +41,18 @@ use crate::mvcc::{Author, DeleteLimit, Extent, ReadError, ResponseBudget, TxnLim
 pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Maximum that one command may delete at one revision, because it blocks apply for seconds. Not configurable: all
 /// replicas must reject the same commands.
-const MAX_REMOVAL: DeleteLimit = DeleteLimit { keys: 1 << 20, key_bytes: 256 << 20, value_bytes: 2 << 30 };
+const MAX_REMOVAL: DeleteLimit =
+    DeleteLimit { keys: 1 << 20, key_bytes: 256 << 20, value_bytes: 2 << 30, memory_bytes: 64 << 20 };
 /// Maximum that the deletions of one command may remove if they return the previous records.
 const MAX_RETURNED: Extent = Extent { keys: 100_000, bytes: MAX_RESPONSE_BYTES as u64 };
 /// Maximum that the compares and range reads of one command may scan, because they block apply. It counts
 /// keys instead of time, since all replicas must reject the same commands.
 const MAX_SCAN: Extent = Extent { keys: 1_000_000, bytes: 1 << 30 };
-/// Maximum bytes of values that the puts of one command may keep. Each is read and written again, in one
-/// in-memory batch, although the command does not contain it.
-const MAX_REWRITTEN_BYTES: u64 = 64 << 20;
-/// Maximum bytes of values that the puts of one command may overwrite, because a node with watchers loads them
-/// all. A flat transaction within the default limits overwrites at most 192 MiB.
+/// Maximum bytes that the puts of one command may write beyond its own, all of which are in memory up to three times.
+/// It is enough to keep the largest value.
+const MAX_REWRITTEN_BYTES: u64 = 33 << 20;
+/// Maximum bytes of values that the puts of one command may overwrite, because a watcher may receive them in one
+/// message. A flat transaction within the default limits overwrites at most 192 MiB.
 const MAX_OVERWRITTEN_BYTES: u64 = 256 << 20;
 const TXN_LIMITS: TxnLimits = TxnLimits {
     removed: MAX_REMOVAL,

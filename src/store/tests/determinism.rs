@@ -293,12 +293,12 @@ async fn point_tombstones_fill_batch_but_range_tombstones_do_not() {
     assert_eq!(batches_to_delete_all(1).await, 1);
 }
 
-/// Returns the number of batches that `deletions` range deletes of 18 MB of keys take, between other writes.
+/// Returns the number of batches that `deletions` range deletes of 7 MB of keys take, between other writes.
 async fn batches_to_delete_all(deletions: u64) -> u64 {
     const KEYS: u64 = 18_000;
     let node = Node::new();
     let batches = || node.store.counters().batches.read().count();
-    let put = |index: u64| normal(index, &Command::put(format!("{}/{index:01000}", index % deletions), ""));
+    let put = |index: u64| normal(index, &Command::put(format!("{}/{index:0400}", index % deletions), ""));
     apply(&node.store, (0..KEYS).map(put)).await;
     let before = batches();
     let deletion = |number| {

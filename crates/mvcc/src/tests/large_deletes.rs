@@ -1,6 +1,6 @@
 //! Deletions with range tombstones and staged changes, and the events of large revisions.
 
-use kvorum_core::command::{DeleteOp, Op, Txn};
+use kvorum_core::command::{DeleteOp, Op, Rejection, Txn};
 
 use super::txn::{NO_LIMITS, UNLIMITED};
 use kvorum_core::keyspace::KeySet;
@@ -96,7 +96,9 @@ proptest! {
                         (start..end).map(key).collect()
                     }
                     Command::Revoke(id) => {
-                        prop_assert!(session.delete_lease_keys(id, UNLIMITED).unwrap());
+                        let plan = session.plan_lease_deletion(id, UNLIMITED).unwrap();
+                        prop_assert!(plan.is_complete);
+                        session.delete_lease_keys(plan).unwrap();
                         expected.lease_keys(id, usize::MAX).unwrap()
                     }
                 };
@@ -106,6 +108,32 @@ proptest! {
             expected.commit().unwrap();
             prop_assert_eq!(observed(&store), observed(&reference));
         }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn size_of_lease_deletion_is_independent_of_batch_boundaries(
+        leases in vec(proptest::sample::select(vec![0, LEASE, LEASE, LEASE]), 1..40),
+        commands in vec(command(), 1..12),
+    ) {
+        let (_dir, store) = fresh();
+        fill(&store, &leases);
+        let mut session = store.begin();
+        for command in commands {
+            match command {
+                Command::Put(number, lease) => drop(session.put(key(number), "new".into(), lease).unwrap()),
+                Command::DeleteRange(start, end) => delete_range(&mut session, between(start, start.midpoint(end))),
+                // A read caches the record in the session.
+                Command::Revoke(id) => drop(session.get(&key(id as usize)).unwrap()),
+            }
+        }
+        let size = |session: &WriteSession<'_>| session.plan_lease_deletion(LEASE, UNLIMITED).unwrap().size;
+        let uncommitted = size(&session);
+        session.commit().unwrap();
+        prop_assert_eq!(uncommitted, size(&store.begin()));
     }
 }
 
@@ -143,20 +171,65 @@ fn staged_changes_are_invisible_and_do_not_survive_without_their_batch() {
 }
 
 #[test]
-fn lease_over_the_limit_keeps_its_keys() {
+fn lease_over_the_limit_loses_only_the_keys_that_fit() {
     let (_dir, store) = fresh();
     fill(&store, &[LEASE; 9]);
-    let exact = DeleteLimit { keys: 9, key_bytes: 27, value_bytes: 5_400 };
+    // Two of the adjacent keys count for memory.
+    let exact = DeleteLimit { keys: 9, key_bytes: 27, value_bytes: 5_400, memory_bytes: 2 * 418 };
     let mut session = store.begin();
-    for limit in [
-        DeleteLimit { keys: 8, ..exact },
-        DeleteLimit { key_bytes: 26, ..exact },
-        DeleteLimit { value_bytes: 5_399, ..exact },
+    for (limit, keys) in [
+        (exact, 9),
+        (DeleteLimit { keys: 8, ..exact }, 8),
+        (DeleteLimit { key_bytes: 26, ..exact }, 8),
+        (DeleteLimit { value_bytes: 5_399, ..exact }, 8),
+        (DeleteLimit { memory_bytes: 2 * 418 - 1, ..exact }, 1),
     ] {
-        assert!(!session.delete_lease_keys(LEASE, limit).unwrap() && session.is_untouched());
+        let plan = session.plan_lease_deletion(LEASE, limit).unwrap();
+        assert_eq!((plan.size.keys, plan.is_complete), (keys, keys == 9), "{limit:?}");
     }
-    assert!(session.delete_lease_keys(LEASE, exact).unwrap());
-    assert_eq!((session.revision(), session.lease_keys(LEASE, 1).unwrap()), (11, vec![]));
+    let plan = session.plan_lease_deletion(LEASE, DeleteLimit { keys: 7, ..exact }).unwrap();
+    session.delete_lease_keys(plan).unwrap();
+    assert_eq!((session.revision(), session.lease_keys(LEASE, 9).unwrap()), (11, vec![key(7), key(8)]));
+}
+
+#[test]
+fn range_is_limited_by_the_number_of_its_leases() {
+    let run = |leases: &[i64], ranges: &[KeyRange]| {
+        let (_dir, store) = fresh();
+        fill(&store, leases);
+        let delete = |keys: &KeyRange| Op::Delete(DeleteOp { keys: keys.clone(), want_previous: false });
+        let txn = Txn { success: ranges.iter().map(delete).collect(), ..Txn::default() };
+        // This is enough for four keys, or two groups.
+        let limits = TxnLimits { removed: DeleteLimit { memory_bytes: 4 * 106, ..UNLIMITED }, ..NO_LIMITS };
+        store.begin().run(&txn, false, &mut ResponseBudget::new(0), limits).unwrap().map(drop)
+    };
+    let (all, rejected) =
+        ([KeyRange::all()], |max_keys| Err(Rejection::DeletionTooLarge { max_keys, max_bytes: u64::MAX }));
+    assert_eq!(run(&[0, 1, 2].repeat(10), &all), Ok(()));
+    assert_eq!(run(&[1, 0, 2, 3, 4, 5], &all), rejected(5));
+    assert_eq!(run(&[1; 30], &[between(10, 20), between(0, 20), between(5, 15)]), Ok(()));
+    assert_eq!(run(&[1; 30], &[between(10, 20), between(0, 30)]), rejected(20));
+}
+
+#[test]
+fn batch_of_a_large_deletion_stays_small() {
+    let long_key = |number: usize| Bytes::from(format!("{number:04}").repeat(4 << 10));
+    let (_dir, store) = fresh();
+    for first in (0..2_000).step_by(100) {
+        let mut session = store.begin();
+        for number in first..first + 100 {
+            session.put(long_key(number), Bytes::new(), LEASE + i64::from(number % 500 == 0)).unwrap();
+        }
+        session.commit().unwrap();
+    }
+    // The keys have 32 MiB.
+    let mut session = store.begin();
+    session.delete_lease_keys(session.plan_lease_deletion(LEASE, UNLIMITED).unwrap()).unwrap();
+    assert!(session.size_in_bytes() < 1 << 20, "{}", session.size_in_bytes());
+    drop(session);
+    let mut session = store.begin();
+    delete_range(&mut session, KeyRange::all());
+    assert!(session.size_in_bytes() < 1 << 20, "{}", session.size_in_bytes());
 }
 
 #[test]

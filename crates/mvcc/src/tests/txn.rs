@@ -23,7 +23,7 @@ use crate::{
 const LARGE_BUDGET: usize = 1 << 20;
 const ALL: Extent = Extent { keys: u64::MAX, bytes: u64::MAX };
 pub(super) const UNLIMITED: DeleteLimit =
-    DeleteLimit { keys: u64::MAX, key_bytes: u64::MAX, value_bytes: u64::MAX };
+    DeleteLimit { keys: u64::MAX, key_bytes: u64::MAX, value_bytes: u64::MAX, memory_bytes: u64::MAX };
 pub(super) const NO_LIMITS: TxnLimits = TxnLimits {
     removed: UNLIMITED,
     returned: ALL,
@@ -647,7 +647,7 @@ fn txn_over_delete_limit_is_rejected_without_changes() {
     };
     let rejected = |max_keys, max_bytes| Err(Rejection::DeletionTooLarge { max_keys, max_bytes });
     let (exact, none) =
-        (DeleteLimit { keys: 9, key_bytes: 72, value_bytes: 900 }, Extent { keys: 0, bytes: 0 });
+        (DeleteLimit { keys: 9, key_bytes: 72, value_bytes: 900, ..UNLIMITED }, Extent { keys: 0, bytes: 0 });
     assert_eq!(run(&txn, exact, none), Ok(()));
     assert_eq!(run(&txn, DeleteLimit { keys: 8, ..exact }, none), rejected(8, 900));
     assert_eq!(run(&txn, DeleteLimit { key_bytes: 71, ..exact }, none), rejected(9, 71));

@@ -24,7 +24,12 @@ const LIVE_EVERY: usize = 300;
 const LARGE: usize = 64 << 10;
 const LEASE: i64 = 7;
 const LIMITS: TxnLimits = TxnLimits {
-    removed: crate::DeleteLimit { keys: 1_000, key_bytes: 1 << 20, value_bytes: 1 << 20 },
+    removed: crate::DeleteLimit {
+        keys: 1_000,
+        key_bytes: 1 << 20,
+        value_bytes: 1 << 20,
+        memory_bytes: 1 << 20,
+    },
     returned: Extent { keys: 1_000, bytes: 1 << 20 },
     scanned: Extent { keys: 1_000, bytes: 1 << 20 },
     rewritten_bytes: 4 * LARGE as u64,

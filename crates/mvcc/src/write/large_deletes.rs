@@ -1,15 +1,20 @@
 //! Deletes a million keys at one revision, in little memory and without loading large values.
 //!
-//! Keys are deleted in chunks, and a full chunk of adjacent keys takes one range tombstone. Each key still has its
-//! own change, which is [staged](crate::staging). The logical state is the same as if the keys had been deleted one
-//! by one, so none of this is part of the log's semantics.
+//! A long run of adjacent keys takes one range tombstone, and so do the entries of one lease in the lease index. Each
+//! key still has its own change, which is [staged](crate::staging). The logical state is the same as if the keys had
+//! been deleted one by one, so none of this is part of the log's semantics.
+//!
+//! Scattered keys need a point tombstone each, and those stay in memory until the batch is committed. A
+//! [`DeleteTally`] therefore bounds them in advance.
 
-use std::ops::ControlFlow;
+use std::collections::BTreeMap;
+use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::KeyRange;
 
+use crate::delete_limit::{DeleteLimit, DeleteTally, GROUP_KEYS};
 use crate::gaps::GapCursor;
 use crate::large_values::LazyRecord;
 use crate::lease::index_key;
@@ -18,58 +23,59 @@ use crate::schema::{CURRENT, ChangeKind};
 use crate::view::{Bounds, advance_to};
 use crate::{ReadError, ScanBudget, WriteSession};
 
-/// Number of keys in a full chunk. It is tiny in tests, so that their small stores have range tombstones too.
-const CHUNK_KEYS: usize = if cfg!(any(test, feature = "simulation")) { 3 } else { 1_024 };
-
+/// Bytes of the keys of a range that are read at a time. It is tiny in tests, like the next three, so that their small
+/// stores have several chunks and range tombstones too.
+const CHUNK_BYTES: usize = if cfg!(any(test, feature = "simulation")) { 300 } else { 256 << 10 };
+/// Number of keys of a lease that are read at a time, which is 8 MiB of the longest.
+const CHUNK_KEYS: usize = if cfg!(any(test, feature = "simulation")) { 3 } else { 128 };
+/// Length from which a run takes a range tombstone. Each of those slows later scans a little.
+const LONG_RUN_KEYS: usize = if cfg!(any(test, feature = "simulation")) { 1 } else { 1_024 };
 /// Number of keys that a batch deletes one by one before it uses range tombstones. RocksDB compacts a file early if it
 /// has a long run of point tombstones, but not for range tombstones, whose space would otherwise not come back.
-const POINT_KEYS: usize = if CHUNK_KEYS < 1_024 { CHUNK_KEYS } else { 3 * CHUNK_KEYS };
+const POINT_KEYS: usize = 3 * LONG_RUN_KEYS;
+/// Size of a session from which it uses range tombstones wherever it can, regardless of the previous two.
+const POINT_BYTES: usize = 10 << 20;
 
-/// The most that one command may delete.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DeleteLimit {
-    /// Number of keys.
-    pub keys: u64,
-    /// Total bytes of the keys, each of which is written twice more.
-    pub key_bytes: u64,
-    /// Total bytes of the values, which a watcher may receive in one message.
-    pub value_bytes: u64,
+/// The first keys of a lease that fit in a limit, from [`WriteSession::plan_lease_deletion`].
+pub struct LeaseDeletion {
+    /// How much of the limit they take.
+    pub size: DeleteLimit,
+    /// Whether they are all of its keys.
+    pub is_complete: bool,
+    id: i64,
+    /// Most leases have no other chunk, so it is read only once.
+    first: Chunk,
 }
 
-/// What a command deletes, counted against its limit.
-pub(crate) struct DeleteTally {
-    limit: DeleteLimit,
-    used: DeleteLimit,
-}
-
-impl DeleteTally {
-    pub(crate) fn new(limit: DeleteLimit) -> Self {
-        Self { limit, used: DeleteLimit { keys: 0, key_bytes: 0, value_bytes: 0 } }
-    }
-
-    /// Counts `key`, whose value has `value_len` bytes. Returns whether the total is still within the limit.
-    pub(crate) fn add(&mut self, key: &[u8], value_len: usize) -> bool {
-        let Self { limit, used } = self;
-        used.keys += 1;
-        used.key_bytes += key.len() as u64;
-        used.value_bytes += value_len as u64;
-        used.keys <= limit.keys && used.key_bytes <= limit.key_bytes && used.value_bytes <= limit.value_bytes
-    }
-
-    /// Returns the limit on key bytes if that was exceeded, and otherwise the one on value bytes.
-    pub(crate) fn max_bytes(&self) -> u64 {
-        if self.used.key_bytes > self.limit.key_bytes { self.limit.key_bytes } else { self.limit.value_bytes }
-    }
-}
-
-/// Existing keys in order, with their current records.
+/// Existing keys in order.
 #[derive(Default)]
 struct Chunk {
-    records: Vec<(Bytes, LazyRecord)>,
-    /// A range that contains these and no other stored keys, if there is one.
-    span: Option<KeyRange>,
+    items: Vec<Item>,
     /// The key from which the next chunk starts; `None` if there is none.
     next: Option<Bytes>,
+}
+
+struct Item {
+    key: Bytes,
+    record: LazyRecord,
+    /// Whether it is known that no other key exists between the previous item and this one.
+    is_adjacent: bool,
+}
+
+/// Adjacent keys that are being deleted.
+#[derive(Default)]
+struct Run {
+    keys: usize,
+    /// The first and the last of those that are left to a range tombstone.
+    span: Option<(Bytes, Bytes)>,
+    /// The number of keys of each lease, up to `GROUP_KEYS`.
+    lease_keys: BTreeMap<i64, u8>,
+    /// For each lease with more, the first and the last that are left to a range tombstone in the lease index.
+    lease_spans: BTreeMap<i64, (Bytes, Bytes)>,
+}
+
+fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
 }
 
 impl WriteSession<'_> {
@@ -78,112 +84,160 @@ impl WriteSession<'_> {
         if let KeyRange::One(key) = range {
             return Ok(self.remove(key.clone())?.map_or(0, |_| 1));
         }
-        let (mut next, mut count) = (Some(range.start().clone()), 0);
+        let (mut next, mut run) = (Some(range.start().clone()), Run::default());
         while let Some(start) = next {
-            let mut chunk = self.range_chunk(&KeyRange::from_bounds(start, range.end()))?;
-            next = chunk.next.take();
-            count += chunk.records.len() as u64;
-            self.delete_chunk(chunk)?;
+            let chunk = self.range_chunk(&KeyRange::from_bounds(start, range.end()))?;
+            next = chunk.next;
+            chunk.items.into_iter().try_for_each(|item| self.extend_run(&mut run, item, 0))?;
         }
+        let count = run.keys as u64;
+        self.end_run(run);
         Ok(count)
     }
 
-    /// Deletes all keys of the lease `id` at one revision. Returns `false`, changing nothing, if they exceed `limit`.
+    /// Finds how many keys of the lease `id`, in key order, can be deleted within `limit`.
+    ///
+    /// # Errors
+    /// [`StorageError`] if the storage fails.
+    pub fn plan_lease_deletion(&self, id: i64, limit: DeleteLimit) -> Result<LeaseDeletion, StorageError> {
+        let (first, mut tally) = (self.lease_chunk(id, &Bytes::new())?, DeleteTally::new(limit));
+        let mut add = |chunk: &Chunk| {
+            let mut items = chunk.items.iter();
+            items.all(|item| tally.add_key(&item.key, item.record.value(), item.is_adjacent))
+        };
+        let (mut is_complete, mut next) = (add(&first), first.next.clone());
+        while let Some(start) = next.filter(|_| is_complete) {
+            let chunk = self.lease_chunk(id, &start)?;
+            (is_complete, next) = (add(&chunk), chunk.next);
+        }
+        Ok(LeaseDeletion { size: tally.used(), is_complete, id, first })
+    }
+
+    /// Deletes the keys of `plan` at one revision. No key may have changed since it was made. Unless it is complete,
+    /// the lease must accept no more keys.
     ///
     /// # Errors
     /// [`StorageError`] if the storage fails. The session must then be dropped.
-    pub fn delete_lease_keys(&mut self, id: i64, limit: DeleteLimit) -> Result<bool, StorageError> {
-        let (mut next, mut tally) = (Some(Bytes::new()), DeleteTally::new(limit));
-        while let Some(start) = next {
-            let chunk = self.lease_chunk(id, &start)?;
-            if !chunk.records.iter().all(|(key, record)| tally.add(key, record.value().len())) {
-                return Ok(false);
-            }
-            next = chunk.next;
-        }
+    pub fn delete_lease_keys(&mut self, plan: LeaseDeletion) -> Result<(), StorageError> {
+        let LeaseDeletion { size, is_complete, id, first: mut chunk } = plan;
+        let (mut remaining, mut run) = (size.keys as usize, Run::default());
+        self.op_counts().deletes += remaining;
         self.at_one_revision(|session| {
-            let mut next = Some(Bytes::new());
-            while let Some(start) = next {
-                let mut chunk = session.lease_chunk(id, &start)?;
-                next = chunk.next.take();
-                session.op_counts().deletes += chunk.records.len();
-                session.delete_chunk(chunk)?;
+            loop {
+                chunk.items.truncate(remaining);
+                remaining -= chunk.items.len();
+                if !is_complete && let Some(last) = chunk.items.last() {
+                    session.swept.insert(id, Some(last.key.clone()));
+                }
+                for item in chunk.items {
+                    if !item.is_adjacent {
+                        session.end_run(std::mem::take(&mut run));
+                    }
+                    session.extend_run(&mut run, item, GROUP_KEYS.into())?;
+                }
+                let Some(start) = chunk.next.filter(|_| remaining > 0) else { break };
+                chunk = session.lease_chunk(id, &start)?;
             }
-            Ok(true)
+            session.end_run(run);
+            Ok(())
         })
     }
 
     fn range_chunk(&self, keys: &KeyRange) -> Result<Chunk, StorageError> {
-        let mut chunk = Chunk::default();
+        let (mut chunk, mut bytes) = (Chunk::default(), 0);
         let walked = self.walk(keys, None, true, &ScanBudget::unlimited(), &mut |found| {
             let key = Bytes::copy_from_slice(found.key);
-            if chunk.records.len() == CHUNK_KEYS {
+            if bytes >= CHUNK_BYTES {
                 chunk.next = Some(key);
                 return Ok(ControlFlow::Break(()));
             }
-            chunk.records.push((key, LazyRecord::new(found.header.clone(), found.value, found.author)));
+            bytes += size_of::<Item>() + key.len();
+            let record = LazyRecord::new(found.header.clone(), found.value, found.author);
+            chunk.items.push(Item { key, record, is_adjacent: true });
             Ok(ControlFlow::Continue(()))
         });
         walked.map_err(ReadError::into_storage_error)?;
-        // The spans of successive chunks touch, so the session remembers them as one.
-        chunk.span = chunk.next.clone().map(|end| KeyRange::Between { start: keys.start().clone(), end });
         Ok(chunk)
     }
 
+    /// Reads keys of the lease `id` from `start` on, which is empty or the successor of its previous key. Limits count
+    /// the adjacent ones, so adjacency must not depend on what has been committed (I3).
     fn lease_chunk(&self, id: i64, start: &Bytes) -> Result<Chunk, StorageError> {
-        let mut keys = self.lease_keys_from(id, start, CHUNK_KEYS + 1)?;
-        let mut chunk =
-            Chunk { next: (keys.len() > CHUNK_KEYS).then(|| keys.pop()).flatten(), ..Chunk::default() };
-        let Some((first, last)) = keys.first().zip(keys.last()) else { return Ok(chunk) };
-        let span = KeyRange::Between { start: first.clone(), end: [last.as_ref(), &[0]].concat().into() };
+        let keys = self.lease_keys_from(id, start, CHUNK_KEYS)?;
+        let (mut items, Some((first, last))) = (Vec::new(), keys.first().zip(keys.last())) else {
+            return Ok(Chunk::default());
+        };
+        let end = successor(last);
+        let next = (keys.len() == CHUNK_KEYS).then(|| end.clone());
+        if start.is_empty() && keys.len() == 1 {
+            items.extend(self.peek(first)?.map(|record| Item {
+                key: first.clone(),
+                record,
+                is_adjacent: false,
+            }));
+            return Ok(Chunk { items, next });
+        }
         // Stepping is several times as fast as a lookup of each key.
-        let mut stored =
-            GapCursor::open(self.shared, CURRENT, Bounds::from_range(&span, true).scan(), None, |_| false)?;
-        chunk.span = Some(span).filter(|_| keys.len() == CHUNK_KEYS);
+        let start = if start.is_empty() { first } else { start }.clone();
+        let (mut from, bounds) =
+            (Bound::Included(start.clone()), Bounds { start, end: Some(end), bypass_cache: true });
+        let (gaps, is_deleted) = (Some(&self.gaps.current), |key: &[u8]| self.is_deleted(key));
+        let mut stored = GapCursor::open(self.shared, CURRENT, bounds.scan(), gaps, is_deleted)?;
         for key in keys {
-            if stored.key().is_some_and(|other| other < &*key) {
-                chunk.span = None;
-            }
+            let is_adjacent = stored.key().is_none_or(|other| other >= &*key)
+                && self.records.range((from, Bound::Excluded(key.clone()))).next().is_none();
             advance_to(&mut stored, &key)?;
             let mut record = None;
             if let Some((_, bytes)) = stored.entry().filter(|(found, _)| *found == key) {
                 record = Some(LazyRecord::decode(bytes)?);
                 stored.step()?;
             }
-            chunk.records.extend(self.records.get(&key).cloned().or(record).map(|record| (key, record)));
+            from = Bound::Excluded(key.clone());
+            let record = self.records.get(&key).cloned().or(record);
+            items.extend(record.map(|record| Item { key, record, is_adjacent }));
         }
-        Ok(chunk)
+        Ok(Chunk { items, next })
     }
 
-    fn delete_chunk(&mut self, Chunk { records, span, .. }: Chunk) -> Result<(), StorageError> {
-        let Some(span) = span.filter(|_| self.absent.len() >= POINT_KEYS) else {
-            return records.into_iter().try_for_each(|(key, record)| self.remove_record(key, &record));
+    /// Deletes the next key of `run`, whose first `min_points` keys get point tombstones.
+    fn extend_run(&mut self, run: &mut Run, item: Item, min_points: usize) -> Result<(), StorageError> {
+        let (Item { key, record, .. }, position) = (item, run.keys);
+        let lease = record.header().lease;
+        run.keys += 1;
+        let is_group_full = lease != 0 && {
+            let count = run.lease_keys.entry(lease).or_default();
+            std::mem::replace(count, GROUP_KEYS.min(*count + 1)) == GROUP_KEYS
         };
-        let (start, end) = (span.start(), span.end().unwrap_or_default());
-        let lease = records.first().map_or(0, |(_, record)| record.header().lease);
-        let is_one_lease = records.iter().all(|(_, record)| record.header().lease == lease);
-        for (key, record) in &records {
-            if self.records.contains_key(key) {
-                self.remove_record(key.clone(), record)?;
-                continue;
-            }
-            self.log_change(ChangeKind::Delete, key, Some(record), None)?;
-            if !is_one_lease && record.header().lease != 0 {
-                self.batch.delete(self.families.lease_keys, &index_key(record.header().lease, key));
-            }
+        let prefers_point = run.span.is_none()
+            && (self.absent.len() < POINT_KEYS || position < LONG_RUN_KEYS)
+            && self.size_in_bytes() < POINT_BYTES;
+        if position < min_points || prefers_point || self.records.contains_key(&key) {
+            return self.remove_record(key, &record);
         }
-        self.batch.delete_range(self.families.current, start, &end);
-        if is_one_lease && lease != 0 {
-            self.batch.delete_range(
-                self.families.lease_keys,
-                &index_key(lease, start),
-                &index_key(lease, &end),
-            );
+        self.log_change(ChangeKind::Delete, &key, Some(&record), None)?;
+        let span = || (key.clone(), Bytes::new());
+        run.span.get_or_insert_with(span).1 = key.clone();
+        if is_group_full {
+            run.lease_spans.entry(lease).or_insert_with(span).1 = key.clone();
+        } else if lease != 0 {
+            self.batch.delete(self.families.lease_keys, &index_key(lease, &key));
         }
+        // Evicting is safe before the commit: readers then find the record in the database.
+        self.shared.record_cache.update([(key, None)]);
+        Ok(())
+    }
+
+    /// Writes the range tombstones of `run`.
+    fn end_run(&mut self, run: Run) {
+        let Some((start, last)) = run.span else { return };
+        let end = successor(&last);
+        self.batch.delete_range(self.families.current, &start, &end);
+        for (lease, (start, last)) in run.lease_spans {
+            let [start, end] = [start, successor(&last)].map(|key| index_key(lease, &key));
+            self.batch.delete_range(self.families.lease_keys, &start, &end);
+        }
+        let span = KeyRange::Between { start, end };
         self.deleted.add(&span);
         self.gaps.current.add(&span);
-        // Evicting is safe before the commit: readers then find the records in the database.
-        self.shared.record_cache.update(records.into_iter().map(|(key, _)| (key, None)));
-        Ok(())
     }
 }

@@ -91,7 +91,12 @@ fn lease_expiry_is_pinned() {
     // The data to reach this limit is too large for a test. The store's tests pin both sides of lower ones.
     assert_eq!(
         MAX_REMOVAL,
-        DeleteLimit { keys: 1_048_576, key_bytes: 268_435_456, value_bytes: 2_147_483_648 }
+        DeleteLimit {
+            keys: 1_048_576,
+            key_bytes: 268_435_456,
+            value_bytes: 2_147_483_648,
+            memory_bytes: 67_108_864
+        }
     );
     assert_eq!(KEYS_PER_REVOKE_STEP, 100);
 
@@ -201,14 +206,47 @@ fn scan_limits_are_pinned() {
 #[test]
 fn rewrite_limit_is_pinned() {
     let mut script = Script::new();
-    let sizes =
-        (0..=64).map(|number| Command::put(key(number), vec![7; if number < 64 { 1 << 20 } else { 1 }]));
-    script.run_all(&sizes.collect::<Vec<_>>());
+    // Each key counts three times, and so does a small value that is kept.
+    let size = |number| if number < 33 { (1 << 20) - 31 } else { number - 32 };
+    script.run_all(
+        &(0..=34).map(|number| Command::put(key(number), vec![7; size(number)])).collect::<Vec<_>>(),
+    );
     let keep = |number| Op::Put(PutOp { key: key(number), value: None, lease: None, want_previous: false });
-    let rejected = OutcomeResult::Rejected(Rejection::RewriteTooLarge { max_bytes: 64 << 20 });
-    assert_eq!(script.txn((0..=64).map(keep).collect()), rejected);
-    assert!(matches!(script.txn((0..64).map(keep).collect()), OutcomeResult::Txn(_)));
+    let rejected = OutcomeResult::Rejected(Rejection::RewriteTooLarge { max_bytes: 33 << 20 });
+    assert_eq!(script.txn((0..33).chain([34]).map(keep).collect()), rejected);
+    assert!(matches!(script.txn((0..=33).map(keep).collect()), OutcomeResult::Txn(_)));
     script.assert_golden("limit of kept values");
+}
+
+#[test]
+fn memory_limit_of_deletions_is_pinned() {
+    let mut script = Script::new();
+    // Of 64 MiB, a key of this length takes 256 KiB on its own, and 87,348 bytes in a range.
+    let long_key = |number: usize| Bytes::from([&key(number)[..], &vec![b'k'; 43_614]].concat());
+    let put = |key, lease| Command::new(Write::Put { key, value: Bytes::new(), lease });
+    let grant = |id| Command::new(Write::LeaseGrant { id, ttl: 60 });
+    // Only the first 16 keys of a run count.
+    for (id, keys, run_keys, more) in
+        [(1, 256, 1, false), (2, 257, 1, true), (3, 320, 20, false), (4, 321, 20, true)]
+    {
+        script.run(&grant(id));
+        let numbers = 1_000 * id as usize..1_000 * id as usize + keys;
+        script.run_all(&numbers.clone().map(|number| put(long_key(number), id)).collect::<Vec<_>>());
+        script.run_all(&numbers.step_by(run_keys).map(|number| put(key(number), 0)).collect::<Vec<_>>());
+        assert_eq!(
+            script.run(&Command::new(Write::LeaseRevoke { id })),
+            OutcomeResult::LeaseRevoked { more },
+            "{id}"
+        );
+    }
+    for id in 9_000..9_769 {
+        script.run_all(&[grant(id), put(long_key(id as usize), id)]);
+    }
+    let delete = |from| vec![Op::Delete(DeleteOp { keys: KeyRange::From(key(from)), want_previous: false })];
+    let rejected = Rejection::DeletionTooLarge { max_keys: 768, max_bytes: 2 << 30 };
+    assert_eq!(script.txn(delete(9_000)), OutcomeResult::Rejected(rejected));
+    assert!(matches!(script.txn(delete(9_001)), OutcomeResult::Txn(_)));
+    script.assert_golden("memory of deletions");
 }
 
 #[test]
