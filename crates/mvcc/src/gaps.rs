@@ -5,7 +5,9 @@
 //! remembers each long gap between two live entries, and later scans seek past it. The results are the same
 //! either way.
 //!
-//! A gap stays empty for the whole session, because the session is the only writer and has not committed.
+//! A gap stays empty for the whole session, because the session is the only writer and has not committed. Once
+//! the gaps take too much memory, they are all forgotten. Finding that many again uses up the command's scan budget, so
+//! it cannot repeat that more than a few hundred times.
 
 use std::cell::{Cell, RefCell};
 
@@ -26,18 +28,46 @@ const MANY_MOVES: u64 = 10_000;
 /// [`MAX_SKIPPED`] from then on: one deleted key, and the live entry after it.
 const MAX_SKIPPED_WHEN_REPEATING: u64 = 3;
 
+/// Maximum memory of the gaps in one column family, in bytes. It is tiny in the simulation.
+pub(super) const MAX_BYTES: usize = if cfg!(feature = "simulation") { 1 << 10 } else { 8 << 20 };
+/// Approximate memory of a gap beyond its bounds.
+const GAP_OVERHEAD_BYTES: usize = 200;
+
 /// What a session knows about one column family.
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
     /// The key ranges that have no live entry.
     ranges: RefCell<KeySet>,
+    /// An upper bound on their memory.
+    bytes: Cell<usize>,
     moves: Cell<u64>,
 }
 
 impl Gaps {
     /// Records that `keys` has no live entry any more.
     pub(super) fn add(&self, keys: &KeyRange) {
-        self.ranges.borrow_mut().add(keys);
+        self.add_to(&mut self.ranges.borrow_mut(), keys);
+    }
+
+    fn add_to(&self, ranges: &mut KeySet, keys: &KeyRange) {
+        self.bytes.update(|bytes| {
+            bytes + GAP_OVERHEAD_BYTES + keys.start().len() + keys.end().map_or(0, |end| end.len())
+        });
+        ranges.add(keys);
+    }
+
+    /// Forgets all gaps if they take too much memory.
+    fn trim(&self) {
+        if self.bytes.get() > MAX_BYTES {
+            self.bytes.set(0);
+            self.ranges.take();
+        }
+    }
+
+    /// Returns the number of gaps.
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.ranges.borrow().len()
     }
 
     fn max_skipped(&self) -> u64 {
@@ -135,9 +165,10 @@ impl<'a, F: Fn(&[u8]) -> bool> GapCursor<'a, F> {
 
     /// Moves to the first live entry at or after `self.from`. With `may_step`, that is after the short
     /// cursor's position, and no entry lies in between.
-    fn advance(&mut self, gaps: &Gaps, may_step: bool) -> Result<(), StorageError> {
-        gaps.moves.update(|moves| moves + 1);
-        let mut gaps = gaps.ranges.borrow_mut();
+    fn advance(&mut self, known: &Gaps, may_step: bool) -> Result<(), StorageError> {
+        known.moves.update(|moves| moves + 1);
+        known.trim();
+        let mut gaps = known.ranges.borrow_mut();
         if !gaps.contains(&self.from) {
             if may_step { self.short.step() } else { self.short.seek(&self.from) }?;
             if self.settle()? {
@@ -169,11 +200,11 @@ impl<'a, F: Fn(&[u8]) -> bool> GapCursor<'a, F> {
                 self.position = Position::AfterGap(cursor);
                 break;
             }
-            gaps.add(&KeyRange::from_bounds(start, end));
+            known.add_to(&mut gaps, &KeyRange::from_bounds(start, end));
         }
         let end = self.key().map(Bytes::copy_from_slice).or_else(|| self.end.clone());
         if gaps.first_outside(&from) != end {
-            gaps.add(&KeyRange::from_bounds(from, end));
+            known.add_to(&mut gaps, &KeyRange::from_bounds(from, end));
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use tempfile::TempDir;
 
 use crate::engine::Scan;
-use crate::gaps::{GapCursor, Gaps, MAX_DEAD, MAX_SKIPPED};
+use crate::gaps::{GapCursor, Gaps, MAX_BYTES, MAX_DEAD, MAX_SKIPPED};
 use crate::range::Source as _;
 use crate::schema::CURRENT;
 use crate::{EngineOptions, Extent, ResponseBudget, Store, TxnLimits};
@@ -172,6 +172,24 @@ fn short_gaps_are_skipped_once_scans_repeat() {
     assert!(cost(scan).0 >= 700);
     (0..200).for_each(|_| scan());
     assert!(cost(scan).0 <= 100);
+}
+
+#[test]
+fn remembered_gaps_take_bounded_memory() {
+    let (_dir, store) = super::fresh();
+    let long_key = |number| Bytes::from([&key(number)[..], &vec![b'k'; LARGE]].concat());
+    let short_keys = |gap| (0..2 * MAX_SKIPPED).map(move |nth| Bytes::from(format!("{gap:05}/{nth}")));
+    let mut session = store.begin();
+    for key in (0..200).flat_map(|gap| short_keys(gap).chain([long_key(gap)])) {
+        session.put(key, Bytes::new(), 0).unwrap();
+    }
+    session.commit().unwrap();
+    let mut session = store.begin();
+    (0..200).flat_map(short_keys).for_each(|key| drop(session.delete(key)));
+    session.commit().unwrap();
+    let session = store.begin();
+    assert_eq!(session.count(&KeyRange::all(), None, &crate::ScanBudget::unlimited()).unwrap(), 200);
+    assert!((1..=MAX_BYTES / (2 * LARGE)).contains(&session.gaps.current.len()));
 }
 
 #[test]
