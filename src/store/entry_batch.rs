@@ -56,7 +56,7 @@ impl<'a> EntryBatch<'a> {
     }
 
     /// Applies `entry`, whose decoded [commands](decode_commands) are `commands`, and passes each outcome to
-    /// `on_outcome`.
+    /// `on_outcome`. See [`Context::max_response_bytes`].
     ///
     /// # Errors
     /// [`StorageError`] if storage fails. The batch must then be discarded.
@@ -64,16 +64,19 @@ impl<'a> EntryBatch<'a> {
         &mut self,
         entry: &Entry,
         commands: &[Decoded],
-        wants_response: bool,
+        max_response_bytes: Option<usize>,
         mut on_outcome: impl FnMut(Outcome),
     ) -> Result<(), StorageError> {
         let Self { session, auth, applied, has_membership } = self;
         let (term, index) = (entry.log_id.committed_leader_id().term, entry.log_id.index);
         for (proposal, command) in commands {
             on_outcome(match command {
-                Ok(command) => {
-                    apply::apply(session, auth, command, Context { proposal, term, index, wants_response })?
-                }
+                Ok(command) => apply::apply(
+                    session,
+                    auth,
+                    command,
+                    Context { proposal, term, index, max_response_bytes },
+                )?,
                 Err(rejection) => {
                     let result = OutcomeResult::Rejected(rejection.clone());
                     Outcome { revision: session.revision(), result }

@@ -11,7 +11,7 @@
 
 use bytes::{BufMut, Bytes};
 
-use super::{AuthBatch, Context, MAX_RESPONSE_BYTES, alarm_rejection, corrupt, execute, rejected};
+use super::{AuthBatch, Context, alarm_rejection, corrupt, execute, rejected};
 use crate::auth::Principal;
 use crate::codec::{DecodeError, Reader, put_bytes, read_versioned, versioned};
 use crate::command::{Command, Idempotency, Outcome, OutcomeResult, Rejection};
@@ -114,9 +114,15 @@ pub(super) fn execute_idempotent(
 
     // The cached outcome must not depend on whether a client is waiting. So the response is always built, and
     // the size of the budget does not affect whether it is cached.
-    let mut budget =
-        ResponseBudget::new(if context.wants_response { MAX_RESPONSE_BYTES } else { CACHED_RESPONSE_BUDGET });
-    let outcome = execute(session, auth, command, Context { wants_response: true, ..context }, &mut budget)?;
+    let max_bytes = context.max_response_bytes.unwrap_or(0).max(CACHED_RESPONSE_BUDGET);
+    let mut budget = ResponseBudget::new(max_bytes);
+    let outcome = execute(
+        session,
+        auth,
+        command,
+        Context { max_response_bytes: Some(max_bytes), ..context },
+        &mut budget,
+    )?;
     if matches!(outcome.result, OutcomeResult::Rejected(Rejection::QuotaExceeded { .. })) {
         // Not cached, as with alarms, so that the write can be retried once the quota allows it.
         table.save(session);

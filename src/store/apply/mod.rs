@@ -71,8 +71,9 @@ pub struct Context<'a> {
     pub term: u64,
     /// The index of its log entry.
     pub index: u64,
-    /// Whether a client is waiting for the response. This must not affect the stored state.
-    pub wants_response: bool,
+    /// The size in bytes up to which a client wants the response; `None` if none is waiting. This must not affect the
+    /// stored state.
+    pub max_response_bytes: Option<usize>,
 }
 
 /// An encoded command, with its decoded form or the reason for rejecting it.
@@ -143,7 +144,13 @@ pub fn apply(
     match &command.idempotency {
         None => match alarm_rejection(session, &command.write) {
             Some(rejection) => Ok(rejected(session, rejection)),
-            None => execute(session, auth, command, context, &mut ResponseBudget::new(MAX_RESPONSE_BYTES)),
+            None => execute(
+                session,
+                auth,
+                command,
+                context,
+                &mut ResponseBudget::new(context.max_response_bytes.unwrap_or(0)),
+            ),
         },
         Some(idempotency) => execute_idempotent(session, auth, command, idempotency, context),
     }
@@ -208,10 +215,12 @@ fn execute(
                 OutcomeResult::Deleted { count: u64::from(deleted.is_some()) }
             }
         }
-        Write::Txn(txn) => match session.run(txn, context.wants_response, budget, TXN_LIMITS)? {
-            Ok(applied) => OutcomeResult::Txn(applied),
-            Err(rejection) => OutcomeResult::Rejected(rejection),
-        },
+        Write::Txn(txn) => {
+            match session.run(txn, context.max_response_bytes.is_some(), budget, TXN_LIMITS)? {
+                Ok(applied) => OutcomeResult::Txn(applied),
+                Err(rejection) => OutcomeResult::Rejected(rejection),
+            }
+        }
         Write::Compact { revision } => compact(session, *revision)?,
         Write::LeaseGrant { id, ttl } => grant(session, *id, *ttl)?,
         Write::LeaseRevoke { id } => revoke(session, *id, MAX_REMOVAL)?,

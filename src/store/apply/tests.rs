@@ -35,7 +35,7 @@ fn apply_with(
     auth: &mut AuthBatch,
     proposal: &Proposal,
 ) -> Result<Outcome, StorageError> {
-    let context = Context { proposal, term: TERM, index: 1, wants_response: true };
+    let context = Context { proposal, term: TERM, index: 1, max_response_bytes: Some(MAX_RESPONSE_BYTES) };
     let (_, command) = decode(proposal)?.remove(0);
     match command {
         Ok(command) => apply(session, auth, &command, context),

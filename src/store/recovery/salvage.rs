@@ -236,7 +236,7 @@ fn advance(
             batch = Some(EntryBatch::new(&store, applied, auth_store));
         }
         batched += 1;
-        batch.as_mut().map_or(Ok(()), |batch| batch.apply(entry, &commands, false, drop))
+        batch.as_mut().map_or(Ok(()), |batch| batch.apply(entry, &commands, None, drop))
     })?;
     batch.map_or(Ok(()), |batch| write(batch).map(drop))?;
     store.close()

@@ -167,7 +167,7 @@ impl Player {
                 batch = EntryBatch::new(&store, self.applied.clone(), Arc::clone(&self.auth_store));
                 batched = 0;
             }
-            batch.apply(&entry, &commands, false, drop)?;
+            batch.apply(&entry, &commands, None, drop)?;
             batched += 1;
             is_reached = wanted.is_some_and(|wanted| batch.session.revision() >= wanted);
         }

@@ -15,10 +15,11 @@ use super::StateMachineStore;
 use crate::auth::AuthStore;
 use crate::command::Outcomes;
 use crate::error::StorageError;
-use crate::memory_budget::MemoryBudget;
+use crate::memory_budget::{MemoryBudget, UNCOUNTED_RESPONSE_BYTES};
 use crate::mutants::Mutant;
 use crate::mvcc::Store;
 use crate::store::applied_state::Applied;
+use crate::store::apply::MAX_RESPONSE_BYTES;
 use crate::store::entry_batch::{EntryBatch, decode_commands};
 use crate::store::slow_warning::SlowWarning;
 use crate::{LogId, TypeConfig};
@@ -172,10 +173,13 @@ impl StateMachineStore {
                 && Mutant::ApplyTwice.is_active()
                 && !self.shared.applier.has_applied.swap(true, Ordering::Relaxed)
             {
-                pending.batch.apply(&entry, first, false, drop)?;
+                pending.batch.apply(&entry, first, None, drop)?;
             }
             let mut outcomes = Vec::with_capacity(commands.len().max(1));
-            pending.batch.apply(&entry, &commands, responder.is_some(), |outcome| {
+            // A response beyond the memory budget would be discarded, so it is not built.
+            let max_bytes =
+                self.shared.applier.inflight.capacity().clamp(UNCOUNTED_RESPONSE_BYTES, MAX_RESPONSE_BYTES);
+            pending.batch.apply(&entry, &commands, responder.as_ref().map(|_| max_bytes), |outcome| {
                 // Charge the memory budget only now, so that it cannot affect the stored state.
                 outcomes.push(outcome.reserve_in(&self.shared.applier.inflight));
             })?;

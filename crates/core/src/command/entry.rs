@@ -14,6 +14,9 @@ const BATCH_MARKER: u8 = 0xff;
 /// Maximum number of operations in a batch entry, counting each compare and operation of a transaction. The
 /// limits of apply are per command, so this is what bounds the work of the entry.
 const MAX_OPS: usize = 1_024;
+/// Minimum number of operations that a transaction with an idempotency key counts as. Its response of up to 64 KiB is
+/// stored, so this keeps those of one entry within 8 MiB.
+const IDEMPOTENT_TXN_OPS: usize = 8;
 /// Maximum bytes of commands in an entry, not counting the last one.
 const MAX_BYTES: usize = 1 << 20;
 
@@ -87,13 +90,13 @@ impl Proposal {
     /// read a revision created within the same entry.
     fn small_write_ops(&self) -> Option<usize> {
         let mut r = Reader::new(self.as_bytes().clone());
-        read_header(&mut r).ok()?;
+        let min_ops = if read_header(&mut r).ok()?.idempotency.is_some() { IDEMPOTENT_TXN_OPS } else { 1 };
         // The tags match those in `decode`.
         match r.u8("write").ok()? {
             1 | 2 | 5 => Some(1),
             3 => {
                 let txn = Txn::decode_from(&mut r).ok()?;
-                (txn.has_only_point_ops() && !txn.may_keep_value()).then(|| txn.total_ops().max(1))
+                (txn.has_only_point_ops() && !txn.may_keep_value()).then(|| txn.total_ops().max(min_ops))
             }
             _ => None,
         }
@@ -138,7 +141,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::command::{DeleteOp, Op, PutOp, Write};
+    use crate::command::{DeleteOp, Idempotency, Op, PutOp, Write};
     use crate::keyspace::{KeyRange, RangeRequest};
 
     fn put(key: &str) -> Proposal {
@@ -190,6 +193,10 @@ mod tests {
         };
         assert_eq!(counts(reads(MAX_OPS / 2)), [2, 2, 1]);
         assert_eq!(counts(reads(MAX_OPS + 1)), [1; 5]);
+        let idempotency =
+            Some(Idempotency { key: "t".into(), proposed_at_ms: 0, expires_at_ms: 1, stamp: None });
+        let cached = Command { idempotency, ..reads(1).decode().unwrap() }.encode();
+        assert_eq!(Proposal::batch_entries(vec![cached; 129])[0].1, 128);
         let keep = PutOp { key: "k".into(), value: None, lease: Some(0), want_previous: false };
         assert_eq!(counts(txn(Op::Put(keep))), [1; 5]);
     }

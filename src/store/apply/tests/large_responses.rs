@@ -15,12 +15,12 @@ fn outcome_caching_is_independent_of_waiting_client() {
     };
     let txn = Txn { success: vec![Op::Put(put), Op::Range(smallest)], ..Txn::default() };
     let command = idempotent("t", 0, 1000, Command::new(Write::Txn(txn)));
-    let run = |replaced: usize, sorted: usize, wants_response: bool| {
+    let run = |replaced: usize, sorted: usize, max_response_bytes: Option<usize>| {
         let machine = Machine::new();
         machine.run(&Command::put("k", vec![7; replaced]));
         machine.run(&Command::put("other", vec![b'z'; sorted]));
         let mut session = machine.mvcc().begin();
-        let context = Context { proposal: &command.encode(), term: TERM, index: 1, wants_response };
+        let context = Context { proposal: &command.encode(), term: TERM, index: 1, max_response_bytes };
         let response = apply(&mut session, &mut AuthBatch::default(), &command, context).unwrap();
         session.commit().unwrap();
         let stored = machine.mvcc().idempotency(b"t\0\0\0\0t").unwrap().unwrap();
@@ -34,11 +34,12 @@ fn outcome_caching_is_independent_of_waiting_client() {
         (10, 200 << 10, true),
         (10, 300 << 10, false),
     ] {
-        let (response, cached) = run(replaced, sorted, true);
+        let (response, cached) = run(replaced, sorted, Some(MAX_RESPONSE_BYTES));
         assert!(matches!(response.result, OutcomeResult::Txn(_)), "{response}");
         let unavailable = outcome(4, OutcomeResult::Rejected(Rejection::ResponseUnavailable { revision: 4 }));
         assert_eq!(cached, if is_cached { response } else { unavailable });
-        assert_eq!(run(replaced, sorted, false).1, cached);
+        assert_eq!(run(replaced, sorted, None).1, cached);
+        assert_eq!(run(replaced, sorted, Some(1)).1, cached);
     }
 }
 

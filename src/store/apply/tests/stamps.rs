@@ -31,7 +31,12 @@ impl Log {
         let mut session = self.machine.mvcc().begin();
         let apply = |command: &Command| {
             let proposal = &command.encode().proposed_at(self.now);
-            let context = Context { proposal, term: TERM, index: self.applied, wants_response: true };
+            let context = Context {
+                proposal,
+                term: TERM,
+                index: self.applied,
+                max_response_bytes: Some(MAX_RESPONSE_BYTES),
+            };
             apply(&mut session, &mut auth, &proposal.decode().unwrap(), context).unwrap().result
         };
         let results = commands.iter().map(apply).collect();
