@@ -53,7 +53,7 @@ groups:
 
       - alert: KvorumWritesFailing
         expr: |
-          sum by (job) (rate(kvorum_writes_failed_total{code=~"internal|no_space|not_leader|outcome_unknown|overloaded|unavailable"}[5m]))
+          sum by (job) (rate(kvorum_writes_failed_total{code=~"insufficient_space|internal|no_space|not_leader|outcome_unknown|overloaded|unavailable"}[5m]))
             / sum by (job) (rate(kvorum_writes_total[5m])) > 0.05
         for: 5m
         labels:

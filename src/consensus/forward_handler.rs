@@ -5,6 +5,7 @@
 use std::sync::atomic::Ordering;
 
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
 
 use super::{Consensus, timeout_error};
@@ -37,9 +38,14 @@ impl Consensus {
                 ForwardResponse::Write { results, applied_index, times }
             }
             ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.read_index_for(sender).await),
-            ForwardRequest::Committed => {
+            ForwardRequest::Committed(space) => {
                 let committed = self.read_index.unconfirmed_commit_index();
                 let is_non_member = committed.is_ok() && self.is_non_member(sender);
+                if let Some(node) = sender.node.filter(|_| !self.is_non_member(sender)) {
+                    let purged =
+                        self.node.raft.metrics().borrow_watched().purged.map_or(0, |purged| purged.index);
+                    self.space_limits.record(node, space, purged);
+                }
                 if let Some(node) = sender.node.filter(|_| committed.is_ok() && !is_non_member) {
                     self.probed_at.lock().insert(node, Instant::now());
                 }

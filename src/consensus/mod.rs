@@ -24,6 +24,7 @@ mod latency_estimate;
 mod proposer;
 mod quorum_check;
 mod reads;
+mod space_limits;
 mod write_queue;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,7 @@ use self::metrics::ConsensusCounters;
 use self::raft_status::{RaftStatus, no_leader_reason};
 use self::read_index::ReadIndex;
 use self::readiness::{Readiness, ReadinessProbe};
+use self::space_limits::SpaceLimits;
 use self::write_queue::{ProposalResult, WriteQueue};
 use crate::NodeId;
 use crate::admission::controller::AdmissionController;
@@ -76,6 +78,7 @@ pub struct Consensus {
     pub(crate) read_index: ReadIndex,
     pub(crate) readiness: Readiness,
     pub(crate) backlog: Backlog,
+    pub(crate) space_limits: Arc<SpaceLimits>,
     pub(crate) counters: Arc<ConsensusCounters>,
     /// Why this node cannot bootstrap or join a cluster, and what to do. Only relevant while it has none.
     blocker: Mutex<Option<String>>,
@@ -91,7 +94,16 @@ impl Consensus {
         let counters = Arc::new(ConsensusCounters::default());
         let status = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
         let clock = IdempotencyClock::new(state_machine.clone(), status.clone());
-        let proposer = proposer::start(raft.clone(), clock, log.timeline(), runtime, node.request_timeout());
+        let space_limits =
+            Arc::new(SpaceLimits::new(node.id(), Arc::clone(&node.space), state_machine.clone()));
+        let proposer = proposer::start(
+            raft.clone(),
+            clock,
+            Arc::clone(&space_limits),
+            log.timeline(),
+            runtime,
+            node.request_timeout(),
+        );
         let forwarder = forwarder::start(
             transport.clone(),
             status.clone(),
@@ -133,6 +145,7 @@ impl Consensus {
             read_index,
             readiness,
             backlog,
+            space_limits,
             counters,
             blocker,
             probed_at: Mutex::default(),
@@ -170,6 +183,16 @@ impl Consensus {
     /// Returns the members whose readiness probes have reached this leader within the last `window`.
     pub(crate) fn recent_probers(&self, window: Duration) -> BTreeSet<NodeId> {
         self.probed_at.lock().iter().filter(|(_, at)| at.elapsed() <= window).map(|(id, _)| *id).collect()
+    }
+
+    /// Sends this node's free disk space to the leader now, instead of with the next readiness probe.
+    pub(crate) async fn report_space(&self) {
+        if let Some((leader, addr)) = self.raft_status().leader_addr().filter(|(id, _)| *id != self.node.id())
+        {
+            let sent = self.read_index.request_commit_index(leader, &addr);
+            // The next probe repeats it.
+            let _ = tokio::time::timeout(readiness::PROBE_TIMEOUT, sent).await;
+        }
     }
 
     /// Returns whether this node is a non-voting member.

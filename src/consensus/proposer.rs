@@ -1,5 +1,6 @@
 //! Proposes writes on the leader, in batches.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use tokio::time::Instant;
 
 use super::idempotency_clock::IdempotencyClock;
 use super::raft_status::leader_of;
+use super::space_limits::SpaceLimits;
 use super::write_queue::{BatchLimits, Responders, WriteQueue};
 use crate::admission::stages::CommitTimes;
 use crate::command::Proposal;
@@ -26,6 +28,7 @@ const BATCH_LIMITS: BatchLimits = BatchLimits { eager_writes: 1_024, writes: 4_0
 pub(super) fn start(
     raft: Raft,
     clock: IdempotencyClock,
+    space_limits: Arc<SpaceLimits>,
     timeline: Arc<Timeline>,
     runtime: &Handle,
     timeout: Duration,
@@ -33,7 +36,9 @@ pub(super) fn start(
     WriteQueue::start(runtime, BATCH_LIMITS, move |proposals, waiters| {
         // Read the clock as late as possible: a write may have been queued under a previous leader.
         let now = clock.read();
-        let proposals: Vec<_> = proposals.into_iter().map(|proposal| proposal.proposed_at(now)).collect();
+        let space_limit = LazyCell::new(|| space_limits.lowest(|report| report.limit));
+        let complete = |proposal: Proposal| proposal.proposed_at(now).with_space_limit(|| *space_limit);
+        let proposals: Vec<_> = proposals.into_iter().map(complete).collect();
         propose(raft.clone(), Arc::clone(&timeline), Proposal::batch_entries(proposals), waiters, timeout)
     })
 }

@@ -33,7 +33,7 @@ use crate::context::NodeContext;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::transport::Purpose;
-use crate::store::RocksLogStore;
+use crate::store::{DiskSpace, RocksLogStore};
 use crate::tasks::{self, Handle};
 use crate::{LogId, NodeId, Raft};
 
@@ -90,6 +90,7 @@ pub(crate) struct ReadIndex {
 struct Inner {
     raft: Raft,
     log: RocksLogStore,
+    space: Arc<DiskSpace>,
     transport: Transport,
     leadership: QuorumCheck,
     status: watch::Receiver<RaftStatus>,
@@ -156,6 +157,7 @@ impl ReadIndex {
     ) -> Self {
         let NodeContext { raft, log, transport, runtime, config, .. } = node;
         let inner = Inner {
+            space: Arc::clone(&node.space),
             raft: raft.clone(),
             log: log.clone(),
             leadership: QuorumCheck::new(transport.clone(), runtime.clone()),
@@ -407,7 +409,8 @@ impl ReadIndex {
     /// every readiness probe would time out while it reconnects.
     pub(super) async fn request_commit_index(&self, leader: NodeId, addr: &str) -> Committed {
         let (this, addr) = (self.clone(), addr.to_owned());
-        let request = async move { this.send_request(&ForwardRequest::Committed, leader, &addr).await };
+        let request = ForwardRequest::Committed(self.inner.space.report());
+        let request = async move { this.send_request(&request, leader, &addr).await };
         let response = self.inner.runtime.spawn(request).await;
         match response.map_err(|_| ForwardError::Unavailable("the node is stopping".to_owned()))?? {
             ForwardResponse::Committed(index) => index,

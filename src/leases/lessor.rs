@@ -7,7 +7,7 @@
 //!
 //! An expiry is proposed only after a quorum has confirmed this node's leadership. One command deletes at
 //! most 1,000 keys, or those of one larger lease. A lease with more keys than any command may delete expires
-//! immediately, and later ticks delete them.
+//! immediately, and later ticks delete them. Deleting keys takes disk space, so expiry slows down while a member is short of it.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -37,10 +37,23 @@ const TARGET_WRITE_DELAY: Duration = Duration::from_millis(12);
 /// Cost of deleting one chunk of a large lease's keys, measured in leases.
 const CHUNK_WEIGHT: usize = KEYS_PER_REVOKE_STEP / 2;
 
+/// What the free disk space of the fullest member is enough for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum SpaceFor {
+    Nothing,
+    /// Expiring the leases that are due, but not deleting the remaining keys of earlier ones.
+    DueLeases,
+    #[default]
+    Everything,
+}
+
 /// The node operations that the lessor depends on.
 pub(super) trait Leader: Send + Sync {
     /// Returns this node's lease table.
     fn leases(&self) -> &LeaseTable;
+
+    /// Returns what there is disk space for.
+    fn space(&self) -> SpaceFor;
 
     /// Confirms leadership with a quorum, and waits until all previously committed entries are applied.
     fn confirm(&self) -> impl Future<Output = Result<(), ForwardError>> + Send;
@@ -123,12 +136,16 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
         }
         let mut clock = None;
         while self.is_leader() {
-            let upcoming = self.node()?.leases().upcoming();
+            let mut upcoming = self.node()?.leases().upcoming();
             if upcoming.is_empty() {
                 clock = None;
                 self.wait_for_work().await?;
                 continue;
             }
+            // Ticks that can delete nothing would only fill the log.
+            let space = self.node()?.space();
+            upcoming.has_ending &= space == SpaceFor::Everything;
+            upcoming.first_expiry.take_if(|_| space == SpaceFor::Nothing);
             if let Err(error) = self.round(&mut clock, &upcoming).await? {
                 tracing::debug!(%error, "lease tick failed; retrying");
                 // The tick may still commit, so restart the clock from the replicated time.
@@ -180,7 +197,7 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
         let due = leases.due(time, self.batch_size);
         // Expired or revoked leases with keys left come last: clients already see them as gone.
         let chunks = (self.batch_size - due.len()) / CHUNK_WEIGHT;
-        let ending = leases.ending(chunks);
+        let ending = leases.ending(if node.space() == SpaceFor::Everything { chunks } else { 0 });
         let batch: Vec<_> = due.iter().chain(ending.iter().cycle().take(chunks)).copied().collect();
         let started = Instant::now();
         if Mutant::DeposedLessor.is_active() {
@@ -197,8 +214,10 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
         } else if cost < TARGET_WRITE_DELAY / 3 {
             self.batch_size = (self.batch_size * 2).min(MAX_LEASES_EXPIRED);
         }
-        node.count_expired(due.iter().filter(|id| leases.get(**id).is_none_or(|lease| lease.ending)).count());
-        Ok(cost)
+        let expired = due.iter().filter(|id| leases.get(**id).is_none_or(|lease| lease.ending)).count();
+        node.count_expired(expired);
+        // A long key may not have fitted, and repeating the tick at once would only fill the log.
+        Ok(if expired == 0 && node.space() != SpaceFor::Everything { EXPIRY_DELAY_RANGE.1 } else { cost })
     }
 
     async fn tick(&self, node: &L, time: u64, expired: Vec<i64>) -> Result<(), ForwardError> {

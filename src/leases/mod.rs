@@ -18,7 +18,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use self::lessor::Leader;
+use self::lessor::{Leader, SpaceFor};
 use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
 use crate::admission::overload::OverloadReporter;
 use crate::admission::stages::StageTimer;
@@ -39,6 +39,8 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long renewals go straight to the Raft log after that timeout. On a long link, each would wait in vain.
 /// It is short, because a busy node on a LAN can time out too, and the log serves far fewer renewals.
 const READ_INDEX_BACKOFF: Duration = Duration::from_secs(1);
+/// Disk space in bytes below which the lessor waits for the next reports. It is enough for a key of 4 KiB.
+const MIN_EXPIRY_BYTES: u64 = 20 << 10;
 
 /// This node's lease service.
 pub(crate) struct Leases {
@@ -159,6 +161,18 @@ impl Renew for Weak<Leases> {
 impl Leader for Arc<Leases> {
     fn leases(&self) -> &LeaseTable {
         self.node.state_machine.leases()
+    }
+
+    fn space(&self) -> SpaceFor {
+        let needed = self.node.state_machine.mvcc().copied_bytes().saturating_add(MIN_EXPIRY_BYTES);
+        let limits = &self.consensus.space_limits;
+        if limits.lowest(|report| report.background_limit) >= needed {
+            SpaceFor::Everything
+        } else if limits.lowest(|report| report.limit) >= needed {
+            SpaceFor::DueLeases
+        } else {
+            SpaceFor::Nothing
+        }
     }
 
     async fn confirm(&self) -> Result<(), ForwardError> {

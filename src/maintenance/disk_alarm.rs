@@ -117,7 +117,7 @@ impl Maintenance {
                 let obsolete = || if counted_up_to.is_some() { 0 } else { state_machine.obsolete_bytes() };
                 backend_quota.refresh(|| state_machine.kept_bytes(counted_up_to), obsolete);
             }
-            space.refresh()?;
+            space.refresh_report(&state_machine)?;
             space.ensure_ballast()
         });
         if let Ok(Err(error)) = checked.await {
@@ -156,6 +156,8 @@ impl Maintenance {
         if self.consensus.raft_status().membership.get_node(&member).is_none() {
             return Ok(());
         }
+        // Once the alarm has changed, so must the limit that the leader gives to deletions.
+        self.consensus.report_space().await;
         self.set_low_disk(member, raise).await?;
         let (free, reserve) = (space.usage().free, space.reserve());
         if let Some((used, quota)) = backend_quota.read().filter(|_| raise && space.level() > level) {

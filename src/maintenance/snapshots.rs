@@ -17,7 +17,8 @@ use crate::{TypeConfig, tasks};
 
 /// Interval between checks whether a snapshot is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval between measurements of the files that only the snapshot pins, which stat every file.
+/// Interval between measurements of the files that only the snapshot pins, which stat every file. While
+/// space is short they are measured at every check: each file that RocksDB compacts then takes its space twice.
 const STALE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for building a requested snapshot.
@@ -36,7 +37,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
         if maintenance.needs_log_for_repair() {
             continue;
         }
-        if measured_at.elapsed() >= STALE_SCAN_INTERVAL {
+        if measured_at.elapsed() >= STALE_SCAN_INTERVAL || maintenance.node.space.level() < Level::Ample {
             stale_bytes = maintenance.stale_bytes().await;
             measured_at = Instant::now();
         }

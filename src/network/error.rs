@@ -273,7 +273,9 @@ fn service_status(error: &Error) -> StatusCode {
         Error::ReadTimeout(_) | Error::Unknown { .. } | Error::StillRunning(_) | Error::CatchUp { .. } => {
             StatusCode::GATEWAY_TIMEOUT
         }
-        Error::NoSpace { .. } | Error::QuotaExceeded { .. } => StatusCode::INSUFFICIENT_STORAGE,
+        Error::NoSpace { .. } | Error::InsufficientSpace { .. } | Error::QuotaExceeded { .. } => {
+            StatusCode::INSUFFICIENT_STORAGE
+        }
         Error::CorruptAlarm { .. } | Error::StorageCorrupt { .. } | Error::Internal { .. } => {
             StatusCode::INTERNAL_SERVER_ERROR
         }
@@ -357,6 +359,7 @@ fn service_details(error: &Error) -> Value {
         Error::LeaseTtlTooLarge { ttl, limit } => json!({ "ttl": ttl, "limit": limit }),
         Error::TooManyOperations { count, limit } => json!({ "count": count, "limit": limit }),
         Error::RewriteTooLarge { max_bytes } => json!({ "max_bytes": max_bytes }),
+        Error::InsufficientSpace { available_bytes } => json!({ "available_bytes": available_bytes }),
         Error::DeletionTooLarge { max_keys, max_bytes } | Error::ScanTooLarge { max_keys, max_bytes } => {
             json!({ "max_keys": max_keys, "max_bytes": max_bytes })
         }
@@ -478,6 +481,12 @@ mod tests {
                 json!({"max_keys": 1, "max_bytes": 2}),
             ),
             (Error::RewriteTooLarge { max_bytes: 2 }, 413, "rewrite_too_large", json!({"max_bytes": 2})),
+            (
+                Error::InsufficientSpace { available_bytes: 2 },
+                507,
+                "insufficient_space",
+                json!({"available_bytes": 2}),
+            ),
             (Error::ResponseTooLarge { limit: 1 }, 413, "response_too_large", json!({"limit": 1})),
             (
                 Error::ResponseUnavailable { revision: 5, reason: "x" },

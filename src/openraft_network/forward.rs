@@ -16,6 +16,7 @@ use crate::codec::{DecodeError, Encode, Reader, Writer as _, put_bytes, read_ver
 use crate::command::{Outcome, OutcomeResult, Proposal};
 use crate::error::Error;
 use crate::memory_budget::{ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
+use crate::store::SpaceReport;
 use crate::store::log::codec::read_log_id;
 use crate::{LogId, NodeId};
 
@@ -30,8 +31,8 @@ pub enum ForwardRequest {
     /// Confirm leadership, and return the leader ID and the read index.
     ReadLogId,
     /// Return the commit index if a quorum has recently acknowledged the leader. Contacts no peer, so the
-    /// result must not be used for a linearizable read.
-    Committed,
+    /// result must not be used for a linearizable read. It reports the sender's free disk space.
+    Committed(SpaceReport),
 }
 
 /// Why a forwarded request failed.
@@ -82,7 +83,9 @@ impl ForwardRequest {
                 out.tag(1).list(proposals)
             }
             Self::ReadLogId => out.tag(2),
-            Self::Committed => out.tag(3),
+            Self::Committed(SpaceReport { applied, limit, background_limit }) => {
+                out.tag(3).field(applied).field(limit).field(background_limit)
+            }
         };
         out.into()
     }
@@ -92,7 +95,11 @@ impl ForwardRequest {
         read_versioned(input, "forwarded request", WIRE_VERSION, |r| match r.u8("forwarded request")? {
             1 => r.list("proposal count", |r| r.bytes("proposal").map(Proposal::from_bytes)).map(Self::Write),
             2 => Ok(Self::ReadLogId),
-            3 => Ok(Self::Committed),
+            3 => Ok(Self::Committed(SpaceReport {
+                applied: r.u64("applied index")?,
+                limit: r.u64("space limit")?,
+                background_limit: r.u64("background space limit")?,
+            })),
             tag => Err(DecodeError::UnknownTag { field: "forwarded request", tag }),
         })
     }
@@ -417,6 +424,7 @@ impl ManageError {
             | Error::ResponseTooLarge { .. }
             | Error::ResponseUnavailable { .. }
             | Error::NoSpace { .. }
+            | Error::InsufficientSpace { .. }
             | Error::QuotaExceeded { .. }
             | Error::CorruptAlarm { .. }
             | Error::Compacted { .. }
@@ -470,7 +478,7 @@ mod tests {
             fn requests_round_trip(keys in proptest::collection::vec("[a-z]{1,9}", 0..9)) {
                 let request = ForwardRequest::Write(keys.into_iter().map(|key| Command::delete(key).encode()).collect());
                 prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
-                for request in [ForwardRequest::Committed, ForwardRequest::ReadLogId] {
+                for request in [ForwardRequest::Committed(SpaceReport::UNLIMITED), ForwardRequest::ReadLogId] {
                     prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
                 }
             }

@@ -75,8 +75,15 @@ impl Failures {
 }
 
 /// Error codes of valid writes that the cluster did not execute, or whose outcome is unknown.
-const SERVER_ERROR_CODES: [&str; 6] =
-    ["internal", "no_space", "not_leader", "outcome_unknown", "overloaded", "unavailable"];
+const SERVER_ERROR_CODES: [&str; 7] = [
+    "insufficient_space",
+    "internal",
+    "no_space",
+    "not_leader",
+    "outcome_unknown",
+    "overloaded",
+    "unavailable",
+];
 
 impl Stats {
     pub(super) fn new(logging: &LoggingConfig) -> Self {

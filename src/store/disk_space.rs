@@ -10,12 +10,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
+
+use super::StateMachineStore;
 use crate::error::StorageError;
 
 /// Name of the ballast file in the data directory.
 pub(super) const BALLAST: &str = "BALLAST";
 /// Maximum ballast size, enough to flush the log's memtables when it is opened.
 const MAX_BALLAST_BYTES: u64 = 64 << 20;
+/// Bytes that deletions may take between two refreshes however full the disk is, so that locks are still released.
+const MIN_SPARE_BYTES: u64 = 32 << 10;
 /// The reserve is at most the disk size divided by this, so that small disks stay usable.
 const RESERVE_DIVISOR: u64 = 8;
 
@@ -62,6 +67,33 @@ pub enum Level {
     Ample,
 }
 
+/// The free space of a member, as limits on the [copied bytes](crate::mvcc::Store::copied_bytes) of the store.
+///
+/// They stay valid as entries are applied, because those advance the count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SpaceReport {
+    /// The member's applied index at the time.
+    pub applied: u64,
+    /// The limit for any command. Below half of the reserve, it admits only small deletions.
+    pub limit: u64,
+    /// The limit for the remaining keys of expired or revoked leases. It leaves those small deletions to other leases,
+    /// and to an operator who frees the disk.
+    pub background_limit: u64,
+}
+
+impl SpaceReport {
+    /// The report of a disk that has not been measured yet.
+    pub const UNLIMITED: Self = Self { applied: 0, limit: u64::MAX, background_limit: u64::MAX };
+}
+
+/// Returns how many of the `free` bytes deletions may take until the next refresh: in bulk, and in small amounts.
+///
+/// They get half of what is available, because RocksDB needs as much again to compact the new files.
+fn spare_bytes(free: u64, reserve: u64) -> (u64, u64) {
+    let above = |kept| free.saturating_sub(kept) / 2;
+    (above(reserve / 2), above(reserve / 8).clamp(MIN_SPARE_BYTES, (reserve / 64).max(1 << 20)))
+}
+
 /// Tracks the free space of the data directory's disk.
 #[derive(Debug)]
 pub struct DiskSpace {
@@ -70,6 +102,7 @@ pub struct DiskSpace {
     /// Free bytes at the last refresh.
     free: AtomicU64,
     total: AtomicU64,
+    report: Mutex<SpaceReport>,
 }
 
 impl DiskSpace {
@@ -85,7 +118,13 @@ impl DiskSpace {
 
     /// Creates a tracker for the disk that holds `dir`, with the given reserve and usage.
     pub(crate) fn with(dir: &Path, reserve: u64, DiskUsage { free, total }: DiskUsage) -> Self {
-        Self { dir: dir.into(), reserve, free: AtomicU64::new(free), total: AtomicU64::new(total) }
+        Self {
+            dir: dir.into(),
+            reserve,
+            free: AtomicU64::new(free),
+            total: AtomicU64::new(total),
+            report: Mutex::new(SpaceReport::UNLIMITED),
+        }
     }
 
     /// Caps `wanted` at the disk size divided by `share`. The cap is at least a megabyte, below which nothing
@@ -108,6 +147,28 @@ impl DiskSpace {
         self.free.store(usage.free, Ordering::Relaxed);
         self.total.store(usage.total, Ordering::Relaxed);
         Ok(usage)
+    }
+
+    /// Like [`Self::refresh`], and updates the report for `state_machine`.
+    ///
+    /// # Errors
+    /// [`StorageError`] if the file system cannot be queried.
+    pub fn refresh_report(&self, state_machine: &StateMachineStore) -> Result<(), StorageError> {
+        let (store, applied) = (state_machine.mvcc(), state_machine.applied_index().load(Ordering::Acquire));
+        // In this order, data that is written or flushed meanwhile counts twice instead of not at all.
+        let (copied, unflushed) = (store.copied_bytes(), store.memory_bytes().write_buffers);
+        let (bulk, small) = spare_bytes(self.refresh()?.free.saturating_sub(unflushed), self.reserve);
+        // A node that applies nothing needs no space for it, and its count may be that of an empty state.
+        let limit =
+            |bytes| if state_machine.apply_halted() { u64::MAX } else { copied.saturating_add(bytes) };
+        let [limit, background_limit] = [bulk.max(small), bulk].map(limit);
+        *self.report.lock() = SpaceReport { applied, limit, background_limit };
+        Ok(())
+    }
+
+    /// Returns the last report.
+    pub fn report(&self) -> SpaceReport {
+        *self.report.lock()
     }
 
     /// Returns the usage at the last refresh.
@@ -194,13 +255,13 @@ pub struct BackendQuota {
     /// The state's size at the last refresh.
     used: AtomicU64,
     /// Time of the last refresh.
-    refreshed_at: parking_lot::Mutex<Option<tokio::time::Instant>>,
+    refreshed_at: Mutex<Option<tokio::time::Instant>>,
 }
 
 impl BackendQuota {
     /// Creates a quota of `limit` bytes; zero means unlimited.
     pub fn new(limit: u64) -> Self {
-        Self { limit, used: AtomicU64::new(0), refreshed_at: parking_lot::Mutex::default() }
+        Self { limit, used: AtomicU64::new(0), refreshed_at: Mutex::default() }
     }
 
     /// Records the state's current size. `used` is only called if there is a limit.
@@ -264,6 +325,13 @@ mod tests {
 
     fn set_free(space: &DiskSpace, free: u64) {
         space.free.store(free, Ordering::Relaxed);
+    }
+
+    #[test]
+    fn bulk_deletions_leave_half_of_the_reserve() {
+        let spare = |free: u64| <[u64; 2]>::from(spare_bytes(free << 20, 256 << 20)).map(|bytes| bytes >> 20);
+        assert_eq!([1_128, 256, 128, 34, 32].map(spare), [[500, 4], [64, 4], [0, 4], [0, 1], [0, 0]]);
+        assert_eq!(spare_bytes(0, 256 << 20), (0, MIN_SPARE_BYTES));
     }
 
     #[test]

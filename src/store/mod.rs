@@ -26,7 +26,7 @@ mod tests;
 
 pub use crate::engine::FileVerifier;
 pub use apply::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, MAX_RESPONSE_BYTES};
-pub use disk_space::{BackendQuota, DiskSpace, Level};
+pub use disk_space::{BackendQuota, DiskSpace, Level, SpaceReport};
 pub use event_cache::{RecentEvents, Since};
 pub use lease_table::LeaseTable;
 pub use log::metrics::LogMetrics;

@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
 use kvorum::config::{ByteSize, Millis, Options};
 use serde_json::json;
@@ -67,8 +69,6 @@ async fn free_space(cluster: &mut TestCluster, keys: u64) {
     let node = cluster.ids()[0];
     let mut operator = Operator::new();
     operator.substitute("logs/2029-01/", "large-00000");
-    // There are no other writers, so the revision is predictable.
-    operator.substitute("48212", &(cluster.converge().await.revision + 1).to_string());
     operator.follow("full-disk", cluster, node).await;
     for first in (0..keys).step_by(usize::try_from(DELETE_BATCH).unwrap()) {
         for number in first..(first + DELETE_BATCH).min(keys) {
@@ -124,6 +124,58 @@ async fn full_disk_rejects_puts_until_delete_and_compaction_free_space() {
     for id in cluster.ids() {
         cluster.put(id, "small", "x").await.ok();
     }
+    cluster.converge().await;
+}
+
+/// Unlike large values, small ones are copied into the history, so deleting these takes more than the free space.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletion_that_does_not_fit_on_a_follower_is_rejected_and_the_runbook_frees_its_disk() {
+    if !can_mount() {
+        return;
+    }
+    let mut cluster = Builder::new()
+        .without_election_timeouts()
+        .options(|options| {
+            options.request_timeout_ms = Some(Millis(25_000));
+            options.max_txn_ops = Some(1_000);
+        })
+        .disk_size(256 * MIB)
+        .bootstrap(3)
+        .await;
+    let leader = cluster.leader().await;
+    let follower = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    for batch in 0..45 {
+        let values = noise(batch);
+        let put = |(number, value)| json!({"put": {"key": format!("logs/2029-01/{batch}/{number}"), "value": STANDARD.encode(value)}});
+        let puts: Vec<_> = values.chunks(675).take(1_000).enumerate().map(put).collect();
+        cluster.http.post(cluster.addr(leader), "/v1/txn", &json!({ "then": puts })).await.ok();
+    }
+    let revision = cluster.converge().await.revision;
+    // The reserve is 32 MiB. The node may still be removing files.
+    eventually("the leader knows that the follower's disk is full", async || {
+        cluster.disks[&follower].leave_free(30 * MIB);
+        let status = cluster.status(leader).await;
+        if status.alarms.is_empty() { Err(format!("{status:?}")) } else { Ok(()) }
+    })
+    .await;
+
+    let delete = json!({"then": [{"delete": {"prefix": "logs/"}}]});
+    let rejected = cluster.http.post(cluster.addr(leader), "/v1/txn", &delete).await;
+    rejected.error(507, "insufficient_space");
+    assert!(rejected.text().contains("--chunked"), "{}", rejected.text());
+    assert_eq!(cluster.converge().await.revision, revision);
+
+    Operator::new().follow("full-disk", &mut cluster, leader).await;
+    assert_eq!(
+        cluster.http.post(cluster.addr(leader), "/v1/txn", &delete).await.ok().json()["results"][0]["delete"]
+            ["deleted"],
+        0
+    );
+    eventually("puts are accepted again", async || {
+        let response = cluster.put_once(follower, "small", "x").await;
+        if response.status == 507 { Err(response.text()) } else { Ok(()) }
+    })
+    .await;
     cluster.converge().await;
 }
 

@@ -3,7 +3,7 @@
 //! Each is a tmpfs. Mounting one requires root on Linux.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -36,6 +36,15 @@ impl SmallDisk {
             let error = std::iter::repeat_with(|| filler.write_all(&chunk)).find_map(Result::err).unwrap();
             assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
         }
+    }
+
+    /// Fills the disk until at most `free` bytes remain.
+    pub(crate) fn leave_free(&self, free: u64) {
+        let usage = rustix::fs::statvfs(&self.mount_point).unwrap();
+        let mut filler =
+            File::options().create(true).append(true).open(self.mount_point.join(FILLER)).unwrap();
+        let surplus = (usage.f_bavail * usage.f_frsize).saturating_sub(free);
+        io::copy(&mut io::repeat(1).take(surplus), &mut filler).unwrap();
     }
 
     /// Frees the space taken by [`Self::fill`].

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
@@ -46,6 +47,9 @@ Deleting a key that does not exist succeeds: exit code 0, `deleted 0`.
 Deleting several keys at once prints the command that undoes it, on standard error.
 An empty prefix matches every key: that asks for confirmation, or needs --yes without a terminal."
 );
+
+/// Number of compactions in a row, a second apart, after which `del --compact` gives up if it can still delete nothing.
+const MAX_SPACE_ATTEMPTS: u32 = 30;
 
 const PREFIX_HINT: &str = "add --prefix for all keys that start with this text";
 
@@ -116,6 +120,10 @@ pub struct DelArgs {
     /// atomic
     #[arg(long, requires = "prefix", conflicts_with = "idempotency_key")]
     chunked: bool,
+    /// With --chunked: compact all history, of all keys, whenever disk space runs out and at the end; this frees a
+    /// full disk, but nothing can be undone
+    #[arg(long, requires = "chunked")]
+    compact: bool,
     /// Skip the confirmation for an empty prefix, which deletes every key
     #[arg(long, short)]
     yes: bool,
@@ -235,7 +243,7 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         confirm_deleting_everything(&args.client, &client, io)?;
     }
     let done = if args.chunked {
-        delete_in_chunks(&client, key.clone()).await
+        delete_in_chunks(&client, &key, args.compact).await
     } else if args.prefix {
         delete_range(&client, Range::Prefix(key.clone()), args.idempotency_key).await
     } else {
@@ -288,22 +296,67 @@ pub(crate) fn confirm_deleting_everything(
     }
 }
 
-/// Deletes the keys that have `prefix` now, one page at a time.
-async fn delete_in_chunks(client: &Client, prefix: Bytes) -> Result<Deleted, Error> {
-    let mut scan =
-        client.scan(ListOptions { range: Range::Prefix(prefix), keys_only: true, ..ListOptions::default() });
-    let mut total = Deleted { revision: 0, deleted: 0 };
-    while let Some(page) = scan.next_page().await? {
+/// Deletes the keys that have `prefix`, one page at a time. With `compacts`, frees their disk space as it goes.
+async fn delete_in_chunks(client: &Client, prefix: &Bytes, compacts: bool) -> Result<Deleted, Error> {
+    let (mut total, mut attempts) = (Deleted { revision: 0, deleted: 0 }, 0);
+    loop {
+        let before = total.deleted;
+        let result = delete_pages(client, prefix, &mut total, compacts).await;
+        attempts = if total.deleted > before { 0 } else { attempts + 1 };
+        if !compacts
+            || result.as_ref().is_err_and(|error| !lacks_space(error) || attempts > MAX_SPACE_ATTEMPTS)
+        {
+            return result.map(|()| total);
+        }
+        match client.compact(total.revision, true).await {
+            // The space is then freed in the background.
+            Ok(_) | Err(Error::Timeout { .. }) => {}
+            Err(error) if error.code() == "compacted" => {}
+            Err(error) => return Err(error),
+        }
+        if result.is_ok() {
+            return Ok(total);
+        }
+        // The members measure their disks once a second.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+fn lacks_space(error: &Error) -> bool {
+    matches!(error.code(), "insufficient_space" | "no_space")
+}
+
+/// Deletes the keys that have `prefix` now, and adds them to `total`. With `stops_early`, it leaves the last of the
+/// disk space to a compaction, once it has deleted any.
+async fn delete_pages(
+    client: &Client,
+    prefix: &Bytes,
+    total: &mut Deleted,
+    stops_early: bool,
+) -> Result<(), Error> {
+    let range = Range::Prefix(prefix.clone());
+    let (mut scan, before) =
+        (client.scan(ListOptions { range, keys_only: true, ..ListOptions::default() }), total.deleted);
+    loop {
+        let page = scan.next_page().await?;
+        total.revision = total.revision.max(scan.revision().unwrap_or_default());
+        let Some(page) = page else { return Ok(()) };
         let mut chunks = vec![page.as_slice()];
         while let Some(chunk) = chunks.pop() {
             let Some((first, last)) = chunk.first().zip(chunk.last()) else { continue };
             let (start, end) = (Some(first.key.clone()), Some([last.key.as_ref(), &[0]].concat().into()));
             match delete_range(client, Range::Between { start, end }, None).await {
                 Ok(Deleted { revision, deleted }) => {
-                    total = Deleted { revision, deleted: total.deleted + deleted }
+                    *total = Deleted { revision, deleted: total.deleted + deleted }
                 }
-                // Even one page can have too many bytes of values.
-                Err(error) if error.code() == "deletion_too_large" && chunk.len() > 1 => {
+                Err(error) if stops_early && lacks_space(&error) && total.deleted > before => {
+                    return Err(error);
+                }
+                // Even one page can be too much.
+                Err(error)
+                    if matches!(error.code(), "deletion_too_large" | "insufficient_space")
+                        && chunk.len() > 1 =>
+                {
                     let (front, back) = chunk.split_at(chunk.len() / 2);
                     chunks.extend([back, front]);
                 }
@@ -311,7 +364,6 @@ async fn delete_in_chunks(client: &Client, prefix: Bytes) -> Result<Deleted, Err
             }
         }
     }
-    Ok(Deleted { revision: total.revision.max(scan.revision().unwrap_or_default()), ..total })
 }
 
 /// Deletes the keys of `range` in one transaction.

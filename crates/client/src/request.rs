@@ -741,7 +741,9 @@ fn classify_api_error<T>(
             message,
         }),
         // Certainly not executed, and every other node would reject it too until an operator intervenes.
-        "no_space" | "quota_exceeded" | "corrupt_alarm" => Attempt::Final(parts.into_error(status)),
+        "no_space" | "insufficient_space" | "quota_exceeded" | "corrupt_alarm" => {
+            Attempt::Final(parts.into_error(status))
+        }
         "outcome_unknown" => Attempt::Ambiguous { error: Error::outcome_unknown(message), retry_after },
         "timeout" => {
             let error = Error::Timeout { message, details: parts.details };

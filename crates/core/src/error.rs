@@ -274,6 +274,14 @@ pub enum Error {
         /// The maximum bytes of values.
         max_bytes: u64,
     },
+    /// What a write deletes or rewrites may not fit on the disk of a member. Not executed.
+    #[error(
+        "the request needs more than the {available_bytes} bytes of disk space that the fullest member can spare, because old versions are kept until they are compacted; delete in chunks with `kvorum del --prefix --chunked --compact PREFIX`, or enlarge the disk"
+    )]
+    InsufficientSpace {
+        /// The bytes that it could have used.
+        available_bytes: u64,
+    },
     /// The result of a read exceeds the response size limit.
     #[error(
         "the response would be larger than {limit} bytes; request fewer keys at a time, or stream the range"
@@ -482,6 +490,7 @@ impl Error {
             Self::DeletionTooLarge { .. } => "deletion_too_large",
             Self::ScanTooLarge { .. } => "scan_too_large",
             Self::RewriteTooLarge { .. } => "rewrite_too_large",
+            Self::InsufficientSpace { .. } => "insufficient_space",
             Self::ResponseTooLarge { .. } => "response_too_large",
             Self::ResponseUnavailable { .. } => "response_unavailable",
             Self::NoSpace { .. } => "no_space",

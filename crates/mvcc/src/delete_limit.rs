@@ -7,10 +7,15 @@
 //! first [`GROUP_KEYS`] of each *group*: the keys of one lease in a deleted range, or adjacent keys of a revoked lease.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
+use kvorum_core::codec::DecodeError;
 use kvorum_core::command::Rejection;
+use kvorum_core::error::StorageError;
 
-use crate::schema::StoredValue;
+use crate::engine::Db;
+use crate::schema::{COPIED_BYTES_KEY, LARGE_VALUE_BYTES, META, StoredValue};
+use crate::store::Shared;
 
 /// Number of keys of a group that may need point tombstones. It is tiny in tests.
 pub(crate) const GROUP_KEYS: u8 = if cfg!(any(test, feature = "simulation")) { 2 } else { 16 };
@@ -26,6 +31,8 @@ pub struct DeleteLimit {
     pub value_bytes: u64,
     /// Estimated bytes of memory for the keys that are deleted one by one.
     pub memory_bytes: u64,
+    /// Estimated bytes of disk space for their changes and tombstones, without compression.
+    pub disk_bytes: u64,
 }
 
 impl DeleteLimit {
@@ -41,6 +48,7 @@ impl DeleteLimit {
             key_bytes: with(self.key_bytes, other.key_bytes),
             value_bytes: with(self.value_bytes, other.value_bytes),
             memory_bytes: with(self.memory_bytes, other.memory_bytes),
+            disk_bytes: with(self.disk_bytes, other.disk_bytes),
         }
     }
 }
@@ -65,7 +73,9 @@ impl Group {
 }
 
 /// What a command deletes, counted against its limit.
-pub(crate) struct DeleteTally {
+pub(crate) struct DeleteTally<'a> {
+    /// The store's [progress](crate::Store::deletion_progress).
+    progress: &'a AtomicU64,
     limit: DeleteLimit,
     used: DeleteLimit,
     /// By how much the first key that did not fit exceeded the limit.
@@ -107,7 +117,9 @@ impl DeleteTally {
 
     fn add(&mut self, key: &[u8], value: StoredValue<'_>, memory_bytes: u64) -> bool {
         let (key_bytes, value_bytes) = (key.len() as u64, value.len() as u64);
-        let one = DeleteLimit { keys: 1, key_bytes, value_bytes, memory_bytes };
+        // The change holds the key and a small value. The history index and two tombstones hold the key again.
+        let disk_bytes = 4 * key_bytes + 100 + if value.len() < LARGE_VALUE_BYTES { value_bytes } else { 0 };
+        let one = DeleteLimit { keys: 1, key_bytes, value_bytes, memory_bytes, disk_bytes };
         let used = self.used.combine(one, u64::saturating_add);
         self.excess = used.saturating_sub(self.limit);
         let fits = self.excess == DeleteLimit::default();
@@ -125,9 +137,21 @@ impl DeleteTally {
     /// Returns the rejection for the key that did not fit.
     pub(crate) fn rejection(&self) -> Rejection {
         let Self { limit, used, excess, .. } = self;
+        if excess.disk_bytes > 0 {
+            return Rejection::InsufficientSpace { available_bytes: limit.disk_bytes };
+        }
         Rejection::DeletionTooLarge {
             max_keys: if excess.memory_bytes > 0 { used.keys } else { limit.keys },
             max_bytes: if excess.key_bytes > 0 { limit.key_bytes } else { limit.value_bytes },
         }
     }
+}
+
+/// Loads the [copied bytes](crate::Store::copied_bytes) from `db`.
+pub(crate) fn stored_copied_bytes(db: &Db) -> Result<u64, StorageError> {
+    let Some(stored) = db.get(db.family(META), COPIED_BYTES_KEY)? else { return Ok(0) };
+    <[u8; 8]>::try_from(&*stored).map(u64::from_le_bytes).map_err(|_| StorageError::Corrupt {
+        what: "the count of copied bytes",
+        source: DecodeError::Truncated { field: "copied bytes", need: 8, have: stored.len() },
+    })
 }

@@ -51,6 +51,8 @@ pub(super) const FORMAT_KEY: &[u8] = b"format";
 pub(super) const HEAD_KEY: &[u8] = b"head";
 /// Metadata key of the lease clock.
 pub(super) const LEASE_CLOCK_KEY: &[u8] = b"lease_clock";
+/// Metadata key of the [copied bytes](crate::Store::copied_bytes); initially absent.
+pub(super) const COPIED_BYTES_KEY: &[u8] = b"copied_bytes";
 /// Metadata key of the one-byte feature level; initially absent.
 pub(super) const FEATURE_LEVEL_KEY: &[u8] = b"feature_level";
 /// Metadata key of the active alarms.

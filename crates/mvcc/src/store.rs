@@ -20,7 +20,7 @@ use crate::engine::{Batch, ColumnFamily, Db, Wal};
 use crate::quota::{self, Quotas};
 use crate::record_cache::RecordCache;
 use crate::schema::{self, FORMAT_KEY, FORMAT_VERSION, HEAD_KEY, Head};
-use crate::{EngineOptions, MemoryUsage, WriteSession, defragment, feature_level, staging};
+use crate::{EngineOptions, MemoryUsage, WriteSession, defragment, delete_limit, feature_level, staging};
 
 /// A multi-version store in its own directory. Clones share the store, and the directory is released when the
 /// last one is dropped.
@@ -45,6 +45,8 @@ pub(super) struct Shared {
     pub(super) quotas: ArcSwap<Quotas>,
     /// The feature level as of the last visible batch.
     pub(super) feature_level: AtomicU8,
+    /// The copied bytes as of the last visible batch.
+    pub(super) copied_bytes: AtomicU64,
     /// For each lease whose keys are being deleted in chunks, the key up to which none remain. Lets scans
     /// skip the tombstones.
     pub(super) swept: Mutex<BTreeMap<i64, Bytes>>,
@@ -101,6 +103,7 @@ impl Store {
         let alarms = Alarms::load(&db)?;
         let quotas = quota::stored(&db)?;
         let feature_level = feature_level::load(&db)?;
+        let copied_bytes = AtomicU64::new(delete_limit::stored_copied_bytes(&db)?);
         Ok(Self {
             shared: Arc::new(Shared {
                 reclaimer,
@@ -112,6 +115,7 @@ impl Store {
                 alarms: ArcSwap::from_pointee(alarms),
                 quotas: ArcSwap::from_pointee(quotas),
                 feature_level: AtomicU8::new(feature_level),
+                copied_bytes,
                 swept: Mutex::default(),
                 idempotency_fronts: Mutex::default(),
                 batch_capacity: AtomicUsize::new(0),
@@ -157,6 +161,13 @@ impl Store {
     /// Returns the number of old versions and tombstones reclaimed since the store was opened.
     pub fn compacted_versions(&self) -> u64 {
         self.shared.reclaimer.as_ref().map_or(0, Reclaimer::versions)
+    }
+
+    /// Returns the estimated disk space in bytes that transactions and lease revocations have ever taken by copying
+    /// stored data, mostly into the history. It is replicated and never decreases, so a limit on it also counts the
+    /// commands that are applied after the limit was chosen.
+    pub fn copied_bytes(&self) -> u64 {
+        self.shared.copied_bytes.load(Ordering::Acquire)
     }
 
     /// Returns the blob stored under `name` by [`WriteSession::set_meta`].

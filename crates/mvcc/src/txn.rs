@@ -135,8 +135,13 @@ impl WriteSession<'_> {
                 return Ok(Err(Rejection::RewriteTooLarge { max_bytes }));
             }
         }
-        let memory_bytes = limits.removed.memory_bytes.saturating_sub(2 * effects.rewritten_bytes);
-        let mut tally = DeleteTally::new(DeleteLimit { memory_bytes, ..limits.removed });
+        let rewritten = effects.rewritten_bytes;
+        if rewritten > limits.removed.disk_bytes {
+            return Ok(Err(Rejection::InsufficientSpace { available_bytes: limits.removed.disk_bytes }));
+        }
+        let by_puts =
+            DeleteLimit { memory_bytes: 2 * rewritten, disk_bytes: rewritten, ..DeleteLimit::default() };
+        let mut tally = DeleteTally::new(limits.removed.saturating_sub(by_puts));
         let fits = self.all_deleted(&effects.deleted, |Deleted { key, value, lease, position }| {
             let Some(position) = position else { return tally.add_key(key, value, false) };
             if position == 0 {
@@ -155,6 +160,7 @@ impl WriteSession<'_> {
         if let Some(rejection) = self.txn_quota_rejection(&effects)? {
             return Ok(Err(rejection));
         }
+        self.copied_bytes = self.copied_bytes.saturating_add(rewritten + tally.used().disk_bytes);
         let operations = |counts: &OpCounts| counts.puts + counts.deletes + counts.ranges;
         let before = operations(self.op_counts());
         let done =

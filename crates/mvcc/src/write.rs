@@ -132,6 +132,8 @@ pub struct WriteSession<'a> {
     pub(super) swept: BTreeMap<i64, Option<Bytes>>,
     /// The new lease clock, if it was advanced.
     pub(super) lease_clock: Option<u64>,
+    /// See [`Self::copied_bytes`].
+    pub(super) copied_bytes: u64,
     /// The active alarms, if a command raised or disarmed one.
     pub(super) alarms: Option<Alarms>,
     /// The feature level, if a command raised it.
@@ -208,6 +210,7 @@ impl<'a> WriteSession<'a> {
             detached: BTreeSet::new(),
             swept: BTreeMap::new(),
             lease_clock: None,
+            copied_bytes: shared.copied_bytes.load(Ordering::Acquire),
             alarms: None,
             feature_level: None,
             quotas: QuotaDelta::new(shared),
@@ -222,6 +225,11 @@ impl<'a> WriteSession<'a> {
     /// Returns the current revision, including this session's changes.
     pub fn revision(&self) -> i64 {
         self.head.revision
+    }
+
+    /// Returns the [copied bytes](crate::Store::copied_bytes), including this session's.
+    pub fn copied_bytes(&self) -> u64 {
+        self.copied_bytes
     }
 
     /// Returns the current record of `key`, or `None` if it is absent. A large value is read on every call,
@@ -673,6 +681,9 @@ impl<'a> WriteSession<'a> {
         self.staging.finish(&mut self.batch)?;
         self.add_in_order();
         self.batch.put(self.families.meta, HEAD_KEY, &self.head.encode());
+        if self.copied_bytes != self.shared.copied_bytes.load(Ordering::Acquire) {
+            self.batch.put(self.families.meta, schema::COPIED_BYTES_KEY, &self.copied_bytes.to_le_bytes());
+        }
         // Overestimate: unused capacity costs nothing, but a batch that outgrows its capacity is copied.
         let expected = (2 * self.batch.size_in_bytes()).min(MAX_PREALLOCATED_BYTES);
         self.shared.batch_capacity.store(expected, Ordering::Relaxed);
@@ -684,6 +695,7 @@ impl<'a> WriteSession<'a> {
         if let Some(level) = self.feature_level {
             self.shared.feature_level.store(level, Ordering::Release);
         }
+        self.shared.copied_bytes.store(self.copied_bytes, Ordering::Release);
         self.shared.record_swept(self.swept);
         *self.shared.idempotency_fronts.lock() = self.idempotency_fronts;
         Ok(self.committed)

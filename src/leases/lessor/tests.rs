@@ -17,6 +17,7 @@ struct FakeNode {
     /// The term in which the log appends entries.
     log_term: AtomicU64,
     has_quorum: AtomicBool,
+    space: Mutex<SpaceFor>,
     confirmed: AtomicUsize,
     /// The number of leases in each tick, in order.
     ticks: Mutex<Vec<usize>>,
@@ -62,6 +63,10 @@ impl FakeNode {
 impl Leader for Arc<FakeNode> {
     fn leases(&self) -> &LeaseTable {
         &self.leases
+    }
+
+    fn space(&self) -> SpaceFor {
+        *self.space.lock()
     }
 
     async fn confirm(&self) -> Result<(), ForwardError> {
@@ -154,6 +159,24 @@ fn lease_expires_after_its_ttl_and_not_before() {
         // Only the last tick names the lease. The earlier ones just advance the clock.
         assert_eq!(node.ticks.lock().last(), Some(&1));
         assert!(node.ticks.lock().iter().rev().skip(1).all(|count| *count == 0));
+        lessor.task.abort();
+    });
+}
+
+#[test]
+fn expiry_waits_for_disk_space_while_the_clock_runs() {
+    run_test(async {
+        let node = FakeNode::new(1, [(1, 0)]);
+        node.leases.apply(&[LeaseChange::Set(Lease::ended(2))]);
+        *node.space.lock() = SpaceFor::Nothing;
+        let lessor = start(&node, ServerState::Leader, 1);
+        until(|| node.leases.clock() > 0).await;
+        assert!(node.ticks.lock().iter().all(|count| *count == 0));
+        *node.space.lock() = SpaceFor::DueLeases;
+        until(|| node.leases.get(1).is_none() && node.ticks.lock().last() == Some(&0)).await;
+        assert!(node.leases.get(2).is_some());
+        *node.space.lock() = SpaceFor::Everything;
+        until(|| node.has_no_leases()).await;
         lessor.task.abort();
     });
 }

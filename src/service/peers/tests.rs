@@ -148,7 +148,16 @@ fn forwarded_messages_keep_their_encoding() {
     let write = ForwardRequest::Write(vec![Command::put("k", "v").encode(), Command::delete("k").encode()]);
     assert_encoded(
         "forward-request",
-        [write, ForwardRequest::ReadLogId, ForwardRequest::Committed].map(|it| it.encode()),
+        [
+            write,
+            ForwardRequest::ReadLogId,
+            ForwardRequest::Committed(crate::store::SpaceReport {
+                applied: 1,
+                limit: 3,
+                background_limit: 2,
+            }),
+        ]
+        .map(|it| it.encode()),
     );
     let results = vec![
         Ok(Outcome { revision: 9, result: OutcomeResult::Nothing }),

@@ -123,8 +123,11 @@ pub(super) fn execute_idempotent(
         Context { max_response_bytes: Some(max_bytes), ..context },
         &mut budget,
     )?;
-    if matches!(outcome.result, OutcomeResult::Rejected(Rejection::QuotaExceeded { .. })) {
-        // Not cached, as with alarms, so that the write can be retried once the quota allows it.
+    if matches!(
+        outcome.result,
+        OutcomeResult::Rejected(Rejection::QuotaExceeded { .. } | Rejection::InsufficientSpace { .. })
+    ) {
+        // Not cached, as with alarms, so that the write can be retried once there is space.
         table.save(session);
         return Ok(outcome);
     }

@@ -1,6 +1,5 @@
 //! Applies lease commands: grant, renew, revoke, and lease clock ticks.
 
-use super::MAX_REMOVAL;
 use crate::command::{AlarmKind, OutcomeResult, Rejection};
 use crate::error::StorageError;
 use crate::mvcc::{DeleteLimit, Lease, WriteSession};
@@ -9,7 +8,7 @@ use crate::store::lease_table::expiry;
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
 /// Maximum number of lease keys that one command deletes, so that expiring many leases does not stall other writes.
-/// A single lease may have more: it loses all its keys at one revision if they are within [`MAX_REMOVAL`].
+/// A single lease may have more: it loses all its keys at one revision if they are within [`super::MAX_REMOVAL`].
 pub(super) const MAX_KEYS_REVOKED: usize = 1_000;
 /// Maximum memory for those keys, which matters only if they are long.
 const MAX_REVOKED_MEMORY_BYTES: u64 = 16 << 20;
@@ -49,6 +48,9 @@ pub(super) fn revoke(
         return Ok(OutcomeResult::Rejected(Rejection::LeaseNotFound { id }));
     };
     let revocation = Revoker::new(max).revoke(session, lease)?;
+    if revocation == Revocation::Deferred && !lease.ending {
+        return Ok(OutcomeResult::Rejected(Rejection::InsufficientSpace { available_bytes: max.disk_bytes }));
+    }
     Ok(OutcomeResult::LeaseRevoked { more: revocation != Revocation::Complete })
 }
 
@@ -135,6 +137,7 @@ pub(super) fn tick(
     session: &mut WriteSession<'_>,
     clock: u64,
     expired: &[i64],
+    max: DeleteLimit,
     is_deposed: bool,
 ) -> Result<(), StorageError> {
     let before = session.lease_clock()?;
@@ -146,7 +149,7 @@ pub(super) fn tick(
     if session.alarm_of(AlarmKind::Corrupt).is_some() {
         return Ok(());
     }
-    let mut revoker = Revoker::new(MAX_REMOVAL);
+    let mut revoker = Revoker::new(max);
     for id in expired.iter().take(MAX_LEASES_EXPIRED) {
         // A renewal earlier in the log takes precedence.
         let due = session.lease(*id)?.filter(|lease| lease.ending || lease.expires_at <= clock || is_deposed);

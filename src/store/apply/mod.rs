@@ -40,9 +40,14 @@ use crate::mvcc::{Author, DeleteLimit, Extent, ReadError, ResponseBudget, TxnLim
 /// and deletes. etcd has no such limit; here it keeps a careless transaction from exhausting memory.
 pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Maximum that one command may delete at one revision, because it blocks apply for seconds. Not configurable: all
-/// replicas must reject the same commands.
-const MAX_REMOVAL: DeleteLimit =
-    DeleteLimit { keys: 1 << 20, key_bytes: 256 << 20, value_bytes: 2 << 30, memory_bytes: 64 << 20 };
+/// replicas must reject the same commands. The disk space comes from the command.
+const MAX_REMOVAL: DeleteLimit = DeleteLimit {
+    keys: 1 << 20,
+    key_bytes: 256 << 20,
+    value_bytes: 2 << 30,
+    memory_bytes: 64 << 20,
+    disk_bytes: u64::MAX,
+};
 /// Maximum that the deletions of one command may remove if they return the previous records.
 const MAX_RETURNED: Extent = Extent { keys: 100_000, bytes: MAX_RESPONSE_BYTES as u64 };
 /// Maximum that the compares and range reads of one command may scan, because they block apply. It counts
@@ -194,6 +199,8 @@ fn execute(
     context: Context<'_>,
     budget: &mut ResponseBudget,
 ) -> Result<Outcome, StorageError> {
+    let disk_bytes = command.space_limit.unwrap_or(u64::MAX).saturating_sub(session.copied_bytes());
+    let removed = DeleteLimit { disk_bytes, ..MAX_REMOVAL };
     let result = match &command.write {
         Write::Put { key, value, lease } => {
             let mut denial = check_preconditions(session, command.condition, key, *lease)?;
@@ -216,19 +223,24 @@ fn execute(
             }
         }
         Write::Txn(txn) => {
-            match session.run(txn, context.max_response_bytes.is_some(), budget, TXN_LIMITS)? {
+            match session.run(
+                txn,
+                context.max_response_bytes.is_some(),
+                budget,
+                TxnLimits { removed, ..TXN_LIMITS },
+            )? {
                 Ok(applied) => OutcomeResult::Txn(applied),
                 Err(rejection) => OutcomeResult::Rejected(rejection),
             }
         }
         Write::Compact { revision } => compact(session, *revision)?,
         Write::LeaseGrant { id, ttl } => grant(session, *id, *ttl)?,
-        Write::LeaseRevoke { id } => revoke(session, *id, MAX_REMOVAL)?,
+        Write::LeaseRevoke { id } => revoke(session, *id, removed)?,
         Write::LeaseRenew { ids } => renew(session, ids)?,
         Write::LeaseTick { term, clock, expired } => {
             let is_deposed = *term != context.term;
             if !is_deposed || Mutant::DeposedLessor.is_active() {
-                tick(session, *clock, expired, is_deposed)?;
+                tick(session, *clock, expired, removed, is_deposed)?;
             }
             OutcomeResult::Nothing
         }

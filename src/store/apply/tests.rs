@@ -21,6 +21,7 @@ mod large_responses;
 mod leases;
 mod members;
 mod quotas;
+mod space_limit;
 mod stamps;
 
 const TERM: u64 = 3;

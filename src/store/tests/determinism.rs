@@ -52,9 +52,16 @@ fn commands() -> impl Strategy<Value = Command> {
         1 => Just(Principal::Anonymous),
         3 => ("root|bob", 0..9_u64).prop_map(|(name, at)| Principal::User { name, at }),
     ];
-    (write, condition, idempotency, principal).prop_map(|(write, condition, idempotency, principal)| {
-        Command { write, condition, idempotency, principal }
-    })
+    let space_limit = proptest::option::weighted(0.3, 0..3_000_u64);
+    (write, condition, idempotency, principal, space_limit).prop_map(
+        |(write, condition, idempotency, principal, space_limit)| Command {
+            write,
+            condition,
+            idempotency,
+            principal,
+            space_limit,
+        },
+    )
 }
 
 fn quota_changes() -> impl Strategy<Value = QuotaChange> {
@@ -90,7 +97,7 @@ fn small_writes() -> impl Strategy<Value = Vec<Command>> {
 
 #[derive(Debug, Clone)]
 enum Item {
-    Command(Command),
+    Command(Box<Command>),
     Batched(Vec<Command>),
     Noise(Vec<u8>),
     Blank,
@@ -100,7 +107,7 @@ enum Item {
 fn items() -> impl Strategy<Value = Vec<Item>> {
     vec(
         prop_oneof![
-            20 => commands().prop_map(Item::Command),
+            20 => commands().prop_map(Box::new).prop_map(Item::Command),
             3 => small_writes().prop_map(Item::Batched),
             1 => vec(any::<u8>(), 0..30).prop_map(|noise| Item::Noise([&[0], noise.as_slice()].concat())),
             1 => Just(Item::Blank),

@@ -32,8 +32,8 @@ const MAX_TXN_BYTES: usize = 3 << 20;
 const KEY_OVERHEAD_BYTES: usize = 200;
 
 /// Error codes of transactions rejected for their size, which may succeed when split in half.
-const SIZE_LIMIT_CODES: [&str; 4] =
-    ["too_large", "too_many_operations", "deletion_too_large", "scan_too_large"];
+const SIZE_LIMIT_CODES: [&str; 5] =
+    ["too_large", "too_many_operations", "deletion_too_large", "rewrite_too_large", "scan_too_large"];
 
 /// A key to restore.
 #[derive(Debug, Clone)]

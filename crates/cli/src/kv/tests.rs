@@ -54,6 +54,30 @@ async fn chunked_del_deletes_each_page_and_halves_one_that_is_too_large() {
 }
 
 #[tokio::test]
+async fn chunked_del_compacts_when_space_runs_out_and_at_the_end() {
+    let page = |key: &str, cursor: Option<&str>| {
+        let items = [json!({"key": key, "create_revision": 2, "mod_revision": 2, "version": 1})];
+        Step::reply(
+            200,
+            json!({"revision": 5, "items": items, "more": cursor.is_some(), "cursor": cursor}).to_string(),
+        )
+    };
+    let deleted = |revision: i64| {
+        let results = json!([{"delete": {"revision": revision, "deleted": 1}}]);
+        Step::reply(200, json!({"revision": revision, "succeeded": true, "results": results}).to_string())
+    };
+    let compacted = || Step::reply(200, r#"{"revision":9,"compacted_revision":9}"#);
+    let first = [page("p1", Some("c")), deleted(6), page("p2", None), Step::error(507, "insufficient_space")];
+    let steps = first.into_iter().chain([compacted(), page("p2", None), deleted(7), compacted()]);
+    let (node, mut captured) = (MockServer::steps(steps).await, Captured::default());
+    assert_eq!(captured.run(&node, &["del", "--prefix", "--chunked", "--compact", "p"]).await, Exit::Done);
+    assert_eq!(captured.out(), "deleted 2 (revision 7)\n");
+    let bodies = node.requests().into_iter().filter_map(|request| serde_json::from_slice(&request.body).ok());
+    let revisions: Vec<_> = bodies.filter_map(|body: serde_json::Value| body["revision"].as_i64()).collect();
+    assert_eq!(revisions, [6, 7]);
+}
+
+#[tokio::test]
 async fn get_prints_raw_value_to_pipe() {
     let (exit, captured, _) = run(found(b"a\xff\n"), &["get", "k"]).await;
     assert_eq!((exit, captured.out.as_slice()), (Exit::Done, b"a\xff\n".as_slice()));

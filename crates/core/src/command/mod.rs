@@ -41,6 +41,9 @@ pub const MAX_BUMPED_REVISION: i64 = 1 << 52;
 /// The feature level of a cluster that has never raised it.
 pub const FIRST_FEATURE_LEVEL: u8 = 1;
 
+/// Precedes a command's space limit, in the place of the write's tag.
+const SPACE_LIMIT_TAG: u8 = 0x80;
+
 /// Precondition of a write on its key (compare-and-set).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -247,6 +250,12 @@ impl Write {
         effect == Effect::Adds || matches!(subject, Subject::Txn(txn) if txn.may_put())
     }
 
+    /// Returns whether the write may copy any amount of stored data into the history, however short it is itself.
+    fn may_copy(&self) -> bool {
+        matches!(self, Self::Txn(_) | Self::LeaseRevoke { .. })
+            || matches!(self, Self::LeaseTick { expired, .. } if !expired.is_empty())
+    }
+
     /// Estimates the encoded size, for preallocation.
     fn size_hint(&self) -> usize {
         const OVERHEAD: usize = 64;
@@ -288,6 +297,10 @@ pub struct Command {
     /// The requesting principal, which every replica authorizes at apply.
     #[serde(default)]
     pub principal: Principal,
+    /// The total that the store's copied bytes may reach: the estimated disk space that all commands so far have taken
+    /// by deleting or rewriting keys. The leader sets it from the free space of all members, if it is present.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space_limit: Option<u64>,
 }
 
 impl Command {
@@ -303,7 +316,8 @@ impl Command {
 
     /// Creates an unconditional, anonymous command.
     pub fn new(write: Write) -> Self {
-        Self { write, condition: None, idempotency: None, principal: Principal::Anonymous }
+        let space_limit = write.may_copy().then_some(u64::MAX);
+        Self { write, condition: None, idempotency: None, principal: Principal::Anonymous, space_limit }
     }
 
     /// Makes the command execute only if `condition` holds.
@@ -324,7 +338,11 @@ impl Command {
     pub fn encode(&self) -> Proposal {
         let mut out = Vec::with_capacity(self.write.size_hint());
         out.tag(self.write.traits().level).field(&self.principal);
-        out.field(&self.condition).field(&self.idempotency).field(&self.write);
+        out.field(&self.condition).field(&self.idempotency);
+        if let Some(limit) = &self.space_limit {
+            out.tag(SPACE_LIMIT_TAG).field(limit);
+        }
+        out.field(&self.write);
         Proposal(out.into())
     }
 }
@@ -413,11 +431,19 @@ fn read_idempotency(r: &mut Reader) -> Result<Option<Idempotency>, DecodeError> 
     })
 }
 
+fn read_space_limit(r: &mut Reader) -> Result<Option<u64>, DecodeError> {
+    if r.clone().u8("write") != Ok(SPACE_LIMIT_TAG) {
+        return Ok(None);
+    }
+    r.u8("space limit").and_then(|_| r.u64("space limit")).map(Some)
+}
+
 /// The fields that precede the write.
 struct CommandHeader {
     principal: Principal,
     condition: Option<Condition>,
     idempotency: Option<Idempotency>,
+    space_limit: Option<u64>,
 }
 
 /// Reads the feature level and the principal.
@@ -429,7 +455,12 @@ fn read_level_and_principal(r: &mut Reader) -> Result<Principal, DecodeError> {
 /// Reads everything that precedes the write.
 fn read_header(r: &mut Reader) -> Result<CommandHeader, DecodeError> {
     let (principal, condition) = (read_level_and_principal(r)?, read_condition(r)?);
-    Ok(CommandHeader { principal, condition, idempotency: read_idempotency(r)? })
+    Ok(CommandHeader {
+        principal,
+        condition,
+        idempotency: read_idempotency(r)?,
+        space_limit: read_space_limit(r)?,
+    })
 }
 
 /// An encoded [`Command`], or a batch of them in one log entry (`command/entry.rs`): Openraft's application
@@ -454,7 +485,7 @@ impl Proposal {
         self.0.first().copied().unwrap_or_default()
     }
 
-    /// Returns a hash of the request and its principal, excluding the idempotency key, times and stamp. It
+    /// Returns a hash of the request and its principal, excluding what the leader sets and the idempotency key. It
     /// hashes the bytes in the log, which are the same on all replicas regardless of how each release would
     /// encode them.
     pub fn fingerprint(&self) -> u64 {
@@ -465,10 +496,11 @@ impl Proposal {
         let condition_start = read(&r);
         let condition = origin.and_then(|principal| Ok((principal, read_condition(&mut r)?)));
         let condition_end = read(&r);
-        let token = condition.and_then(|(principal, _)| Ok((principal, read_idempotency(&mut r)?)));
+        let token = condition
+            .and_then(|(principal, _)| Ok((principal, read_idempotency(&mut r)?, read_space_limit(&mut r)?)));
         // A command that does not decode is never executed.
         let (principal, body) = match token {
-            Ok((principal, _)) => (principal, bytes.slice(read(&r)..)),
+            Ok((principal, ..)) => (principal, bytes.slice(read(&r)..)),
             Err(_) => (Principal::Anonymous, Bytes::new()),
         };
         let mut before = vec![self.feature_level()];
@@ -483,15 +515,26 @@ impl Proposal {
     #[must_use]
     pub fn proposed_at(self, now: u64) -> Self {
         let mut r = Reader::new(self.0.clone());
-        let Ok(CommandHeader { idempotency: Some(idempotency), .. }) = read_header(&mut r) else {
-            return self;
-        };
+        let before = read_level_and_principal(&mut r).and_then(|_| read_condition(&mut r));
+        let Ok(Some(idempotency)) = before.and_then(|_| read_idempotency(&mut r)) else { return self };
         let lifetime = idempotency.expires_at_ms.saturating_sub(idempotency.proposed_at_ms);
-        let header_end = self.0.len() - r.remaining();
-        let mut bytes = self.0.to_vec();
-        let times = [now, now.saturating_add(lifetime)].map(u64::to_le_bytes);
-        if let Some(slot) = bytes.get_mut(header_end - size_of_val(&times)..header_end) {
-            slot.copy_from_slice(times.as_flattened());
+        self.overwrite_last_read(&r, [now, now.saturating_add(lifetime)].map(u64::to_le_bytes).as_flattened())
+    }
+
+    /// Sets the [space limit](Command::space_limit) of a command that has one. Other commands and undecodable bytes are
+    /// returned unchanged.
+    #[must_use]
+    pub fn with_space_limit(self, limit: impl FnOnce() -> u64) -> Self {
+        let mut r = Reader::new(self.0.clone());
+        let Ok(CommandHeader { space_limit: Some(_), .. }) = read_header(&mut r) else { return self };
+        self.overwrite_last_read(&r, &limit().to_le_bytes())
+    }
+
+    /// Returns a copy in which `field` replaces the bytes that `r` has read last.
+    fn overwrite_last_read(&self, r: &Reader, field: &[u8]) -> Self {
+        let (end, mut bytes) = (self.0.len() - r.remaining(), self.0.to_vec());
+        if let Some(slot) = bytes.get_mut(end - field.len()..end) {
+            slot.copy_from_slice(field);
         }
         Self(bytes.into())
     }
@@ -503,7 +546,7 @@ impl Proposal {
         if !(FIRST_FEATURE_LEVEL..=FEATURE_LEVEL).contains(&level) {
             return Err(DecodeError::Version { what: "command", found: level, known: FEATURE_LEVEL });
         }
-        let CommandHeader { principal, condition, idempotency } = read_header(&mut r)?;
+        let CommandHeader { principal, condition, idempotency, space_limit } = read_header(&mut r)?;
         let write = match r.u8("write")? {
             1 => Write::Put { key: r.bytes("key")?, lease: r.i64("lease")?, value: r.bytes("value")? },
             2 => Write::Delete { key: r.bytes("key")? },
@@ -536,7 +579,7 @@ impl Proposal {
             tag => return Err(DecodeError::UnknownTag { field: "write", tag }),
         };
         r.finish()?;
-        Ok(Command { write, condition, idempotency, principal })
+        Ok(Command { write, condition, idempotency, principal, space_limit })
     }
 }
 

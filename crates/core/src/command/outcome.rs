@@ -110,6 +110,12 @@ pub enum Rejection {
         /// Maximum bytes of values.
         max_bytes: u64,
     },
+    /// What the command deletes or rewrites would exceed its [space limit](super::Command::space_limit).
+    #[error("it would copy more than {available_bytes} bytes into the history")]
+    InsufficientSpace {
+        /// What remains of the limit.
+        available_bytes: u64,
+    },
     /// Authorization failed, or the auth change is invalid.
     #[error(transparent)]
     Auth(AuthError),
@@ -339,6 +345,7 @@ impl Encode for Rejection {
             }
             Self::StaleStamp => out.tag(24),
             Self::RewriteTooLarge { max_bytes } => out.tag(25).field(max_bytes),
+            Self::InsufficientSpace { available_bytes } => out.tag(26).field(available_bytes),
         };
     }
 }
@@ -370,6 +377,7 @@ fn read_rejection(r: &mut Reader, tag: u8) -> Result<Rejection, DecodeError> {
         },
         24 => Rejection::StaleStamp,
         25 => Rejection::RewriteTooLarge { max_bytes: r.u64("max bytes")? },
+        26 => Rejection::InsufficientSpace { available_bytes: r.u64("available bytes")? },
         tag => return Err(DecodeError::UnknownTag { field: "outcome", tag }),
     })
 }

@@ -162,7 +162,7 @@ fn commands() -> impl Strategy<Value = Command> {
         2 => (".{0,9}", any::<u64>()).prop_map(|(name, at)| Principal::User { name, at }),
     ];
     (write, condition, idempotency, principal).prop_map(|(write, condition, idempotency, principal)| {
-        Command { write, condition, idempotency, principal }
+        Command { condition, idempotency, principal, ..Command::new(write) }
     })
 }
 
@@ -239,6 +239,7 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
             .prop_map(|(max_keys, max_bytes)| Rejection::DeletionTooLarge { max_keys, max_bytes }),
         any::<(u64, u64)>().prop_map(|(max_keys, max_bytes)| Rejection::ScanTooLarge { max_keys, max_bytes }),
         any::<u64>().prop_map(|max_bytes| Rejection::RewriteTooLarge { max_bytes }),
+        any::<u64>().prop_map(|available_bytes| Rejection::InsufficientSpace { available_bytes }),
         proptest::sample::select(AuthError::all().collect::<Vec<_>>()).prop_map(Rejection::Auth),
         (bytes(), any::<(u64, u64)>()).prop_map(|(prefix, (limit, bytes))| Rejection::QuotaExceeded {
             prefix,
@@ -272,7 +273,7 @@ proptest! {
 
     #[test]
     fn write_kinds_keep_their_feature_level(command in commands()) {
-        let proposal = Command::new(command.write).encode();
+        let proposal = Command { space_limit: None, ..Command::new(command.write) }.encode();
         // The tag follows the level, the principal and two absent options.
         let level = match proposal.as_bytes()[4] {
             1..=15 => 1,
@@ -290,6 +291,13 @@ proptest! {
             (idempotency.proposed_at_ms, idempotency.expires_at_ms) = (now, now.saturating_add(lifetime));
         }
         prop_assert_eq!(command.encode().proposed_at(now).decode(), Ok(expected));
+    }
+
+    #[test]
+    fn space_limit_is_set_in_place_and_not_fingerprinted(command in commands(), limit in any::<u64>()) {
+        let limited = command.encode().with_space_limit(|| limit);
+        prop_assert_eq!(limited.fingerprint(), command.encode().fingerprint());
+        prop_assert_eq!(limited.decode(), Ok(Command { space_limit: command.space_limit.map(|_| limit), ..command }));
     }
 
     #[test]

@@ -46,6 +46,7 @@ pub fn from_error(error: &Error) -> Status {
         }
         Error::ScanTooLarge { .. }
         | Error::RewriteTooLarge { .. }
+        | Error::InsufficientSpace { .. }
         | Error::ResponseTooLarge { .. }
         | Error::QuotaExceeded { .. } => {
             return kvorum_status(Code::ResourceExhausted, error);

@@ -175,13 +175,15 @@ fn lease_over_the_limit_loses_only_the_keys_that_fit() {
     let (_dir, store) = fresh();
     fill(&store, &[LEASE; 9]);
     // Two of the adjacent keys count for memory.
-    let exact = DeleteLimit { keys: 9, key_bytes: 27, value_bytes: 5_400, memory_bytes: 2 * 418 };
+    let exact =
+        DeleteLimit { keys: 9, key_bytes: 27, value_bytes: 5_400, memory_bytes: 2 * 418, disk_bytes: 2_808 };
     let mut session = store.begin();
     for (limit, keys) in [
         (exact, 9),
         (DeleteLimit { keys: 8, ..exact }, 8),
         (DeleteLimit { key_bytes: 26, ..exact }, 8),
         (DeleteLimit { value_bytes: 5_399, ..exact }, 8),
+        (DeleteLimit { disk_bytes: 2_807, ..exact }, 8),
         (DeleteLimit { memory_bytes: 2 * 418 - 1, ..exact }, 1),
     ] {
         let plan = session.plan_lease_deletion(LEASE, limit).unwrap();

@@ -22,8 +22,13 @@ use crate::{
 
 const LARGE_BUDGET: usize = 1 << 20;
 const ALL: Extent = Extent { keys: u64::MAX, bytes: u64::MAX };
-pub(super) const UNLIMITED: DeleteLimit =
-    DeleteLimit { keys: u64::MAX, key_bytes: u64::MAX, value_bytes: u64::MAX, memory_bytes: u64::MAX };
+pub(super) const UNLIMITED: DeleteLimit = DeleteLimit {
+    keys: u64::MAX,
+    key_bytes: u64::MAX,
+    value_bytes: u64::MAX,
+    memory_bytes: u64::MAX,
+    disk_bytes: u64::MAX,
+};
 pub(super) const NO_LIMITS: TxnLimits = TxnLimits {
     removed: UNLIMITED,
     returned: ALL,

@@ -29,6 +29,7 @@ const LIMITS: TxnLimits = TxnLimits {
         key_bytes: 1 << 20,
         value_bytes: 1 << 20,
         memory_bytes: 1 << 20,
+        disk_bytes: u64::MAX,
     },
     returned: Extent { keys: 1_000, bytes: 1 << 20 },
     scanned: Extent { keys: 1_000, bytes: 1 << 20 },

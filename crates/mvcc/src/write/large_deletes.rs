@@ -122,6 +122,7 @@ impl WriteSession<'_> {
         let LeaseDeletion { size, is_complete, id, first: mut chunk } = plan;
         let (mut remaining, mut run) = (size.keys as usize, Run::default());
         self.op_counts().deletes += remaining;
+        self.copied_bytes = self.copied_bytes.saturating_add(size.disk_bytes);
         self.at_one_revision(|session| {
             loop {
                 chunk.items.truncate(remaining);

@@ -95,7 +95,8 @@ fn lease_expiry_is_pinned() {
             keys: 1_048_576,
             key_bytes: 268_435_456,
             value_bytes: 2_147_483_648,
-            memory_bytes: 67_108_864
+            memory_bytes: 67_108_864,
+            disk_bytes: u64::MAX
         }
     );
     assert_eq!(KEYS_PER_REVOKE_STEP, 100);
