@@ -18,6 +18,8 @@ pub mod running_quorum;
 pub mod sd_notify;
 mod sd_status;
 mod servers;
+#[cfg(not(feature = "simulation"))]
+mod stall_watchdog;
 mod tls;
 
 use std::net::SocketAddr;

@@ -173,6 +173,11 @@ pub async fn start_replica(
     let (applied, revision) =
         (state_machine.applied_index().load(Ordering::Acquire), state_machine.mvcc().revision());
     tracing::debug!(applied, revision, "start: opened the state machine");
+    #[cfg(not(feature = "simulation"))]
+    {
+        let (is_log_stalled, is_state_stalled) = (log.stall_check(), state_machine.stall_check());
+        super::stall_watchdog::start(move || Some(is_log_stalled()? || is_state_stalled()?))?;
+    }
     let level = state_machine.mvcc().feature_level();
     if level > config.feature_level {
         return Err(StartError::OldRelease { level, known: config.feature_level });

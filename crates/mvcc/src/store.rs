@@ -247,6 +247,12 @@ impl Store {
         self.shared.db.poison()
     }
 
+    /// Returns whether writes wait for a flush or compaction although one has failed. If that lasts, they wait forever.
+    #[cfg(not(feature = "simulation"))]
+    pub fn is_stalled_by_error(&self) -> bool {
+        self.shared.db.is_stalled_by_error()
+    }
+
     /// Skips the flush when the last handle is dropped. Use it when the directory is about to be deleted.
     pub fn abandon(&self) {
         self.shared.db.abandon();

@@ -441,6 +441,11 @@ impl LogDb {
         Ok(())
     }
 
+    #[cfg(not(feature = "simulation"))]
+    pub(super) fn is_stalled_by_error(&self) -> bool {
+        crate::engine::is_stalled_by_error(&self.db)
+    }
+
     /// Writes a batch whose fsync is still in flight, so that a crash may or may not keep it.
     #[cfg(feature = "simulation")]
     pub(in crate::store) fn write_in_flight(&self, batch: LogBatch) -> Result<(), StorageError> {

@@ -108,6 +108,14 @@ pub struct RocksLogStore {
 }
 
 impl RocksLogStore {
+    /// Returns a check whether writes are [stalled by an error](crate::engine::is_stalled_by_error). It does not keep the
+    /// log open, and returns `None` once that is closed.
+    #[cfg(not(feature = "simulation"))]
+    pub fn stall_check(&self) -> impl Fn() -> Option<bool> + Send + use<> {
+        let shared = Arc::downgrade(&self.shared);
+        move || shared.upgrade()?.with_db(|db| Ok(db.is_stalled_by_error())).ok()
+    }
+
     /// Returns whether `dir` contains a log, so that opening it would not create one.
     ///
     /// # Errors

@@ -171,6 +171,14 @@ impl StateMachineStore {
         StoreRef { generation: Guard::from_inner(self.shared.state.generation.load_full()) }
     }
 
+    /// Returns a check whether apply is [stalled by an error](Store::is_stalled_by_error). It does not keep the state
+    /// open, and returns `None` once that is closed.
+    #[cfg(not(feature = "simulation"))]
+    pub fn stall_check(&self) -> impl Fn() -> Option<bool> + Send + use<> {
+        let shared = Arc::downgrade(&self.shared);
+        move || Some(Self { shared: shared.upgrade()? }.mvcc().is_stalled_by_error())
+    }
+
     /// Returns the last applied log id.
     pub fn applied_log_id(&self) -> Option<LogId> {
         self.shared.progress.applied.lock().log_id

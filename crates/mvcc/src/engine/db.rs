@@ -408,6 +408,12 @@ impl Db {
         self.is_abandoned.store(true, Ordering::Release);
     }
 
+    /// See [`is_stalled_by_error`]. Returns `false` once a write has failed, which its caller handles.
+    #[cfg(not(feature = "simulation"))]
+    pub fn is_stalled_by_error(&self) -> bool {
+        self.poison().is_none() && is_stalled_by_error(&self.inner)
+    }
+
     /// Returns the error that poisoned the database, if any.
     pub fn poison(&self) -> Option<&StorageError> {
         self.poison.get()
@@ -461,6 +467,17 @@ impl Drop for Db {
         // Cancel running compactions rather than wait for them.
         self.inner.cancel_all_background_work(true);
     }
+}
+
+/// Returns whether `db` has stopped writes, and a flush or compaction has failed.
+///
+/// RocksDB 11.8 can then keep a write waiting forever, instead of failing it.
+#[cfg(not(feature = "simulation"))]
+pub fn is_stalled_by_error(db: &DB) -> bool {
+    use rocksdb::properties::{BACKGROUND_ERRORS, IS_WRITE_STOPPED};
+    [IS_WRITE_STOPPED, BACKGROUND_ERRORS]
+        .into_iter()
+        .all(|name| db.property_int_value(name).is_ok_and(|value| value > Some(0)))
 }
 
 /// A consistent view of all column families of a [`Db`].

@@ -21,6 +21,8 @@ mod options;
 pub use batch::Batch;
 pub use column_family::ColumnFamily;
 pub use cursor::{Cursor, Scan};
+#[cfg(not(feature = "simulation"))]
+pub use db::is_stalled_by_error;
 pub use db::{BlobFile, Db, DbView, MemoryUsage, Pinned, SstFile};
 pub use options::options_with_checksums;
 pub use options::{ColumnFamilySpec, EngineOptions, Wal, Workload};
