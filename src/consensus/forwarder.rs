@@ -1,7 +1,8 @@
 //! Forwards writes to the leader in batches.
 //!
 //! A write completes only once it is also applied locally, so a client that wrote through this node reads its
-//! write from this node's state (I1).
+//! write from this node's state (I1). Lease renewals have a queue of their own that does not wait for that: the leader's
+//! lease clock keeps running while this node is behind.
 //!
 //! A request holds up to 512 writes or 1 MiB. The leader batches them with its own.
 
@@ -37,11 +38,11 @@ pub(super) struct LocalProgress {
     pub(super) timeline: Arc<Timeline>,
 }
 
-/// Starts the queue that forwards this node's writes to the leader.
+/// Starts a queue that forwards this node's writes to the leader. With `local`, it responds once they are applied here.
 pub(super) fn start(
     transport: Transport,
     raft_status: watch::Receiver<RaftStatus>,
-    local: LocalProgress,
+    local: Option<LocalProgress>,
     runtime: &Handle,
     timeout: Duration,
     budget: Arc<MemoryBudget>,
@@ -54,10 +55,10 @@ pub(super) fn start(
 
 async fn send(
     proposals: Vec<Proposal>,
-    waiters: Responders,
+    mut waiters: Responders,
     raft_status: watch::Receiver<RaftStatus>,
     transport: Transport,
-    local: LocalProgress,
+    local: Option<LocalProgress>,
     timeout: Duration,
     budget: Arc<MemoryBudget>,
 ) {
@@ -82,6 +83,7 @@ async fn send(
         Ok((results, index, times)) => {
             // Reserve memory now that this node holds the responses instead of the leader.
             let results = results.into_iter().map(|result| result.map(|it| it.reserve_in(&budget)));
+            let Some(local) = local else { return results.for_each(|result| waiters.respond(result, times)) };
             drop(spawn(respond_once_applied((results.collect(), index, times), waiters, local, timeout)));
         }
         Err(error) => waiters.fail(&error),

@@ -48,6 +48,7 @@ use self::write_queue::{ProposalResult, WriteQueue};
 use crate::NodeId;
 use crate::admission::controller::AdmissionController;
 use crate::admission::stages::{Stage, StageTimer};
+use crate::auth::Principal;
 use crate::command::{Command, Outcome, Proposal, Write};
 use crate::context::NodeContext;
 use crate::deadline::Deadline;
@@ -75,6 +76,8 @@ pub struct Consensus {
     proposer: WriteQueue,
     /// Queue of writes to forward while it is not.
     forwarder: WriteQueue,
+    /// The same for lease renewals.
+    renewal_forwarder: WriteQueue,
     pub(crate) read_index: ReadIndex,
     pub(crate) readiness: Readiness,
     pub(crate) backlog: Backlog,
@@ -104,14 +107,12 @@ impl Consensus {
             runtime,
             node.request_timeout(),
         );
-        let forwarder = forwarder::start(
-            transport.clone(),
-            status.clone(),
-            forwarder::LocalProgress { applied: state_machine.watch_applied(), timeline: log.timeline() },
-            runtime,
-            node.request_timeout(),
-            Arc::clone(admission.memory()),
-        );
+        let local =
+            forwarder::LocalProgress { applied: state_machine.watch_applied(), timeline: log.timeline() };
+        let [forwarder, renewal_forwarder] = [Some(local), None].map(|local| {
+            let (timeout, memory) = (node.request_timeout(), Arc::clone(admission.memory()));
+            forwarder::start(transport.clone(), status.clone(), local, runtime, timeout, memory)
+        });
         let read_index = ReadIndex::new(node, status.clone(), Arc::clone(&counters));
         let probe = ReadinessProbe {
             node: data.node_id(),
@@ -142,6 +143,7 @@ impl Consensus {
             raft_status: status,
             proposer,
             forwarder,
+            renewal_forwarder,
             read_index,
             readiness,
             backlog,
@@ -229,20 +231,38 @@ impl Consensus {
         deadline: Deadline,
         timer: &StageTimer,
     ) -> Result<Outcome, Error> {
+        self.commit_through(&self.forwarder, proposal, deadline, timer).await
+    }
+
+    async fn commit_through(
+        &self,
+        forwarder: &WriteQueue,
+        proposal: &Proposal,
+        deadline: Deadline,
+        timer: &StageTimer,
+    ) -> Result<Outcome, Error> {
         timer.enter(Stage::Forwarding);
-        self.on_leader(deadline, || self.enqueue(self.is_leader(), proposal.clone(), deadline, timer)).await
+        let attempt =
+            || self.enqueue((!self.is_leader()).then_some(forwarder), proposal.clone(), deadline, timer);
+        self.on_leader(deadline, attempt).await
     }
 
     /// Commits and applies an internal write, which bypasses the limits on client writes.
     pub(crate) async fn commit_internal(&self, write: Write) -> Result<Outcome, Error> {
-        let is_retryable = write.traits().is_retryable;
-        let (proposal, timer) = (Command::new(write).encode(), StageTimer::start());
-        if !is_retryable {
-            return self.commit(&proposal, self.node.deadline(), &timer).await;
-        }
-        let staged_batches = || self.node.state_machine.mvcc().staged_batches();
-        retry(|| self.node.deadline(), staged_batches, |deadline| self.commit(&proposal, deadline, &timer))
-            .await
+        self.commit(&Command::new(write).encode(), self.node.deadline(), &StageTimer::start()).await
+    }
+
+    /// Renews the leases `ids` for `principal`, and returns once the leader has applied that. Renewing twice is harmless,
+    /// so an unknown outcome is retried.
+    pub(crate) async fn commit_renewals(
+        &self,
+        ids: Vec<i64>,
+        principal: Principal,
+    ) -> Result<Outcome, Error> {
+        let proposal = Command::new(Write::LeaseRenew { ids }).with_principal(principal).encode();
+        let (timer, progress) = (StageTimer::start(), || self.node.state_machine.mvcc().deletion_progress());
+        let attempt = |deadline| self.commit_through(&self.renewal_forwarder, &proposal, deadline, &timer);
+        retry(|| self.node.deadline(), progress, attempt).await
     }
 
     /// Calls `attempt` until it succeeds, its outcome is unknown, or the deadline passes. An attempt that
@@ -308,21 +328,21 @@ impl Consensus {
         proposal: Proposal,
         deadline: Deadline,
     ) -> Result<Outcome, ForwardError> {
-        self.enqueue(true, proposal, deadline, &StageTimer::start()).await
+        self.enqueue(None, proposal, deadline, &StageTimer::start()).await
     }
 
-    /// Makes one attempt to commit `proposal`: in this node's log if it `is_leader`, and else through the leader.
+    /// Makes one attempt to commit `proposal`: through `forwarder`, or without one in this node's log.
     async fn enqueue(
         &self,
-        is_leader: bool,
+        forwarder: Option<&WriteQueue>,
         proposal: Proposal,
         deadline: Deadline,
         timer: &StageTimer,
     ) -> ProposalResult {
-        let pending = if !is_leader {
+        let pending = if let Some(forwarder) = forwarder {
             self.counters.writes_forwarded.increment();
             timer.enter(Stage::Forwarding);
-            self.forwarder.enqueue(proposal)?
+            forwarder.enqueue(proposal)?
         } else if self.node.state_machine.has_no_state() {
             // Nothing may be proposed on top of a lost state, not even by this node's own tasks.
             return Err(ForwardError::Unavailable(
@@ -332,7 +352,8 @@ impl Consensus {
             timer.enter(Stage::Admission);
             self.proposer.enqueue(proposal)?
         };
-        let mut unfinished = UnfinishedWrite { node: &self.node, is_leader, timer: Some(timer) };
+        let mut unfinished =
+            UnfinishedWrite { node: &self.node, is_leader: forwarder.is_none(), timer: Some(timer) };
         let waited = tokio::time::timeout_at(deadline.at, pending.result()).await;
         let (result, commit) = waited.map_err(|_| timeout_error(deadline))?;
         match &result {
@@ -372,18 +393,18 @@ impl Drop for UnfinishedWrite<'_> {
 
 /// Repeats an idempotent `attempt` whose outcome is unknown, until its deadline.
 ///
-/// The deadline starts again if `staged_batches` has advanced, which means that the write waits behind a large deletion
+/// The deadline starts again if `deletion_progress` has advanced, which means that the write waits behind a large deletion
 /// and not behind a fault. An error would end the keep-alive streams of all clients, and not all of them reconnect.
 async fn retry<T, F: Future<Output = Result<T, Error>>>(
     new_deadline: impl Fn() -> Deadline,
-    staged_batches: impl Fn() -> u64,
+    deletion_progress: impl Fn() -> u64,
     attempt: impl Fn(Deadline) -> F,
 ) -> Result<T, Error> {
-    let (mut deadline, mut staged) = (new_deadline(), staged_batches());
+    let (mut deadline, mut seen) = (new_deadline(), deletion_progress());
     loop {
         match attempt(deadline).await {
-            Err(Error::Unknown { .. } | Error::Unavailable { .. }) if staged_batches() != staged => {
-                (deadline, staged) = (new_deadline(), staged_batches());
+            Err(Error::Unknown { .. } | Error::Unavailable { .. }) if deletion_progress() != seen => {
+                (deadline, seen) = (new_deadline(), deletion_progress());
             }
             Err(Error::Unknown { .. }) if Instant::now() + INTERNAL_RETRY_BACKOFF < deadline.at => {
                 tokio::time::sleep(INTERNAL_RETRY_BACKOFF).await;
@@ -465,8 +486,8 @@ mod tests {
                 attempts.set(attempts.get() + 1);
                 std::future::ready(Err::<(), _>(Error::Unknown { reason: String::new() }))
             };
-            let staged_batches = || attempts.get().min(batches);
-            retry(|| Deadline::after(Duration::ZERO), staged_batches, time_out).await.unwrap_err();
+            let deletion_progress = || attempts.get().min(batches);
+            retry(|| Deadline::after(Duration::ZERO), deletion_progress, time_out).await.unwrap_err();
             assert_eq!(attempts.get(), batches + 1);
         }
     }

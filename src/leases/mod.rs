@@ -36,8 +36,8 @@ use crate::store::LeaseTable;
 
 /// How long a no-op renewal waits for a read index before it falls back to the Raft log.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long renewals go straight to the Raft log after that timeout. On a long link, each would wait in vain.
-/// It is short, because a busy node on a LAN can time out too, and the log serves far fewer renewals.
+/// How long renewals go straight to the Raft log after that timeout. On a long link or a node that is
+/// behind, each would wait in vain. It is short, because a busy node on a LAN can time out too, and the log serves far fewer renewals.
 const READ_INDEX_BACKOFF: Duration = Duration::from_secs(1);
 /// Disk space in bytes below which the lessor waits for the next reports. It is enough for a key of 4 KiB.
 const MIN_EXPIRY_BYTES: u64 = 20 << 10;
@@ -80,27 +80,31 @@ impl Leases {
         leases
     }
 
-    /// Renews the lease `id`.
+    /// Renews the lease `id` for `principal`.
     ///
     /// # Errors
     /// [`Error::Overloaded`] if too many renewals are queued, or the proposal's error if no leader commits it
     /// in time.
-    pub(crate) async fn renew(&self, id: i64) -> Result<LeaseRenewed, Error> {
+    pub(crate) async fn renew(&self, id: i64, principal: Principal) -> Result<LeaseRenewed, Error> {
         if let Some(renewed) = self.renew_by_read_index(&[id]).await.and_then(|mut renewed| renewed.pop()) {
             return Ok(renewed);
         }
         self.expedite_if_late(&[id]);
-        self.renewals.renew(id).await
+        self.renewals.renew(id, principal).await
     }
 
     /// Renews the leases `ids` and returns the results in the same order. Unlike [`Self::renew`], waits when
     /// the queue is full.
-    pub(crate) async fn renew_all(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
+    pub(crate) async fn renew_all(
+        &self,
+        ids: &[i64],
+        principal: Principal,
+    ) -> Vec<Result<LeaseRenewed, Error>> {
         if let Some(renewed) = self.renew_by_read_index(ids).await {
             return renewed.into_iter().map(Ok).collect();
         }
         self.expedite_if_late(ids);
-        self.renewals.renew_all(ids).await
+        self.renewals.renew_all(ids, principal).await
     }
 
     /// Skips the batching interval if the first of `ids` has less than a third of its TTL left. Its client is
@@ -124,12 +128,16 @@ impl Leases {
             return None;
         }
         let deadline = Deadline::after(READ_INDEX_TIMEOUT);
-        let Ok(index) = timeout_at(deadline.at, self.consensus.read_index.get(Reader::ApiWorker)).await
-        else {
-            *self.read_index_timed_out.lock() = Some(Instant::now());
-            return None;
+        let catch_up = async {
+            let index = self.consensus.read_index.get(Reader::ApiWorker).await.ok()?;
+            self.consensus.wait_applied(index, deadline).await.ok()
         };
-        self.consensus.wait_applied(index.ok()?, deadline).await.ok()?;
+        if timeout_at(deadline.at, catch_up).await.ok().flatten().is_none() {
+            if deadline.has_passed() {
+                *self.read_index_timed_out.lock() = Some(Instant::now());
+            }
+            return None;
+        }
         // Read the revision first, so that the leases are known to have been alive at it.
         let revision = self.node.revision();
         let renewed = ids.iter().map(|id| Some(LeaseRenewed { revision, ttl: fresh(id)? }));
@@ -138,13 +146,12 @@ impl Leases {
 }
 
 impl Renew for Weak<Leases> {
-    async fn renew(&self, ids: Vec<i64>) -> Result<Renewed, Error> {
+    async fn renew(&self, ids: Vec<i64>, principal: Principal) -> Result<Renewed, Error> {
         let Some(leases) = self.upgrade() else {
             return Err(Error::Unknown { reason: "the node is stopping".to_owned() });
         };
         let requested = ids.len();
-        let Outcome { revision, result } =
-            leases.consensus.commit_internal(Write::LeaseRenew { ids }).await?;
+        let Outcome { revision, result } = leases.consensus.commit_renewals(ids, principal).await?;
         if let OutcomeResult::Rejected(rejection) = result {
             return Err(leases.node.rejection_error(rejection, &Principal::Operator, revision));
         }
@@ -152,7 +159,8 @@ impl Renew for Weak<Leases> {
             && ttls.len() == requested
         {
             leases.renewed.add(requested);
-            return Ok(Renewed { revision, ttls });
+            // A client must be able to read a revision that it has received from this node (I1).
+            return Ok(Renewed { revision: revision.min(leases.node.revision()), ttls });
         }
         Err(leases.node.unexpected("a keep-alive"))
     }

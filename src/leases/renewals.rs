@@ -4,17 +4,20 @@
 //! of leases that it can keep alive. Keep-alives are therefore proposed as soon as the previous proposal has
 //! completed. Only when many arrive concurrently do they wait for an interval, so that a hundred thousand
 //! leases cost a few commands per second and need no task per lease. A lease that is close to expiry ends that
-//! wait.
+//! wait. A batch takes one command for each principal.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::admission::overload::OverloadReporter;
+use crate::auth::{AuthError, Principal};
 use crate::error::Error;
 use crate::overload_limit::LimitKind;
 use crate::tasks::{self, Handle};
@@ -83,8 +86,12 @@ pub struct LeaseRenewed {
 
 /// Executes a batch of renewals.
 pub(super) trait Renew: Clone + Send + Sync + 'static {
-    /// Renews all of `ids`. Some of the leases may no longer exist.
-    fn renew(&self, ids: Vec<i64>) -> impl Future<Output = Result<Renewed, Error>> + Send;
+    /// Renews all of `ids` for `principal`. Some of the leases may no longer exist.
+    fn renew(
+        &self,
+        ids: Vec<i64>,
+        principal: Principal,
+    ) -> impl Future<Output = Result<Renewed, Error>> + Send;
 }
 
 /// The result of a batch of renewals.
@@ -92,12 +99,14 @@ pub(super) trait Renew: Clone + Send + Sync + 'static {
 pub(super) struct Renewed {
     /// The store's revision.
     pub(super) revision: i64,
-    /// Each lease's TTL in seconds, in request order; 0 if the lease does not exist.
+    /// Each lease's TTL in seconds, in request order; 0 if the lease does not exist, and negative if permission is
+    /// denied.
     pub(super) ttls: Vec<i64>,
 }
 
 struct Job {
     id: i64,
+    principal: Arc<Principal>,
     reply: oneshot::Sender<Result<LeaseRenewed, Error>>,
 }
 
@@ -132,13 +141,18 @@ impl Renewals {
     /// Renews the leases `ids`, batched with other renewals. Returns the results in the same order.
     ///
     /// Waits for queue capacity, so a client with many leases gets backpressure instead of errors.
-    pub(crate) async fn renew_all(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
+    pub(crate) async fn renew_all(
+        &self,
+        ids: &[i64],
+        principal: Principal,
+    ) -> Vec<Result<LeaseRenewed, Error>> {
+        let principal = Arc::new(principal);
         let mut replies = Vec::with_capacity(ids.len());
         for ids in ids.chunks(MAX_BATCH) {
             let Ok(permits) = self.jobs.reserve_many(ids.len()).await else { break };
             for (permit, id) in permits.zip(ids) {
                 let (reply, renewed) = oneshot::channel();
-                permit.send(Job { id: *id, reply });
+                permit.send(Job { id: *id, principal: Arc::clone(&principal), reply });
                 replies.push(renewed);
             }
         }
@@ -151,12 +165,14 @@ impl Renewals {
     }
 
     /// Renews the lease `id`, batched with other renewals.
-    pub(crate) async fn renew(&self, id: i64) -> Result<LeaseRenewed, Error> {
+    pub(crate) async fn renew(&self, id: i64, principal: Principal) -> Result<LeaseRenewed, Error> {
         let (reply, renewed) = oneshot::channel();
-        self.jobs.try_send(Job { id, reply }).map_err(|error| match error {
-            TrySendError::Full(_) => self.overload.reject(LimitKind::LeaseKeepalives),
-            TrySendError::Closed(_) => self.shutdown_error(),
-        })?;
+        self.jobs.try_send(Job { id, principal: Arc::new(principal), reply }).map_err(
+            |error| match error {
+                TrySendError::Full(_) => self.overload.reject(LimitKind::LeaseKeepalives),
+                TrySendError::Closed(_) => self.shutdown_error(),
+            },
+        )?;
         renewed.await.unwrap_or_else(|_| Err(self.shutdown_error()))
     }
 
@@ -201,10 +217,25 @@ impl RenewalQueue {
 }
 
 async fn propose(renew: &impl Renew, jobs: Vec<Job>) {
-    match renew.renew(jobs.iter().map(|job| job.id).collect()).await {
+    let mut by_principal = BTreeMap::<_, Vec<_>>::new();
+    for job in jobs {
+        by_principal.entry(Arc::clone(&job.principal)).or_default().push(job);
+    }
+    join_all(
+        by_principal
+            .into_iter()
+            .map(|(principal, jobs)| propose_for(renew, Arc::unwrap_or_clone(principal), jobs)),
+    )
+    .await;
+}
+
+async fn propose_for(renew: &impl Renew, principal: Principal, jobs: Vec<Job>) {
+    match renew.renew(jobs.iter().map(|job| job.id).collect(), principal).await {
         Ok(Renewed { revision, ttls }) => {
             for (job, ttl) in jobs.into_iter().zip(ttls) {
-                let _ = job.reply.send(Ok(LeaseRenewed { revision, ttl }));
+                let renewed =
+                    if ttl < 0 { Err(AuthError::Denied.into()) } else { Ok(LeaseRenewed { revision, ttl }) };
+                let _ = job.reply.send(renewed);
             }
         }
         Err(error) => {
@@ -248,7 +279,7 @@ mod tests {
     }
 
     impl Renew for Fake {
-        async fn renew(&self, ids: Vec<i64>) -> Result<Renewed, Error> {
+        async fn renew(&self, ids: Vec<i64>, _: Principal) -> Result<Renewed, Error> {
             self.batches.lock().push(ids.clone());
             self.gate.acquire().await.unwrap().forget();
             if let Some(error) = &self.failure {
@@ -267,7 +298,7 @@ mod tests {
     }
 
     async fn many(renewals: Renewals, ids: std::ops::Range<i64>) -> Vec<Result<LeaseRenewed, Error>> {
-        futures_util::future::join_all(ids.map(|id| renewals.renew(id))).await
+        join_all(ids.map(|id| renewals.renew(id, Principal::Anonymous))).await
     }
 
     /// Lets all other tasks run until they block.
@@ -327,6 +358,20 @@ mod tests {
     }
 
     #[test]
+    fn principals_do_not_share_a_command() {
+        run(async {
+            let fake = Fake::new(9);
+            let (renewals, by) = (fake.start(NEVER), [Principal::Anonymous, Principal::Operator]);
+            let renewed = join_all(
+                [0, 1, 0].into_iter().zip([2, -4, 6]).map(|(nth, id)| renewals.renew(id, by[nth].clone())),
+            )
+            .await;
+            assert_eq!(*fake.batches.lock(), [vec![2, 6], vec![-4]]);
+            assert!(matches!(renewed[..], [Ok(_), Err(Error::Auth(AuthError::Denied)), Ok(_)]));
+        });
+    }
+
+    #[test]
     fn renewals_wait_for_the_interval_unless_expedited() {
         run(async {
             let fake = Fake::new(9);
@@ -339,7 +384,7 @@ mod tests {
             }
             assert_eq!(fake.sizes(), [LARGE_BATCH]);
             renewals.expedite();
-            futures_util::future::join_all(waiting).await;
+            join_all(waiting).await;
             assert_eq!(fake.sizes(), [LARGE_BATCH, 3]);
         });
     }
@@ -386,7 +431,7 @@ mod tests {
             for reply in many(renewals.clone(), 0..3).await {
                 assert!(matches!(reply, Err(Error::Unknown { .. })));
             }
-            assert!(renewals.renew(1).await.is_err());
+            assert!(renewals.renew(1, Principal::Anonymous).await.is_err());
             assert_eq!(fake.sizes().iter().sum::<usize>(), 4);
         });
     }

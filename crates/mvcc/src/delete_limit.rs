@@ -7,7 +7,7 @@
 //! first [`GROUP_KEYS`] of each *group*: the keys of one lease in a deleted range, or adjacent keys of a revoked lease.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use kvorum_core::codec::DecodeError;
 use kvorum_core::command::Rejection;
@@ -19,6 +19,8 @@ use crate::store::Shared;
 
 /// Number of keys of a group that may need point tombstones. It is tiny in tests.
 pub(crate) const GROUP_KEYS: u8 = if cfg!(any(test, feature = "simulation")) { 2 } else { 16 };
+/// Number of keys whose counting is reported as progress.
+const PROGRESS_KEYS: u64 = if cfg!(test) { 8 } else { 8_192 };
 
 /// The most that one command may delete, or what it does delete.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -84,9 +86,15 @@ pub(crate) struct DeleteTally<'a> {
     groups: BTreeMap<i64, Group>,
 }
 
-impl DeleteTally {
-    pub(crate) fn new(limit: DeleteLimit) -> Self {
-        Self { limit, used: DeleteLimit::default(), excess: DeleteLimit::default(), groups: BTreeMap::new() }
+impl<'a> DeleteTally<'a> {
+    pub(crate) fn new(shared: &'a Shared, limit: DeleteLimit) -> Self {
+        Self {
+            progress: &shared.deletion_progress,
+            limit,
+            used: DeleteLimit::default(),
+            excess: DeleteLimit::default(),
+            groups: BTreeMap::new(),
+        }
     }
 
     /// Counts a key that is deleted on its own or with its lease, unless it exceeds the limit. Returns whether it fit.
@@ -121,6 +129,9 @@ impl DeleteTally {
         let disk_bytes = 4 * key_bytes + 100 + if value.len() < LARGE_VALUE_BYTES { value_bytes } else { 0 };
         let one = DeleteLimit { keys: 1, key_bytes, value_bytes, memory_bytes, disk_bytes };
         let used = self.used.combine(one, u64::saturating_add);
+        if used.keys.is_multiple_of(PROGRESS_KEYS) {
+            self.progress.fetch_add(1, Ordering::Relaxed);
+        }
         self.excess = used.saturating_sub(self.limit);
         let fits = self.excess == DeleteLimit::default();
         if fits {

@@ -52,7 +52,7 @@ impl<'a> Staging<'a> {
         if !std::mem::replace(&mut self.is_written, true) {
             batch.put(self.shared.family(META), STAGED_KEY, &[]);
         }
-        self.shared.staged_batches.fetch_add(1, Ordering::Relaxed);
+        self.shared.deletion_progress.fetch_add(1, Ordering::Relaxed);
         self.shared.db.write(batch)
     }
 

@@ -55,8 +55,8 @@ pub(super) struct Shared {
     pub(super) idempotency_fronts: Mutex<BTreeMap<Bytes, Bytes>>,
     /// Capacity to preallocate for the next batch, based on the size of the last one.
     pub(super) batch_capacity: AtomicUsize,
-    /// Number of batches of staged changes written since the store was opened.
-    pub(super) staged_batches: AtomicU64,
+    /// See [`Store::deletion_progress`].
+    pub(super) deletion_progress: AtomicU64,
     /// The highest number of a blob file that is not to be merged with others.
     pub(super) merged_blob_files: AtomicU64,
     write_lock: WriteLock,
@@ -119,7 +119,7 @@ impl Store {
                 swept: Mutex::default(),
                 idempotency_fronts: Mutex::default(),
                 batch_capacity: AtomicUsize::new(0),
-                staged_batches: AtomicU64::new(0),
+                deletion_progress: AtomicU64::new(0),
                 merged_blob_files: AtomicU64::new(0),
                 write_lock: WriteLock::default(),
             }),
@@ -267,8 +267,8 @@ impl Store {
     }
 
     /// Returns a count that grows for as long as a large deletion makes progress.
-    pub fn staged_batches(&self) -> u64 {
-        self.shared.staged_batches.load(Ordering::Relaxed)
+    pub fn deletion_progress(&self) -> u64 {
+        self.shared.deletion_progress.load(Ordering::Relaxed)
     }
 }
 

@@ -141,7 +141,7 @@ impl WriteSession<'_> {
         }
         let by_puts =
             DeleteLimit { memory_bytes: 2 * rewritten, disk_bytes: rewritten, ..DeleteLimit::default() };
-        let mut tally = DeleteTally::new(limits.removed.saturating_sub(by_puts));
+        let mut tally = DeleteTally::new(self.shared, limits.removed.saturating_sub(by_puts));
         let fits = self.all_deleted(&effects.deleted, |Deleted { key, value, lease, position }| {
             let Some(position) = position else { return tally.add_key(key, value, false) };
             if position == 0 {

@@ -3,9 +3,8 @@
 //! Grants and revocations are ordinary writes. Queries are served from this node's in-memory lease table,
 //! after a read index check.
 //!
-//! Renewals are authorized only here, on every request, because those of many callers are batched into one
-//! command with no principal. A renewal returns after this node has applied it, so the next one is authorized
-//! against all earlier changes to permissions and keys.
+//! A renewal is authorized here and again at apply, like any write. Unlike one, it returns before this node has applied
+//! it, so that a lease does not expire while its follower is behind.
 
 use std::time::{Duration, Instant as StdInstant};
 
@@ -13,7 +12,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Caller;
-use crate::auth::Request;
+use crate::auth::{AuthError, Principal, Request};
 use crate::command::{Command, OutcomeResult, Write};
 use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
@@ -172,8 +171,17 @@ impl Caller {
     /// [`Error::Overloaded`] if too many renewals are pending, or any error of [`Self::write`] except an
     /// unknown outcome: renewals are idempotent, so they are retried until the deadline.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseRenewed, Error> {
-        self.authorize_latest(Request::Renew(&[id])).await?;
-        self.service.leases.renew(id).await
+        let renew =
+            async || self.service.leases.renew(id, self.authorize_latest(Request::Renew(&[id])).await?).await;
+        let renewed = renew().await;
+        if self.has_caught_up_after(&renewed).await { renew().await } else { renewed }
+    }
+
+    /// Catches up if a renewal was rejected because this node had not yet applied the entry that enabled authentication.
+    async fn has_caught_up_after(&self, renewed: &Result<LeaseRenewed, Error>) -> bool {
+        matches!(renewed, Err(Error::Auth(AuthError::Anonymous)))
+            && self.has_credentials()
+            && self.catch_up(Consistency::Linearizable, self.deadline()).await.is_ok()
     }
 
     /// Renews each of `ids` and returns the results in the same order.
@@ -181,20 +189,28 @@ impl Caller {
     /// Fails like [`Self::lease_keep_alive`], but waits if too many renewals are pending. The first lease for
     /// which permission is denied is rejected along with all later ones.
     pub async fn lease_keep_alive_batch(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
+        let renewed = self.renew_batch(ids).await;
+        match renewed.first() {
+            Some(first) if self.has_caught_up_after(first).await => self.renew_batch(ids).await,
+            Some(_) | None => renewed,
+        }
+    }
+
+    async fn renew_batch(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
         let leases = &self.service.leases;
-        let Err(error) = self.authorize_latest(Request::Renew(ids)).await else {
-            return leases.renew_all(ids).await;
+        let error = match self.authorize_latest(Request::Renew(ids)).await {
+            Ok(principal) => return leases.renew_all(ids, principal).await,
+            Err(error) => error,
         };
-        let mut allowed = Vec::new();
+        let (mut allowed, mut principal) = (Vec::new(), Principal::Anonymous);
         if error.is_permission_denied() {
             for id in ids {
-                if self.authorize(Request::Renew(&[*id])).await.is_err() {
-                    break;
-                }
+                let Ok(authorized) = self.authorize(Request::Renew(&[*id])).await else { break };
+                principal = authorized;
                 allowed.push(*id);
             }
         }
-        let mut renewed = leases.renew_all(&allowed).await;
+        let mut renewed = leases.renew_all(&allowed, principal).await;
         renewed.resize(ids.len(), Err(error));
         renewed
     }

@@ -1,5 +1,8 @@
 //! Applies lease commands: grant, renew, revoke, and lease clock ticks.
 
+use bytes::Bytes;
+
+use crate::auth::{AuthStore, Principal, Request};
 use crate::command::{AlarmKind, OutcomeResult, Rejection};
 use crate::error::StorageError;
 use crate::mvcc::{DeleteLimit, Lease, WriteSession};
@@ -112,10 +115,22 @@ impl Revoker {
     }
 }
 
-pub(super) fn renew(session: &mut WriteSession<'_>, ids: &[i64]) -> Result<OutcomeResult, StorageError> {
+/// Renews those of the leases `ids` that `principal` may. The node that proposed this may have authorized them against
+/// an older state.
+pub(super) fn renew(
+    session: &mut WriteSession<'_>,
+    ids: &[i64],
+    auth_store: &AuthStore,
+    principal: &Principal,
+) -> Result<OutcomeResult, StorageError> {
     let clock = session.lease_clock()?;
     let mut ttls = Vec::with_capacity(ids.len());
     for id in ids {
+        let mut attached = |lease, from: &Bytes| session.first_lease_key(lease, from);
+        if auth_store.authorize(principal, Request::Renew(&[*id]), &mut attached)?.is_some() {
+            ttls.push(-1);
+            continue;
+        }
         let lease = session.lease(*id)?.filter(|lease| !lease.ending);
         ttls.push(lease.map_or(0, |lease| lease.ttl));
         if let Some(lease) = lease {

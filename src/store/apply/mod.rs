@@ -236,7 +236,7 @@ fn execute(
         Write::Compact { revision } => compact(session, *revision)?,
         Write::LeaseGrant { id, ttl } => grant(session, *id, *ttl)?,
         Write::LeaseRevoke { id } => revoke(session, *id, removed)?,
-        Write::LeaseRenew { ids } => renew(session, ids)?,
+        Write::LeaseRenew { ids } => renew(session, ids, &auth.auth_store, &command.principal)?,
         Write::LeaseTick { term, clock, expired } => {
             let is_deposed = *term != context.term;
             if !is_deposed || Mutant::DeposedLessor.is_active() {

@@ -2,6 +2,7 @@
 //! their lifetime.
 
 use futures_util::stream;
+use kvorum::config::{Millis, Options};
 use kvorum_etcd_proto::etcdserverpb::LeaseKeepAliveRequest;
 use kvorum_etcd_proto::etcdserverpb::lease_client::LeaseClient;
 use serde_json::{Value, json};
@@ -122,4 +123,31 @@ async fn lease_keepalive_stream_checks_write_permission_on_each_renewal() {
     cluster.http.post(addr, "/v3/auth/role/grant", &json!({"name": "r", "perm": permission})).await.ok();
     renew.send(LeaseKeepAliveRequest { id: 8 }).await.unwrap();
     assert_eq!(responses.message().await.unwrap_err().code(), Code::PermissionDenied);
+}
+
+/// A follower that receives no entries is as far behind as one that is slow to apply them.
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_that_is_behind_renews_leases_by_the_permissions_of_the_leader() {
+    // It considers itself isolated after ten heartbeats.
+    let slow_heartbeats = |options: &mut Options| options.heartbeat_interval_ms = Some(Millis(5_000));
+    let cluster = fast_auth_cluster()
+        .without_election_timeouts()
+        .options(slow_heartbeats)
+        .with_links()
+        .bootstrap(3)
+        .await;
+    let (leader, follower) = (cluster.addr(1), 2);
+    let bob = format!("Bearer {}", enable_auth(&cluster).await.bob);
+    cluster.http.post(leader, "/v3/lease/grant", &json!({"ID": "8", "TTL": "600"})).await.ok();
+    cluster.http.post(leader, "/v3/kv/put", &json!({"key": base64("b/lock"), "lease": "8"})).await.ok();
+    let revision = cluster.converge().await.revision;
+    cluster.links.block_requests(1, follower);
+    cluster.http.post(leader, "/v3/kv/put", &json!({"key": base64("other")})).await.ok();
+
+    let headers = [("authorization", bob.as_str())];
+    let renew = || cluster.http.call("POST", cluster.addr(follower), "/v1/leases/8/keep-alive", &headers, "");
+    assert_eq!(renew().await.ok().json(), json!({"revision": revision, "id": 8, "ttl": 600}));
+    cluster.http.post(leader, "/v3/kv/put", &json!({"key": base64("forbidden"), "lease": "8"})).await.ok();
+    renew().await.error(403, "permission_denied");
+    assert_eq!(cluster.status(follower).await.revision, revision);
 }

@@ -35,7 +35,7 @@ pub const MONITORING: &str = "kvorum:monitoring";
 pub const PEER_KEY_PREFIX: &str = "members-";
 
 /// The identity under which a request is authorized.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Principal {
     /// Anonymous: authentication was disabled, or the request named no user.

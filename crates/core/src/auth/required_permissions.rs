@@ -156,7 +156,7 @@ fn check_command<'a, E>(
             check_lease(lease, check)
         }
         Subject::Txn(txn) => check_txn(txn, &mut BTreeSet::new(), check),
-        Subject::NewLease => check(RequiredPermission::Authenticated),
+        Subject::Authenticated => check(RequiredPermission::Authenticated),
         Subject::Lease(id) => {
             check(RequiredPermission::Authenticated)?;
             check(RequiredPermission::WriteLeaseKeys(id))

@@ -85,7 +85,7 @@ impl Proposal {
         self.small_write_ops()
     }
 
-    /// Returns the number of operations, if the command grants a lease or touches only single keys at the
+    /// Returns the number of operations, if the command grants or renews leases, or touches only single keys at the
     /// current revision, and contains every value that it writes. Such a command applies quickly, and cannot
     /// read a revision created within the same entry.
     fn small_write_ops(&self) -> Option<usize> {
@@ -94,6 +94,7 @@ impl Proposal {
         // The tags match those in `decode`.
         match r.u8("write").ok()? {
             1 | 2 | 5 => Some(1),
+            7 => r.u32("leases").ok().map(|count| (count as usize).max(1)),
             3 => {
                 let txn = Txn::decode_from(&mut r).ok()?;
                 (txn.has_only_point_ops() && !txn.may_keep_value()).then(|| txn.total_ops().max(min_ops))
@@ -168,7 +169,7 @@ mod tests {
             txn(delete),
             Command::new(Write::LeaseRevoke { id: 1 }).encode(),
             Command::new(Write::LeaseGrant { id: 1, ttl: 2 }).encode(),
-            put("e"),
+            Command::new(Write::LeaseRenew { ids: vec![1, 2] }).encode(),
         ];
         let entries = Proposal::batch_entries(all.to_vec());
         assert_eq!(entries.iter().map(|(_, count)| *count).collect::<Vec<_>>(), [3, 1, 1, 1, 1, 2]);

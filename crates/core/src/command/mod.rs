@@ -98,7 +98,7 @@ pub enum Write {
         /// Lease id.
         id: i64,
     },
-    /// Renews leases, restarting their TTL.
+    /// Renews leases, restarting their TTL. Each is authorized on its own.
     LeaseRenew {
         /// Lease ids; some may no longer exist.
         ids: Vec<i64>,
@@ -169,8 +169,6 @@ pub struct WriteTraits<'a> {
     /// The feature level that introduced everything in it. A new kind of write, operation, condition or
     /// alarm, or a new field in one, needs the next level; existing ones keep their encoding.
     pub level: u8,
-    /// Whether it is proposed again when its outcome is unknown.
-    pub is_retryable: bool,
 }
 
 /// What a write targets.
@@ -187,14 +185,14 @@ pub enum Subject<'a> {
     },
     /// The keys of a transaction.
     Txn(&'a Txn),
-    /// A new lease, which any authenticated user may create.
-    NewLease,
+    /// Nothing that needs a permission in advance: a new lease, or renewals, which apply authorizes one by one.
+    Authenticated,
     /// A lease and its attached keys.
     Lease(i64),
     /// The whole store, which requires the `root` role.
     Store,
-    /// An internal write that only nodes propose: their own observations, batched lease renewals that were
-    /// authorized individually, verified logins, and authorized membership changes.
+    /// An internal write that only nodes propose: their own observations, verified logins, and
+    /// authorized membership changes.
     Internal,
 }
 
@@ -216,14 +214,15 @@ impl Write {
     /// Returns the properties of this kind of write.
     pub fn traits(&self) -> WriteTraits<'_> {
         use RequestClass::{Administration, Writes};
-        use Subject::{Internal, Key, Lease, NewLease, Store};
+        use Subject::{Authenticated, Internal, Key, Lease, Store};
         let (subject, effect, class) = match self {
             Self::Put { key, value, lease } => {
                 (Key { key, value_bytes: value.len(), lease: *lease }, Effect::Adds, Writes)
             }
             Self::Delete { key } => (Key { key, value_bytes: 0, lease: 0 }, Effect::Changes, Writes),
             Self::Txn(txn) => (Subject::Txn(txn), Effect::Changes, Writes),
-            Self::LeaseGrant { .. } => (NewLease, Effect::Adds, Writes),
+            Self::LeaseGrant { .. } => (Authenticated, Effect::Adds, Writes),
+            Self::LeaseRenew { .. } => (Authenticated, Effect::None, Administration),
             Self::LeaseRevoke { id } => (Lease(*id), Effect::Changes, Administration),
             Self::Compact { .. } | Self::BumpRevision { .. } => (Store, Effect::Compacts, Administration),
             Self::Alarm { kind: AlarmKind::NoSpace | AlarmKind::Corrupt, .. }
@@ -232,16 +231,13 @@ impl Write {
                 (Store, Effect::None, Administration)
             }
             Self::Alarm { kind: AlarmKind::LowDisk, .. }
-            | Self::LeaseRenew { .. }
             | Self::LeaseTick { .. }
             | Self::FeatureLevel { .. }
             | Self::Login { .. }
             | Self::Quota(QuotaChange::Count { .. })
             | Self::Member(_) => (Internal, Effect::None, Administration),
         };
-        let level = FIRST_FEATURE_LEVEL;
-        // Renewing a lease twice is harmless.
-        WriteTraits { subject, effect, class, level, is_retryable: matches!(self, Self::LeaseRenew { .. }) }
+        WriteTraits { subject, effect, class, level: FIRST_FEATURE_LEVEL }
     }
 
     /// Returns whether the write may add data, and so needs disk space.

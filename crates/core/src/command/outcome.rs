@@ -210,7 +210,8 @@ pub enum OutcomeResult {
     },
     /// The leases were renewed.
     LeasesRenewed {
-        /// The TTL of each lease in seconds, in request order; zero if the lease does not exist.
+        /// The TTL of each lease in seconds, in request order; zero if the lease does not exist, and negative if
+        /// the principal may not renew it.
         ttls: Vec<i64>,
     },
     /// The alarm was raised or disarmed as requested.

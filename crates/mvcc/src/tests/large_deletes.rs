@@ -189,6 +189,7 @@ fn lease_over_the_limit_loses_only_the_keys_that_fit() {
         let plan = session.plan_lease_deletion(LEASE, limit).unwrap();
         assert_eq!((plan.size.keys, plan.is_complete), (keys, keys == 9), "{limit:?}");
     }
+    assert!(store.deletion_progress() > 0, "counting is progress too");
     let plan = session.plan_lease_deletion(LEASE, DeleteLimit { keys: 7, ..exact }).unwrap();
     session.delete_lease_keys(plan).unwrap();
     assert_eq!((session.revision(), session.lease_keys(LEASE, 9).unwrap()), (11, vec![key(7), key(8)]));

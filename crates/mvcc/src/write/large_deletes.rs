@@ -100,7 +100,7 @@ impl WriteSession<'_> {
     /// # Errors
     /// [`StorageError`] if the storage fails.
     pub fn plan_lease_deletion(&self, id: i64, limit: DeleteLimit) -> Result<LeaseDeletion, StorageError> {
-        let (first, mut tally) = (self.lease_chunk(id, &Bytes::new())?, DeleteTally::new(limit));
+        let (first, mut tally) = (self.lease_chunk(id, &Bytes::new())?, DeleteTally::new(self.shared, limit));
         let mut add = |chunk: &Chunk| {
             let mut items = chunk.items.iter();
             items.all(|item| tally.add_key(&item.key, item.record.value(), item.is_adjacent))

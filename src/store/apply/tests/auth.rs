@@ -80,6 +80,24 @@ fn permission_revoked_earlier_in_batch_is_denied() {
 }
 
 #[test]
+fn each_renewal_is_authorized_against_the_keys_of_its_lease() {
+    let machine = with_auth();
+    let run = |write, principal| machine.run(&Command::new(write).with_principal(principal)).result;
+    for (id, key) in [(1, "b"), (2, "c")] {
+        run(Write::LeaseGrant { id, ttl: 60 }, Principal::Operator);
+        run(Write::Put { key: key.into(), value: "v".into(), lease: id }, Principal::Operator);
+    }
+    run(Write::LeaseTick { term: TERM, clock: 1_000, expired: Vec::new() }, Principal::Anonymous);
+    let renew = |principal| run(Write::LeaseRenew { ids: vec![2, 1, 3] }, principal);
+    assert_eq!(renew(Principal::Anonymous), rejected(AuthError::Anonymous));
+    assert_eq!(renew(by("bob")), OutcomeResult::LeasesRenewed { ttls: vec![-1, 60, 0] });
+    let expires_at = |id| machine.mvcc().lease(id).unwrap().unwrap().expires_at;
+    assert_eq!(expires_at(1), expires_at(2) + 1_000);
+    machine.run(&change(AuthChange::RevokeRole { user: text("bob"), role: text("r") }));
+    assert_eq!(renew(by("bob")), OutcomeResult::LeasesRenewed { ttls: vec![-1, -1, 0] });
+}
+
+#[test]
 fn alarms_and_cached_outcomes_do_not_bypass_authorization() {
     let machine = with_auth();
     let put = |name| idempotent("token", 1, 100, Command::put("b", "v").with_principal(by(name)));
