@@ -11,7 +11,7 @@ use openraft::EntryPayload;
 use super::applied_state::Applied;
 use super::apply::{self, AuthBatch, Context, Decoded};
 use crate::auth::AuthStore;
-use crate::command::{Outcome, OutcomeResult};
+use crate::command::{Command, Outcome, OutcomeResult, Write};
 use crate::error::StorageError;
 use crate::mvcc::{Store, WriteSession};
 use crate::{Entry, StoredMembership};
@@ -40,6 +40,11 @@ pub(super) fn decode_commands(entry: &Entry) -> Result<Vec<Decoded>, StorageErro
     }
 }
 
+/// Returns whether `commands` are a compaction.
+pub(super) fn compacts(commands: &[Decoded]) -> bool {
+    matches!(commands, [(_, Ok(Command { write: Write::Compact { .. }, .. }))])
+}
+
 impl<'a> EntryBatch<'a> {
     /// Starts an empty batch on `store`, which is at `applied`. Commands are authorized against `auth_store`.
     pub(super) fn new(store: &'a Store, applied: Applied, auth_store: Arc<AuthStore>) -> Self {
@@ -49,9 +54,9 @@ impl<'a> EntryBatch<'a> {
 
     /// Returns whether the batch must be committed before an entry with `commands` is applied.
     pub(super) fn is_full_for(&self, commands: &[Decoded]) -> bool {
-        // A historical read only sees committed revisions.
+        // A historical read only sees committed revisions, and so does the view that watchers get before a compaction.
         let reads_history = |(_, command): &Decoded| command.as_ref().is_ok_and(apply::reads_history);
-        (!self.session.is_untouched() && commands.iter().any(reads_history))
+        (!self.session.is_untouched() && (commands.iter().any(reads_history) || compacts(commands)))
             || self.session.size_in_bytes() >= MAX_BATCH_BYTES
     }
 

@@ -4,6 +4,9 @@
 //! nothing, and cached events are identical to stored ones. The cache does not know individual watchers: it
 //! is only enabled while there are any, and stays empty otherwise.
 //!
+//! A compaction would take the events that dispatch has yet to read from disk, and so cancel every synced watcher. The
+//! cache therefore retains a view from before each compaction until dispatch has passed it.
+//!
 //! Invariants: the ring holds consecutive, complete revisions ending at [`RecentEvents::revision`], and a
 //! revision is announced only after the store has it.
 
@@ -13,10 +16,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::mvcc::{Event, RevisionEvents};
+use crate::mvcc::{Event, PinnedView, RevisionEvents};
 
 /// Maximum size of the cached events. A single larger revision is still cached, on its own.
 pub const EVENT_CACHE_BYTES: usize = 16 << 20;
+/// Maximum number of views that are retained for dispatch, each of which pins disk space.
+const MAX_RETAINED_VIEWS: usize = 64;
 
 /// Overhead of an event beyond its key and values.
 const EVENT_BYTES: usize = size_of::<Event>();
@@ -43,6 +48,8 @@ pub enum Since {
 #[derive(Debug)]
 pub struct RecentEvents {
     ring: Mutex<Ring>,
+    /// Views from before the latest compactions, oldest first. Lock order: after the ring.
+    views: Mutex<VecDeque<PinnedView>>,
     limit: usize,
     /// The latest revision. Subscribers are only woken while the cache is enabled.
     revision: watch::Sender<i64>,
@@ -75,7 +82,12 @@ impl RecentEvents {
     /// Creates an empty cache of at most `limit` bytes for a store at `revision`.
     pub fn new(revision: i64, limit: usize) -> Self {
         let ring = Ring { events: VecDeque::new(), bytes: 0, revision, is_enabled: false };
-        Self { ring: Mutex::new(ring), limit, revision: watch::Sender::new(revision) }
+        Self {
+            ring: Mutex::new(ring),
+            views: Mutex::default(),
+            limit,
+            revision: watch::Sender::new(revision),
+        }
     }
 
     /// Adds the events of a batch that is committed and visible to readers.
@@ -118,6 +130,27 @@ impl RecentEvents {
         drop(evicted);
     }
 
+    /// Retains `view`, of the state before a compaction, if the cache is enabled.
+    pub fn retain_view(&self, view: PinnedView) {
+        let (ring, mut views) = (self.ring.lock(), self.views.lock());
+        let is_newer = views.back().is_none_or(|last| last.revisions().end() < view.revisions().end());
+        if ring.is_enabled && is_newer && views.len() < MAX_RETAINED_VIEWS {
+            views.push_back(view);
+            // Dispatch may have passed it already, and must wake up to release it.
+            self.announce(&ring);
+        }
+    }
+
+    /// Returns a retained view that has the events of `revision`.
+    pub fn retained_view(&self, revision: i64) -> Option<PinnedView> {
+        self.views.lock().iter().find(|view| view.revisions().contains(&revision)).cloned()
+    }
+
+    /// Releases the views that have no events after `revision`.
+    pub fn release_views(&self, revision: i64) {
+        self.views.lock().retain(|view| *view.revisions().end() > revision);
+    }
+
     /// Publishes the latest revision. Called under the lock, so that a new subscriber either sees it or is
     /// notified.
     fn announce(&self, ring: &Ring) {
@@ -137,7 +170,11 @@ impl RecentEvents {
         let evicted = {
             let mut ring = self.ring.lock();
             ring.is_enabled = is_enabled;
-            if is_enabled { VecDeque::new() } else { ring.clear() }
+            if is_enabled {
+                return;
+            }
+            self.release_views(i64::MAX);
+            ring.clear()
         };
         drop(evicted);
     }

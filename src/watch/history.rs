@@ -2,7 +2,7 @@
 
 use crate::error::StorageError;
 use crate::keyspace::KeySet;
-use crate::mvcc::{LargeRevision, PinnedView, ReadError, RevisionEvents};
+use crate::mvcc::{PinnedView, ReadError, RevisionEvents};
 use crate::store::{RecentEvents, StateMachineStore};
 
 /// The changes that the hub delivers: recent ones from the event cache, older ones from storage.
@@ -55,13 +55,10 @@ impl History for StateMachineStore {
         keys: Option<&KeySet>,
     ) -> Result<Vec<RevisionEvents>, ReadError> {
         let read = || {
-            let store = self.mvcc();
-            let (revision, events) = (store.revision(), store.events(from, limit, max_bytes, keys)?);
-            if !events.is_empty() || from > revision {
-                return Ok(events);
-            }
-            let large = LargeRevision::first_from(&PinnedView::new(self.pinned_store())?, from)?;
-            Ok(large.into_iter().map(RevisionEvents::from).collect())
+            let latest = PinnedView::new(self.pinned_store())?;
+            let is_compacted = from <= *latest.revisions().start();
+            let retained = is_compacted.then(|| self.recent().retained_view(from)).flatten();
+            retained.unwrap_or(latest).events(from, limit, max_bytes, keys)
         };
         read().inspect_err(|error| {
             if let ReadError::Storage(error) = error {

@@ -443,6 +443,7 @@ impl Hub {
         let mut registry = self.registry.lock();
         self.fast_forward_if_idle(&mut registry);
         registry.respond_to_progress_requests();
+        self.history.recent().release_views(registry.cursor);
         (registry.cursor < self.history.recent().revision()).then(|| registry.cursor.saturating_add(1))
     }
 

@@ -3,15 +3,16 @@
 pub(super) mod streamed_range;
 
 use std::fmt;
-use std::ops::Deref;
+use std::ops::{Deref, RangeInclusive};
 use std::sync::Arc;
 
 use kvorum_core::error::StorageError;
+use kvorum_core::keyspace::KeySet;
 
-use crate::Store;
 use crate::engine::DbView;
 use crate::schema::Head;
 use crate::view::View;
+use crate::{LargeRevision, ReadError, RevisionEvents, Store};
 
 type Snapshot<'a> = (Arc<DbView<'a>>, Head);
 
@@ -38,6 +39,29 @@ impl PinnedView {
             View::new(&store.shared).map(|view| (view.db, view.head))
         });
         pinned.map(Arc::new).map(Self)
+    }
+
+    /// Returns the revisions whose events it has, from the compacted one to the latest.
+    pub fn revisions(&self) -> RangeInclusive<i64> {
+        self.with(|view| view.head.oldest()..=view.head.revision)
+    }
+
+    /// Like [`Store::events`], but returns a first revision that is too large for memory as a [`LargeRevision`].
+    ///
+    /// # Errors
+    /// [`ReadError::Compacted`] if `from` has been compacted, and [`ReadError::Storage`] if the storage fails.
+    pub fn events(
+        &self,
+        from: i64,
+        limit: usize,
+        max_bytes: usize,
+        keys: Option<&KeySet>,
+    ) -> Result<Vec<RevisionEvents>, ReadError> {
+        let events = self.with(|view| view.events(from, limit, max_bytes, keys))?;
+        if !events.is_empty() || from > *self.revisions().end() {
+            return Ok(events);
+        }
+        Ok(LargeRevision::first_from(self, from)?.into_iter().map(RevisionEvents::from).collect())
     }
 
     pub(super) fn with<T>(&self, read: impl FnOnce(&mut View<'_>) -> T) -> T {

@@ -103,43 +103,11 @@ impl Store {
     /// [`ReadError::Compacted`] if the changes at `from` have been compacted.
     pub fn changes(&self, from: i64, limit: usize) -> Result<Vec<Change>, ReadError> {
         let mut changes = Vec::new();
-        self.visit_changes(from, limit, |change, _| {
+        View::new(&self.shared)?.visit_changes(from, limit, |change, _| {
             changes.push(change);
             ControlFlow::Continue(())
         })?;
         Ok(changes)
-    }
-
-    fn visit_changes(
-        &self,
-        from: i64,
-        limit: usize,
-        mut visit: impl FnMut(Change, &StoredChange<'_>) -> ControlFlow<()>,
-    ) -> Result<(), ReadError> {
-        let shared = &*self.shared;
-        let head = shared.head();
-        let (mut visited, mut last) = (0, None);
-        let mut cursor = shared.db.cursor(shared.family(CHANGES), Scan::default());
-        cursor.seek(&schema::change_key(from, 0))?;
-        while let Some((key, value)) = cursor.entry() {
-            let stored = StoredChange::decode(value).map_err(corrupt_change)?;
-            let change = Change::from_stored(key, &stored).map_err(corrupt_change)?;
-            let begins_revision = last != Some(change.main);
-            if change.main > head.revision || (begins_revision && visited >= limit) {
-                break;
-            }
-            last = Some(change.main);
-            visited += 1;
-            if visit(change, &stored).is_break() {
-                break;
-            }
-            cursor.step()?;
-        }
-        let oldest = shared.head().oldest();
-        if from < oldest {
-            return Err(ReadError::Compacted { requested: from, oldest });
-        }
-        Ok(())
     }
 
     /// Returns the events from revision `from` on, as whole revisions in order. Stops once it has `limit`
@@ -160,71 +128,7 @@ impl Store {
         max_bytes: usize,
         keys: Option<&KeySet>,
     ) -> Result<Vec<RevisionEvents>, ReadError> {
-        let mut revisions: Vec<RevisionEvents> = Vec::new();
-        let mut bytes = 0;
-        let mut run = ChangeRun::default();
-        let (mut previous, mut current, mut current_bytes, mut skipped) = (None, None, 0, 0);
-        self.visit_changes(from, usize::MAX, |change, stored| {
-            if current != Some(change.main) {
-                if run.len() >= limit || skipped >= crate::MAX_SKIPPED_CHANGES {
-                    return ControlFlow::Break(());
-                }
-                (previous, current, current_bytes) = (current, Some(change.main), 0);
-            }
-            if keys.is_some_and(|keys| !keys.contains(&change.key)) {
-                skipped += 1;
-                return ControlFlow::Continue(());
-            }
-            current_bytes += stored.event_bytes();
-            if current_bytes > max_bytes.max(crate::MAX_EVENT_BYTES) {
-                run.remove_last(change.main);
-                current = previous;
-                return ControlFlow::Break(());
-            }
-            run.push(change, stored);
-            ControlFlow::Continue(())
-        })?;
-        for change_records in run.into_records() {
-            let change = &change_records.change;
-            if change.is_bump() {
-                revisions.push(RevisionEvents::new(change.main, Vec::new()));
-                continue;
-            }
-            let continues_revision = revisions.last().is_some_and(|last| last.revision == change.main);
-            if !continues_revision && !revisions.is_empty() && bytes >= max_bytes {
-                current = None;
-                break;
-            }
-            let event = match self.event(&change_records) {
-                // A concurrent compaction may have removed the values.
-                Err(_) if from < self.shared.head().oldest() => break,
-                event => event?,
-            };
-            bytes += event.bytes();
-            RevisionEvents::append(&mut revisions, change_records.change.main, event);
-        }
-        // A concurrent compaction may have removed the previous records.
-        let oldest = self.shared.head().oldest();
-        if from < oldest {
-            return Err(ReadError::Compacted { requested: from, oldest });
-        }
-        let last = current.filter(|last| revisions.last().is_none_or(|events| events.revision < *last));
-        revisions.extend(last.map(|last| RevisionEvents::new(last, Vec::new())));
-        Ok(revisions)
-    }
-
-    /// Builds the event for a change from its previous and new records.
-    fn event(&self, change_records: &ChangeRecords) -> Result<Event, StorageError> {
-        let shared = &*self.shared;
-        let record = change_records.after(shared)?;
-        let is_compacted = || change_records.change.main <= shared.head().compacted;
-        let previous = match change_records.before(shared) {
-            // The state before the compacted revision must not be exposed.
-            _ if is_compacted() => None,
-            previous => previous?,
-        };
-        let Change { kind, key, .. } = &change_records.change;
-        Ok(Event { kind: *kind, key: key.clone(), record, previous })
+        View::new(&self.shared)?.events(from, limit, max_bytes, keys)
     }
 
     /// Returns the state hash at `revision`.
@@ -316,6 +220,98 @@ impl<'a> View<'a> {
         // that its next read rejects as a future one.
         shared.publish(head);
         Ok(Self { shared, db, head, gaps: None })
+    }
+
+    fn visit_changes(
+        &self,
+        from: i64,
+        limit: usize,
+        mut visit: impl FnMut(Change, &StoredChange<'_>) -> ControlFlow<()>,
+    ) -> Result<(), ReadError> {
+        let oldest = self.head.oldest();
+        if from < oldest {
+            return Err(ReadError::Compacted { requested: from, oldest });
+        }
+        let (mut visited, mut last) = (0, None);
+        let mut cursor = self.db.cursor(self.shared.family(CHANGES), Scan::default());
+        cursor.seek(&schema::change_key(from, 0))?;
+        while let Some((key, value)) = cursor.entry() {
+            let stored = StoredChange::decode(value).map_err(corrupt_change)?;
+            let change = Change::from_stored(key, &stored).map_err(corrupt_change)?;
+            let begins_revision = last != Some(change.main);
+            if change.main > self.head.revision || (begins_revision && visited >= limit) {
+                break;
+            }
+            last = Some(change.main);
+            visited += 1;
+            if visit(change, &stored).is_break() {
+                break;
+            }
+            cursor.step()?;
+        }
+        Ok(())
+    }
+
+    /// See [`Store::events`].
+    pub(super) fn events(
+        &self,
+        from: i64,
+        limit: usize,
+        max_bytes: usize,
+        keys: Option<&KeySet>,
+    ) -> Result<Vec<RevisionEvents>, ReadError> {
+        let mut revisions: Vec<RevisionEvents> = Vec::new();
+        let mut bytes = 0;
+        let mut run = ChangeRun::default();
+        let (mut previous, mut current, mut current_bytes, mut skipped) = (None, None, 0, 0);
+        self.visit_changes(from, usize::MAX, |change, stored| {
+            if current != Some(change.main) {
+                if run.len() >= limit || skipped >= crate::MAX_SKIPPED_CHANGES {
+                    return ControlFlow::Break(());
+                }
+                (previous, current, current_bytes) = (current, Some(change.main), 0);
+            }
+            if keys.is_some_and(|keys| !keys.contains(&change.key)) {
+                skipped += 1;
+                return ControlFlow::Continue(());
+            }
+            current_bytes += stored.event_bytes();
+            if current_bytes > max_bytes.max(crate::MAX_EVENT_BYTES) {
+                run.remove_last(change.main);
+                current = previous;
+                return ControlFlow::Break(());
+            }
+            run.push(change, stored);
+            ControlFlow::Continue(())
+        })?;
+        for change_records in run.into_records() {
+            let change = &change_records.change;
+            if change.is_bump() {
+                revisions.push(RevisionEvents::new(change.main, Vec::new()));
+                continue;
+            }
+            let continues_revision = revisions.last().is_some_and(|last| last.revision == change.main);
+            if !continues_revision && !revisions.is_empty() && bytes >= max_bytes {
+                current = None;
+                break;
+            }
+            let event = self.event(&change_records)?;
+            bytes += event.bytes();
+            RevisionEvents::append(&mut revisions, change_records.change.main, event);
+        }
+        let last = current.filter(|last| revisions.last().is_none_or(|events| events.revision < *last));
+        revisions.extend(last.map(|last| RevisionEvents::new(last, Vec::new())));
+        Ok(revisions)
+    }
+
+    /// Builds the event for a change from its previous and new records.
+    fn event(&self, change_records: &ChangeRecords) -> Result<Event, StorageError> {
+        let record = change_records.after(self)?;
+        // The state before the compacted revision must not be exposed.
+        let is_compacted = change_records.change.main <= self.head.compacted;
+        let previous = if is_compacted { None } else { change_records.before(self)? };
+        let Change { kind, key, .. } = &change_records.change;
+        Ok(Event { kind: *kind, key: key.clone(), record, previous })
     }
 
     /// Returns the record of `key` in this view. The value may be omitted unless `wants_value` is set.

@@ -17,10 +17,10 @@ use crate::command::Outcomes;
 use crate::error::StorageError;
 use crate::memory_budget::{MemoryBudget, UNCOUNTED_RESPONSE_BYTES};
 use crate::mutants::Mutant;
-use crate::mvcc::Store;
+use crate::mvcc::{PinnedView, Store};
 use crate::store::applied_state::Applied;
 use crate::store::apply::MAX_RESPONSE_BYTES;
-use crate::store::entry_batch::{EntryBatch, decode_commands};
+use crate::store::entry_batch::{EntryBatch, compacts, decode_commands};
 use crate::store::slow_warning::SlowWarning;
 use crate::{LogId, TypeConfig};
 
@@ -168,6 +168,9 @@ impl StateMachineStore {
                 let applied = pending.batch.applied.clone();
                 self.commit_and_respond(pending)?;
                 pending = PendingApply::new(store, applied, self.auth_store_arc(), has_watchers);
+            }
+            if compacts(&commands) {
+                self.shared.recent.retain_view(PinnedView::new(self.pinned_store())?);
             }
             if let Some(first) = commands.get(..1)
                 && Mutant::ApplyTwice.is_active()

@@ -133,6 +133,38 @@ async fn watcher_continues_across_snapshot_or_is_compacted() {
     }
 }
 
+/// On one thread, dispatch cannot run before all entries are applied.
+#[tokio::test]
+async fn synced_watcher_outlasts_large_deletions_and_their_compaction() {
+    let node = Node::new();
+    let hub = hub(&node);
+    let mut session = hub.session();
+    session
+        .create(WatchRequest { with_previous: true, ..WatchRequest::new(KeyRange::One("config".into())) })
+        .unwrap();
+    let mut commands = Vec::new();
+    for round in 1..=2 {
+        commands.extend((0..3).map(|number| Command::put(format!("log/{number}"), vec![7; 6 << 20])));
+        let delete = DeleteOp { keys: KeyRange::prefix("log/"), want_previous: false };
+        commands.push(Command::new(Write::Txn(Txn::from_op(Op::Delete(delete)))));
+        commands.extend([
+            Command::put("config", round.to_string()),
+            Command::new(Write::Compact { revision: 1 + 5 * round }),
+        ]);
+    }
+    apply(&node.store, (0..).zip(&commands).map(|(index, command)| normal(index, command))).await;
+    assert_eq!((node.store.mvcc().compacted_revision(), hub.counters().disk_reads), (11, 0));
+    let mut received = Vec::new();
+    assert_eq!(read(&mut session, &mut received).await, None);
+    let previous = |received: &Received| received.4.as_ref().map(|record| record.mod_revision);
+    assert_eq!(
+        received.iter().map(|it| (it.0, previous(it))).collect::<Vec<_>>(),
+        [(6, None), (11, Some(6))]
+    );
+    assert!(node.store.recent().retained_view(11).is_none());
+    hub.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn revision_bump_cancels_watches_before_it() {
     let node = Node::new();
