@@ -30,6 +30,8 @@ use crate::{Change, Record, history};
 
 /// Number of changes scanned per batch.
 const CHANGES_PER_BATCH: usize = 2_000;
+/// Size from which a batch ends early, because its keys are long.
+const BATCH_BYTES: usize = 1 << 20;
 /// Number of batches after which the changes themselves are deleted as one range. Each range tombstone slows
 /// later scans a little.
 const BATCHES_PER_RANGE: usize = 50;
@@ -290,6 +292,7 @@ impl Progress {
             cursor.first()?;
             while let Some((key, value)) = cursor.entry()
                 && seen < CHANGES_PER_BATCH
+                && batch.size_in_bytes() < BATCH_BYTES
             {
                 let stored = StoredChange::decode(value).map_err(corrupt_change)?;
                 let Change { main, sub, kind, key: name, .. } =
@@ -318,13 +321,13 @@ impl Progress {
                 from.push(0);
                 cursor.step()?;
             }
+            let is_last = cursor.entry().is_none();
             drop(cursor);
             if !batch.is_empty() {
                 self.replace_values(|| db.write(batch).map(|()| value_bytes))?;
                 self.has_removed.store(true, Ordering::Relaxed);
             }
             batches += 1;
-            let is_last = seen < CHANGES_PER_BATCH;
             if is_last || batches % BATCHES_PER_RANGE == 0 {
                 let removed = from.as_slice().min(schema::change_key(compacted, 0).as_slice()).to_vec();
                 remove_changes(db, &removed)?;
