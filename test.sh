@@ -23,6 +23,7 @@
 #   In `more`:
 #     torture     four minutes of fault injection (one fixed seed, one random), and two minutes of bit flips
 #     random      the unit tests and the simulation, with random seeds; and the tests of timing
+#     limits      the most expensive log entry of each command, in 256 MiB of memory and on a nearly full disk
 #     etcd        the whole etcd suite, with etcd's clients; further arguments go to tests/etcd/run.sh
 #     monitoring  Prometheus scrapes a cluster and evaluates the alerts and the dashboard
 #     archive     continuous backup to an S3 server, and restores from it
@@ -343,6 +344,10 @@ random() {
     step "simulation: 150 seeds from $TEST_SEED" ./simulate.sh --seeds 150 --from "$TEST_SEED"
 }
 
+limits() {
+    SHOW_WARNINGS=1 long_step 'limits' with_parts tests/worst_cases.py "$BINARY"
+}
+
 etcd() {
     etcd_suite --seed "$RANDOM_SEED" "${ARGUMENTS[@]}"
 }
@@ -405,7 +410,7 @@ more() {
     lane server_and_torture tests && await_lanes
     ! has_failed || return 0
     lane lower_priority fuzz
-    lane torture console openapi examples
+    lane torture console openapi examples limits
     lane etcd monitoring archive kubernetes helm packages random
 }
 
@@ -459,7 +464,7 @@ case $PART in
     unit | mutants | doctests) builds=(tests) ;;
     simulate) builds=(simulator) ;;
     random) builds=(tests simulator) ;;
-    cluster | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
+    cluster | limits | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
     nodes | compare | etcd | examples) builds=(server tests) ;;
     torture) builds=(server_and_torture tests) ;;
     -h | --help | help) usage && exit ;;
