@@ -93,6 +93,8 @@ struct Net {
     blocked_ports: BTreeSet<NodeId>,
     /// When a firewall started to drop the packets of all connections that were open then.
     dropped_at: Option<Instant>,
+    /// Nodes whose next heartbeat is lost.
+    loses_heartbeat: BTreeSet<NodeId>,
     /// Bytes per second that each connection to a node carries.
     bandwidth: BTreeMap<NodeId, u64>,
     pools: Option<Pools>,
@@ -119,6 +121,7 @@ pub(crate) fn begin(rng: SeededRng, latency_us: usize, resets_per_10k: usize) {
         slow: BTreeMap::new(),
         blocked_ports: BTreeSet::new(),
         dropped_at: None,
+        loses_heartbeat: BTreeSet::new(),
         bandwidth: BTreeMap::new(),
         pools: None,
         changes: watch::Sender::new(0),
@@ -167,6 +170,14 @@ pub(crate) fn block_port(node: NodeId) {
 /// Drops all packets of the connections that are open now. New connections work.
 pub(crate) fn drop_connections() {
     with_net(|net| net.dropped_at = Some(Instant::now()));
+}
+
+/// Drops the next heartbeat to `node` with its connection, and returns once that has happened.
+pub(crate) async fn lose_heartbeat(node: NodeId) {
+    with_net(|net| net.loses_heartbeat.insert(node));
+    while with_net(|net| net.loses_heartbeat.contains(&node)) {
+        sleep(Duration::from_millis(10)).await;
+    }
 }
 
 /// Limits each connection to `node` to `bytes_per_second`.
@@ -343,6 +354,10 @@ pub(crate) fn send_request(
         };
         trace::record(|| format!("{from}>{to} {purpose:?} {}", head.uri.path()));
         let (route, is_new) = connect(from, to, purpose).await;
+        let is_heartbeat = purpose == Purpose::Heartbeat && head.uri.path() == "/append";
+        if is_heartbeat && with_net(|net| net.loses_heartbeat.remove(&to)) {
+            return std::future::pending().await;
+        }
         let back = route.reverse();
         sleep(delay(from, to)).await;
         if is_new && (route.is_blocked() || back.is_blocked()) {

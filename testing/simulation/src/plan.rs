@@ -177,10 +177,10 @@ impl Plan {
     }
 
     /// Returns the plan of a scenario: default settings, fast disks and links, and no faults of its own.
-    pub(crate) fn scripted(seed: u64, voters: u64) -> Self {
+    pub(crate) fn scripted(seed: u64, voters: u64, spares: u64) -> Self {
         Self {
             voters,
-            spares: 0,
+            spares,
             faults: Vec::new(),
             auth_enabled: false,
             latency_us: 200,

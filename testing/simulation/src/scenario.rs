@@ -45,6 +45,20 @@ enum Fault {
     None,
     /// The leader's process is killed.
     KillLeader,
+    /// Likewise, after a follower has missed this many entries.
+    KillLeaderAheadOfFollower(u64),
+    /// The leader shuts down gracefully.
+    StopLeader,
+    /// The operator removes the leader from the cluster.
+    RemoveLeader,
+    /// The operator asks for a leadership transfer to this node, or to any.
+    Transfer(Option<NodeId>),
+    /// Raft itself is told to transfer leadership to this node, without the leader's checks.
+    UncheckedTransfer(NodeId),
+    /// A follower's process is killed, and then leadership is transferred.
+    KillFollowerThenTransfer,
+    /// A follower's process is killed, and then one heartbeat to the other follower is lost.
+    KillFollowerThenLoseHeartbeat,
     /// The followers are restarted one by one. Each must become ready again.
     RestartFollowers,
     /// Likewise, and then the leader's process is killed.
@@ -55,6 +69,8 @@ enum Fault {
     LeaderFsync(u64),
     /// Each fsync takes this long on the leader, and on the follower with the highest id.
     TwoNodesFsync(u64),
+    /// Each fsync takes this long on all followers.
+    FollowersFsync(u64),
     /// Each fsync takes this long on all nodes.
     AllFsync(u64),
     /// One fsync takes this long on the leader, every three seconds.
@@ -78,8 +94,10 @@ enum Fault {
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Scenario {
     fault: Fault,
-    /// Number of nodes; three if absent.
+    /// Number of voters; three if absent.
     voters: Option<u64>,
+    /// Number of learners. They have the highest ids.
+    learners: u64,
     round_trip_ms: u64,
     fsync_ms: u64,
     /// Whether a new connection takes three round trips, as with a cluster secret, instead of one.
@@ -90,6 +108,8 @@ pub(crate) struct Scenario {
     value_bytes: usize,
     /// Whether the clients start only with the fault.
     idle: bool,
+    /// Whether a client checks the readiness of the node that led at the fault.
+    checks_readiness: bool,
     /// Number of leases that one more client renews one after another, waiting for each response.
     sequential_leases: usize,
     /// Number of leases that one more client renews every second, in concurrent batches.
@@ -103,6 +123,8 @@ pub(crate) struct Observed {
     idle_terms: u64,
     /// New terms since the fault.
     terms: u64,
+    /// The node that leads at the end.
+    leader: Option<NodeId>,
     /// The longest time without an acknowledged put at one node.
     write_gap_ms: u128,
     /// Likewise, at the node that led.
@@ -115,6 +137,8 @@ pub(crate) struct Observed {
     read_ms: Option<u128>,
     /// The median latency of the renewals that started then.
     renewal_ms: Option<u128>,
+    /// Number of puts that failed, at any node.
+    failed_writes: usize,
     /// Number of reads that failed.
     failed_reads: usize,
     /// Number of leases that expired although their clients kept renewing them.
@@ -123,6 +147,8 @@ pub(crate) struct Observed {
     catch_up_ms: Option<u128>,
     /// Why the node that led at the fault is not ready at the end; absent if it is.
     former_leader_not_ready: Option<String>,
+    /// Time from the fault until that node last passed a readiness check; absent if it never did.
+    last_ready_ms: Option<u128>,
     /// Number of nodes whose status reports a stalled disk at the end.
     stalled_disks: usize,
     /// Number of nodes whose status reports that the peer port of the former leader is blocked.
@@ -281,10 +307,13 @@ fn slow_disks(nodes: &[NodeId], ms: u64) {
 impl Scenario {
     /// Runs the scenario. `seed` decides election timeouts and small variations in latency.
     pub(crate) fn run(self, seed: u64) -> io::Result<Observed> {
-        run_plan(Plan::scripted(seed, self.voters.unwrap_or(3)), async move |plan, cluster| {
-            self.set_up(plan, cluster).await?;
-            self.observe(cluster).await
-        })?
+        run_plan(
+            Plan::scripted(seed, self.voters.unwrap_or(3), self.learners),
+            async move |plan, cluster| {
+                self.set_up(plan, cluster).await?;
+                self.observe(cluster).await
+            },
+        )?
     }
 
     async fn set_up(&self, plan: &Plan, cluster: &Rc<Cluster>) -> io::Result<()> {
@@ -298,14 +327,22 @@ impl Scenario {
         if !bootstrap(plan, cluster).await {
             return Err(io::Error::other("cluster bootstrap failed"));
         }
-        for _ in 0..self.entries {
-            let put = Command::put("entry", vec![0; self.value_bytes]);
-            call(cluster, 1, async |caller| caller.write(put).await).await?;
+        for id in plan.voters + 1..=plan.nodes() {
+            call(cluster, 1, async move |caller| caller.add_learner(id, net::addr(id)).await).await?;
         }
+        self.write_entries(cluster, 1, self.entries).await?;
         set_latency();
         slow_disks(&all, self.fsync_ms);
         // The sudden change may cause an election.
         sleep(RECOVERY_TIME * 2).await;
+        Ok(())
+    }
+
+    async fn write_entries(&self, cluster: &Cluster, node: NodeId, count: u64) -> io::Result<()> {
+        for _ in 0..count {
+            let put = Command::put("entry", vec![0; self.value_bytes]);
+            call(cluster, node, async |caller| caller.write(put).await).await?;
+        }
         Ok(())
     }
 
@@ -342,10 +379,13 @@ impl Scenario {
             start_clients();
         }
         let revision = |node: &NodeId| cluster.core(*node).map(|it| it.state_machine.mvcc().revision());
-        let (target, mut caught_up) = (revision(&leader), None);
+        let (target, mut caught_up, mut last_ready) = (revision(&leader), None, None);
         while begin.elapsed() < FAULT_TIME {
             if followers.iter().all(|follower| revision(follower) >= target) {
                 caught_up.get_or_insert(begin.elapsed());
+            }
+            if self.checks_readiness && ready(cluster, leader).await.is_ok() {
+                last_ready = Some(begin.elapsed());
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -363,18 +403,21 @@ impl Scenario {
         Ok(Observed {
             idle_terms: fault_term - first_term,
             terms: term(cluster) - fault_term,
+            leader: cluster.leader(),
             write_gap_ms: clients.gap(&followers, Request::Put, begin).as_millis(),
             former_leader_write_gap_ms: clients.gap(&[leader], Request::Put, begin).as_millis(),
             read_gap_ms: clients.gap(&followers, Request::Read, begin).as_millis(),
             put_ms: latency(Request::Put),
             read_ms: latency(Request::Read),
             renewal_ms: latency(Request::Renew(0)),
+            failed_writes: clients.failures.borrow().iter().filter(|(_, it)| *it == Request::Put).count(),
             failed_reads: clients.failures.borrow().iter().filter(is_failed_read).count(),
             lost_leases: leases.iter().filter(is_lost).count(),
             catch_up_ms: caught_up.map(|it| it.as_millis()),
             stalled_disks: statuses.iter().filter(|it| it.stalled_fsync_seconds.is_some()).count(),
             blocked_port_reports: statuses.iter().filter(|it| it.blocked_peers == [leader]).count(),
             former_leader_not_ready,
+            last_ready_ms: last_ready.map(|it| it.as_millis()),
         })
     }
 
@@ -408,24 +451,49 @@ impl Scenario {
     }
 
     async fn inject(&self, cluster: &Cluster, leader: NodeId, followers: &[NodeId]) -> io::Result<()> {
+        let follower = followers.last().copied().unwrap_or(leader);
+        let transfer = |to| call(cluster, leader, async move |caller| caller.transfer_leader(to).await);
         match self.fault {
             Fault::None => {}
             Fault::KillLeader => cluster.crash(leader, Crash::Process).await,
+            Fault::KillLeaderAheadOfFollower(entries) => {
+                net::cut(&links(&[leader], &[follower]));
+                self.write_entries(cluster, leader, entries).await?;
+                cluster.crash(leader, Crash::Process).await;
+            }
+            Fault::StopLeader => cluster.stop(leader).await,
+            Fault::RemoveLeader => {
+                call(cluster, leader, async move |caller| caller.remove_member(leader, false).await).await?;
+            }
+            // The request may be rejected.
+            Fault::Transfer(to) => drop(transfer(to).await),
+            Fault::UncheckedTransfer(to) => {
+                let core = cluster.core(leader).ok_or_else(|| io::Error::other("the node is down"))?;
+                core.raft.trigger().transfer_leader(to).await.map_err(io::Error::other)?;
+            }
+            Fault::KillFollowerThenTransfer => {
+                cluster.crash(follower, Crash::Process).await;
+                transfer(None).await?;
+            }
+            Fault::KillFollowerThenLoseHeartbeat => {
+                cluster.crash(followers.first().copied().unwrap_or(leader), Crash::Process).await;
+                net::lose_heartbeat(follower).await;
+                // Appends would stand in for heartbeats, so the clients must not start yet.
+                sleep(RECOVERY_TIME).await;
+            }
             Fault::RestartFollowers => restart(cluster, followers).await?,
             Fault::RestartFollowersThenKillLeader => {
                 restart(cluster, followers).await?;
                 cluster.crash(leader, Crash::Process).await;
             }
             Fault::FollowerDowntime(ms) => {
-                let follower = followers.last().copied().unwrap_or(leader);
                 cluster.crash(follower, Crash::Process).await;
                 sleep(Duration::from_millis(ms)).await;
                 cluster.start(follower).await;
             }
             Fault::LeaderFsync(ms) => slow_disks(&[leader], ms),
-            Fault::TwoNodesFsync(ms) => {
-                slow_disks(&[leader, followers.last().copied().unwrap_or(leader)], ms)
-            }
+            Fault::TwoNodesFsync(ms) => slow_disks(&[leader, follower], ms),
+            Fault::FollowersFsync(ms) => slow_disks(followers, ms),
             Fault::AllFsync(ms) => slow_disks(&cluster.all(), ms),
             Fault::LeaderFsyncStalls(ms) => drop(spawn_local(async move {
                 loop {
@@ -455,8 +523,7 @@ impl Scenario {
             }
             Fault::DropConnections => net::drop_connections(),
             Fault::ThinLink(kbit_per_second) => {
-                let lagging = followers.last().copied().unwrap_or(leader);
-                net::cut(&links(&[leader], &[lagging]));
+                net::cut(&links(&[leader], &[follower]));
                 // Let the append stream fail, so that the data is not sent before the link is throttled.
                 call(cluster, leader, |caller| Request::Put.send(caller)).await?;
                 sleep(RECOVERY_TIME).await;
@@ -464,8 +531,8 @@ impl Scenario {
                     let put = Command::put("large", vec![0; 1_000_000]);
                     call(cluster, leader, async |caller| caller.write(put).await).await?;
                 }
-                net::throttle(lagging, kbit_per_second * 1_000 / 8);
-                net::heal_links(&links(&[leader], &[lagging]));
+                net::throttle(follower, kbit_per_second * 1_000 / 8);
+                net::heal_links(&links(&[leader], &[follower]));
             }
         }
         Ok(())

@@ -53,9 +53,38 @@ fn renewal_on_a_long_link_takes_as_long_as_a_put() {
 /// Near the heartbeat interval, each response arrives between two heartbeats.
 #[test]
 fn idle_cluster_on_a_long_link_holds_no_elections() {
-    for round_trip_ms in [98, 400] {
+    for round_trip_ms in [98, 300, 400] {
         let scenario = json!({"round_trip_ms": round_trip_ms, "secret": true, "idle": true});
-        assert_at_most(&scenario, &[("idle_terms", 0), ("terms", 0)]);
+        assert_at_most(&scenario, &[("idle_terms", 0), ("terms", 0), ("failed_writes", 0)]);
+    }
+}
+
+#[test]
+fn lost_heartbeat_causes_no_election_while_a_voter_is_down() {
+    assert_at_most(&json!({"fault": "kill_follower_then_lose_heartbeat", "idle": true}), &[("terms", 0)]);
+}
+
+#[test]
+fn transfer_succeeds_while_a_voter_is_down() {
+    let scenario = json!({"fault": "kill_follower_then_transfer"});
+    assert_at_most(&scenario, &[("terms", 1), ("former_leader_write_gap_ms", 100)]);
+}
+
+/// The learner, node 4, is up to date, and would win a tie between successors.
+#[test]
+fn transfer_never_makes_a_learner_the_leader() {
+    for (fault, terms) in [
+        (json!({"transfer": 4}), 0),
+        (json!({"transfer": null}), 1),
+        (json!({"unchecked_transfer": 4}), 1),
+        (json!("stop_leader"), 1),
+        (json!("remove_leader"), 1),
+        (json!({"leader_fsync": 200}), 1),
+        (json!("block_leader_port"), 1),
+    ] {
+        let observed = run(&json!({"fault": fault, "learners": 1, "idle": true}), 1);
+        let is_voter = matches!(observed["leader"].as_u64(), Some(1..=3));
+        assert!(is_voter && observed["terms"] == terms, "{fault}: {observed}");
     }
 }
 
@@ -188,6 +217,13 @@ fn stalled_disk_fails_readiness_only_while_peers_commit() {
     assert!(alone["stalled_disks"] == 1 && reason.contains("has stalled: an fsync"), "{alone}");
     let single = run(&json!({"fault": {"leader_fsync": 1_000_000}, "voters": 1}), 1);
     assert!(single["stalled_disks"] == 1 && single["former_leader_not_ready"].is_null(), "{single}");
+}
+
+/// A disk counts as stalled after 3 s, and a quorum's acknowledgement is recent for one more.
+#[test]
+fn leader_is_not_ready_while_the_disks_of_all_followers_hang() {
+    let scenario = json!({"fault": {"followers_fsync": 1_000_000}, "checks_readiness": true});
+    assert_at_most(&scenario, &[("last_ready_ms", 4_200)]);
 }
 
 #[test]
