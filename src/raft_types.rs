@@ -2,7 +2,7 @@
 //!
 //! Openraft sees a node as an ID and an address, and commands and outcomes as opaque log input and output.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::errors::Fatal;
 use openraft::storage::RaftStateMachine;
@@ -41,6 +41,20 @@ pub type Membership = openraft::Membership<NodeId, Member>;
 pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 /// The last log id and the membership that a snapshot covers.
 pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+
+/// Builds a membership from stored or received data.
+///
+/// # Errors
+/// The reason, if a voter has no address, or a voter set is empty and so can form no quorum.
+pub(crate) fn checked_membership(
+    voter_sets: Vec<BTreeSet<NodeId>>,
+    nodes: BTreeMap<NodeId, Member>,
+) -> Result<Membership, String> {
+    if voter_sets.iter().any(BTreeSet::is_empty) {
+        return Err("a voter set is empty".to_owned());
+    }
+    Membership::new(voter_sets, nodes).map_err(|error| error.to_string())
+}
 
 /// Returns whether both entries can be in the same log, along which the leader ID never decreases.
 pub(crate) fn can_share_log(one: &LogId, other: &LogId) -> bool {

@@ -40,8 +40,8 @@ pub trait World {
         request: Request<PeerBody>,
     ) -> BoxFuture<'static, Result<Response<PeerResponseBody>, SendError>>;
 
-    /// May degrade a node's Raft configuration.
-    fn spoil(&self, raft: &mut openraft::Config);
+    /// Returns whether to plant the bug that a restarted leader resumes its term.
+    fn restores_leaders(&self) -> bool;
 }
 
 thread_local! {

@@ -19,6 +19,7 @@ mod catch_up_guard;
 mod failure_detector;
 mod forward_handler;
 mod forwarder;
+mod heartbeat_suppression;
 mod idempotency_clock;
 mod latency_estimate;
 mod proposer;
@@ -134,6 +135,7 @@ impl Consensus {
             timeout: config.raft.election_timeout_max,
         };
         runtime.spawn(failure_detector.run());
+        runtime.spawn(heartbeat_suppression::run(raft.clone(), status.clone()));
         let backlog = Backlog::new(node.id(), config.limits.max_inflight_requests);
         let has_join_list = config.etcd.is_some() || !config.network.join.is_empty();
         let blocker = Mutex::new((!has_join_list).then(|| INIT_HINT.to_owned()));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
 use openraft::errors::{ClientWriteError, Fatal};
-use openraft::raft::WriteResult;
+use openraft::raft::{WriteOption, WriteResult};
 use tokio::time::Instant;
 
 use super::idempotency_clock::IdempotencyClock;
@@ -53,7 +53,7 @@ async fn propose(
     let (started, until) = (std::time::Instant::now(), Instant::now() + timeout);
     let times = |index| timeline.commit_times(index, started, std::time::Instant::now());
     let (entries, counts): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
-    match raft.client_write_many(entries).await {
+    match raft.client_write_many(entries, WriteOption::default()).await {
         Ok(written) => respond_all(written, &counts, waiters, times, until, timeout).await,
         Err(fatal) => waiters.fail(&ForwardError::Unknown(fatal.to_string())),
     }

@@ -1,10 +1,9 @@
 //! Quorum check: confirms that this node is still the leader before it serves a linearizable read.
 //!
-//! Openraft 0.10.0-alpha.37 can do this itself, but may mistake an old response for a recent one. It matches
-//! responses to appends by their last log id, so an old response counts for a later append that ends at the
-//! same log id. A leader that stalled, was replaced, and then found old responses in its sockets served stale
-//! reads. So reads rely on our own round of messages: each is sent after the read arrived, and its response
-//! cannot be confused with any other.
+//! Openraft can do this itself, from the responses to its heartbeats. But our transport counts a late response
+//! for a later heartbeat (`openraft_network/connection.rs`), so a leader that stalled, was replaced, and then found
+//! old responses in its sockets would serve stale reads. Reads therefore rely on our own round of messages: each
+//! is sent after the read arrived, and its response cannot be confused with any other.
 //!
 //! Each message is an empty append, that is, a heartbeat. A voter that accepts it has not voted for a newer
 //! leader, so no newer leader had its vote when the read arrived (section 6.4 of Ongaro's Raft dissertation).
@@ -20,7 +19,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -28,6 +27,8 @@ use tokio::time::Instant;
 use crate::openraft_network::Transport;
 use crate::openraft_network::log_loss_detector::is_own_later_term;
 use crate::openraft_network::transport::Purpose;
+use crate::openraft_network::wire::AppendRejection::{Conflict, HigherVote};
+use crate::openraft_network::wire::AppendResponse::{self, Rejected, Success};
 use crate::openraft_network::wire::Message;
 use crate::raft_types::is_quorum;
 use crate::tasks::Handle;
@@ -100,9 +101,8 @@ impl QuorumCheck {
                 let started = Instant::now();
                 let response =
                     transport.call(Purpose::Confirmation, voter, &addr, "/append", body, timeout).await;
-                let response = response.map(|response| {
-                    AppendEntriesResponse::<TypeConfig>::decode(transport.encoding(), response)
-                });
+                let response =
+                    response.map(|response| AppendResponse::decode(transport.encoding(), response));
                 latencies.lock().record(voter, matches!(response, Ok(Ok(_))).then(|| started.elapsed()));
                 (voter, response)
             }
@@ -123,25 +123,16 @@ impl QuorumCheck {
                 }
             };
             match next {
-                Some((_, Ok(Ok(AppendEntriesResponse::HigherVote(theirs)))))
-                    if !is_own_later_term(&vote, &theirs) =>
-                {
+                Some((_, Ok(Ok(Rejected(HigherVote(theirs)))))) if !is_own_later_term(&vote, &theirs) => {
                     return Err(QuorumCheckError::Deposed);
                 }
-                Some((
-                    voter,
-                    Ok(Ok(
-                        AppendEntriesResponse::Success
-                        | AppendEntriesResponse::PartialSuccess(_)
-                        | AppendEntriesResponse::Conflict,
-                    )),
-                )) => {
+                Some((voter, Ok(Ok(Success | Rejected(Conflict { .. }))))) => {
                     confirmed.insert(voter);
                 }
                 None if others.is_empty() => return Err(QuorumCheckError::NoQuorum { confirmed }),
                 // A failed or malformed response confirms nothing, and neither does a term that this node has
                 // forgotten in a rollback. Contact the remaining voters.
-                Some((_, Ok(Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) | Err(_))) | None => {
+                Some((_, Ok(Ok(Rejected(HigherVote(_))) | Err(_)) | Err(_))) | None => {
                     responses.extend(others.drain(..).map(send_heartbeat));
                 }
             }
@@ -205,7 +196,7 @@ mod tests {
     use crate::store::data_dir::DataDir;
 
     /// Starts a voter that sends `response` to its first request.
-    async fn voter(response: AppendEntriesResponse<TypeConfig>) -> Member {
+    async fn voter(response: AppendResponse) -> Member {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
@@ -220,7 +211,7 @@ mod tests {
     }
 
     /// Runs a quorum check on node 1, the leader of term 2. It contacts node 2 first, and node 3 if necessary.
-    async fn confirm(responses: [AppendEntriesResponse<TypeConfig>; 2]) -> Result<(), QuorumCheckError> {
+    async fn confirm(responses: [AppendResponse; 2]) -> Result<(), QuorumCheckError> {
         let mut nodes = BTreeMap::from([(1, Member { addr: "127.0.0.1:1".to_owned() })]);
         for (id, response) in (2..).zip(responses) {
             nodes.insert(id, voter(response).await);
@@ -236,17 +227,17 @@ mod tests {
 
     #[tokio::test]
     async fn own_forgotten_term_neither_deposes_nor_confirms_the_leader() {
-        let forgotten = || AppendEntriesResponse::HigherVote(Vote::new_committed(16, 1));
-        assert_eq!(confirm([forgotten(), AppendEntriesResponse::Success]).await, Ok(()));
+        let forgotten = || Rejected(HigherVote(Vote::new_committed(16, 1)));
+        assert_eq!(confirm([forgotten(), Success]).await, Ok(()));
         let alone = QuorumCheckError::NoQuorum { confirmed: BTreeSet::from([1]) };
         assert_eq!(confirm([forgotten(), forgotten()]).await, Err(alone));
     }
 
     #[tokio::test]
     async fn later_leader_or_candidate_deposes_the_leader() {
-        let forgotten = || AppendEntriesResponse::HigherVote(Vote::new_committed(16, 1));
+        let forgotten = || Rejected(HigherVote(Vote::new_committed(16, 1)));
         for later in [Vote::new_committed(3, 3), Vote::new(3, 3), Vote::new(3, 1)] {
-            let responses = [forgotten(), AppendEntriesResponse::HigherVote(later)];
+            let responses = [forgotten(), Rejected(HigherVote(later))];
             assert_eq!(confirm(responses).await, Err(QuorumCheckError::Deposed), "{later}");
         }
     }

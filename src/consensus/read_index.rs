@@ -319,7 +319,8 @@ impl ReadIndex {
         if let Some(index) = self.idle_last_index() {
             return Ok(index);
         }
-        let options = LinearizerOption::new(None, true);
+        // Reads must not trigger heartbeats, which may be suppressed (`heartbeat_suppression.rs`).
+        let options = LinearizerOption::new(None, false);
         let linearizer_future = self.inner.raft.get_read_linearizer(options);
         match tokio::time::timeout_at(deadline, linearizer_future).await {
             Ok(Ok(linearizer)) => Ok(linearizer.read_log_id().index()),

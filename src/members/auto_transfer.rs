@@ -151,7 +151,7 @@ impl Members {
         let request = VoteRequest {
             vote: Vote::new(vote.leader_id.term + 1, ANY_NODE),
             last_log_id: self.node.log.end(),
-            leadership_transfer: true,
+            leadership_transfer_from: Some(vote),
         };
         if self.consensus.raft_status.borrow().vote == vote {
             // This never completes on a hung disk.

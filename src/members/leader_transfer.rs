@@ -14,6 +14,7 @@ use super::progress::{POLL_INTERVAL, is_caught_up};
 use super::quorum::Availability;
 use crate::NodeId;
 use crate::error::Error;
+use crate::openraft_network::connection::ELECTION_RPC_TIMEOUT;
 
 /// Timeout for the target to become ready, and again for it to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,21 +32,21 @@ impl Members {
         let others: BTreeSet<_> = membership.voter_ids().filter(|id| *id != own_id).collect();
         let to = match to {
             Some(to) if to == own_id => return Ok(own_id),
-            Some(to) if !others.contains(&to) => {
-                return Err(Error::Conflict {
-                    code: "not_a_voter",
-                    message: format!("node {to} is not a voter; only a voter can lead"),
-                });
-            }
             Some(to) => to,
             None => self.successor_among(&others).await?,
         };
         self.wait_until_ready_to_lead(to).await?;
+        // After one election timeout, Openraft would take leadership back from a target with a slow disk.
+        let pause = self.node.vote_guard.pause_campaigning();
         let triggered = self.node.raft.trigger().transfer_leader(to).await;
         triggered.map_err(|fatal| Error::Internal { node: own_id, reason: fatal.to_string() })?;
         let mut status = self.consensus.raft_status.clone();
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        let replaced = status.wait_for(|status| status.leader.is_some_and(|leader| leader != own_id));
+        let _ = tokio::time::timeout(ELECTION_RPC_TIMEOUT, replaced).await;
+        drop(pause);
         let changed = status.wait_for(|status| status.leader == Some(to));
-        match tokio::time::timeout(TRANSFER_TIMEOUT, changed).await {
+        match tokio::time::timeout_at(deadline, changed).await {
             Ok(Ok(_)) => Ok(to),
             Ok(Err(_)) => Err(Error::Internal { node: own_id, reason: "Raft has stopped".to_owned() }),
             Err(_) => Err(Error::StillRunning(format!(
@@ -79,12 +80,19 @@ impl Members {
         })
     }
 
-    /// Waits until node `id` is reachable, may vote and has nearly caught up. Writes are blocked during a
+    /// Waits until voter `id` is reachable, may vote and has nearly caught up. Writes are blocked during a
     /// transfer, and if the target cannot take over they stay blocked until the next election.
     async fn wait_until_ready_to_lead(&self, id: NodeId) -> Result<(), Error> {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         loop {
             self.consensus.require_leadership()?;
+            let membership = self.consensus.raft_status().membership;
+            if !membership.voter_ids().any(|voter| voter == id) {
+                return Err(Error::Conflict {
+                    code: "not_a_voter",
+                    message: format!("node {id} is not a voter; only a voter can lead"),
+                });
+            }
             let successor = self.probe_member(id).await.map_err(|error| Error::Conflict {
                 code: "unreachable_successor",
                 message: format!(

@@ -54,8 +54,8 @@ impl Members {
     /// Waits until this node has been deposed after proposing the configuration `voters`, which excludes it,
     /// and one of them has committed that configuration. Returns `None` if Raft stops.
     ///
-    /// The new voters can elect a leader as soon as they have the entry, and a sole voter does so at once. That
-    /// leader does not replicate to this node, so Openraft would never report the commit here.
+    /// The new voters can elect a leader as soon as they have the entry. That leader does not replicate to this
+    /// node, so Openraft would never report the commit here.
     async fn confirm_own_removal(&self, voters: &BTreeSet<NodeId>) -> Option<()> {
         let is_deposed = |status: &RaftStatus| {
             status.state != ServerState::Leader
@@ -217,8 +217,17 @@ impl Members {
         T: Send + 'static,
         F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>> + Send + 'static,
     {
-        let deadline = Instant::now() + CHANGE_TIMEOUT;
         let retry_until = Instant::now() + timeout;
+        // Openraft logs an error for each attempt that is too early.
+        let is_new_leader = || {
+            let metrics = self.node.metrics();
+            let committed_term = metrics.local_committed.map(|log_id| log_id.leader_id.term);
+            metrics.state == ServerState::Leader && committed_term < Some(metrics.current_term)
+        };
+        while is_new_leader() && Instant::now() < retry_until {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
             let task = self.node.runtime.spawn(change());
             let Ok(joined) = tokio::time::timeout_at(deadline, task).await else {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use openraft::raft::VoteRequest;
 use openraft::storage::RaftLogStorage as _;
 use openraft::{Config as RaftConfig, SnapshotPolicy};
 
@@ -195,18 +196,7 @@ pub async fn start_replica(
     transport.advertise(&addrs.advertise);
 
     let network = Network::new(transport.clone(), SnapshotRate::from_config(config));
-    let mut raft_config = raft_config(config)?;
-    // Raft may start an election before the `VoteGuard` below takes effect.
-    let is_caught_up = data.cluster_state().is_none_or(|it| it.vote_after.is_none());
-    raft_config.enable_elect =
-        is_caught_up && !data.needs_force_new_cluster() && !state_machine.is_degraded();
-    let raft = Raft::new(config.id, Arc::new(raft_config), network, log.clone(), state_machine.clone())
-        .await
-        .map_err(|fatal| {
-            // Raft reads and applies the log's tail, but reports errors only as text, so ask the stores.
-            let corruption = state_machine.corruption().or_else(|| log.corruption());
-            corruption.map_or_else(|| StartError::Raft(fatal.to_string()), StartError::Storage)
-        })?;
+    let raft = start_raft(config, &data, network, &log, &state_machine).await?;
     tracing::debug!(revision = state_machine.mvcc().revision(), "start: Raft is running");
     if !requires_secret && state_machine.auth_store().peer_key().is_none() {
         let unapplied = state_machine.applied_index().load(Ordering::Acquire) + 1;
@@ -254,6 +244,36 @@ pub async fn start_replica(
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
     let integrity = Arc::clone(&service.maintenance.integrity);
     Ok(Replica { service, consensus, members, integrity, raft, log, state_machine, inbound, inflight })
+}
+
+async fn start_raft(
+    config: &Config,
+    data: &DataDir,
+    network: Network,
+    log: &RocksLogStore,
+    state_machine: &StateMachineStore,
+) -> Result<Raft, StartError> {
+    state_machine.set_log(log.clone().get_log_reader().await);
+    let raft_config = RaftConfig { enable_elect: false, ..raft_config(config)? };
+    let raft = Raft::new(config.id, Arc::new(raft_config), network, log.clone(), state_machine.clone())
+        .await
+        .map_err(|fatal| {
+            // Raft reads and applies the log's tail, but reports errors only as text, so ask the stores.
+            let corruption = state_machine.corruption().or_else(|| log.corruption());
+            corruption.map_or_else(|| StartError::Raft(fatal.to_string()), StartError::Storage)
+        })?;
+    let resumes_term = Mutant::LeaderRestore.is_active();
+    #[cfg(feature = "simulation")]
+    let resumes_term = resumes_term || crate::simulation::world().restores_leaders();
+    if resumes_term && let Some(vote) = log.vote() {
+        // The planted bug: a leader that has lost an unsynced tail reuses its log ids for other entries.
+        let _ = raft.vote(VoteRequest::new(vote, log.end())).await;
+    }
+    // Raft may start an election before the `VoteGuard` takes effect.
+    let is_caught_up = data.cluster_state().is_none_or(|it| it.vote_after.is_none());
+    raft.runtime_config()
+        .elect(is_caught_up && !data.needs_force_new_cluster() && !state_machine.is_degraded());
+    Ok(raft)
 }
 
 /// Opens the state machine. If the state is corrupt and could not be rebuilt, applying may be halted until a
@@ -346,8 +366,7 @@ fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
     // With an archive, the service purges the log instead: Raft does not know what has been archived.
     let entries_to_keep =
         if config.archive.is_some() { u64::MAX } else { config.raft.raft_log_entries_to_keep };
-    #[cfg_attr(not(feature = "simulation"), expect(unused_mut, reason = "only the simulation mutates it"))]
-    let mut raft = RaftConfig {
+    let raft = RaftConfig {
         cluster_name: "kvorum".to_owned(),
         heartbeat_interval: millis(config.raft.heartbeat_interval),
         election_timeout_min: millis(config.raft.election_timeout_min),
@@ -362,16 +381,12 @@ fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
         // Every conflict passes `openraft_network/log_loss_detector.rs` first, which reports a follower that
         // has lost entries and keeps it from voting. Openraft then only has to refill it.
         allow_log_reversion: Some(true),
-        // A restarted leader that resumed its term could reuse, for a different entry, a log id that it lost
-        // with an unsynced tail.
-        enable_leader_restore: Some(Mutant::LeaderRestore.is_active()),
-        // How often a leader that has lost quorum probes for it. By then its lease has expired and the others
-        // have had time for an election.
-        quorum_loss_probe_interval: Some(2 * millis(config.raft.election_timeout_max)),
+        // A restarted leader would campaign at once and without a pre-vote, which can depose its successor.
+        enable_leader_restore: Some(false),
+        // See `consensus/heartbeat_suppression.rs`.
+        quorum_loss_probe_interval: None,
         ..RaftConfig::default()
     };
-    #[cfg(feature = "simulation")]
-    crate::simulation::world().spoil(&mut raft);
     // A validated configuration always passes; a hand-built one may not.
     raft.validate().map_err(|_| {
         let order = "heartbeat_interval_ms, election_timeout_min_ms and election_timeout_max_ms must each be \

@@ -12,7 +12,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{io, mem};
 
@@ -23,7 +23,7 @@ use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::Frame;
 use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout_at};
 use super::log_loss_detector::Tracker;
 use super::metrics::PeerCounters;
 use super::transport::{PeerBody, PeerError, PeerResponseBody, Purpose, Transport};
-use super::wire::{Encoding, FrameDecoder, encode_frame, keep_alive_frame};
+use super::wire::{AppendRejection, Encoding, FrameDecoder, StreamResponse, encode_frame, keep_alive_frame};
 use crate::{NodeId, TypeConfig};
 
 /// How long a peer may leave appends unacknowledged. Well above a slow disk's latency spike, since a timeout
@@ -46,7 +46,7 @@ const COALESCE_DELAY: Duration = Duration::from_millis(50);
 const MAX_COALESCED_BYTES: usize = 4 << 10;
 
 type Requests = stream::BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+pub(super) type RpcResult = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Opens the exchange, and returns the stream of responses, which ends with it.
 ///
@@ -57,7 +57,7 @@ pub async fn open<S>(
     target: NodeId,
     addr: String,
     requests: S,
-) -> Result<stream::BoxStream<'static, AppendResult>, RPCError<TypeConfig>>
+) -> Result<stream::BoxStream<'static, RpcResult>, RPCError<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
@@ -69,7 +69,14 @@ where
     let source =
         Arc::new(RequestSource { requests: Mutex::new(Some(requests.boxed())), waker: AtomicWaker::new() });
     let close_guard = CloseOnDrop(Arc::clone(&source));
-    let requests = stream::poll_fn(move |context| source.poll_next(context));
+    let closing = Arc::clone(&inflight);
+    let requests = stream::poll_fn(move |context| {
+        let request = ready!(source.poll_next(context));
+        if request.is_none() {
+            closing.lock().record_end();
+        }
+        Poll::Ready(request)
+    });
     let requests = requests.then(|request: AppendEntriesRequest<TypeConfig>| async move {
         if request.entries.is_empty() {
             tokio::task::yield_now().await;
@@ -105,7 +112,7 @@ where
 
 /// Follower side: encodes `results` as frames and sends them to `responses`, until either closes.
 pub(super) async fn send_responses(
-    results: impl Stream<Item = StreamAppendResult<TypeConfig>>,
+    results: impl Stream<Item = StreamResponse>,
     encoding: Encoding,
     responses: &mpsc::Sender<Bytes>,
 ) {
@@ -154,9 +161,8 @@ pub(super) fn keep_alive_sender(encoding: Encoding, responses: &mpsc::Sender<Byt
 
 /// Feeds Openraft's requests into the body of one exchange.
 ///
-/// Openraft generates the next exchange's requests from the same state, and a connection may hold a body
-/// after its exchange has ended. If that body kept polling, it would consume entries meant for the next
-/// exchange, and the follower would wait for them forever.
+/// A connection may hold a body after its exchange has ended, without polling it. If the request stream were left
+/// in the middle of a read, it would keep the log reader locked, and the next exchange would wait for it forever.
 struct RequestSource {
     requests: Mutex<Option<Requests>>,
     waker: AtomicWaker,
@@ -186,6 +192,8 @@ impl Drop for CloseOnDrop {
 #[derive(Default)]
 struct Inflight {
     count: u64,
+    /// Whether the requests have ended, so that the follower owes the end of its responses.
+    has_ended: bool,
     /// Since when the follower has owed a response and sent nothing.
     silent_since: Option<Instant>,
     /// Created for the vote of the first append.
@@ -204,11 +212,14 @@ impl Inflight {
         self.tracker.get_or_insert_with(track).record_sent(last);
     }
 
+    /// Records the end of the requests. Openraft then waits for the exchange to end, however long that takes.
+    fn record_end(&mut self) {
+        self.has_ended = true;
+        self.silent_since.get_or_insert_with(Instant::now);
+    }
+
     /// Records the response to the oldest append, and fails if Openraft must not see it.
-    fn record_response(
-        &mut self,
-        response: &StreamAppendResult<TypeConfig>,
-    ) -> Result<(), NetworkError<TypeConfig>> {
+    fn record_response(&mut self, response: &StreamResponse) -> Result<(), NetworkError<TypeConfig>> {
         let Some(tracker) = self.tracker.as_mut().filter(|_| self.count > 0) else {
             return Err(NetworkError::from_string("the follower sent a response without a request"));
         };
@@ -218,10 +229,10 @@ impl Inflight {
                 tracker.record_acknowledged(*matched);
                 Ok(())
             }
-            Err(StreamAppendError::Conflict(at)) => {
-                tracker.record_conflict(*at).map_err(|stale| NetworkError::new(&stale))
+            Err(AppendRejection::Conflict { log_id, .. }) => {
+                tracker.record_conflict(*log_id).map_err(|stale| NetworkError::new(&stale))
             }
-            Err(StreamAppendError::HigherVote(vote)) => {
+            Err(AppendRejection::HigherVote(vote)) => {
                 tracker.check_vote(vote).map_err(|own| NetworkError::new(&own))
             }
         }
@@ -240,13 +251,13 @@ struct ResponseStream {
 }
 
 impl ResponseStream {
-    async fn next(mut self) -> Option<(AppendResult, Self)> {
+    async fn next(mut self) -> Option<(RpcResult, Self)> {
         if self.ended {
             return None;
         }
         loop {
             self.decoder.skip_keep_alives();
-            match self.decoder.next_frame::<StreamAppendResult<TypeConfig>>() {
+            match self.decoder.next_frame::<StreamResponse>() {
                 Ok(Some(Ok(Some(matched)))) if self.transport.is_cut_off(matched.index) => {
                     tracing::warn!(
                         code = "follower_lagging",
@@ -259,7 +270,7 @@ impl ResponseStream {
                 Ok(Some(response)) => {
                     let recorded = self.inflight.lock().record_response(&response);
                     return Some(match recorded {
-                        Ok(()) => (Ok(response), self),
+                        Ok(()) => (Ok(response.map_err(Into::into)), self),
                         Err(error) => self.fail(RPCError::Network(error)),
                     });
                 }
@@ -274,11 +285,11 @@ impl ResponseStream {
         }
     }
 
-    /// Waits for the next chunk: indefinitely while no append is outstanding, and for [`STALL`] otherwise.
+    /// Waits for the next chunk: indefinitely while the follower owes nothing, and for [`STALL`] otherwise.
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, RPCError<TypeConfig>> {
         {
             let mut inflight = self.inflight.lock();
-            inflight.silent_since = (inflight.count > 0).then(Instant::now);
+            inflight.silent_since = (inflight.count > 0 || inflight.has_ended).then(Instant::now);
         }
         loop {
             let silent_since = self.inflight.lock().silent_since;
@@ -298,7 +309,7 @@ impl ResponseStream {
         }
     }
 
-    fn fail(mut self, error: RPCError<TypeConfig>) -> (AppendResult, Self) {
+    fn fail(mut self, error: RPCError<TypeConfig>) -> (RpcResult, Self) {
         self.ended = true;
         (Err(error), self)
     }
@@ -367,20 +378,20 @@ mod tests {
         let mut responses = open(transport(), 2, addr, requests).await.unwrap();
         assert!(responses.next().await.is_none());
         drop(responses);
-        assert!(sender.is_closed(), "a finished exchange could consume the next one's requests");
+        assert!(sender.is_closed(), "a finished exchange could keep the log reader locked");
         drop(follower.await.unwrap());
     }
 
-    /// Returns the first result of an exchange between a leader that no longer replicates from below index
-    /// 100 and a follower at index `matched`.
-    async fn first_result(matched: u64) -> AppendResult {
+    /// Returns the results of an exchange of one append, between a leader that no longer replicates from below
+    /// index 100 and a follower at index `matched` that never ends its response.
+    async fn results(matched: u64) -> stream::BoxStream<'static, RpcResult> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             let (mut socket, _) = listener.accept().await.unwrap();
             let _ = socket.read(&mut [0; 4_096]).await.unwrap();
             let matched = Some(LogId::new(LeaderId::new(1, 1), matched));
-            let response: StreamAppendResult<TypeConfig> = Ok(matched);
+            let response: StreamResponse = Ok(matched);
             let frame = encode_frame(&response, Encoding::Binary);
             let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", frame.len() + 1);
             socket.write_all(head.as_bytes()).await.unwrap();
@@ -390,24 +401,29 @@ mod tests {
         });
         let transport = transport();
         transport.set_replication_cutoff(100);
-        let requests = stream::iter([request()]).chain(stream::pending()).boxed();
-        let mut responses = open(transport, 2, addr, requests).await.unwrap();
-        responses.next().await.unwrap()
+        open(transport, 2, addr, stream::iter([request()])).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn exchange_times_out_if_the_follower_never_ends_it() {
+        let all = tokio::time::timeout(30 * STALL, results(100).await.collect::<Vec<_>>()).await.unwrap();
+        assert!(matches!(all[..], [Ok(_), Err(RPCError::Timeout(_))]), "{all:?}");
     }
 
     #[tokio::test]
     async fn lagging_follower_is_cut_off_from_log_replication() {
-        assert!(first_result(100).await.is_ok());
-        let error = first_result(99).await.unwrap_err();
+        assert!(results(100).await.next().await.unwrap().is_ok());
+        let error = results(99).await.next().await.unwrap().unwrap_err();
         assert!(matches!(error, RPCError::Network(_)), "{error}");
     }
 
     #[tokio::test]
     async fn response_without_progress_is_coalesced_or_delayed() {
         let at = |index| LogId::new(LeaderId::new(1, 1), index);
-        let (matched, conflict) = (|index| Ok(Some(at(index))), Err(StreamAppendError::Conflict(at(2))));
+        let (matched, conflict) =
+            (|index| Ok(Some(at(index))), Err(AppendRejection::Conflict { log_id: at(2), hint: None }));
         let results = [matched(1), matched(1), matched(2), matched(2), conflict, matched(2)];
-        let frames = |results: &[StreamAppendResult<TypeConfig>]| {
+        let frames = |results: &[StreamResponse]| {
             results.iter().flat_map(|result| encode_frame(result, Encoding::Binary)).collect::<Bytes>()
         };
         let expected = [&results[..1], &results[1..3], &results[3..5], &results[5..]].map(frames);

@@ -12,18 +12,18 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::append_stream::{self, STALL, to_rpc_error};
+use super::append_stream::{self, RpcResult, STALL, to_rpc_error};
 use super::snapshot_sender::{self, SnapshotRate};
 use super::transport::{PeerError, Purpose, Transport};
-use super::wire::Message;
+use super::wire::{AppendRejection, AppendResponse, Message};
 use crate::store::snapshot::SnapshotDir;
 use crate::tasks;
 use crate::{LogId, NodeId, TypeConfig, Vote};
@@ -33,7 +33,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::fro
 
 /// Minimum timeout of a vote, pre-vote or leadership transfer request. It covers a new connection on a link
 /// around the globe, and the voter's fsync. Raft tolerates a response however late it is.
-pub(super) const ELECTION_RPC_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const ELECTION_RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum size of a probe that is sent as a plain request, which must complete within [`STALL`] on any link.
 const MAX_PROBE_BYTES: usize = 16 << 10;
@@ -96,6 +96,10 @@ impl Peer {
         self.transport.route_to(self.target).unwrap_or_else(|| self.addr.clone())
     }
 
+    fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RPCError<TypeConfig> {
+        RPCError::Timeout(Timeout { action, id: self.transport.node_id(), target: self.target, timeout })
+    }
+
     async fn call<Q: Message, A: Message>(
         &self,
         purpose: Purpose,
@@ -108,9 +112,7 @@ impl Peer {
         let body = request.encode(encoding);
         let response = match transport.call(purpose, target, &self.addr(), path, body, deadline).await {
             Ok(response) => response,
-            Err(PeerError::Timeout { after: timeout, .. }) => {
-                return Err(RPCError::Timeout(Timeout { action, id: transport.node_id(), target, timeout }));
-            }
+            Err(PeerError::Timeout { after, .. }) => return Err(self.timed_out(action, after)),
             Err(error) => return Err(to_rpc_error(&error)),
         };
         A::decode(encoding, response).map_err(|error| RPCError::Network(NetworkError::new(&error)))
@@ -141,34 +143,33 @@ impl Peer {
     }
 
     /// Sends one append and records its response, also if Openraft no longer waits for it.
-    async fn append(
-        &self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    async fn append(&self, rpc: AppendEntriesRequest<TypeConfig>) -> RpcResult {
         let mut tracker = self.transport.peer_status().followers.track(self.target, rpc.vote);
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         tracker.record_sent(last);
         let response =
             self.call(self.append_purpose, RPCTypes::AppendEntries, "/append", &rpc, STALL).await?;
-        let matched = match (&response, rpc.prev_log_id) {
-            (AppendEntriesResponse::Success, _) => last,
-            (AppendEntriesResponse::PartialSuccess(matched), _) => *matched,
-            (AppendEntriesResponse::Conflict, Some(at)) => {
-                tracker.record_conflict(at).map_err(|stale| RPCError::Network(NetworkError::new(&stale)))?;
-                *self.unreported_conflict.lock() = Some(at);
-                return Ok(response);
+        if let AppendResponse::Rejected(rejection) = response {
+            match rejection {
+                AppendRejection::Conflict { log_id, .. } if Some(log_id) != rpc.prev_log_id => {
+                    let reason = "the follower reported a conflict at an entry that the append did not name";
+                    return Err(RPCError::Network(NetworkError::from_string(reason)));
+                }
+                AppendRejection::Conflict { log_id, .. } => {
+                    tracker.record_conflict(log_id).map_err(|stale| NetworkError::new(&stale))?;
+                    *self.unreported_conflict.lock() = Some(log_id);
+                }
+                AppendRejection::HigherVote(vote) => {
+                    tracker.check_vote(&vote).map_err(|own| NetworkError::new(&own))?;
+                    *self.higher_vote.lock() = Some(vote);
+                }
             }
-            (AppendEntriesResponse::Conflict, None) => return Ok(response),
-            (AppendEntriesResponse::HigherVote(vote), _) => {
-                tracker.check_vote(vote).map_err(|own| RPCError::Network(NetworkError::new(&own)))?;
-                *self.higher_vote.lock() = Some(*vote);
-                return Ok(response);
-            }
-        };
-        tracker.record_acknowledged(matched);
+            return Ok(Err(rejection.into()));
+        }
+        tracker.record_acknowledged(last);
         self.unreported_ack.notify_one();
         self.transport.peer_status().heartbeat_acks(self.target).notify_waiters();
-        Ok(response)
+        Ok(Ok(last))
     }
 }
 
@@ -179,7 +180,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult {
         if self.append_purpose == Purpose::Heartbeat {
             // A heartbeat's TTL is the heartbeat interval.
             let now = tokio::time::Instant::now();
@@ -189,36 +190,39 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         }
         // On a slow link every conflict arrives after its heartbeat timed out, so it is reported with the
         // next one. Otherwise an idle leader would never resend the missing entries.
-        if self.unreported_conflict.lock().take().is_some_and(|at| Some(at) == rpc.prev_log_id) {
-            return Ok(AppendEntriesResponse::Conflict);
+        if let Some(log_id) = self.unreported_conflict.lock().take().filter(|at| Some(*at) == rpc.prev_log_id)
+        {
+            return Ok(Err(AppendError::Conflict { log_id, hint: None }));
         }
         // Likewise, an idle leader would never learn that it was deposed.
         if let Some(vote) = self.higher_vote.lock().filter(|vote| *vote > rpc.vote) {
-            return Ok(AppendEntriesResponse::HigherVote(vote));
+            return Ok(Err(AppendError::HigherVote(vote)));
         }
-        // Openraft cancels a heartbeat when the next one is due. Cancelling a request closes its connection,
-        // so on a high-latency link every heartbeat would time out while reconnecting. The request therefore
-        // runs in its own task, and a late response counts once, for a later heartbeat that gets none in time.
-        // Otherwise a busy or distant follower would stay loyal to a leader that believes it has lost quorum
-        // and rejects all writes. No read depends on the acknowledgement time that Openraft derives from
-        // this: see `consensus/quorum_check.rs`.
+        // Openraft sends a heartbeat only when the last one has returned, and counts the leader's lease from the
+        // sending. One lost heartbeat, or a round trip of half the lease, would thus cost an election. So a
+        // heartbeat returns when the next one is due. Its request continues in its own task, because cancelling
+        // it would close its connection, and a late response counts once, for a later heartbeat that gets none
+        // in time. No read depends on the acknowledgement time that Openraft derives from this: see
+        // `consensus/quorum_check.rs`.
+        let (prev, ttl) = (rpc.prev_log_id, option.hard_ttl());
         let (peer, is_heartbeat) =
             (self.clone(), self.append_purpose == Purpose::Heartbeat && rpc.entries.is_empty());
         let late_ack = async {
-            tokio::time::sleep(option.hard_ttl() / 2).await;
+            tokio::time::sleep(ttl / 2).await;
             self.unreported_ack.notified().await;
         };
         let task = tasks::spawn(async move { peer.append(rpc).await });
         tokio::select! {
             biased;
             response = task => {
-                if matches!(response, Ok(Ok(AppendEntriesResponse::Conflict))) {
+                if matches!(response, Ok(Ok(Err(AppendError::Conflict { .. })))) {
                     *self.unreported_conflict.lock() = None;
                 }
                 let _ = self.unreported_ack.notified().now_or_never();
                 response.unwrap_or_else(|error| Err(RPCError::Network(NetworkError::new(&error))))
             }
-            () = late_ack, if is_heartbeat => Ok(AppendEntriesResponse::Success),
+            () = late_ack, if is_heartbeat => Ok(Ok(prev)),
+            () = tokio::time::sleep(ttl), if is_heartbeat => Err(self.timed_out(RPCTypes::AppendEntries, ttl)),
         }
     }
 
@@ -226,13 +230,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
-            RPCError<TypeConfig>,
-        >,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, RpcResult>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -242,9 +240,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            // Openraft implements backoff inside the request stream, so connecting at once would retry a dead
-            // peer in a tight loop. An idle follower needs the stream too, because its end reveals that the
-            // leader has exited (`consensus/failure_detector.rs`).
+            // An idle follower needs the stream too, because its end reveals that the leader has exited
+            // (`consensus/failure_detector.rs`). It gets one once it responds to a heartbeat.
             let heartbeat_acks = self.transport.peer_status().heartbeat_acks(self.target);
             let mut input = input.peekable();
             let mut first = tokio::select! {
@@ -255,9 +252,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 },
                 () = heartbeat_acks.notified() => None,
             };
-            // A new leader commits nothing until it has bisected the follower's log, with a stream of one append
-            // for each probe. These reuse a pooled connection too.
-            // Peeking costs a step of the backoff, so it is skipped for a peer that is down.
+            // A new leader commits nothing until it has found where the follower's log matches, with a stream of
+            // one append for each probe. These reuse a pooled connection too.
+            // Peeking can cost a step of the backoff, so it is skipped for a peer that is down.
             let is_probe = self.transport.peer_status().is_reachable(self.target)
                 && matches!(Pin::new(&mut input).peek().now_or_never(), Some(None));
             if let Some(probe) = first.take_if(|first| is_probe && self.shrink_probe(first)) {
@@ -353,6 +350,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 #[cfg(test)]
 mod tests {
     use openraft::entry::RaftEntry as _;
+    use openraft::raft::AppendResult;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
@@ -372,15 +370,17 @@ mod tests {
         }
     }
 
-    /// Sends an append as Openraft sends a heartbeat, and returns the response unless it takes too long.
-    async fn send(peer: &mut Peer, entries: Vec<Entry>) -> Option<AppendEntriesResponse<TypeConfig>> {
-        let sending = peer.append_entries(append(entries), RPCOption::new(TTL));
-        tokio::time::timeout(TTL, sending).await.ok().map(Result::unwrap)
+    /// Sends a heartbeat, and returns the response unless it times out.
+    async fn heartbeat(peer: &mut Peer) -> Option<AppendResult<TypeConfig>> {
+        match peer.append_entries(append(Vec::new()), RPCOption::new(TTL)).await {
+            Err(RPCError::Timeout(Timeout { timeout: TTL, .. })) => None,
+            result => Some(result.unwrap()),
+        }
     }
 
-    /// Returns a peer that has received `response` after its first heartbeat was cancelled, and the listener of
+    /// Returns a peer that has received `response` after its first heartbeat timed out, and the listener of
     /// the follower, which never responds again.
-    async fn peer_with_late(response: AppendEntriesResponse<TypeConfig>) -> (Peer, TcpListener) {
+    async fn peer_with_late(response: AppendResponse) -> (Peer, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let dir = tempfile::tempdir().unwrap();
@@ -389,7 +389,7 @@ mod tests {
             Transport::new(crate::openraft_network::PeerHttpClient::default(), data, Encoding::Binary);
         let mut peer =
             Peer::new(transport, 2, addr, Purpose::Heartbeat, SnapshotRate { bytes_per_second: 0 });
-        assert_eq!(send(&mut peer, Vec::new()).await, None);
+        assert_eq!(heartbeat(&mut peer).await, None);
         let (mut connection, _) = listener.accept().await.unwrap();
         let _ = connection.read(&mut [0; 4_096]).await.unwrap();
         let body = response.encode(Encoding::Binary);
@@ -404,19 +404,19 @@ mod tests {
 
     #[tokio::test]
     async fn late_acknowledgement_counts_for_one_heartbeat_and_no_entries() {
-        let (mut peer, _listener) = peer_with_late(AppendEntriesResponse::Success).await;
+        let (mut peer, _listener) = peer_with_late(AppendResponse::Success).await;
         let blank = Entry::new_blank(LogId::new(Vote::new_committed(1, 1).leader_id, 0));
-        assert_eq!(send(&mut peer, vec![blank]).await, None);
-        let response = peer.append_entries(append(Vec::new()), RPCOption::new(TTL)).await;
-        assert_eq!(response.unwrap(), AppendEntriesResponse::Success);
-        assert_eq!(send(&mut peer, Vec::new()).await, None);
+        let sending = peer.append_entries(append(vec![blank]), RPCOption::new(TTL));
+        assert!(tokio::time::timeout(2 * TTL, sending).await.is_err());
+        assert_eq!(heartbeat(&mut peer).await, Some(Ok(None)));
+        assert_eq!(heartbeat(&mut peer).await, None);
     }
 
     #[tokio::test]
     async fn late_higher_vote_deposes_the_leader() {
-        let higher = || AppendEntriesResponse::HigherVote(Vote::new_committed(2, 3));
-        let (mut peer, _listener) = peer_with_late(higher()).await;
-        assert_eq!(send(&mut peer, Vec::new()).await, Some(higher()));
+        let higher = AppendRejection::HigherVote(Vote::new_committed(2, 3));
+        let (mut peer, _listener) = peer_with_late(AppendResponse::Rejected(higher.clone())).await;
+        assert_eq!(heartbeat(&mut peer).await, Some(Err(higher.into())));
     }
 
     #[test]

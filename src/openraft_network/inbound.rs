@@ -13,7 +13,7 @@ use futures_util::stream::poll_fn;
 use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
     VoteResponse,
 };
 use openraft::storage::Snapshot;
@@ -27,7 +27,7 @@ use super::snapshot_receiver::{ReceiveError, Received, receive};
 use super::transport::Transport;
 use super::validate::{InvalidMessage, check_append, check_snapshot, check_transfer, check_vote};
 use super::vote_guard::VoteGuard;
-use super::wire::{Encoding, FrameDecoder, Message, WireError};
+use super::wire::{AppendResponse, Encoding, FrameDecoder, Message, WireError};
 use crate::raft_types::{can_share_log, with_raft_state};
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
 use crate::store::{RocksLogStore, StateMachineStore};
@@ -39,7 +39,7 @@ const STREAM_WINDOW: usize = 64;
 /// How long a heartbeat waits for Raft before it is answered from what is on disk.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
 
-/// Why a peer message was rejected. The message had no effect.
+/// Why a peer message was rejected. The message had no effect, unless the variant says so.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerRejection {
     /// The sender authenticated with neither the cluster secret nor the peer key.
@@ -84,6 +84,12 @@ pub enum PeerRejection {
     /// The node's data is corrupt, so it must not become leader.
     #[error("this node's data is corrupt, so it cannot take over leadership")]
     Corrupt,
+    /// The node is the target of a leadership transfer, but no voter.
+    #[error("this node is not a voter, so it cannot take over leadership")]
+    NotVoter,
+    /// The node still follows the sender of a heartbeat, but cannot help it to commit.
+    #[error("an fsync of this node's Raft log has stalled; check its disk")]
+    DiskStalled,
     /// The leader's term is too old: the node may have voted for a newer leader and lost that vote.
     #[error("this node joined in term {term} and does not follow leaders of earlier terms")]
     OutdatedLeader {
@@ -141,11 +147,13 @@ impl PeerRejection {
             Self::WrongCluster(_) | Self::SenderUninitialized(_) => Some("wrong_cluster"),
             Self::NoCluster => Some(Self::NO_CLUSTER),
             Self::CatchingUp { .. } | Self::Corrupt => Some("may_not_vote"),
+            Self::NotVoter => Some("not_a_voter"),
             Self::Diverged { .. } => Some("diverged_log"),
             Self::OutdatedLeader { .. } => Some("outdated_leader"),
             Self::SnapshotStored => Some("kept_for_recovery"),
             Self::CorruptSnapshot { .. } => Some(Self::CORRUPT_SNAPSHOT),
             Self::Unauthorized
+            | Self::DiskStalled
             | Self::Malformed(_)
             | Self::Implausible(_)
             | Self::Snapshot(_)
@@ -370,6 +378,7 @@ impl Inbound {
     ///
     /// # Errors
     /// A [`PeerRejection`] if the message is malformed or fails a check, or the node is stopping.
+    /// [`PeerRejection::DiskStalled`] for an empty append while an fsync hangs.
     pub async fn append(
         &self,
         sender: Sender,
@@ -382,19 +391,22 @@ impl Inbound {
         let (is_empty, vote, prev) = (request.entries.is_empty(), request.vote, request.prev_log_id);
         let raft = self.inner.raft.clone();
         let mut response = Box::pin(async move { raft.append_entries(request).await });
-        // Raft responds to a heartbeat only after all pending fsyncs. On slow disks the leader would lose its
-        // quorum meanwhile, reject writes and fall silent.
-        if is_empty {
-            match tokio::time::timeout(HEARTBEAT_WAIT, &mut response).await {
-                Ok(response) => return Ok(response.map_err(stopped)?.encode(encoding)),
-                Err(_) if self.is_durable(vote, prev) => {
-                    self.inner.runtime.spawn(response);
-                    return Ok(AppendEntriesResponse::<TypeConfig>::Success.encode(encoding));
-                }
-                Err(_) => {}
+        // Raft waits while the log's queue is full. On slow disks the leader would lose its quorum meanwhile,
+        // reject writes and fall silent.
+        let result = match tokio::time::timeout(HEARTBEAT_WAIT, &mut response).await {
+            Ok(result) => result,
+            Err(_) if is_empty && self.is_durable(vote, prev) => {
+                self.inner.runtime.spawn(response);
+                Ok(Ok(prev))
             }
+            Err(_) => response.await,
+        };
+        match result.map_err(stopped)? {
+            // Otherwise the leader would count this node towards its quorum, and stay ready while nothing commits.
+            Ok(_) if is_empty && self.inner.log.is_stalled() => Err(PeerRejection::DiskStalled),
+            Ok(_) => Ok(AppendResponse::Success.encode(encoding)),
+            Err(error) => Ok(AppendResponse::Rejected(error.into()).encode(encoding)),
         }
-        Ok(response.await.map_err(stopped)?.encode(encoding))
     }
 
     /// Returns whether this node has `vote` and the leader's entry `prev` on a disk that has not stalled.
@@ -428,7 +440,7 @@ impl Inbound {
         self.inner.vote_guard.may_vote()?;
         let is_probe = request.prev_log_id.is_none() && request.entries.is_empty();
         if is_probe && request.vote.is_committed() && self.inner.log.vote() == Some(request.vote) {
-            return Ok(AppendEntriesResponse::<TypeConfig>::Success.encode(encoding));
+            return Ok(AppendResponse::Success.encode(encoding));
         }
         self.append(sender, encoding, body).await
     }
@@ -460,7 +472,8 @@ impl Inbound {
             });
             let results = raft.stream_append(requests);
             // On a fatal error, end the stream; the leader then opens a new one.
-            let results = tokio_stream::StreamExt::map_while(results, Result::ok);
+            let results =
+                tokio_stream::StreamExt::map_while(results, |it| Some(it.ok()?.map_err(Into::into)));
             tokio::select! {
                 () = send_responses(results, encoding, &responses) => {}
                 _ = closed.wait_for(|closed| *closed) => return,
@@ -548,7 +561,24 @@ impl Inbound {
         self.check_initialized(sender)?;
         let request = TransferLeaderRequest::decode(encoding, body)?;
         check_transfer(&request)?;
+        let me = self.inner.data.node_id();
+        // The target's vote request overrides the leader's lease. Raft would expire it now, and so this node would
+        // campaign before a target with a slow disk does.
+        if *request.to_node_id() != me {
+            return Ok(TransferLeaderResponse::<TypeConfig>::Ok(()).encode(encoding));
+        }
+        // Raft waits for the leader's last entries too, but only for the minimum election timeout.
+        let mut durable = self.inner.log.durable();
+        let flushed = durable.wait_for(|durable| durable.as_ref() >= request.last_log_id());
+        let _ = tokio::time::timeout(ELECTION_RPC_TIMEOUT, flushed).await;
         self.inner.vote_guard.may_lead()?;
+        // Raft would have even a learner campaign, and let it lead.
+        let is_voter = with_raft_state(&self.inner.raft, move |state| {
+            state.membership_state.effective().voter_ids().any(|id| id == me)
+        });
+        if !is_voter.await.map_err(stopped)? {
+            return Err(PeerRejection::NotVoter);
+        }
         Ok(self.inner.raft.handle_transfer_leader(request).await.map_err(stopped)?.encode(encoding))
     }
 

@@ -63,7 +63,7 @@ impl Followers {
         Tracker { follower, vote, progress, acknowledged, losses }
     }
 
-    /// Forgets `follower` when replication to it restarts, because a re-added member may be a different node.
+    /// Forgets `follower` when it is added, because a re-added member may be a different node.
     pub(super) fn forget(&self, follower: NodeId) {
         self.0.lock().remove(&follower);
     }

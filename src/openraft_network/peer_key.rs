@@ -10,8 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::StreamExt as _;
 use hmac::{Hmac, KeyInit as _, Mac as _};
+use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
-use openraft::{EntryPayload, RaftLogReader as _};
 use sha2::Sha256;
 use subtle::ConstantTimeEq as _;
 
@@ -61,8 +61,7 @@ pub fn load(data: &DataDir) -> Option<String> {
 /// key, and may need this node as their leader if its log is the longest.
 pub async fn find_in_log(mut log: RocksLogStore, from: u64) -> Option<String> {
     let end = log.end()?.index + 1;
-    let mut reader = log.get_log_reader().await;
-    let mut entries = std::pin::pin!(reader.entries_stream(from.min(end)..end).await);
+    let mut entries = log.get_log_reader().await.stream(from.min(end)..end);
     while let Some(Ok(entry)) = entries.next().await {
         // Auth changes are never batched with other commands.
         if let EntryPayload::Normal(proposal) = entry.payload

@@ -247,6 +247,11 @@ impl Transport {
         let _ = self.inner.state_machine.set(state_machine);
     }
 
+    /// Returns whether `node` is in the applied membership.
+    pub(super) fn is_member(&self, node: NodeId) -> bool {
+        self.inner.state_machine.get().is_some_and(|state_machine| state_machine.has_member(node))
+    }
+
     /// Sets the peer address advertised to followers. A follower with a corrupt log may have no other way to
     /// find the cluster.
     pub fn advertise(&self, addr: &str) {
@@ -256,8 +261,8 @@ impl Transport {
         }
     }
 
-    /// Sets the addresses for Raft messages. Openraft itself keeps using a member's original address for as
-    /// long as it leads.
+    /// Sets the addresses for Raft messages. Openraft knows only those in the membership, which cannot change
+    /// without a quorum.
     pub fn set_routes(&self, routes: BTreeMap<NodeId, String>) {
         *self.inner.routes.lock() = routes;
     }

@@ -28,7 +28,7 @@
 //! recovery.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -78,6 +78,8 @@ struct Inner {
     set_campaigning: Box<dyn Fn(bool) + Send + Sync>,
     /// Set while the node must not become leader.
     leadership_forbidden: AtomicBool,
+    /// Number of [`CampaignPause`] guards.
+    campaign_pauses: AtomicUsize,
     /// Set while the node leaves elections to others. Held while `set_campaigning` is called, so that the
     /// latest decision wins.
     campaign_deferred: Mutex<bool>,
@@ -86,6 +88,17 @@ struct Inner {
     claimed: Mutex<Option<(ClusterId, Instant)>>,
     /// An entry that this node has committed, and an entry of a leader that contradicts it.
     divergence: OnceLock<(LogPosition, LogPosition)>,
+}
+
+/// Keeps the node from campaigning for as long as it exists.
+#[must_use]
+pub struct CampaignPause<'a>(&'a VoteGuard);
+
+impl Drop for CampaignPause<'_> {
+    fn drop(&mut self) {
+        self.0.inner.campaign_pauses.fetch_sub(1, Ordering::SeqCst);
+        self.0.update_campaigning();
+    }
 }
 
 impl VoteGuard {
@@ -108,6 +121,7 @@ impl VoteGuard {
             runtime,
             set_campaigning: Box::new(set_campaigning),
             leadership_forbidden: AtomicBool::new(false),
+            campaign_pauses: AtomicUsize::new(0),
             campaign_deferred: Mutex::new(false),
             claimed: Mutex::new(None),
             divergence: OnceLock::new(),
@@ -257,15 +271,26 @@ impl VoteGuard {
         }
     }
 
+    /// Prevents the node from campaigning until the returned guard is dropped.
+    pub fn pause_campaigning(&self) -> CampaignPause<'_> {
+        self.inner.campaign_pauses.fetch_add(1, Ordering::SeqCst);
+        self.update_campaigning();
+        CampaignPause(self)
+    }
+
+    fn is_eligible(&self) -> bool {
+        self.inner.campaign_pauses.load(Ordering::SeqCst) == 0 && self.may_lead().is_ok()
+    }
+
     /// Returns whether the node may campaign.
     pub fn may_campaign(&self) -> bool {
-        !*self.inner.campaign_deferred.lock() && self.may_lead().is_ok()
+        !*self.inner.campaign_deferred.lock() && self.is_eligible()
     }
 
     /// Enables or disables campaigning in Raft according to the current state.
     pub(crate) fn update_campaigning(&self) {
         let campaign_deferred = self.inner.campaign_deferred.lock();
-        (self.inner.set_campaigning)(!*campaign_deferred && self.may_lead().is_ok());
+        (self.inner.set_campaigning)(!*campaign_deferred && self.is_eligible());
     }
 
     fn leadership_forbidden(&self) -> bool {

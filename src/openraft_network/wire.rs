@@ -1,13 +1,13 @@
 //! Wire format of peer messages.
 //!
-//! Every Raft message has two encodings, selected by `Content-Type`: Openraft's JSON, which is easy to read
+//! Every Raft message has two encodings, selected by `Content-Type`: JSON, mostly Openraft's, which is easy to read
 //! and write by hand, and a versioned binary format, which nodes use with each other. Sender and recipient
 //! are in HTTP headers, which are the same for both encodings and for streams.
 
 use bytes::{Buf, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, ConflictHint, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -19,7 +19,7 @@ use crate::{LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// Version of every binary peer message.
 pub const WIRE_VERSION: u8 = 1;
-/// `Content-Type` of Openraft's JSON.
+/// `Content-Type` of one JSON message.
 pub const JSON: &str = "application/json";
 /// `Content-Type` of one binary message.
 pub const BINARY: &str = "application/vnd.kvorum.raft";
@@ -55,7 +55,7 @@ pub const HEADER_REFILL: &str = "x-kvorum-refill";
 pub enum Encoding {
     /// Kvorum's compact binary format.
     Binary,
-    /// Openraft's human-readable JSON.
+    /// Human-readable JSON.
     Json,
 }
 
@@ -128,14 +128,14 @@ fn read_log_id_option(r: &mut Reader) -> Result<Option<LogId>, DecodeError> {
 
 impl Message for VoteRequest<TypeConfig> {
     fn put(&self, out: &mut Vec<u8>) {
-        out.field(&self.vote).field(&self.last_log_id).field(&self.leadership_transfer);
+        out.field(&self.vote).field(&self.last_log_id).field(&self.leadership_transfer_from);
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         let vote = read_vote(r)?;
         let last_log_id = read_log_id_option(r)?;
-        let leadership_transfer = r.bool("leadership transfer")?;
-        Ok(Self { vote, last_log_id, leadership_transfer })
+        let leadership_transfer_from = r.option("leadership transfer", read_vote)?;
+        Ok(Self { vote, last_log_id, leadership_transfer_from })
     }
 }
 
@@ -169,42 +169,113 @@ impl Message for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-impl Message for AppendEntriesResponse<TypeConfig> {
+/// Maximum length of a conflict hint that is passed to Raft. Openraft sends far fewer log ids.
+const MAX_HINT_LOG_IDS: usize = 256;
+
+/// Why a follower has rejected an append. It mirrors Openraft's [`AppendError`], which has no serialized form.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
+pub enum AppendRejection {
+    /// The follower lacks the entry that precedes the append.
+    Conflict {
+        /// The append's previous log id.
+        log_id: LogId,
+        /// Samples of the follower's log in index order, up to its last entry. They spare the leader a bisection.
+        hint: Option<Vec<LogId>>,
+    },
+    /// The follower has this vote, which is higher than the sender's.
+    HigherVote(Vote),
+}
+
+impl AppendRejection {
+    fn read(tag: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+        match tag {
+            1 => Ok(Self::Conflict {
+                log_id: read_log_id(r)?,
+                hint: r.option("conflict hint", |r| r.list("log id count", read_log_id))?,
+            }),
+            2 => Ok(Self::HigherVote(read_vote(r)?)),
+            tag => Err(DecodeError::UnknownTag { field: "append response", tag }),
+        }
+    }
+}
+
+impl Encode for AppendRejection {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Conflict { log_id, hint: None } => out.tag(1).field(log_id).tag(0),
+            Self::Conflict { log_id, hint: Some(hint) } => out.tag(1).field(log_id).tag(1).list(hint),
+            Self::HigherVote(vote) => out.tag(2).field(vote),
+        };
+    }
+}
+
+impl From<AppendError<TypeConfig>> for AppendRejection {
+    fn from(error: AppendError<TypeConfig>) -> Self {
+        match error {
+            AppendError::Conflict { log_id, hint } => {
+                Self::Conflict { log_id, hint: hint.map(|it| it.log_ids) }
+            }
+            AppendError::HigherVote(vote) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl From<AppendRejection> for AppendError<TypeConfig> {
+    /// Drops a hint that no correct follower sends, because Raft trusts it (I10).
+    fn from(rejection: AppendRejection) -> Self {
+        match rejection {
+            AppendRejection::Conflict { log_id, hint } => {
+                let is_valid = |hint: &Vec<LogId>| {
+                    hint.len() <= MAX_HINT_LOG_IDS && hint.iter().all(|sample| sample.index < log_id.index)
+                };
+                Self::Conflict { log_id, hint: hint.filter(is_valid).map(ConflictHint::new) }
+            }
+            AppendRejection::HigherVote(vote) => Self::HigherVote(vote),
+        }
+    }
+}
+
+/// The response to an append that was sent as a single request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
+pub enum AppendResponse {
+    /// The follower has the sender's vote and its log up to the end of the append on disk.
+    Success,
+    /// The follower has appended nothing.
+    #[serde(untagged)]
+    Rejected(AppendRejection),
+}
+
+impl Message for AppendResponse {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Success => out.tag(0),
-            Self::PartialSuccess(matching) => out.tag(1).field(matching),
-            Self::Conflict => out.tag(2),
-            Self::HigherVote(vote) => out.tag(3).field(vote),
+            Self::Rejected(rejection) => out.field(rejection),
         };
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("append response")? {
             0 => Ok(Self::Success),
-            1 => Ok(Self::PartialSuccess(read_log_id_option(r)?)),
-            2 => Ok(Self::Conflict),
-            3 => Ok(Self::HigherVote(read_vote(r)?)),
-            tag => Err(DecodeError::UnknownTag { field: "append response", tag }),
+            tag => AppendRejection::read(tag, r).map(Self::Rejected),
         }
     }
 }
 
-impl Message for StreamAppendResult<TypeConfig> {
+/// The response to an append in a stream: the last entry that the follower has on disk, or its rejection.
+pub type StreamResponse = Result<Option<LogId>, AppendRejection>;
+
+impl Message for StreamResponse {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Ok(matching) => out.tag(0).field(matching),
-            Err(StreamAppendError::Conflict(log_id)) => out.tag(1).field(log_id),
-            Err(StreamAppendError::HigherVote(vote)) => out.tag(2).field(vote),
+            Err(rejection) => out.field(rejection),
         };
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("stream response")? {
-            0 => Ok(Ok(read_log_id_option(r)?)),
-            1 => Ok(Err(StreamAppendError::Conflict(read_log_id(r)?))),
-            2 => Ok(Err(StreamAppendError::HigherVote(read_vote(r)?))),
-            tag => Err(DecodeError::UnknownTag { field: "stream response", tag }),
+            0 => read_log_id_option(r).map(Ok),
+            tag => AppendRejection::read(tag, r).map(Err),
         }
     }
 }

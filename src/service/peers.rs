@@ -221,7 +221,7 @@ impl From<PeerRejection> for Error {
             Self::Conflict { code, message }
         } else if matches!(rejection, PeerRejection::Unauthorized) {
             Self::Unauthorized(message)
-        } else if matches!(rejection, PeerRejection::Stopped(_)) {
+        } else if matches!(rejection, PeerRejection::Stopped(_) | PeerRejection::DiskStalled) {
             Self::unavailable(message)
         } else {
             Self::Invalid(message)

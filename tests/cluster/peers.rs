@@ -14,10 +14,14 @@ use crate::support::eventually;
 use crate::support::http::TestResponse;
 use crate::support::load::Load;
 
-/// Returns a vote request with a very high term, which would depose any leader.
+/// Returns a vote request with a very high term and a long log, which would depose the first leader of a cluster.
 fn disruptive_vote(from: NodeId) -> String {
-    let request: VoteRequest<TypeConfig> =
-        VoteRequest { vote: Vote::new(1_000_000, from), last_log_id: None, leadership_transfer: true };
+    let vote = Vote::new(1_000_000, from);
+    let request: VoteRequest<TypeConfig> = VoteRequest {
+        vote,
+        last_log_id: Some(kvorum::LogId::new(vote.leader_id, 1_000_000)),
+        leadership_transfer_from: Some(Vote::new_committed(1, 1)),
+    };
     serde_json::to_string(&request).unwrap()
 }
 

@@ -52,7 +52,7 @@ async fn stable_cluster(builder: Builder) -> TestCluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_leader_resyncs_rolled_back_follower_even_over_slow_link() {
     let mut cluster = stable_cluster(Builder::new().with_links()).await;
-    // Longer than the heartbeat interval, after which Openraft stops waiting for a response.
+    // Longer than the heartbeat interval, after which a heartbeat times out.
     for delay in [Duration::ZERO, Duration::from_millis(150)] {
         let copy = take_copy(&mut cluster, 3).await;
         for number in 0..20 {
@@ -117,7 +117,7 @@ async fn rolled_back_follower_neither_votes_nor_confirms_reads_until_caught_up()
         cluster.node(id).start().await;
     }
     let vote = json!({ "vote": { "leader_id": { "term": 99, "node_id": 2 }, "committed": false },
-        "last_log_id": null, "leadership_transfer": false });
+        "last_log_id": null });
     cluster.http.post(cluster.addr(3), "/vote", &vote).await.error(409, "may_not_vote");
     let status = String::from_utf8(Cli::new(&cluster).output(&["status"], b"").await.stdout).unwrap();
     assert!(status.contains(&format!("node 3 at {} cannot vote yet", cluster.addr(3))), "{status}");

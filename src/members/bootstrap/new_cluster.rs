@@ -170,9 +170,9 @@ impl Members {
         } else {
             self.node.raft.initialize(members).await.map_err(|error| match error {
                 RaftError::APIError(InitializeError::NotAllowed(_)) => self.already_initialized_error(),
-                RaftError::APIError(InitializeError::NotInMembers(error)) => {
-                    Error::Invalid(error.to_string())
-                }
+                RaftError::APIError(
+                    error @ (InitializeError::NotInMembers(_) | InitializeError::InvalidMembership(_)),
+                ) => Error::Invalid(error.to_string()),
                 RaftError::Fatal(fatal) => self.node.internal(fatal),
             })?;
         }

@@ -8,7 +8,7 @@ mod watches;
 
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 
 use super::testing::{NOWHERE, Node, eventually};
 use super::*;
@@ -16,7 +16,7 @@ use crate::command::{Alarm, AlarmKind, Command, Write};
 use crate::error::Error;
 use crate::keyspace::{KeyRange, RangeRequest};
 use crate::openraft_network::inbound::Headers;
-use crate::openraft_network::wire::Message as _;
+use crate::openraft_network::wire::{AppendRejection, AppendResponse, Message as _};
 use crate::service::Consistency;
 use crate::{TypeConfig, Vote};
 
@@ -74,17 +74,15 @@ fn persisted_vote_confirms_only_the_current_leader() {
             leader_commit: None,
         };
         let response = node.run(inbound.confirm(sender, Encoding::Binary, request.encode(Encoding::Binary)));
-        response
-            .ok()
-            .map(|response| AppendEntriesResponse::<TypeConfig>::decode(Encoding::Binary, response).unwrap())
+        response.ok().map(|response| AppendResponse::decode(Encoding::Binary, response).unwrap())
     };
     let (earlier, later) = (Vote::new_committed(7, 2), Vote::new_committed(8, 3));
     raft.runtime_config().elect(false);
-    assert_eq!(confirm(earlier), Some(AppendEntriesResponse::Success));
-    assert_eq!((confirm(later), log.vote()), (Some(AppendEntriesResponse::Success), Some(later)));
-    assert_eq!(confirm(earlier), Some(AppendEntriesResponse::HigherVote(later)));
+    assert_eq!(confirm(earlier), Some(AppendResponse::Success));
+    assert_eq!((confirm(later), log.vote()), (Some(AppendResponse::Success), Some(later)));
+    assert_eq!(confirm(earlier), Some(AppendResponse::Rejected(AppendRejection::HigherVote(later))));
     node.run(raft.shutdown()).unwrap();
-    assert_eq!(confirm(later), Some(AppendEntriesResponse::Success), "the confirmation must not need Raft");
+    assert_eq!(confirm(later), Some(AppendResponse::Success), "the confirmation must not need Raft");
     assert_eq!(confirm(earlier), None);
 }
 

@@ -48,7 +48,7 @@ fn round_trip<M: Message + PartialEq + std::fmt::Debug>(message: &M) {
 proptest! {
     #[test]
     fn votes_round_trip(vote in votes(), last in proptest::option::of(log_ids()), flag in any::<bool>()) {
-        round_trip(&VoteRequest::<TypeConfig> { vote, last_log_id: last, leadership_transfer: flag });
+        round_trip(&VoteRequest::<TypeConfig> { vote, last_log_id: last, leadership_transfer_from: flag.then_some(vote) });
         round_trip(&VoteResponse::<TypeConfig> { vote, vote_granted: flag, last_log_id: last });
         round_trip(&SnapshotResponse::<TypeConfig>::new(vote));
         round_trip(&TransferLeaderRequest::<TypeConfig>::new(vote, 7, last));
@@ -68,8 +68,19 @@ proptest! {
             prop_assert_eq!(decoded.vote, request.vote);
             prop_assert_eq!((decoded.prev_log_id, decoded.leader_commit), (prev, commit));
         }
-        round_trip(&AppendEntriesResponse::<TypeConfig>::PartialSuccess(prev));
-        round_trip(&AppendEntriesResponse::<TypeConfig>::HigherVote(vote));
+    }
+
+    #[test]
+    fn append_responses_round_trip(
+        vote in votes(),
+        log_id in log_ids(),
+        hint in proptest::option::of(proptest::collection::vec(log_ids(), 0..4)),
+    ) {
+        round_trip(&AppendResponse::Success);
+        for rejection in [AppendRejection::Conflict { log_id, hint }, AppendRejection::HigherVote(vote)] {
+            round_trip(&StreamResponse::Err(rejection.clone()));
+            round_trip(&AppendResponse::Rejected(rejection));
+        }
     }
 
     #[test]
@@ -80,13 +91,13 @@ proptest! {
         for encoding in [Encoding::Binary, Encoding::Json] {
             let whole: Vec<u8> = responses
                 .iter()
-                .flat_map(|id| encode_frame::<StreamAppendResult<TypeConfig>>(&Ok(*id), encoding))
+                .flat_map(|id| encode_frame::<StreamResponse>(&Ok(*id), encoding))
                 .collect();
             let mut decoder = FrameDecoder::new(encoding);
             let mut seen = Vec::new();
             for chunk in whole.chunks(cut) {
                 decoder.push(chunk);
-                while let Some(response) = decoder.next_frame::<StreamAppendResult<TypeConfig>>().unwrap() {
+                while let Some(response) = decoder.next_frame::<StreamResponse>().unwrap() {
                     seen.push(response.unwrap());
                 }
             }
@@ -162,14 +173,36 @@ fn declared_frame_length_reserves_little_memory() {
 #[test]
 fn keep_alives_are_skipped_wherever_the_stream_is_split() {
     for encoding in [Encoding::Binary, Encoding::Json] {
-        let (keep_alive, message) = (keep_alive_frame(encoding), StreamAppendResult::<TypeConfig>::Ok(None));
+        let (keep_alive, message) = (keep_alive_frame(encoding), StreamResponse::Ok(None));
         let frame = encode_frame(&message, encoding);
         let (mut decoder, mut messages) = (FrameDecoder::new(encoding), 0);
         for byte in [keep_alive, keep_alive, &frame, keep_alive, &frame, keep_alive].concat() {
             decoder.push(&[byte]);
             decoder.skip_keep_alives();
-            messages += decoder.next_frame::<StreamAppendResult<TypeConfig>>().unwrap().iter().count();
+            messages += decoder.next_frame::<StreamResponse>().unwrap().iter().count();
         }
         assert_eq!((messages, decoder.is_empty()), (2, true), "{encoding:?}");
+    }
+}
+
+#[test]
+fn append_response_in_json_names_its_variant() {
+    assert_eq!(AppendResponse::Success.encode(Encoding::Json), r#""Success""#);
+    let deposed = AppendResponse::Rejected(AppendRejection::HigherVote(Vote::new(2, 3)));
+    assert!(deposed.encode(Encoding::Json).starts_with(br#"{"HigherVote":"#));
+}
+
+#[test]
+fn conflict_hint_reaches_raft_only_if_it_is_short_and_precedes_the_conflict() {
+    let at = |index| LogId::new(Vote::new(1, 1).leader_id, index);
+    let conflict = |hint| AppendRejection::Conflict { log_id: at(9), hint };
+    for (hint, is_kept) in [
+        (vec![], true),
+        (vec![at(3), at(8)], true),
+        (vec![at(3), at(9)], false),
+        (vec![at(3); MAX_HINT_LOG_IDS + 1], false),
+    ] {
+        let passed = AppendError::from(conflict(Some(hint.clone())));
+        assert_eq!(AppendRejection::from(passed), conflict(is_kept.then_some(hint)));
     }
 }

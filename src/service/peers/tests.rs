@@ -10,8 +10,8 @@ use bytes::Bytes;
 use kvorum_api::Status;
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,7 +24,9 @@ use crate::members::handshake::{HandshakeRequest, HandshakeResponse};
 use crate::openraft_network::forward::{
     ForwardError, ForwardRequest, ForwardResponse, ManageRequest, ManageResponse,
 };
-use crate::openraft_network::wire::{Encoding, Message, SnapshotFile, SnapshotFrame, encode_frame};
+use crate::openraft_network::wire::{
+    AppendRejection, AppendResponse, Encoding, Message, SnapshotFile, SnapshotFrame, encode_frame,
+};
 use crate::store::log::codec::LeaderId;
 use crate::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
@@ -77,10 +79,10 @@ fn raft_messages_keep_their_encoding() {
     let (first, second) = (Some(log_id(7)), Some(log_id(8)));
     assert_messages(
         "vote-request",
-        &[false, true].map(|leadership_transfer| VoteRequest::<C> {
+        &[None, Some(leader)].map(|leadership_transfer_from| VoteRequest::<C> {
             vote: candidate,
             last_log_id: first,
-            leadership_transfer,
+            leadership_transfer_from,
         }),
     );
     assert_messages(
@@ -99,23 +101,17 @@ fn raft_messages_keep_their_encoding() {
         AppendEntriesRequest::<C> { vote: leader, prev_log_id: second, entries, leader_commit: first };
     assert_encoded("append-frame", [encode_frame(&append, Encoding::Binary)]);
     assert_messages("append-request", &[append]);
-    assert_messages::<AppendEntriesResponse<C>>(
+    let conflict = |hint| AppendRejection::Conflict { log_id: log_id(8), hint };
+    let higher_vote = || AppendRejection::HigherVote(candidate);
+    assert_messages(
         "append-response",
         &[
-            AppendEntriesResponse::Success,
-            AppendEntriesResponse::PartialSuccess(first),
-            AppendEntriesResponse::Conflict,
-            AppendEntriesResponse::HigherVote(candidate),
+            AppendResponse::Success,
+            AppendResponse::Rejected(conflict(Some(vec![log_id(7)]))),
+            AppendResponse::Rejected(higher_vote()),
         ],
     );
-    assert_messages::<StreamAppendResult<C>>(
-        "stream-response",
-        &[
-            Ok(first),
-            Err(StreamAppendError::Conflict(log_id(8))),
-            Err(StreamAppendError::HigherVote(candidate)),
-        ],
-    );
+    assert_messages("stream-response", &[Ok(first), Err(conflict(None)), Err(higher_vote())]);
 
     assert_messages("transfer-request", &[TransferLeaderRequest::<C>::new(leader, 3, first)]);
     assert_messages::<TransferLeaderResponse<C>>(

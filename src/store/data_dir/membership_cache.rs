@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{DataDir, write_atomically};
 use crate::error::StorageError;
-use crate::{LogId, Member, Membership, NodeId, StoredMembership};
+use crate::raft_types::checked_membership;
+use crate::{LogId, Member, NodeId, StoredMembership};
 
 /// Name of the cache file (JSON).
 const FILE_NAME: &str = "membership.json";
@@ -77,7 +78,7 @@ impl CachedMembership {
     pub fn into_membership(self, node: NodeId) -> Option<StoredMembership> {
         let members: BTreeMap<_, _> =
             self.addrs.into_iter().map(|(id, addr)| (id, Member { addr })).collect();
-        let membership = Membership::new(self.voters, members).ok()?;
+        let membership = checked_membership(self.voters, members).ok()?;
         // Only the index of the log id is known.
         let log_id = LogId::new(LeaderId { term: 0, node_id: node }, self.index);
         Some(StoredMembership::new(Some(log_id), membership))

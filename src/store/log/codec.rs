@@ -11,13 +11,14 @@ use openraft::vote::RaftLeaderId as _;
 
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned, versioned};
 use crate::command::Proposal;
+use crate::raft_types::checked_membership;
 pub use crate::{Entry, LogId, Membership, StoredMembership, Vote};
 use crate::{Member, NodeId};
 
 /// The term and node id of a leader.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
 /// The payload of a log entry.
-pub type Payload = openraft::EntryPayload<Proposal, NodeId, Member>;
+pub type Payload = openraft::EntryPayload<Proposal, Membership>;
 
 /// Marks the implementations of [`Encode`] for Openraft's types.
 #[derive(Debug)]
@@ -86,8 +87,8 @@ pub fn read_membership(r: &mut Reader) -> Result<Membership, DecodeError> {
     let configs =
         r.list("voter sets", |r| Ok(r.list("voters", |r| r.u64("voter"))?.into_iter().collect()))?;
     let nodes = r.list("nodes", |r| Ok((r.u64("node id")?, Member { addr: r.string("node address")? })))?;
-    Membership::new(configs, BTreeMap::from_iter(nodes))
-        .map_err(|error| DecodeError::Invalid { field: "membership", reason: error.to_string() })
+    checked_membership(configs, BTreeMap::from_iter(nodes))
+        .map_err(|reason| DecodeError::Invalid { field: "membership", reason })
 }
 
 impl Encode<RaftType> for StoredMembership {
@@ -283,6 +284,13 @@ mod tests {
         out.put_u64_le(9);
         out.put_u32_le(0);
         let read = read_membership(&mut Reader::new(out.into()));
+        assert!(matches!(read, Err(DecodeError::Invalid { field: "membership", .. })), "{read:?}");
+    }
+
+    #[test]
+    fn empty_voter_set_is_rejected() {
+        let counts = [1_u32, 0, 0].into_iter().flat_map(u32::to_le_bytes).collect();
+        let read = read_membership(&mut Reader::new(counts));
         assert!(matches!(read, Err(DecodeError::Invalid { field: "membership", .. })), "{read:?}");
     }
 }

@@ -32,18 +32,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use futures_util::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use self::cache::Cached;
-use self::codec::{Entry, LogId, Vote, entry_size};
+use self::codec::{Entry, LogId, Payload, Vote, entry_size};
 use self::metrics::LogMetrics;
 pub(super) use self::shared::Shared;
 use self::shared::{Tail, closed, db_error};
 use self::writer::{NoProbe, Op, Probe, Request, WriterThread};
 use crate::TypeConfig;
+use crate::command::Proposal;
 use crate::error::StorageError;
 
 /// Maximum number of requests queued for the writer. Requests are small apart from their entries, whose size
@@ -378,6 +380,57 @@ pub struct LogReader {
     shared: Arc<Shared>,
 }
 
+impl Debug for LogReader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LogReader").finish_non_exhaustive()
+    }
+}
+
+impl LogReader {
+    /// Reads `range` in chunks, so that a long range takes no more memory than a short one. Yields an error if
+    /// entries are unreadable, or are removed before they are read.
+    pub fn stream(&self, range: Range<u64>) -> BoxStream<'static, io::Result<Entry>> {
+        let Range { start, end } = range;
+        stream::try_unfold((self.clone(), start), move |(mut reader, next)| async move {
+            let entries = reader.limited_get_log_entries(next, end).await?;
+            let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(None) };
+            // The log may start after the start of the range, but must not have a hole.
+            if next != start && first.log_id.index() != next {
+                let reason = format!("entry {next} was purged while the range was being read");
+                return Err(db_error("reading the log", reason).into());
+            }
+            let next = last.log_id.index() + 1;
+            Ok::<_, io::Error>(Some((stream::iter(entries.into_iter().map(Ok)), (reader, next))))
+        })
+        .try_flatten()
+        .boxed()
+    }
+
+    /// Replaces consecutive `entries` from [`Self::entries_stream`] with the whole ones, as they are consumed.
+    /// Each keeps the value that it is paired with. Yields an error for one that the log no longer has.
+    pub(super) fn load_proposals<T: Send + 'static>(
+        &self,
+        entries: Vec<(Entry, T)>,
+    ) -> BoxStream<'static, io::Result<(Entry, T)>> {
+        let is_empty =
+            |entry: &Entry| matches!(&entry.payload, Payload::Normal(it) if it.as_bytes().is_empty());
+        // The replay at startup reads whole entries.
+        if !entries.iter().any(|(entry, _)| is_empty(entry)) {
+            return stream::iter(entries).map(Ok).boxed();
+        }
+        let start = entries.first().map_or(0, |(entry, _)| entry.log_id.index());
+        let loaded =
+            self.stream(start..start + entries.len() as u64).map(Some).chain(stream::repeat_with(|| None));
+        let pairs = stream::iter(entries).zip(loaded).map(|((entry, paired), loaded)| {
+            let missing =
+                || db_error("reading the log", format!("committed entry {} is missing", entry.log_id));
+            let loaded = loaded.transpose()?.filter(|loaded| loaded.log_id == entry.log_id);
+            Ok((loaded.ok_or_else(missing)?, paired))
+        });
+        pairs.boxed()
+    }
+}
+
 /// Converts `range` to a half-open range.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
@@ -407,8 +460,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
         Ok(self.shared.read(start, end, Some(budget)).await?)
     }
 
-    /// Reads in chunks, so that applying a long range takes no more memory than a short one. Fails if entries
-    /// are removed before they are read.
+    /// Returns the entries to apply, *with empty proposals*, which `load_proposals` fills in. Openraft
+    /// holds all of them in memory, and reads 1,024 more ahead whatever their size (I10).
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -417,19 +470,12 @@ impl RaftLogReader<TypeConfig> for LogReader {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        stream::try_unfold((self.clone(), start), move |(mut reader, next)| async move {
-            let entries = reader.limited_get_log_entries(next, end).await?;
-            let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(None) };
-            // The log may start after the start of the range, but must not have a hole.
-            if next != start && first.log_id.index() != next {
-                let reason = format!("entry {next} was purged while the range was being read");
-                return Err(db_error("reading the log", reason).into());
+        self.stream(start..end).map_ok(|mut entry| {
+            if let Payload::Normal(proposal) = &mut entry.payload {
+                *proposal = Proposal::from_bytes(Bytes::new());
             }
-            let next = last.log_id.index() + 1;
-            Ok::<_, io::Error>(Some((stream::iter(entries.into_iter().map(Ok)), (reader, next))))
+            entry
         })
-        .try_flatten()
-        .boxed()
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

@@ -1,11 +1,11 @@
 //! Applies log entries in write batches, and responds only after a batch has committed.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder};
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ use crate::error::StorageError;
 use crate::memory_budget::{MemoryBudget, UNCOUNTED_RESPONSE_BYTES};
 use crate::mutants::Mutant;
 use crate::mvcc::{PinnedView, Store};
+use crate::store::LogReader;
 use crate::store::applied_state::Applied;
 use crate::store::apply::MAX_RESPONSE_BYTES;
 use crate::store::entry_batch::{EntryBatch, compacts, decode_commands};
@@ -38,9 +39,11 @@ const LARGE_BATCH_BYTES: usize = 512 << 10;
 /// A batch slower than this delays all writes, and is logged.
 const SLOW_APPLY: Duration = Duration::from_secs(1);
 
-/// What apply depends on: the durable log position, and the memory budget for responses.
+/// What apply depends on: the log, its durable position, and the memory budget for responses.
 #[derive(Debug)]
 pub(super) struct Applier {
+    /// Supplies the proposals of the entries that Raft passes. Offline tools pass whole entries instead.
+    log: OnceLock<LogReader>,
     /// The last entry that is durable in this node's own log.
     pub(super) durable_log: watch::Receiver<Option<LogId>>,
     /// The last log index at startup.
@@ -61,7 +64,7 @@ impl Applier {
     ) -> Self {
         let replayed_to = durable_log.borrow().map_or(0, |end| end.index);
         let (slow, has_applied) = (Mutex::new(SlowWarning::above(SLOW_APPLY)), AtomicBool::new(applied == 0));
-        Self { durable_log, replayed_to, inflight, slow, has_applied }
+        Self { log: OnceLock::new(), durable_log, replayed_to, inflight, slow, has_applied }
     }
 
     /// Waits until `log_id` is durable in this node's own log.
@@ -100,11 +103,20 @@ impl<'a> PendingApply<'a> {
 }
 
 impl StateMachineStore {
+    /// Sets the log from which to load the proposals of committed entries. Call it once, before Raft starts.
+    pub(crate) fn set_log(&self, log: LogReader) {
+        let _ = self.shared.applier.log.set(log);
+    }
+
     /// Applies all `entries`, batching those that are immediately available.
     pub(super) async fn apply_all(
         &self,
-        mut entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
+        entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
     ) -> io::Result<()> {
+        let mut entries = match self.shared.applier.log.get() {
+            Some(log) => log.load_proposals(entries.try_collect().await?).left_stream(),
+            None => entries.right_stream(),
+        };
         while let Some(first) = entries.next().await {
             let mut batch = vec![first?];
             let mut bytes = payload_bytes(&batch);

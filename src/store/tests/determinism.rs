@@ -412,6 +412,7 @@ async fn acknowledged_write_is_immediately_readable() {
     );
     let network = Network::new(transport, SnapshotRate { bytes_per_second: 0 });
     let config = Arc::new(openraft::Config::default().validate().unwrap());
+    store.set_log(openraft::storage::RaftLogStorage::get_log_reader(&mut log.clone()).await);
     let raft = crate::Raft::new(NODE, config, network, log.clone(), store.clone()).await.unwrap();
     raft.initialize(BTreeMap::from([(NODE, Member { addr: "127.0.0.1:1".into() })])).await.unwrap();
     raft.wait(Some(Duration::from_secs(20))).state(openraft::ServerState::Leader, "elected").await.unwrap();

@@ -225,5 +225,5 @@ pub use kvorum_core::{
     NodeId, auth, codec, command, error, grpc_status, keyspace, memory_budget, overload_limit,
 };
 pub use server::raft_types::{
-    Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
+    self, Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };

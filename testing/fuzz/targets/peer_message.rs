@@ -7,14 +7,14 @@ use kvorum_fuzz::codec::{Encode, Reader};
 use kvorum_fuzz::openraft_network::forward::{
     ForwardRequest, ForwardResponse, ManageRequest, ManageResponse,
 };
-use kvorum_fuzz::openraft_network::wire::{Encoding, Message, SnapshotFrame};
+use kvorum_fuzz::openraft_network::wire::{AppendResponse, Encoding, Message, SnapshotFrame, StreamResponse};
 use kvorum_fuzz::openraft_network::{check_append, check_snapshot, check_transfer, check_vote};
 use kvorum_fuzz::store::log::codec::{read_entry, read_membership, read_stored_membership};
 use kvorum_fuzz::{LogId, TypeConfig};
 use libfuzzer_sys::fuzz_target;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 
 fuzz_target!(|data: &[u8]| {
@@ -30,8 +30,8 @@ fuzz_target!(|data: &[u8]| {
             let append = message::<AppendEntriesRequest<TypeConfig>>(encoding, input);
             let _ = append.map(|request| check_append(&request));
         }
-        3 => drop(message::<AppendEntriesResponse<TypeConfig>>(encoding, input)),
-        4 => drop(message::<StreamAppendResult<TypeConfig>>(encoding, input)),
+        3 => drop(message::<AppendResponse>(encoding, input)),
+        4 => drop(message::<StreamResponse>(encoding, input)),
         5 => {
             let transfer = message::<TransferLeaderRequest<TypeConfig>>(encoding, input);
             let _ = transfer.map(|request| check_transfer(&request));

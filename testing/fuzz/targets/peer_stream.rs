@@ -4,16 +4,18 @@
 
 use bytes::Bytes;
 use kvorum_fuzz::TypeConfig;
-use kvorum_fuzz::openraft_network::wire::{Encoding, FrameDecoder, Message, SnapshotFrame, encode_frame};
+use kvorum_fuzz::openraft_network::wire::{
+    Encoding, FrameDecoder, Message, SnapshotFrame, StreamResponse, encode_frame,
+};
 use libfuzzer_sys::fuzz_target;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::AppendEntriesRequest;
 
 fuzz_target!(|data: &[u8]| {
     let [choice, chunk_size, data @ ..] = data else { return };
     let encoding = if choice & 0x80 == 0 { Encoding::Binary } else { Encoding::Json };
     match choice & 3 {
         0 => frames::<AppendEntriesRequest<TypeConfig>>(encoding, data, *chunk_size),
-        1 => frames::<StreamAppendResult<TypeConfig>>(encoding, data, *chunk_size),
+        1 => frames::<StreamResponse>(encoding, data, *chunk_size),
         _ => frames::<SnapshotFrame>(encoding, data, *chunk_size),
     }
 });

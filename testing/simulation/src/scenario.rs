@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use kvorum::NodeId;
 use kvorum::command::Command;
 use kvorum::error::Error;
 use kvorum::service::{Caller, Consistency};
+use kvorum::{NodeId, Vote};
 use rocksdb::disk::Crash;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_local;
@@ -83,6 +83,8 @@ enum Fault {
     BlockLeaderPortAndSplitFollowers,
     /// A follower's disk hangs, and five seconds later the leader's port is blocked.
     HangFollowerThenBlockLeaderPort,
+    /// The leader is partitioned from all followers but one, which reaches every node.
+    IsolateLeaderExceptOneFollower,
     /// A firewall drops the packets of all open connections.
     DropConnections,
     /// A follower misses [`BACKLOG_MEGABYTES`], and is then reconnected by a link of this many kbit/s.
@@ -123,7 +125,7 @@ pub(crate) struct Observed {
     idle_terms: u64,
     /// New terms since the fault.
     terms: u64,
-    /// The node that leads at the end.
+    /// The winner of the last election.
     leader: Option<NodeId>,
     /// The longest time without an acknowledged put at one node.
     write_gap_ms: u128,
@@ -288,10 +290,14 @@ fn leader(cluster: &Cluster) -> io::Result<NodeId> {
     cluster.leader().ok_or_else(|| io::Error::other("the cluster has no leader before the fault"))
 }
 
-/// Returns the highest term that a running node has persisted.
-fn term(cluster: &Cluster) -> u64 {
+/// Returns the highest vote that a running node has persisted.
+fn highest_vote(cluster: &Cluster) -> Vote {
     let votes = cluster.all().into_iter().filter_map(|node| cluster.core(node)?.log.vote());
-    votes.map(|vote| vote.leader_id.term).max().unwrap_or_default()
+    votes.max_by_key(|vote| (vote.leader_id, vote.is_committed())).unwrap_or(Vote::new(0, 0))
+}
+
+fn term(cluster: &Cluster) -> u64 {
+    highest_vote(cluster).leader_id.term
 }
 
 fn links(from: &[NodeId], to: &[NodeId]) -> Vec<(NodeId, NodeId)> {
@@ -403,7 +409,7 @@ impl Scenario {
         Ok(Observed {
             idle_terms: fault_term - first_term,
             terms: term(cluster) - fault_term,
-            leader: cluster.leader(),
+            leader: Some(highest_vote(cluster)).filter(Vote::is_committed).map(|vote| vote.leader_id.node_id),
             write_gap_ms: clients.gap(&followers, Request::Put, begin).as_millis(),
             former_leader_write_gap_ms: clients.gap(&[leader], Request::Put, begin).as_millis(),
             read_gap_ms: clients.gap(&followers, Request::Read, begin).as_millis(),
@@ -520,6 +526,10 @@ impl Scenario {
                 slow_disks(followers.get(..1).unwrap_or_default(), 1_000_000);
                 sleep(RECOVERY_TIME).await;
                 net::block_port(leader);
+            }
+            Fault::IsolateLeaderExceptOneFollower => {
+                let others = followers.get(1..).unwrap_or_default();
+                net::cut(&[links(&[leader], others), links(others, &[leader])].concat());
             }
             Fault::DropConnections => net::drop_connections(),
             Fault::ThinLink(kbit_per_second) => {

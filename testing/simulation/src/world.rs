@@ -104,10 +104,8 @@ impl World for SeededWorld {
         net::send_request(purpose, request)
     }
 
-    fn spoil(&self, raft: &mut openraft::Config) {
-        if self.leader_restore {
-            raft.enable_leader_restore = Some(true);
-        }
+    fn restores_leaders(&self) -> bool {
+        self.leader_restore
     }
 }
 

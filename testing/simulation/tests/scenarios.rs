@@ -96,7 +96,7 @@ fn killed_leader_is_replaced_at_once_by_followers_that_received_no_entry() {
 
 #[test]
 fn killed_leader_is_replaced_in_one_term_on_slow_disks() {
-    for (voters, fsync_ms, gap_ms) in [(3, 450, 5_000), (5, 450, 5_000), (3, 1_000, 10_000)] {
+    for (voters, fsync_ms, gap_ms) in [(3, 450, 3_500), (5, 450, 5_000), (3, 1_000, 7_500)] {
         let scenario = json!({"fault": "kill_leader", "voters": voters, "fsync_ms": fsync_ms});
         assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", gap_ms), ("lost_leases", 0)]);
     }
@@ -105,17 +105,42 @@ fn killed_leader_is_replaced_in_one_term_on_slow_disks() {
 #[test]
 fn killed_leader_is_replaced_in_one_term_on_a_long_link() {
     let scenario = json!({"fault": "kill_leader", "round_trip_ms": 400, "secret": true});
-    assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 10_000), ("lost_leases", 0)]);
+    assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 4_000), ("lost_leases", 0)]);
 }
 
 /// Without an open connection between the followers, the election alone would take 450 ms longer.
 #[test]
-fn new_leader_bisects_a_long_log_on_one_connection() {
+fn new_leader_does_not_bisect_a_long_log() {
     for (entries, value_bytes) in [(3_000, 0), (500, 10_000)] {
         let scenario = json!({
             "fault": "kill_leader", "round_trip_ms": 150, "secret": true, "entries": entries, "value_bytes": value_bytes
         });
-        assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 2_700)]);
+        assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 1_400)]);
+    }
+}
+
+#[test]
+fn new_leader_finds_the_end_of_a_shorter_log_from_its_conflict_hint() {
+    let fault = json!({"kill_leader_ahead_of_follower": 100});
+    let scenario = json!({"fault": fault, "round_trip_ms": 150, "entries": 1_000, "idle": true});
+    assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 1_400)]);
+}
+
+#[test]
+fn transfer_reaches_its_target_on_slow_disks() {
+    for (to, fsync_ms) in [(2, 450), (3, 450), (2, 1_000)] {
+        let observed = run(&json!({"fault": {"transfer": to}, "fsync_ms": fsync_ms}), 1);
+        assert!(observed["leader"] == to && observed["terms"] == 1, "{fsync_ms} ms: {observed}");
+    }
+}
+
+/// The others need the vote of the follower that the leader still reaches.
+#[test]
+fn leader_without_a_quorum_lets_its_last_follower_vote() {
+    for (round_trip_ms, gap_ms) in [(0, 2_500), (400, 6_000)] {
+        let fault = "isolate_leader_except_one_follower";
+        let scenario = json!({"fault": fault, "voters": 4, "round_trip_ms": round_trip_ms});
+        assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", gap_ms)]);
     }
 }
 

@@ -19,7 +19,7 @@ fn refilled_node_rejects_local_reads_until_it_has_applied_its_log() {
             entries: indexes.map(|index| openraft::entry::RaftEntry::new_blank(log_id(index))).collect(),
             leader_commit: Some(log_id(committed)),
         };
-        node.run(node.replica.raft.append_entries(request)).unwrap();
+        node.run(node.replica.raft.append_entries(request)).unwrap().unwrap();
         eventually(|| local.state_machine.applied_log_id() == Some(log_id(committed)));
     };
     let read = || node.run(node.anonymous().get(b"k", None, Consistency::Local));

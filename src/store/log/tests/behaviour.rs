@@ -298,6 +298,26 @@ async fn limited_read_respects_budget_but_returns_at_least_one_entry() {
 }
 
 #[tokio::test]
+async fn entries_to_apply_hold_no_proposals_until_they_are_consumed() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = LogOptions { read_bytes: 10_000, ..LogOptions::default() };
+    let mut store = RocksLogStore::open(dir.path(), options, panicking()).unwrap();
+    append_and_wait(&store, (0..9).map(|index| entry(1, index, 30_000)).collect()).await;
+    let mut reader = store.get_log_reader().await;
+    let prefetched: Vec<_> = reader.entries_stream(2..9).await.map(Result::unwrap).collect().await;
+    assert!(prefetched.iter().map(entry_size).sum::<usize>() < 1_000);
+
+    let mut loaded = reader.load_proposals(prefetched.into_iter().zip(2..).collect());
+    for index in 2..5 {
+        assert_eq!(loaded.next().await.unwrap().unwrap(), (entry(1, index, 30_000), index));
+    }
+    // Raft never replaces committed entries. Doing so shows that the rest has not been read yet.
+    store.truncate_after(Some(log_id(1, 4))).await.unwrap();
+    append_and_wait(&store, vec![entry(2, 5, 30_000)]).await;
+    assert_eq!(loaded.map(|it| it.is_err()).collect::<Vec<_>>().await, [true; 4]);
+}
+
+#[tokio::test]
 async fn append_waits_when_queue_bytes_are_exhausted() {
     let dir = tempfile::tempdir().unwrap();
     let (probe, syncs) = stepper();
