@@ -9,7 +9,7 @@
 # Openraft creates a histogram in `Raft::new` even without its `runtime-stats` feature.
 #
 # For users: that is most of the heap of an idle Raft node. Without `runtime-stats` nothing reads the histograms, so
-# `[patch.crates-io]` can replace the crate.
+# `[patch.crates-io]` can replace the crate. Openraft 0.10.2 creates none without that feature.
 set -euo pipefail
 
 work=$(mktemp -d)
