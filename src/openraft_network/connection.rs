@@ -129,7 +129,7 @@ impl Peer {
         probe.size_hint() <= MAX_PROBE_BYTES
     }
 
-    /// Sends a request of an election, and waits longer for it than Openraft would.
+    /// Sends a request of an election. Openraft accepts its response even after the TTL in `option`.
     async fn call_for_election<Q: Message, A: Message>(
         &self,
         action: RPCTypes,
@@ -138,7 +138,6 @@ impl Peer {
         option: &RPCOption,
     ) -> Result<A, RPCError<TypeConfig>> {
         let timeout = option.hard_ttl().max(ELECTION_RPC_TIMEOUT);
-        tasks::extend_timeout(timeout);
         self.call(Purpose::Heartbeat, action, path, request, timeout).await
     }
 

@@ -3,19 +3,22 @@
 //! This is the one module that the simulation replaces, because it must kill all of a node's tasks at once,
 //! as a crash does, and run without threads. All code below the API servers must spawn its tasks here.
 
+#[cfg(feature = "simulation")]
 mod runtime;
 
-pub(crate) use self::runtime::{Runtime, extend_timeout};
+#[cfg(feature = "simulation")]
+pub(crate) use self::runtime::Runtime;
 #[cfg(feature = "simulation")]
 pub(crate) use crate::simulation::{Handle, nearest, rest, spawn, spawn_blocking, spawn_waiting};
 #[cfg(not(feature = "simulation"))]
-pub(crate) use real::{Handle, nearest, rest, spawn, spawn_blocking, spawn_waiting};
+pub(crate) use real::{Handle, Runtime, nearest, rest, spawn, spawn_blocking, spawn_waiting};
 
 #[cfg(not(feature = "simulation"))]
 mod real {
     use std::future::Future;
     use std::time::Duration;
 
+    pub(crate) use openraft::TokioRuntime as Runtime;
     pub(crate) use tokio::runtime::Handle;
     pub(crate) use tokio::task::{spawn, spawn_blocking};
 
