@@ -6,7 +6,8 @@
 # and rejects writes in favour of the target, although it can reach that node.
 #
 # For users: the cluster recovers only if the other voters elect a leader by themselves. If they cannot, make
-# the old leader step down, for example by passing it a vote request of the next term.
+# the old leader step down, for example by passing it a vote request of the next term. In 0.10.2 it
+# campaigns again after an election timeout, if its elections are enabled.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::ServerState;
-use openraft::raft::VoteRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -23,9 +22,8 @@ use super::handshake::HandshakeResponse;
 use super::quorum::Availability;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
-use crate::openraft_network::transport::ANY_NODE;
 use crate::raft_types::is_quorum;
-use crate::{LogId, Membership, NodeId, Vote};
+use crate::{LogId, Membership, NodeId};
 
 /// Interval at which the leader checks itself.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
@@ -119,17 +117,14 @@ impl Members {
 
     /// Transfers leadership to the best of `voters`, and logs `reason`. Returns false if none can take over.
     async fn give_way(&self, voters: &Voters, reason: &str) -> bool {
-        let RaftStatus { vote, membership, .. } = self.consensus.raft_status();
+        let membership = self.consensus.raft_status().membership;
         let candidates = successors(membership.membership(), voters);
         let Ok(to) = self.successor_among(&candidates).await else { return false };
         tracing::warn!(code = "gray_failure", to, reason, "transferring leadership away from this node");
         match self.transfer_local(Some(to)).await {
-            Ok(_) => true,
-            // A node with such a fault may never learn whether the transfer has succeeded.
-            Err(Error::StillRunning(_)) => {
-                self.step_down(vote);
-                true
-            }
+            // A node with such a fault may never learn whether the transfer has succeeded. If it has not, Raft
+            // campaigns again.
+            Ok(_) | Err(Error::StillRunning(_)) => true,
             Err(error) => {
                 tracing::warn!(
                     code = "leader_transfer_failed",
@@ -139,24 +134,6 @@ impl Members {
                 );
                 false
             }
-        }
-    }
-
-    /// Ends the leadership of `vote` by moving to the next term.
-    ///
-    /// During a transfer, Openraft neither leads nor campaigns until it hears of a later term. If the successor
-    /// could not win without this node's vote, nobody would ever lead again. The new vote is for no node and is
-    /// the lowest of its term, so it cannot depose the winner.
-    fn step_down(&self, vote: Vote) {
-        let request = VoteRequest {
-            vote: Vote::new(vote.leader_id.term + 1, ANY_NODE),
-            last_log_id: self.node.log.end(),
-            leadership_transfer_from: Some(vote),
-        };
-        if self.consensus.raft_status.borrow().vote == vote {
-            // This never completes on a hung disk.
-            let raft = self.node.raft.clone();
-            self.node.runtime.spawn(async move { drop(raft.vote(request).await) });
         }
     }
 }

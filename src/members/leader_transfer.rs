@@ -1,7 +1,7 @@
 //! Leadership transfer, on request or before this node is removed or shut down.
 //!
-//! Openraft steps down immediately and has the target campaign, so the target must be able to win the
-//! election.
+//! Openraft stops serving immediately and has the target campaign, so the target must be able to win the
+//! election. If no other node takes over, this one campaigns again, provided that the vote guard allows it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
