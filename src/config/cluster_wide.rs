@@ -18,6 +18,9 @@ impl Config {
         let mut settings = vec![
             ("auth_token", token_kind(&self.security.auth_token)),
             ("auto_compaction_retention", retention(self.storage.history_retention)),
+            ("election_timeout_max_ms", self.raft.election_timeout_max.as_millis().to_string()),
+            ("election_timeout_min_ms", self.raft.election_timeout_min.as_millis().to_string()),
+            ("heartbeat_interval_ms", self.raft.heartbeat_interval.as_millis().to_string()),
             ("idempotency_ttl_ms", self.serving.idempotency_ttl.as_millis().to_string()),
             ("quota_bytes", ByteSize(self.storage.quota_bytes).to_string()),
         ];
@@ -90,6 +93,9 @@ mod tests {
             ("", "archive_url", UNSET),
             ("", "auto_compaction_retention", UNSET),
             ("quota_bytes = 2147483648", "quota_bytes", "2GiB"),
+            ("election_timeout_max_ms = 3000", "election_timeout_max_ms", "3000"),
+            ("election_timeout_min_ms = 500", "election_timeout_min_ms", "500"),
+            ("heartbeat_interval_ms = 50", "heartbeat_interval_ms", "50"),
             ("idempotency_ttl_ms = 5", "idempotency_ttl_ms", "5"),
             ("auto_compaction_retention = 24", "auto_compaction_retention", "24h"),
             ("auto_compaction_retention = 0", "auto_compaction_retention", "0"),

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::process::Stdio;
 
-use kvorum::config::{ByteSize, Seconds};
+use kvorum::config::{ByteSize, Millis, Seconds};
 use tokio::process::{Child, Command};
 
 use crate::cli::Cli;
 use crate::docs::Operator;
+use crate::replace::wait_for_log;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 use crate::support::node::{binary, free_addr};
@@ -244,6 +245,24 @@ async fn backup_status_fails_when_peers_are_unreachable() {
     eventually("backup status fails", async || match Cli::new(&cluster).code(&["backup", "status"]).await {
         Some(1) => Ok(()),
         code => Err(format!("{code:?}")),
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn election_timeout_mismatch_is_logged_everywhere_and_shown_in_status() {
+    let mut cluster = Builder::new().bootstrap(3).await;
+    cluster.node(3).kill();
+    cluster.node(3).options_mut().election_timeout_max_ms = Some(Millis(5_000));
+    cluster.node(3).start().await;
+    let values = "3000 on nodes 1, 2; 5000 on node 3";
+    for id in 1..=3 {
+        wait_for_log(&cluster, id, values).await;
+    }
+    let expected = format!("election_timeout_max_ms differs between nodes: {values}");
+    eventually("the status shows the mismatch", async || {
+        let status = String::from_utf8(Cli::new(&cluster).output(&["status"], b"").await.stdout).unwrap();
+        if status.contains(&expected) { Ok(()) } else { Err(status) }
     })
     .await;
 }
