@@ -8,6 +8,7 @@
 #
 # For users: nothing commits for that many round trips after an election. Each append is a stream of its
 # own, so a network layer that opens a connection per stream multiplies the delay.
+# 0.10.2 starts at the end of the log, and uses conflict hints for a follower that is behind.
 set -euo pipefail
 
 work=$(mktemp -d)
