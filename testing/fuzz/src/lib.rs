@@ -36,6 +36,14 @@ pub mod store {
     pub mod log {
         pub mod codec;
     }
+
+    /// A stand-in, because the real module measures a disk.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub struct SpaceReport {
+        pub applied: u64,
+        pub limit: u64,
+        pub background_limit: u64,
+    }
 }
 
 /// The messages between peers.
