@@ -10,8 +10,8 @@
 //!    client from starving the others.
 //!
 //! A request waits only for memory, and only while it holds none: a large body before it is read
-//! ([`AdmissionController::reserve_body`]), and a read before it runs (`service/caller/memory.rs`). No check takes a
-//! global lock. Every rejection names its [`LimitKind`].
+//! ([`AdmissionController::reserve_body`]), and a read before it runs (`service/caller/memory.rs`).
+//! Every rejection names its [`LimitKind`].
 //!
 //! Some capacity is always left for requests that other clients depend on: lease renewals have their own
 //! queue, health checks and metrics need no permit, and `EXEMPT_ROUTES` may use spare permits. Peer RPCs
@@ -22,7 +22,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -35,7 +35,7 @@ use crate::NodeId;
 use crate::auth::Principal;
 use crate::config::{Limits, RequestClass};
 use crate::error::{Error, RETRY_AFTER, StorageError};
-use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, Reservation, may_hold_more};
+use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, PerFlow, Reservation, may_hold_more};
 use crate::metrics::MetricSet;
 use crate::overload_limit::LimitKind;
 
@@ -88,8 +88,6 @@ pub const MAX_WAITING_BODIES: usize = 96;
 const MIN_PERMITS: usize = 256;
 /// Each class reserves one permit in this many.
 const RESERVED_DIVISOR: usize = 32;
-/// Number of per-caller counters in each class.
-const COUNTERS: usize = 4_096;
 
 /// The API on which a request arrived. Each has its own `max_inflight_requests` permits, so that slow clients
 /// of one cannot starve the other.
@@ -120,6 +118,15 @@ impl fmt::Display for Requester<'_> {
             (Principal::Operator | Principal::Anonymous, None) => f.write_str("this caller"),
         }
     }
+}
+
+/// The writes that await their outcome on this node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WriteLoad {
+    /// Their number, including forwarded ones.
+    pub(crate) pending: usize,
+    /// The estimated time until all have completed, if known.
+    pub(crate) expected: Option<Duration>,
 }
 
 /// A node's admission controller.
@@ -272,7 +279,7 @@ impl AdmissionController {
         Ok(permit)
     }
 
-    /// Like [`Self::admit`], for a write with an `expected` latency whose client waits for `timeout`. If `frees_space`,
+    /// Like [`Self::admit`], for a write whose client waits for `timeout`. If `frees_space`,
     /// it falls back to the administration class, so that a full cluster can be repaired under overload.
     ///
     /// # Errors
@@ -282,15 +289,19 @@ impl AdmissionController {
         &self,
         class: RequestClass,
         requester: Requester<'_>,
-        (expected, timeout): (Option<Duration>, Duration),
+        WriteLoad { pending, expected }: WriteLoad,
+        timeout: Duration,
         frees_space: impl FnOnce() -> bool,
     ) -> Result<ConcurrencyPermit<'_>, Error> {
         if class != RequestClass::Writes || requester.is_exempt {
             return self.admit(class, requester);
         }
         let admitted = match expected.filter(|expected| *expected > timeout) {
-            Some(expected) => Err(self.deadline_error(expected, timeout)),
-            None => self.admit(class, requester),
+            // The estimate is for the end of the queue, which a modest caller overtakes.
+            Some(expected) if !self.concurrency.writes.is_modest(requester.flow_key, pending) => {
+                Err(self.deadline_error(expected, timeout))
+            }
+            Some(_) | None => self.admit(class, requester),
         };
         if admitted.is_err() && frees_space() {
             self.admit(RequestClass::Administration, requester)
@@ -338,8 +349,7 @@ enum AcquireError {
 /// Tracks the concurrency permits in use, per class and per caller.
 ///
 /// Each class has some reserved permits, and all classes share the rest. Within a class, a caller that holds many
-/// permits gets no more while few are free (`memory_budget/fair_share.rs`). Callers are hashed onto a few thousand
-/// counters, and two that collide count as one.
+/// permits gets no more while few are free (`memory_budget/fair_share.rs`).
 struct ConcurrencyLimiter {
     reads: ClassUsage,
     ranges: ClassUsage,
@@ -353,15 +363,19 @@ struct ConcurrencyLimiter {
     shared_in_use: AtomicUsize,
 }
 
+#[derive(Default)]
 struct ClassUsage {
     in_use: AtomicUsize,
-    callers: Box<[AtomicU32]>,
+    callers: PerFlow<AtomicUsize>,
+    /// Number of callers that hold a permit.
+    active_callers: AtomicUsize,
 }
 
 impl ClassUsage {
-    fn new() -> Self {
-        let callers = (0..COUNTERS).map(|_| AtomicU32::new(0)).collect();
-        Self { in_use: AtomicUsize::new(0), callers }
+    /// Returns whether `caller`, with one more request, has less than an eighth of an equal share of `total` requests.
+    fn is_modest(&self, caller: FlowKey, total: usize) -> bool {
+        let held = self.callers.get(caller, Arc::default).load(Ordering::Relaxed);
+        8 * (held + 1) < total / self.active_callers.load(Ordering::Relaxed).max(1)
     }
 }
 
@@ -369,13 +383,13 @@ impl ClassUsage {
 pub(crate) struct ConcurrencyPermit<'a> {
     limiter: &'a ConcurrencyLimiter,
     usage: &'a ClassUsage,
-    caller: Option<&'a AtomicU32>,
+    caller: Option<Arc<AtomicUsize>>,
 }
 
 impl Drop for ConcurrencyPermit<'_> {
     fn drop(&mut self) {
-        if let Some(caller) = self.caller {
-            caller.fetch_sub(1, Ordering::Relaxed);
+        if self.caller.as_ref().is_some_and(|caller| caller.fetch_sub(1, Ordering::Relaxed) == 1) {
+            self.usage.active_callers.fetch_sub(1, Ordering::Relaxed);
         }
         // Every permit above the class's reservation also counts as a shared one, on acquire and on release.
         if self.usage.in_use.fetch_sub(1, Ordering::Relaxed) > self.limiter.reserved {
@@ -390,11 +404,11 @@ impl ConcurrencyLimiter {
         let all = max.max(MIN_PERMITS);
         let reserved = all / RESERVED_DIVISOR;
         Self {
-            reads: ClassUsage::new(),
-            ranges: ClassUsage::new(),
-            writes: ClassUsage::new(),
-            watches: ClassUsage::new(),
-            administration: ClassUsage::new(),
+            reads: ClassUsage::default(),
+            ranges: ClassUsage::default(),
+            writes: ClassUsage::default(),
+            watches: ClassUsage::default(),
+            administration: ClassUsage::default(),
             reserved,
             shared: all - reserved * RequestClass::ALL.len(),
             shared_in_use: AtomicUsize::new(0),
@@ -446,12 +460,15 @@ impl ConcurrencyLimiter {
         if free == 0 {
             return Err(AcquireError::Exhausted);
         }
-        permit.caller = caller.bucket(&permit.usage.callers);
-        if let Some(caller) = permit.caller {
-            let held = caller.fetch_add(1, Ordering::Relaxed) as usize;
-            if !may_hold_more(held, free) {
-                return Err(AcquireError::OverFairShare(held));
-            }
+        let held = permit
+            .caller
+            .insert(permit.usage.callers.get(caller, Arc::default))
+            .fetch_add(1, Ordering::Relaxed);
+        if held == 0 {
+            permit.usage.active_callers.fetch_add(1, Ordering::Relaxed);
+        }
+        if caller != FlowKey::default() && !may_hold_more(held, free) {
+            return Err(AcquireError::OverFairShare(held));
         }
         Ok(permit)
     }

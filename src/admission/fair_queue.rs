@@ -1,34 +1,109 @@
-//! Fair queue for a small number of permits.
-//!
-//! Callers are served round-robin, so one with a hundred queued scans is served as often as one with a single
-//! scan. A released permit goes directly to the next waiter, so new arrivals cannot barge in.
+//! Fair queuing: callers are served round-robin, so one with a hundred queued requests is served as often as one with
+//! a single request. With only one caller, the order is FIFO.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::task::JoinError;
+use tokio_util::sync::CancellationToken;
 
 use crate::memory_budget::FlowKey;
+use crate::tasks::Handle;
 
-/// A semaphore that serves waiting callers round-robin.
-pub(crate) struct FairQueue {
-    state: Mutex<State>,
+/// How long a job keeps its permit while another caller waits.
+const TIME_SLICE: Duration = Duration::from_millis(5);
+/// Maximum number of preempted jobs per pool, each of which blocks a thread. The simulation has only one thread.
+const MAX_PREEMPTED: usize = if cfg!(feature = "simulation") { 0 } else { 128 };
+
+/// A FIFO queue for each caller, served round-robin.
+#[derive(Debug)]
+pub(crate) struct FairQueue<T> {
+    /// The callers that have items, next first.
+    order: VecDeque<FlowKey>,
+    items: BTreeMap<FlowKey, VecDeque<T>>,
+    len: usize,
 }
+
+impl<T> Default for FairQueue<T> {
+    fn default() -> Self {
+        Self { order: VecDeque::new(), items: BTreeMap::new(), len: 0 }
+    }
+}
+
+impl<T> FairQueue<T> {
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Adds `item` after the others of `caller`.
+    pub(crate) fn push_back(&mut self, caller: FlowKey, item: T) {
+        self.push(caller, item, VecDeque::push_back);
+    }
+
+    fn push(&mut self, caller: FlowKey, item: T, push: impl FnOnce(&mut VecDeque<T>, T)) {
+        let items = self.items.entry(caller).or_default();
+        if items.is_empty() {
+            self.order.push_back(caller);
+        }
+        push(items, item);
+        self.len += 1;
+    }
+
+    /// Removes the first item of the next caller.
+    pub(crate) fn pop_front(&mut self) -> Option<T> {
+        let caller = self.order.pop_front()?;
+        let items = self.items.get_mut(&caller)?;
+        let item = items.pop_front();
+        if items.is_empty() {
+            self.items.remove(&caller);
+        } else {
+            self.order.push_back(caller);
+        }
+        self.len -= 1;
+        item
+    }
+
+    /// Returns all items, caller by caller.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.order.iter().filter_map(|caller| self.items.get(caller)).flatten()
+    }
+
+    /// Removes the items for which `keep` returns `false`.
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
+        self.items.retain(|_, items| {
+            items.retain(&mut keep);
+            !items.is_empty()
+        });
+        self.order.retain(|caller| self.items.contains_key(caller));
+        self.len = self.items.values().map(VecDeque::len).sum();
+    }
+}
+
+/// Runs a limited number of blocking jobs at a time. Further ones wait in a [`FairQueue`].
+pub(crate) struct FairPool(Mutex<State>);
 
 struct State {
     free: usize,
-    /// Waiting callers, next first, each with its requests in FIFO order. Cancelled requests are removed when
-    /// they reach the front, which a scan can delay by no more than its own timeout.
-    waiters: VecDeque<(FlowKey, VecDeque<oneshot::Sender<FairQueuePermit>>)>,
+    preempted: usize,
+    waiters: FairQueue<oneshot::Sender<Permit>>,
 }
 
-/// A permit, passed to the next waiter on drop.
-pub(crate) struct FairQueuePermit(Arc<FairQueue>);
+/// A permit. It goes directly to the next waiter on drop, so new arrivals cannot barge in.
+struct Permit(Arc<FairPool>);
 
-impl Drop for FairQueuePermit {
+impl Drop for Permit {
     fn drop(&mut self) {
-        let next = self.0.state.lock().next();
+        let mut state = self.0.0.lock();
+        let next = std::iter::from_fn(|| state.waiters.pop_front()).find(|waiter| !waiter.is_closed());
+        state.free += usize::from(next.is_none());
+        drop(state);
         if let Some(next) = next {
             // If the waiter has just cancelled, the permit is dropped again and so passes to the next one.
             drop(next.send(Self(Arc::clone(&self.0))));
@@ -36,64 +111,106 @@ impl Drop for FairQueuePermit {
     }
 }
 
-impl State {
-    /// Returns the next waiter, or frees the permit if there is none.
-    fn next(&mut self) -> Option<oneshot::Sender<FairQueuePermit>> {
-        while let Some((caller, mut requests)) = self.waiters.pop_front() {
-            let next = std::iter::from_fn(|| requests.pop_front()).find(|request| !request.is_closed());
-            if !requests.is_empty() {
-                self.waiters.push_back((caller, requests));
-            }
-            if next.is_some() {
-                return next;
-            }
-        }
-        self.free += 1;
-        None
+impl FairPool {
+    /// Creates a pool that runs up to `permits` jobs at a time.
+    pub(crate) fn new(permits: usize) -> Arc<Self> {
+        Arc::new(Self(Mutex::new(State { free: permits, preempted: 0, waiters: FairQueue::default() })))
     }
 
-    fn wait(&mut self, caller: FlowKey) -> oneshot::Receiver<FairQueuePermit> {
-        let (request, permit) = oneshot::channel();
-        match self.waiters.iter_mut().find(|(other, _)| *other == caller) {
-            Some((_, requests)) => requests.push_back(request),
-            None => self.waiters.push_back((caller, VecDeque::from([request]))),
-        }
-        permit
+    /// Runs `work` for `caller` on a blocking thread.
+    ///
+    /// # Errors
+    /// [`JoinError`] if `work` panicked, or the runtime is shutting down.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the job leaves the queue, or stops at its next [`Job::may_continue`].
+    pub(crate) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        runtime: &Handle,
+        caller: FlowKey,
+        work: impl FnOnce(&mut Job) -> T + Send + 'static,
+    ) -> Result<T, JoinError> {
+        let cancelled = CancellationToken::new();
+        let (_cancel, token, threads) = (cancelled.clone().drop_guard(), cancelled.clone(), runtime.clone());
+        let start = move |permit| {
+            threads
+                .spawn_blocking(move || work(&mut Job { permit, caller, since: Instant::now(), cancelled }))
+        };
+        let granted = match self.acquire(caller) {
+            Ok(permit) => return start(Some(permit)).await,
+            Err(granted) => granted,
+        };
+        // A response stream is polled only while its client reads, and must not sit on a permit meanwhile.
+        let queued = token.run_until_cancelled_owned(async move { start(granted.await.ok()).await });
+        runtime.spawn(queued).await?.expect("only dropping this future cancels the job")
+    }
+
+    /// Takes a free permit, or joins the queue.
+    fn acquire(self: &Arc<Self>, caller: FlowKey) -> Result<Permit, oneshot::Receiver<Permit>> {
+        let mut state = self.0.lock();
+        self.take_free(&mut state).ok_or_else(|| {
+            // Cancelled waiters would otherwise pile up behind long jobs.
+            if state.waiters.len() % 1_024 == 1_023 {
+                state.waiters.retain(|waiter| !waiter.is_closed());
+            }
+            let (waiter, granted) = oneshot::channel();
+            state.waiters.push_back(caller, waiter);
+            granted
+        })
+    }
+
+    fn take_free(self: &Arc<Self>, state: &mut State) -> Option<Permit> {
+        state.free = state.free.checked_sub(1)?;
+        Some(Permit(Arc::clone(self)))
     }
 }
 
-impl FairQueue {
-    /// Creates a queue with `permits` free permits.
-    pub(crate) fn new(permits: usize) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(State { free: permits, waiters: VecDeque::new() }) })
-    }
+/// A job that a [`FairPool`] has started.
+pub(crate) struct Job {
+    /// `None` if the job was cancelled while it was preempted.
+    permit: Option<Permit>,
+    caller: FlowKey,
+    /// The start of its time slice.
+    since: Instant,
+    cancelled: CancellationToken,
+}
 
-    /// Acquires a permit if one is free.
-    pub(crate) fn try_acquire(self: &Arc<Self>) -> Option<FairQueuePermit> {
-        let mut state = self.state.lock();
-        state.free = state.free.checked_sub(1)?;
-        Some(FairQueuePermit(Arc::clone(self)))
-    }
-
-    /// Acquires a permit, waiting in round-robin order with other callers.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: dropping the future leaves the queue.
-    pub(crate) async fn acquire(self: &Arc<Self>, caller: FlowKey) -> FairQueuePermit {
-        let permit = {
-            let mut state = self.state.lock();
-            match state.free.checked_sub(1) {
-                Some(free) => {
-                    state.free = free;
-                    None
-                }
-                None => Some(state.wait(caller)),
-            }
-        };
-        match permit {
-            None => FairQueuePermit(Arc::clone(self)),
-            Some(permit) => permit.await.expect("the queue outlives its waiters"),
+impl Job {
+    /// Returns `false` if the job has been cancelled. If its time slice is over and another caller waits, it first
+    /// gives up its permit, and blocks until it gets one again.
+    pub(crate) fn may_continue(&mut self) -> bool {
+        if let Some(Permit(pool)) = self.permit.as_ref().filter(|_| self.since.elapsed() >= TIME_SLICE) {
+            self.yield_to_others(&Arc::clone(pool));
+            self.since = Instant::now();
         }
+        !self.cancelled.is_cancelled()
+    }
+
+    fn yield_to_others(&mut self, pool: &FairPool) {
+        let mut state = pool.0.lock();
+        if state.preempted == MAX_PREEMPTED || state.waiters.order.iter().all(|caller| *caller == self.caller)
+        {
+            return;
+        }
+        let (waiter, granted) = oneshot::channel();
+        // It resumes before its caller starts another job, so a caller blocks no more threads than there are permits.
+        state.waiters.push(self.caller, waiter, VecDeque::push_front);
+        state.preempted += 1;
+        drop(state);
+        self.permit = None;
+        let granted = tokio::runtime::Handle::current().block_on(self.cancelled.run_until_cancelled(granted));
+        self.permit = granted.and_then(Result::ok);
+        pool.0.lock().preempted -= 1;
+    }
+
+    /// Continues in `pool`. Returns `false` if the job is not there yet, and no permit is free.
+    pub(crate) fn try_move_to(&mut self, pool: &Arc<FairPool>) -> bool {
+        if self.permit.as_ref().is_some_and(|permit| Arc::ptr_eq(&permit.0, pool)) {
+            return true;
+        }
+        let Some(permit) = pool.take_free(&mut pool.0.lock()) else { return false };
+        self.permit = Some(permit);
+        true
     }
 }
 
@@ -103,23 +220,34 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn callers_are_served_round_robin() {
-        let queue = FairQueue::new(1);
-        let [greedy, modest] = [1, 2].map(|last| FlowKey::from_addr([10, 0, 0, last].into()));
-        let held = queue.acquire(greedy).await;
-        let mut requests = [greedy, greedy, greedy, modest].map(|caller| Box::pin(queue.acquire(caller)));
-        for request in &mut requests {
-            assert!(request.as_mut().now_or_never().is_none());
+    #[test]
+    fn callers_are_served_round_robin() {
+        let mut queue = FairQueue::default();
+        for item in ["a1", "a2", "a3", "a4", "c2", "b1", "b3"] {
+            queue.push_back(FlowKey::user(item.split_at(1).0), item);
         }
-        let [first, cancelled, mut last, modest] = requests;
-        drop(cancelled);
-        drop(held);
-        drop(first.await);
-        let permit = modest.await;
-        assert!(last.as_mut().now_or_never().is_none() && queue.try_acquire().is_none());
-        drop(permit);
-        drop(last.await);
-        assert!(queue.try_acquire().is_some());
+        queue.retain(|item| !item.ends_with('2'));
+        assert_eq!(queue.len(), 5);
+        let served: Vec<_> = std::iter::from_fn(|| queue.pop_front()).collect();
+        assert_eq!(served, ["a1", "b1", "a3", "b3", "a4"]);
+        assert!(queue.is_empty() && queue.items.is_empty());
+    }
+
+    #[tokio::test]
+    async fn endless_job_yields_only_to_another_caller() {
+        let (pool, runtime) = (FairPool::new(1), Handle::current());
+        let [greedy, modest] = ["greedy", "modest"].map(FlowKey::user);
+        let mut endless = Box::pin(pool.run(&runtime, greedy, |job| while job.may_continue() {}));
+        let mut next = Box::pin(pool.run(&runtime, greedy, |_| ()));
+        for _ in 0..5 {
+            assert!(endless.as_mut().now_or_never().is_none() && next.as_mut().now_or_never().is_none());
+            pool.run(&runtime, modest, |_| ()).await.unwrap();
+        }
+        drop(endless);
+        // The permit reaches this job through `next`, although that is not polled.
+        pool.run(&runtime, greedy, |_| ()).await.unwrap();
+        next.await.unwrap();
+        let state = pool.0.lock();
+        assert_eq!((state.free, state.preempted), (1, 0));
     }
 }

@@ -16,7 +16,6 @@
 //! Each API server accepts connections, times out headers, reads bodies and encodes rejections itself.
 
 mod access_log;
-mod fair_queue;
 mod preauth_pool;
 mod rate_limit;
 #[cfg(not(feature = "simulation"))]
@@ -27,6 +26,7 @@ pub mod client_info;
 pub mod connections;
 pub mod controller;
 pub mod cors;
+pub(crate) mod fair_queue;
 pub mod overload;
 pub mod request_metrics;
 pub mod request_tracker;

@@ -3,18 +3,17 @@
 //! A scan's length is not known in advance. Every scan starts with one of the many short-scan permits, and
 //! needs a long-scan permit once it has visited several thousand keys. If none is free, the scan aborts and
 //! restarts when one is. A small listing, such as a lock's, therefore waits only for short scans, however
-//! many full scans are running. Permits are granted round-robin by caller, so a client that lists everything
-//! in a loop cannot starve others.
+//! many full scans are running. While another caller waits, scans are preempted after each time slice, and resume
+//! where they were.
 //!
-//! A cancelled scan stops within a few thousand keys.
+//! A cancelled scan stops within a few thousand keys, or after the run of tombstones that it is stepping over.
 
+use std::cell::RefCell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
 use tokio::task::JoinError;
 
-use super::fair_queue::{FairQueue, FairQueuePermit};
+use super::fair_queue::{FairPool, Job};
 use crate::memory_budget::FlowKey;
 use crate::mvcc::{ReadError, ScanBudget};
 use crate::tasks::Handle;
@@ -23,18 +22,18 @@ use crate::tasks::Handle;
 const MAX_SHORT_SCANS: usize = 16;
 /// Maximum number of concurrent long scans. Kept low to leave CPU for short scans.
 const MAX_LONG_SCANS: usize = 4;
-/// Number of checks, one every few thousand keys, after which a scan counts as long.
-const SHORT_SCAN_CHECKS: u32 = 3;
+/// Number of polling intervals, each of a few thousand keys, after which a scan counts as long.
+const SHORT_SCAN_INTERVALS: u64 = 3;
 
-/// The permit queues for short and long scans.
+/// The pools for short and long scans.
 pub(crate) struct ScanLimiter {
-    short: Arc<FairQueue>,
-    long: Arc<FairQueue>,
+    short: Arc<FairPool>,
+    long: Arc<FairPool>,
 }
 
 impl Default for ScanLimiter {
     fn default() -> Self {
-        Self { short: FairQueue::new(MAX_SHORT_SCANS), long: FairQueue::new(MAX_LONG_SCANS) }
+        Self { short: FairPool::new(MAX_SHORT_SCANS), long: FairPool::new(MAX_LONG_SCANS) }
     }
 }
 
@@ -53,61 +52,18 @@ impl ScanLimiter {
         caller: FlowKey,
         read: Arc<impl Fn(&ScanBudget<'_>) -> Result<T, ReadError> + Send + Sync + 'static>,
     ) -> Result<Result<T, ReadError>, JoinError> {
-        let permit = ScanPermit::new(self.short.acquire(caller).await, Some(Arc::clone(&self.long)));
-        let result = run_with_permit(permit, runtime, Arc::clone(&read)).await;
-        if !matches!(result, Ok(Err(ReadError::Stopped))) {
-            return result;
-        }
-        run_with_permit(ScanPermit::new(self.long.acquire(caller).await, None), runtime, read).await
-    }
-}
-
-/// The permit held by a running scan.
-struct ScanPermit {
-    held: FairQueuePermit,
-    /// The long-scan queue, while the scan still holds a short-scan permit.
-    upgrade_queue: Option<Arc<FairQueue>>,
-    checks: u32,
-}
-
-impl ScanPermit {
-    fn new(held: FairQueuePermit, upgrade_queue: Option<Arc<FairQueue>>) -> Self {
-        Self { held, upgrade_queue, checks: 0 }
-    }
-
-    /// Returns whether the scan may continue, upgrading to a long-scan permit if it needs one.
-    fn may_continue(&mut self) -> bool {
-        self.checks = self.checks.saturating_add(1);
-        let Some(long) = self.upgrade_queue.as_ref().filter(|_| self.checks > SHORT_SCAN_CHECKS) else {
-            return true;
+        let long = Arc::clone(&self.long);
+        let scan = move |job: &mut Job| {
+            let job = RefCell::new(job);
+            read(&ScanBudget::polled(&|intervals| {
+                let mut job = job.borrow_mut();
+                (intervals <= SHORT_SCAN_INTERVALS || job.try_move_to(&long)) && job.may_continue()
+            }))
         };
-        let Some(taken) = long.try_acquire() else { return false };
-        (self.held, self.upgrade_queue) = (taken, None);
-        true
-    }
-}
-
-async fn run_with_permit<T: Send + 'static>(
-    permit: ScanPermit,
-    runtime: &Handle,
-    read: Arc<impl Fn(&ScanBudget<'_>) -> Result<T, ReadError> + Send + Sync + 'static>,
-) -> Result<Result<T, ReadError>, JoinError> {
-    let cancelled = Arc::new(AtomicBool::new(false));
-    let _cancel = CancelOnDrop(Arc::clone(&cancelled));
-    let scan = move || {
-        // The permit is held until the scan stops, even if the caller has gone.
-        let permit = Mutex::new(permit);
-        read(&ScanBudget::polled(&|| !cancelled.load(Ordering::Relaxed) && permit.lock().may_continue()))
-    };
-    runtime.spawn_blocking(scan).await
-}
-
-/// Cancels the scan when dropped.
-struct CancelOnDrop(Arc<AtomicBool>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
+        match self.short.run(runtime, caller, scan.clone()).await {
+            Ok(Err(ReadError::Stopped)) => self.long.run(runtime, caller, scan).await,
+            result => result,
+        }
     }
 }
 
@@ -115,6 +71,8 @@ impl Drop for CancelOnDrop {
 mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -166,11 +124,11 @@ mod tests {
             assert!(task.await.unwrap_err().is_cancelled());
         }
         // All permits have been released.
-        for (queue, permits) in [(&scans.long, MAX_LONG_SCANS), (&scans.short, MAX_SHORT_SCANS)] {
-            let mut taken = Vec::new();
-            while taken.len() < permits {
-                taken.push(queue.acquire(FlowKey::default()).await);
-            }
+        for (pool, permits) in [(&scans.long, MAX_LONG_SCANS), (&scans.short, MAX_SHORT_SCANS)] {
+            let barrier = Arc::new(std::sync::Barrier::new(permits));
+            let jobs = std::iter::repeat_n(barrier, permits)
+                .map(|barrier| pool.run(&runtime, FlowKey::default(), move |_| barrier.wait()));
+            futures_util::future::try_join_all(jobs).await.unwrap();
         }
     }
 }

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use super::{Consensus, timeout_error};
 use crate::LogId;
 use crate::admission::stages::CommitTimes;
-use crate::command::{OpOutcome, Outcome, OutcomeResult, Proposal, Rejection, TxnOutcome};
+use crate::command::{OpOutcome, Outcome, OutcomeResult, Proposal, Rejection, TxnOutcome, Write};
+use crate::memory_budget::FlowKey;
 use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::inbound::Sender;
 
@@ -31,7 +32,7 @@ impl Consensus {
                 } else if self.is_non_member(sender) {
                     vec![Err(ForwardError::NotMember); proposals.len()]
                 } else {
-                    self.propose_forwarded(proposals, &mut times).await
+                    self.propose_forwarded(sender, proposals, &mut times).await
                 };
                 // Read it after all outcomes are in, so that it covers all of these writes.
                 let applied_index = self.node.state_machine.applied_index().load(Ordering::Acquire);
@@ -76,14 +77,24 @@ impl Consensus {
     /// Proposes `proposals`, and sets `times` to those of the last that was applied.
     async fn propose_forwarded(
         &self,
+        sender: Sender,
         proposals: Vec<Proposal>,
         times: &mut CommitTimes,
     ) -> Vec<Result<Outcome, ForwardError>> {
         let count = proposals.len();
-        // A node of a newer release may forward a command that this one cannot apply.
-        if let Some(error) = proposals.iter().find_map(|proposal| proposal.decode().err()) {
-            let reason = format!("node {} cannot propose the command: {error}", self.node.id());
-            return vec![Err(ForwardError::Unavailable(reason)); count];
+        // The sender has queued its clients fairly, and they get one response, so they count as one caller here.
+        let mut flow_key = sender.node.map(FlowKey::peer).unwrap_or_default();
+        for proposal in &proposals {
+            match proposal.decode().map(|command| command.write) {
+                // Renewals are forwarded separately, and must not wait for any client's writes.
+                Ok(Write::LeaseRenew { .. }) => flow_key = FlowKey::default(),
+                Ok(_) => {}
+                // A node of a newer release may forward a command that this one cannot apply.
+                Err(error) => {
+                    let reason = format!("node {} cannot propose the command: {error}", self.node.id());
+                    return vec![Err(ForwardError::Unavailable(reason)); count];
+                }
+            }
         }
         let _pending = match self.backlog.add_forwarded(count) {
             Ok(pending) => pending,
@@ -92,7 +103,7 @@ impl Consensus {
         let deadline = self.node.deadline();
         let mut pending = Vec::with_capacity(count);
         for proposal in proposals {
-            pending.push(self.proposer.enqueue(proposal));
+            pending.push(self.proposer.enqueue(flow_key, proposal));
         }
         let mut results = Vec::with_capacity(count);
         let mut remaining = MAX_FORWARDED_RESPONSE_BYTES;

@@ -54,6 +54,7 @@ use crate::command::{Command, Outcome, Proposal, Write};
 use crate::context::NodeContext;
 use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::memory_budget::FlowKey;
 use crate::openraft_network::forward::ForwardError;
 
 /// Initial backoff before retrying while the Raft status is unchanged. It is short because a new leader
@@ -226,32 +227,41 @@ impl Consensus {
         self.backlog.drain(timeout).await;
     }
 
-    /// Commits and applies `proposal`, forwarding it if another node is the leader.
+    /// Commits and applies `proposal` for `caller`, forwarding it if another node is the leader.
     pub(crate) async fn commit(
         &self,
+        caller: FlowKey,
         proposal: &Proposal,
         deadline: Deadline,
         timer: &StageTimer,
     ) -> Result<Outcome, Error> {
-        self.commit_through(&self.forwarder, proposal, deadline, timer).await
+        self.commit_through(&self.forwarder, caller, proposal, deadline, timer).await
     }
 
     async fn commit_through(
         &self,
         forwarder: &WriteQueue,
+        caller: FlowKey,
         proposal: &Proposal,
         deadline: Deadline,
         timer: &StageTimer,
     ) -> Result<Outcome, Error> {
         timer.enter(Stage::Forwarding);
-        let attempt =
-            || self.enqueue((!self.is_leader()).then_some(forwarder), proposal.clone(), deadline, timer);
+        let attempt = || {
+            self.enqueue((!self.is_leader()).then_some(forwarder), caller, proposal.clone(), deadline, timer)
+        };
         self.on_leader(deadline, attempt).await
     }
 
     /// Commits and applies an internal write, which bypasses the limits on client writes.
     pub(crate) async fn commit_internal(&self, write: Write) -> Result<Outcome, Error> {
-        self.commit(&Command::new(write).encode(), self.node.deadline(), &StageTimer::start()).await
+        self.commit(
+            FlowKey::default(),
+            &Command::new(write).encode(),
+            self.node.deadline(),
+            &StageTimer::start(),
+        )
+        .await
     }
 
     /// Renews the leases `ids` for `principal`, and returns once the leader has applied that. Renewing twice is harmless,
@@ -263,7 +273,9 @@ impl Consensus {
     ) -> Result<Outcome, Error> {
         let proposal = Command::new(Write::LeaseRenew { ids }).with_principal(principal).encode();
         let (timer, progress) = (StageTimer::start(), || self.node.state_machine.mvcc().deletion_progress());
-        let attempt = |deadline| self.commit_through(&self.renewal_forwarder, &proposal, deadline, &timer);
+        let attempt = |deadline| {
+            self.commit_through(&self.renewal_forwarder, FlowKey::default(), &proposal, deadline, &timer)
+        };
         retry(|| self.node.deadline(), progress, attempt).await
     }
 
@@ -330,13 +342,14 @@ impl Consensus {
         proposal: Proposal,
         deadline: Deadline,
     ) -> Result<Outcome, ForwardError> {
-        self.enqueue(None, proposal, deadline, &StageTimer::start()).await
+        self.enqueue(None, FlowKey::default(), proposal, deadline, &StageTimer::start()).await
     }
 
     /// Makes one attempt to commit `proposal`: through `forwarder`, or without one in this node's log.
     async fn enqueue(
         &self,
         forwarder: Option<&WriteQueue>,
+        caller: FlowKey,
         proposal: Proposal,
         deadline: Deadline,
         timer: &StageTimer,
@@ -344,7 +357,7 @@ impl Consensus {
         let pending = if let Some(forwarder) = forwarder {
             self.counters.writes_forwarded.increment();
             timer.enter(Stage::Forwarding);
-            forwarder.enqueue(proposal)?
+            forwarder.enqueue(caller, proposal)?
         } else if self.node.state_machine.has_no_state() {
             // Nothing may be proposed on top of a lost state, not even by this node's own tasks.
             return Err(ForwardError::Unavailable(
@@ -352,7 +365,7 @@ impl Consensus {
             ));
         } else {
             timer.enter(Stage::Admission);
-            self.proposer.enqueue(proposal)?
+            self.proposer.enqueue(caller, proposal)?
         };
         let mut unfinished =
             UnfinishedWrite { node: &self.node, is_leader: forwarder.is_none(), timer: Some(timer) };

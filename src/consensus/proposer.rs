@@ -115,6 +115,7 @@ fn classify_error(error: ClientWriteError<TypeConfig>) -> ForwardError {
 mod tests {
     use super::*;
     use crate::command::Command;
+    use crate::memory_budget::FlowKey;
 
     /// Returns a stream that, like Raft's, panics if polled after its end.
     fn finite_stream(
@@ -144,7 +145,7 @@ mod tests {
                 }
             });
             let key = |key: &str| Command::delete(key.to_owned()).encode();
-            let (one, other) = (queue.enqueue(key("a")), queue.enqueue(key("b")));
+            let [one, other] = ["a", "b"].map(|name| queue.enqueue(FlowKey::default(), key(name)));
             for pending in [one.unwrap(), other.unwrap()] {
                 let (result, _) = pending.result().await;
                 assert!(

@@ -7,7 +7,6 @@
 //!
 //! A write waits at most 20 ms for its batch, unless 16 batches are in flight. It wakes no thread meanwhile.
 
-use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +15,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::Instant;
 
+use crate::admission::fair_queue::FairQueue;
 use crate::admission::stages::CommitTimes;
 use crate::command::{Outcome, Proposal};
+use crate::memory_budget::FlowKey;
 use crate::openraft_network::forward::ForwardError;
 use crate::tasks::{self, Handle};
 
@@ -49,7 +50,7 @@ pub(super) struct BatchLimits {
     pub(super) bytes: usize,
 }
 
-/// FIFO queue that passes writes to a consumer in batches. Admission control and the `Backlog` bound its length.
+/// Fair queue that passes writes to a consumer in batches. Admission control and the `Backlog` bound its length.
 /// They do not count cancelled writes, which are purged once they take much memory.
 #[derive(Debug, Clone)]
 pub(super) struct WriteQueue {
@@ -78,7 +79,7 @@ struct PendingBatch {
 
 #[derive(Debug, Default)]
 struct State {
-    jobs: VecDeque<Job>,
+    jobs: FairQueue<Job>,
     /// Total size of the queued proposals.
     bytes: usize,
     /// Memory used by the queue after the last purge of cancelled writes.
@@ -157,11 +158,11 @@ impl WriteQueue {
         Self { shared: Arc::new(CloseOnDrop(pending)) }
     }
 
-    /// Enqueues `proposal`.
+    /// Enqueues `proposal` behind the other writes of `caller`.
     ///
     /// # Errors
     /// [`ForwardError::Unavailable`] if the node is stopping.
-    pub(super) fn enqueue(&self, proposal: Proposal) -> Result<Pending, ForwardError> {
+    pub(super) fn enqueue(&self, caller: FlowKey, proposal: Proposal) -> Result<Pending, ForwardError> {
         let (responder, outcome) = oneshot::channel();
         let PendingBatch { limits, state, notify } = &*self.shared.0;
         let is_awaited = {
@@ -171,7 +172,7 @@ impl WriteQueue {
             }
             state.purge_cancelled();
             state.bytes += proposal.as_bytes().len();
-            state.jobs.push_back(Job { proposal, responder });
+            state.jobs.push_back(caller, Job { proposal, responder });
             state.jobs.len() == state.awaited || state.bytes >= limits.bytes
         };
         if is_awaited {
@@ -213,7 +214,7 @@ impl Batches {
         }
     }
 
-    /// Dequeues the oldest writes, up to the batch limits.
+    /// Dequeues the oldest writes of each caller in turn, up to the batch limits.
     fn next(&self) -> (Vec<Proposal>, Vec<Responder>) {
         let PendingBatch { limits, state, .. } = &*self.0;
         let mut state = state.lock();
@@ -306,11 +307,11 @@ mod tests {
     #[tokio::test]
     async fn writes_batch_in_order_behind_inflight_batch() {
         let (queue, mut batches) = queue(WIDE);
-        let first = queue.enqueue(write("a")).unwrap();
+        let first = queue.enqueue(FlowKey::default(), write("a")).unwrap();
         let (proposals, mut responders, end) = batches.recv().await.unwrap();
         assert_eq!(proposals, [write("a")]);
-        let second = queue.enqueue(write("b")).unwrap();
-        let third = queue.enqueue(write("c")).unwrap();
+        let second = queue.enqueue(FlowKey::default(), write("b")).unwrap();
+        let third = queue.enqueue(FlowKey::default(), write("c")).unwrap();
         responders.respond(Ok(done(1)), CommitTimes::default());
         assert_eq!(first.result().await.0, Ok(done(1)));
         end.send(()).unwrap();
@@ -322,11 +323,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn write_overtakes_the_backlog_of_another_caller() {
+        let (queue, mut batches) = queue(BatchLimits { writes: 2, ..WIDE });
+        let _pending = ["a", "a", "a", "b"].map(|user| queue.enqueue(FlowKey::user(user), write(user)));
+        assert_eq!(batches.recv().await.unwrap().0, [write("a"), write("b")]);
+    }
+
+    #[tokio::test]
     async fn slow_batch_does_not_block_next_batch() {
         let (queue, mut batches) = queue(WIDE);
-        let _first = queue.enqueue(write("a")).unwrap();
+        let _first = queue.enqueue(FlowKey::default(), write("a")).unwrap();
         let in_flight = batches.recv().await.unwrap();
-        let _second = queue.enqueue(write("b")).unwrap();
+        let _second = queue.enqueue(FlowKey::default(), write("b")).unwrap();
         assert_eq!(batches.recv().await.unwrap().0, [write("b")]);
         drop(in_flight);
     }
@@ -334,19 +342,20 @@ mod tests {
     #[tokio::test]
     async fn large_batch_does_not_wait_for_inflight_batch() {
         let (queue, mut batches) = queue(BatchLimits { eager_writes: 2, ..WIDE });
-        let _first = queue.enqueue(write("a")).unwrap();
+        let _first = queue.enqueue(FlowKey::default(), write("a")).unwrap();
         let _in_flight = batches.recv().await.unwrap();
-        let (_second, _third) = (queue.enqueue(write("b")), queue.enqueue(write("c")));
+        let (_second, _third) =
+            (queue.enqueue(FlowKey::default(), write("b")), queue.enqueue(FlowKey::default(), write("c")));
         assert_eq!(batches.recv().await.unwrap().0, [write("b"), write("c")]);
     }
 
     #[tokio::test]
     async fn cancelled_write_is_not_submitted() {
         let (queue, mut batches) = queue(WIDE);
-        let _first = queue.enqueue(write("a")).unwrap();
+        let _first = queue.enqueue(FlowKey::default(), write("a")).unwrap();
         let in_flight = batches.recv().await.unwrap();
-        drop(queue.enqueue(write("cancelled")).unwrap());
-        let _third = queue.enqueue(write("c")).unwrap();
+        drop(queue.enqueue(FlowKey::default(), write("cancelled")).unwrap());
+        let _third = queue.enqueue(FlowKey::default(), write("c")).unwrap();
         drop(in_flight);
         assert_eq!(batches.recv().await.unwrap().0, [write("c")]);
     }
@@ -357,13 +366,13 @@ mod tests {
         // Reach the limit on batches in flight.
         let mut in_flight = Vec::new();
         for _ in 0..MAX_INFLIGHT_BATCHES {
-            let _first = queue.enqueue(write("a")).unwrap();
+            let _first = queue.enqueue(FlowKey::default(), write("a")).unwrap();
             in_flight.push(batches.recv().await.unwrap());
         }
         let large = Command::put("k", vec![0; 1 << 20]).encode();
-        let pending = queue.enqueue(write("b")).unwrap();
+        let pending = queue.enqueue(FlowKey::default(), write("b")).unwrap();
         for _ in 0..300 {
-            drop(queue.enqueue(large.clone()).unwrap());
+            drop(queue.enqueue(FlowKey::default(), large.clone()).unwrap());
             assert!(queue.shared.0.state.lock().bytes <= PURGE_THRESHOLD_BYTES + (2 << 20));
         }
         drop(in_flight);
@@ -376,11 +385,11 @@ mod tests {
         let size = write("a").as_bytes().len();
         for limits in [BatchLimits { writes: 2, ..WIDE }, BatchLimits { bytes: size + 1, ..WIDE }] {
             let (queue, mut batches) = queue(limits);
-            let _first = queue.enqueue(write("a")).unwrap();
+            let _first = queue.enqueue(FlowKey::default(), write("a")).unwrap();
             let in_flight = batches.recv().await.unwrap();
             let mut pending = Vec::new();
             for key in ["b", "c", "d"] {
-                pending.push(queue.enqueue(write(key)).unwrap());
+                pending.push(queue.enqueue(FlowKey::default(), write(key)).unwrap());
             }
             drop(in_flight);
             assert_eq!(batches.recv().await.unwrap().0, [write("b"), write("c")]);
@@ -391,7 +400,7 @@ mod tests {
     #[tokio::test]
     async fn failed_batch_fails_all_its_writes() {
         let (queue, mut batches) = queue(WIDE);
-        let first = queue.enqueue(write("a")).unwrap();
+        let first = queue.enqueue(FlowKey::default(), write("a")).unwrap();
         let (_, responders, _end) = batches.recv().await.unwrap();
         let error = ForwardError::Unavailable("no quorum".to_owned());
         responders.fail(&error);
@@ -401,7 +410,7 @@ mod tests {
     #[tokio::test]
     async fn dropped_batch_reports_unknown_outcome() {
         let (queue, mut batches) = queue(WIDE);
-        let first = queue.enqueue(write("a")).unwrap();
+        let first = queue.enqueue(FlowKey::default(), write("a")).unwrap();
         drop(batches.recv().await.unwrap());
         assert!(matches!(first.result().await.0, Err(ForwardError::Unknown(_))));
     }

@@ -29,6 +29,7 @@ use crate::consensus::read_index::Reader;
 use crate::context::NodeContext;
 use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::memory_budget::FlowKey;
 use crate::metrics::Counter;
 use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
@@ -85,12 +86,17 @@ impl Leases {
     /// # Errors
     /// [`Error::Overloaded`] if too many renewals are queued, or the proposal's error if no leader commits it
     /// in time.
-    pub(crate) async fn renew(&self, id: i64, principal: Principal) -> Result<LeaseRenewed, Error> {
+    pub(crate) async fn renew(
+        &self,
+        id: i64,
+        principal: Principal,
+        caller: FlowKey,
+    ) -> Result<LeaseRenewed, Error> {
         if let Some(renewed) = self.renew_by_read_index(&[id]).await.and_then(|mut renewed| renewed.pop()) {
             return Ok(renewed);
         }
         self.expedite_if_late(&[id]);
-        self.renewals.renew(id, principal).await
+        self.renewals.renew(id, principal, caller).await
     }
 
     /// Renews the leases `ids` and returns the results in the same order. Unlike [`Self::renew`], waits when
@@ -99,12 +105,13 @@ impl Leases {
         &self,
         ids: &[i64],
         principal: Principal,
+        caller: FlowKey,
     ) -> Vec<Result<LeaseRenewed, Error>> {
         if let Some(renewed) = self.renew_by_read_index(ids).await {
             return renewed.into_iter().map(Ok).collect();
         }
         self.expedite_if_late(ids);
-        self.renewals.renew_all(ids, principal).await
+        self.renewals.renew_all(ids, principal, caller).await
     }
 
     /// Skips the batching interval if the first of `ids` has less than a third of its TTL left. Its client is
@@ -205,7 +212,10 @@ impl Leader for Arc<Leases> {
         let command = Command::new(Write::LeaseTick { term, clock, expired });
         let deadline = self.node.deadline();
         let outcome = if Mutant::DeposedLessor.is_active() {
-            let committed = self.consensus.commit(&command.encode(), deadline, &StageTimer::start()).await;
+            let committed = self
+                .consensus
+                .commit(FlowKey::default(), &command.encode(), deadline, &StageTimer::start())
+                .await;
             committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?
         } else {
             self.consensus.propose(command.encode(), deadline).await?

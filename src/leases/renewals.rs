@@ -8,21 +8,23 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::admission::fair_queue::FairQueue;
 use crate::admission::overload::OverloadReporter;
 use crate::auth::{AuthError, Principal};
 use crate::error::Error;
+use crate::memory_budget::{FlowKey, PerFlow};
 use crate::overload_limit::LimitKind;
 use crate::tasks::{self, Handle};
 
-/// Maximum number of queued keep-alives. Further ones are rejected.
+/// Maximum number of queued keep-alives per caller. Further ones are rejected.
 const QUEUE_CAPACITY: usize = 16_384;
 /// Maximum number of leases per command, so that applying it does not delay other writes.
 const MAX_BATCH: usize = 1_024;
@@ -110,27 +112,33 @@ struct Job {
     reply: oneshot::Sender<Result<LeaseRenewed, Error>>,
 }
 
+/// The queued jobs, each with its part of its caller's capacity.
+type Jobs = Mutex<FairQueue<(Job, OwnedSemaphorePermit)>>;
+
 /// The sending half of the keep-alive queue.
 #[derive(Debug, Clone)]
 pub(crate) struct Renewals {
     overload: OverloadReporter,
-    jobs: mpsc::Sender<Job>,
+    jobs: Weak<Jobs>,
+    capacity: Arc<PerFlow<Semaphore>>,
+    added: mpsc::Sender<()>,
     expedited: Arc<Notify>,
 }
 
 /// The receiving half of the queue, until it is [started](Self::start).
 pub(super) struct RenewalQueue {
-    jobs: mpsc::Receiver<Job>,
+    jobs: Arc<Jobs>,
+    added: mpsc::Receiver<()>,
     expedited: Arc<Notify>,
 }
 
 impl Renewals {
     /// Creates both halves of the queue.
     pub(super) fn new(overload: OverloadReporter) -> (Self, RenewalQueue) {
-        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        let expedited = Arc::default();
-        let queue = RenewalQueue { jobs: receiver, expedited: Arc::clone(&expedited) };
-        (Self { overload, jobs: sender, expedited }, queue)
+        let (added, receiver) = mpsc::channel(1);
+        let queue = RenewalQueue { jobs: Arc::default(), added: receiver, expedited: Arc::default() };
+        let (jobs, expedited) = (Arc::downgrade(&queue.jobs), Arc::clone(&queue.expedited));
+        (Self { overload, jobs, capacity: Arc::default(), added, expedited }, queue)
     }
 
     /// Ends the current wait for a batching interval, or else the next one.
@@ -145,16 +153,15 @@ impl Renewals {
         &self,
         ids: &[i64],
         principal: Principal,
+        caller: FlowKey,
     ) -> Vec<Result<LeaseRenewed, Error>> {
         let principal = Arc::new(principal);
         let mut replies = Vec::with_capacity(ids.len());
         for ids in ids.chunks(MAX_BATCH) {
-            let Ok(permits) = self.jobs.reserve_many(ids.len()).await else { break };
-            for (permit, id) in permits.zip(ids) {
-                let (reply, renewed) = oneshot::channel();
-                permit.send(Job { id: *id, principal: Arc::clone(&principal), reply });
-                replies.push(renewed);
-            }
+            let Ok(permits) = self.capacity_of(caller).acquire_many_owned(ids.len() as u32).await else {
+                break;
+            };
+            replies.extend(self.enqueue(ids, &principal, caller, permits));
         }
         let mut renewed = Vec::with_capacity(ids.len());
         for reply in replies {
@@ -165,15 +172,41 @@ impl Renewals {
     }
 
     /// Renews the lease `id`, batched with other renewals.
-    pub(crate) async fn renew(&self, id: i64, principal: Principal) -> Result<LeaseRenewed, Error> {
-        let (reply, renewed) = oneshot::channel();
-        self.jobs.try_send(Job { id, principal: Arc::new(principal), reply }).map_err(
-            |error| match error {
-                TrySendError::Full(_) => self.overload.reject(LimitKind::LeaseKeepalives),
-                TrySendError::Closed(_) => self.shutdown_error(),
-            },
-        )?;
-        renewed.await.unwrap_or_else(|_| Err(self.shutdown_error()))
+    pub(crate) async fn renew(
+        &self,
+        id: i64,
+        principal: Principal,
+        caller: FlowKey,
+    ) -> Result<LeaseRenewed, Error> {
+        let permit = self.capacity_of(caller).try_acquire_owned();
+        let permit = permit.map_err(|_| self.overload.reject(LimitKind::LeaseKeepalives))?;
+        let reply = self.enqueue(&[id], &Arc::new(principal), caller, permit).pop();
+        reply.ok_or_else(|| self.shutdown_error())?.await.unwrap_or_else(|_| Err(self.shutdown_error()))
+    }
+
+    fn capacity_of(&self, caller: FlowKey) -> Arc<Semaphore> {
+        self.capacity.get(caller, || Arc::new(Semaphore::new(QUEUE_CAPACITY)))
+    }
+
+    /// Queues a job for each of `ids`, and returns their replies, or none if the node is stopping.
+    fn enqueue(
+        &self,
+        ids: &[i64],
+        principal: &Arc<Principal>,
+        caller: FlowKey,
+        mut permits: OwnedSemaphorePermit,
+    ) -> Vec<oneshot::Receiver<Result<LeaseRenewed, Error>>> {
+        let Some(jobs) = self.jobs.upgrade() else { return Vec::new() };
+        let (mut jobs, mut replies) = (jobs.lock(), Vec::with_capacity(ids.len()));
+        for (id, permit) in ids.iter().zip(std::iter::from_fn(|| permits.split(1))) {
+            let (reply, renewed) = oneshot::channel();
+            jobs.push_back(caller, (Job { id: *id, principal: Arc::clone(principal), reply }, permit));
+            replies.push(renewed);
+        }
+        drop(jobs);
+        // It fails only if a wakeup is pending, or the node is stopping.
+        let _ = self.added.try_send(());
+        replies
     }
 
     fn shutdown_error(&self) -> Error {
@@ -192,18 +225,16 @@ impl RenewalQueue {
         let mut pacer = Pacer { delays, drained_at: earliest };
         let inflight = Arc::new(Semaphore::new(MAX_INFLIGHT_PROPOSALS));
         while let Ok(permit) = Arc::clone(&inflight).acquire_owned().await {
-            let mut jobs = Vec::new();
-            if self.jobs.recv_many(&mut jobs, MAX_BATCH).await == 0 {
-                return;
+            while self.jobs.lock().is_empty() {
+                let Some(()) = self.added.recv().await else { return };
             }
-            if jobs.len() < MAX_BATCH && Instant::now() < earliest {
+            if self.jobs.lock().len() < MAX_BATCH && Instant::now() < earliest {
                 let _ = timeout_at(earliest, self.expedited.notified()).await;
-                while jobs.len() < MAX_BATCH
-                    && let Ok(job) = self.jobs.try_recv()
-                {
-                    jobs.push(job);
-                }
             }
+            let jobs: Vec<_> = {
+                let mut queued = self.jobs.lock();
+                std::iter::from_fn(|| queued.pop_front()).take(MAX_BATCH).map(|(job, _)| job).collect()
+            };
             let now = Instant::now();
             earliest = now + pacer.interval_after(jobs.len(), now);
             let renew = renew.clone();
@@ -248,8 +279,6 @@ async fn propose_for(renew: &impl Renew, principal: Principal, jobs: Vec<Job>) {
 
 #[cfg(test)]
 mod tests {
-    use parking_lot::Mutex;
-
     use super::*;
 
     /// Renews even ids. Each call waits for a permit from `gate`.
@@ -298,7 +327,7 @@ mod tests {
     }
 
     async fn many(renewals: Renewals, ids: std::ops::Range<i64>) -> Vec<Result<LeaseRenewed, Error>> {
-        join_all(ids.map(|id| renewals.renew(id, Principal::Anonymous))).await
+        join_all(ids.map(|id| renewals.renew(id, Principal::Anonymous, FlowKey::default()))).await
     }
 
     /// Lets all other tasks run until they block.
@@ -363,7 +392,10 @@ mod tests {
             let fake = Fake::new(9);
             let (renewals, by) = (fake.start(NEVER), [Principal::Anonymous, Principal::Operator]);
             let renewed = join_all(
-                [0, 1, 0].into_iter().zip([2, -4, 6]).map(|(nth, id)| renewals.renew(id, by[nth].clone())),
+                [0, 1, 0]
+                    .into_iter()
+                    .zip([2, -4, 6])
+                    .map(|(nth, id)| renewals.renew(id, by[nth].clone(), FlowKey::default())),
             )
             .await;
             assert_eq!(*fake.batches.lock(), [vec![2, 6], vec![-4]]);
@@ -424,6 +456,22 @@ mod tests {
     }
 
     #[test]
+    fn renewal_overtakes_the_full_queue_of_another_caller() {
+        run(async {
+            let fake = Fake::new(99);
+            let (renewals, ids) = (fake.start(NEVER), vec![1; 2 * QUEUE_CAPACITY]);
+            let flood = renewals.renew_all(&ids, Principal::Anonymous, FlowKey::user("greedy"));
+            let single = renewals.renew(2, Principal::Anonymous, FlowKey::user("modest"));
+            tokio::select! {
+                biased;
+                _ = flood => panic!("the flood was served first"),
+                renewed = single => assert_eq!(renewed.unwrap().ttl, 2),
+            }
+            assert_eq!(fake.batches.lock()[0][..3], [1, 2, 1]);
+        });
+    }
+
+    #[test]
     fn failure_reaches_all_waiters_and_queue_keeps_running() {
         run(async {
             let fake = Fake { failure: Some(Error::Unknown { reason: "x".to_owned() }), ..Fake::new(9) };
@@ -431,7 +479,7 @@ mod tests {
             for reply in many(renewals.clone(), 0..3).await {
                 assert!(matches!(reply, Err(Error::Unknown { .. })));
             }
-            assert!(renewals.renew(1, Principal::Anonymous).await.is_err());
+            assert!(renewals.renew(1, Principal::Anonymous, FlowKey::default()).await.is_err());
             assert_eq!(fake.sizes().iter().sum::<usize>(), 4);
         });
     }

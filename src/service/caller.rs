@@ -116,11 +116,13 @@ impl Caller {
         self.flow_key.get()
     }
 
+    /// Charges what the request takes from now on to `principal`, if that is a user.
+    fn charge_to(&self, principal: &Principal) {
+        self.flow_key.set(self.flow_key().or_user(principal));
+    }
+
     /// Identifies this caller, authorized as `principal`, to the admission controller.
     fn requester<'a>(&self, principal: &'a Principal) -> Requester<'a> {
-        if let (Principal::User { name, at: _ }, false) = (principal, self.is_exempt) {
-            self.flow_key.set(FlowKey::user(name));
-        }
         let from = self.client_addr.map(|from| from.ip());
         Requester { principal, from, flow_key: self.flow_key(), is_exempt: self.is_exempt }
     }

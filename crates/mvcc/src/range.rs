@@ -480,6 +480,7 @@ pub(super) fn read_txn(
 ) -> Result<TxnOutcome, ReadError> {
     let mut succeeded = true;
     for compare in &txn.compares {
+        scan_budget.begin_range(&compare.keys)?;
         succeeded = succeeded && eval_compare(view, compare, scan_budget)?;
     }
     let ops = if succeeded { &txn.success } else { &txn.failure };
@@ -490,6 +491,7 @@ pub(super) fn read_txn(
                 if let Some(at) = request.at {
                     check_readable(&view.head, at)?;
                 }
+                scan_budget.begin_range(&request.keys)?;
                 let found = read(view, request)?;
                 OpOutcome::Range { revision: view.head.revision, found }
             }

@@ -6,10 +6,14 @@
 
 use std::cell::Cell;
 
+use kvorum_core::keyspace::KeyRange;
+
 use crate::ReadError;
 
 /// Work between two calls of the callback: a few milliseconds.
 const POLL_INTERVAL: Extent = Extent { keys: 4_096, bytes: 4 << 20 };
+/// The cost of opening a range, in keys.
+const KEYS_PER_RANGE: u64 = 16;
 
 /// A number of keys and their total size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +38,9 @@ impl Extent {
 /// Tracks what a read visits, and stops it when the budget is exhausted.
 pub struct ScanBudget<'a> {
     remaining: Cell<Extent>,
-    may_continue: Option<&'a dyn Fn() -> bool>,
+    /// Number of polling intervals that have been used up.
+    intervals: Cell<u64>,
+    may_continue: Option<&'a dyn Fn(u64) -> bool>,
 }
 
 impl<'a> ScanBudget<'a> {
@@ -47,13 +53,18 @@ impl<'a> ScanBudget<'a> {
     /// Creates a fixed budget of `max`. The same read on equal stores stops at the same key.
     #[inline]
     pub fn fixed(max: Extent) -> Self {
-        Self { remaining: Cell::new(max), may_continue: None }
+        Self { remaining: Cell::new(max), intervals: Cell::new(0), may_continue: None }
     }
 
-    /// Creates a budget that polls `may_continue` every few thousand keys.
+    /// Creates a budget that polls `may_continue` at intervals of a few thousand keys, and before each range of a
+    /// read-only transaction. Its argument is the number of intervals so far.
     #[inline]
-    pub fn polled(may_continue: &'a dyn Fn() -> bool) -> Self {
-        Self { remaining: Cell::new(POLL_INTERVAL), may_continue: Some(may_continue) }
+    pub fn polled(may_continue: &'a dyn Fn(u64) -> bool) -> Self {
+        Self {
+            remaining: Cell::new(POLL_INTERVAL),
+            intervals: Cell::new(0),
+            may_continue: Some(may_continue),
+        }
     }
 
     /// Counts a visited key whose key and value have `bytes`.
@@ -81,8 +92,19 @@ impl<'a> ScanBudget<'a> {
         Ok(())
     }
 
+    /// Polls before one of many ranges is read. RocksDB steps over tombstones without reporting them, so a range
+    /// may take long although it counts no key.
+    pub(super) fn begin_range(&self, keys: &KeyRange) -> Result<(), ReadError> {
+        match self.may_continue.filter(|_| !matches!(keys, KeyRange::One(_))) {
+            Some(may_continue) if may_continue(self.intervals.get()) => self.count_keys(KEYS_PER_RANGE),
+            Some(_) => Err(ReadError::Stopped),
+            None => Ok(()),
+        }
+    }
+
     fn poll(&self) -> Result<(), ReadError> {
-        if !self.may_continue.is_some_and(|may_continue| may_continue()) {
+        self.intervals.update(|intervals| intervals + 1);
+        if !self.may_continue.is_some_and(|may_continue| may_continue(self.intervals.get())) {
             return Err(ReadError::Stopped);
         }
         self.remaining.set(POLL_INTERVAL);
@@ -107,14 +129,14 @@ mod tests {
     #[test]
     fn polled_budget_stops_read_when_callback_returns_false() {
         let polls = Cell::new(0);
-        let may_continue = || {
-            polls.set(polls.get() + 1);
+        let may_continue = |intervals| {
+            polls.set(intervals);
             polls.get() < 3
         };
         let scan_budget = ScanBudget::polled(&may_continue);
         let visited = std::iter::repeat_with(|| scan_budget.count(1)).take_while(Result::is_ok).count();
         assert_eq!((polls.get(), visited as u64), (3, 3 * POLL_INTERVAL.keys + 2));
-        let always = || true;
+        let always = |_| true;
         let large = ScanBudget::polled(&always);
         assert!(large.count(1 << 30).is_ok());
     }

@@ -75,10 +75,12 @@ fn rejection_names_caller_limit_and_retry_delay() {
     assert!(rejected.starts_with(expected), "{rejected}");
     assert!(admission.admit(RequestClass::Ranges, user).is_ok());
 
-    let latency = (Some(Duration::from_millis(12_300)), Duration::from_secs(5));
+    let (load, timeout) =
+        (WriteLoad { pending: 2, expected: Some(Duration::from_millis(12_300)) }, Duration::from_secs(5));
     let write = |is_exempt, frees_space| {
-        admission
-            .admit_write(RequestClass::Writes, Requester { is_exempt, ..client }, latency, || frees_space)
+        admission.admit_write(RequestClass::Writes, Requester { is_exempt, ..client }, load, timeout, || {
+            frees_space
+        })
     };
     let late = write(false, false).err().unwrap();
     assert_eq!(
@@ -95,6 +97,20 @@ fn rejection_names_caller_limit_and_retry_delay() {
         assert!(text.contains(&format!("kvorum_requests_rejected_total{{class={labels}}} 1\n")), "{text}");
     }
     assert!(write(true, false).is_ok() && write(false, true).is_ok());
+}
+
+#[test]
+fn only_the_callers_that_cause_a_backlog_miss_their_deadlines() {
+    let admission = open(&Limits::default());
+    let write = |name, expected| {
+        let flow_key = FlowKey::user(name);
+        let requester =
+            Requester { principal: &Principal::Anonymous, from: None, flow_key, is_exempt: false };
+        let load = WriteLoad { pending: 100, expected };
+        admission.admit_write(RequestClass::Writes, requester, load, Duration::ZERO, || false)
+    };
+    let _pending: Vec<_> = (0..100).map(|_| write("greedy", None).unwrap()).collect();
+    assert!(write("greedy", Some(RETRY_AFTER)).is_err() && write("modest", Some(RETRY_AFTER)).is_ok());
 }
 
 const GREEDY: [u8; 4] = [10, 0, 0, 1];

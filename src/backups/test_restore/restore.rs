@@ -192,8 +192,8 @@ fn verify_and_count(
              (revision {expected}); check this node's disk"
         ));
     }
-    store.verify_hash_chain_within(&ScanBudget::polled(should_continue)).map_err(text)?;
-    count_keys(&store, &ScanBudget::polled(should_continue)).map_err(text)
+    store.verify_hash_chain_within(&ScanBudget::polled(&|_| should_continue())).map_err(text)?;
+    count_keys(&store, &ScanBudget::polled(&|_| should_continue())).map_err(text)
 }
 
 /// The test restore's directory within a data directory, removed on drop.

@@ -170,6 +170,7 @@ impl Caller {
             tracked.record(principal.as_ref().ok(), request)?;
         }
         let principal = principal?;
+        self.charge_to(&principal);
         if !auth_store.is_enabled() {
             return self.check_secret(request, &auth_store).map(|()| principal);
         }

@@ -171,8 +171,12 @@ impl Caller {
     /// [`Error::Overloaded`] if too many renewals are pending, or any error of [`Self::write`] except an
     /// unknown outcome: renewals are idempotent, so they are retried until the deadline.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseRenewed, Error> {
-        let renew =
-            async || self.service.leases.renew(id, self.authorize_latest(Request::Renew(&[id])).await?).await;
+        let renew = async || {
+            self.service
+                .leases
+                .renew(id, self.authorize_latest(Request::Renew(&[id])).await?, self.flow_key())
+                .await
+        };
         let renewed = renew().await;
         if self.has_caught_up_after(&renewed).await { renew().await } else { renewed }
     }
@@ -199,7 +203,7 @@ impl Caller {
     async fn renew_batch(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
         let leases = &self.service.leases;
         let error = match self.authorize_latest(Request::Renew(ids)).await {
-            Ok(principal) => return leases.renew_all(ids, principal).await,
+            Ok(principal) => return leases.renew_all(ids, principal, self.flow_key()).await,
             Err(error) => error,
         };
         let (mut allowed, mut principal) = (Vec::new(), Principal::Anonymous);
@@ -210,7 +214,7 @@ impl Caller {
                 allowed.push(*id);
             }
         }
-        let mut renewed = leases.renew_all(&allowed, principal).await;
+        let mut renewed = leases.renew_all(&allowed, principal, self.flow_key()).await;
         renewed.resize(ids.len(), Err(error));
         renewed
     }

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::Caller;
 use crate::NodeId;
+use crate::admission::controller::WriteLoad;
 use crate::admission::stages::StageTimer;
 use crate::auth::{AuthError, Principal, Request};
 use crate::command::{
@@ -16,6 +17,7 @@ use crate::command::{
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::memory_budget::FlowKey;
 use crate::service::Service;
 use crate::service::probes::no_leader;
 use crate::service::validate::{check_deleted_key, check_key, check_value};
@@ -127,12 +129,13 @@ impl Caller {
         let admitted = admission.admit_write(
             class,
             requester,
-            (consensus.expected_wait(), self.client_timeout()),
+            WriteLoad { pending: consensus.backlog.len(), expected: consensus.expected_wait() },
+            self.client_timeout(),
             frees_space,
         );
         let _permit = admitted.inspect_err(|error| self.service.stats.record_rejected_write(error))?;
         self.service.stats.prefix_sampler.record(Request::Write(command));
-        match self.service.timed_write(command, self.deadline(), timer).await {
+        match self.service.timed_write(self.flow_key(), command, self.deadline(), timer).await {
             // This node had not yet applied the entry that enabled authentication.
             Err(Error::Auth(AuthError::Anonymous))
                 if command.principal == Principal::Anonymous && self.has_credentials() =>
@@ -140,7 +143,7 @@ impl Caller {
                 consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
                 let command =
                     command.clone().with_principal(self.authorize_latest(Request::Write(command)).await?);
-                self.service.timed_write(&command, self.deadline(), timer).await
+                self.service.timed_write(self.flow_key(), &command, self.deadline(), timer).await
             }
             result => result,
         }
@@ -154,19 +157,20 @@ impl Service {
         command: &Command,
         deadline: Deadline,
     ) -> Result<Outcome, Error> {
-        self.timed_write(command, deadline, &StageTimer::start()).await
+        self.timed_write(FlowKey::default(), command, deadline, &StageTimer::start()).await
     }
 
     /// Like [`Self::write`], and records the stages in `timer`.
     async fn timed_write(
         &self,
+        caller: FlowKey,
         command: &Command,
         deadline: Deadline,
         timer: &StageTimer,
     ) -> Result<Outcome, Error> {
         self.stats.writes.increment();
         let started = Instant::now();
-        let result = self.propose(command, deadline, timer).await;
+        let result = self.propose(caller, command, deadline, timer).await;
         match &result {
             Ok(_) => self.stats.write_latency.observe(started.elapsed()),
             Err(error) => self.stats.write_failures.add(error),
@@ -176,6 +180,7 @@ impl Service {
 
     async fn propose(
         &self,
+        caller: FlowKey,
         command: &Command,
         deadline: Deadline,
         timer: &StageTimer,
@@ -187,7 +192,7 @@ impl Service {
             self.check_size(&proposal)?;
         }
         self.check_space(command, deadline).await?;
-        let outcome = self.consensus.commit(&proposal, deadline, timer).await?;
+        let outcome = self.consensus.commit(caller, &proposal, deadline, timer).await?;
         self.consensus.backlog.record_completed(1);
         if let OutcomeResult::Rejected(rejection) = outcome.result {
             return Err(self.node.rejection_error(rejection, &command.principal, outcome.revision));

@@ -5,18 +5,23 @@
 //! one. Callers are hashed onto a fixed set of counters, so accounting needs no lock and only constant
 //! memory. Two callers occasionally collide and count as one.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::RwLock;
 use twox_hash::XxHash3_64;
 
 use super::MemoryBudget;
+use crate::auth::Principal;
 
 /// A caller may hold up to this multiple of the free capacity.
 const FAIR_SHARE_FACTOR: usize = 4;
 /// Number of per-caller counters for the memory budget.
 const SHARE_BUCKETS: usize = 256;
+/// Number of callers below which idle ones are not removed.
+const MIN_PRUNED_FLOWS: usize = 256;
 /// 2^64 divided by the golden ratio (Fibonacci hashing), which maps adjacent inputs to counters that are far
 /// apart.
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -28,7 +33,7 @@ pub fn may_hold_more(held: usize, free: usize) -> bool {
 }
 
 /// The fair-share key of a caller: a user, or otherwise a source address.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FlowKey(u64);
 
 impl FlowKey {
@@ -36,6 +41,13 @@ impl FlowKey {
     #[inline]
     pub fn user(name: &str) -> Self {
         Self::from_hash(XxHash3_64::oneshot(name.as_bytes()))
+    }
+
+    /// Returns the key of `principal` if that is a user, and otherwise this one.
+    #[inline]
+    #[must_use]
+    pub fn or_user(self, principal: &Principal) -> Self {
+        if let Principal::User { name, at: _ } = principal { Self::user(name) } else { self }
     }
 
     /// Returns the key for all clients at `addr`. IPv6 addresses are keyed by their /64 prefix, within which
@@ -46,6 +58,11 @@ impl FlowKey {
             IpAddr::V4(addr) => u64::from(u32::from(addr)),
             IpAddr::V6(addr) => (u128::from(addr) >> 64) as u64,
         })
+    }
+
+    /// Returns the key for the writes that the node `id` forwards.
+    pub fn peer(id: u64) -> Self {
+        Self::from_hash(!id)
     }
 
     /// Hashes `number` to a nonzero key. Zero is reserved for an unidentified caller.
@@ -88,6 +105,38 @@ impl From<FlowKey> for AtomicFlowKey {
 impl Clone for AtomicFlowKey {
     fn clone(&self) -> Self {
         self.get().into()
+    }
+}
+
+/// One value for each caller. A value that nothing else refers to is eventually removed.
+#[derive(Debug)]
+pub struct PerFlow<T>(RwLock<Flows<T>>);
+
+#[derive(Debug)]
+struct Flows<T> {
+    values: BTreeMap<FlowKey, Arc<T>>,
+    /// The number of values at which the idle ones are removed next.
+    prune_at: usize,
+}
+
+impl<T> Default for PerFlow<T> {
+    fn default() -> Self {
+        Self(RwLock::new(Flows { values: BTreeMap::new(), prune_at: MIN_PRUNED_FLOWS }))
+    }
+}
+
+impl<T> PerFlow<T> {
+    /// Returns the value of `flow_key`, calling `create` if it has none.
+    pub fn get(&self, flow_key: FlowKey, create: impl FnOnce() -> Arc<T>) -> Arc<T> {
+        if let Some(value) = self.0.read().values.get(&flow_key) {
+            return Arc::clone(value);
+        }
+        let Flows { values, prune_at } = &mut *self.0.write();
+        if values.len() >= *prune_at {
+            values.retain(|_, value| Arc::strong_count(value) > 1);
+            *prune_at = MIN_PRUNED_FLOWS.max(2 * values.len());
+        }
+        Arc::clone(values.entry(flow_key).or_insert_with(create))
     }
 }
 
@@ -147,6 +196,17 @@ mod tests {
         drop(held);
         let mut alone = bytes.share_of(greedy).reserve();
         assert!((0..80).all(|_| alone.grow(10)), "a single request may use all that is free");
+    }
+
+    #[test]
+    fn only_idle_callers_are_forgotten() {
+        let flows = PerFlow::default();
+        let _held = flows.get(FlowKey::user("busy"), || Arc::new(1));
+        for number in 0..10_000 {
+            assert_eq!(*flows.get(FlowKey::user(&number.to_string()), Arc::default), 0);
+        }
+        assert_eq!(*flows.get(FlowKey::user("busy"), Arc::default), 1);
+        assert!(flows.0.read().values.len() <= MIN_PRUNED_FLOWS);
     }
 
     #[test]

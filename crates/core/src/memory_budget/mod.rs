@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{Mutex, Notify};
 
-pub use fair_share::{AtomicFlowKey, FairShareBudget, FlowKey, may_hold_more};
+pub use fair_share::{AtomicFlowKey, FairShareBudget, FlowKey, PerFlow, may_hold_more};
 
 /// Responses up to this size are not counted, since the overhead would outweigh the benefit. With the maximum
 /// number of requests in flight, they add up to about as much as the budget itself.

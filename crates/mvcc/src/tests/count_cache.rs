@@ -99,6 +99,21 @@ fn count_matches_its_revision_during_concurrent_writes() {
 }
 
 #[test]
+fn transaction_over_ranges_without_live_keys_can_be_stopped() {
+    use kvorum_core::command::{Op, Txn};
+    use kvorum_core::keyspace::{KeyRange, RangeRequest};
+    let (_dir, store) = fresh();
+    for count_only in [false, true] {
+        let range = Op::Range(RangeRequest { count_only, ..RangeRequest::new(KeyRange::all()) });
+        let (txn, polls) = (Txn { success: vec![range; 9], ..Txn::default() }, std::cell::Cell::new(0));
+        let may_continue = |_| polls.replace(polls.get() + 1) < 8;
+        let read =
+            store.read_txn(&txn, &mut crate::ResponseBudget::new(1), &ScanBudget::polled(&may_continue));
+        assert!(matches!(read, Err(ReadError::Stopped)));
+    }
+}
+
+#[test]
 fn interrupted_count_resumes_from_cache() {
     let (_dir, store) = fresh();
     let mut session = store.begin();
@@ -107,7 +122,7 @@ fn interrupted_count_resumes_from_cache() {
     }
     session.commit().unwrap();
     let everything = count_query(Bytes::new(), None, None);
-    let interrupted = || store.range(&everything, &ScanBudget::polled(&|| false)).err();
+    let interrupted = || store.range(&everything, &ScanBudget::polled(&|_| false)).err();
     let times = std::iter::from_fn(interrupted).take(100).count();
     assert!((1..100).contains(&times), "{times}");
     assert_eq!(count(&store, &everything).1, 20_000);
