@@ -548,7 +548,12 @@ impl ConnectionState {
     ) -> Option<AuthState> {
         let principal =
             self.limiter.active_authenticator().map_or(Some(Principal::Anonymous), |authenticator| {
-                authenticator.authenticate_cached(presented_credentials(header), client)
+                // The APIs differ in the header that they prefer. No request that one of them accepts may pass as
+                // unauthenticated, or it would escape its user's share.
+                let check = |credentials| Arc::clone(&authenticator).authenticate_cached(credentials, client);
+                let mut others =
+                    CREDENTIAL_HEADERS.into_iter().filter_map(&header).skip(1).flat_map(str::from_utf8);
+                check(presented_credentials(&header)).or_else(|| others.find_map(|other| check(Some(other))))
             });
         if let Some(principal) = principal {
             return self

@@ -9,7 +9,7 @@
 //!    permits per request class and a fair share per caller, and the configured rate limits. That keeps a greedy
 //!    client from starving the others.
 //!
-//! A request waits only for memory, and only while it holds none: a large body before it is read
+//! A request waits only for memory, and only while it holds none: a body before it is read
 //! ([`AdmissionController::reserve_body`]), and a read before it runs (`service/caller/memory.rs`).
 //! Every rejection names its [`LimitKind`].
 //!
@@ -30,7 +30,6 @@ use tokio::time::Instant;
 use super::overload::OverloadReporter;
 use super::rate_limit::{RateLimited, RateLimiter};
 use super::request_tracker::{RequestTracker, TrackerOptions};
-use super::semaphore::{Permit, TrySemaphore};
 use crate::NodeId;
 use crate::auth::Principal;
 use crate::config::{Limits, RequestClass};
@@ -47,7 +46,7 @@ const SPARE_REQUESTS: usize = 64;
 
 /// Requests admitted above the limit, because they renew or release leases and locks, free disk space, or
 /// repair the cluster. Each is matched by path prefix and suffix. Every `DELETE` is exempt too.
-pub(crate) const EXEMPT_ROUTES: [(&str, &str); 19] = [
+pub(crate) const EXEMPT_ROUTES: [(&str, &str); 20] = [
     ("/add-learner", ""),
     ("/change-membership", ""),
     ("/v1/alarms", ""),
@@ -61,6 +60,7 @@ pub(crate) const EXEMPT_ROUTES: [(&str, &str); 19] = [
     ("/etcdserverpb.Cluster/", "MemberRemove"),
     ("/etcdserverpb.KV/", "Compact"),
     ("/etcdserverpb.KV/", "DeleteRange"),
+    ("/etcdserverpb.Lease/", "LeaseKeepAlive"),
     ("/etcdserverpb.Lease/", "LeaseRevoke"),
     ("/etcdserverpb.Maintenance/", "Alarm"),
     ("/etcdserverpb.Maintenance/", "MoveLeader"),
@@ -76,10 +76,7 @@ pub const MAX_STREAMED_BYTES: usize = 256 << 10;
 /// Streamed requests and JSON responses each get a separate budget: the memory budget divided by this.
 const STREAMED_BUDGET_DIVISOR: usize = 4;
 
-/// A request body above this size waits for memory if there is none.
-pub const LARGE_BODY_BYTES: usize = 32 << 10;
-
-/// Maximum number of bodies that wait. Each may fill its HTTP/2 stream's flow-control window, and together they must
+/// Maximum number of one caller's bodies that wait. Each may fill its HTTP/2 stream's flow-control window, and together they must
 /// leave some of a connection's window for the requests that they wait for.
 pub const MAX_WAITING_BODIES: usize = 96;
 
@@ -129,20 +126,49 @@ pub(crate) struct WriteLoad {
     pub(crate) expected: Option<Duration>,
 }
 
+/// The permits for one kind of request.
+#[derive(Debug, Clone)]
+pub struct RequestPermits {
+    regular: FairShareBudget,
+    spare: FairShareBudget,
+}
+
+impl RequestPermits {
+    fn new(limit: usize) -> Self {
+        let [regular, spare] = [limit, SPARE_REQUESTS].map(FairShareBudget::with_reserve);
+        Self { regular, spare }
+    }
+
+    fn try_acquire(&self, caller: FlowKey, method: &str, path: &str) -> Option<Reservation> {
+        self.regular.try_reserve(caller, 1).or_else(|| {
+            let is_exempt = EXEMPT_ROUTES
+                .iter()
+                .any(|(prefix, suffix)| path.starts_with(prefix) && path.ends_with(suffix));
+            (method == "DELETE" || is_exempt).then(|| self.spare.try_reserve(caller, 1))?
+        })
+    }
+
+    /// Returns the number of permits in use.
+    pub fn in_use(&self) -> usize {
+        self.regular.total().reserved() + self.spare.total().reserved()
+    }
+}
+
 /// A node's admission controller.
 pub struct AdmissionController {
-    http: Arc<TrySemaphore>,
-    etcd: Arc<TrySemaphore>,
+    http: RequestPermits,
+    etcd: RequestPermits,
+    streams: RequestPermits,
     /// Permits for requests that block on other clients, and do not count as in flight meanwhile.
-    pub waiting: Arc<TrySemaphore>,
+    pub waiting: FairShareBudget,
     memory: FairShareBudget,
     /// Memory budget for streamed request messages. A client can leave one incomplete indefinitely, so they
     /// must not count against the main budget.
-    pub streamed: Arc<MemoryBudget>,
+    pub streamed: FairShareBudget,
     /// Memory budget for long messages of JSON streams, which a client can leave unread indefinitely.
-    pub json_lines: Arc<MemoryBudget>,
+    pub json_lines: FairShareBudget,
     /// Permits for requests that wait for the memory of their body.
-    waiting_bodies: Arc<TrySemaphore>,
+    waiting_bodies: FairShareBudget,
     concurrency: ConcurrencyLimiter,
     rate_limiter: RateLimiter,
     /// Per-user limits and the access log, if either is configured.
@@ -168,44 +194,56 @@ impl AdmissionController {
             max_user_bytes: limits.max_user_inflight_bytes,
             log: access_log,
         };
-        let [http, etcd, waiting] = [limits.max_inflight_requests; 3].map(TrySemaphore::new);
+        let [http, etcd] = [limits.max_inflight_requests; 2].map(RequestPermits::new);
+        let shares = FairShareBudget::new(memory);
         Ok(Arc::new(Self {
             http,
             etcd,
-            waiting,
-            memory: FairShareBudget::new(memory),
+            streams: RequestPermits::new(limits.max_streams),
+            waiting: FairShareBudget::with_reserve(limits.max_inflight_requests),
+            memory: shares.clone(),
             // Fit at least one message together with its compressed form.
-            streamed: MemoryBudget::new((memory.max() / STREAMED_BUDGET_DIVISOR).max(2 * MAX_STREAMED_BYTES)),
-            json_lines: MemoryBudget::new(memory.max() / STREAMED_BUDGET_DIVISOR),
-            waiting_bodies: TrySemaphore::new(MAX_WAITING_BODIES),
+            streamed: FairShareBudget::with_reserve(
+                (memory.max() / STREAMED_BUDGET_DIVISOR).max(2 * MAX_STREAMED_BYTES),
+            ),
+            json_lines: FairShareBudget::with_reserve(memory.max() / STREAMED_BUDGET_DIVISOR),
+            waiting_bodies: FairShareBudget::with_reserve(MAX_WAITING_BODIES),
             concurrency: ConcurrencyLimiter::new(limits.max_inflight_requests),
             rate_limiter: RateLimiter::new(&limits.rates, Instant::now()),
-            tracker: RequestTracker::open(&options, memory, &overload)?,
+            tracker: RequestTracker::open(&options, &shares, &overload)?,
             overload,
         }))
     }
 
     /// Returns the permits for requests in flight on `api`.
-    pub fn requests(&self, api: Api) -> &Arc<TrySemaphore> {
+    pub fn requests(&self, api: Api) -> &RequestPermits {
         match api {
             Api::Http => &self.http,
             Api::Etcd => &self.etcd,
         }
     }
 
-    /// Admits a request of which only the headers are known.
+    /// Admits a request from `caller` of which only the headers are known, and returns its permit.
     ///
     /// # Errors
     /// [`Error::Overloaded`] if no permit is available.
-    pub fn admit_headers(&self, api: Api, method: &str, path: &str) -> Result<Permit, Error> {
-        let requests = self.requests(api);
-        let spare = || {
-            let is_exempt = EXEMPT_ROUTES
-                .iter()
-                .any(|(prefix, suffix)| path.starts_with(prefix) && path.ends_with(suffix));
-            (method == "DELETE" || is_exempt).then(|| requests.try_acquire_with_spare(SPARE_REQUESTS))?
-        };
-        requests.try_acquire().or_else(spare).ok_or_else(|| self.overload.reject(LimitKind::InflightRequests))
+    pub fn admit_headers(
+        &self,
+        api: Api,
+        caller: FlowKey,
+        method: &str,
+        path: &str,
+    ) -> Result<Reservation, Error> {
+        let permit = self.requests(api).try_acquire(caller, method, path);
+        permit.ok_or_else(|| self.overload.reject(LimitKind::InflightRequests))
+    }
+
+    /// Like [`Self::admit_headers`], for the streaming RPC `path`.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`] if no permit is available.
+    pub fn admit_stream(&self, caller: FlowKey, path: &str) -> Result<Reservation, Error> {
+        self.streams.try_acquire(caller, "POST", path).ok_or_else(|| self.overload.reject(LimitKind::Streams))
     }
 
     /// Returns the memory budget shared by all callers.
@@ -214,32 +252,31 @@ impl AdmissionController {
     }
 
     /// Returns the budget that `caller`'s requests and responses count against.
-    pub fn memory_of(&self, caller: FlowKey) -> &Arc<MemoryBudget> {
+    pub fn memory_of(&self, caller: FlowKey) -> Arc<MemoryBudget> {
         self.memory.share_of(caller)
     }
 
-    /// Reserves `bytes` in `budget` for a large request body that has not been read yet. If they do not fit, waits
+    /// Reserves `bytes` for a request body of `caller` that has not been read yet. If they do not fit, waits
     /// for up to `timeout`, so that the client slows down.
     ///
     /// # Errors
     /// [`Error::Overloaded`] if they still do not fit, or too many bodies are waiting.
     pub async fn reserve_body(
         &self,
-        budget: &Arc<MemoryBudget>,
+        caller: FlowKey,
         bytes: usize,
         timeout: Duration,
     ) -> Result<Reservation, Error> {
-        let at_once = || {
-            Some(budget.reserve()).and_then(|mut reservation| reservation.grow(bytes).then_some(reservation))
-        };
-        let mut reserved = at_once();
+        let budget = self.memory_of(caller);
+        let mut reserved = budget.try_acquire_for_body(bytes);
         if reserved.is_none()
             && bytes <= budget.capacity()
-            && let Some(_permit) = self.waiting_bodies.try_acquire()
+            && let Some(_permit) = self.waiting_bodies.try_reserve(caller, 1)
         {
-            reserved = tokio::time::timeout(timeout, budget.acquire_for_body(bytes)).await.ok();
+            reserved = Box::pin(tokio::time::timeout(timeout, budget.acquire_for_body(bytes))).await.ok();
         }
-        reserved.or_else(at_once).ok_or_else(|| self.overload.reject(LimitKind::InflightBytes))
+        let reserved = reserved.or_else(|| self.memory.try_reserve(caller, bytes));
+        reserved.ok_or_else(|| self.overload.reject(LimitKind::InflightBytes))
     }
 
     /// Acquires a concurrency permit, to be held while the request executes.

@@ -19,7 +19,7 @@ use super::overload::OverloadReporter;
 use super::user_limits::{UserLimits, UserPermit};
 use crate::auth::{Principal, Request};
 use crate::error::{Error, StorageError};
-use crate::memory_budget::MemoryBudget;
+use crate::memory_budget::{FairShareBudget, MemoryBudget};
 use crate::metrics::MetricSet;
 
 /// The outcome of a request whose client disconnected before it completed.
@@ -82,7 +82,7 @@ impl RequestTracker {
     /// [`StorageError`] if the access log cannot be opened.
     pub fn open(
         options: &TrackerOptions<'_>,
-        budget: &Arc<MemoryBudget>,
+        budget: &FairShareBudget,
         overload: &OverloadReporter,
     ) -> Result<Option<Self>, StorageError> {
         let user_limits =
@@ -190,7 +190,8 @@ impl TrackedRequest {
         if self.tracker.is_logging() {
             state.line.record_request(principal, request);
         }
-        if self.tracker.user_limits.is_none() {
+        // A lease must not expire because its user is busy.
+        if self.tracker.user_limits.is_none() || matches!(request, Request::Renew(_)) {
             return Ok(());
         }
         // From now on, count the decoded request instead of its wire encoding.
@@ -299,7 +300,7 @@ impl TrackedRequest {
         if bytes > budget.max() {
             return Some(Error::ResponseTooLarge { limit: budget.max() });
         }
-        let user_limits = self.tracker.user_limits.as_ref().filter(|_| budget.is_tighter_than_parent())?;
+        let user_limits = self.tracker.user_limits.as_ref().filter(|_| budget.is_tighter_than_root())?;
         Some(user_limits.reject(permit.user()))
     }
 

@@ -1,4 +1,4 @@
-//! A non-blocking semaphore that limits concurrent connections or requests.
+//! A non-blocking semaphore that limits the concurrent requests of one connection or user.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,22 +24,7 @@ impl TrySemaphore {
 
     /// Acquires a permit if one is free.
     pub fn try_acquire(self: &Arc<Self>) -> Option<Permit> {
-        self.try_acquire_with_spare(0)
-    }
-
-    /// Acquires a permit, exceeding the limit by up to `spare`.
-    pub fn try_acquire_with_spare(self: &Arc<Self>, spare: usize) -> Option<Permit> {
-        try_add(&self.in_use, 1, self.max.saturating_add(spare)).then(|| Permit(Arc::clone(self)))
-    }
-
-    /// Returns the number of permits in use.
-    pub fn in_use(&self) -> usize {
-        self.in_use.load(Ordering::Relaxed)
-    }
-
-    /// Returns the total number of permits.
-    pub fn max(&self) -> usize {
-        self.max
+        try_add(&self.in_use, 1, self.max).then(|| Permit(Arc::clone(self)))
     }
 }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use crate::memory_budget::MemoryBudget;
+
 /// Large responses are sent in chunks of this size, so that the unsent remainder is still counted.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
@@ -53,9 +55,11 @@ pub struct StallGuard {
 
 impl StallGuard {
     /// Returns a guard, and a task that calls `disconnect` if the client reads no chunk within `timeout`, or within a
-    /// tenth of it while `is_in_the_way`, which is polled regularly. The API server spawns the task on its own runtime.
+    /// tenth of it while `is_in_the_way`, which is polled regularly. It does so at once if the response holds memory in a
+    /// `budget` that [must give way](MemoryBudget::must_give_way). The API server spawns the task on its own runtime.
     pub fn new(
         timeout: Duration,
+        budget: Option<Arc<MemoryBudget>>,
         mut is_in_the_way: impl FnMut() -> bool,
         disconnect: impl FnOnce(),
     ) -> (Self, impl Future<Output = ()>) {
@@ -69,7 +73,9 @@ impl StallGuard {
                 let now = progress.sample();
                 idle = if now.is_some() && now == before { idle + 1 } else { 0 };
                 before = now;
-                if idle >= if is_in_the_way() { SAMPLES / 10 } else { SAMPLES } {
+                if idle >= if is_in_the_way() { SAMPLES / 10 } else { SAMPLES }
+                    || budget.as_deref().is_some_and(MemoryBudget::must_give_way)
+                {
                     return;
                 }
             }
@@ -103,13 +109,16 @@ mod tests {
     #[tokio::test]
     async fn client_is_disconnected_only_while_response_is_pending() {
         let timeout = Duration::from_millis(1);
-        let (done, done_task) = StallGuard::new(timeout, || true, || panic!("the response was complete"));
+        let (done, done_task) =
+            StallGuard::new(timeout, None, || true, || panic!("the response was complete"));
         drop(done);
         done_task.await;
-        let (paused, paused_task) = StallGuard::new(timeout, || true, || panic!("no chunk was pending"));
+        let (paused, paused_task) =
+            StallGuard::new(timeout, None, || true, || panic!("no chunk was pending"));
         paused.pause();
         let mut was_disconnected = false;
-        let (_stalled, stalled_task) = StallGuard::new(50 * timeout, || false, || was_disconnected = true);
+        let (_stalled, stalled_task) =
+            StallGuard::new(50 * timeout, None, || false, || was_disconnected = true);
         tokio::select! {
             () = paused_task => panic!("the guard is still alive"),
             () = stalled_task => {}
@@ -125,7 +134,7 @@ mod tests {
                 samples += 1;
                 is_in_the_way
             };
-            let (_guard, task) = StallGuard::new(Duration::from_millis(1), sample, || ());
+            let (_guard, task) = StallGuard::new(Duration::from_millis(1), None, sample, || ());
             task.await;
             assert_eq!(samples, expected);
         }

@@ -1,26 +1,22 @@
 //! Per-user limits on requests and bytes in flight.
 
-use std::collections::HashMap;
 use std::sync::Arc;
-
-use parking_lot::Mutex;
 
 use crate::admission::overload::OverloadReporter;
 use crate::admission::semaphore::{Permit, TrySemaphore};
 use crate::error::{Error, RETRY_AFTER};
-use crate::memory_budget::MemoryBudget;
+use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, PerFlow};
 use crate::overload_limit::LimitKind;
-
-/// Number of tracked users at which idle ones are removed.
-const PRUNE_THRESHOLD: usize = 1_024;
 
 /// The per-user limits, and each user's current usage.
 #[derive(Debug)]
 pub(crate) struct UserLimits {
     max_requests: usize,
     pub(crate) max_bytes: usize,
-    global_budget: Arc<MemoryBudget>,
-    users: Mutex<HashMap<String, Arc<UserUsage>>>,
+    memory: FairShareBudget,
+    users: PerFlow<UserUsage>,
+    /// Kept apart from `users`, because responses hold memory after their permits are released.
+    budgets: PerFlow<MemoryBudget>,
     overload: OverloadReporter,
 }
 
@@ -37,14 +33,15 @@ impl UserLimits {
     pub(crate) fn new(
         max_requests: usize,
         max_bytes: usize,
-        global_budget: &Arc<MemoryBudget>,
+        memory: &FairShareBudget,
         overload: OverloadReporter,
     ) -> Option<Self> {
         let limits = || Self {
             max_requests,
             max_bytes,
-            global_budget: Arc::clone(global_budget),
-            users: Mutex::default(),
+            memory: memory.clone(),
+            users: PerFlow::default(),
+            budgets: PerFlow::default(),
             overload,
         };
         (max_requests > 0 || max_bytes > 0).then(limits)
@@ -72,18 +69,14 @@ impl UserLimits {
     }
 
     fn usage(&self, name: &str) -> Arc<UserUsage> {
-        let mut users = self.users.lock();
-        if let Some(usage) = users.get(name) {
-            return Arc::clone(usage);
-        }
-        if users.len() >= PRUNE_THRESHOLD {
-            users.retain(|_, usage| Arc::strong_count(usage) > 1);
-        }
-        let bytes = (self.max_bytes > 0).then(|| self.global_budget.child(self.max_bytes));
-        let requests = TrySemaphore::new(if self.max_requests == 0 { usize::MAX } else { self.max_requests });
-        let usage = Arc::new(UserUsage { user: name.to_owned(), requests, bytes });
-        users.insert(name.to_owned(), Arc::clone(&usage));
-        usage
+        let flow_key = FlowKey::user(name);
+        self.users.get(flow_key, || {
+            let create = || self.memory.share_of(flow_key).child(self.max_bytes);
+            let bytes = (self.max_bytes > 0).then(|| self.budgets.get(flow_key, create));
+            let requests =
+                TrySemaphore::new(if self.max_requests == 0 { usize::MAX } else { self.max_requests });
+            Arc::new(UserUsage { user: name.to_owned(), requests, bytes })
+        })
     }
 }
 

@@ -15,6 +15,8 @@ const FULL_MEMORY: u64 = 2 << 30;
 const MEMORY_PER_WORKER: u64 = 64 << 20;
 /// Memory for each client connection: its buffers, and as much again for everything else.
 const MEMORY_PER_CONNECTION: u64 = 64 << 10;
+/// Memory for each streaming RPC: its buffers, and as much again for everything else.
+const MEMORY_PER_STREAM: u64 = 32 << 10;
 /// File descriptors for each worker, which has a thread with its own descriptors on every port.
 const FDS_PER_WORKER: u64 = 128;
 /// Tasks (`pids.max`) for each worker: a thread on every port, and blocking threads.
@@ -89,6 +91,11 @@ impl Host {
             .min(self.fds / FDS_PER_WORKER)
             .min(self.tasks / TASKS_PER_WORKER);
         (self.cores.saturating_sub(1) as u64).min(allowed).clamp(1, 1_024) as usize
+    }
+
+    /// Returns the number of streaming RPCs that the memory allows.
+    pub(super) fn max_streams(&self) -> usize {
+        usize::try_from(self.memory / MEMORY_PER_STREAM).unwrap_or(usize::MAX)
     }
 
     /// Returns the number of client connections that the memory allows.

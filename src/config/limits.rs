@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::named_value::HOUR_MS;
-use super::{ConfigError, Options, named};
+use super::{ConfigError, Host, Options, named};
 use crate::overload_limit::RequestClass;
 
 /// Ceiling for `max_request_bytes`: the largest request that fits in a peer message, a batch and the log.
@@ -36,6 +36,8 @@ pub struct Limits {
     pub max_inflight_requests: usize,
     /// Memory budget for request bodies and large responses, in bytes; at least `max_request_bytes`.
     pub max_inflight_bytes: usize,
+    /// Maximum number of streaming RPCs. It follows the memory of the host.
+    pub max_streams: usize,
     /// Maximum requests in flight per user; zero means unlimited.
     pub max_user_inflight_requests: usize,
     /// Maximum bytes in flight per user; either zero for unlimited, or at least `max_request_bytes`.
@@ -48,12 +50,12 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self::from_options(&Options::defaults()).expect("every limit has a default")
+        Self::from_options(&Options::defaults(), Host::UNLIMITED).expect("every limit has a default")
     }
 }
 
 impl Limits {
-    pub(super) fn from_options(options: &Options) -> Result<Self, ConfigError> {
+    pub(super) fn from_options(options: &Options, host: Host) -> Result<Self, ConfigError> {
         let limits = Self {
             max_key_bytes: named!(options.max_key_bytes).size(1..=KEY_BYTES_CEILING as u64)?,
             max_value_bytes: named!(options.max_value_bytes).size(1..=VALUE_BYTES_CEILING as u64)?,
@@ -65,6 +67,7 @@ impl Limits {
             max_inflight_bytes: named!(options.max_inflight_bytes).size(1..=1 << 40)?,
             max_user_inflight_requests: named!(options.max_user_inflight_requests).count(0..=1_000_000)?,
             max_user_inflight_bytes: named!(options.max_user_inflight_bytes).size(0..=1 << 40)?,
+            max_streams: host.max_streams(),
             rates: options.rate_limit.clone().unwrap_or_default(),
             request_timeout: named!(options.request_timeout_ms).millis(1..=HOUR_MS)?,
         };

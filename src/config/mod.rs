@@ -259,7 +259,7 @@ impl Config {
             security: SecurityConfig::from_options(options, network.peer_addr.is_none())?,
             network,
             logging: LoggingConfig::from_options(options)?,
-            limits: Limits::from_options(options)?,
+            limits: Limits::from_options(options, host)?,
             raft: RaftConfig::from_options(options, host.cores)?,
             storage: StorageConfig::from_options(options, host)?,
             archive: ArchiveConfig::from_options(options)?,

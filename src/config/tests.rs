@@ -150,7 +150,7 @@ fn defaults_form_a_valid_configuration() {
     let config = load(&[]).expect("the defaults are valid");
     assert_eq!(config, Config::with_defaults(1, "/data"));
     assert_eq!(config.network.advertise_addr, "127.0.0.1:21001");
-    assert_eq!(config.limits, Limits::default());
+    assert_eq!(config.limits, Limits { max_streams: config.storage.host.max_streams(), ..Limits::default() });
     assert!(config.serving.http_workers >= 1 && config.raft.raft_workers >= 1);
 }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::latency_estimate::LatencyEstimator;
 use crate::NodeId;
 use crate::error::Error;
-use crate::memory_budget::try_add;
+use crate::memory_budget::{FairShareBudget, FlowKey, Reservation};
 
 /// Interval at which a stopping node checks whether its writes have completed.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -20,29 +20,27 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(crate) struct Backlog {
     node: NodeId,
     local: AtomicUsize,
-    forwarded: AtomicUsize,
-    max_forwarded: usize,
+    forwarded: FairShareBudget,
     is_stopping: AtomicBool,
     latency: LatencyEstimator,
 }
 
-/// Writes that count in the backlog until this is dropped.
-pub(crate) struct PendingWrites<'a>(&'a AtomicUsize, usize);
+/// A write that counts in the backlog until this is dropped.
+pub(crate) struct PendingWrite<'a>(&'a AtomicUsize);
 
-impl Drop for PendingWrites<'_> {
+impl Drop for PendingWrite<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::SeqCst);
+        self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 impl Backlog {
     pub(super) fn new(node: NodeId, max_forwarded: usize) -> Self {
-        let (local, forwarded, is_stopping) = Default::default();
+        let (local, is_stopping) = Default::default();
         Self {
             node,
             local,
-            forwarded,
-            max_forwarded,
+            forwarded: FairShareBudget::with_reserve(max_forwarded),
             is_stopping,
             latency: LatencyEstimator::new(Instant::now()),
         }
@@ -52,30 +50,30 @@ impl Backlog {
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the node is stopping.
-    pub(crate) fn add_local(&self) -> Result<PendingWrites<'_>, Error> {
-        self.add(&self.local, 1, usize::MAX)
+    pub(crate) fn add_local(&self) -> Result<PendingWrite<'_>, Error> {
+        self.local.fetch_add(1, Ordering::SeqCst);
+        self.unless_stopping(PendingWrite(&self.local))
     }
 
-    /// Adds forwarded writes.
+    /// Adds the writes that `sender` has forwarded, until the result is dropped.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the node is stopping or has too many of them. The forwarding node retries.
-    pub(super) fn add_forwarded(&self, writes: usize) -> Result<PendingWrites<'_>, Error> {
-        self.add(&self.forwarded, writes, self.max_forwarded)
-    }
-
-    fn add<'a>(&self, count: &'a AtomicUsize, writes: usize, max: usize) -> Result<PendingWrites<'a>, Error> {
-        // Count first, so that `drain` sees every write that does not see the flag.
-        let pending = try_add(count, writes, max).then(|| PendingWrites(count, writes));
-        if self.is_stopping.load(Ordering::SeqCst) {
-            return Err(Error::unavailable(format!("node {} is stopping", self.node)));
-        }
-        pending
+    pub(super) fn add_forwarded(&self, sender: FlowKey, writes: usize) -> Result<Reservation, Error> {
+        self.unless_stopping(self.forwarded.try_reserve(sender, writes))?
             .ok_or_else(|| Error::unavailable(format!("node {} has too many pending proposals", self.node)))
     }
 
+    /// The writes are `counted` first, so that `drain` sees every write that does not see the flag.
+    fn unless_stopping<T>(&self, counted: T) -> Result<T, Error> {
+        if self.is_stopping.load(Ordering::SeqCst) {
+            return Err(Error::unavailable(format!("node {} is stopping", self.node)));
+        }
+        Ok(counted)
+    }
+
     pub(crate) fn len(&self) -> usize {
-        self.local.load(Ordering::SeqCst) + self.forwarded.load(Ordering::SeqCst)
+        self.local.load(Ordering::SeqCst) + self.forwarded.total().reserved()
     }
 
     /// Records completed writes.
@@ -108,8 +106,8 @@ mod tests {
     #[tokio::test]
     async fn backlog_limits_forwarded_writes_and_drains() {
         let backlog = Backlog::new(1, 3);
-        let pending = [backlog.add_forwarded(3).unwrap(), backlog.add_local().unwrap()];
-        assert!(backlog.add_forwarded(1).is_err());
+        let pending = (backlog.add_forwarded(FlowKey::peer(2), 3).unwrap(), backlog.add_local().unwrap());
+        assert!(backlog.add_forwarded(FlowKey::peer(2), 1).is_err());
         let mut drained = Box::pin(backlog.drain(Duration::from_secs(3_600)));
         assert!(drained.as_mut().now_or_never().is_none());
         assert!(backlog.add_local().is_err());

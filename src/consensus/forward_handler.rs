@@ -96,7 +96,7 @@ impl Consensus {
                 }
             }
         }
-        let _pending = match self.backlog.add_forwarded(count) {
+        let _pending = match self.backlog.add_forwarded(flow_key, count) {
             Ok(pending) => pending,
             Err(error) => return vec![Err(ForwardError::Unavailable(error.to_string())); count],
         };

@@ -208,8 +208,9 @@ impl EtcdApi {
             None if request.version() == Version::HTTP_11
                 && method_at(request.uri().path()).is_some_and(|method| method.server_streaming) =>
             {
+                let caller = RequestContext::from_extensions(request.extensions()).flow_key();
                 let (response, budget) =
-                    (self.json(request), Arc::clone(&self.interceptor.admission().json_lines));
+                    (self.json(request), self.interceptor.admission().json_lines.share_of(caller));
                 Box::pin(async move {
                     let response = response.await?;
                     let is_stream = response.body().size_hint().exact().is_none();
@@ -250,16 +251,15 @@ impl EtcdApi {
             Ok(upload) => upload,
             Err(status) => return Box::pin(async move { Ok(gateway::error_response(&status)) }),
         };
-        let RequestContext { client, tracked, .. } = &*request_context;
-        let tracked = tracked.clone();
+        let (caller, tracked) = (request_context.flow_key(), request_context.tracked.clone());
         let admission = self.interceptor.admission();
-        let bytes = RequestBytes::new(admission.memory_of(client.flow_key()), &admission.overload);
+        let bytes = RequestBytes::new(&admission.memory_of(caller), &admission.overload);
         let counted = method.is_some_and(|method| !method.client_streaming).then_some(bytes);
         let is_unary = method.is_some_and(|method| !method.server_streaming);
-        let budget = is_unary.then(|| Arc::clone(admission.memory_of(client.flow_key())));
+        let budget = is_unary.then(|| admission.memory_of(caller));
         let mut gateway = self.gateway.clone();
         if counted.is_none() {
-            let unfinished = RequestBytes::new(&admission.streamed, &admission.overload);
+            let unfinished = RequestBytes::new(&admission.streamed.share_of(caller), &admission.overload);
             gateway = gateway
                 .with_partial_hook(PartialRequestHook(Arc::new(move |bytes| unfinished.grow_to(bytes))));
         }
@@ -267,7 +267,7 @@ impl EtcdApi {
         let max_bytes = gateway.limits().max_document_bytes;
         let prepayment = counted.as_ref().map(|bytes| {
             request.extensions_mut().insert(bytes.clone());
-            self.interceptor.prepayment(bytes, meter.preauth_permit().is_some())
+            self.interceptor.prepayment(caller, bytes, meter.preauth_permit().is_some())
         });
         Box::pin(async move {
             let request = request.map(|body| {

@@ -3,21 +3,26 @@
 use super::*;
 
 fn open(limits: &Limits) -> Arc<AdmissionController> {
-    AdmissionController::open(7, limits, &MemoryBudget::new(1), None).unwrap()
+    AdmissionController::open(7, limits, &MemoryBudget::new(10), None).unwrap()
 }
 
 #[test]
 fn requests_above_limit_are_rejected_unless_exempt() {
     let admission = open(&Limits { max_inflight_requests: 2, ..Limits::default() });
-    let put = || admission.admit_headers(Api::Http, "PUT", "/v1/kv/k");
+    let put = || admission.admit_headers(Api::Http, caller(GREEDY), "PUT", "/v1/kv/k");
     let (first, _second) = (put().unwrap(), put().unwrap());
     assert!(matches!(put(), Err(Error::Overloaded { limit: LimitKind::InflightRequests, .. })));
-    admission.admit_headers(Api::Http, "GET", "/v1/leases/7").unwrap_err();
-    admission.admit_headers(Api::Etcd, "POST", "/etcdserverpb.KV/Put").expect("each API has its own permits");
+    admission.admit_headers(Api::Http, caller(GREEDY), "GET", "/v1/leases/7").unwrap_err();
+    admission
+        .admit_headers(Api::Etcd, caller(GREEDY), "POST", "/etcdserverpb.KV/Put")
+        .expect("each API has its own permits");
     for (method, path) in [("DELETE", "/v1/kv/k"), ("POST", "/v1/leases/7/keep-alive")] {
         let spare: Vec<_> =
-            std::iter::from_fn(|| admission.admit_headers(Api::Http, method, path).ok()).collect();
+            std::iter::from_fn(|| admission.admit_headers(Api::Http, caller(GREEDY), method, path).ok())
+                .collect();
         assert_eq!(spare.len(), SPARE_REQUESTS);
+        let other = |method| admission.admit_headers(Api::Http, FlowKey::user("other"), method, "/v1/kv/k");
+        let _regular_and_spare = ["PUT", "DELETE"].map(|method| other(method).unwrap());
     }
     drop(first);
     put().unwrap();
@@ -26,8 +31,8 @@ fn requests_above_limit_are_rejected_unless_exempt() {
 #[tokio::test]
 async fn large_bodies_wait_for_memory_up_to_a_limit() {
     use futures_util::FutureExt as _;
-    let (admission, budget) = (open(&Limits::default()), MemoryBudget::new(10));
-    let reserve = |timeout| Box::pin(admission.reserve_body(&budget, 10, timeout));
+    let admission = open(&Limits::default());
+    let reserve = |timeout| Box::pin(admission.reserve_body(caller(GREEDY), 10, timeout));
     let first = reserve(Duration::ZERO).await.unwrap();
     reserve(Duration::from_millis(1)).await.unwrap_err();
     let mut waiting: Vec<_> = (0..MAX_WAITING_BODIES).map(|_| reserve(Duration::from_secs(3_600))).collect();

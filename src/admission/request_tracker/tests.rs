@@ -18,7 +18,13 @@ fn user(name: &str) -> Principal {
 }
 
 fn open(options: &TrackerOptions<'_>) -> RequestTracker {
-    RequestTracker::open(options, &MemoryBudget::new(1 << 20), &OverloadReporter::new(1)).unwrap().unwrap()
+    RequestTracker::open(
+        options,
+        &FairShareBudget::new(&MemoryBudget::new(1 << 20)),
+        &OverloadReporter::new(1),
+    )
+    .unwrap()
+    .unwrap()
 }
 
 fn begin(tracker: &RequestTracker, source: RequestSource) -> Arc<TrackedRequest> {
@@ -60,9 +66,13 @@ impl Log {
 #[test]
 fn tracker_is_disabled_without_limits_or_log() {
     assert!(
-        RequestTracker::open(&TrackerOptions::default(), &MemoryBudget::new(1), &OverloadReporter::new(1))
-            .unwrap()
-            .is_none()
+        RequestTracker::open(
+            &TrackerOptions::default(),
+            &FairShareBudget::new(&MemoryBudget::new(1)),
+            &OverloadReporter::new(1)
+        )
+        .unwrap()
+        .is_none()
     );
 }
 
@@ -171,9 +181,13 @@ fn access_log_is_reopened_after_rotation() {
 fn access_log_open_error_names_path() {
     let path = PathBuf::from("/nowhere/access.jsonl");
     let options = TrackerOptions { log: Some(&path), ..TrackerOptions::default() };
-    let error = RequestTracker::open(&options, &MemoryBudget::new(1), &OverloadReporter::new(1))
-        .unwrap_err()
-        .to_string();
+    let error = RequestTracker::open(
+        &options,
+        &FairShareBudget::new(&MemoryBudget::new(1)),
+        &OverloadReporter::new(1),
+    )
+    .unwrap_err()
+    .to_string();
     assert!(error.contains("/nowhere/access.jsonl"), "{error}");
 }
 
@@ -181,7 +195,9 @@ fn access_log_open_error_names_path() {
 fn request_limit_applies_per_user() {
     let (options, overload) =
         (TrackerOptions { max_user_requests: 2, ..TrackerOptions::default() }, OverloadReporter::new(1));
-    let tracker = RequestTracker::open(&options, &MemoryBudget::new(1), &overload).unwrap().unwrap();
+    let tracker = RequestTracker::open(&options, &FairShareBudget::new(&MemoryBudget::new(1)), &overload)
+        .unwrap()
+        .unwrap();
     let start_request = |source, principal: &Principal| {
         let request = begin(&tracker, source);
         request.record(Some(principal), Request::ClusterInfo).map(|()| request)
@@ -220,7 +236,10 @@ fn request_limit_applies_per_user() {
 fn user_byte_limit_covers_requests_and_responses() {
     let global_budget = MemoryBudget::new(1 << 20);
     let options = TrackerOptions { max_user_bytes: 100_000, ..TrackerOptions::default() };
-    let tracker = RequestTracker::open(&options, &global_budget, &OverloadReporter::new(1)).unwrap().unwrap();
+    let tracker =
+        RequestTracker::open(&options, &FairShareBudget::new(&global_budget), &OverloadReporter::new(1))
+            .unwrap()
+            .unwrap();
     let put = |bytes: usize| Command::put("k", Bytes::from(vec![0; bytes]));
     let (first, second) = (begin(&tracker, GRPC), begin(&tracker, GRPC));
     let bob = user("bob");

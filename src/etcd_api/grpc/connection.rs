@@ -54,6 +54,7 @@ impl Connection {
     /// `budget`.
     pub(in crate::etcd_api) fn stall_guard(&self, budget: Option<Arc<MemoryBudget>>) -> StallGuard {
         let (shared, watched, mut seen) = (Arc::clone(&self.0), Arc::clone(&self.0), 0);
+        let held = budget.clone();
         let is_in_the_way = move || {
             // A client that reads other responses is not stalled, but shares a slow link among many.
             let steps = watched.responses.steps.load(Ordering::Relaxed);
@@ -61,7 +62,7 @@ impl Connection {
                 && budget.as_ref().is_some_and(|budget| budget.is_scarce())
         };
         let (stall_guard, watch) =
-            StallGuard::new(STALL_TIMEOUT, is_in_the_way, move || shared.close.notify_one());
+            StallGuard::new(STALL_TIMEOUT, held, is_in_the_way, move || shared.close.notify_one());
         tokio::spawn(watch);
         stall_guard
     }

@@ -40,11 +40,14 @@ use crate::admission::request_tracker::{RequestSource, TrackedRequest};
 use crate::admission::semaphore::Permit;
 use crate::etcd_api::{Dispatch, MAX_STREAMED_BYTES, ResponseFuture};
 use crate::grpc_status::{no_leader, stopped, too_many_requests};
-use crate::memory_budget::ResponseReservation;
+use crate::memory_budget::{FlowKey, Reservation, ResponseReservation};
 use crate::overload_limit::LimitKind;
 
 /// The method whose request can grow much larger when decoded.
 const TXN: &str = "/etcdserverpb.KV/Txn";
+
+/// The stream that is a single read, and so counts against its user's in-flight limits.
+const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
 /// The header with which a request requires a leader.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -54,8 +57,10 @@ const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 struct InFlightRequest {
     timer: RequestTimer,
     name: &'static str,
-    /// The in-flight permit of a unary request, or the per-connection permit of a stream.
-    permit: Option<Permit>,
+    /// The permit of a stream on its connection.
+    connection_permit: Option<Permit>,
+    /// Its permit on the node, unless it is unary and unauthenticated.
+    permit: Option<Reservation>,
     /// Holds the permit instead, for a request that may block.
     wait_state: Option<Arc<Mutex<WaitState>>>,
     code: Option<Code>,
@@ -147,6 +152,7 @@ impl Interceptor {
     fn meter_request<B>(
         &self,
         name: &str,
+        caller: FlowKey,
         body: Metered<B, UploadMeter>,
         gzip: Option<AuthGate>,
         bytes: &RequestBytes,
@@ -155,7 +161,7 @@ impl Interceptor {
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
         let preauth_permit = body.meter.preauth_permit().filter(|_| gzip.is_some()).cloned();
-        let prepayment = self.prepayment(bytes, body.meter.preauth_permit().is_some());
+        let prepayment = self.prepayment(caller, bytes, body.meter.preauth_permit().is_some());
         let body = self
             .meter_with_timeout(PrepaidBody::grpc(body, prepayment, self.shared.max_message_bytes), bytes);
         let Some(gate) = gzip else { return self.meter_txn(name, body, bytes) };
@@ -165,10 +171,10 @@ impl Interceptor {
     }
 
     /// Meters the messages of a request stream.
-    fn meter_stream(&self, body: Body) -> Body {
+    fn meter_stream(&self, caller: FlowKey, body: Body) -> Body {
         Body::new(StreamMeter::new(
             body,
-            RequestBytes::new(&self.admission().streamed, &self.admission().overload),
+            RequestBytes::new(&self.admission().streamed.share_of(caller), &self.admission().overload),
         ))
     }
 
@@ -181,12 +187,14 @@ impl Interceptor {
     /// Returns the means to reserve memory for a large request that is charged to `bytes`.
     pub(in crate::etcd_api) fn prepayment(
         &self,
+        caller: FlowKey,
         bytes: &RequestBytes,
         is_unauthenticated: bool,
     ) -> Prepayment {
         Prepayment {
             bytes: bytes.clone(),
             admission: Arc::clone(self.admission()),
+            caller,
             body_timeout: self.shared.body_timeout,
             is_unauthenticated,
         }
@@ -226,6 +234,7 @@ impl Interceptor {
         InFlightRequest {
             timer: self.metrics().begin(name),
             name,
+            connection_permit: None,
             permit: None,
             wait_state: None,
             code: None,
@@ -236,6 +245,7 @@ impl Interceptor {
     /// Starts tracking a request, unless it is already tracked.
     fn track(&self, name: &'static str, is_streaming: bool, request_context: &mut RequestContext) {
         if let (Some(tracker), None) = (&self.admission().tracker, &request_context.tracked) {
+            let is_streaming = is_streaming && name != RANGE_STREAM;
             let source = RequestSource { name: if self.is_gateway { "json" } else { "grpc" }, is_streaming };
             let traceparent = request_context.traceparent.as_ref().map(AsRef::as_ref);
             request_context.tracked =
@@ -245,11 +255,15 @@ impl Interceptor {
 
     /// Acquires the in-flight permit for a unary request. Unauthenticated requests use the pre-auth pool
     /// instead, leaving these permits to others.
-    fn acquire_permit(&self, name: &str, request_context: &RequestContext) -> Result<Option<Permit>, Status> {
+    fn acquire_permit(
+        &self,
+        name: &str,
+        request_context: &RequestContext,
+    ) -> Result<Option<Reservation>, Status> {
         let permit = request_context
             .preauth_permit()
             .is_none()
-            .then(|| self.admission().admit_headers(Api::Etcd, "POST", name));
+            .then(|| self.admission().admit_headers(Api::Etcd, request_context.flow_key(), "POST", name));
         permit.transpose().map_err(|_| too_many_requests(LimitKind::InflightRequests))
     }
 
@@ -281,11 +295,11 @@ impl Interceptor {
         })
     }
 
-    /// Acquires the request's permit: from the admission controller for a unary request, or from its
-    /// connection, if that has a limit, for a stream.
+    /// Acquires the request's permit, and for a stream also one of its connection. `body` is its memory.
     fn admit(
         &self,
         in_flight: &mut InFlightRequest,
+        body: Option<&RequestBytes>,
         is_streaming: bool,
         request_context: &mut RequestContext,
     ) -> Result<(), Status> {
@@ -294,7 +308,9 @@ impl Interceptor {
             if *closed.borrow() {
                 return Err(stopped());
             }
-            in_flight.permit = request_context
+            // An unauthenticated stream needs one too, because it leaves the pre-auth pool once it authenticates.
+            in_flight.permit = Some(admission.admit_stream(request_context.flow_key(), in_flight.name)?);
+            in_flight.connection_permit = request_context
                 .connection
                 .as_ref()
                 .map(|connection| connection.acquire_long_running(&admission.overload))
@@ -306,8 +322,9 @@ impl Interceptor {
             in_flight.permit = permit;
             return Ok(());
         }
-        let wait_state =
-            in_flight.wait_state.insert(Arc::new(Mutex::new(WaitState::InFlight { _permit: permit })));
+        let wait_state = in_flight
+            .wait_state
+            .insert(Arc::new(Mutex::new(WaitState::InFlight { _permit: permit, body: body.cloned() })));
         request_context.waiting = Some(WaitHandle {
             state: Arc::downgrade(wait_state),
             admission: Arc::clone(admission),
@@ -336,14 +353,17 @@ impl Service<Request<Body>> for Interceptor {
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         self.metrics().record_client_version(is_streaming, request.headers());
         let leader = self.check_leader(is_streaming, request.headers());
+        // A JSON request has an account already, in which the memory for this body is reserved.
+        let bytes = request.extensions_mut().remove();
         let request_context: &mut RequestContext =
             request.extensions_mut().get_mut().expect("every request has a context");
-        let connection = request_context.connection.clone();
-        let (budget, overload) =
-            (self.admission().memory_of(request_context.client.flow_key()), &self.admission().overload);
+        let (connection, caller) = (request_context.connection.clone(), request_context.flow_key());
+        let (budget, overload) = (&self.admission().memory_of(caller), &self.admission().overload);
+        let has_one_request = method.is_some_and(|method| !method.client_streaming);
+        let bytes = has_one_request.then(|| bytes.unwrap_or_else(|| RequestBytes::new(budget, overload)));
         let mut in_flight =
             self.begin(method.map_or(OTHER, |method| method.path), is_streaming, request_context);
-        let admitted = self.admit(&mut in_flight, is_streaming, request_context).and(leader);
+        let admitted = self.admit(&mut in_flight, bytes.as_ref(), is_streaming, request_context).and(leader);
         let over_budget = || RequestBytes::new(budget, overload).reject(0);
         let admitted = admitted.and_then(|()| {
             request_context.header_bytes = budget.reserve_response(header_bytes).ok_or_else(over_budget)?;
@@ -361,10 +381,6 @@ impl Service<Request<Body>> for Interceptor {
         let deadline = deadline(request.headers());
         let termination = is_streaming
             .then(|| termination(self.shared.closed.subscribe(), deadline, preauth_permit.clone()));
-        let has_one_request = method.is_some_and(|method| !method.client_streaming);
-        // A JSON request has an account already, in which the memory for this body is reserved.
-        let bytes = request.extensions_mut().remove();
-        let bytes = has_one_request.then(|| bytes.unwrap_or_else(|| RequestBytes::new(budget, overload)));
         let (name, is_gateway) = (in_flight.name, self.is_gateway);
         let metrics = is_streaming.then(|| Arc::clone(self.metrics()));
         let is_gzip = take_gzip(request.headers_mut());
@@ -374,14 +390,16 @@ impl Service<Request<Body>> for Interceptor {
             let body = gate.guard(body, has_one_request);
             let Some(bytes) = &bytes else {
                 let body = Body::new(Metered { body, meter: upload.unwrap_or_default() });
-                let body = self.meter_stream(self.metrics().count_received(name, body));
+                let body = self.meter_stream(caller, self.metrics().count_received(name, body));
                 if !is_gzip {
                     return body;
                 }
-                return self.meter_stream(inflate(body, MAX_STREAMED_BYTES, gate, preauth_permit.clone()));
+                return self
+                    .meter_stream(caller, inflate(body, MAX_STREAMED_BYTES, gate, preauth_permit.clone()));
             };
             self.meter_request(
                 name,
+                caller,
                 Metered { body, meter: upload.unwrap_or_default() },
                 is_gzip.then_some(gate),
                 bytes,
@@ -634,7 +652,7 @@ mod tests {
             );
             let mut call = interceptor.begin(name, is_streaming, request_context);
             interceptor
-                .admit(&mut call, is_streaming, request_context)
+                .admit(&mut call, None, is_streaming, request_context)
                 .inspect_err(|status| call.code = Some(status.code()))?;
             Ok::<_, Status>(call)
         };
@@ -678,7 +696,13 @@ mod tests {
                 let bytes =
                     RequestBytes::new(interceptor.admission().memory(), &interceptor.admission().overload);
                 let body = Metered { body: Body::new(Full::from(sent)), meter: UploadMeter::default() };
-                let metered = interceptor.meter_request(name, body, Some(AuthGate::default()), &bytes);
+                let metered = interceptor.meter_request(
+                    name,
+                    FlowKey::default(),
+                    body,
+                    Some(AuthGate::default()),
+                    &bytes,
+                );
                 let error = metered.collect().await.unwrap_err();
                 assert!(error.code() == code && error.message().contains(message), "{error:?}");
             }

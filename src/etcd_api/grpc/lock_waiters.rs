@@ -10,19 +10,21 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::connection::Connection;
+use super::request_body::RequestBytes;
 use crate::admission::controller::AdmissionController;
 use crate::admission::request_tracker::TrackedRequest;
 use crate::admission::semaphore::Permit;
 use crate::grpc_status::{stopped, too_many_requests};
+use crate::memory_budget::{FlowKey, Reservation};
 use crate::overload_limit::LimitKind;
 
 /// The permits held by a request that may block.
 #[derive(Debug)]
 pub(in crate::etcd_api) enum WaitState {
     /// Executing. An unauthenticated request has no permit.
-    InFlight { _permit: Option<Permit> },
+    InFlight { _permit: Option<Reservation>, body: Option<RequestBytes> },
     /// Blocked. It also holds a per-connection permit, if its connection has a limit.
-    Blocked { _permit: Permit, _connection_permit: Option<Permit> },
+    Blocked { _permit: Reservation, _connection_permit: Option<Permit> },
 }
 
 /// The handle with which a request declares that it is blocked.
@@ -39,11 +41,11 @@ pub(in crate::etcd_api) struct WaitHandle {
 }
 
 impl WaitHandle {
-    /// Exchanges the request's in-flight permit for a waiting permit.
+    /// Exchanges the request's in-flight permit and memory for a waiting permit of `caller`.
     ///
     /// # Errors
     /// `ResourceExhausted` if too many requests are waiting, `Unavailable` if the node is stopping.
-    pub(in crate::etcd_api) fn begin(&self) -> Result<(), Status> {
+    pub(in crate::etcd_api) fn begin(&self, caller: FlowKey) -> Result<(), Status> {
         if *self.closed.borrow() {
             return Err(stopped());
         }
@@ -56,10 +58,13 @@ impl WaitHandle {
                 .as_ref()
                 .map(|connection| connection.acquire_long_running(overload))
                 .transpose()?;
-            let Some(permit) = waiting.try_acquire() else {
+            let Some(permit) = waiting.try_reserve(caller, 1) else {
                 overload.record(LimitKind::LockWaiters, None);
                 return Err(too_many_requests(LimitKind::LockWaiters));
             };
+            if let WaitState::InFlight { body: Some(body), .. } = state {
+                body.release();
+            }
             *state = WaitState::Blocked { _permit: permit, _connection_permit: connection_permit };
         }
         if let Some(tracked) = &self.tracked {
@@ -86,8 +91,9 @@ mod tests {
         let (admission, closed) =
             (crate::etcd_api::tests::admission(2, &MemoryBudget::new(1)), watch::Sender::new(false));
         let start_request = || {
-            let permit = admission.admit_headers(Api::Etcd, "POST", "/v3lockpb.Lock/Lock").ok()?;
-            let state = Arc::new(Mutex::new(WaitState::InFlight { _permit: Some(permit) }));
+            let permit =
+                admission.admit_headers(Api::Etcd, FlowKey::default(), "POST", "/v3lockpb.Lock/Lock").ok()?;
+            let state = Arc::new(Mutex::new(WaitState::InFlight { _permit: Some(permit), body: None }));
             let waiting = WaitHandle {
                 state: Arc::downgrade(&state),
                 admission: Arc::clone(&admission),
@@ -97,23 +103,26 @@ mod tests {
             };
             Some((state, waiting))
         };
-        let in_use = || (admission.requests(Api::Etcd).in_use(), admission.waiting.in_use());
+        let in_use = || (admission.requests(Api::Etcd).in_use(), admission.waiting.total().reserved());
         let waiters = [start_request().unwrap(), start_request().unwrap()];
         assert!(start_request().is_none());
         for (_, waiter) in &waiters {
-            waiter.begin().unwrap();
-            waiter.begin().unwrap();
+            waiter.begin(FlowKey::default()).unwrap();
+            waiter.begin(FlowKey::default()).unwrap();
         }
         assert_eq!(in_use(), (0, 2));
         let (state, third) = start_request().unwrap();
-        assert_eq!(third.begin().unwrap_err().metadata().get("kvorum-limit").unwrap(), "lock_waiters");
+        assert_eq!(
+            third.begin(FlowKey::default()).unwrap_err().metadata().get("kvorum-limit").unwrap(),
+            "lock_waiters"
+        );
         assert_eq!(in_use(), (1, 2));
         drop((waiters, state));
         assert_eq!(in_use(), (0, 0));
         // The request may end before it declares that it is blocked.
-        third.begin().unwrap();
+        third.begin(FlowKey::default()).unwrap();
         assert_eq!(in_use(), (0, 0));
         closed.send_replace(true);
-        assert_eq!(third.begin().unwrap_err().message(), "etcdserver: server stopped");
+        assert_eq!(third.begin(FlowKey::default()).unwrap_err().message(), "etcdserver: server stopped");
     }
 }

@@ -11,9 +11,9 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::metered_body::{Meter, Metered};
-use crate::admission::controller::{AdmissionController, Api};
+use crate::admission::controller::{AdmissionController, Api, RequestPermits};
 use crate::admission::request_metrics::{RequestMetricNames, RequestMetrics, RequestTimer};
-use crate::admission::semaphore::TrySemaphore;
+use crate::memory_budget::FairShareBudget;
 use crate::metrics::{Counter, ExpositionFormat, Labels, MetricSet};
 
 /// Go's names for the gRPC codes 0 to 16, which alerts match on.
@@ -72,8 +72,8 @@ pub struct GrpcMetrics {
     /// Results of `/health`.
     pub(in crate::etcd_api) healthy: Counter,
     pub(in crate::etcd_api) unhealthy: Counter,
-    requests: Arc<TrySemaphore>,
-    waiting: Arc<TrySemaphore>,
+    requests: RequestPermits,
+    waiting: FairShareBudget,
     /// Whether the etcd-named metrics include latency histograms.
     is_extensive: bool,
 }
@@ -140,8 +140,8 @@ impl GrpcMetrics {
             sent: Counter::default(),
             healthy: Counter::default(),
             unhealthy: Counter::default(),
-            requests: Arc::clone(admission.requests(Api::Etcd)),
-            waiting: Arc::clone(&admission.waiting),
+            requests: admission.requests(Api::Etcd).clone(),
+            waiting: admission.waiting.clone(),
             is_extensive,
         }
     }
@@ -186,7 +186,7 @@ impl GrpcMetrics {
     pub fn collect_metrics(&self, out: &mut MetricSet) {
         out.gauge("etcd_requests_in_flight", "Unary etcd API requests in flight", self.inflight());
         let waiting = "Requests waiting for a lock or an election";
-        out.gauge("etcd_requests_waiting", waiting, self.waiting.in_use());
+        out.gauge("etcd_requests_waiting", waiting, self.waiting.total().reserved());
         let sorted: BTreeMap<_, _> = self.methods.iter().collect();
         let labeled =
             sorted.into_iter().map(|(path, stats)| (vec![("method", (*path).to_owned())], &*stats.requests));

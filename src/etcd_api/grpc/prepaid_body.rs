@@ -15,16 +15,19 @@ use kvorum_etcd_proto::gateway::BodyRejection;
 use tonic::Status;
 use tonic::codegen::StdError;
 
-use super::request_body::{MAX_BYTES_BEFORE_AUTH, RequestBytes};
+use super::request_body::{MAX_BYTES_BEFORE_AUTH, RequestBytes, UNCOUNTED_BYTES};
 use super::server::{CONNECTION_WINDOW, STREAM_WINDOW};
-use crate::admission::controller::{AdmissionController, LARGE_BODY_BYTES, MAX_WAITING_BODIES};
+use crate::admission::controller::{AdmissionController, MAX_WAITING_BODIES};
+use crate::memory_budget::FlowKey;
 
-const _: () = assert!(MAX_WAITING_BODIES * (STREAM_WINDOW as usize) < CONNECTION_WINDOW as usize);
+// A proxy may carry the reserve of the other callers too.
+const _: () = assert!(MAX_WAITING_BODIES / 4 * 5 * (STREAM_WINDOW as usize) < CONNECTION_WINDOW as usize);
 
 /// How the memory of a request is reserved.
 pub(in crate::etcd_api) struct Prepayment {
     pub(in crate::etcd_api) bytes: RequestBytes,
     pub(in crate::etcd_api) admission: Arc<AdmissionController>,
+    pub(in crate::etcd_api) caller: FlowKey,
     /// The timeout of the body, which the wait must not exceed.
     pub(in crate::etcd_api) body_timeout: Duration,
     /// Whether the credentials are not verified yet. Nothing is then reserved until the body has passed its
@@ -89,7 +92,7 @@ impl<B> PrepaidBody<B> {
             self.needed = length.map(|length| PREFIX_BYTES + length);
         }
         self.received += data.len();
-        let needed = self.needed.filter(|needed| *needed > LARGE_BODY_BYTES.max(self.received))?;
+        let needed = self.needed.filter(|needed| *needed > UNCOUNTED_BYTES)?;
         let is_due = |prepayment: &mut Prepayment| {
             !prepayment.is_unauthenticated || self.received > MAX_BYTES_BEFORE_AUTH
         };
@@ -119,8 +122,8 @@ impl<B: HttpBody<Data = Bytes, Error: Into<StdError>> + Unpin> HttpBody for Prep
                 return Poll::Ready(Some(Ok(frame)));
             };
             self.waiting = Some(Box::pin(async move {
-                let Prepayment { bytes, admission, body_timeout, .. } = prepayment;
-                bytes.prepay(needed, &admission, body_timeout / 5 * 4).await.map(|()| frame)
+                let Prepayment { bytes, admission, caller, body_timeout, .. } = prepayment;
+                bytes.prepay(needed, &admission, caller, body_timeout / 5 * 4).await.map(|()| frame)
             }));
         }
     }

@@ -26,14 +26,13 @@ use crate::admission::connections::{AuthFuture, AuthState, OpenRequest, PreAuthP
 use crate::admission::controller::AdmissionController;
 use crate::admission::overload::OverloadReporter;
 use crate::admission::request_tracker::TrackedRequest;
-use crate::admission::semaphore::Permit;
 use crate::etcd_api::MAX_STREAMED_BYTES;
 use crate::grpc_status::too_many_requests;
-use crate::memory_budget::{MemoryBudget, Reservation};
+use crate::memory_budget::{FlowKey, MemoryBudget, Reservation};
 use crate::overload_limit::LimitKind;
 
 /// Bytes per request that are not counted.
-const UNCOUNTED_BYTES: usize = 4 << 10;
+pub(super) const UNCOUNTED_BYTES: usize = 4 << 10;
 /// Bytes of an unauthenticated request that are accepted before its credentials are verified. A compressed
 /// message counts both as it arrives and as it would be decompressed.
 pub(super) const MAX_BYTES_BEFORE_AUTH: usize = 16 << 10;
@@ -82,17 +81,39 @@ impl RequestBytes {
         &self,
         bytes: usize,
         admission: &AdmissionController,
+        caller: FlowKey,
         timeout: Duration,
     ) -> Result<(), Status> {
-        let budget = {
+        {
+            let reservation = &mut self.0.lock().reservation;
+            // A JSON request has paid for its protobuf form too.
+            if reservation.bytes() >= bytes {
+                return Ok(());
+            }
             // Waiting requests must hold nothing, or they could keep each other from ever fitting.
-            let mut account = self.0.lock();
-            account.reservation.shrink_to(0);
-            Arc::clone(account.reservation.budget())
-        };
-        let reserved = admission.reserve_body(&budget, bytes.min(budget.capacity()), timeout).await;
+            reservation.shrink_to(0);
+        }
+        let reserved = admission.reserve_body(caller, bytes.min(admission.memory().max()), timeout).await;
         self.0.lock().reservation = reserved.map_err(|_| too_many_requests(LimitKind::InflightBytes))?;
         Ok(())
+    }
+
+    /// Returns the budget that it reserves from.
+    pub(in crate::etcd_api) fn budget(&self) -> Arc<MemoryBudget> {
+        Arc::clone(self.0.lock().reservation.budget())
+    }
+
+    /// Releases all charges, for a request whose body is no longer in memory.
+    pub(in crate::etcd_api) fn release(&self) {
+        let mut account = self.0.lock();
+        account.total = 0;
+        account.reservation.shrink_to(0);
+    }
+
+    /// Returns whether the request holds memory for which another caller starves.
+    fn must_give_way(&self) -> bool {
+        let reservation = &self.0.lock().reservation;
+        reservation.bytes() > 0 && reservation.budget().must_give_way()
     }
 
     /// Raises the total charge to `bytes`, if it is lower.
@@ -250,7 +271,7 @@ pub(in crate::etcd_api) struct UploadMeter {
     auth_state: Option<AuthState>,
     tracked: Option<Arc<TrackedRequest>>,
     /// The permit of a JSON request, which reaches the interceptor only after its body has arrived.
-    pub(in crate::etcd_api) permit: Option<Permit>,
+    pub(in crate::etcd_api) permit: Option<Reservation>,
 }
 
 impl UploadMeter {
@@ -327,7 +348,11 @@ impl Meter for RequestMeter {
         let operations = (self.count_operations)(data);
         self.operations += operations;
         let size = data.len().saturating_add(operations.saturating_mul(OPERATION_OVERHEAD_BYTES));
-        if bytes.grow(size) { Ok(()) } else { Err(BodyRejection(bytes.reject(self.operations)).into()) }
+        if bytes.grow(size) && !bytes.must_give_way() {
+            Ok(())
+        } else {
+            Err(BodyRejection(bytes.reject(self.operations)).into())
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use super::request_body::AuthGate;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{AuthState, PreAuthPermit};
 use crate::admission::request_tracker::{TRACEPARENT, TrackedRequest};
-use crate::memory_budget::ResponseReservation;
+use crate::memory_budget::{FlowKey, ResponseReservation};
 
 /// Per-request state. The server sets the first four fields, and the interceptor the rest.
 #[derive(Clone)]
@@ -51,6 +51,14 @@ impl RequestContext {
             tracked: None,
             waiting: None,
             header_bytes: ResponseReservation::default(),
+        }
+    }
+
+    /// Returns whom the request is charged to: the user that its headers identify, or else its address.
+    pub(in crate::etcd_api) fn flow_key(&self) -> FlowKey {
+        match &self.auth_state {
+            Some(AuthState::Authenticated { principal, .. }) => self.client.flow_key().or_user(principal),
+            Some(AuthState::Pending(_)) | None => self.client.flow_key(),
         }
     }
 

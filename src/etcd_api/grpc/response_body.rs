@@ -112,9 +112,10 @@ where
             if !bytes.grow(data.len().saturating_sub(self.reserved.count())) {
                 return Poll::Ready(Some(trailers(&over_budget_status(self.method, bytes))));
             }
+            let budget = bytes.budget();
             self.is_counted = true;
             if self.guard.is_none() {
-                self.guard = self.connection.as_ref().map(|connection| connection.stall_guard(None));
+                self.guard = self.connection.as_ref().map(|connection| connection.stall_guard(Some(budget)));
             }
         }
         self.rest = data;

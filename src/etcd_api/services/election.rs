@@ -48,6 +48,8 @@ impl Election for Services {
         let waiting = RequestContext::from_extensions(request.extensions()).waiting.clone();
         let caller = self.context.caller(&request);
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
+        // A slice would keep the value in memory during the wait.
+        let name = Bytes::copy_from_slice(&name);
         let waiter = LockWaiter {
             name: name.clone(),
             lease,

@@ -160,6 +160,8 @@ struct QueuePosition {
 impl QueuePosition {
     async fn enqueue(caller: &Caller, waiter: LockWaiter) -> Result<Self, Error> {
         let LockWaiter { name, lease, value, lost_message } = waiter;
+        // A slice would keep the whole request in memory during the wait.
+        let name = Bytes::copy_from_slice(&name);
         // A caller that may not read the queue may not join it.
         caller.may_write(&Txn::from_op(Op::Range(owner_request(&name)))).await?;
         if lease != 0 {
@@ -259,7 +261,7 @@ impl QueuePosition {
                 Ok(QueueState::Blocked { revision, predecessor }) => {
                     // Take a waiting permit only now, or a free lock could be rejected because other requests
                     // are waiting.
-                    waiting.map_or(Ok(()), WaitHandle::begin)?;
+                    waiting.map_or(Ok(()), |waiting| waiting.begin(caller.flow_key()))?;
                     consistency = Consistency::Linearizable;
                     self.wait_for_delete(caller, revision, predecessor).await?;
                 }
@@ -505,8 +507,10 @@ mod tests {
         let waiter = LockWaiter { name: "n".into(), lease: 0, value: None, lost_message: "" };
         let position = node.run(QueuePosition::enqueue(&caller, waiter)).unwrap();
 
-        let _others: Vec<_> = std::iter::from_fn(|| service.admission.waiting.try_acquire()).collect();
-        let wait_state = Arc::new(Mutex::new(lock_waiters::WaitState::InFlight { _permit: None }));
+        let _others: Vec<_> =
+            std::iter::from_fn(|| service.admission.waiting.try_reserve(caller.flow_key(), 1)).collect();
+        let wait_state =
+            Arc::new(Mutex::new(lock_waiters::WaitState::InFlight { _permit: None, body: None }));
         let (_open, closed) = watch::channel(false);
         let (admission, wait_state) = (Arc::clone(&service.admission), Arc::downgrade(&wait_state));
         let waiting = WaitHandle { state: wait_state, admission, connection: None, closed, tracked: None };

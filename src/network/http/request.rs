@@ -24,9 +24,8 @@ use super::json_path;
 use super::offload::offload;
 use super::query::{self, Query};
 use crate::admission::connections::AuthState;
-use crate::admission::controller::{Api, LARGE_BODY_BYTES};
+use crate::admission::controller::Api;
 use crate::admission::request_tracker::TrackedRequest;
-use crate::admission::semaphore::Permit;
 use crate::command::Idempotency;
 use crate::config::ConsoleMode;
 use crate::error::Error;
@@ -59,7 +58,7 @@ pub(in crate::network) struct Shared {
 /// A request's in-flight slot and memory reservation, released on drop.
 #[derive(Debug)]
 pub(in crate::network) struct RequestPermit {
-    _slot: Permit,
+    _slot: Reservation,
     pub(in crate::network) reservation: Reservation,
 }
 
@@ -190,9 +189,14 @@ impl HttpRequestContext {
     /// are never read.
     pub(in crate::network) async fn admit(&self) -> Result<RequestPermit, HttpError> {
         self.caller.ensure_authenticated().await?;
-        let admission = &self.shared.service.admission;
-        let slot = admission.admit_headers(Api::Http, self.request.method().as_str(), self.request.path())?;
-        Ok(RequestPermit { _slot: slot, reservation: admission.memory_of(self.caller.flow_key()).reserve() })
+        let (admission, caller) = (&self.shared.service.admission, self.caller.flow_key());
+        let slot = admission.admit_headers(
+            Api::Http,
+            caller,
+            self.request.method().as_str(),
+            self.request.path(),
+        )?;
+        Ok(RequestPermit { _slot: slot, reservation: admission.memory_of(caller).reserve() })
     }
 
     /// Adds `bytes` to the memory reservation of `permit`.
@@ -325,7 +329,7 @@ impl HttpRequestContext {
     /// # Errors
     /// [`Error::TooLarge`] as soon as the body is known to exceed the limit, without buffering more than
     /// that. [`Error::Overloaded`] if the memory budget is exhausted; with a `Content-Length`, before
-    /// anything is read, and after waiting if the body is large.
+    /// anything is read, and after waiting.
     pub(in crate::network) async fn body(
         &mut self,
         permit: &mut RequestPermit,
@@ -349,16 +353,14 @@ impl HttpRequestContext {
         if let Some(size) = content_length.filter(|size| *size > limit.bytes) {
             return Err(too_large(size));
         }
-        match content_length.filter(|size| *size > LARGE_BODY_BYTES && permit.reservation.bytes() == 0) {
+        self.caller.record_upload(content_length.unwrap_or(0))?;
+        match content_length.filter(|_| permit.reservation.bytes() == 0) {
             Some(size) => {
-                let admission = &self.shared.service.admission;
-                let budget = admission.memory_of(self.caller.flow_key());
-                permit.reservation =
-                    Box::pin(admission.reserve_body(budget, size, self.caller.client_timeout())).await?;
+                let (admission, timeout) = (&self.shared.service.admission, self.caller.client_timeout());
+                permit.reservation = admission.reserve_body(self.caller.flow_key(), size, timeout).await?;
             }
             None => self.reserve(permit, content_length.unwrap_or(0))?,
         }
-        self.caller.record_upload(content_length.unwrap_or(0))?;
 
         let timeout = self.shared.body_timeout;
         let mut deadline = pin!(tokio::time::sleep(timeout));
@@ -377,6 +379,9 @@ impl HttpRequestContext {
             let size = body.len() + chunk.len();
             if size > limit.bytes {
                 return Err(too_large(size));
+            }
+            if permit.reservation.budget().must_give_way() {
+                return Err(self.caller.memory_error().into());
             }
             if content_length.is_none() {
                 self.reserve(permit, chunk.len())?;

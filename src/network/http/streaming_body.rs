@@ -272,8 +272,9 @@ where
 /// Returns a guard that closes the connection of `request` if the client stops reading available data.
 fn guard(request: &HttpRequest, Stall { timeout, budget }: Stall) -> StallGuard {
     let connection = Rc::clone(Connection::from_request(request));
+    let held = budget.clone();
     let is_in_the_way = move || budget.as_ref().is_some_and(|budget| budget.is_scarce());
-    let (guard, watchdog) = StallGuard::new(timeout, is_in_the_way, move || {
+    let (guard, watchdog) = StallGuard::new(timeout, held, is_in_the_way, move || {
         tracing::debug!("client stopped reading the response; aborting the connection");
         connection.state.close();
     });

@@ -100,7 +100,7 @@ pub(in crate::network) async fn changes(ctx: HttpRequestContext) -> Result<HttpR
     if query.bytes("only").is_some_and(|only| only != "delete") {
         return Err(HttpError::invalid("only must be delete"));
     }
-    let max_bytes = ctx.caller().limits().max_page_bytes;
+    let max_bytes = ctx.caller().max_page_bytes();
     let request = ChangesQuery {
         prefix: query.bytes("prefix").cloned().unwrap_or_default(),
         after: query.number("after", 0)?.unwrap_or(0),

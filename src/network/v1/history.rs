@@ -152,7 +152,7 @@ pub(in crate::network) async fn history(ctx: HttpRequestContext) -> Result<HttpR
     let consistency = query.consistency(Consistency::Linearizable)?;
     let without_values = query.flag("keys_only")?;
     let limits = ctx.caller().limits();
-    let (max, max_bytes) = (limits.max_page_keys, limits.max_page_bytes);
+    let (max, max_bytes) = (limits.max_page_keys, ctx.caller().max_page_bytes());
     let limit = match query.number("limit", 1)? {
         None => DEFAULT_PAGE_VERSIONS.min(max),
         Some(limit) => usize::try_from(limit)

@@ -346,14 +346,14 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
     let query = ctx.query(LIST_PARAMETERS)?;
     let consistency = query.consistency(Consistency::Linearizable)?;
     let params = ListParams::from_query(&ctx, &query)?;
-    let limits = ctx.caller().limits();
-    let permit = ctx.reserve_page(if params.count_only { 0 } else { limits.max_page_bytes }).await?;
+    let max_bytes = ctx.caller().max_page_bytes();
+    let permit = ctx.reserve_page(if params.count_only { 0 } else { max_bytes }).await?;
     let request = RangeQuery {
         start: params.next,
         end: params.end.clone(),
         at: params.revision,
         limit: params.limit,
-        max_bytes: limits.max_page_bytes,
+        max_bytes,
         keys_only: params.keys_only,
         count_only: params.count_only,
         separator: params.separator.clone(),

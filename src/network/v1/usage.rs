@@ -105,7 +105,7 @@ pub(in crate::network) async fn usage(ctx: HttpRequestContext) -> Result<HttpRes
         depth: query.number("depth", 1)?.map_or(1, |depth| usize::try_from(depth).unwrap_or(usize::MAX)),
         cursor: query.bytes("cursor").map(|text| decode_cursor(text)).transpose()?,
         max_groups: limits.max_page_keys,
-        max_bytes: limits.max_page_bytes,
+        max_bytes: ctx.caller().max_page_bytes(),
     };
     let permit = ctx.reserve_page(request.max_bytes).await?;
     let (page, disk) = ctx.caller().usage(request, consistency).await?;

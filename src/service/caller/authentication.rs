@@ -166,7 +166,7 @@ impl Authenticator for Service {
 
 impl Caller {
     /// Rejects an unauthenticated client if authentication is enabled, before anything is read or reserved
-    /// for it.
+    /// for it. From then on, the request is charged to its user.
     ///
     /// # Errors
     /// [`Error::Auth`] if the credentials are missing or invalid, or another [`Error`] if they cannot be
@@ -181,12 +181,14 @@ impl Caller {
             return Err(AuthError::Anonymous.into());
         }
         self.authenticate(self.deadline()).await?;
-        match self.principal(&state_machine.auth_store()) {
+        let mut principal = self.principal(&state_machine.auth_store());
+        if principal == Err(AuthError::Denied) {
             // This node may not have applied the certificate's user yet.
-            Err(AuthError::Denied) => self.catch_up(Consistency::Linearizable, self.deadline()).await?,
-            principal => return Ok(principal.map(drop)?),
+            self.catch_up(Consistency::Linearizable, self.deadline()).await?;
+            principal = self.principal(&state_machine.auth_store());
         }
-        Ok(self.principal(&state_machine.auth_store()).map(drop)?)
+        self.charge_to(&principal?);
+        Ok(())
     }
 
     /// Resolves the principal against `auth_store`.

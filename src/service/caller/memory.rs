@@ -20,7 +20,7 @@ impl Caller {
     /// Returns the memory budget to which its responses are charged.
     pub fn memory_budget(&self) -> Arc<MemoryBudget> {
         let own = self.tracked.as_ref().and_then(|tracked| tracked.user_budget());
-        own.unwrap_or_else(|| Arc::clone(self.service.admission.memory_of(self.flow_key())))
+        own.unwrap_or_else(|| self.service.admission.memory_of(self.flow_key()))
     }
 
     /// Charges `bytes` more of a request body to the user's in-flight limit.
@@ -35,11 +35,21 @@ impl Caller {
         recorded.unwrap_or(Ok(()))
     }
 
+    /// Returns the maximum size of a page of a listing. With its JSON, it leaves room for a user's other requests.
+    pub fn max_page_bytes(&self) -> usize {
+        match self.limits().max_user_inflight_bytes {
+            0 => self.limits().max_page_bytes,
+            per_user => self.limits().max_page_bytes.min(per_user / 8),
+        }
+    }
+
     /// Reserves `bytes` for a read, or the whole budget if that is less. The request must hold no other memory.
     ///
     /// # Errors
     /// [`Error::Overloaded`] if they do not become free within the read's deadline.
     pub async fn reserve_for_read(&self, bytes: usize) -> Result<Reservation, Error> {
+        // A request that waits is in flight.
+        self.record_upload(0)?;
         let budget = self.memory_budget();
         self.wait_for_memory(&budget, bytes.min(budget.capacity()), self.read_deadline(self.deadline())).await
     }

@@ -1,9 +1,8 @@
 //! Fair sharing of in-flight resources between callers, without configuration.
 //!
-//! A caller may hold at most a small multiple of what is still free. A single caller can thus take four
-//! fifths of the total, and two greedy callers four ninths each, which always leaves capacity for the next
-//! one. Callers are hashed onto a fixed set of counters, so accounting needs no lock and only constant
-//! memory. Two callers occasionally collide and count as one.
+//! A caller may hold at most a small multiple of what is still free (Choudhury and Hahne, "Dynamic Queue Length
+//! Thresholds for Shared-Memory Packet Switches", 1998). A single caller can thus take four fifths of the total, and
+//! two greedy callers four ninths each, which always leaves capacity for the next one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,13 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::RwLock;
 use twox_hash::XxHash3_64;
 
-use super::MemoryBudget;
+use super::{MemoryBudget, Reservation};
 use crate::auth::Principal;
 
 /// A caller may hold up to this multiple of the free capacity.
-const FAIR_SHARE_FACTOR: usize = 4;
-/// Number of per-caller counters for the memory budget.
-const SHARE_BUCKETS: usize = 256;
+pub(super) const FAIR_SHARE_FACTOR: usize = 4;
 /// Number of callers below which idle ones are not removed.
 const MIN_PRUNED_FLOWS: usize = 256;
 /// 2^64 divided by the golden ratio (Fibonacci hashing), which maps adjacent inputs to counters that are far
@@ -140,22 +137,28 @@ impl<T> PerFlow<T> {
     }
 }
 
-/// A memory budget with per-caller fair shares. Clones share the same state.
+/// A budget of bytes, or of permits, with per-caller fair shares. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct FairShareBudget(Arc<Shares>);
 
 #[derive(Debug)]
 struct Shares {
     total: Arc<MemoryBudget>,
-    per_caller: Box<[Arc<MemoryBudget>]>,
+    max_share: Option<usize>,
+    per_caller: PerFlow<MemoryBudget>,
 }
 
 impl FairShareBudget {
     /// Creates empty fair shares of `total`.
-    #[inline]
     pub fn new(total: &Arc<MemoryBudget>) -> Self {
-        let per_caller = (0..SHARE_BUCKETS).map(|_| total.fair_share()).collect();
-        Self(Arc::new(Shares { total: Arc::clone(total), per_caller }))
+        Self(Arc::new(Shares { total: Arc::clone(total), max_share: None, per_caller: PerFlow::default() }))
+    }
+
+    /// Creates a budget in which a sole caller can hold all of `limit`. The free fifth of the total is a reserve on
+    /// top of that, for resources that cannot be taken back. Below `limit`, no caller is ever denied.
+    pub fn with_reserve(limit: usize) -> Self {
+        let total = MemoryBudget::new(limit.saturating_add(limit.div_ceil(FAIR_SHARE_FACTOR)));
+        Self(Arc::new(Shares { total, max_share: Some(limit), per_caller: PerFlow::default() }))
     }
 
     /// Returns the budget shared by all callers.
@@ -166,8 +169,18 @@ impl FairShareBudget {
 
     /// Returns the fair share of `flow_key`, which stops growing when little is left for other callers.
     #[inline]
-    pub fn share_of(&self, flow_key: FlowKey) -> &Arc<MemoryBudget> {
-        flow_key.bucket(&self.0.per_caller).unwrap_or(&self.0.total)
+    pub fn share_of(&self, flow_key: FlowKey) -> Arc<MemoryBudget> {
+        let Shares { total, max_share, per_caller } = &*self.0;
+        if flow_key == FlowKey::default() && max_share.is_none() {
+            return Arc::clone(total);
+        }
+        per_caller.get(flow_key, || total.fair_share(max_share.unwrap_or(usize::MAX)))
+    }
+
+    /// Reserves `amount` in the share of `flow_key`. Returns `None` if that does not fit.
+    pub fn try_reserve(&self, flow_key: FlowKey, amount: usize) -> Option<Reservation> {
+        let mut reservation = self.share_of(flow_key).reserve();
+        reservation.grow(amount).then_some(reservation)
     }
 }
 
@@ -179,10 +192,7 @@ mod tests {
     fn greedy_caller_leaves_memory_for_others() {
         let bytes = FairShareBudget::new(&MemoryBudget::new(1_000));
         let [greedy, other] = [1, 2].map(|last| FlowKey::from_addr([10, 0, 0, last].into()));
-        let request = || {
-            let mut held = bytes.share_of(greedy).reserve();
-            held.grow(10).then_some(held)
-        };
+        let request = || bytes.share_of(greedy).try_acquire_for_body(10);
         let held: Vec<_> = std::iter::from_fn(request).collect();
         assert_eq!(held.len(), 80);
         assert!(bytes.share_of(other).reserve().grow(200));
@@ -196,6 +206,26 @@ mod tests {
         drop(held);
         let mut alone = bytes.share_of(greedy).reserve();
         assert!((0..80).all(|_| alone.grow(10)), "a single request may use all that is free");
+    }
+
+    #[test]
+    fn sole_caller_exceeds_its_share_instead_of_being_rejected() {
+        let bytes = FairShareBudget::new(&MemoryBudget::new(1_000));
+        let take = || std::iter::from_fn(|| bytes.try_reserve(FlowKey::user("a"), 10)).collect::<Vec<_>>();
+        assert_eq!(take().len(), 95);
+        let _other = bytes.try_reserve(FlowKey::user("b"), 100);
+        assert_eq!(take().len(), 72);
+    }
+
+    #[test]
+    fn reserve_is_only_for_other_callers() {
+        let permits = FairShareBudget::with_reserve(100);
+        let take =
+            |user| std::iter::from_fn(|| permits.try_reserve(FlowKey::user(user), 1)).collect::<Vec<_>>();
+        let [mut first, second, third] = ["a", "b", "c"].map(take);
+        assert_eq!([first.len(), second.len(), third.len()], [100, 20, 4]);
+        first.truncate(90);
+        assert!(take("a").is_empty() && !take("b").is_empty(), "what the first releases goes to the others");
     }
 
     #[test]

@@ -14,9 +14,11 @@ mod fair_share;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, Notify};
 
+use fair_share::FAIR_SHARE_FACTOR;
 pub use fair_share::{AtomicFlowKey, FairShareBudget, FlowKey, PerFlow, may_hold_more};
 
 /// Responses up to this size are not counted, since the overhead would outweigh the benefit. With the maximum
@@ -26,6 +28,9 @@ pub const UNCOUNTED_RESPONSE_BYTES: usize = 16 << 10;
 /// The size of keys and values as JSON, as a percentage of their size in memory. It allows for Base64 and field
 /// names, but not for text that consists of escape sequences.
 pub const JSON_PERCENT: usize = 150;
+
+/// See [`MemoryBudget::must_give_way`].
+const MAX_STARVATION: Duration = Duration::from_secs(3);
 
 /// Tracks the bytes in flight against a limit.
 #[derive(Debug)]
@@ -46,6 +51,40 @@ pub struct MemoryBudget {
     body_queue: Mutex<()>,
     /// Notified when bytes are released while requests wait. Only the root's is used.
     released: Notify,
+    /// When each [`Starved`] waiter became so, oldest first. Only the root's is used.
+    starved_since: parking_lot::Mutex<Vec<Instant>>,
+}
+
+/// What memory is wanted for.
+#[derive(Clone, Copy)]
+enum Demand {
+    /// The response to a read, which can wait.
+    Read,
+    /// A request body, which can wait.
+    Body,
+    /// A request that is rejected without it.
+    Immediate,
+}
+
+/// Records, until dropped, that a caller waits for at most a third of the node's budget because that is used up.
+struct Starved<'a> {
+    root: &'a MemoryBudget,
+    since: Instant,
+}
+
+impl<'a> Starved<'a> {
+    fn new(root: &'a MemoryBudget) -> Self {
+        let since = Instant::now();
+        root.starved_since.lock().push(since);
+        Self { root, since }
+    }
+}
+
+impl Drop for Starved<'_> {
+    fn drop(&mut self) {
+        self.root.starved_since.lock().extract_if(.., |since| *since == self.since).next();
+        self.root.wake_waiters();
+    }
 }
 
 /// Counts a request as waiting for a budget and its ancestors, until dropped.
@@ -79,9 +118,9 @@ impl MemoryBudget {
         Self::with_parent(Some(Arc::clone(self)), max, false)
     }
 
-    /// Creates the child budget for one caller, limited only by its fair share.
-    fn fair_share(self: &Arc<Self>) -> Arc<Self> {
-        Self::with_parent(Some(Arc::clone(self)), usize::MAX, true)
+    /// Creates the child budget for one caller, limited to `max` and to its fair share.
+    fn fair_share(self: &Arc<Self>, max: usize) -> Arc<Self> {
+        Self::with_parent(Some(Arc::clone(self)), max, true)
     }
 
     fn with_parent(parent: Option<Arc<Self>>, max: usize, is_fair_share: bool) -> Arc<Self> {
@@ -96,6 +135,7 @@ impl MemoryBudget {
             read_queue,
             body_queue,
             released,
+            starved_since: parking_lot::Mutex::default(),
         })
     }
 
@@ -108,23 +148,57 @@ impl MemoryBudget {
         self.ancestors().last().unwrap_or(self)
     }
 
+    /// Returns the caller's fair share: this budget, or one that it is a part of.
+    fn share(&self) -> Option<&Self> {
+        self.ancestors().find(|budget| budget.is_fair_share)
+    }
+
+    /// Returns whether this fair share may grow for a request that already holds `own`.
+    fn is_within_share(&self, own: usize, demand: Demand) -> bool {
+        let (root, held) = (self.root(), self.reserved());
+        // Exclude the request's own bytes: a caller's only request may use the whole budget, and often grows
+        // chunk by chunk. Exclude reads, which leave headroom by a rule of their own.
+        let (others, free) = (held.saturating_sub(own), root.available());
+        let is_fair =
+            may_hold_more(others.saturating_sub(self.reserved_by_reads.load(Ordering::SeqCst)), free);
+        let is_allowed = match demand {
+            Demand::Read => true,
+            Demand::Body => is_fair,
+            // Rather than be rejected, a caller that is nearly alone may take sixteen seventeenths.
+            Demand::Immediate => {
+                let is_alone = root.reserved().saturating_sub(held) <= root.max / 16;
+                is_fair || (is_alone && may_hold_more(others, free.saturating_mul(FAIR_SHARE_FACTOR)))
+            }
+        };
+        is_allowed && (own > 0 || self.starves_others_since().is_none())
+    }
+
+    /// If the caller holds more than half of the node's budget, returns since when another has starved.
+    fn starves_others_since(&self) -> Option<Instant> {
+        let root = self.root();
+        self.share().filter(|share| share.reserved() > root.max / 2)?;
+        root.starved_since.lock().first().copied()
+    }
+
+    /// Returns whether the caller's slow requests must end, because it holds more than half of the node's budget and
+    /// another caller has waited for three seconds to get at most a third.
+    pub fn must_give_way(&self) -> bool {
+        self.starves_others_since().is_some_and(|since| since.elapsed() >= MAX_STARVATION)
+    }
+
     /// Reserves `bytes` more for a request that already holds `own`. Returns `false`, changing nothing, if
     /// they do not fit.
-    fn grow(&self, bytes: usize, own: usize) -> bool {
-        // Exclude the request's own bytes: a caller's only request may use the whole budget, and often grows
-        // chunk by chunk.
-        let others = || self.reserved().saturating_sub(own);
-        if self.is_fair_share
-            && bytes > 0
-            && let Some(parent) = &self.parent
-            && !may_hold_more(others(), parent.available())
-        {
+    fn grow(&self, bytes: usize, own: usize, demand: Demand) -> bool {
+        if self.is_fair_share && bytes > 0 && !self.is_within_share(own, demand) {
             return false;
         }
-        if !try_add(&self.reserved, bytes, self.max) {
+        // A user's only request may outgrow the user's limit, or a value that JSON expands could never be listed.
+        let is_only_request =
+            !self.is_fair_share && self.parent.is_some() && own > 0 && own == self.reserved();
+        if !try_add(&self.reserved, bytes, if is_only_request { usize::MAX } else { self.max }) {
             return false;
         }
-        let fits = self.parent.as_ref().is_none_or(|parent| parent.grow(bytes, own));
+        let fits = self.parent.as_ref().is_none_or(|parent| parent.grow(bytes, own, demand));
         if !fits {
             self.reserved.fetch_sub(bytes, Ordering::Relaxed);
         }
@@ -163,7 +237,7 @@ impl MemoryBudget {
         }
         // A read that needs an almost idle node would hold up all that come after it.
         let queue = Some(&self.read_queue).filter(|_| bytes <= self.capacity() / 4 * 3);
-        self.wait_until(queue, || reservation.grow_with_headroom(bytes)).await;
+        self.wait_until(queue, bytes, || reservation.grow_with_headroom(bytes)).await;
         reservation
     }
 
@@ -173,22 +247,32 @@ impl MemoryBudget {
     /// Cancel safe: dropping the future leaves the queue.
     pub async fn acquire_for_body(self: &Arc<Self>, bytes: usize) -> Reservation {
         let mut reservation = self.reserve();
-        self.wait_until(Some(&self.body_queue), || reservation.grow(bytes)).await;
+        self.wait_until(Some(&self.body_queue), bytes, || reservation.grow_as(bytes, Demand::Body)).await;
         reservation
     }
 
-    /// Waits to be first in `queue`, and then calls `grow` after each release until it succeeds.
-    async fn wait_until(&self, queue: Option<&Mutex<()>>, mut grow: impl FnMut() -> bool) {
+    /// Returns what [`Self::acquire_for_body`] would, or `None` if the bytes do not fit now.
+    pub fn try_acquire_for_body(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+        let mut reservation = self.reserve();
+        reservation.grow_as(bytes, Demand::Body).then_some(reservation)
+    }
+
+    /// Waits to be first in `queue`, and then calls `grow` after each release until it has reserved `bytes`.
+    async fn wait_until(&self, queue: Option<&Mutex<()>>, bytes: usize, mut grow: impl FnMut() -> bool) {
         let _waiter = Waiter::new(self);
         let _first = match queue {
             Some(queue) => Some(queue.lock().await),
             None => None,
         };
+        let (root, mut starved) = (self.root(), None);
         loop {
-            let released = self.root().released.notified();
+            let released = root.released.notified();
             if grow() {
                 return;
             }
+            let is_modest = self.share().is_some_and(|share| share.reserved() + bytes <= root.max / 3);
+            starved = (is_modest && root.available() < bytes + self.reserved_by_reads.load(Ordering::SeqCst))
+                .then(|| starved.unwrap_or_else(|| Starved::new(root)));
             released.await;
         }
     }
@@ -231,10 +315,10 @@ impl MemoryBudget {
         self.wake_waiters();
     }
 
-    /// Returns whether this budget has fewer bytes available than its parent.
+    /// Returns whether this budget has fewer bytes available than the node's.
     #[inline]
-    pub fn is_tighter_than_parent(&self) -> bool {
-        self.parent.as_ref().is_some_and(|parent| self.available() < parent.available())
+    pub fn is_tighter_than_root(&self) -> bool {
+        self.available() < self.root().available()
     }
 
     /// Returns the number of bytes still available.
@@ -282,7 +366,11 @@ impl Reservation {
     /// Reserves `bytes` more. Returns `false`, changing nothing, if they do not fit.
     #[inline]
     pub fn grow(&mut self, bytes: usize) -> bool {
-        let fits = self.budget.grow(bytes, self.bytes);
+        self.grow_as(bytes, Demand::Immediate)
+    }
+
+    fn grow_as(&mut self, bytes: usize, demand: Demand) -> bool {
+        let fits = self.budget.grow(bytes, self.bytes, demand);
         if fits {
             self.bytes += bytes;
         }
@@ -302,9 +390,8 @@ impl Reservation {
         let budget = &self.budget;
         let others = budget.reserved_by_reads.load(Ordering::SeqCst).saturating_sub(self.read_bytes);
         let free = budget.ancestors().map(MemoryBudget::available).min().unwrap_or_default();
-        // One read may exceed the caller's fair share, which may be used up by the bodies of its waiting reads.
-        let own = if others == 0 { usize::MAX } else { self.bytes };
-        let fits = bytes == 0 || (others.saturating_add(bytes) <= free && budget.grow(bytes, own));
+        let fits = bytes == 0
+            || (others.saturating_add(bytes) <= free && budget.grow(bytes, self.bytes, Demand::Read));
         if fits {
             budget.reserved_by_reads.fetch_add(bytes, Ordering::SeqCst);
             self.bytes += bytes;
@@ -407,7 +494,7 @@ mod tests {
     #[test]
     fn waiters_of_one_caller_are_served_in_order_and_do_not_block_others() {
         let total = MemoryBudget::new(100);
-        let (greedy, modest) = (total.fair_share(), total.fair_share());
+        let (greedy, modest) = (total.fair_share(usize::MAX), total.fair_share(usize::MAX));
         let held = poll(pin!(greedy.acquire(90))).unwrap();
         let (mut large, mut small) = (pin!(greedy.acquire(40)), pin!(greedy.acquire(1)));
         assert!(poll(large.as_mut()).is_none() && poll(small.as_mut()).is_none());
@@ -423,11 +510,38 @@ mod tests {
 
     #[test]
     fn reads_leave_memory_for_writes_of_the_same_caller() {
-        let caller = MemoryBudget::new(100).fair_share();
+        let caller = MemoryBudget::new(100).fair_share(usize::MAX);
         let reads: Vec<_> = std::iter::from_fn(|| poll(pin!(caller.acquire(10)))).collect();
-        let write = || Some(caller.reserve()).and_then(|mut write| write.grow(10).then_some(write));
+        let write = || caller.try_acquire_for_body(10);
         let writes: Vec<_> = std::iter::from_fn(write).collect();
-        assert_eq!((reads.len(), writes.len()), (5, 3));
+        assert_eq!((reads.len(), writes.len()), (5, 4));
+    }
+
+    #[test]
+    fn writes_do_not_wait_for_a_large_read_of_the_same_caller() {
+        let caller = MemoryBudget::new(100).fair_share(usize::MAX);
+        let _read = poll(pin!(caller.acquire(90))).unwrap();
+        assert!(caller.try_acquire_for_body(5).is_some());
+    }
+
+    #[test]
+    fn caller_with_most_of_the_memory_gives_way_only_to_a_starved_one() {
+        let total = MemoryBudget::new(100);
+        let [greedy, modest] = [usize::MAX; 2].map(|max| total.fair_share(max));
+        let age = || total.starved_since.lock().iter_mut().for_each(|since| *since -= MAX_STARVATION);
+        let _held = poll(pin!(greedy.acquire(70))).unwrap();
+        let (mut own, mut immodest) = (pin!(greedy.acquire(40)), pin!(modest.acquire(80)));
+        assert!(poll(own.as_mut()).is_none() && poll(immodest.as_mut()).is_none());
+        age();
+        assert!(!greedy.must_give_way());
+
+        let mut starved = Box::pin(modest.acquire(33));
+        assert!(poll(starved.as_mut()).is_none() && !greedy.reserve().grow(1));
+        age();
+        assert!(greedy.must_give_way() && !modest.must_give_way());
+        total.starved_since.lock()[0] += MAX_STARVATION;
+        drop(starved);
+        assert!(!greedy.must_give_way() && greedy.reserve().grow(1));
     }
 
     #[test]
@@ -443,7 +557,7 @@ mod tests {
 
     #[test]
     fn read_of_almost_whole_budget_does_not_block_smaller_ones() {
-        let caller = MemoryBudget::new(100).fair_share();
+        let caller = MemoryBudget::new(100).fair_share(usize::MAX);
         let held = poll(pin!(caller.acquire(10))).unwrap();
         let mut huge = pin!(caller.acquire(95));
         assert!(poll(huge.as_mut()).is_none() && poll(pin!(caller.acquire(10))).is_some());
@@ -453,13 +567,13 @@ mod tests {
 
     #[test]
     fn bodies_and_reads_do_not_wait_for_each_other() {
-        let caller = MemoryBudget::new(100).fair_share();
+        let caller = MemoryBudget::new(100).fair_share(usize::MAX);
         let _read = poll(pin!(caller.acquire(40))).unwrap();
         let mut waiting = pin!(caller.acquire(40));
         assert!(poll(waiting.as_mut()).is_none() && poll(pin!(caller.acquire_for_body(10))).is_some());
 
         // Each of these bodies is released only after its request has read.
-        let caller = MemoryBudget::new(100).fair_share();
+        let caller = MemoryBudget::new(100).fair_share(usize::MAX);
         let bodies: Vec<_> = std::iter::from_fn(|| poll(pin!(caller.acquire_for_body(10)))).collect();
         assert_eq!(bodies.len(), 8);
         for _ in 0..2 {
