@@ -20,8 +20,10 @@ use super::http::query::CONSISTENCY;
 use super::http::request::{HttpRequestContext, RequestPermit};
 use super::http::streaming_body;
 use super::v1::stamps::RetryHeaders;
+use crate::auth::Request;
 use crate::command::Command;
 use crate::error::Error;
+use crate::keyspace::KeyRange;
 use crate::mvcc::{Page, RangeQuery};
 use crate::service::{Caller, Consistency};
 
@@ -145,7 +147,7 @@ pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, Ht
         let bytes = json.len();
         Ok((json, bytes))
     };
-    let (json, reserved) = ctx.caller().build_response(read).await?;
+    let (json, reserved) = ctx.caller().build_response(key.as_bytes(), read).await?;
     let mut response = HttpResponse::Ok();
     Ok(streaming_body::respond(
         &ctx,
@@ -179,7 +181,8 @@ pub(super) async fn read_all(ctx: HttpRequestContext) -> Result<HttpResponse, Ht
         return Ok(response.finish());
     }
     // Only one page and its JSON are in memory at a time.
-    permit.reservation = ctx.caller().reserve_for_read(RESERVED_BYTES).await?;
+    permit.reservation =
+        ctx.caller().reserve_for_read(Request::Read(&KeyRange::all()), RESERVED_BYTES).await?;
     // Read the first page before sending headers, so that an early failure (no leader, a binary value near
     // the start) gets its own status code.
     let page = ctx.caller().range(page_from(Bytes::new(), None), consistency).await?;

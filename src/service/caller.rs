@@ -8,6 +8,7 @@ pub mod alarms;
 pub mod history;
 pub mod leases;
 pub mod reads;
+pub mod streamed_reads;
 pub mod txn;
 pub mod usage;
 pub mod users;
@@ -19,7 +20,6 @@ mod backups;
 mod cluster;
 mod memory;
 mod quotas;
-mod streamed_reads;
 mod writes;
 
 use std::fmt;

@@ -49,6 +49,7 @@ pub use auth::credentials::Credentials;
 pub use auth::jwt::JwtProvider;
 pub use caller::history::{KeyHistory, RevisionTime};
 pub use caller::leases::{LeaseGranted, LeaseStatus, MAX_LEASE_TTL};
+pub use caller::streamed_reads::TailPages;
 pub use caller::users::VisibleAuthStore;
 pub use caller::watches::{WatchCallError, Watches};
 pub use caller::{BackupPermit, Caller};

@@ -17,8 +17,7 @@ use crate::error::Error;
 use crate::grpc_status;
 use crate::keyspace::KeyRange;
 use crate::memory_budget::ResponseReservation;
-use crate::mvcc::RangeTail;
-use crate::service::{Caller, Consistency};
+use crate::service::{Caller, Consistency, TailPages};
 
 /// Returns the status for a failed put. If neither its lease nor its key exists, a standalone put reports the
 /// missing lease, unlike a put in a transaction.
@@ -53,9 +52,8 @@ fn unsupported_encoding() -> Status {
     Status::unimplemented("etcdserver: the request's encoding is not supported; use gzip or none")
 }
 
-fn into_tail(caller: &Caller, tail: RangeTail) -> Tail {
-    let bytes = tail.encoded_bytes();
-    let pages = caller.pages(tail).map(|page| Ok(page?.into_iter().map(convert::key_value).collect()));
+fn into_tail(TailPages { bytes, pages }: TailPages) -> Tail {
+    let pages = pages.map(|page| Ok(page?.into_iter().map(convert::key_value).collect()));
     Tail { bytes, pages: pages.boxed() }
 }
 
@@ -71,7 +69,7 @@ pub(super) async fn range(
         caller.stream_range(convert::range(request)?, convert::item_len, consistency).await?;
     let bytes = std::mem::take(&mut found.counted);
     let message = convert::range_response(context.header(revision), found);
-    let tails = tail.into_iter().map(|tail| Some(into_tail(&caller, tail))).collect();
+    let tails = tail.into_iter().map(|tail| Some(into_tail(tail))).collect();
     Ok(with_reservation(Streamed { message, tails }, bytes))
 }
 
@@ -88,7 +86,7 @@ pub(super) async fn txn(
     let bytes = std::mem::take(&mut outcome.counted);
     let header = context.header(revision);
     let message = offload(bytes.count(), move || convert::txn_response(header, outcome)).await?;
-    let tails = tails.into_iter().map(|tail| tail.map(|tail| into_tail(&caller, tail))).collect();
+    let tails = tails.into_iter().map(|tail| tail.map(into_tail)).collect();
     Ok(with_reservation(Streamed { message, tails }, bytes))
 }
 

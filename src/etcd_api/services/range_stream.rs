@@ -12,6 +12,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
 
 use super::{Context, convert, with_reservation};
+use crate::auth::Request;
 use crate::keyspace::{KeyValue, RangeRequest};
 use crate::mvcc::RangeQuery;
 use crate::service::{Caller, Consistency};
@@ -36,7 +37,8 @@ pub(super) async fn start(
     let mut pages = Pages { context, caller, request, limit, sent: 0, more: true, revision: 0 };
     pages.caller.ensure_authenticated().await?;
     // One page is held while the client reads the previous one.
-    let mut reservation = pages.caller.reserve_for_read(2 * PAGE_BYTES).await?;
+    let mut reservation =
+        pages.caller.reserve_for_read(Request::Read(&pages.request.keys), 2 * PAGE_BYTES).await?;
     let first = pages.next(consistency).await?;
     if !pages.more {
         reservation.shrink_to(0);
@@ -121,7 +123,7 @@ async fn stream_pinned(
     let (revision, mut found, tail) = caller.stream_range(request, convert::item_len, consistency).await?;
     let reservation = std::mem::take(&mut found.counted);
     let head = split(std::mem::take(&mut found.items));
-    let tail = stream::iter(tail.map(|tail| caller.pages(tail))).flatten();
+    let tail = stream::iter(tail.map(|tail| tail.pages)).flatten();
     let pages = Box::pin(stream::iter(head).map(Ok).chain(tail).peekable());
     let last = convert::range_response(context.header(revision), found);
     let responses = stream::try_unfold((pages, Some(last)), async |(mut pages, mut last)| {

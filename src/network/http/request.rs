@@ -26,6 +26,7 @@ use super::query::{self, Query};
 use crate::admission::connections::AuthState;
 use crate::admission::controller::Api;
 use crate::admission::request_tracker::TrackedRequest;
+use crate::auth::Request;
 use crate::command::Idempotency;
 use crate::config::ConsoleMode;
 use crate::error::Error;
@@ -210,9 +211,14 @@ impl HttpRequestContext {
 
     /// Admits a read without a body like [`Self::admit`], and waits for the memory of a page of up to `bytes` and of
     /// its JSON.
-    pub(in crate::network) async fn reserve_page(&self, bytes: usize) -> Result<RequestPermit, HttpError> {
+    pub(in crate::network) async fn reserve_page(
+        &self,
+        request: Request<'_>,
+        bytes: usize,
+    ) -> Result<RequestPermit, HttpError> {
         let mut permit = self.admit().await?;
-        permit.reservation = self.caller.reserve_for_read(bytes + bytes * JSON_PERCENT / 100).await?;
+        permit.reservation =
+            self.caller.reserve_for_read(request, bytes + bytes * JSON_PERCENT / 100).await?;
         Ok(permit)
     }
 

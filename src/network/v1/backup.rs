@@ -12,6 +12,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::stream;
 
+use crate::auth::Request;
 use crate::network::error::{ErrorResponse, HttpError, REVISION};
 use crate::network::http::connection::Connection;
 use crate::network::http::query::CONSISTENCY;
@@ -52,7 +53,7 @@ pub(in crate::network) async fn backup(ctx: HttpRequestContext) -> Result<HttpRe
     if ctx.request.method() == Method::HEAD {
         return Ok(response.finish());
     }
-    permit.reservation = ctx.caller().reserve_for_read(BACKUP_BUFFER_BYTES).await?;
+    permit.reservation = ctx.caller().reserve_for_read(Request::Backup, BACKUP_BUFFER_BYTES).await?;
     let mut backup = slot.make().await?;
     response.insert_header((REVISION, HeaderValue::from(backup.revision())));
     // Read the first chunk before sending headers, so that an early failure gets its own status code.

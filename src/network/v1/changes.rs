@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 use super::history::AuthorItem;
 use super::kv::{InBase64, text_or_base64};
 use super::leases::KeyItem;
+use crate::auth::Request;
 use crate::mvcc::{ChangedKeys, ChangesQuery};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::{CONSISTENCY, Query};
@@ -110,7 +111,7 @@ pub(in crate::network) async fn changes(ctx: HttpRequestContext) -> Result<HttpR
         max_keys: parse_limit(&query, "names", 10)?,
         max_bytes,
     };
-    let permit = ctx.reserve_page(max_bytes).await?;
+    let permit = ctx.reserve_page(Request::ClusterInfo, max_bytes).await?;
     let (page, times_ms) = ctx.caller().recent_changes(request, consistency).await?;
     let keys = page.items.iter().flat_map(|item| item.keys.iter().chain([&item.prefix]));
     let source = streaming_body::SourceSize::of_page(keys.map(bytes::Bytes::len).sum(), &permit);

@@ -5,6 +5,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::kv::{InBase64, text_or_base64};
+use crate::auth::Request;
 use crate::mvcc::{Author, KeyVersion, VersionsQuery};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::CONSISTENCY;
@@ -161,7 +162,7 @@ pub(in crate::network) async fn history(ctx: HttpRequestContext) -> Result<HttpR
             .ok_or_else(|| HttpError::invalid(format!("limit must be at most {max} (max_page_keys)")))?,
     };
     let request = VersionsQuery { key, before: query.number("before", 1)?, limit, max_bytes, without_values };
-    let permit = ctx.reserve_page(max_bytes).await?;
+    let permit = ctx.reserve_page(Request::ReadKey(&request.key), max_bytes).await?;
     let KeyHistory { versions, times_ms } = ctx.caller().history(request, consistency).await?;
     let values = versions.items.iter().filter_map(|version| version.record.as_ref());
     let source = streaming_body::SourceSize::of_page(values.map(|record| record.value.len()).sum(), &permit);

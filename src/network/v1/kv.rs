@@ -11,6 +11,7 @@ use utoipa::ToSchema;
 
 use super::cursor::Cursor;
 use super::stamps::RetryHeaders;
+use crate::auth::Request;
 use crate::command::{Command, Condition, Outcome, OutcomeResult, Write};
 use crate::error::Error;
 use crate::keyspace::{KeyRange, Separator};
@@ -182,7 +183,7 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
         let bytes = lookup.record.as_ref().map_or(0, |record| record.value.len());
         Ok::<_, Error>((lookup, bytes))
     };
-    let (lookup, reserved) = ctx.caller().build_response(read).await?;
+    let (lookup, reserved) = ctx.caller().build_response(&key, read).await?;
     let revision = lookup.revision;
     let mod_revision = lookup.record.as_ref().map(|record| record.mod_revision);
     match (conditions.evaluate(mod_revision), lookup.record) {
@@ -347,7 +348,6 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
     let consistency = query.consistency(Consistency::Linearizable)?;
     let params = ListParams::from_query(&ctx, &query)?;
     let max_bytes = ctx.caller().max_page_bytes();
-    let permit = ctx.reserve_page(if params.count_only { 0 } else { max_bytes }).await?;
     let request = RangeQuery {
         start: params.next,
         end: params.end.clone(),
@@ -358,6 +358,9 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
         count_only: params.count_only,
         separator: params.separator.clone(),
     };
+    let permit = ctx
+        .reserve_page(Request::Read(&request.keys()), if params.count_only { 0 } else { max_bytes })
+        .await?;
     let page = if params.count_only {
         ctx.caller().range(request, consistency).await?
     } else {

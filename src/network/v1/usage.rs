@@ -8,7 +8,9 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::kv::{InBase64, text_or_base64};
+use crate::auth::Request;
 use crate::codec::{DecodeError, Writer as _, read_versioned};
+use crate::keyspace::KeyRange;
 use crate::mvcc::{LargeValueBytes, Usage, UsageCursor, UsageGroup, UsagePosition, UsageQuery};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::CONSISTENCY;
@@ -107,7 +109,8 @@ pub(in crate::network) async fn usage(ctx: HttpRequestContext) -> Result<HttpRes
         max_groups: limits.max_page_keys,
         max_bytes: ctx.caller().max_page_bytes(),
     };
-    let permit = ctx.reserve_page(request.max_bytes).await?;
+    let permit =
+        ctx.reserve_page(Request::Read(&KeyRange::prefix(request.prefix.clone())), request.max_bytes).await?;
     let (page, disk) = ctx.caller().usage(request, consistency).await?;
     let bytes = page.groups.keys().map(|group| group.name.len() + size_of::<Usage>()).sum();
     let source = streaming_body::SourceSize::of_page(bytes, &permit);

@@ -247,7 +247,11 @@ impl Caller {
     /// its token, but not the revocation of the user's permissions.
     #[must_use]
     pub fn for_stream(&self) -> Self {
-        let principal = self.principal(&self.service.node.state_machine.auth_store()).ok();
+        self.for_stream_of(self.known_principal())
+    }
+
+    /// Like [`Self::for_stream`], for a request that has been authorized as `principal`.
+    pub(super) fn for_stream_of(&self, principal: Option<Principal>) -> Self {
         let user = principal.filter(|principal| matches!(principal, Principal::User { .. }));
         let presented = user.map(|principal| {
             Arc::new(PresentedCredentials { principal: Some(principal), ..PresentedCredentials::default() })
@@ -420,8 +424,8 @@ mod tests {
         let [first, second] =
             [correct, wrong].map(|caller| node.run(caller.begin_read(request, Consistency::Local)).unwrap());
         node.run(node.anonymous().change_auth(AuthChange::Enable)).unwrap();
-        node.run(correct.end_read(first, Ok(()), |()| 0)).unwrap();
-        let error = node.run(wrong.end_read(second, Ok(()), |()| 0)).unwrap_err();
+        node.run(correct.end_read(first, async { Ok(()) }, |()| 0)).unwrap();
+        let error = node.run(wrong.end_read(second, async { Ok(()) }, |()| 0)).unwrap_err();
         assert!(matches!(error, Error::Auth(AuthError::WrongPassword)), "{error}");
         for caller in &callers {
             let (_, password) = caller.presented.as_ref().unwrap().login.as_ref().unwrap();

@@ -7,12 +7,14 @@
 //! A write carries its `Principal`: the user name and the auth revision at which the user was authenticated.
 //! A permission revoked since then, or a login that predates a password change, is therefore not honoured.
 //! Only the check at apply time is authoritative, and it precedes the alarm and idempotency checks. The first
-//! check may be stale in either direction, so a denial is confirmed after a linearizable read. A read may
-//! have waited for a permit, so it is authorized again when it ends if the auth store has changed.
+//! check may be stale in either direction, so a denial is confirmed after a linearizable read. A read that
+//! waits, scans or streams ends when its permission is revoked (`Caller::until_revoked`).
 //!
 //! Peers are trusted: a forwarded command states its own principal (see `docs/how-to/security.md` for how
 //! peers authenticate). A node therefore catches up before it authorizes a membership change, which the
 //! leader executes without knowing the user (`authorize_membership_change`).
+
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -27,6 +29,9 @@ use crate::keyspace::KeyRange;
 use crate::service::probes::no_leader;
 
 use super::Caller;
+
+/// Interval at which a long read checks for the reasons to end of which it is not notified.
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Caller {
     /// Authenticates the caller and authorizes a request that neither reads nor writes keys.
@@ -71,6 +76,40 @@ impl Caller {
                 self.authorize_until(deadline, request).await
             }
             checked => checked,
+        }
+    }
+
+    /// Runs `work` for as long as the caller may make `request`. The expiry of its token does not end it.
+    ///
+    /// # Errors
+    /// Those of `work`, and [`Error::Auth`] once the permission has been revoked.
+    pub(super) async fn until_revoked<T>(
+        &self,
+        request: Request<'_>,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        tokio::select! {
+            biased;
+            result = work => result,
+            denial = async { Box::pin(self.revoked(request)).await } => Err(denial),
+        }
+    }
+
+    async fn revoked(&self, request: Request<'_>) -> Error {
+        let (caller, mut changes) = (self.for_stream(), self.service.node.state_machine.watch_auth_store());
+        // A change may have preceded the subscription.
+        let mut is_checked = false;
+        loop {
+            tokio::select! {
+                biased;
+                // It fails only if the store is gone, which the caller keeps alive.
+                _ = changes.changed() => {}
+                () = tokio::time::sleep(RECHECK_INTERVAL), if !is_checked => {}
+            }
+            match caller.authorize_latest(request).await {
+                Err(denial @ (Error::Auth(_) | Error::PermissionDenied(_))) => return denial,
+                checked => is_checked = checked.is_ok(),
+            }
         }
     }
 

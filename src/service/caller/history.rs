@@ -48,7 +48,7 @@ impl Caller {
             .scan(self.flow_key(), guard.deadline, move |store, budget| store.versions(&query, budget));
         let size =
             |found: &Versions| found.items.iter().flat_map(|it| &it.record).map(|it| it.value.len()).sum();
-        let versions = self.end_read(guard, read.await, size).await?;
+        let versions = self.end_read(guard, read, size).await?;
         let revision_times = &self.service.backups.revision_times;
         let times_ms =
             versions.items.iter().map(|version| revision_times.time_of(version.revision)).collect();

@@ -245,7 +245,8 @@ impl Caller {
                 attached_keys(store, id, response_budget, budget)
             };
             let deadline = self.read_deadline(deadline);
-            let read = self.read_with_budget(deadline, false, usize::MAX, read).await;
+            let read =
+                self.until_revoked(request, self.read_with_budget(deadline, false, usize::MAX, read)).await;
             // Authorize again: keys that the caller may not read could have been attached meanwhile.
             self.authorize_until(deadline, request).await?;
             read?

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::Caller;
+use super::authorization::RECHECK_INTERVAL;
+use crate::auth::Request;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::memory_budget::{MemoryBudget, Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
@@ -43,24 +45,27 @@ impl Caller {
         }
     }
 
-    /// Reserves `bytes` for a read, or the whole budget if that is less. The request must hold no other memory.
+    /// Reserves `bytes` for `request`, or the whole budget if that is less. It must hold no other memory.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] if they do not become free within the read's deadline.
-    pub async fn reserve_for_read(&self, bytes: usize) -> Result<Reservation, Error> {
+    /// [`Error::Overloaded`] if they do not become free within the read's deadline, and [`Error::Auth`] if the
+    /// request is no longer authorized while it waits.
+    pub async fn reserve_for_read(&self, request: Request<'_>, bytes: usize) -> Result<Reservation, Error> {
         // A request that waits is in flight.
         self.record_upload(0)?;
         let budget = self.memory_budget();
-        self.wait_for_memory(&budget, bytes.min(budget.capacity()), self.read_deadline(self.deadline())).await
+        let (bytes, deadline) = (bytes.min(budget.capacity()), self.read_deadline(self.deadline()));
+        self.until_revoked(request, self.wait_for_memory(&budget, bytes, deadline)).await
     }
 
-    /// Runs `read`, which returns a response and its size in bytes, and reserves that much.
+    /// Runs `read`, which returns the response for `key` and its size in bytes, and reserves that much.
     ///
     /// # Errors
     /// Those of `read`, [`Error::ResponseTooLarge`] if the response exceeds the memory budget, and
     /// [`Error::Overloaded`] if the memory does not become free within the read's deadline.
     pub async fn build_response<T, E: From<Error>>(
         &self,
+        key: &[u8],
         read: impl AsyncFn() -> Result<(T, usize), E>,
     ) -> Result<(T, ResponseReservation), E> {
         let (mut waited, mut deadline) = (None, None);
@@ -76,7 +81,8 @@ impl Caller {
             }
             drop((response, reservation));
             let deadline = *deadline.get_or_insert_with(|| self.read_deadline(self.deadline()));
-            waited = Some(self.wait_for_memory(&budget, bytes, deadline).await?);
+            let wait = self.wait_for_memory(&budget, bytes, deadline);
+            waited = Some(self.until_revoked(Request::ReadKey(key), wait).await?);
         }
     }
 
@@ -113,7 +119,11 @@ impl Caller {
                     let result = read(store, &mut budget, scan_budget)?;
                     Ok((result, std::mem::replace(&mut *budget, ResponseBudget::new(0))))
                 };
-                (result, budget) = node.scan(self.flow_key(), deadline, scan).await?;
+                (result, budget) = tokio::select! {
+                    biased;
+                    scanned = Box::pin(node.scan(self.flow_key(), deadline, scan)) => scanned?,
+                    () = starves_others(&memory) => return Err(self.memory_error()),
+                };
             }
             if budget.used_more_than(max_bytes) {
                 return Err(Error::ResponseTooLarge { limit: max_bytes });
@@ -145,5 +155,15 @@ impl Caller {
     /// Returns the error for a request that does not fit in the memory budget.
     pub fn memory_error(&self) -> Error {
         self.service.admission.overload.reject(LimitKind::InflightBytes)
+    }
+}
+
+/// Waits until the slow requests that hold memory in `budget` must give way.
+async fn starves_others(budget: &MemoryBudget) {
+    loop {
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+        if budget.must_give_way() {
+            return;
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! Key and range reads. A linearizable read waits for the read index, then reads the local state.
 
+use std::future::ready;
 use std::sync::Arc;
 
 use crate::admission::controller::ConcurrencyPermit;
@@ -38,7 +39,7 @@ impl Caller {
     /// 2. The leader confirms the read index, and this node applies the log up to it.
     /// 3. The request is authorized against the auth store of that state.
     /// 4. No corruption alarm may be active.
-    /// 5. The data is read, and [`Self::end_read`] checks that the read is still authorized.
+    /// 5. [`Self::end_read`] reads the data, for as long as the request is authorized.
     ///
     /// # Errors
     /// [`Error::Auth`], [`Error::Overloaded`], [`Error::Unavailable`], [`Error::ReadTimeout`] or
@@ -85,17 +86,18 @@ impl Caller {
         Ok(ReadGuard { deadline: self.read_deadline(deadline), auth_store, _permit: permit, request, timer })
     }
 
-    /// Ends a read and returns its `result`, after authorizing it again if the auth store has changed: it may
+    /// Runs `read` and returns its result, after authorizing it again if the auth store has changed: it may
     /// contain keys written after the permission was revoked. `size` returns its bytes of keys and values.
     ///
     /// # Errors
-    /// As for [`Self::check_permission`], and otherwise that of `result`.
+    /// As for [`Self::check_permission`], and otherwise that of `read`.
     pub(super) async fn end_read<T>(
         &self,
         guard: ReadGuard<'_>,
-        mut result: Result<T, Error>,
+        read: impl Future<Output = Result<T, Error>>,
         size: impl FnOnce(&T) -> usize,
     ) -> Result<T, Error> {
+        let mut result = self.until_revoked(guard.request, read).await;
         let is_unchanged = {
             let auth_store = self.service.node.state_machine.auth_store();
             !auth_store.is_enabled()
@@ -123,7 +125,7 @@ impl Caller {
             .mvcc()
             .get(key, at)
             .map_err(|error| self.service.node.read_error(error));
-        self.end_read(guard, found, |found| {
+        self.end_read(guard, ready(found), |found| {
             found.record.as_ref().map_or(0, |record| key.len() + record.value.len())
         })
         .await
@@ -149,8 +151,7 @@ impl Caller {
         let page = self
             .service
             .node
-            .scan(self.flow_key(), guard.deadline, move |store, budget| store.range(&query, budget))
-            .await;
+            .scan(self.flow_key(), guard.deadline, move |store, budget| store.range(&query, budget));
         self.end_read(guard, page, |page| item_bytes(&page.items)).await
     }
 
@@ -167,7 +168,7 @@ impl Caller {
         let guard = self.begin_read(Request::Read(&keys), consistency).await?;
         let read =
             move |store: &Store, budget: &ScanBudget<'_>| store.range_skipping_corruption(&query, budget);
-        let readable = self.service.node.scan(self.flow_key(), guard.deadline, read).await;
+        let readable = self.service.node.scan(self.flow_key(), guard.deadline, read);
         let size = |readable: &_| {
             if let SalvagedRange::Page { page, .. } = readable { item_bytes(&page.items) } else { 0 }
         };

@@ -1,16 +1,20 @@
 //! Ranges and read-only transactions of any size, whose items are read while the response is sent.
 //!
-//! A read is authorized once, after its view has been pinned: later pages hold nothing newer.
+//! All pages come from one pinned view, which keeps RocksDB from reclaiming what any client deletes meanwhile.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::{Stream, stream};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use parking_lot::Mutex;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Caller;
+use super::authorization::RECHECK_INTERVAL;
 use super::reads::item_bytes;
 use super::txn::{reads_one_key, reads_single_keys};
-use crate::auth::Request;
-use crate::command::{Txn, TxnOutcome};
+use crate::auth::{Principal, Request};
+use crate::command::{Op, Txn, TxnOutcome};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -26,6 +30,43 @@ const PAGE_BYTES: usize = 256 << 10;
 /// Neither may take more than one part in this many of the memory budget.
 const BUDGET_DIVISOR: usize = 16;
 
+/// The items of a range that are read while the response is sent.
+pub struct TailPages {
+    /// Their encoded size.
+    pub bytes: usize,
+    /// Their pages, each of which is read when it is polled.
+    ///
+    /// The stream ends with [`Error::ReadTimeout`] at the client's deadline or after an hour, with [`Error::Auth`] if
+    /// the permission is revoked, with [`Error::Compacted`] if the revision is compacted on a full disk, and with
+    /// [`Error::Internal`] or [`Error::StorageCorrupt`] if the storage fails.
+    pub pages: BoxStream<'static, Result<Vec<KeyValue>, Error>>,
+}
+
+/// The state that the tails of one response share.
+struct StreamedResponse {
+    caller: Caller,
+    deadline: Deadline,
+    /// What remains of each range, or why the response has been ended.
+    unread: Mutex<Result<Vec<Option<RangeTail>>, Error>>,
+    _finished: DropGuard,
+}
+
+impl StreamedResponse {
+    async fn next_page(&self, index: usize) -> Result<Option<Vec<KeyValue>>, Error> {
+        let Some(tail) = self.replace(index, None)? else { return Ok(None) };
+        let (node, caller) = (&self.caller.service.node, self.caller.flow_key());
+        let (page, rest) = node.scan(caller, self.deadline, move |_, budget| tail.next_page(budget)).await?;
+        self.replace(index, rest).map(|_| Some(page))
+    }
+
+    fn replace(&self, index: usize, tail: Option<RangeTail>) -> Result<Option<RangeTail>, Error> {
+        match &mut *self.unread.lock() {
+            Ok(tails) => Ok(tails.get_mut(index).and_then(|unread| std::mem::replace(unread, tail))),
+            Err(error) => Err(error.clone()),
+        }
+    }
+}
+
 impl Caller {
     /// Reads a range like [`Self::read`], but of a large one only the first items. `item_len` measures the others.
     /// The result's reservation covers their pages too, so it must be held until the last has been sent.
@@ -37,7 +78,7 @@ impl Caller {
         request: RangeRequest,
         item_len: ItemLen,
         consistency: Consistency,
-    ) -> Result<(i64, RangeResult, Option<RangeTail>), Error> {
+    ) -> Result<(i64, RangeResult, Option<TailPages>), Error> {
         if reads_one_key(&request) || request.count_only {
             return self.read(request, consistency).await.map(|(revision, found)| (revision, found, None));
         }
@@ -48,9 +89,14 @@ impl Caller {
         let read = move |_: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             PinnedView::new(store.pinned_store())?.read(&request, paging, response_budget, budget)
         };
-        let read = self.read_with_budget(guard.deadline, false, usize::MAX, read).await;
+        let read = self.read_with_budget(guard.deadline, false, usize::MAX, read);
+        let principal = guard.timer.principal.clone();
         let ((revision, head, tail), counted) =
             self.end_read(guard, read, |((_, head, _), _)| item_bytes(&head.items)).await?;
+        let tail = tail.and_then(|tail| {
+            let txn = Arc::new(Txn::from_op(Op::Range(RangeRequest::new(keys))));
+            self.stream_tails(principal, txn, revision, vec![Some(tail)]).pop()?
+        });
         Ok((revision, RangeResult { counted, ..head }, tail))
     }
 
@@ -64,7 +110,7 @@ impl Caller {
         txn: Txn,
         item_len: ItemLen,
         consistency: Consistency,
-    ) -> Result<(i64, TxnOutcome, Vec<Option<RangeTail>>), Error> {
+    ) -> Result<(i64, TxnOutcome, Vec<Option<TailPages>>), Error> {
         if !txn.is_read_only() {
             let (revision, outcome) = self.txn(txn, None, consistency).await?;
             return Ok((revision, outcome, Vec::new()));
@@ -78,29 +124,68 @@ impl Caller {
         let read = move |_: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             PinnedView::new(store.pinned_store())?.read_txn(&txn, paging, response_budget, budget)
         };
-        let read = self.read_with_budget(guard.deadline, inline, usize::MAX, read).await;
+        let read = self.read_with_budget(guard.deadline, inline, usize::MAX, read);
+        let principal = guard.timer.principal.clone();
         let ((revision, outcome, tails), counted) =
             self.end_read(guard, read, |((_, outcome, _), _)| outcome.item_bytes(0)).await?;
         self.count_txn_reads(&requested, &outcome);
-        Ok((revision, TxnOutcome { counted, ..outcome }, tails))
+        Ok((
+            revision,
+            TxnOutcome { counted, ..outcome },
+            self.stream_tails(principal, requested, revision, tails),
+        ))
     }
 
-    /// Returns the pages of `tail`, each of which is read when it is polled.
+    /// Turns the `tails` of `txn`, which has read `revision`, into streams.
     ///
-    /// The stream ends with [`Error::ReadTimeout`] if the client has not read it within an hour, and with
-    /// [`Error::Internal`] or [`Error::StorageCorrupt`] if the storage fails.
-    pub fn pages(&self, tail: RangeTail) -> impl Stream<Item = Result<Vec<KeyValue>, Error>> + Send + use<> {
-        let (service, flow_key, deadline) =
-            (Arc::clone(&self.service), self.flow_key(), Deadline::after(MAX_PINNED_TIME));
-        stream::try_unfold((service, Some(tail)), move |(service, tail)| async move {
-            let Some(tail) = tail else { return Ok(None) };
-            if deadline.has_passed() {
-                return Err(Error::ReadTimeout(deadline.timeout));
+    /// A task of their own releases the view when they must end, because the client may not be reading.
+    fn stream_tails(
+        &self,
+        principal: Option<Principal>,
+        txn: Arc<Txn>,
+        revision: i64,
+        tails: Vec<Option<RangeTail>>,
+    ) -> Vec<Option<TailPages>> {
+        let sizes: Vec<_> = tails.iter().map(|tail| tail.as_ref().map(RangeTail::encoded_bytes)).collect();
+        if sizes.iter().all(Option::is_none) {
+            return sizes.iter().map(|_| None).collect();
+        }
+        let deadline = Deadline::after(self.client_timeout.unwrap_or(Duration::MAX).min(MAX_PINNED_TIME));
+        let (caller, finished) = (self.for_stream_of(principal), CancellationToken::new());
+        let (unread, guard) = (Mutex::new(Ok(tails)), finished.clone().drop_guard());
+        let response =
+            Arc::new(StreamedResponse { caller: caller.clone(), deadline, unread, _finished: guard });
+        let weak = Arc::downgrade(&response);
+        self.service.node.runtime.spawn(finished.run_until_cancelled_owned(async move {
+            let expired = async { Err(caller.view_expired(revision, deadline).await) };
+            let ended = caller.until_revoked(Request::Txn(&txn), expired).await;
+            if let Some(response) = weak.upgrade() {
+                *response.unread.lock() = ended;
             }
-            let (page, tail) =
-                service.node.scan(flow_key, deadline, move |_, budget| tail.next_page(budget)).await?;
-            Ok(Some((page, (service, tail))))
-        })
+        }));
+        let pages = |index| {
+            let next = move |response: Arc<StreamedResponse>| async move {
+                Ok(response.next_page(index).await?.map(|page| (page, response)))
+            };
+            stream::try_unfold(Arc::clone(&response), next).boxed()
+        };
+        (0..)
+            .zip(sizes)
+            .map(|(index, bytes)| Some(TailPages { bytes: bytes?, pages: pages(index) }))
+            .collect()
+    }
+
+    /// Waits until a view of `revision` has reached its `deadline`, or keeps a full disk from being freed.
+    async fn view_expired(&self, revision: i64, deadline: Deadline) -> Error {
+        let (node, pinned_at) = (&self.service.node, tokio::time::Instant::now());
+        while !deadline.has_passed() {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            if node.state_machine.must_unpin(revision, pinned_at.elapsed()) {
+                let oldest = node.state_machine.mvcc().compacted_revision();
+                return Error::Compacted { requested: revision, oldest };
+            }
+        }
+        Error::ReadTimeout(deadline.timeout)
     }
 
     fn paging(&self, item_len: ItemLen) -> Paging {

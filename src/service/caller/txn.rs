@@ -61,7 +61,7 @@ impl Caller {
             response_budget.reserve_copy(JSON_PERCENT);
             found
         };
-        let read = self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read).await;
+        let read = self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read);
         let ((revision, outcome), counted) =
             self.end_read(guard, read, |((_, outcome), _)| outcome.item_bytes(0)).await?;
         self.count_txn_reads(&requested, &outcome);
@@ -95,7 +95,7 @@ impl Caller {
         let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             store.read(&request, response_budget, budget)
         };
-        let read = self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read).await;
+        let read = self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read);
         let ((revision, result), counted) =
             self.end_read(guard, read, |((_, result), _)| item_bytes(&result.items)).await?;
         Ok((revision, RangeResult { counted, ..result }))

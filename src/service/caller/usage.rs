@@ -30,8 +30,7 @@ impl Caller {
         let page = self
             .service
             .node
-            .scan(self.flow_key(), guard.deadline, move |store, budget| query.read(store, budget))
-            .await;
+            .scan(self.flow_key(), guard.deadline, move |store, budget| query.read(store, budget));
         let page =
             self.end_read(guard, page, |page| page.groups.keys().map(|group| group.name.len()).sum()).await?;
         let disk = if is_all && page.next.is_none() {

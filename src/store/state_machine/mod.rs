@@ -44,7 +44,7 @@ use super::generation::{self, Generation};
 use super::lease_table::LeaseTable;
 use super::recovery::corruption_reports::{CorruptionReports, CorruptionTracker};
 use crate::auth::AuthStore;
-use crate::command::Command;
+use crate::command::{AlarmKind, Command};
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
 use crate::metrics::Histogram;
@@ -169,6 +169,15 @@ impl StateMachineStore {
     pub fn pinned_store(&self) -> StoreRef {
         // A thread has only a few slots for the cheap guards of `load`.
         StoreRef { generation: Guard::from_inner(self.shared.state.generation.load_full()) }
+    }
+
+    /// Returns whether a client must give up the view of `revision` that it has held for `age`, because the view keeps a
+    /// compaction from freeing a full disk.
+    pub fn must_unpin(&self, revision: i64, age: Duration) -> bool {
+        let store = self.mvcc();
+        age >= MIN_PINNED_TIME
+            && store.compacted_revision() > revision
+            && store.alarm_of(AlarmKind::NoSpace).is_some()
     }
 
     /// Returns a check whether apply is [stalled by an error](Store::is_stalled_by_error). It does not keep the state
@@ -304,6 +313,8 @@ impl StateMachineStore {
 
 /// How long a client may take to read a response from a pinned view, which keeps disk space from being reclaimed.
 pub const MAX_PINNED_TIME: Duration = Duration::from_secs(3_600);
+/// How long it may do so even on a full disk.
+const MIN_PINNED_TIME: Duration = Duration::from_secs(30);
 
 /// A reference to the current generation, which dereferences to its store.
 pub struct StoreRef {
