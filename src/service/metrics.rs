@@ -211,6 +211,8 @@ impl Service {
             watch.unsynced,
         );
         out.gauge("watch_queue_bytes", "Bytes of events queued for slow clients", watch.queue_bytes);
+        let charged = "Bytes of long keys and unsent events that are charged to watch clients";
+        out.gauge("watch_charged_bytes", charged, watch.charged_bytes);
         let queued = "Revisions queued for slow clients, counted per watcher";
         out.gauge("watch_queue_revisions", queued, self.watch.queued_revisions());
         out.gauge("watch_cache_bytes", "Bytes of recent events cached in memory", watch.cache_bytes);

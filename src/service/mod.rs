@@ -97,8 +97,16 @@ impl Service {
         let progress_interval = progress_interval.unwrap_or(defaults.progress_interval);
         // etcd splits responses 512 KiB above `--max-request-bytes`, and clients size their buffers by that.
         let message_bytes = defaults.message_bytes.min(node.limits().max_value_bytes + (512 << 10));
-        let total_queue_bytes = node.config.storage.host.scaled(defaults.total_queue_bytes);
-        let options = WatchOptions { progress_interval, total_queue_bytes, message_bytes, ..defaults };
+        let host = node.config.storage.host;
+        let options = WatchOptions {
+            progress_interval,
+            max_watchers: host.scaled(defaults.max_watchers),
+            key_bytes: node.limits().max_inflight_bytes / 2,
+            retained_bytes: usize::try_from(host.memory / 4).unwrap_or(usize::MAX),
+            total_queue_bytes: host.scaled(defaults.total_queue_bytes),
+            message_bytes,
+            ..defaults
+        };
         let watch = WatchHub::start(node.state_machine.clone(), options, &node.runtime);
         let members = Members::start(&consensus);
         let leases = Leases::start(&consensus, admission.overload.clone());

@@ -1,7 +1,7 @@
 //! Catch-up of unsynced watchers: those that started at an old revision, and those whose session's queue was
 //! full.
 //!
-//! Sessions wait in a FIFO backlog. Each batch reads a bounded range of history, and serves all waiting watchers
+//! Sessions wait in a fair queue, the backlog. Each batch reads a bounded range of history, and serves all waiting watchers
 //! whose next revision is in it. Only the events of their keys are built. A session whose queue is full is parked
 //! until its client has read.
 //!

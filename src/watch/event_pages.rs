@@ -7,9 +7,14 @@ use super::WatchEvent;
 use super::hub::Hub;
 use super::metrics::count;
 use super::watcher::Watcher;
+use crate::auth::AuthError;
 use crate::error::Error;
+use crate::keyspace::KeyRange;
 use crate::mvcc::{LargeRevision, ReadError, RevisionEvents};
-use crate::tasks;
+use crate::tasks::Handle;
+
+/// Returns why the client may no longer read these keys, if so.
+type Authorize = dyn Fn(&KeyRange) -> Option<AuthError> + Send + Sync;
 
 /// A cursor over those events. A clone continues independently from the same position.
 #[derive(Clone)]
@@ -23,11 +28,20 @@ pub struct EventPages {
     lookahead: Vec<WatchEvent>,
     /// Whether the events count as delivered in the metrics.
     is_counted: bool,
+    authorize: Option<Arc<Authorize>>,
 }
 
 impl EventPages {
     pub(super) fn new(hub: Arc<Hub>, watcher: Arc<Watcher>, revision: Arc<LargeRevision>) -> Self {
-        Self { hub, watcher, revision, next: 0, lookahead: Vec::new(), is_counted: true }
+        Self { hub, watcher, revision, next: 0, lookahead: Vec::new(), is_counted: true, authorize: None }
+    }
+
+    /// Makes each page fail if `authorize` returns a denial for the watcher's keys.
+    pub fn authorize_with(
+        &mut self,
+        authorize: impl Fn(&KeyRange) -> Option<AuthError> + Send + Sync + 'static,
+    ) {
+        self.authorize = Some(Arc::new(authorize));
     }
 
     /// Returns whether the watcher accepts a revision in several messages.
@@ -50,8 +64,8 @@ impl EventPages {
     /// Returns the next events, at least one, and whether more follow. Returns `None` if there are none.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the storage fails, or the client has taken more than an hour. The stream must then
-    /// end, and the client resumes before this revision.
+    /// [`Error::Unavailable`] if the storage fails, the client has taken too long, or its permission is revoked. The
+    /// stream must then end, and the client resumes before this revision.
     ///
     /// # Cancel safety
     /// Not cancel safe.
@@ -89,9 +103,16 @@ impl EventPages {
     }
 
     async fn read_page(&self, number: usize, with_previous: bool) -> Result<Arc<RevisionEvents>, String> {
-        let _permit = self.hub.page_reads.acquire().await.map_err(|error| error.to_string())?;
+        if let Some(denial) = self.authorize.as_ref().and_then(|authorize| authorize(&self.watcher.keys)) {
+            return Err(denial.to_string());
+        }
         let revision = Arc::clone(&self.revision);
-        let read = tasks::spawn_blocking(move || revision.read_page(number, with_previous)).await;
+        let (runtime, caller) = (Handle::current(), self.watcher.queue.caller());
+        let read = self
+            .hub
+            .page_reads
+            .run(&runtime, caller, move |_| revision.read_page(number, with_previous))
+            .await;
         read.map_err(|error| error.to_string())?.map_err(|error| match error {
             ReadError::Storage(error) => {
                 self.hub.history.record_failure(&error);

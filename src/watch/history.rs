@@ -1,5 +1,7 @@
 //! The event source of the watch hub.
 
+use std::time::Duration;
+
 use crate::error::StorageError;
 use crate::keyspace::KeySet;
 use crate::mvcc::{PinnedView, ReadError, RevisionEvents};
@@ -32,6 +34,11 @@ pub trait History: Send + Sync + 'static {
 
     /// Records that a page of a large revision could not be read.
     fn record_failure(&self, _: &StorageError) {}
+
+    /// See [`StateMachineStore::must_unpin`].
+    fn must_unpin(&self, _revision: i64, _age: Duration) -> bool {
+        false
+    }
 }
 
 impl History for StateMachineStore {
@@ -69,5 +76,9 @@ impl History for StateMachineStore {
 
     fn record_failure(&self, error: &StorageError) {
         self.record_corruption(error);
+    }
+
+    fn must_unpin(&self, revision: i64, age: Duration) -> bool {
+        self.must_unpin(revision, age)
     }
 }

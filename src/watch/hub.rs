@@ -1,23 +1,26 @@
 //! The watcher registry, and the dispatch task whose cursor all synced watchers share.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
+use super::account::Budgets;
 use super::catch_up::{self, ReadSize};
 use super::index::Index;
 use super::metrics::{Counters, WatchCounters, count, get};
 use super::queue::Queue;
 use super::watcher::{Watcher, WatcherState};
 use super::{CancelReason, CreateWatchError, History, WatchOptions, WatchRequest, WatchSession};
+use crate::admission::fair_queue::{FairPool, FairQueue};
 use crate::error::StorageError;
 use crate::keyspace::KeySet;
+use crate::memory_budget::FlowKey;
 use crate::mutants::Mutant;
 use crate::mvcc::{OLDEST_REVISION, ReadError, RevisionEvents};
 use crate::store::event_cache::retained_bytes;
@@ -37,6 +40,8 @@ pub(super) const MAX_PAUSE: Duration = Duration::from_millis(10);
 const MIN_PAUSED_SESSIONS: u32 = 32;
 /// Maximum number of pages of large revisions that are read at a time.
 const MAX_PAGE_READS: usize = 4;
+/// Interval at which the view of a large revision is checked for having been held too long.
+const UNPIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Backoff after a failed history read.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// Number of checks for idle watchers per progress interval, which spreads out their notifications.
@@ -109,12 +114,13 @@ pub(super) struct Hub {
     pub(super) counters: Counters,
     /// Lock order: before a queue's lock, never while holding one.
     pub(super) registry: Mutex<Registry>,
-    /// Sessions waiting for catch-up, in FIFO order. Lock order: last.
-    pub(super) backlog: Mutex<VecDeque<Arc<Queue>>>,
+    /// Sessions waiting for catch-up. Lock order: last.
+    pub(super) backlog: Mutex<FairQueue<Arc<Queue>>>,
     pub(super) backlog_ready: Notify,
     pub(super) read_size: ReadSize,
     /// Permits for reading a page of a large revision, which takes a thread.
-    pub(super) page_reads: Semaphore,
+    pub(super) page_reads: Arc<FairPool>,
+    pub(super) budgets: Budgets,
     closed: watch::Sender<bool>,
     started: Instant,
 }
@@ -292,13 +298,14 @@ impl Hub {
         };
         Self {
             history,
+            budgets: Budgets::new(&options),
             options,
             counters: Counters::default(),
             registry: Mutex::new(registry),
             backlog: Mutex::default(),
             backlog_ready: Notify::new(),
             read_size: ReadSize::new(),
-            page_reads: Semaphore::new(MAX_PAGE_READS),
+            page_reads: FairPool::new(MAX_PAGE_READS),
             closed: watch::Sender::new(false),
             started: Instant::now(),
         }
@@ -306,7 +313,7 @@ impl Hub {
 
     pub(super) fn open_session(&self) -> Arc<Queue> {
         let mut registry = self.registry.lock();
-        let queue = Arc::new(Queue::new(registry.next_number()));
+        let queue = Arc::new(Queue::new(registry.next_number(), self.budgets.account_of(FlowKey::default())));
         registry.sessions.insert(queue.number, Session { queue: Arc::clone(&queue), watchers: 0 });
         self.counters.sessions.store(registry.sessions.len(), Ordering::Relaxed);
         if registry.is_closed {
@@ -337,10 +344,8 @@ impl Hub {
         request: WatchRequest,
         queue: &Arc<Queue>,
     ) -> Result<Arc<Watcher>, CreateWatchError> {
+        let charges = self.budgets.charge_watcher(queue.caller(), &request.keys)?;
         let mut registry = self.registry.lock();
-        if registry.watchers >= self.options.max_watchers {
-            return Err(CreateWatchError::TooMany { limit: self.options.max_watchers });
-        }
         let before = registry.watchers;
         registry.watchers += 1;
         if let Some(session) = registry.sessions.get_mut(&queue.number) {
@@ -356,8 +361,15 @@ impl Hub {
         let from = if Mutant::WatchGap.is_active() { from.map(|from| from.max(compacted)) } else { from };
         // The oldest revision is that of the empty store, and has no events.
         let next = from.map_or(revision.saturating_add(1), |from| from.max(OLDEST_REVISION + 1));
-        let watcher =
-            Arc::new(Watcher::new(registry.next_number(), id, request, Arc::clone(queue), next, compacted));
+        let watcher = Arc::new(Watcher::new(
+            registry.next_number(),
+            id,
+            request,
+            Arc::clone(queue),
+            next,
+            compacted,
+            charges,
+        ));
         queue.created(id, revision);
         if progress {
             self.schedule_progress(&mut registry, &watcher, self.now_ms());
@@ -434,7 +446,8 @@ impl Hub {
     }
 
     pub(super) fn enqueue_for_catch_up(&self, queue: &Arc<Queue>) {
-        self.backlog.lock().push_back(Arc::clone(queue));
+        let caller = queue.caller();
+        self.backlog.lock().push_back(caller, Arc::clone(queue));
         self.backlog_ready.notify_one();
     }
 
@@ -575,6 +588,7 @@ impl Hub {
             watchers: registry.watchers as u64,
             unsynced: registry.unsynced.len() as u64,
             queue_bytes: self.counters.queue_bytes.load(Ordering::Relaxed) as u64,
+            charged_bytes: self.budgets.charged_bytes() as u64,
             cache_bytes: self.history.recent().bytes() as u64,
             events: get(&self.counters.events),
             fell_behind: get(&self.counters.fell_behind),
@@ -592,16 +606,23 @@ pub(super) async fn read_history(
     changes: usize,
     keys: Option<KeySet>,
 ) -> Result<Vec<Arc<RevisionEvents>>, ReadError> {
-    let hub = Arc::clone(hub);
-    let read = tasks::spawn_blocking(move || hub.read_from_disk(from, changes, keys.as_ref())).await;
+    let reader = Arc::clone(hub);
+    let read = tasks::spawn_blocking(move || reader.read_from_disk(from, changes, keys.as_ref())).await;
     let read = read.map_err(|error| StorageError::Database {
         action: "reading watch history",
         reason: error.to_string(),
     })??;
     for large in read.iter().filter_map(|events| events.large.as_ref()).map(Arc::downgrade) {
+        let (history, pinned_at) = (Arc::downgrade(&hub.history), tokio::time::Instant::now());
         tasks::spawn(async move {
-            tokio::time::sleep(MAX_PINNED_TIME).await;
-            large.upgrade().inspect(|large| large.release());
+            loop {
+                tokio::time::sleep(UNPIN_CHECK_INTERVAL).await;
+                let Some((large, history)) = large.upgrade().zip(history.upgrade()) else { return };
+                let age = pinned_at.elapsed();
+                if age >= MAX_PINNED_TIME || history.must_unpin(large.revision(), age) {
+                    return large.release();
+                }
+            }
         });
     }
     Ok(read)

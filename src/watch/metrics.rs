@@ -14,6 +14,8 @@ pub struct WatchCounters {
     pub unsynced: u64,
     /// Bytes queued in sessions. A revision shared by several sessions counts for each.
     pub queue_bytes: u64,
+    /// Bytes that are charged to callers for long keys, and for revisions that are queued or being sent.
+    pub charged_bytes: u64,
     /// Size of the shared event cache, in bytes.
     pub cache_bytes: u64,
     /// Events delivered to clients, counted per watcher.

@@ -48,6 +48,7 @@ use crate::auth::AuthError;
 use crate::keyspace::{KeyRange, Record};
 use crate::mvcc::{ChangeKind, Event, RevisionEvents};
 
+mod account;
 mod catch_up;
 mod event_pages;
 mod history;
@@ -118,6 +119,9 @@ pub enum CreateWatchError {
         /// The limit that was reached.
         limit: usize,
     },
+    /// The memory for long keys of watchers is used up.
+    #[error("the keys of the watchers take too much memory; cancel some, or watch shorter prefixes")]
+    KeysTooLarge,
 }
 
 /// The reason why a watcher was canceled.
@@ -254,8 +258,12 @@ impl fmt::Debug for WatchEvent {
 pub struct WatchOptions {
     /// Interval between progress notifications to an idle watcher that requested them.
     pub progress_interval: Duration,
-    /// Maximum number of watchers on the node.
+    /// Maximum number of watchers of a sole caller. Like the next two limits, it has a reserve for other callers.
     pub max_watchers: usize,
+    /// Maximum bytes of their keys, beyond an allowance for each watcher.
+    pub key_bytes: usize,
+    /// Maximum bytes of the revisions that are queued for them or being sent.
+    pub retained_bytes: usize,
     /// Maximum number of watchers per session.
     pub max_session_watchers: usize,
     /// Maximum number of unread create and cancel responses before a session rejects new watchers.
@@ -277,6 +285,8 @@ impl Default for WatchOptions {
         Self {
             progress_interval: Duration::from_secs(600),
             max_watchers: 1_000_000,
+            key_bytes: 128 << 20,
+            retained_bytes: usize::MAX,
             max_session_watchers: 100_000,
             max_unread_responses: 16_384,
             queue_messages: 32_768,

@@ -7,14 +7,17 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::account::Account;
 use super::hub::Hub;
 use super::metrics::Counters;
 use super::watcher::Watcher;
 use super::{ALL_WATCHERS, CancelReason, EventPages, WatchEvent, WatchMessage, WatchOptions};
+use crate::memory_budget::{FlowKey, Reservation};
 use crate::mvcc::{Event, RevisionEvents};
 
 /// Size of a queued item, excluding the events that it shares.
@@ -23,6 +26,12 @@ const ITEM_BYTES: usize = size_of::<Item>();
 const EVENT_OVERHEAD: usize = 64;
 /// A queue that has grown beyond this capacity frees its memory once it is empty.
 const MAX_IDLE_CAPACITY: usize = 64;
+/// However many sessions other callers open, those of one caller share one part in this many of the total limit.
+const MIN_SHARE_DIVISOR: usize = 16;
+/// An empty queue accepts a revision of this size even if its account is full, so that locks keep working.
+const UNCHARGED_BYTES: usize = 4 << 10;
+/// Interval at which a session checks whether the other sessions of its caller have released memory.
+const ACCOUNT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The queue of one session.
 pub(super) struct Queue {
@@ -32,8 +41,10 @@ pub(super) struct Queue {
     wake: Notify,
 }
 
-#[derive(Default)]
 struct State {
+    account: Arc<Account>,
+    /// The charges of the last message, which is being sent until the client asks for the next.
+    sending: Vec<Arc<Reservation>>,
     items: VecDeque<Item>,
     /// Total size of the queued revisions.
     bytes: usize,
@@ -41,9 +52,9 @@ struct State {
     revisions: usize,
     /// Number of queued create and cancel responses.
     responses: usize,
-    /// Whether a revision has been rejected since the client last read one. There may be capacity for a
-    /// smaller revision, but retrying that one would be pointless.
-    is_full: bool,
+    /// The size of the revision that has been rejected since the client last read one, if any. There may be capacity
+    /// for a smaller revision, but retrying that one would be pointless.
+    rejected: Option<usize>,
     /// Index of the first event of the front item that has not been sent in a fragment.
     fragment_offset: usize,
     /// Whether catch-up is appending a batch, during which the client cannot read.
@@ -55,12 +66,32 @@ struct State {
 }
 
 enum Item {
-    Created { id: i64, revision: i64 },
-    Events { watcher: Arc<Watcher>, events: Arc<RevisionEvents>, bytes: usize },
-    Progress { watcher: Arc<Watcher>, revision: i64 },
-    SessionProgress { revision: i64 },
-    Canceled { watcher: Arc<Watcher>, revision: i64, reason: CancelReason },
-    Released { id: i64, revision: i64 },
+    Created {
+        id: i64,
+        revision: i64,
+    },
+    Events {
+        watcher: Arc<Watcher>,
+        events: Arc<RevisionEvents>,
+        bytes: usize,
+        charge: Option<Arc<Reservation>>,
+    },
+    Progress {
+        watcher: Arc<Watcher>,
+        revision: i64,
+    },
+    SessionProgress {
+        revision: i64,
+    },
+    Canceled {
+        watcher: Arc<Watcher>,
+        revision: i64,
+        reason: CancelReason,
+    },
+    Released {
+        id: i64,
+        revision: i64,
+    },
 }
 
 impl Item {
@@ -71,20 +102,18 @@ impl Item {
 }
 
 /// A session's state with respect to catch-up.
-#[derive(Default, Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum CatchUpState {
     /// It needs no catch-up, or is being served.
-    #[default]
     Idle,
     /// It is in the catch-up backlog.
     Waiting,
-    /// It needs catch-up, but its queue is full.
+    /// It needs catch-up, but its queue or its account is full.
     Parked,
 }
 
-#[derive(Default, Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Lifecycle {
-    #[default]
     Open,
     /// The node is shutting down, and the client must be notified.
     Closed,
@@ -97,16 +126,17 @@ pub(super) struct Popped {
     pub(super) message: WatchMessage,
     /// The watcher, if this is its last message.
     pub(super) canceled: Option<Arc<Watcher>>,
-    /// Whether the session must now be enqueued for catch-up.
-    pub(super) needs_catch_up: bool,
 }
 
 impl State {
     /// Returns whether the queue has enough capacity to make reading history worthwhile.
     fn has_capacity(&self, options: &WatchOptions, counters: &Counters) -> bool {
         let is_low = self.bytes <= options.queue_bytes / 2 && self.revisions <= options.queue_messages / 2;
-        let is_within = within_total_limit(0, self.bytes, options, counters);
-        self.revisions == 0 || (!self.is_full && is_low && is_within)
+        let is_within = self.within_total_limit(0, options, counters);
+        match self.rejected {
+            Some(size) => self.revisions == 0 && self.account.has_capacity(size),
+            None => self.revisions == 0 || (is_low && is_within),
+        }
     }
 
     /// Returns the memory cost of queuing one more item with `events`, whose size is `size`.
@@ -121,11 +151,23 @@ impl State {
         self.revisions == 0
             || (self.revisions < options.queue_messages
                 && self.bytes.saturating_add(cost) <= options.queue_bytes
-                && within_total_limit(cost, self.bytes, options, counters))
+                && self.within_total_limit(cost, options, counters))
     }
 
-    fn release(&mut self, bytes: usize, counters: &Counters) {
-        self.is_full = false;
+    /// Returns whether the limit across all sessions allows this one to queue `more` bytes.
+    fn within_total_limit(&self, more: usize, options: &WatchOptions, counters: &Counters) -> bool {
+        let total = counters.queue_bytes.load(Ordering::Relaxed);
+        let own_sessions = Arc::strong_count(&self.account);
+        let sessions = counters.sessions.load(Ordering::Relaxed).clamp(1, MIN_SHARE_DIVISOR * own_sessions);
+        total.saturating_add(more) <= options.total_queue_bytes
+            || self.bytes.saturating_add(more) <= options.total_queue_bytes / sessions
+    }
+
+    /// Removes the revision at the front, which is now being sent.
+    fn pop_revision(&mut self, counters: &Counters) {
+        let Some(Item::Events { bytes, charge, .. }) = self.items.pop_front() else { return };
+        self.sending.extend(charge);
+        self.rejected = None;
         self.revisions -= 1;
         self.bytes -= bytes;
         counters.queue_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -141,7 +183,7 @@ impl State {
     ) -> (Vec<WatchEvent>, bool) {
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
-        while let Some(Item::Events { watcher: next, events, bytes }) = self.items.front() {
+        while let Some(Item::Events { watcher: next, events, .. }) = self.items.front() {
             if !Arc::ptr_eq(next, watcher) || events.large.is_some() {
                 break;
             }
@@ -168,10 +210,8 @@ impl State {
                 batch_bytes += size;
                 batch.push(event_at(at));
             }
-            let bytes = *bytes;
             let was_fragmented = std::mem::take(&mut self.fragment_offset) > 0;
-            self.items.pop_front();
-            self.release(bytes, counters);
+            self.pop_revision(counters);
             // Clients that merge fragments keep one header, so all fragments must have the same header.
             if was_fragmented {
                 break;
@@ -179,13 +219,6 @@ impl State {
         }
         (batch, false)
     }
-}
-
-/// Returns whether the limit across all sessions allows a session that holds `bytes` to queue `more`.
-fn within_total_limit(more: usize, bytes: usize, options: &WatchOptions, counters: &Counters) -> bool {
-    let total = counters.queue_bytes.load(Ordering::Relaxed);
-    let share = options.total_queue_bytes / counters.sessions.load(Ordering::Relaxed).max(1);
-    total.saturating_add(more) <= options.total_queue_bytes || bytes.saturating_add(more) <= share
 }
 
 /// Returns the bytes that `event` adds to a message.
@@ -197,8 +230,31 @@ fn message_bytes(event: &Event, with_previous: bool) -> usize {
 }
 
 impl Queue {
-    pub(super) fn new(number: u64) -> Self {
-        Self { number, state: Mutex::default(), wake: Notify::new() }
+    pub(super) fn new(number: u64, account: Arc<Account>) -> Self {
+        let state = State {
+            account,
+            sending: Vec::new(),
+            items: VecDeque::new(),
+            bytes: 0,
+            revisions: 0,
+            responses: 0,
+            rejected: None,
+            fragment_offset: 0,
+            reads_suspended: false,
+            catch_up: CatchUpState::Idle,
+            cursor: 0,
+            lifecycle: Lifecycle::Open,
+        };
+        Self { number, state: Mutex::new(state), wake: Notify::new() }
+    }
+
+    /// Returns whom the session is charged to.
+    pub(super) fn caller(&self) -> FlowKey {
+        self.state.lock().account.caller
+    }
+
+    pub(super) fn set_account(&self, account: Arc<Account>) {
+        self.state.lock().account = account;
     }
 
     /// Queues a revision of `size` bytes for `watcher`. Returns `false` if the queue is full.
@@ -216,8 +272,10 @@ impl Queue {
                 return true;
             }
             let bytes = state.cost(events, size);
-            if !state.accepts(bytes, options, counters) {
-                state.is_full = true;
+            let is_accepted = state.accepts(bytes, options, counters);
+            let charge = is_accepted.then(|| state.account.charge(events, size)).flatten();
+            if charge.is_none() && (state.revisions > 0 || size > UNCHARGED_BYTES) {
+                state.rejected = Some(size);
                 return false;
             }
             state.revisions += 1;
@@ -225,7 +283,7 @@ impl Queue {
             counters.queue_bytes.fetch_add(bytes, Ordering::Relaxed);
             let was_empty = state.items.is_empty();
             let (watcher, events) = (Arc::clone(watcher), Arc::clone(events));
-            state.items.push_back(Item::Events { watcher, events, bytes });
+            state.items.push_back(Item::Events { watcher, events, bytes, charge });
             was_empty
         };
         // The reader only waits after finding the queue empty.
@@ -309,23 +367,23 @@ impl Queue {
 
     /// Pops the next message, with about `max_bytes` of events at most.
     pub(super) fn pop(&self, max_bytes: usize, hub: &Arc<Hub>) -> Option<Popped> {
-        let (options, counters) = (&hub.options, &hub.counters);
-        let mut state = self.state.lock();
-        let mut popped = Popped { message: WatchMessage::Closed, canceled: None, needs_catch_up: false };
+        let (mut state, counters) = (self.state.lock(), &hub.counters);
+        state.sending.clear();
+        state.sending.shrink_to(MAX_IDLE_CAPACITY);
+        let mut popped = Popped { message: WatchMessage::Closed, canceled: None };
         if state.lifecycle != Lifecycle::Open {
             return Some(popped);
         }
         if state.reads_suspended {
             return None;
         }
-        if let Some(Item::Events { watcher, events, bytes }) = state.items.front()
+        if let Some(Item::Events { watcher, events, .. }) = state.items.front()
             && let Some(large) = &events.large
         {
-            let (id, revision, bytes) = (watcher.id, events.revision, *bytes);
+            let (id, revision) = (watcher.id, events.revision);
             let events = EventPages::new(Arc::clone(hub), Arc::clone(watcher), Arc::clone(large));
             popped.message = WatchMessage::LargeRevision { id, revision, events };
-            state.items.pop_front();
-            state.release(bytes, counters);
+            state.pop_revision(counters);
         } else if let Some(Item::Events { watcher, .. }) = state.items.front() {
             let watcher = Arc::clone(watcher);
             let (events, more) = state.pop_events(&watcher, max_bytes, counters);
@@ -357,16 +415,32 @@ impl Queue {
         if state.items.is_empty() && state.items.capacity() > MAX_IDLE_CAPACITY {
             state.items = VecDeque::new();
         }
-        if state.catch_up == CatchUpState::Parked && state.has_capacity(options, counters) {
-            state.catch_up = CatchUpState::Waiting;
-            popped.needs_catch_up = true;
-        }
         Some(popped)
+    }
+
+    /// Returns whether the session was parked, and must now be enqueued for catch-up.
+    pub(super) fn try_unpark(&self, options: &WatchOptions, counters: &Counters) -> bool {
+        let mut state = self.state.lock();
+        let is_due = state.catch_up == CatchUpState::Parked && state.has_capacity(options, counters);
+        if is_due {
+            state.catch_up = CatchUpState::Waiting;
+        }
+        is_due
+    }
+
+    fn park(&self) -> CatchUpState {
+        // If the queue is empty, its reader must start polling the account.
+        self.wake.notify_one();
+        CatchUpState::Parked
     }
 
     /// Waits until a message may be available.
     pub(super) async fn readable(&self) {
-        self.wake.notified().await;
+        if self.state.lock().catch_up == CatchUpState::Parked {
+            let _ = Box::pin(tokio::time::timeout(ACCOUNT_POLL_INTERVAL, self.wake.notified())).await;
+        } else {
+            self.wake.notified().await;
+        }
     }
 
     /// Records that the session has unsynced watchers. Returns whether the caller must enqueue it for
@@ -377,7 +451,7 @@ impl Queue {
             return false;
         }
         let has_capacity = state.has_capacity(options, counters);
-        state.catch_up = if has_capacity { CatchUpState::Waiting } else { CatchUpState::Parked };
+        state.catch_up = if has_capacity { CatchUpState::Waiting } else { self.park() };
         has_capacity
     }
 
@@ -394,7 +468,7 @@ impl Queue {
             return None;
         }
         let has_capacity = state.has_capacity(options, counters);
-        state.catch_up = if has_capacity { CatchUpState::Idle } else { CatchUpState::Parked };
+        state.catch_up = if has_capacity { CatchUpState::Idle } else { self.park() };
         has_capacity.then_some(state.cursor)
     }
 
@@ -422,6 +496,7 @@ impl Queue {
             state.bytes = 0;
             state.revisions = 0;
             state.responses = 0;
+            state.sending.clear();
             std::mem::take(&mut state.items)
         };
         drop(items);

@@ -10,6 +10,7 @@ use super::queue::{Popped, Queue};
 use super::watcher::Watcher;
 use super::{ALL_WATCHERS, CreateWatchError, WatchMessage, WatchRequest};
 use crate::keyspace::KeyRange;
+use crate::memory_budget::FlowKey;
 
 /// Maximum number of compacted watchers' IDs that a session keeps reserved. Some clients never cancel them.
 const MAX_COMPACTED_IDS: usize = 1_024;
@@ -41,6 +42,11 @@ impl WatchSession {
     pub fn with_message_bytes(mut self, bytes: usize) -> Self {
         self.message_bytes = bytes;
         self
+    }
+
+    /// Charges the session's further watchers and events to `caller`.
+    pub fn charge_to(&mut self, caller: FlowKey) {
+        self.queue.set_account(self.hub.budgets.account_of(caller));
     }
 
     /// Creates a watcher and returns its ID. Its first message is [`WatchMessage::Created`]. A watcher with a
@@ -113,10 +119,11 @@ impl WatchSession {
     /// Returns the next message, if one is queued.
     pub fn try_next(&mut self) -> Option<WatchMessage> {
         let hub = &self.hub;
-        let Popped { message, canceled, needs_catch_up } = self.queue.pop(self.message_bytes, hub)?;
-        if needs_catch_up {
+        let popped = self.queue.pop(self.message_bytes, hub);
+        if self.queue.try_unpark(&hub.options, &hub.counters) {
             hub.enqueue_for_catch_up(&self.queue);
         }
+        let Popped { message, canceled } = popped?;
         if let Some(canceled) = canceled
             && self.watchers.get(&canceled.id).is_some_and(|watcher| Arc::ptr_eq(watcher, &canceled))
         {

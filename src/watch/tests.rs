@@ -4,6 +4,7 @@
 mod behaviour;
 mod concurrency;
 mod etcd;
+mod fair_sharing;
 mod model;
 mod resume_points;
 mod throughput;

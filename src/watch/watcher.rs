@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::WatchRequest;
 use super::queue::Queue;
 use crate::keyspace::KeyRange;
+use crate::memory_budget::Reservation;
 use crate::mvcc::{ChangeKind, Event};
 
 /// A bit set of change kinds.
@@ -73,6 +74,7 @@ pub(super) struct Watcher {
     active: AtomicBool,
     /// Whether a progress notification for it is queued.
     progress_queued: AtomicBool,
+    _charges: [Reservation; 2],
 }
 
 impl Watcher {
@@ -84,6 +86,7 @@ impl Watcher {
         queue: Arc<Queue>,
         next: i64,
         compacted: i64,
+        charges: [Reservation; 2],
     ) -> Self {
         let mut wants = Kinds::from_kind(ChangeKind::Put).with(Kinds::from_kind(ChangeKind::Delete));
         if request.no_put {
@@ -108,6 +111,7 @@ impl Watcher {
             progress_due: AtomicU64::new(0),
             active: AtomicBool::new(false),
             progress_queued: AtomicBool::new(false),
+            _charges: charges,
         }
     }
 

@@ -261,7 +261,7 @@ fn cancel_reason(error: &WatchCallError) -> String {
         WatchCallError::Rejected(CreateWatchError::DuplicateId) => {
             "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
         }
-        WatchCallError::Rejected(error @ CreateWatchError::TooMany { .. }) => format!("etcdserver: {error}"),
+        WatchCallError::Rejected(error) => format!("etcdserver: {error}"),
         WatchCallError::Failed(error) => go_error_text(&grpc_status::from_error(error)),
     }
 }

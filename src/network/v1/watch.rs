@@ -34,7 +34,7 @@ use crate::network::http::request::HttpRequestContext;
 use crate::network::http::streaming_body;
 use crate::overload_limit::LimitKind;
 use crate::service::{Connectivity, Consistency, WatchCallError, Watches};
-use crate::watch::{CancelReason, CreateWatchError, EventPages, WatchMessage, WatchRequest};
+use crate::watch::{CancelReason, EventPages, WatchMessage, WatchRequest};
 
 /// Idle time after which a heartbeat is sent, so that clients notice a frozen node and proxies keep the connection
 /// open. It is an event, because `EventSource` hides comments.
@@ -196,9 +196,7 @@ async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError
     let mut session = ctx.caller().watches().with_message_bytes(EVENT_BATCH_BYTES);
     session.create(WatchRequest { from: Some(from), ..request }).await.map_err(
         |rejection| match rejection {
-            WatchCallError::Rejected(CreateWatchError::DuplicateId | CreateWatchError::TooMany { .. }) => {
-                Error::overloaded(ctx.caller().node_id(), LimitKind::Streams)
-            }
+            WatchCallError::Rejected(_) => Error::overloaded(ctx.caller().node_id(), LimitKind::Streams),
             WatchCallError::Failed(error) => error,
         },
     )?;

@@ -77,8 +77,9 @@ impl Watches {
         if self.principal.is_none() || !matches!(principal, Principal::Anonymous) {
             self.principal = Some(principal);
         }
+        self.session.charge_to(self.caller.flow_key());
         let created = self.session.create(request);
-        if let Err(CreateWatchError::TooMany { .. }) = created {
+        if let Err(CreateWatchError::TooMany { .. } | CreateWatchError::KeysTooLarge) = created {
             self.caller.service.admission.overload.record(LimitKind::Streams, None);
         }
         Ok(created?)
@@ -132,7 +133,13 @@ impl Watches {
     /// Returns the next message if one is queued.
     pub fn try_next(&mut self) -> Option<WatchMessage> {
         loop {
-            let message = self.session.try_next()?;
+            let mut message = self.session.try_next()?;
+            if let (WatchMessage::LargeRevision { events, .. }, Some(principal)) =
+                (&mut message, &self.principal)
+            {
+                let (store, principal) = (self.caller.service.node.state_machine.clone(), principal.clone());
+                events.authorize_with(move |keys| store.auth_store().authorize_read(&principal, keys));
+            }
             // Check after dequeuing: every auth change that precedes the message is visible by now.
             self.reauthorize_if_changed();
             if let Some(message) = self.filter_message(message) {
