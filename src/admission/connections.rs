@@ -12,10 +12,11 @@
 //! open request.
 //!
 //! Authenticated clients share a limited number of slots, and the longest-idle connection is evicted when
-//! these run out. The remaining file descriptors are reserved for peers, which are never evicted, and for new
+//! these run out. If none is idle, the caller with the most connections gives one up to a caller with less than half
+//! as many. The remaining file descriptors are reserved for peers, which are never evicted, and for new
 //! connections, so a peer can always connect.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Deref;
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -37,7 +38,7 @@ use super::request_tracker::TrackedRequest;
 use crate::auth::Principal;
 use crate::error::Error;
 use crate::fd_limit::{self, FdBudget};
-use crate::memory_budget::FlowKey;
+use crate::memory_budget::{AtomicFlowKey, FlowKey};
 use crate::metrics::MetricSet;
 use crate::overload_limit::LimitKind;
 
@@ -152,6 +153,25 @@ struct Clients {
     idle: Vec<(u64, u64)>,
 }
 
+impl Clients {
+    /// Returns the connection that must make way for one of `caller`, if any: the newest of the greediest caller.
+    fn preemptible_for(&self, caller: FlowKey) -> Option<u64> {
+        let mut held = BTreeMap::<_, (usize, u64)>::new();
+        for (id, connection) in &self.by_id {
+            let (count, newest) = held.entry(connection.caller()).or_default();
+            (*count, *newest) = (*count + 1, *id.max(newest));
+        }
+        let own = held.get(&caller).map_or(0, |(count, _)| *count);
+        held.into_values().max().filter(|(count, _)| *count > 2 * (own + 1)).map(|(_, newest)| newest)
+    }
+
+    /// Closes that connection. Returns `false` if there is none.
+    fn preempt_for(&mut self, caller: FlowKey) -> bool {
+        let preempted = self.preemptible_for(caller).and_then(|id| self.by_id.remove(&id));
+        preempted.inspect(|connection| connection.close()).is_some()
+    }
+}
+
 impl Connections {
     /// Creates a limiter with the connection slots of `fd_budget`.
     pub fn new(fd_budget: FdBudget) -> Arc<Self> {
@@ -199,6 +219,7 @@ impl Connections {
             limiter: Arc::clone(self),
             id: self.next_id.fetch_add(1, Relaxed),
             address,
+            owner: AtomicFlowKey::default(),
             slot: pool.enter((address, 0), 1, self.eviction_callback(&close)),
             buffered: Mutex::default(),
             close,
@@ -331,6 +352,16 @@ impl Connections {
         idle.pop().and_then(|(_, id)| by_id.remove(&id)).inspect(|connection| connection.close()).is_some()
     }
 
+    /// Closes the busy connections that carry requests of no other caller than `user`.
+    pub fn close_busy_of(&self, user: FlowKey) {
+        let clients = self.clients.lock();
+        for connection in
+            clients.by_id.values().filter(|it| it.owner.get() == user && it.requests.load(Relaxed) > 0)
+        {
+            connection.close();
+        }
+    }
+
     /// Returns the microseconds elapsed since this limiter was created.
     fn now(&self) -> u64 {
         self.started.elapsed().as_micros() as u64
@@ -365,6 +396,8 @@ pub struct ConnectionState {
     limiter: Arc<Connections>,
     id: u64,
     address: FlowKey,
+    /// The caller of its requests, [`FlowKey::SEVERAL`] if it multiplexes more than one, or the default if none is known.
+    owner: AtomicFlowKey,
     /// The connection's slot in the pre-auth pool.
     slot: PreAuthSlot,
     buffered: Mutex<BufferedBytes>,
@@ -439,7 +472,22 @@ impl ConnectionState {
         }
         // By then, connections that have only just become idle can be evicted.
         tokio::time::sleep(MIN_IDLE_TIME).await;
+        // Whether another connection must make way is decided at the first request, which names the caller.
         self.mark_authenticated()
+            || self.limiter.active_authenticator().is_some()
+            || self.limiter.clients.lock().preemptible_for(self.address).is_some()
+    }
+
+    /// Records a request of `caller`. If it `is_exclusive` on the connection, earlier callers no longer count.
+    pub fn charge_to(&self, caller: FlowKey, is_exclusive: bool) {
+        let is_sole = is_exclusive || [FlowKey::default(), caller].contains(&self.owner.get());
+        self.owner.set(if is_sole { caller } else { FlowKey::SEVERAL });
+    }
+
+    /// Returns whom the connection is charged to.
+    fn caller(&self) -> FlowKey {
+        let owner = self.owner.get();
+        if [FlowKey::default(), FlowKey::SEVERAL].contains(&owner) { self.address } else { owner }
     }
 
     /// Returns whether the connection has left the pre-auth pool.
@@ -469,7 +517,8 @@ impl ConnectionState {
         }
         if self.close.is_cancelled()
             || (clients.by_id.len() >= self.limiter.fd_budget.clients
-                && !self.limiter.evict_idle_client(&mut clients))
+                && !self.limiter.evict_idle_client(&mut clients)
+                && (self.owner.get() == FlowKey::default() || !clients.preempt_for(self.caller())))
         {
             return false;
         }
@@ -556,9 +605,13 @@ impl ConnectionState {
                 check(presented_credentials(&header)).or_else(|| others.find_map(|other| check(Some(other))))
             });
         if let Some(principal) = principal {
+            self.charge_to(self.address.or_user(&principal), is_exclusive);
             return self
                 .mark_authenticated()
                 .then(|| AuthState::Authenticated { principal, _busy: self.busy() });
+        }
+        if is_exclusive {
+            self.charge_to(FlowKey::default(), true);
         }
         let cancel = if is_exclusive { self.close.clone() } else { CancellationToken::new() };
         let weight = REQUEST_OVERHEAD_BYTES + sizes.map(|bytes| bytes + HEADER_OVERHEAD_BYTES).sum::<usize>();
@@ -684,6 +737,11 @@ impl PreAuthPermit {
         Ok(found)
     }
 
+    /// Records that the request has turned out to be `caller`'s.
+    pub fn charge_to(&self, caller: FlowKey) {
+        self.connection.charge_to(caller, false);
+    }
+
     /// Marks the caller as authenticated. If no client slot is available, the connection stays in the
     /// pre-auth pool and its next request is rejected.
     pub fn mark_authenticated(&self) {
@@ -807,6 +865,33 @@ mod tests {
             assert!(connection.finish_handshake(false, true).await);
         }
         assert_eq!([&active, &idle, &later].map(|connection| is_closed(connection)), [false, true, false]);
+    }
+
+    #[test]
+    fn greedy_caller_gives_up_its_newest_busy_connections_only_to_others() {
+        let connections = limiter(6, 6);
+        let connect = |host| {
+            let address = FlowKey::from_addr([10, 0, 0, host].into());
+            let connection = connections.admit(address, CLIENTS).now_or_never()??;
+            Some((request(&connection, "", true)?, connection))
+        };
+        let [greedy, modest] = [1, 2].map(|host| std::iter::from_fn(|| connect(host)).collect::<Vec<_>>());
+        let closed: Vec<_> = greedy.iter().map(|(_, connection)| is_closed(connection)).collect();
+        assert_eq!((closed, modest.len()), (vec![false, false, false, false, true, true], 2));
+    }
+
+    #[test]
+    fn connection_that_multiplexes_users_outlives_each() {
+        let (connections, [deleted, other]) = (limiter(2, 0), ["deleted", "other"].map(FlowKey::user));
+        for is_exclusive in [false, true] {
+            let connection = admit(&connections);
+            let _request = connection.busy();
+            for user in [other, deleted, deleted] {
+                connection.charge_to(user, is_exclusive);
+            }
+            connections.close_busy_of(deleted);
+            assert_eq!(is_closed(&connection), is_exclusive);
+        }
     }
 
     #[test]

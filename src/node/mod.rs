@@ -119,6 +119,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     service.set_operator_token(token);
     service.start_metrics_history();
     service.monitor_config();
+    service.disconnect_deleted_users(Arc::clone(&connections));
     connections.set_authenticator(&service, service.admission.overload.clone());
 
     // The servers own the listeners and their own threads, and reach the replica through `service` and `inbound`.

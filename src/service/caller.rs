@@ -119,6 +119,9 @@ impl Caller {
     /// Charges what the request takes from now on to `principal`, if that is a user.
     fn charge_to(&self, principal: &Principal) {
         self.flow_key.set(self.flow_key().or_user(principal));
+        if let (Some(preauth), Principal::User { .. }) = (&self.preauth, principal) {
+            preauth.charge_to(self.flow_key());
+        }
     }
 
     /// Identifies this caller, authorized as `principal`, to the admission controller.

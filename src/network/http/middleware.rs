@@ -23,6 +23,7 @@ use crate::admission::cors::{CONSOLE_HEADER, CorsRequest, Header, Origin, Origin
 use crate::auth::Principal;
 use crate::config::ConsoleMode;
 use crate::error::Error;
+use crate::memory_budget::FlowKey;
 use crate::network::error::HttpError;
 use crate::service::peers::PATHS;
 
@@ -99,6 +100,8 @@ impl Middleware {
         let state = &connection.state;
         // Only etcd gateway requests have their body read before their credentials are checked.
         let auth_state = if is_for_peers || (state.is_authenticated() && !path.starts_with("/v3")) {
+            // The handler finds out whose request this is.
+            state.charge_to(FlowKey::default(), true);
             Some(AuthState::Authenticated { principal: Principal::Anonymous, _busy: state.busy() })
         } else {
             let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());

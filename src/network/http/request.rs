@@ -170,7 +170,12 @@ impl HttpRequestContext {
 
     /// Marks the tracked request as streaming and returns it. The stream holds it until it closes.
     pub(in crate::network) fn track_stream(&self) -> Option<Arc<TrackedRequest>> {
+        self.charge_connection();
         self.tracked.clone().inspect(|tracked| tracked.mark_streaming())
+    }
+
+    fn charge_connection(&self) {
+        Connection::from_request(&self.request).state.charge_to(self.caller.flow_key(), true);
     }
 
     /// Returns the caller.
@@ -190,6 +195,7 @@ impl HttpRequestContext {
     /// are never read.
     pub(in crate::network) async fn admit(&self) -> Result<RequestPermit, HttpError> {
         self.caller.ensure_authenticated().await?;
+        self.charge_connection();
         let (admission, caller) = (&self.shared.service.admission, self.caller.flow_key());
         let slot = admission.admit_headers(
             Api::Http,

@@ -193,6 +193,8 @@ async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError
     if ctx.request.method() == Method::HEAD {
         return Ok(response.finish());
     }
+    // The connection is charged to the user, who is not known yet if the request has a start revision.
+    ctx.caller().ensure_authenticated().await?;
     let mut session = ctx.caller().watches().with_message_bytes(EVENT_BATCH_BYTES);
     session.create(WatchRequest { from: Some(from), ..request }).await.map_err(
         |rejection| match rejection {

@@ -2,6 +2,7 @@
 
 pub(super) mod bcrypt_pool;
 pub(super) mod credentials;
+mod deleted_users;
 pub(super) mod initial_root;
 pub(super) mod jwt;
 pub(super) mod login;

@@ -34,6 +34,9 @@ pub fn may_hold_more(held: usize, free: usize) -> bool {
 pub struct FlowKey(u64);
 
 impl FlowKey {
+    /// Stands for more than one caller.
+    pub const SEVERAL: Self = Self(u64::MAX);
+
     /// Returns the key for the user `name`.
     #[inline]
     pub fn user(name: &str) -> Self {
