@@ -306,14 +306,32 @@ impl AdmissionController {
             }
         })?;
         if self.rate_limiter.is_enabled() {
-            self.rate_limiter.try_acquire(class, requester, Instant::now()).map_err(
-                |RateLimited { limit, wait }| {
-                    let reason = format!("{requester} exceeds its rate limit on node {node} ({limit})");
-                    self.overload.reject_with(LimitKind::Rate, Some(class), reason, wait)
-                },
-            )?;
+            let acquired = self.rate_limiter.try_acquire(class, requester, Instant::now());
+            acquired.map_err(|limited| self.rate_error(class, requester, &limited))?;
         }
         Ok(permit)
+    }
+
+    /// Counts a write against the limits on written bytes. Calls `bytes` only if there is one for `requester`.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`] if the caller has exceeded one.
+    pub(crate) fn admit_bytes(
+        &self,
+        requester: Requester<'_>,
+        bytes: impl FnOnce() -> usize,
+    ) -> Result<(), Error> {
+        if !self.rate_limiter.is_enabled() {
+            return Ok(());
+        }
+        let written = self.rate_limiter.try_write(requester, bytes, Instant::now());
+        written.map_err(|limited| self.rate_error(RequestClass::Writes, requester, &limited))
+    }
+
+    fn rate_error(&self, class: RequestClass, requester: Requester<'_>, limited: &RateLimited<'_>) -> Error {
+        let (node, RateLimited { limit, wait }) = (self.overload.node, limited);
+        let reason = format!("{requester} exceeds its rate limit on node {node} ({limit})");
+        self.overload.reject_with(LimitKind::Rate, Some(class), reason, *wait)
     }
 
     /// Like [`Self::admit`], for a write whose client waits for `timeout`. If `frees_space`,

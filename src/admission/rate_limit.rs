@@ -3,6 +3,7 @@
 //! Each limit is a token bucket that refills continuously and holds one second's worth of tokens. It is
 //! stored as a single timestamp, up to which its tokens are spent, so it needs no lock.
 
+use std::cell::LazyCell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -24,7 +25,13 @@ pub(crate) struct RateLimiter {
 
 struct Limit {
     config: RateLimit,
-    buckets: Box<[AtomicU64]>,
+    buckets: Box<[Buckets]>,
+}
+
+#[derive(Default)]
+struct Buckets {
+    requests: AtomicU64,
+    bytes: AtomicU64,
 }
 
 /// A request exceeded a rate limit.
@@ -41,7 +48,7 @@ impl RateLimiter {
     pub(crate) fn new(limits: &[RateLimit], now: Instant) -> Self {
         let limit = |config: &RateLimit| {
             let count = if config.user == EACH_USER { BUCKETS } else { 1 };
-            Limit { config: config.clone(), buckets: (0..count).map(|_| AtomicU64::new(0)).collect() }
+            Limit { config: config.clone(), buckets: (0..count).map(|_| Buckets::default()).collect() }
         };
         Self { since: now, limits: limits.iter().map(limit).collect() }
     }
@@ -63,10 +70,12 @@ impl RateLimiter {
     ) -> Result<(), RateLimited<'_>> {
         let now_ns = now.duration_since(self.since).as_nanos() as u64;
         for limit in &self.limits {
-            let Some(bucket) = limit.bucket(class, requester) else { continue };
-            let interval_ns = SECOND_NS / u64::from(limit.config.per_second.max(1));
+            let Some((bucket, rate)) = limit.bucket(class, requester).zip(limit.config.per_second) else {
+                continue;
+            };
+            let interval_ns = SECOND_NS / u64::from(rate.max(1));
             let mut wait_ns = 0;
-            let taken = bucket.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |spent| {
+            let taken = bucket.requests.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |spent| {
                 let spent = spent.max(now_ns) + interval_ns;
                 wait_ns = spent.saturating_sub(now_ns + SECOND_NS);
                 (wait_ns == 0).then_some(spent)
@@ -77,11 +86,40 @@ impl RateLimiter {
         }
         Ok(())
     }
+
+    /// Takes `bytes()` from every bucket of written bytes that applies. A bucket that is not empty goes into debt if
+    /// necessary, so that no write is too large for it, or starved by smaller ones.
+    ///
+    /// # Errors
+    /// [`RateLimited`] if one of the buckets is empty. Nothing is then taken.
+    pub(crate) fn try_write(
+        &self,
+        requester: Requester<'_>,
+        bytes: impl FnOnce() -> usize,
+        now: Instant,
+    ) -> Result<(), RateLimited<'_>> {
+        let (now_ns, bytes) = (now.duration_since(self.since).as_nanos() as u64, LazyCell::new(bytes));
+        let buckets = self.limits.iter().filter_map(|limit| {
+            let rate = limit.config.bytes_per_second?.0.max(1);
+            Some((&limit.config, rate, &limit.bucket(RequestClass::Writes, requester)?.bytes))
+        });
+        for (limit, _, bucket) in buckets.clone() {
+            if let Some(debt_ns) = bucket.load(Ordering::Relaxed).checked_sub(now_ns + SECOND_NS) {
+                return Err(RateLimited { limit, wait: Duration::from_nanos(debt_ns + 1) });
+            }
+        }
+        for (_, rate, bucket) in buckets {
+            let cost_ns = (*bytes as u64).saturating_mul(SECOND_NS) / rate;
+            bucket.fetch_max(now_ns, Ordering::Relaxed);
+            bucket.fetch_add(cost_ns, Ordering::Relaxed);
+        }
+        Ok(())
+    }
 }
 
 impl Limit {
     /// Returns the bucket that applies to the request, if any.
-    fn bucket(&self, class: RequestClass, requester: Requester<'_>) -> Option<&AtomicU64> {
+    fn bucket(&self, class: RequestClass, requester: Requester<'_>) -> Option<&Buckets> {
         if self.config.class.is_some_and(|counted| counted != class) {
             return None;
         }
@@ -138,6 +176,20 @@ mod tests {
         // A long idle period accumulates only one second's worth of tokens.
         let writes = (0..1_000).take_while(|_| acquire(RequestClass::Writes, 3_600_000).is_ok()).count();
         assert_eq!(writes, 100);
+    }
+
+    #[test]
+    fn written_bytes_average_the_limit_whatever_their_size() {
+        let (start, ci) = (Instant::now(), user("ci"));
+        let limits = ["user=*,bytes_per_second=2000", "user=ci,bytes_per_second=1000"].map(limit);
+        for (size, expected) in [(100, 101_000), (20_000, 120_000)] {
+            let limiter = RateLimiter::new(&limits, start);
+            let write =
+                |millis| limiter.try_write(requester(&ci, 1), || size, start + Duration::from_millis(millis));
+            assert_eq!((0..100_000).flat_map(write).count() * size, expected);
+            limiter.try_acquire(RequestClass::Writes, requester(&ci, 1), start).unwrap();
+            limiter.try_write(requester(&user("other"), 2), || size, start).unwrap();
+        }
     }
 
     #[test]

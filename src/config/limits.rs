@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::named_value::HOUR_MS;
-use super::{ConfigError, Host, Options, named};
+use super::{ByteSize, ConfigError, Host, Options, named};
 use crate::overload_limit::RequestClass;
 
 /// Ceiling for `max_request_bytes`: the largest request that fits in a peer message, a batch and the log.
@@ -101,7 +101,7 @@ impl Limits {
 /// Wildcard user of a rate limit that applies to each caller separately.
 pub const EACH_USER: &str = "*";
 
-/// A per-node limit on a user's requests per second.
+/// A per-node limit on a user's requests or written bytes per second.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct RateLimit {
@@ -111,7 +111,11 @@ pub struct RateLimit {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<RequestClass>,
     /// Requests per second, which is also the burst size.
-    pub per_second: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub per_second: Option<u32>,
+    /// Written bytes per second. The burst size is that, plus one write of any size.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_per_second: Option<ByteSize>,
 }
 
 impl RateLimit {
@@ -120,10 +124,17 @@ impl RateLimit {
         if self.user.is_empty() {
             return invalid("user must be a name, or * for each caller");
         }
-        if !(1..=1_000_000).contains(&self.per_second) {
+        if self.per_second.is_some_and(|rate| !(1..=1_000_000).contains(&rate)) {
             return invalid("per_second must be from 1 to 1000000");
         }
-        Ok(())
+        match self.bytes_per_second {
+            None if self.per_second.is_none() => invalid("per_second or bytes_per_second must be set"),
+            Some(ByteSize(0)) => invalid("bytes_per_second must be at least 1"),
+            Some(_) if self.class.is_some_and(|class| class != RequestClass::Writes) => {
+                invalid("bytes_per_second counts written bytes, so class must be writes or omitted")
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 }
 
@@ -134,7 +145,10 @@ impl fmt::Display for RateLimit {
         if let Some(calls) = self.class {
             write!(f, ",class={}", calls.name())?;
         }
-        write!(f, ",per_second={}", self.per_second)
+        if let Some(requests) = self.per_second {
+            write!(f, ",per_second={requests}")?;
+        }
+        self.bytes_per_second.map_or(Ok(()), |bytes| write!(f, ",bytes_per_second={bytes}"))
     }
 }
 
@@ -142,7 +156,7 @@ impl FromStr for RateLimit {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (mut user, mut calls, mut per_second) = (None, None, None);
+        let (mut user, mut calls, mut per_second, mut bytes_per_second) = (None, None, None, None);
         for part in text.split(',') {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let is_known = match name.trim() {
@@ -155,18 +169,23 @@ impl FromStr for RateLimit {
                     let number: Option<u32> = value.trim().parse().ok();
                     number.is_some() && std::mem::replace(&mut per_second, number).is_none()
                 }
+                "bytes_per_second" => {
+                    value.trim().parse().is_ok_and(|bytes| bytes_per_second.replace(bytes).is_none())
+                }
                 _ => false,
             };
             if !is_known {
                 let kinds = RequestClass::ALL.map(RequestClass::name).join(", ");
                 return Err(format!(
-                    "{part:?} is not part of a limit; write user=ci,class=writes,per_second=100, where class is one of {kinds}, or omitted for all"
+                    "{part:?} is not part of a limit; write user=ci,class=writes,per_second=100,bytes_per_second=1MiB, where class is one of {kinds}, or omitted for all"
                 ));
             }
         }
-        match (user, per_second) {
-            (Some(user), Some(per_second)) => Ok(Self { user, class: calls, per_second }),
-            _ => Err(format!("{text:?} needs user and per_second, as user=ci,class=writes,per_second=100")),
+        match user.filter(|_| per_second.is_some() || bytes_per_second.is_some()) {
+            Some(user) => Ok(Self { user, class: calls, per_second, bytes_per_second }),
+            None => Err(format!(
+                "{text:?} needs user, and per_second or bytes_per_second, as user=ci,class=writes,per_second=100"
+            )),
         }
     }
 }
@@ -177,11 +196,16 @@ mod tests {
 
     #[test]
     fn rate_limit_round_trips_and_rejects_invalid_input() {
-        for text in ["user=ci,class=writes,per_second=100", "user=*,per_second=5"] {
+        for text in
+            ["user=ci,class=writes,per_second=100", "user=*,per_second=5", "user=*,bytes_per_second=1MiB"]
+        {
             assert_eq!(text.parse::<RateLimit>().unwrap().to_string(), text);
         }
         let spaced: RateLimit = " per_second = 7, user = a b ".parse().unwrap();
-        assert_eq!(spaced, RateLimit { user: "a b".to_owned(), class: None, per_second: 7 });
+        assert_eq!(
+            spaced,
+            RateLimit { user: "a b".to_owned(), class: None, per_second: Some(7), bytes_per_second: None }
+        );
         for wrong in [
             "",
             "ci",
@@ -193,9 +217,12 @@ mod tests {
         ] {
             assert!(wrong.parse::<RateLimit>().unwrap_err().contains("per_second="), "{wrong}");
         }
-        for (wrong, requirement) in
-            [("user=,per_second=1", "be a name"), ("user=a,per_second=0", "from 1 to")]
-        {
+        for (wrong, requirement) in [
+            ("user=,per_second=1", "be a name"),
+            ("user=a,per_second=0", "from 1 to"),
+            ("user=a,bytes_per_second=0", "at least 1"),
+            ("user=a,class=reads,bytes_per_second=1", "must be writes"),
+        ] {
             let limit: RateLimit = wrong.parse().unwrap();
             assert!(limit.validate().unwrap_err().to_string().contains(requirement), "{wrong}");
         }

@@ -299,8 +299,9 @@ options! {
     #[arg(env = "KVORUM_MAX_USER_INFLIGHT_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_user_inflight_bytes: ByteSize = Some(ByteSize(0));
 
-    /// Per-user request rate limits on this node, separated by semicolons, such as
-    /// `user=ci,class=writes,per_second=100`; user `*` applies to each caller separately; unlimited if unset
+    /// Per-user limits on requests and written bytes on this node, separated by semicolons, such as
+    /// `user=ci,class=writes,per_second=100,bytes_per_second=1MiB`; user `*` applies to each caller separately;
+    /// unlimited if unset
     #[arg(env = "KVORUM_RATE_LIMIT", value_name = "LIMIT;…", value_delimiter = ';', help_heading = LIMITS)]
     rate_limit: Vec<RateLimit> = None;
 

@@ -575,8 +575,16 @@ fn invalid_archive_options_are_rejected() {
 
 #[test]
 fn rate_limits_parse_from_toml_tables_and_flags() {
-    let writes = RateLimit { user: "ci".to_owned(), class: Some(RequestClass::Writes), per_second: 100 };
-    let expected = [writes, RateLimit { user: EACH_USER.to_owned(), class: None, per_second: 5 }];
+    let writes = RateLimit {
+        user: "ci".to_owned(),
+        class: Some(RequestClass::Writes),
+        per_second: Some(100),
+        bytes_per_second: None,
+    };
+    let expected = [
+        writes,
+        RateLimit { user: EACH_USER.to_owned(), class: None, per_second: Some(5), bytes_per_second: None },
+    ];
     let given = ["--rate-limit", "user=ci,class=writes,per_second=100;user=*,per_second=5"];
     assert_eq!(load(&given).expect("valid").limits.rates, expected);
     let (_dir, path) = file(

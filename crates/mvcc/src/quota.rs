@@ -187,13 +187,19 @@ impl Store {
             return Ok(None);
         }
         let revision = shared.head().revision;
-        let rejection = put_rejection(&self.quotas(), key, value, || {
-            let found = shared.db.get(shared.family(CURRENT), key)?;
-            let found = found.as_deref().map(Record::decode).transpose().map_err(corrupt_record)?;
-            Ok(found.map(|(_, value)| value.len()))
-        })?;
+        let rejection = put_rejection(&self.quotas(), key, value, || self.value_len(key))?;
         // Otherwise the quotas and the key may be from different revisions.
         Ok(rejection.filter(|_| shared.is_settled_at(revision)))
+    }
+
+    /// Returns the length of the key's current value without loading it, or `None` if the key is absent.
+    ///
+    /// # Errors
+    /// [`StorageError`] if the key's record cannot be read.
+    pub fn value_len(&self, key: &[u8]) -> Result<Option<usize>, StorageError> {
+        let found = self.shared.db.get(self.shared.family(CURRENT), key)?;
+        let found = found.as_deref().map(Record::decode).transpose().map_err(corrupt_record)?;
+        Ok(found.map(|(_, value)| value.len()))
     }
 }
 

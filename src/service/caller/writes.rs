@@ -12,12 +12,14 @@ use crate::admission::controller::WriteLoad;
 use crate::admission::stages::StageTimer;
 use crate::auth::{AuthError, Principal, Request};
 use crate::command::{
-    Alarm, AlarmKind, Command, Effect, Idempotency, Outcome, OutcomeResult, Proposal, Subject, Write,
+    Alarm, AlarmKind, Command, Effect, Idempotency, Op, Outcome, OutcomeResult, Proposal, Subject, Txn, Write,
 };
+use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::memory_budget::FlowKey;
+use crate::mvcc::Store;
 use crate::service::Service;
 use crate::service::probes::no_leader;
 use crate::service::validate::{check_deleted_key, check_key, check_value};
@@ -25,6 +27,32 @@ use crate::store::Level;
 
 /// Maximum length of an idempotency key.
 const MAX_IDEMPOTENCY_KEY_BYTES: usize = 256;
+/// What a put or a lease counts against a limit on written bytes, besides its key and value.
+const RECORD_OVERHEAD_BYTES: usize = 64;
+
+/// Returns the bytes that `write`, a put, transaction or lease grant, adds to `store` at most.
+fn written_bytes(write: &Write, store: &Store) -> usize {
+    if let Write::Txn(txn) = write {
+        txn_bytes(txn, store)
+    } else if let Write::Put { key, value, lease: _ } = write {
+        RECORD_OVERHEAD_BYTES + key.len() + value.len()
+    } else {
+        RECORD_OVERHEAD_BYTES
+    }
+}
+
+fn txn_bytes(txn: &Txn, store: &Store) -> usize {
+    let op_bytes = |op: &Op| match op {
+        Op::Put(put) => {
+            // A value that the put keeps is written again. If it cannot be read, apply reports that.
+            let kept = || store.value_len(&put.key).ok().flatten().unwrap_or(0);
+            RECORD_OVERHEAD_BYTES + put.key.len() + put.value.as_ref().map_or_else(kept, Bytes::len)
+        }
+        Op::Txn(nested) => txn_bytes(nested, store),
+        Op::Delete(_) | Op::Range(_) => 0,
+    };
+    usize::max(txn.success.iter().map(op_bytes).sum(), txn.failure.iter().map(op_bytes).sum())
+}
 
 impl Caller {
     /// Builds the idempotency record for a client's key.
@@ -133,6 +161,13 @@ impl Caller {
             self.client_timeout(),
             frees_space,
         );
+        let admitted = admitted.and_then(|permit| {
+            if class == RequestClass::Writes && command.write.may_add() {
+                admission
+                    .admit_bytes(requester, || written_bytes(&command.write, &node.state_machine.mvcc()))?;
+            }
+            Ok(permit)
+        });
         let _permit = admitted.inspect_err(|error| self.service.stats.record_rejected_write(error))?;
         self.service.stats.prefix_sampler.record(Request::Write(command));
         match self.service.timed_write(self.flow_key(), command, self.deadline(), timer).await {

@@ -79,7 +79,12 @@ fn fair_share_sheds_only_the_greedy_client() {
 
 #[test]
 fn rate_limit_applies_per_caller_and_request_class() {
-    let writes = RateLimit { user: "*".to_owned(), class: Some(RequestClass::Writes), per_second: 1 };
+    let writes = RateLimit {
+        user: "*".to_owned(),
+        class: Some(RequestClass::Writes),
+        per_second: Some(1),
+        bytes_per_second: None,
+    };
     let node = Node::start_single_voter(NOWHERE, |config| config.limits.rates = vec![writes]);
     let write = |caller: &Caller| node.run(caller.write(Command::put("k", "v")));
     for caller in [from(&node, 1), from(&node, 2)] {
