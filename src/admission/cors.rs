@@ -195,14 +195,12 @@ impl OriginPolicy {
         if let Some(origin) = &origin
             && self.origins.iter().any(|known| known == ANY || known.eq_ignore_ascii_case(origin))
         {
+            if may_have_cached_password(method, &header) && self.is_foreign_page(&header) {
+                return Err(OriginError::Origin(excerpt(origin)));
+            }
             return Ok(allowed(origin, false));
         }
-        let is_cross_origin = match (&site, &origin) {
-            (Some(site), _) if matches!(&**site, "cross-site" | "same-site") => true,
-            (Some(site), Some(origin)) if &**site == "same-origin" => !self.is_own(origin, host.as_deref()),
-            (_, Some(origin)) => !host.is_some_and(|host| matches_host(origin, &host)),
-            (_, None) => false,
-        };
+        let is_cross_origin = self.is_cross_origin(&header);
         if let Some(origin) = &origin
             && is_cross_origin
             && self.is_member_origin(origin)
@@ -221,6 +219,27 @@ impl OriginPolicy {
         // Browsers send `Origin` with every page request that can change state.
         let is_from_page = origin.is_some() || site.is_some_and(|site| site == "same-origin");
         Ok(if is_from_page && !is_cross_origin { Origin::SameOrigin } else { Origin::Direct })
+    }
+
+    /// Returns whether the request comes from a page that at most the wildcard allows. Such a page must not act with the
+    /// credentials that the browser adds by itself.
+    pub fn is_foreign_page<'a>(&self, header: impl Fn(&'static str) -> Option<&'a [u8]>) -> bool {
+        self.origins.iter().any(|known| known == ANY)
+            && header("origin").map(String::from_utf8_lossy).is_some_and(|origin| {
+                !self.origins.iter().any(|known| known.eq_ignore_ascii_case(&origin))
+                    && self.is_cross_origin(&header)
+                    && !self.is_member_origin(&origin)
+            })
+    }
+
+    fn is_cross_origin<'a>(&self, header: impl Fn(&'static str) -> Option<&'a [u8]>) -> bool {
+        let text = |name| header(name).map(String::from_utf8_lossy);
+        match (text("sec-fetch-site").as_deref(), text("origin")) {
+            (Some("cross-site" | "same-site"), _) => true,
+            (Some("same-origin"), Some(origin)) => !self.is_own(&origin, text("host").as_deref()),
+            (_, Some(origin)) => !text("host").is_some_and(|host| matches_host(&origin, &host)),
+            (_, None) => false,
+        }
     }
 
     fn check_host(&self, authority: &str, uses_tls: bool, is_browser: bool) -> Result<(), OriginError> {
@@ -257,6 +276,20 @@ impl OriginPolicy {
             || host.parse::<IpAddr>().is_ok()
             || self.hosts.iter().any(|known| known == ANY || known.eq_ignore_ascii_case(host))
     }
+}
+
+/// Returns whether the browser may have added the request's password by itself. It does so for WebSockets and for
+/// requests without a preflight, of which only a `POST` is of use to a page that cannot read the response (Fetch
+/// Standard, "CORS-safelisted request-header").
+fn may_have_cached_password<'a>(method: &str, header: impl Fn(&'static str) -> Option<&'a [u8]>) -> bool {
+    let starts_with = |name, start: &[u8]| {
+        header(name)
+            .and_then(|value| value.get(..start.len()))
+            .is_some_and(|it| it.eq_ignore_ascii_case(start))
+    };
+    starts_with("authorization", b"basic ")
+        && (header("upgrade").is_some()
+            || (method == "POST" && !starts_with("content-type", b"application/json")))
 }
 
 /// Returns the start of a header value for an error message. It has no spaces or quotes, because deployment
@@ -358,6 +391,30 @@ mod tests {
             Origin::CrossOrigin(allowed) => Some(allowed),
             Origin::Direct | Origin::SameOrigin => None,
         })
+    }
+
+    #[test]
+    fn wildcard_does_not_make_a_page_trusted() {
+        let policy = OriginPolicy::new([], &[], &[ANY, "https://app.example"].map(str::to_owned));
+        let post = |origin, content_type| {
+            let headers = [
+                ("host", "kv"),
+                ("origin", origin),
+                ("content-type", content_type),
+                ("authorization", "Basic eDp4"),
+            ];
+            let header = |name| headers.iter().find(|it| it.0 == name).map(|it| str::as_bytes(it.1));
+            (policy.is_foreign_page(header), policy.check("POST", "/v1/txn", true, header).is_ok())
+        };
+        assert_eq!(
+            ["https://kv", "https://app.example"].map(|origin| post(origin, "text/plain")),
+            [(false, true); 2]
+        );
+        assert_eq!(
+            ["https://other.example", "null"].map(|origin| post(origin, "text/plain")),
+            [(true, false); 2]
+        );
+        assert_eq!(post("https://other.example", "application/json"), (true, true));
     }
 
     #[test]

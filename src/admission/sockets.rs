@@ -45,7 +45,11 @@ pub(crate) async fn handshake(stream: TcpStream, acceptor: &Acceptor) -> Option<
     let addr = Some(stream.peer_addr().ok()?);
     let accepted = acceptor.accept(stream).await?;
     let (names, uses_tls) = (Arc::clone(&accepted.names), accepted.stream.is_encrypted());
-    Some((accepted, Client { addr, names, uses_tls, is_read_only: false }))
+    let has_certificate = accepted.is_authenticated;
+    Some((
+        accepted,
+        Client { addr, names, has_certificate, uses_tls, is_read_only: false, is_foreign_page: false },
+    ))
 }
 
 /// Enables TCP keepalive on `socket`.

@@ -92,7 +92,9 @@ impl Upgrade {
             response
                 .headers_mut()
                 .insert(header::SEC_WEBSOCKET_PROTOCOL, header::HeaderValue::from_static(BEARER));
-        } else if let Some(token) = cookie_token(request.headers()) {
+        } else if let Some(token) = cookie_token(request.headers())
+            && !RequestContext::from_extensions(request.extensions()).client.is_foreign_page
+        {
             rpc.headers_mut().entry(header::AUTHORIZATION).or_insert(token);
         }
         *rpc.extensions_mut() = request.extensions().clone();

@@ -366,9 +366,20 @@ async fn json_gateway_serves_any_host_except_to_browsers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn websocket_takes_token_from_subprotocol_or_cookie() {
+    for (cors, from_elsewhere) in [
+        ("--cors=http://other.example", None),
+        ("--cors=*", Some(false)),
+        ("--cors=*,http://elsewhere.example", Some(true)),
+    ] {
+        check_websocket_tokens(cors, from_elsewhere).await;
+    }
+}
+
+/// `from_elsewhere` is whether another origin can watch with the cookie, or `None` if it cannot connect.
+async fn check_websocket_tokens(cors: &str, from_elsewhere: Option<bool>) {
     let dir = tempfile::tempdir().unwrap();
     let mut member = Member::new(dir.path(), "a");
-    member.start_with(&format!("a={}", member.peer_url), "new", &["--bcrypt-cost=4"]);
+    member.start_with(&format!("a={}", member.peer_url), "new", &["--bcrypt-cost=4", cors]);
     member.enable_auth().await;
     let login = member.post("/v3/auth/authenticate", &json!({ "name": "root", "password": "pw" })).await;
     let token = text(&login.unwrap()["token"]);
@@ -388,7 +399,7 @@ async fn websocket_takes_token_from_subprotocol_or_cookie() {
     assert_eq!(watch(&[]).await, Some(false));
     assert_eq!(watch(&[("sec-websocket-protocol", &format!("Bearer, {token}"))]).await, Some(true));
     assert_eq!(watch(&[("cookie", &cookie)]).await, Some(true));
-    assert_eq!(watch(&[("cookie", &cookie), ("origin", "http://elsewhere.example")]).await, None);
+    assert_eq!(watch(&[("cookie", &cookie), ("origin", "http://elsewhere.example")]).await, from_elsewhere);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -345,9 +345,9 @@ async fn serve_connection(
         let header = |name: &str| headers.get(name).map(HeaderValue::as_bytes);
         // Hyper's buffer can outgrow its limit, depending on how the bytes arrive.
         let is_too_large = is_exclusive && sizes().sum::<usize>() > MAX_HEADER_BYTES;
+        let client = Client { is_foreign_page: api.origins.is_foreign_page(header), ..client.clone() };
         let auth_state = conn_state.receive(&client, header, sizes(), is_exclusive);
-        let request_context =
-            RequestContext::new(client.clone(), Some(shared.clone()), auth_state.clone(), headers);
+        let request_context = RequestContext::new(client, Some(shared.clone()), auth_state.clone(), headers);
         let (preauth_permit, mut open) = (request_context.preauth_permit().cloned(), conn_state.open());
         request.extensions_mut().insert(request_context);
         let mut future = if auth_state.is_none() {

@@ -53,6 +53,8 @@ pub(in crate::network) struct Connection {
     client: Client,
     /// Whether the current request comes from a read-only web page.
     pub(in crate::network) read_only: Cell<bool>,
+    /// See [`Client::is_foreign_page`].
+    pub(in crate::network) foreign_page: Cell<bool>,
     is_for_clients: bool,
     is_for_peers: bool,
     /// Whether the TLS handshake authenticated the peer with the cluster secret.
@@ -73,7 +75,11 @@ impl Connection {
 
     /// Returns the client of the current request.
     pub(in crate::network) fn client(&self) -> Client {
-        Client { is_read_only: self.read_only.get(), ..self.client.clone() }
+        Client {
+            is_read_only: self.read_only.get(),
+            is_foreign_page: self.foreign_page.get(),
+            ..self.client.clone()
+        }
     }
 
     /// Returns whether client requests are allowed on this connection.
@@ -243,6 +249,7 @@ impl Worker {
         let connection = Rc::new(Connection {
             client,
             read_only: Cell::new(false),
+            foreign_page: Cell::new(false),
             state: Arc::clone(&permit),
             is_for_clients,
             is_for_peers,

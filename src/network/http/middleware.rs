@@ -97,6 +97,7 @@ impl Middleware {
         check_handshake(connection, is_for_peers)?;
         let headers = request.head().headers();
         let header = |name: &'static str| headers.get(name).map(HeaderValue::as_bytes);
+        connection.foreign_page.set(self.origins.is_foreign_page(header));
         let state = &connection.state;
         // Only etcd gateway requests have their body read before their credentials are checked.
         let auth_state = if is_for_peers || (state.is_authenticated() && !path.starts_with("/v3")) {

@@ -44,6 +44,8 @@ pub(super) struct PresentedCredentials {
     verified: OnceCell<Result<u64, AuthError>>,
     /// The names in the client certificate, used only if no other credentials were presented.
     names: Arc<[String]>,
+    /// Whether the certificate is that of a browser, whose page must not use it.
+    is_borrowed: bool,
 }
 
 /// An auth token.
@@ -84,15 +86,17 @@ impl PresentedCredentials {
         secrets: impl IntoIterator<Item = &'a str>,
         signed: Option<&JwtProvider>,
     ) -> Option<Self> {
-        let Credentials { token, login, client: Client { names, .. } } = credentials;
-        if token.is_none() && login.is_none() && names.is_empty() {
+        let Credentials { token, login, client: Client { names, has_certificate, is_foreign_page, .. } } =
+            credentials;
+        let is_borrowed = is_foreign_page && has_certificate;
+        if token.is_none() && login.is_none() && names.is_empty() && !is_borrowed {
             return None;
         }
         let given = token.as_deref().unwrap_or_default().as_bytes();
         let is_secret = secrets.into_iter().any(|secret| bool::from(secret.as_bytes().ct_eq(given)));
         let token = token.map(|text| Token::parse(&text, signed));
         let login = login.map(|(name, password)| (name, Mutex::new(password)));
-        Some(Self { is_secret, token, login, names, ..Self::default() })
+        Some(Self { is_secret, token, login, names, is_borrowed, ..Self::default() })
     }
 
     /// Returns the certificate's user: the first of its names that is an existing user.
@@ -108,7 +112,7 @@ impl Service {
         let operator_token = self.authenticator.operator_token.get().map(String::as_str);
         let secrets = self.node.config.security.secrets().chain(operator_token);
         let signed = self.authenticator.jwt.as_ref();
-        let Client { addr, uses_tls, is_read_only: read_only, names: _ } = credentials.client;
+        let Client { addr, uses_tls, is_read_only: read_only, .. } = credentials.client;
         let flow_key = credentials.client.flow_key().into();
         let presented = PresentedCredentials::new(credentials, secrets, signed);
         Caller {
@@ -177,7 +181,8 @@ impl Caller {
         if !state_machine.auth_store().is_enabled() {
             return Ok(());
         }
-        if self.presented.is_none() {
+        if self.presented.as_ref().is_none_or(|it| it.is_borrowed && it.token.is_none() && it.login.is_none())
+        {
             return Err(AuthError::Anonymous.into());
         }
         self.authenticate(self.deadline()).await?;
@@ -223,6 +228,7 @@ impl Caller {
                 let at = (*presented.verified.get().ok_or(AuthError::WrongPassword)?)?;
                 Ok(Principal::User { name: name.clone(), at })
             }
+            (None, None) if presented.is_borrowed => Ok(Principal::Anonymous),
             (None, None) => presented.certificate_user(auth_store),
         }
     }
@@ -236,6 +242,11 @@ impl Caller {
     /// Returns whether it presented any credentials, valid or not.
     pub(super) fn has_credentials(&self) -> bool {
         self.presented.is_some()
+    }
+
+    /// Returns whether it is a foreign web page that has connected with the browser's client certificate.
+    pub(super) fn has_borrowed_certificate(&self) -> bool {
+        self.presented.as_ref().is_some_and(|presented| presented.is_borrowed)
     }
 
     /// Returns whether it presented the cluster secret or this node's operator token.
@@ -430,6 +441,28 @@ mod tests {
         for caller in &callers {
             let (_, password) = caller.presented.as_ref().unwrap().login.as_ref().unwrap();
             assert_eq!(*password.lock(), "", "a verified password must be cleared");
+        }
+    }
+
+    #[test]
+    fn foreign_page_cannot_use_the_certificate_of_its_browser() {
+        let node = Node::start_single_voter(NOWHERE, |_| {});
+        let may_read = |is_foreign_page| {
+            let client = Client {
+                names: [ROOT.to_owned()].into(),
+                has_certificate: true,
+                is_foreign_page,
+                ..Client::default()
+            };
+            let caller = node.replica.service.caller(Credentials { client, ..Credentials::default() });
+            node.run(caller.get(b"k", None, Consistency::Local)).is_ok()
+        };
+        node.run(node.anonymous().add_user(ROOT.to_owned(), None)).unwrap();
+        for change in
+            [AuthChange::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() }, AuthChange::Enable]
+        {
+            node.run(node.anonymous().change_auth(change)).unwrap();
+            assert_eq!([false, true].map(may_read), [true, false]);
         }
     }
 

@@ -242,6 +242,14 @@ impl Caller {
         if self.has_secret() {
             return Ok(());
         }
+        // The certificate is then all that protects the keys.
+        if self.has_borrowed_certificate() {
+            return Err(Error::Unauthorized(
+                "the origin * does not let a page use the browser's client certificate: add the page's origin to \
+                 allowed_origins or --cors"
+                    .to_owned(),
+            ));
+        }
         // Use the given auth store, not a newer one that may have been applied since.
         if self.service.node.config.security.initial_root_password_hash.is_some()
             && auth_store.was_never_enabled()
