@@ -25,6 +25,7 @@ use jiff::Timestamp;
 use parking_lot::{Condvar, Mutex};
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
+use sha2::{Digest as _, Sha256};
 
 use crate::auth::{Principal, Request, RequiredPermission};
 use crate::command::{Command, Write as WriteKind};
@@ -344,13 +345,12 @@ pub(crate) fn parse_traceparent(header: &[u8]) -> Option<&str> {
     str::from_utf8(known).ok().filter(|_| is_valid)
 }
 
-/// Truncates `text` to at most `MAX_TEXT_BYTES`, at a character boundary.
-pub(crate) fn truncate(text: &str) -> &str {
-    let mut end = text.len().min(MAX_TEXT_BYTES);
-    while !text.is_char_boundary(end) {
-        end -= 1;
+/// Truncates `text` to at most `MAX_TEXT_BYTES`, at a character boundary, and marks that with an ellipsis.
+pub(crate) fn truncate(text: Cow<'_, str>) -> Cow<'_, str> {
+    if text.len() <= MAX_TEXT_BYTES {
+        return text;
     }
-    text.split_at(end).0
+    [text.split_at(text.floor_char_boundary(MAX_TEXT_BYTES - "…".len())).0, "…"].concat().into()
 }
 
 /// Keys that a request reads or writes.
@@ -358,6 +358,8 @@ pub(crate) fn truncate(text: &str) -> &str {
 pub(crate) struct KeyAccess {
     permission: &'static str,
     keys: Keys,
+    /// The SHA-256 hash of the whole key or start of the range, if a bound is truncated.
+    digest: Option<[u8; 32]>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -381,19 +383,28 @@ impl KeyAccess {
             | RequiredPermission::Monitoring
             | RequiredPermission::Root => return None,
         };
-        Some(Self { permission, keys })
+        let mut digest = None;
+        if let RequiredPermission::Read(keys) | RequiredPermission::Write(keys) = required
+            && Keys::end_of(keys).map_or(0, <[u8]>::len).max(keys.start().len()) > MAX_TEXT_BYTES
+        {
+            digest = Some(Sha256::digest(keys.start()).into());
+        }
+        Some(Self { permission, keys, digest })
     }
 }
 
 impl Keys {
-    fn from_range(keys: &KeyRange) -> Self {
-        let end = match keys {
+    fn end_of(keys: &KeyRange) -> Option<&[u8]> {
+        match keys {
             KeyRange::One(_) => None,
             KeyRange::From(_) => Some(&b"\0"[..]),
             KeyRange::Between { start: _, end } => Some(end.as_ref()),
-        };
+        }
+    }
+
+    fn from_range(keys: &KeyRange) -> Self {
         let truncate = |bytes: &[u8]| -> Box<[u8]> { bytes.get(..MAX_TEXT_BYTES).unwrap_or(bytes).into() };
-        Self::Range(truncate(keys.start()), end.map(truncate))
+        Self::Range(truncate(keys.start()), Self::end_of(keys).map(truncate))
     }
 }
 
@@ -418,6 +429,10 @@ impl Serialize for KeyAccess {
                     }
                 }
             }
+        }
+        if let Some(digest) = self.digest {
+            fields.serialize_entry("is_truncated", &true)?;
+            fields.serialize_entry("key_sha256", &digest.map(|byte| format!("{byte:02x}")).concat())?;
         }
         fields.end()
     }

@@ -278,7 +278,7 @@ impl OriginPolicy {
     }
 }
 
-/// Returns whether the browser may have added the request's password by itself. It does so for WebSockets and for
+/// Returns whether the browser may have added the request's password by itself. It does so for a WebSocket and for
 /// requests without a preflight, of which only a `POST` is of use to a page that cannot read the response (Fetch
 /// Standard, "CORS-safelisted request-header").
 fn may_have_cached_password<'a>(method: &str, header: impl Fn(&'static str) -> Option<&'a [u8]>) -> bool {

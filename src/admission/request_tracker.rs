@@ -105,9 +105,7 @@ impl RequestTracker {
         // Log timestamps need the wall clock. No decision depends on it.
         #[expect(clippy::disallowed_methods, reason = "log timestamps need the wall clock")]
         let time = tracker.log.as_ref().map(|_| SystemTime::now());
-        let name = if tracker.is_logging() { name() } else { Cow::default() };
-        let name =
-            if truncate(&name).len() < name.len() { Cow::Owned(truncate(&name).to_owned()) } else { name };
+        let name = if tracker.is_logging() { truncate(name()) } else { Cow::default() };
         let traceparent = traceparent.and_then(parse_traceparent).map(str::to_owned);
         let line =
             LogEntry { time, from, traceparent, front: source.name, call: name, ..LogEntry::default() };
@@ -126,6 +124,23 @@ impl RequestTracker {
             is_streaming: source.is_streaming,
             state,
         })
+    }
+
+    /// Logs a request that the server `api` has answered with `status` itself, before any route or RPC.
+    pub fn log_unrouted(
+        &self,
+        api: &'static str,
+        [method, path, status]: [&str; 3],
+        from: Option<SocketAddr>,
+        traceparent: Option<&[u8]>,
+        principal: Option<&Principal>,
+        error: Option<&'static str>,
+    ) {
+        let source = RequestSource { name: api, is_streaming: false };
+        let tracked = self.begin(source, || [method, " ", path].concat().into(), from, traceparent);
+        tracked.state.lock().line.error = error;
+        tracked.record_principal(|| principal.cloned());
+        tracked.finish(status);
     }
 
     /// Waits briefly for all pending access log lines to be written.
@@ -203,6 +218,14 @@ impl TrackedRequest {
         self.reserve(&mut state, principal, request.bytes())
     }
 
+    /// Records who has sent the request, so that it is attributed even if it never reaches authorization.
+    pub fn record_principal(&self, principal: impl FnOnce() -> Option<Principal>) {
+        if self.tracker.is_logging() {
+            let principal = principal();
+            self.state.lock().line.record_principal(principal.as_ref());
+        }
+    }
+
     /// Charges `principal` for `bytes` more of a request body, so that even a stalled upload counts.
     ///
     /// # Errors
@@ -265,7 +288,7 @@ impl TrackedRequest {
     /// Records the user name of a login attempt.
     pub fn record_login(&self, name: &str) {
         if self.tracker.is_logging() {
-            self.state.lock().line.login = Some(truncate(name).to_owned());
+            self.state.lock().line.login = Some(truncate(name.into()).into_owned());
         }
     }
 

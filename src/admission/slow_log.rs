@@ -214,7 +214,7 @@ impl SlowRequestTimer<'_> {
             time_ms: now.as_millis() as u64,
             request: request_kind(self.request),
             outcome,
-            user: entry.user.map(|name| truncate(&name).to_owned()),
+            user: entry.user.map(|name| truncate(name.into()).into_owned()),
             remote: self.from,
             keys: entry.accesses,
             request_bytes: self.request.bytes(),

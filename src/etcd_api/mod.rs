@@ -166,12 +166,13 @@ impl EtcdApi {
         match check_origin(&self.origins, &request) {
             Ok(Origin::Direct | Origin::SameOrigin) => self.route(request),
             Ok(Origin::CrossOrigin(cors)) => {
-                let future = if cors.is_preflight { None } else { Some(self.route(request)) };
+                let future = if cors.is_preflight {
+                    self.respond(&request, Response::default())
+                } else {
+                    self.route(request)
+                };
                 Box::pin(async move {
-                    let mut response = match future {
-                        Some(future) => future.await?,
-                        None => Response::new(Body::empty()),
-                    };
+                    let mut response = future.await?;
                     for (name, value) in cors.headers() {
                         // The values echo request headers, so they are always valid.
                         if let Ok(value) = HeaderValue::from_str(&value) {
@@ -186,8 +187,34 @@ impl EtcdApi {
                 if let OriginError::NotWhitelisted(_) = error {
                     *response.status_mut() = StatusCode::MISDIRECTED_REQUEST;
                 }
-                Box::pin(async move { Ok(response) })
+                self.respond(&request, response)
             }
+        }
+    }
+
+    /// Logs a `request` that reaches no RPC, and returns its `response`.
+    fn respond<B>(&self, request: &Request<B>, response: Response<Body>) -> ResponseFuture {
+        // A WebSocket is logged as its RPC.
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            self.log_unrouted(request, response.status());
+        }
+        Box::pin(std::future::ready(Ok(response)))
+    }
+
+    fn log_unrouted<B>(&self, request: &Request<B>, status: StatusCode) {
+        if let Some(tracker) = &self.interceptor.admission().tracker {
+            let context @ RequestContext { client, traceparent, .. } =
+                RequestContext::from_extensions(request.extensions());
+            let api = if is_grpc(request) { "grpc" } else { "json" };
+            let line = [request.method().as_str(), request.uri().path(), status.as_str()];
+            tracker.log_unrouted(
+                api,
+                line,
+                client.addr,
+                traceparent.as_ref().map(AsRef::as_ref),
+                context.principal(),
+                None,
+            );
         }
     }
 
@@ -240,9 +267,12 @@ impl EtcdApi {
     {
         let path = request.uri().path();
         if !self.serves_gateway || (!path.starts_with("/v3/") && !path.starts_with("/v3beta/")) {
-            return Box::pin(async { Ok(unknown_path()) });
+            return self.respond(&request, unknown_path());
         }
         let method = method_at(path);
+        if method.is_none() {
+            self.log_unrouted(&request, StatusCode::NOT_FOUND);
+        }
         let request_context: &mut RequestContext =
             request.extensions_mut().get_mut().expect("every request has a context");
         let meter = match method.map_or(Ok(UploadMeter::default()), |method| {

@@ -224,7 +224,14 @@ impl RouteTable {
 
     /// Returns a route that rejects every request with `make_error()`.
     fn rejecting(&self, path: &'static str, make_error: impl Fn() -> HttpError + 'static) -> Route {
-        self.instrumented(OTHER, path, Rc::new(move |_, _, _| ready(Err(make_error())).boxed_local()))
+        let reject = move |request, payload, tracked: Option<_>| {
+            if tracked.is_some() {
+                // The context names the user in the access log.
+                drop(HttpRequestContext::new(request, payload, tracked));
+            }
+            ready(Err(make_error())).boxed_local()
+        };
+        self.instrumented(OTHER, path, Rc::new(reject))
     }
 
     fn insert(&mut self, method: Method, path: &'static str, matching: Matching, route: Route) {

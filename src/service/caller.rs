@@ -138,12 +138,6 @@ impl Caller {
         self.service.admission.admit(class, self.requester(principal))
     }
 
-    /// Attaches the tracked request on which this caller's activity is recorded.
-    #[must_use]
-    pub fn with_tracker(self, tracked: Option<Arc<TrackedRequest>>) -> Self {
-        Self { tracked, ..self }
-    }
-
     /// Attaches the pre-auth permit under which the request counts as unauthenticated until its credentials
     /// are verified.
     #[must_use]

@@ -164,6 +164,14 @@ async fn user_limits_and_access_log_cover_every_api() {
         .await
         .ok();
     http.call("DELETE", addr, "/v1/kv/a", &traced, "").await.error(403, "permission_denied");
+    let grpc = cluster.status(1).await.grpc_addr.unwrap();
+    for addr in [addr, &grpc] {
+        let foreign = [("origin", "https://elsewhere.example")];
+        assert_eq!(http.call("POST", addr, "/v3/kv/put", &foreign, "").await.status, 403);
+    }
+    assert_eq!(http.call("PUT", addr, "/v1/kv/b9", &as_bob, "v".repeat(60_001)).await.status, 413);
+    assert_eq!(http.call("GET", addr, "/v1/kv/b9?what", &[("authorization", &basic)], "").await.status, 400);
+    assert_eq!(http.call("GET", addr, &format!("/v1/kv/{}", "b".repeat(300)), &as_bob, "").await.status, 404);
     assert_eq!(http.call("GET", addr, "/nowhere", &[], "").await.status, 404);
 
     let seen = eventually("all lines are written", async || {
@@ -179,6 +187,12 @@ async fn user_limits_and_access_log_cover_every_api() {
         traced,
         [(deleted, None), (deleted.map(|it| it + 1), None), (None, Some("permission_denied"))]
     );
+    let truncated = seen.iter().find(|line| line["keys"][0]["is_truncated"] == true).unwrap();
+    assert_eq!(
+        truncated["keys"][0]["key_sha256"],
+        "dccc1450d6fc4232955fcc5cf81105d874c4c6f8c710a71b2763d2c3238e923f"
+    );
+    assert!(truncated["method"].as_str().unwrap().ends_with("b…"));
     let logged: BTreeSet<_> = seen
         .iter()
         .map(|line| {
@@ -196,6 +210,10 @@ async fn user_limits_and_access_log_cover_every_api() {
         "bob http GET /v1/kv/a 403",
         "bob http PUT /v1/kv/b 429",
         "bob grpc /etcdserverpb.KV/Put ResourceExhausted",
+        "- http POST /v3/kv/put 403",
+        "- json POST /v3/kv/put 403",
+        "bob http PUT /v1/kv/b9 413",
+        "bob http GET /v1/kv/b9 400",
         "- http GET /nowhere 404",
     ] {
         assert!(logged.contains(line), "{line}\n{logged:#?}");

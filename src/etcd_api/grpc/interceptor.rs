@@ -248,8 +248,9 @@ impl Interceptor {
             let is_streaming = is_streaming && name != RANGE_STREAM;
             let source = RequestSource { name: if self.is_gateway { "json" } else { "grpc" }, is_streaming };
             let traceparent = request_context.traceparent.as_ref().map(AsRef::as_ref);
-            request_context.tracked =
-                Some(tracker.begin(source, || name.into(), request_context.client.addr, traceparent));
+            let tracked = tracker.begin(source, || name.into(), request_context.client.addr, traceparent);
+            tracked.record_principal(|| request_context.principal().cloned());
+            request_context.tracked = Some(tracked);
         }
     }
 
@@ -278,9 +279,7 @@ impl Interceptor {
         request_context: &mut RequestContext,
     ) -> Result<UploadMeter, Status> {
         let (json, is_streaming) = (self.for_gateway(), method.client_streaming || method.server_streaming);
-        if !is_streaming {
-            json.track(method.path, is_streaming, request_context);
-        }
+        json.track(method.path, is_streaming, request_context);
         let admitted = UploadMeter::from_context(request_context).and_then(|upload| {
             let mut upload = upload.unwrap_or_default();
             upload.permit = if method.client_streaming {

@@ -15,6 +15,7 @@ use super::request_body::AuthGate;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{AuthState, PreAuthPermit};
 use crate::admission::request_tracker::{TRACEPARENT, TrackedRequest};
+use crate::auth::Principal;
 use crate::memory_budget::{FlowKey, ResponseReservation};
 
 /// Per-request state. The server sets the first four fields, and the interceptor the rest.
@@ -56,9 +57,14 @@ impl RequestContext {
 
     /// Returns whom the request is charged to: the user that its headers identify, or else its address.
     pub(in crate::etcd_api) fn flow_key(&self) -> FlowKey {
-        match &self.auth_state {
-            Some(AuthState::Authenticated { principal, .. }) => self.client.flow_key().or_user(principal),
-            Some(AuthState::Pending(_)) | None => self.client.flow_key(),
+        self.client.flow_key().or_user(self.principal().unwrap_or(&Principal::Anonymous))
+    }
+
+    /// Returns the principal, if the headers were enough to authenticate it.
+    pub(in crate::etcd_api) fn principal(&self) -> Option<&Principal> {
+        match self.auth_state.as_ref()? {
+            AuthState::Authenticated { principal, .. } => Some(principal),
+            AuthState::Pending(_) => None,
         }
     }
 

@@ -325,8 +325,7 @@ async fn serve_connection(
     options: &ServerOptions,
     mut phase: watch::Receiver<Phase>,
 ) {
-    let remote = client.addr;
-    let (shared, streams) = (Connection::default(), StreamExecutor::new(conn_state));
+    let (remote, shared, streams) = (client.addr, Connection::default(), StreamExecutor::new(conn_state));
     let counts = Arc::new(Counts { received: AtomicUsize::new(0), headers_budget: AtomicUsize::new(0) });
     let (metrics, rewriter) = (Arc::clone(api.metrics()), AuthorityRewriter::default());
     let stream = CountingSocket {
@@ -352,14 +351,15 @@ async fn serve_connection(
         request.extensions_mut().insert(request_context);
         let mut future = if auth_state.is_none() {
             conn_state.record_rejection();
+            api.log_unrouted(&request, hyper::StatusCode::SERVICE_UNAVAILABLE);
             conn_state.close();
             Box::pin(pending())
         } else if is_too_large {
-            Box::pin(std::future::ready(Ok(headers_too_large())))
+            api.respond(&request, headers_too_large())
         } else if options.only_probes {
             api.probe(&request)
         } else if let Some(response) = upgrade.handshake(&mut request, &api) {
-            Box::pin(std::future::ready(Ok(response)))
+            api.respond(&request, response)
         } else if is_exclusive {
             api.handle(request)
         } else {

@@ -20,6 +20,7 @@ use kvorum_tls::{PortInfo, PortKind};
 use super::connection::Connection;
 use crate::admission::connections::AuthState;
 use crate::admission::cors::{CONSOLE_HEADER, CorsRequest, Header, Origin, OriginPolicy, reject_browsers};
+use crate::admission::request_tracker::{RequestTracker, TRACEPARENT};
 use crate::auth::Principal;
 use crate::config::ConsoleMode;
 use crate::error::Error;
@@ -50,6 +51,8 @@ pub(in crate::network) struct Middleware {
     pub(in crate::network) origins: Arc<OriginPolicy>,
     /// What pages served by a node may do.
     pub(in crate::network) console: ConsoleMode,
+    /// Logs the requests that reach no route.
+    pub(in crate::network) tracker: Option<RequestTracker>,
 }
 
 /// Headers that the middleware adds to a response.
@@ -91,6 +94,18 @@ impl Middleware {
         request: &Request,
         connection: &Connection,
     ) -> Result<ExtraHeaders, Response<BoxBody>> {
+        self.admit(request, connection).inspect_err(|response| {
+            if let Some(tracker) = &self.tracker {
+                let (head, status) = (request.head(), response.status());
+                let traceparent = head.headers().get(TRACEPARENT).map(HeaderValue::as_bytes);
+                let line = [head.method.as_str(), request.path(), status.as_str()];
+                let error = response.extensions().get().map(|ErrorCode(code)| *code);
+                tracker.log_unrouted("http", line, head.peer_addr, traceparent, None, error);
+            }
+        })
+    }
+
+    fn admit(&self, request: &Request, connection: &Connection) -> Result<ExtraHeaders, Response<BoxBody>> {
         let path = routed_path(request);
         self.check_port(&path)?;
         let is_for_peers = self.role == ListenerRole::Peer || PATHS.contains(&&*path);
@@ -133,7 +148,7 @@ impl Middleware {
                 };
                 Ok(ExtraHeaders { headers, close_connection, from_console })
             }
-            Err(rejection) => Err(HttpError::from(rejection).error_response().into()),
+            Err(rejection) => Err(reject(&rejection.into())),
         }
     }
 
@@ -141,8 +156,7 @@ impl Middleware {
     fn check_port(&self, path: &str) -> Result<(), Response<BoxBody>> {
         let Some(info) = self.port_info.filter(|_| path != "/health") else { return Ok(()) };
         let wanted = if PATHS.contains(&path) { PortKind::Peer } else { PortKind::Client };
-        info.mismatch(wanted)
-            .map_or(Ok(()), |wrong| Err(HttpError::WrongPort { wrong, info }.error_response().into()))
+        info.mismatch(wanted).map_or(Ok(()), |wrong| Err(reject(&HttpError::WrongPort { wrong, info })))
     }
 }
 
@@ -171,7 +185,16 @@ fn check_handshake(connection: &Connection, is_for_peers: bool) -> Result<(), Re
     } else {
         return Ok(());
     };
-    Err(rejection.error_response().into())
+    Err(reject(&rejection))
+}
+
+/// The extension with which a rejection names its error for the access log.
+struct ErrorCode(&'static str);
+
+fn reject(error: &HttpError) -> Response<BoxBody> {
+    let mut response = Response::from(error.error_response());
+    response.extensions_mut().insert(ErrorCode(error.code()));
+    response
 }
 
 fn preflight_response(allowed: CorsRequest) -> Response<BoxBody> {
@@ -184,7 +207,7 @@ fn reject_connection(connection: &Connection) -> Response<BoxBody> {
     connection.state.record_rejection();
     let reason = "this node has reached its connection limit; the request was not executed".to_owned();
     let rejection = HttpError::Service(Error::unavailable(reason));
-    let mut response = Response::from(rejection.error_response());
+    let mut response = reject(&rejection);
     response.head_mut().set_connection_type(ConnectionType::Close);
     response
 }

@@ -144,27 +144,16 @@ impl HttpRequestContext {
         let shared: &Rc<Shared> =
             request.app_data().expect("the server registers the worker's state with every app");
         let (shared, headers) = (Rc::clone(shared), request.headers());
-        let cluster_check =
-            headers.get(CLUSTER_HEADER).map_or(Ok(()), |cluster| check_cluster(&shared.service, cluster));
-        let timeout = cluster_check
-            .and(headers.get(TIMEOUT_HEADER).map(parse_timeout).transpose())
-            .inspect_err(|failure| {
-                if let Some(tracked) = &tracked {
-                    tracked.finish(failure.code());
-                }
-            })?;
         let presented = headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
         let presented = presented.map(Credentials::from_authorization).unwrap_or_default();
         let connection = Connection::from_request(&request);
         let credentials = Credentials { client: connection.client(), ..presented };
         let preauth_permit = connection.auth_state.borrow().as_ref().and_then(AuthState::permit).cloned();
-        let caller = shared
-            .service
-            .caller(credentials)
-            .with_tracker(tracked.clone())
-            .with_preauth(preauth_permit)
-            .with_timeout(timeout.unwrap_or(Duration::MAX))
-            .with_client_deadline(timeout);
+        let caller =
+            shared.service.caller(credentials).with_tracker(tracked.clone()).with_preauth(preauth_permit);
+        headers.get(CLUSTER_HEADER).map_or(Ok(()), |cluster| check_cluster(&shared.service, cluster))?;
+        let timeout = headers.get(TIMEOUT_HEADER).map(parse_timeout).transpose()?;
+        let caller = caller.with_timeout(timeout.unwrap_or(Duration::MAX)).with_client_deadline(timeout);
         Ok(Self { request, shared, caller, tracked, payload })
     }
 

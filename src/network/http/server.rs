@@ -38,6 +38,7 @@ use super::middleware::{ListenerRole, Middleware};
 use super::request::Shared;
 use crate::admission::connections::Connections;
 use crate::admission::cors::OriginPolicy;
+use crate::admission::request_tracker::RequestTracker;
 use crate::admission::slow_client::STALL_TIMEOUT;
 use crate::config::ConsoleMode;
 use crate::network::routes::RouteTable;
@@ -222,13 +223,21 @@ pub(in crate::network) fn start_with_timeouts(
     let body_timeout = options.request_timeout;
     let console = options.console;
     let metrics = Arc::clone(&options.metrics);
-    run("http", ListenerRole::Client, listener, options, timeouts, move |config| {
-        let shared =
-            Shared { service: service.clone(), body_timeout, stall_timeout: timeouts.stall, console };
-        config.app_data(Rc::new(shared));
-        raft_routes(config);
-        RouteTable::new(&metrics, service.admission.tracker.clone()).configure(config);
-    })
+    run(
+        "http",
+        ListenerRole::Client,
+        listener,
+        options,
+        timeouts,
+        service.admission.tracker.clone(),
+        move |config| {
+            let shared =
+                Shared { service: service.clone(), body_timeout, stall_timeout: timeouts.stall, console };
+            config.app_data(Rc::new(shared));
+            raft_routes(config);
+            RouteTable::new(&metrics, service.admission.tracker.clone()).configure(config);
+        },
+    )
 }
 
 /// Serves only the peer routes and `/health` on `listener`.
@@ -241,7 +250,7 @@ pub fn start_peer(
     raft_routes: impl Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
 ) -> io::Result<HttpServer> {
     let metrics = Arc::clone(&options.metrics);
-    run("peer-http", ListenerRole::Peer, listener, options, Timeouts::default(), move |config| {
+    run("peer-http", ListenerRole::Peer, listener, options, Timeouts::default(), None, move |config| {
         raft_routes(config);
         RouteTable::for_peers(&metrics).configure(config);
     })
@@ -254,6 +263,7 @@ fn run(
     listener: TcpListener,
     options: &HttpOptions,
     timeouts: Timeouts,
+    tracker: Option<RequestTracker>,
     routes: impl Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
 ) -> io::Result<HttpServer> {
     let addr = listener.local_addr()?;
@@ -265,6 +275,7 @@ fn run(
         port_info: acceptor.port_info(),
         origins: Arc::clone(&options.origins),
         console: options.console,
+        tracker,
     };
     let shutdown_seconds = options.shutdown_timeout.as_millis().div_ceil(1000) as u64;
     let (started, handle) = std::sync::mpsc::sync_channel(1);

@@ -169,6 +169,15 @@ impl Authenticator for Service {
 }
 
 impl Caller {
+    /// Attaches the tracked request on which this caller's activity is recorded.
+    #[must_use]
+    pub fn with_tracker(self, tracked: Option<Arc<TrackedRequest>>) -> Self {
+        if let Some(tracked) = &tracked {
+            tracked.record_principal(|| self.known_principal().or_else(|| self.cached_login()));
+        }
+        Self { tracked, ..self }
+    }
+
     /// Rejects an unauthenticated client if authentication is enabled, before anything is read or reserved
     /// for it. From then on, the request is charged to its user.
     ///
@@ -192,7 +201,11 @@ impl Caller {
             self.catch_up(Consistency::Linearizable, self.deadline()).await?;
             principal = self.principal(&state_machine.auth_store());
         }
-        self.charge_to(&principal?);
+        let principal = principal?;
+        self.charge_to(&principal);
+        if let Some(tracked) = &self.tracked {
+            tracked.record_principal(|| Some(principal));
+        }
         Ok(())
     }
 
@@ -237,6 +250,13 @@ impl Caller {
     pub(super) fn known_principal(&self) -> Option<Principal> {
         self.presented.as_ref()?;
         self.principal(&self.service.node.state_machine.auth_store()).ok()
+    }
+
+    /// Returns the user whose password it presented, if a recent check of that password is cached.
+    fn cached_login(&self) -> Option<Principal> {
+        let (name, password) = self.presented.as_ref()?.login.as_ref()?;
+        let at = self.service.authenticator.verify_cached(name, &password.lock(), self.client_addr)?;
+        Some(Principal::User { name: name.clone(), at })
     }
 
     /// Returns whether it presented any credentials, valid or not.
