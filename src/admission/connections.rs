@@ -480,8 +480,7 @@ impl ConnectionState {
 
     /// Records a request of `caller`. If it `is_exclusive` on the connection, earlier callers no longer count.
     pub fn charge_to(&self, caller: FlowKey, is_exclusive: bool) {
-        let is_sole = is_exclusive || [FlowKey::default(), caller].contains(&self.owner.get());
-        self.owner.set(if is_sole { caller } else { FlowKey::SEVERAL });
+        if is_exclusive { self.owner.set(caller) } else { self.owner.include(caller) }
     }
 
     /// Returns whom the connection is charged to.

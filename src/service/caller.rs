@@ -14,6 +14,7 @@ pub mod usage;
 pub mod users;
 pub mod watches;
 
+pub(super) mod apply_time;
 mod authentication;
 mod authorization;
 mod backups;

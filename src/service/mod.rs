@@ -77,6 +77,7 @@ pub struct Service {
     authenticator: PasswordAuthenticator,
     /// Admission control for client requests.
     pub admission: Arc<AdmissionController>,
+    apply_windows: caller::apply_time::ApplyWindows,
     stats: Stats,
     /// The result of the last periodic comparison of the members' settings.
     config_check: Mutex<ConfigCheck>,
@@ -123,6 +124,7 @@ impl Service {
             watch,
             authenticator,
             admission,
+            apply_windows: caller::apply_time::ApplyWindows::default(),
             stats,
             config_check: Mutex::default(),
         });

@@ -161,16 +161,22 @@ impl Caller {
             self.client_timeout(),
             frees_space,
         );
-        let admitted = admitted.and_then(|permit| {
+        let rejected = |error: &Error| self.service.stats.record_rejected_write(error);
+        let _permit = admitted.inspect_err(rejected)?;
+        let apply_time = self.acquire_apply_time(command).await.inspect_err(rejected)?;
+        let result = async {
             if class == RequestClass::Writes && command.write.may_add() {
-                admission
-                    .admit_bytes(requester, || written_bytes(&command.write, &node.state_machine.mvcc()))?;
+                let bytes = || written_bytes(&command.write, &node.state_machine.mvcc());
+                admission.admit_bytes(requester, bytes).inspect_err(rejected)?;
             }
-            Ok(permit)
-        });
-        let _permit = admitted.inspect_err(|error| self.service.stats.record_rejected_write(error))?;
-        self.service.stats.prefix_sampler.record(Request::Write(command));
-        match self.service.timed_write(self.flow_key(), command, self.deadline(), timer).await {
+            self.service.stats.prefix_sampler.record(Request::Write(command));
+            self.service.timed_write(self.flow_key(), command, self.deadline(), timer).await
+        }
+        .await;
+        if let Some(permit) = apply_time.filter(|_| !matches!(result, Err(Error::Unknown { .. }))) {
+            permit.release();
+        }
+        match result {
             // This node had not yet applied the entry that enabled authentication.
             Err(Error::Auth(AuthError::Anonymous))
                 if command.principal == Principal::Anonymous && self.has_credentials() =>

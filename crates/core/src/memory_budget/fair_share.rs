@@ -89,6 +89,16 @@ impl AtomicFlowKey {
         FlowKey(self.0.load(Ordering::Relaxed))
     }
 
+    /// Sets the key if there is none yet, and to [`FlowKey::SEVERAL`] if it is another one.
+    #[inline]
+    pub fn include(&self, flow_key: FlowKey) {
+        match self.get() {
+            FlowKey(0) => self.set(flow_key),
+            known if known == flow_key || known == FlowKey::SEVERAL => {}
+            _ => self.set(FlowKey::SEVERAL),
+        }
+    }
+
     /// Replaces the key.
     #[inline]
     pub fn set(&self, flow_key: FlowKey) {
