@@ -50,6 +50,8 @@ mod http_api;
 #[cfg(test)]
 mod idempotency;
 #[cfg(test)]
+mod isolation;
+#[cfg(test)]
 mod large_data;
 #[cfg(test)]
 mod late_duplicates;
