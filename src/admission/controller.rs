@@ -162,8 +162,8 @@ pub struct AdmissionController {
     /// Permits for requests that block on other clients, and do not count as in flight meanwhile.
     pub waiting: FairShareBudget,
     memory: FairShareBudget,
-    /// Memory budget for streamed request messages. A client can leave one incomplete indefinitely, so they
-    /// must not count against the main budget.
+    /// Memory budget for streamed requests and `Observe` responses. A client can leave one incomplete indefinitely, so
+    /// they must not count against the main budget.
     pub streamed: FairShareBudget,
     /// Memory budget for long messages of JSON streams, which a client can leave unread indefinitely.
     pub json_lines: FairShareBudget,

@@ -63,6 +63,8 @@ struct InFlightRequest {
     permit: Option<Reservation>,
     /// Holds the permit instead, for a request that may block.
     wait_state: Option<Arc<Mutex<WaitState>>>,
+    /// The memory of a stream's request, if the stream keeps it.
+    body: Option<RequestBytes>,
     code: Option<Code>,
     tracked: Option<Arc<TrackedRequest>>,
 }
@@ -237,6 +239,7 @@ impl Interceptor {
             connection_permit: None,
             permit: None,
             wait_state: None,
+            body: None,
             code: None,
             tracked,
         }
@@ -309,6 +312,7 @@ impl Interceptor {
             }
             // An unauthenticated stream needs one too, because it leaves the pre-auth pool once it authenticates.
             in_flight.permit = Some(admission.admit_stream(request_context.flow_key(), in_flight.name)?);
+            in_flight.body = body.filter(|_| in_flight.name == RANGE_STREAM).cloned();
             in_flight.connection_permit = request_context
                 .connection
                 .as_ref()

@@ -12,13 +12,14 @@ use tonic::{Request, Response, Status};
 
 use super::context::{Reply, Services};
 use super::wait_queue::{self, LockWaiter, RETRY_BACKOFF};
-use super::{Context, convert, require_leader};
+use super::{Context, convert, require_leader, with_reservation};
 use crate::command::{Compare, DeleteOp, Op, PutOp, Relation, Target, Txn};
 use crate::error::Error;
 use crate::etcd_api::grpc::interceptor::requires_leader;
 use crate::etcd_api::grpc::request_context::RequestContext;
 use crate::grpc_status;
 use crate::keyspace::{KeyRange, KeyValue};
+use crate::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use crate::service::{Caller, Consistency, WatchCallError, Watches};
 use crate::watch::{WatchEvent, WatchMessage, WatchRequest};
 
@@ -47,9 +48,9 @@ impl Election for Services {
     async fn campaign(&self, request: Request<pb::CampaignRequest>) -> Reply<pb::CampaignResponse> {
         let waiting = RequestContext::from_extensions(request.extensions()).waiting.clone();
         let caller = self.context.caller(&request);
-        let pb::CampaignRequest { name, lease, value } = request.into_inner();
+        let pb::CampaignRequest { mut name, lease, value } = request.into_inner();
         // A slice would keep the value in memory during the wait.
-        let name = Bytes::copy_from_slice(&name);
+        name = Bytes::copy_from_slice(&name);
         let waiter = LockWaiter {
             name: name.clone(),
             lease,
@@ -94,7 +95,7 @@ impl Election for Services {
         let (revision, found) = read.map_err(|error| grpc_status::from_lock_error(&error))?;
         let leader = found.items.into_iter().next();
         let leader = leader.ok_or_else(|| Status::unknown("election: no leader"))?;
-        Ok(Response::new(response(&self.context, revision, leader)))
+        Ok(with_reservation(response(&self.context, revision, leader), found.counted))
     }
 
     type ObserveStream = BoxStream<pb::LeaderResponse>;
@@ -104,9 +105,11 @@ impl Election for Services {
         let observer = Observer {
             caller: self.context.caller(&request),
             context: Arc::clone(&self.context),
-            name: request.into_inner().name,
+            name: Bytes::copy_from_slice(&request.into_inner().name),
             target: WatchTarget::Nothing,
             pending: VecDeque::new(),
+            looked_up: ResponseReservation::default(),
+            sending: None,
         };
         let responses = stream::try_unfold(observer, async |mut observer| {
             let response = observer.next().await?;
@@ -138,6 +141,10 @@ struct Observer {
     target: WatchTarget,
     /// Responses waiting to be sent.
     pending: VecDeque<pb::LeaderResponse>,
+    /// The memory of the pending response that a lookup has read.
+    looked_up: ResponseReservation,
+    /// The memory of a large response, which is being sent until the next is requested.
+    sending: Option<Reservation>,
 }
 
 enum WatchTarget {
@@ -155,8 +162,15 @@ impl Observer {
     /// # Errors
     /// A [`Status`] if the node stops or the election cannot be read.
     async fn next(&mut self) -> Result<Option<pb::LeaderResponse>, Status> {
+        self.sending = None;
         loop {
             if let Some(response) = self.pending.pop_front() {
+                let bytes = response.kv.as_ref().map_or(0, |leader| leader.value.len());
+                if bytes > UNCOUNTED_RESPONSE_BYTES {
+                    let budget = self.context.service().admission.streamed.share_of(self.caller.flow_key());
+                    self.sending = Some(budget.acquire(bytes.min(budget.capacity())).await);
+                }
+                self.looked_up = ResponseReservation::default();
                 return Ok(Some(response));
             }
             let (session, has_leader) = match &mut self.target {
@@ -199,6 +213,7 @@ impl Observer {
                 Err(error) => return Err(error.into()),
             }
         };
+        self.looked_up = found.counted;
         self.target = if let Some(leader) = found.items.into_iter().next() {
             let session = self.watch(KeyRange::One(leader.key.clone()), revision + 1, false).await?;
             self.pending.push_back(response(&self.context, revision, leader));

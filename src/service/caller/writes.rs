@@ -234,6 +234,7 @@ impl Service {
         }
         self.check_space(command, deadline).await?;
         let outcome = self.consensus.commit(caller, &proposal, deadline, timer).await?;
+        let outcome = outcome.charged_to(|| self.admission.memory_of(caller));
         self.consensus.backlog.record_completed(1);
         if let OutcomeResult::Rejected(rejection) = outcome.result {
             return Err(self.node.rejection_error(rejection, &command.principal, outcome.revision));

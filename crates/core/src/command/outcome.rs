@@ -157,6 +157,18 @@ impl Outcome {
         };
         Self { revision, result }
     }
+
+    /// Moves that reservation to the caller's `share`, with the same result if it does not fit.
+    #[must_use]
+    pub fn charged_to(mut self, share: impl FnOnce() -> Arc<MemoryBudget>) -> Self {
+        if let OutcomeResult::Txn(txn) = &mut self.result
+            && txn.counted.count() > 0
+            && !txn.counted.move_to(share())
+        {
+            self.result = OutcomeResult::Rejected(Rejection::ResponseUnavailable { revision: self.revision });
+        }
+        self
+    }
 }
 
 /// The result of a log entry: one outcome per command, in order.

@@ -443,6 +443,19 @@ impl ResponseReservation {
         self.0.as_ref().map_or(0, |reservation| reservation.bytes)
     }
 
+    /// Moves bytes that are reserved in the node's budget to a caller's `share` of it. Returns `false` if the caller
+    /// already holds too much.
+    pub(crate) fn move_to(&mut self, share: Arc<MemoryBudget>) -> bool {
+        let Some(reservation) = self.0.as_mut().and_then(Arc::get_mut) else { return true };
+        if !share.parent.as_ref().is_some_and(|parent| Arc::ptr_eq(parent, &reservation.budget)) {
+            return true;
+        }
+        // The write has been executed, so its response is dropped only to keep the last sixteenth for other callers.
+        let (before, max) = (share.reserved.fetch_add(reservation.bytes, Ordering::SeqCst), share.root().max);
+        reservation.budget = share;
+        before == 0 || before + reservation.bytes <= max - max / 16
+    }
+
     /// Returns the budget that the bytes are reserved in, unless there are none.
     pub fn budget(&self) -> Option<Arc<MemoryBudget>> {
         self.0.as_ref().map(|reservation| Arc::clone(&reservation.budget))
@@ -542,6 +555,18 @@ mod tests {
         total.starved_since.lock()[0] += MAX_STARVATION;
         drop(starved);
         assert!(!greedy.must_give_way() && greedy.reserve().grow(1));
+    }
+
+    #[test]
+    fn responses_to_writes_move_to_the_share_of_their_caller() {
+        let total = MemoryBudget::new(32 << 20);
+        let caller = total.fair_share(usize::MAX);
+        let respond = || {
+            let mut response = total.reserve_response(1 << 20)?;
+            response.move_to(Arc::clone(&caller)).then_some(response)
+        };
+        let unread: Vec<_> = std::iter::from_fn(respond).collect();
+        assert_eq!((unread.len(), caller.reserved(), total.reserved()), (30, 30 << 20, 30 << 20));
     }
 
     #[test]
