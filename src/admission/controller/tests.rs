@@ -169,3 +169,12 @@ fn busy_class_leaves_reserved_permits_to_other_classes() {
     assert!(RequestClass::ALL.into_iter().all(|class| limiter.in_use(class) == 0));
     assert_eq!(limiter.shared_in_use.load(Ordering::Relaxed), 0);
 }
+
+#[test]
+fn greedy_caller_leaves_streams_for_others_and_for_renewals() {
+    let admission = open(&Limits { max_streams: 8, ..Limits::default() });
+    let watch = |caller| admission.admit_stream(caller, "/etcdserverpb.Watch/Watch").ok();
+    let held: Vec<_> = std::iter::from_fn(|| watch(caller(GREEDY))).collect();
+    assert_eq!((held.len(), watch(FlowKey::user("other")).is_some()), (8, true));
+    admission.admit_stream(caller(GREEDY), "/etcdserverpb.Lease/LeaseKeepAlive").unwrap();
+}

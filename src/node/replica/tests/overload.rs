@@ -7,9 +7,11 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::admission::client_info::Client;
-use crate::command::Outcome;
+use crate::auth::{AuthChange, ROOT};
+use crate::command::{DeleteOp, Op, Outcome, Txn};
 use crate::config::{RateLimit, RequestClass};
 use crate::service::{Caller, Credentials};
+use crate::watch::{WatchMessage, WatchRequest};
 
 /// Returns a caller with the source address 10.0.0.`last`.
 fn from(node: &Node, last: u8) -> Caller {
@@ -101,4 +103,46 @@ fn rate_limit_applies_per_caller_and_request_class() {
     for _ in 0..3 {
         write(&node.anonymous()).unwrap();
     }
+}
+
+#[test]
+fn view_must_be_unpinned_only_if_it_is_old_and_compacted_on_a_full_disk() {
+    let node = Node::start_single_voter(NOWHERE, |_| {});
+    let (caller, store, hour) =
+        (node.anonymous(), &node.replica.service.node.state_machine, Duration::from_secs(3_600));
+    let [old, new] =
+        ["1", "2"].map(|value| node.run(caller.write(Command::put("k", value))).unwrap().revision);
+    node.run(caller.compact(new, false)).unwrap();
+    assert!(!store.must_unpin(old, hour));
+    node.run(caller.set_alarm(Alarm { kind: AlarmKind::NoSpace, member: 1 }, true)).unwrap();
+    assert!(
+        store.must_unpin(old, hour) && !store.must_unpin(new, hour) && !store.must_unpin(old, Duration::ZERO)
+    );
+}
+
+#[test]
+fn large_revision_ends_when_its_watcher_loses_permission() {
+    let node = Node::start_single_voter(NOWHERE, |_| {});
+    let caller = node.anonymous();
+    node.run(async {
+        for key in 0..20 {
+            caller.write(Command::put(key.to_string(), vec![0; 1 << 20])).await.unwrap();
+        }
+        let mut watches = caller.watches();
+        watches.create(WatchRequest::new(KeyRange::all())).await.unwrap();
+        let delete = Op::Delete(DeleteOp { keys: KeyRange::all(), want_previous: false });
+        caller.txn(Txn::from_op(delete), None, Consistency::Linearizable).await.unwrap();
+        let _created = watches.next().await;
+        let WatchMessage::LargeRevision { mut events, .. } = watches.next().await else {
+            panic!("not paged")
+        };
+        caller.add_user(ROOT.to_owned(), None).await.unwrap();
+        caller
+            .change_auth(AuthChange::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() })
+            .await
+            .unwrap();
+        events.next().await.unwrap().unwrap();
+        caller.change_auth(AuthChange::Enable).await.unwrap();
+        events.next().await.unwrap_err();
+    });
 }
