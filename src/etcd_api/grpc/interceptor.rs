@@ -59,7 +59,7 @@ struct InFlightRequest {
     name: &'static str,
     /// The permit of a stream on its connection.
     connection_permit: Option<Permit>,
-    /// Its permit on the node, if it needs one.
+    /// Its permit on the node, unless it is unary and unauthenticated.
     permit: Option<Reservation>,
     /// Holds the permit instead, for a request that may block.
     wait_state: Option<Arc<Mutex<WaitState>>>,
@@ -311,10 +311,7 @@ impl Interceptor {
                 return Err(stopped());
             }
             // An unauthenticated stream needs one too, because it leaves the pre-auth pool once it authenticates.
-            // Health checks need none.
-            if in_flight.name != OTHER {
-                in_flight.permit = Some(admission.admit_stream(request_context.flow_key(), in_flight.name)?);
-            }
+            in_flight.permit = Some(admission.admit_stream(request_context.flow_key(), in_flight.name)?);
             in_flight.body = body.filter(|_| in_flight.name == RANGE_STREAM).cloned();
             in_flight.connection_permit = request_context
                 .connection
