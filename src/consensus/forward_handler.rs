@@ -2,6 +2,8 @@
 //!
 //! Requests from non-members are rejected, because such a node would never apply the result.
 
+use std::sync::atomic::Ordering;
+
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
@@ -11,7 +13,7 @@ use crate::LogId;
 use crate::admission::stages::CommitTimes;
 use crate::command::{OpOutcome, Outcome, OutcomeResult, Proposal, Rejection, TxnOutcome, Write};
 use crate::memory_budget::FlowKey;
-use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse, LeaderCommit};
+use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::inbound::Sender;
 
 /// Maximum bytes of transaction responses in one reply to a forwarding node. The rest of the message limit is
@@ -33,17 +35,8 @@ impl Consensus {
                     self.propose_forwarded(sender, proposals, &mut times).await
                 };
                 // Read it after all outcomes are in, so that it covers all of these writes.
-                let applied = self.node.state_machine.applied_log_id();
-                let commit = applied.and_then(|committed| {
-                    let vote = self.node.log.vote().filter(|vote| vote.leader_id == committed.leader_id)?;
-                    (vote.leader_id.node_id == self.node.id()).then_some(LeaderCommit { vote, committed })
-                });
-                ForwardResponse::Write {
-                    results,
-                    applied_index: applied.map_or(0, |it| it.index),
-                    times,
-                    commit,
-                }
+                let applied_index = self.node.state_machine.applied_index().load(Ordering::Acquire);
+                ForwardResponse::Write { results, applied_index, times }
             }
             ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.read_index_for(sender).await),
             ForwardRequest::Committed(space) => {
@@ -68,9 +61,6 @@ impl Consensus {
 
     /// Serves a peer's read index request.
     async fn read_index_for(&self, sender: Sender) -> Result<LogId, ForwardError> {
-        if let Some(node) = sender.node {
-            self.node.transport.peer_status().coalescer.record_read(node);
-        }
         let confirmed = self.read_index.get_for_peer().await?;
         // Only a confirmed leader's membership is known to be current.
         if self.is_non_member(sender) { Err(ForwardError::NotMember) } else { Ok(confirmed) }
@@ -110,10 +100,6 @@ impl Consensus {
             Ok(pending) => pending,
             Err(error) => return vec![Err(ForwardError::Unavailable(error.to_string())); count],
         };
-        // The sender waits to apply its writes, but not its renewals.
-        let thrifty = &self.node.transport.peer_status().coalescer.thrifty;
-        let _expedited =
-            sender.node.filter(|_| flow_key != FlowKey::default()).map(|node| thrifty.expedite(node));
         let deadline = self.node.deadline();
         let mut pending = Vec::with_capacity(count);
         for proposal in proposals {

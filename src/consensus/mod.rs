@@ -56,7 +56,6 @@ use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::memory_budget::FlowKey;
 use crate::openraft_network::forward::ForwardError;
-use crate::openraft_network::{Inbound, Transport};
 
 /// Initial backoff before retrying while the Raft status is unchanged. It is short because a new leader
 /// rejects writes until a quorum has acknowledged it once, which the status does not show.
@@ -95,11 +94,7 @@ pub struct Consensus {
 impl Consensus {
     /// Starts the consensus tasks of `node`. Responses from the leader count against the memory budget of
     /// `admission`.
-    pub(crate) fn start(
-        node: &Arc<NodeContext>,
-        inbound: Inbound,
-        admission: &AdmissionController,
-    ) -> Arc<Self> {
+    pub(crate) fn start(node: &Arc<NodeContext>, admission: &AdmissionController) -> Arc<Self> {
         let NodeContext { config, raft, log, state_machine, data, transport, runtime, .. } = &**node;
         let counters = Arc::new(ConsensusCounters::default());
         let status = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
@@ -114,11 +109,8 @@ impl Consensus {
             runtime,
             node.request_timeout(),
         );
-        let local = forwarder::LocalProgress {
-            applied: state_machine.watch_applied(),
-            timeline: log.timeline(),
-            inbound,
-        };
+        let local =
+            forwarder::LocalProgress { applied: state_machine.watch_applied(), timeline: log.timeline() };
         let [forwarder, renewal_forwarder] = [Some(local), None].map(|local| {
             let (timeout, memory) = (node.request_timeout(), Arc::clone(admission.memory()));
             forwarder::start(transport.clone(), status.clone(), local, runtime, timeout, memory)
@@ -145,7 +137,6 @@ impl Consensus {
         };
         runtime.spawn(failure_detector.run());
         runtime.spawn(heartbeat_suppression::run(raft.clone(), status.clone()));
-        runtime.spawn(track_membership(transport.clone(), status.clone()));
         let backlog = Backlog::new(node.id(), config.limits.max_inflight_requests);
         let has_join_list = config.etcd.is_some() || !config.network.join.is_empty();
         let blocker = Mutex::new((!has_join_list).then(|| INIT_HINT.to_owned()));
@@ -387,15 +378,6 @@ impl Consensus {
         }
         unfinished.timer = None;
         result
-    }
-}
-
-/// Keeps the transport informed of the effective membership, until Raft stops.
-async fn track_membership(transport: Transport, mut status: watch::Receiver<RaftStatus>) {
-    status.mark_changed();
-    while status.changed().await.is_ok() {
-        let thrifty = &transport.peer_status().coalescer.thrifty;
-        thrifty.set_membership(transport.node_id(), &status.borrow_and_update().membership);
     }
 }
 

@@ -9,7 +9,6 @@
 //! transport error is always reported as an error, never as a response, which could be counted as a vote.
 
 pub mod append_stream;
-pub mod coalescing;
 pub mod connection;
 pub mod factory;
 pub mod forward;
@@ -22,7 +21,6 @@ pub mod peer_status;
 mod peer_urls;
 pub mod snapshot_receiver;
 pub mod snapshot_sender;
-pub mod thrifty;
 pub mod transport;
 pub mod validate;
 pub mod vote_guard;

@@ -38,7 +38,6 @@ mod peer;
 mod plan;
 mod run;
 mod scenario;
-mod steady_writer;
 mod system;
 mod trace;
 mod users;
