@@ -9,7 +9,7 @@
 //!    permits per request class and a fair share per caller, and the configured rate limits. That keeps a greedy
 //!    client from starving the others.
 //!
-//! A request waits for memory only while it holds none: a body before it is read
+//! A request waits only for memory, and only while it holds none: a body before it is read
 //! ([`AdmissionController::reserve_body`]), and a read before it runs (`service/caller/memory.rs`).
 //! Every rejection names its [`LimitKind`].
 //!
@@ -46,8 +46,7 @@ const SPARE_REQUESTS: usize = 64;
 
 /// Requests admitted above the limit, because they renew or release leases and locks, free disk space, or
 /// repair the cluster. Each is matched by path prefix and suffix. Every `DELETE` is exempt too.
-pub(crate) const EXEMPT_ROUTES: [(&str, &str); 21] = [
-    ("/grpc.health.v1.Health/Check", ""),
+pub(crate) const EXEMPT_ROUTES: [(&str, &str); 20] = [
     ("/add-learner", ""),
     ("/change-membership", ""),
     ("/v1/alarms", ""),
@@ -77,11 +76,8 @@ pub const MAX_STREAMED_BYTES: usize = 256 << 10;
 /// Streamed requests and JSON responses each get a separate budget: the memory budget divided by this.
 const STREAMED_BUDGET_DIVISOR: usize = 4;
 
-/// One stream in this many may have full buffers, which then take about a quarter of the memory.
-const BACKLOGGED_STREAM_DIVISOR: usize = 32;
-
-/// Maximum number of one caller's bodies that wait. Each may fill its HTTP/2 stream's flow-control window, and
-/// together they must leave some of a connection's window for the requests that they wait for.
+/// Maximum number of one caller's bodies that wait. Each may fill its HTTP/2 stream's flow-control window, and together they must
+/// leave some of a connection's window for the requests that they wait for.
 pub const MAX_WAITING_BODIES: usize = 96;
 
 /// Minimum number of concurrency permits. With fewer, the fair shares would reject requests that the API servers have
@@ -163,8 +159,6 @@ pub struct AdmissionController {
     http: RequestPermits,
     etcd: RequestPermits,
     streams: RequestPermits,
-    /// Permits for streams whose responses wait for their client.
-    pub backlogged_streams: FairShareBudget,
     /// Permits for requests that block on other clients, and do not count as in flight meanwhile.
     pub waiting: FairShareBudget,
     memory: FairShareBudget,
@@ -206,9 +200,6 @@ impl AdmissionController {
             http,
             etcd,
             streams: RequestPermits::new(limits.max_streams),
-            backlogged_streams: FairShareBudget::with_reserve(
-                limits.max_streams.div_ceil(BACKLOGGED_STREAM_DIVISOR),
-            ),
             waiting: FairShareBudget::with_reserve(limits.max_inflight_requests),
             memory: shares.clone(),
             // Fit at least one message together with its compressed form.
@@ -335,11 +326,6 @@ impl AdmissionController {
         }
         let written = self.rate_limiter.try_write(requester, bytes, Instant::now());
         written.map_err(|limited| self.rate_error(RequestClass::Writes, requester, &limited))
-    }
-
-    /// Returns whether a limit of written bytes applies to `requester`.
-    pub(crate) fn has_byte_limit(&self, requester: Requester<'_>) -> bool {
-        self.rate_limiter.byte_buckets(requester).next().is_some()
     }
 
     fn rate_error(&self, class: RequestClass, requester: Requester<'_>, limited: &RateLimited<'_>) -> Error {

@@ -33,7 +33,6 @@ use super::prepaid_body::{PrepaidBody, Prepayment};
 use super::request_body::{AuthGate, RequestBytes, RequestMeter, StreamMeter, TxnMeter, UploadMeter};
 use super::request_context::RequestContext;
 use super::response_body::{MeteredResponse, trailers};
-use super::stream_backlog::StreamBacklog;
 use crate::admission::connections::PreAuthPermit;
 use crate::admission::controller::{AdmissionController, Api};
 use crate::admission::request_metrics::RequestTimer;
@@ -49,9 +48,6 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// The stream that is a single read, and so counts against its user's in-flight limits.
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
-
-/// The gRPC probe, which may use the spare permits.
-const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 
 /// The header with which a request requires a leader.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -307,7 +303,6 @@ impl Interceptor {
         in_flight: &mut InFlightRequest,
         body: Option<&RequestBytes>,
         is_streaming: bool,
-        is_probe: bool,
         request_context: &mut RequestContext,
     ) -> Result<(), Status> {
         let (admission, closed) = (self.admission(), &self.shared.closed);
@@ -316,8 +311,7 @@ impl Interceptor {
                 return Err(stopped());
             }
             // An unauthenticated stream needs one too, because it leaves the pre-auth pool once it authenticates.
-            let path = if is_probe { HEALTH_CHECK } else { in_flight.name };
-            in_flight.permit = Some(admission.admit_stream(request_context.flow_key(), path)?);
+            in_flight.permit = Some(admission.admit_stream(request_context.flow_key(), in_flight.name)?);
             in_flight.body = body.filter(|_| in_flight.name == RANGE_STREAM).cloned();
             in_flight.connection_permit = request_context
                 .connection
@@ -358,7 +352,6 @@ impl Service<Request<Body>> for Interceptor {
         let method = method(request.uri().path());
         // Non-etcd methods may stream (reflection does), and are cheap.
         let is_streaming = method.is_none_or(|method| method.client_streaming || method.server_streaming);
-        let is_probe = request.uri().path() == HEALTH_CHECK;
         let header_bytes =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         self.metrics().record_client_version(is_streaming, request.headers());
@@ -373,8 +366,7 @@ impl Service<Request<Body>> for Interceptor {
         let bytes = has_one_request.then(|| bytes.unwrap_or_else(|| RequestBytes::new(budget, overload)));
         let mut in_flight =
             self.begin(method.map_or(OTHER, |method| method.path), is_streaming, request_context);
-        let admitted =
-            self.admit(&mut in_flight, bytes.as_ref(), is_streaming, is_probe, request_context).and(leader);
+        let admitted = self.admit(&mut in_flight, bytes.as_ref(), is_streaming, request_context).and(leader);
         let over_budget = || RequestBytes::new(budget, overload).reject(0);
         let admitted = admitted.and_then(|()| {
             request_context.header_bytes = budget.reserve_response(header_bytes).ok_or_else(over_budget)?;
@@ -393,7 +385,7 @@ impl Service<Request<Body>> for Interceptor {
         let termination = is_streaming
             .then(|| termination(self.shared.closed.subscribe(), deadline, preauth_permit.clone()));
         let (name, is_gateway) = (in_flight.name, self.is_gateway);
-        let shared = is_streaming.then(|| Arc::clone(&self.shared));
+        let metrics = is_streaming.then(|| Arc::clone(self.metrics()));
         let is_gzip = take_gzip(request.headers_mut());
         // A JSON body has already passed a gate.
         let gate = if is_gateway { AuthGate::default() } else { RequestContext::auth_gate(&request) };
@@ -442,16 +434,12 @@ impl Service<Request<Body>> for Interceptor {
                 if in_flight.code.is_some() {
                     return body;
                 }
-                let body =
-                    if let Some(shared) = &shared { shared.metrics.count_sent(name, body) } else { body };
-                let backlog = shared.and_then(|it| {
-                    Some(StreamBacklog::new(&it.admission, caller, connection.clone()?, is_gateway))
-                });
+                let body = if let Some(metrics) = metrics { metrics.count_sent(name, body) } else { body };
                 let pending_response =
                     connection.as_ref().filter(|_| !is_streaming).map(Connection::track_response);
                 let body =
                     MeteredResponse::new(body, name, bytes.filter(|_| !is_streaming), counted, connection);
-                Body::new(ObservedBody { body, in_flight, termination, backlog, pending_response })
+                Body::new(ObservedBody { body, in_flight, termination, pending_response })
             }))
         })
     }
@@ -516,7 +504,6 @@ struct ObservedBody {
     in_flight: InFlightRequest,
     /// Set only for streams, which can be ended early.
     termination: Option<Termination>,
-    backlog: Option<StreamBacklog>,
     /// Set only for unary responses, which the client is expected to read promptly.
     pending_response: Option<PendingResponse>,
 }
@@ -542,14 +529,7 @@ impl HttpBody for ObservedBody {
             // Cannot fail: the message is plain text, and there is no metadata.
             return Poll::Ready(Some(trailers(&status)));
         }
-        let frame = Pin::new(&mut self.body).poll_frame(context);
-        if let Some(backlog) = &mut self.backlog {
-            match &frame {
-                Poll::Ready(Some(Ok(frame))) => backlog.record_sent(frame.data_ref().map_or(0, Bytes::len)),
-                Poll::Ready(_) | Poll::Pending => backlog.record_idle(),
-            }
-        }
-        let frame = ready!(frame);
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref() {
@@ -654,9 +634,7 @@ mod tests {
     #[test]
     fn special_cased_methods_exist() {
         assert!(BLOCKING_METHODS.iter().chain([&TXN]).all(|path| method(path).is_some()));
-        for (begin, end) in
-            EXEMPT_ROUTES.iter().filter(|(begin, _)| begin.contains('.') && *begin != HEALTH_CHECK)
-        {
+        for (begin, end) in EXEMPT_ROUTES.iter().filter(|(begin, _)| begin.contains('.')) {
             let matching = kvorum_etcd_proto::METHODS
                 .iter()
                 .filter(|it| it.path.starts_with(begin) && it.path.ends_with(end));
@@ -677,7 +655,7 @@ mod tests {
             );
             let mut call = interceptor.begin(name, is_streaming, request_context);
             interceptor
-                .admit(&mut call, None, is_streaming, false, request_context)
+                .admit(&mut call, None, is_streaming, request_context)
                 .inspect_err(|status| call.code = Some(status.code()))?;
             Ok::<_, Status>(call)
         };
