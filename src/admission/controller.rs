@@ -9,7 +9,7 @@
 //!    permits per request class and a fair share per caller, and the configured rate limits. That keeps a greedy
 //!    client from starving the others.
 //!
-//! A request waits only for memory, and only while it holds none: a body before it is read
+//! A request waits for memory only while it holds none: a body before it is read
 //! ([`AdmissionController::reserve_body`]), and a read before it runs (`service/caller/memory.rs`).
 //! Every rejection names its [`LimitKind`].
 //!
@@ -46,7 +46,8 @@ const SPARE_REQUESTS: usize = 64;
 
 /// Requests admitted above the limit, because they renew or release leases and locks, free disk space, or
 /// repair the cluster. Each is matched by path prefix and suffix. Every `DELETE` is exempt too.
-pub(crate) const EXEMPT_ROUTES: [(&str, &str); 20] = [
+pub(crate) const EXEMPT_ROUTES: [(&str, &str); 21] = [
+    ("/grpc.health.v1.Health/Check", ""),
     ("/add-learner", ""),
     ("/change-membership", ""),
     ("/v1/alarms", ""),
@@ -76,8 +77,8 @@ pub const MAX_STREAMED_BYTES: usize = 256 << 10;
 /// Streamed requests and JSON responses each get a separate budget: the memory budget divided by this.
 const STREAMED_BUDGET_DIVISOR: usize = 4;
 
-/// Maximum number of one caller's bodies that wait. Each may fill its HTTP/2 stream's flow-control window, and together they must
-/// leave some of a connection's window for the requests that they wait for.
+/// Maximum number of one caller's bodies that wait. Each may fill its HTTP/2 stream's flow-control window, and
+/// together they must leave some of a connection's window for the requests that they wait for.
 pub const MAX_WAITING_BODIES: usize = 96;
 
 /// Minimum number of concurrency permits. With fewer, the fair shares would reject requests that the API servers have

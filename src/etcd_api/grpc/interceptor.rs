@@ -49,6 +49,9 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 /// The stream that is a single read, and so counts against its user's in-flight limits.
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
+/// The gRPC probe, which may use the spare permits.
+const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
+
 /// The header with which a request requires a leader.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
@@ -303,6 +306,7 @@ impl Interceptor {
         in_flight: &mut InFlightRequest,
         body: Option<&RequestBytes>,
         is_streaming: bool,
+        is_probe: bool,
         request_context: &mut RequestContext,
     ) -> Result<(), Status> {
         let (admission, closed) = (self.admission(), &self.shared.closed);
@@ -311,7 +315,8 @@ impl Interceptor {
                 return Err(stopped());
             }
             // An unauthenticated stream needs one too, because it leaves the pre-auth pool once it authenticates.
-            in_flight.permit = Some(admission.admit_stream(request_context.flow_key(), in_flight.name)?);
+            let path = if is_probe { HEALTH_CHECK } else { in_flight.name };
+            in_flight.permit = Some(admission.admit_stream(request_context.flow_key(), path)?);
             in_flight.body = body.filter(|_| in_flight.name == RANGE_STREAM).cloned();
             in_flight.connection_permit = request_context
                 .connection
@@ -352,6 +357,7 @@ impl Service<Request<Body>> for Interceptor {
         let method = method(request.uri().path());
         // Non-etcd methods may stream (reflection does), and are cheap.
         let is_streaming = method.is_none_or(|method| method.client_streaming || method.server_streaming);
+        let is_probe = request.uri().path() == HEALTH_CHECK;
         let header_bytes =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         self.metrics().record_client_version(is_streaming, request.headers());
@@ -366,7 +372,8 @@ impl Service<Request<Body>> for Interceptor {
         let bytes = has_one_request.then(|| bytes.unwrap_or_else(|| RequestBytes::new(budget, overload)));
         let mut in_flight =
             self.begin(method.map_or(OTHER, |method| method.path), is_streaming, request_context);
-        let admitted = self.admit(&mut in_flight, bytes.as_ref(), is_streaming, request_context).and(leader);
+        let admitted =
+            self.admit(&mut in_flight, bytes.as_ref(), is_streaming, is_probe, request_context).and(leader);
         let over_budget = || RequestBytes::new(budget, overload).reject(0);
         let admitted = admitted.and_then(|()| {
             request_context.header_bytes = budget.reserve_response(header_bytes).ok_or_else(over_budget)?;
@@ -634,7 +641,9 @@ mod tests {
     #[test]
     fn special_cased_methods_exist() {
         assert!(BLOCKING_METHODS.iter().chain([&TXN]).all(|path| method(path).is_some()));
-        for (begin, end) in EXEMPT_ROUTES.iter().filter(|(begin, _)| begin.contains('.')) {
+        for (begin, end) in
+            EXEMPT_ROUTES.iter().filter(|(begin, _)| begin.contains('.') && *begin != HEALTH_CHECK)
+        {
             let matching = kvorum_etcd_proto::METHODS
                 .iter()
                 .filter(|it| it.path.starts_with(begin) && it.path.ends_with(end));
@@ -655,7 +664,7 @@ mod tests {
             );
             let mut call = interceptor.begin(name, is_streaming, request_context);
             interceptor
-                .admit(&mut call, None, is_streaming, request_context)
+                .admit(&mut call, None, is_streaming, false, request_context)
                 .inspect_err(|status| call.code = Some(status.code()))?;
             Ok::<_, Status>(call)
         };

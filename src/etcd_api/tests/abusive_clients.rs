@@ -8,6 +8,8 @@ use kvorum_etcd_proto::v3lockpb::LockRequest;
 use kvorum_etcd_proto::v3lockpb::lock_client::LockClient;
 use serde_json::json;
 use tonic::Code;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
 
 use super::lifecycle::websocket;
 use super::*;
@@ -274,4 +276,20 @@ async fn cross_origin_requests_are_rejected() {
         assert!(response.body.contains("allowed_origins"), "{}", response.body);
     }
     fixture.assert_serves().await;
+}
+
+fn with_max_streams(max_streams: usize) -> Fixture {
+    let (max_streams, memory) = (Limits { max_streams, ..Limits::default() }, MemoryBudget::new(8 << 20));
+    let admission = AdmissionController::open(1, &max_streams, &memory, None).unwrap();
+    Fixture::with(EtcdOptions { admission, ..limits() }, ServerOptions::default())
+}
+
+#[tokio::test]
+async fn health_check_is_served_when_its_caller_has_no_streams_left() {
+    let fixture = with_max_streams(1);
+    let mut health = HealthClient::new(fixture.channel().await);
+    let _stream = WatchClient::new(fixture.channel().await).watch(stream::pending()).await.unwrap();
+    let rejected = health.watch(HealthCheckRequest::default()).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::ResourceExhausted);
+    health.check(HealthCheckRequest::default()).await.unwrap();
 }
