@@ -77,6 +77,9 @@ pub const MAX_STREAMED_BYTES: usize = 256 << 10;
 /// Streamed requests and JSON responses each get a separate budget: the memory budget divided by this.
 const STREAMED_BUDGET_DIVISOR: usize = 4;
 
+/// One stream in this many may have full buffers, which then take about a quarter of the memory.
+const BACKLOGGED_STREAM_DIVISOR: usize = 32;
+
 /// Maximum number of one caller's bodies that wait. Each may fill its HTTP/2 stream's flow-control window, and
 /// together they must leave some of a connection's window for the requests that they wait for.
 pub const MAX_WAITING_BODIES: usize = 96;
@@ -160,6 +163,8 @@ pub struct AdmissionController {
     http: RequestPermits,
     etcd: RequestPermits,
     streams: RequestPermits,
+    /// Permits for streams whose responses wait for their client.
+    pub backlogged_streams: FairShareBudget,
     /// Permits for requests that block on other clients, and do not count as in flight meanwhile.
     pub waiting: FairShareBudget,
     memory: FairShareBudget,
@@ -201,6 +206,9 @@ impl AdmissionController {
             http,
             etcd,
             streams: RequestPermits::new(limits.max_streams),
+            backlogged_streams: FairShareBudget::with_reserve(
+                limits.max_streams.div_ceil(BACKLOGGED_STREAM_DIVISOR),
+            ),
             waiting: FairShareBudget::with_reserve(limits.max_inflight_requests),
             memory: shares.clone(),
             // Fit at least one message together with its compressed form.

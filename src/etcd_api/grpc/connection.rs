@@ -67,6 +67,11 @@ impl Connection {
         stall_guard
     }
 
+    /// Closes the connection, because its client does not read.
+    pub(super) fn close(&self) {
+        self.0.close.notify_one();
+    }
+
     /// Waits until the connection should be closed.
     pub(in crate::etcd_api) async fn closed(&self) {
         self.0.close.notified().await;

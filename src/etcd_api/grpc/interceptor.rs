@@ -33,6 +33,7 @@ use super::prepaid_body::{PrepaidBody, Prepayment};
 use super::request_body::{AuthGate, RequestBytes, RequestMeter, StreamMeter, TxnMeter, UploadMeter};
 use super::request_context::RequestContext;
 use super::response_body::{MeteredResponse, trailers};
+use super::stream_backlog::StreamBacklog;
 use crate::admission::connections::PreAuthPermit;
 use crate::admission::controller::{AdmissionController, Api};
 use crate::admission::request_metrics::RequestTimer;
@@ -392,7 +393,7 @@ impl Service<Request<Body>> for Interceptor {
         let termination = is_streaming
             .then(|| termination(self.shared.closed.subscribe(), deadline, preauth_permit.clone()));
         let (name, is_gateway) = (in_flight.name, self.is_gateway);
-        let metrics = is_streaming.then(|| Arc::clone(self.metrics()));
+        let shared = is_streaming.then(|| Arc::clone(&self.shared));
         let is_gzip = take_gzip(request.headers_mut());
         // A JSON body has already passed a gate.
         let gate = if is_gateway { AuthGate::default() } else { RequestContext::auth_gate(&request) };
@@ -441,12 +442,16 @@ impl Service<Request<Body>> for Interceptor {
                 if in_flight.code.is_some() {
                     return body;
                 }
-                let body = if let Some(metrics) = metrics { metrics.count_sent(name, body) } else { body };
+                let body =
+                    if let Some(shared) = &shared { shared.metrics.count_sent(name, body) } else { body };
+                let backlog = shared.and_then(|it| {
+                    Some(StreamBacklog::new(&it.admission, caller, connection.clone()?, is_gateway))
+                });
                 let pending_response =
                     connection.as_ref().filter(|_| !is_streaming).map(Connection::track_response);
                 let body =
                     MeteredResponse::new(body, name, bytes.filter(|_| !is_streaming), counted, connection);
-                Body::new(ObservedBody { body, in_flight, termination, pending_response })
+                Body::new(ObservedBody { body, in_flight, termination, backlog, pending_response })
             }))
         })
     }
@@ -511,6 +516,7 @@ struct ObservedBody {
     in_flight: InFlightRequest,
     /// Set only for streams, which can be ended early.
     termination: Option<Termination>,
+    backlog: Option<StreamBacklog>,
     /// Set only for unary responses, which the client is expected to read promptly.
     pending_response: Option<PendingResponse>,
 }
@@ -536,7 +542,14 @@ impl HttpBody for ObservedBody {
             // Cannot fail: the message is plain text, and there is no metadata.
             return Poll::Ready(Some(trailers(&status)));
         }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        if let Some(backlog) = &mut self.backlog {
+            match &frame {
+                Poll::Ready(Some(Ok(frame))) => backlog.record_sent(frame.data_ref().map_or(0, Bytes::len)),
+                Poll::Ready(_) | Poll::Pending => backlog.record_idle(),
+            }
+        }
+        let frame = ready!(frame);
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref() {

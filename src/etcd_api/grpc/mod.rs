@@ -15,3 +15,4 @@ pub(super) mod request_body;
 pub(super) mod request_context;
 pub(super) mod response_body;
 pub(super) mod server;
+pub(super) mod stream_backlog;

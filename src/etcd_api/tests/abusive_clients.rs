@@ -3,6 +3,7 @@
 use std::io::Write as _;
 
 use futures_util::StreamExt as _;
+use kvorum_etcd_proto::etcdserverpb::WatchRequest;
 use kvorum_etcd_proto::etcdserverpb::watch_client::WatchClient;
 use kvorum_etcd_proto::v3lockpb::LockRequest;
 use kvorum_etcd_proto::v3lockpb::lock_client::LockClient;
@@ -292,4 +293,26 @@ async fn health_check_is_served_when_its_caller_has_no_streams_left() {
     let rejected = health.watch(HealthCheckRequest::default()).await.unwrap_err();
     assert_eq!(rejected.code(), Code::ResourceExhausted);
     health.check(HealthCheckRequest::default()).await.unwrap();
+}
+
+#[tokio::test]
+async fn too_many_unread_streams_close_their_connection() {
+    // This allows one backlogged stream.
+    let fixture = with_max_streams(16);
+    let (requests, received) = tokio::sync::mpsc::channel(1);
+    let mut reader = WatchClient::new(fixture.channel().await);
+    let _idle =
+        (reader.watch(stream::pending()).await.unwrap(), reader.watch(stream::pending()).await.unwrap());
+    let mut responses =
+        reader.watch(tokio_stream::wrappers::ReceiverStream::new(received)).await.unwrap().into_inner();
+
+    let endpoint = Endpoint::from_shared(format!("http://{}", fixture.addr())).unwrap();
+    let mut stalled = WatchClient::new(endpoint.initial_stream_window_size(1).connect().await.unwrap());
+    let mut idle = stalled.watch(stream::pending()).await.unwrap().into_inner();
+    let flood = || stream::repeat(WatchRequest::default());
+    let _unread = (stalled.watch(flood()).await.unwrap(), stalled.watch(flood()).await.unwrap());
+    timeout(TIMEOUT, idle.message()).await.unwrap().expect_err("the connection is closed");
+
+    requests.send(WatchRequest::default()).await.unwrap();
+    assert!(responses.message().await.unwrap().unwrap().created);
 }
