@@ -337,6 +337,11 @@ impl AdmissionController {
         written.map_err(|limited| self.rate_error(RequestClass::Writes, requester, &limited))
     }
 
+    /// Returns whether a limit of written bytes applies to `requester`.
+    pub(crate) fn has_byte_limit(&self, requester: Requester<'_>) -> bool {
+        self.rate_limiter.byte_buckets(requester).next().is_some()
+    }
+
     fn rate_error(&self, class: RequestClass, requester: Requester<'_>, limited: &RateLimited<'_>) -> Error {
         let (node, RateLimited { limit, wait }) = (self.overload.node, limited);
         let reason = format!("{requester} exceeds its rate limit on node {node} ({limit})");

@@ -87,6 +87,17 @@ impl RateLimiter {
         Ok(())
     }
 
+    /// Returns each limit of written bytes that applies, with its bytes per second and its bucket.
+    pub(super) fn byte_buckets(
+        &self,
+        requester: Requester<'_>,
+    ) -> impl Iterator<Item = (&RateLimit, u64, &AtomicU64)> {
+        self.limits.iter().filter_map(move |limit| {
+            let rate = limit.config.bytes_per_second?.0.max(1);
+            Some((&limit.config, rate, &limit.bucket(RequestClass::Writes, requester)?.bytes))
+        })
+    }
+
     /// Takes `bytes()` from every bucket of written bytes that applies. A bucket that is not empty goes into debt if
     /// necessary, so that no write is too large for it, or starved by smaller ones.
     ///
@@ -99,16 +110,12 @@ impl RateLimiter {
         now: Instant,
     ) -> Result<(), RateLimited<'_>> {
         let (now_ns, bytes) = (now.duration_since(self.since).as_nanos() as u64, LazyCell::new(bytes));
-        let buckets = self.limits.iter().filter_map(|limit| {
-            let rate = limit.config.bytes_per_second?.0.max(1);
-            Some((&limit.config, rate, &limit.bucket(RequestClass::Writes, requester)?.bytes))
-        });
-        for (limit, _, bucket) in buckets.clone() {
+        for (limit, _, bucket) in self.byte_buckets(requester) {
             if let Some(debt_ns) = bucket.load(Ordering::Relaxed).checked_sub(now_ns + SECOND_NS) {
                 return Err(RateLimited { limit, wait: Duration::from_nanos(debt_ns + 1) });
             }
         }
-        for (_, rate, bucket) in buckets {
+        for (_, rate, bucket) in self.byte_buckets(requester) {
             let cost_ns = (*bytes as u64).saturating_mul(SECOND_NS) / rate;
             bucket.fetch_max(now_ns, Ordering::Relaxed);
             bucket.fetch_add(cost_ns, Ordering::Relaxed);

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 use super::{Caller, MAX_READ_TIMEOUT};
-use crate::auth::{AuthStore, Principal, ROOT};
+use crate::auth::{AuthStore, ROOT};
 use crate::command::{Command, Op, Target, Txn, Write};
-use crate::config::{EACH_USER, RequestClass};
+use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::{Error, RETRY_AFTER};
@@ -175,7 +175,8 @@ impl Caller {
         let service @ Service { node, apply_windows, admission, .. } = &*self.service;
         apply_windows.writers.include(self.flow_key());
         let is_shared = || apply_windows.is_shared(&node.state_machine.auth_store());
-        let (mut footprint, has_byte_limit) = (Footprint::default(), self.has_byte_limit(&command.principal));
+        let (mut footprint, has_byte_limit) =
+            (Footprint::default(), admission.has_byte_limit(self.requester(&command.principal)));
         if let Write::LeaseRevoke { id } = command.write {
             footprint.revoked_lease = is_shared().then_some(id);
         } else if let Write::Txn(txn) = &command.write
@@ -205,13 +206,6 @@ impl Caller {
             reason,
             RETRY_AFTER,
         ))
-    }
-
-    fn has_byte_limit(&self, principal: &Principal) -> bool {
-        self.limits().rates.iter().filter(|limit| limit.bytes_per_second.is_some()).any(|limit| {
-            limit.user == EACH_USER
-                || matches!(principal, Principal::User { name, .. } if *name == limit.user)
-        })
     }
 
     async fn wait_for_window(
