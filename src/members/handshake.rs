@@ -242,6 +242,7 @@ impl Members {
     }
 
     /// Returns another member that responds and belongs to this cluster, if there is one.
+    #[cfg(not(feature = "simulation"))]
     pub(crate) async fn reachable_peer(&self) -> Option<NodeId> {
         let membership = self.consensus.raft_status().membership;
         let others = membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.node.id());
