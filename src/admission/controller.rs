@@ -77,7 +77,7 @@ pub const MAX_STREAMED_BYTES: usize = 256 << 10;
 /// Streamed requests and JSON responses each get a separate budget: the memory budget divided by this.
 const STREAMED_BUDGET_DIVISOR: usize = 4;
 
-/// One stream in this many may have full buffers, which then take about a quarter of the memory.
+/// One stream in this many may have full buffers, which then take about a third of the memory.
 const BACKLOGGED_STREAM_DIVISOR: usize = 32;
 
 /// Maximum number of one caller's bodies that wait. Each may fill its HTTP/2 stream's flow-control window, and
