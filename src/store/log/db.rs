@@ -548,7 +548,8 @@ fn logs_options(write_buffer_bytes: usize) -> Options {
     let mut options = Options::default();
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_write_buffer_number(3);
-    options.set_compression_type(DBCompressionType::Lz4);
+    // These tables are rarely read and soon deleted. LZ4 would take a tenth of the CPU of large writes.
+    options.set_compression_type(DBCompressionType::None);
     // SST files hold ascending, disjoint ranges, so compaction from level 0 to level 1 moves them without
     // rewriting. It must happen early, because only files below level 0 can be deleted whole.
     options.set_num_levels(2);
