@@ -2,8 +2,6 @@
 //!
 //! Requests from non-members are rejected, because such a node would never apply the result.
 
-use std::sync::atomic::Ordering;
-
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
@@ -13,7 +11,7 @@ use crate::LogId;
 use crate::admission::stages::CommitTimes;
 use crate::command::{OpOutcome, Outcome, OutcomeResult, Proposal, Rejection, TxnOutcome, Write};
 use crate::memory_budget::FlowKey;
-use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse};
+use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse, LeaderCommit};
 use crate::openraft_network::inbound::Sender;
 
 /// Maximum bytes of transaction responses in one reply to a forwarding node. The rest of the message limit is
@@ -35,8 +33,17 @@ impl Consensus {
                     self.propose_forwarded(sender, proposals, &mut times).await
                 };
                 // Read it after all outcomes are in, so that it covers all of these writes.
-                let applied_index = self.node.state_machine.applied_index().load(Ordering::Acquire);
-                ForwardResponse::Write { results, applied_index, times }
+                let applied = self.node.state_machine.applied_log_id();
+                let commit = applied.and_then(|committed| {
+                    let vote = self.node.log.vote().filter(|vote| vote.leader_id == committed.leader_id)?;
+                    (vote.leader_id.node_id == self.node.id()).then_some(LeaderCommit { vote, committed })
+                });
+                ForwardResponse::Write {
+                    results,
+                    applied_index: applied.map_or(0, |it| it.index),
+                    times,
+                    commit,
+                }
             }
             ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.read_index_for(sender).await),
             ForwardRequest::Committed(space) => {
@@ -61,6 +68,9 @@ impl Consensus {
 
     /// Serves a peer's read index request.
     async fn read_index_for(&self, sender: Sender) -> Result<LogId, ForwardError> {
+        if let Some(node) = sender.node {
+            self.node.transport.peer_status().coalescer.record_read(node);
+        }
         let confirmed = self.read_index.get_for_peer().await?;
         // Only a confirmed leader's membership is known to be current.
         if self.is_non_member(sender) { Err(ForwardError::NotMember) } else { Ok(confirmed) }

@@ -18,9 +18,11 @@ use crate::NodeId;
 use crate::admission::stages::CommitTimes;
 use crate::command::Proposal;
 use crate::memory_budget::MemoryBudget;
-use crate::openraft_network::Transport;
-use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
+use crate::openraft_network::forward::{
+    FORWARD, ForwardError, ForwardRequest, ForwardResponse, LeaderCommit,
+};
 use crate::openraft_network::transport::{PeerError, Purpose};
+use crate::openraft_network::{Inbound, Transport};
 use crate::store::log::timeline::Timeline;
 use crate::tasks::{Handle, spawn};
 
@@ -36,6 +38,8 @@ pub(super) struct LocalProgress {
     /// The applied index.
     pub(super) applied: watch::Receiver<u64>,
     pub(super) timeline: Arc<Timeline>,
+    /// Takes the commit from the leader's response, since the append that announces it may be deferred.
+    pub(super) inbound: Inbound,
 }
 
 /// Starts a queue that forwards this node's writes to the leader. With `local`, it responds once they are applied here.
@@ -80,29 +84,51 @@ async fn send(
     };
     match response {
         // Use a separate task, so that the next batch does not wait for this node to catch up.
-        Ok((results, index, times)) => {
+        Ok(mut response) => {
             // Reserve memory now that this node holds the responses instead of the leader.
-            let results = results.into_iter().map(|result| result.map(|it| it.reserve_in(&budget)));
-            let Some(local) = local else { return results.for_each(|result| waiters.respond(result, times)) };
-            drop(spawn(respond_once_applied((results.collect(), index, times), waiters, local, timeout)));
+            let results = response.results.into_iter().map(|result| result.map(|it| it.reserve_in(&budget)));
+            let Some(local) = local else {
+                return results.for_each(|result| waiters.respond(result, response.times));
+            };
+            response.results = results.collect();
+            drop(spawn(respond_once_applied(response, waiters, local, timeout)));
         }
         Err(error) => waiters.fail(&error),
     }
 }
 
-/// The leader's response: the results, its applied index at that time, and how long the last entry took there.
-type LeaderResponse = (Vec<ProposalResult>, u64, CommitTimes);
+/// A [`ForwardResponse::Write`] and its sender.
+struct LeaderResponse {
+    leader: NodeId,
+    results: Vec<ProposalResult>,
+    applied_index: u64,
+    times: CommitTimes,
+    commit: Option<LeaderCommit>,
+}
 
 async fn respond_once_applied(
-    (results, index, on_leader): LeaderResponse,
+    LeaderResponse { leader, results, applied_index: index, times: on_leader, commit }: LeaderResponse,
     mut waiters: Responders,
-    LocalProgress { mut applied, timeline }: LocalProgress,
+    LocalProgress { mut applied, timeline, inbound }: LocalProgress,
     timeout: Duration,
 ) {
     let since = Instant::now();
-    let reached = applied.wait_for(|applied| *applied >= index);
+    let reached = async {
+        // Raft may be too busy to respond, although it has the commit already.
+        let learn = async {
+            if let Some(commit) = commit {
+                inbound.learn_commit(leader, commit).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            reached = applied.wait_for(|applied| *applied >= index) => reached.is_ok(),
+            never = learn => never,
+        }
+    };
     let is_applied = results.iter().all(Result::is_err)
-        || matches!(tokio::time::timeout(timeout, reached).await, Ok(Ok(_)));
+        || matches!(tokio::time::timeout(timeout, reached).await, Ok(true));
     let times = on_leader + timeline.commit_times(index, since, Instant::now());
     for result in results {
         waiters
@@ -130,8 +156,8 @@ async fn exchange(
         .await
         .map_err(|error| to_forward_error(&error))?;
     match ForwardResponse::decode(response) {
-        Ok(ForwardResponse::Write { results, applied_index, times }) if results.len() == expected => {
-            Ok((results, applied_index, times))
+        Ok(ForwardResponse::Write { results, applied_index, times, commit }) if results.len() == expected => {
+            Ok(LeaderResponse { leader, results, applied_index, times, commit })
         }
         Ok(_) => Err(ForwardError::Unknown(format!("node {leader} sent an unexpected response"))),
         Err(error) => Err(ForwardError::Unknown(format!("node {leader} sent a malformed response: {error}"))),

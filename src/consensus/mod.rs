@@ -55,6 +55,7 @@ use crate::context::NodeContext;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::memory_budget::FlowKey;
+use crate::openraft_network::Inbound;
 use crate::openraft_network::forward::ForwardError;
 
 /// Initial backoff before retrying while the Raft status is unchanged. It is short because a new leader
@@ -94,7 +95,11 @@ pub struct Consensus {
 impl Consensus {
     /// Starts the consensus tasks of `node`. Responses from the leader count against the memory budget of
     /// `admission`.
-    pub(crate) fn start(node: &Arc<NodeContext>, admission: &AdmissionController) -> Arc<Self> {
+    pub(crate) fn start(
+        node: &Arc<NodeContext>,
+        inbound: Inbound,
+        admission: &AdmissionController,
+    ) -> Arc<Self> {
         let NodeContext { config, raft, log, state_machine, data, transport, runtime, .. } = &**node;
         let counters = Arc::new(ConsensusCounters::default());
         let status = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
@@ -109,8 +114,11 @@ impl Consensus {
             runtime,
             node.request_timeout(),
         );
-        let local =
-            forwarder::LocalProgress { applied: state_machine.watch_applied(), timeline: log.timeline() };
+        let local = forwarder::LocalProgress {
+            applied: state_machine.watch_applied(),
+            timeline: log.timeline(),
+            inbound,
+        };
         let [forwarder, renewal_forwarder] = [Some(local), None].map(|local| {
             let (timeout, memory) = (node.request_timeout(), Arc::clone(admission.memory()));
             forwarder::start(transport.clone(), status.clone(), local, runtime, timeout, memory)

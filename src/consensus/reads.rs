@@ -12,6 +12,7 @@ use crate::admission::stages::{Stage, StageTimer};
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::mutants::Mutant;
+use crate::openraft_network::coalescing::MAX_COMMIT_DELAY;
 use crate::openraft_network::forward::ForwardError;
 
 impl Consensus {
@@ -58,6 +59,18 @@ impl Consensus {
                 }
                 self.wait_applied(index, deadline).await
             }
+        }
+    }
+
+    /// Applies the commits that the leader may have deferred because this node has no watchers. Gives up once they
+    /// would have arrived anyway, so it needs no quorum.
+    pub(crate) async fn apply_deferred_commits(&self) {
+        if !self.is_leader() && !self.node.state_machine.recent().is_enabled() {
+            let deadline = Deadline::after(2 * MAX_COMMIT_DELAY);
+            let catch_up = async {
+                self.wait_applied(self.read_index.get(Reader::Other).await.ok()?, deadline).await.ok()
+            };
+            let _ = tokio::time::timeout_at(deadline.at, Box::pin(catch_up)).await;
         }
     }
 

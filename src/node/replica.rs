@@ -231,7 +231,6 @@ pub async fn start_replica(
         health: StorageHealth::load(&data, config.storage.auto_repair),
         scans: ScanLimiter::default(),
     };
-    let service = Service::start(node, admission, signed_tokens);
     let inbound = Inbound::new(
         raft.clone(),
         data,
@@ -241,6 +240,7 @@ pub async fn start_replica(
         requires_secret,
         runtime,
     );
+    let service = Service::start(node, inbound.clone(), admission, signed_tokens);
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
     let integrity = Arc::clone(&service.maintenance.integrity);
     Ok(Replica { service, consensus, members, integrity, raft, log, state_machine, inbound, inflight })

@@ -6,9 +6,8 @@
 //! appends unacknowledged for [`STALL`], the exchange fails, and Openraft backs off and opens a new one. A
 //! large append takes longer than that on a slow link, so the follower sends keep-alive frames while it arrives.
 //!
-//! Each commit is announced by an empty append, which would double the socket writes and wake-ups on both
-//! sides. The leader therefore yields before sending it, so that it is coalesced with any entries that follow
-//! from the commit, and the follower sends its response together with the next one.
+//! The leader merges appends where it can (`coalescing.rs`), for which the follower reports whether it has watchers.
+//! The follower sends its response to an empty append together with the next one.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,20 +17,22 @@ use std::{io, mem};
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::Frame;
 use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::log_loss_detector::Tracker;
 use super::metrics::PeerCounters;
 use super::transport::{PeerBody, PeerError, PeerResponseBody, Purpose, Transport};
-use super::wire::{AppendRejection, Encoding, FrameDecoder, StreamResponse, encode_frame, keep_alive_frame};
+use super::wire::{
+    AppendRejection, Encoding, FollowerFrame, FrameDecoder, StreamResponse, encode_frame, keep_alive_frame,
+};
 use crate::{NodeId, TypeConfig};
 
 /// How long a peer may leave appends unacknowledged. Well above a slow disk's latency spike, since a timeout
@@ -77,12 +78,7 @@ where
         }
         Poll::Ready(request)
     });
-    let requests = requests.then(|request: AppendEntriesRequest<TypeConfig>| async move {
-        if request.entries.is_empty() {
-            tokio::task::yield_now().await;
-        }
-        request
-    });
+    let requests = transport.peer_status().coalescer.coalesce(target, requests);
     let frames = requests.map(move |request| {
         sending
             .lock()
@@ -110,34 +106,43 @@ where
     Ok(stream::unfold(responses, ResponseStream::next).boxed())
 }
 
-/// Follower side: encodes `results` as frames and sends them to `responses`, until either closes.
+/// Follower side: encodes `results` as frames and sends them to `responses`, until either closes. `watched` tells
+/// whether the node has watchers.
 pub(super) async fn send_responses(
     results: impl Stream<Item = StreamResponse>,
+    mut watched: watch::Receiver<bool>,
     encoding: Encoding,
     responses: &mpsc::Sender<Bytes>,
 ) {
     let mut results = pin!(results);
     let (mut last_matched, mut pending, mut flush_at) = (None, Vec::new(), Instant::now());
-    let mut has_ended = false;
+    let (mut has_ended, mut is_reported_watched) = (false, true);
+    let encode = |frame| encode_frame(&frame, encoding);
     while !has_ended {
-        let next = if pending.is_empty() {
-            Ok(results.next().await)
-        } else {
-            timeout_at(flush_at, results.next()).await
-        };
-        match next {
-            Ok(Some(result)) => {
+        tokio::select! {
+            biased;
+            true = watched.wait_for(|it| *it).map(|it| it.is_ok()), if !is_reported_watched => {
+                is_reported_watched = true;
+                pending.extend_from_slice(&encode(FollowerFrame::Watched(true)));
+            }
+            next = results.next() => if let Some(result) = next {
                 if pending.is_empty() {
                     flush_at = Instant::now() + COALESCE_DELAY;
                 }
-                pending.extend_from_slice(&encode_frame(&result, encoding));
-                let is_progress = !result.is_ok_and(|matched| last_matched.replace(matched) == Some(matched));
+                let is_progress = !result.as_ref().is_ok_and(|it| last_matched.replace(*it) == Some(*it));
+                pending.extend_from_slice(&encode(FollowerFrame::Response(result)));
+                // This is not urgent, so it gets no message of its own.
+                if is_reported_watched && !*watched.borrow() {
+                    is_reported_watched = false;
+                    pending.extend_from_slice(&encode(FollowerFrame::Watched(false)));
+                }
                 if !is_progress && pending.len() < MAX_COALESCED_BYTES {
                     continue;
                 }
-            }
-            Ok(None) => has_ended = true,
-            Err(_) => {}
+            } else {
+                has_ended = true;
+            },
+            () = sleep_until(flush_at), if !pending.is_empty() => {}
         }
         if !pending.is_empty() && responses.send(mem::take(&mut pending).into()).await.is_err() {
             return;
@@ -257,8 +262,15 @@ impl ResponseStream {
         }
         loop {
             self.decoder.skip_keep_alives();
-            match self.decoder.next_frame::<StreamResponse>() {
-                Ok(Some(Ok(Some(matched)))) if self.transport.is_cut_off(matched.index) => {
+            let coalescer = &self.transport.peer_status().coalescer;
+            match self.decoder.next_frame() {
+                Ok(Some(FollowerFrame::Watched(is_watched))) => {
+                    coalescer.set_watched(self.target, is_watched);
+                    continue;
+                }
+                Ok(Some(FollowerFrame::Response(Ok(Some(matched)))))
+                    if self.transport.is_cut_off(matched.index) =>
+                {
                     tracing::warn!(
                         code = "follower_lagging",
                         node = self.target,
@@ -267,7 +279,7 @@ impl ResponseStream {
                     let reason = "the follower is holding back log compaction";
                     return Some(self.fail(RPCError::Network(NetworkError::from_string(reason))));
                 }
-                Ok(Some(response)) => {
+                Ok(Some(FollowerFrame::Response(response))) => {
                     let recorded = self.inflight.lock().record_response(&response);
                     return Some(match recorded {
                         Ok(()) => (Ok(response.map_err(Into::into)), self),
@@ -391,7 +403,7 @@ mod tests {
             let (mut socket, _) = listener.accept().await.unwrap();
             let _ = socket.read(&mut [0; 4_096]).await.unwrap();
             let matched = Some(LogId::new(LeaderId::new(1, 1), matched));
-            let response: StreamResponse = Ok(matched);
+            let response = FollowerFrame::Response(Ok(matched));
             let frame = encode_frame(&response, Encoding::Binary);
             let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", frame.len() + 1);
             socket.write_all(head.as_bytes()).await.unwrap();
@@ -424,16 +436,31 @@ mod tests {
             (|index| Ok(Some(at(index))), Err(AppendRejection::Conflict { log_id: at(2), hint: None }));
         let results = [matched(1), matched(1), matched(2), matched(2), conflict, matched(2)];
         let frames = |results: &[StreamResponse]| {
-            results.iter().flat_map(|result| encode_frame(result, Encoding::Binary)).collect::<Bytes>()
+            results
+                .iter()
+                .flat_map(|result| encode_frame(&FollowerFrame::Response(result.clone()), Encoding::Binary))
+                .collect::<Bytes>()
         };
         let expected = [&results[..1], &results[1..3], &results[3..5], &results[5..]].map(frames);
         for stays_open in [true, false] {
             let (responses, mut chunks) = mpsc::channel(8);
             let results = stream::iter(results.clone()).chain(stream::pending().take(stays_open.into()));
-            tokio::spawn(async move { send_responses(results, Encoding::Binary, &responses).await });
+            tokio::spawn(async move {
+                send_responses(results, watch::channel(true).1, Encoding::Binary, &responses).await;
+            });
             for expected in &expected {
                 assert_eq!(chunks.recv().await.as_ref(), Some(expected));
             }
         }
+    }
+
+    #[tokio::test]
+    async fn first_watcher_is_reported_at_once_and_its_end_with_a_response() {
+        let ((watchers, watched), (responses, mut chunks)) = (watch::channel(false), mpsc::channel(8));
+        let results = stream::iter([Ok(None)]).chain(stream::pending());
+        tokio::spawn(async move { send_responses(results, watched, Encoding::Json, &responses).await });
+        assert_eq!(chunks.recv().await.unwrap(), "{\"Ok\":null}\n{\"Watched\":false}\n");
+        watchers.send_replace(true);
+        assert_eq!(chunks.recv().await.unwrap(), "{\"Watched\":true}\n");
     }
 }

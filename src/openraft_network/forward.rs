@@ -17,8 +17,8 @@ use crate::command::{Outcome, OutcomeResult, Proposal};
 use crate::error::Error;
 use crate::memory_budget::{ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use crate::store::SpaceReport;
-use crate::store::log::codec::read_log_id;
-use crate::{LogId, NodeId};
+use crate::store::log::codec::{read_log_id, read_vote};
+use crate::{LogId, NodeId, Vote};
 
 /// `Content-Type` of forwarded writes and read-index requests.
 pub const FORWARD: &str = "application/vnd.kvorum.forward";
@@ -55,6 +55,21 @@ pub enum ForwardError {
     Unknown(String),
 }
 
+/// A leader's statement of how far its log is committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeaderCommit {
+    /// The leader's vote.
+    pub vote: Vote,
+    /// A committed entry that it has appended under that vote.
+    pub committed: LogId,
+}
+
+impl Encode for LeaderCommit {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.vote).field(&self.committed);
+    }
+}
+
 /// The leader's response to a [`ForwardRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ForwardResponse {
@@ -66,6 +81,8 @@ pub enum ForwardResponse {
         applied_index: u64,
         /// How long the last of them took on the leader, in whole microseconds.
         times: CommitTimes,
+        /// The commit of `applied_index`, unless the sender has been deposed.
+        commit: Option<LeaderCommit>,
     },
     /// The leader's commit index.
     Committed(Result<u64, ForwardError>),
@@ -110,10 +127,16 @@ impl ForwardResponse {
     pub fn encode(&self) -> Bytes {
         let mut out = vec![WIRE_VERSION];
         match self {
-            Self::Write { results, applied_index, times } => {
+            Self::Write { results, applied_index, times, commit } => {
                 let [fsync, replication, apply] =
                     [times.fsync, times.replication, times.apply].map(|time| time.as_micros() as u64);
-                out.tag(1).list(results).field(applied_index).field(&fsync).field(&replication).field(&apply)
+                out.tag(1)
+                    .list(results)
+                    .field(applied_index)
+                    .field(&fsync)
+                    .field(&replication)
+                    .field(&apply)
+                    .field(commit)
             }
             Self::Committed(result) => out.tag(2).field(result),
             Self::ReadLogId(result) => out.tag(3).field(result),
@@ -149,7 +172,10 @@ impl ForwardResponse {
                     replication: time("replication time")?,
                     apply: time("apply time")?,
                 };
-                Ok(Self::Write { results, applied_index, times })
+                let commit = r.option("commit", |r| {
+                    Ok(LeaderCommit { vote: read_vote(r)?, committed: read_log_id(r)? })
+                })?;
+                Ok(Self::Write { results, applied_index, times, commit })
             }
             2 => read_result(r, |r| r.u64("commit index")).map(Self::Committed),
             3 => read_result(r, read_log_id).map(Self::ReadLogId),
@@ -474,35 +500,37 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn requests_round_trip(keys in proptest::collection::vec("[a-z]{1,9}", 0..9)) {
-                let request = ForwardRequest::Write(keys.into_iter().map(|key| Command::delete(key).encode()).collect());
+        #[test]
+        fn requests_round_trip(keys in proptest::collection::vec("[a-z]{1,9}", 0..9)) {
+            let request = ForwardRequest::Write(keys.into_iter().map(|key| Command::delete(key).encode()).collect());
+            prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
+            for request in [ForwardRequest::Committed(SpaceReport::UNLIMITED), ForwardRequest::ReadLogId] {
                 prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
-                for request in [ForwardRequest::Committed(SpaceReport::UNLIMITED), ForwardRequest::ReadLogId] {
-                    prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
-                }
-            }
-
-            #[test]
-            fn responses_round_trip(results in proptest::collection::vec(proptest::result::maybe_err(any::<i64>(), errors()), 0..9), applied_index: u64, index in proptest::result::maybe_err(any::<u64>(), errors())) {
-                let results = results
-                    .into_iter()
-                    .map(|result| result.map(|revision| Outcome { revision, result: OutcomeResult::Nothing }))
-                    .collect();
-                let [fsync, replication, apply] = [1, 2, applied_index].map(Duration::from_micros);
-    let response = ForwardResponse::Write { results, applied_index, times: CommitTimes { fsync, replication, apply } };
-                prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
-                let leader = crate::store::log::codec::LeaderId { term: 7, node_id: 2 };
-                let response = ForwardResponse::ReadLogId(index.clone().map(|index| LogId::new(leader, index)));
-                prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
-                let response = ForwardResponse::Committed(index);
-                prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
-            }
-
-            #[test]
-            fn decode_never_panics(input in any::<Vec<u8>>()) {
-                let _ = ForwardRequest::decode(input.clone().into());
-                let _ = ForwardResponse::decode(input.into());
             }
         }
+
+        #[test]
+        fn responses_round_trip(results in proptest::collection::vec(proptest::result::maybe_err(any::<i64>(), errors()), 0..9), applied_index: u64, index in proptest::result::maybe_err(any::<u64>(), errors())) {
+            let results = results
+                .into_iter()
+                .map(|result| result.map(|revision| Outcome { revision, result: OutcomeResult::Nothing }))
+                .collect();
+            let [fsync, replication, apply] = [1, 2, applied_index].map(Duration::from_micros);
+            let vote = Vote::new_committed(7, 2);
+            let commit = index.clone().ok().map(|index| LeaderCommit { vote, committed: LogId::new(vote.leader_id, index) });
+            let response = ForwardResponse::Write { results, applied_index, times: CommitTimes { fsync, replication, apply }, commit };
+            prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
+            let leader = crate::store::log::codec::LeaderId { term: 7, node_id: 2 };
+            let response = ForwardResponse::ReadLogId(index.clone().map(|index| LogId::new(leader, index)));
+            prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
+            let response = ForwardResponse::Committed(index);
+            prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
+        }
+
+        #[test]
+        fn decode_never_panics(input in any::<Vec<u8>>()) {
+            let _ = ForwardRequest::decode(input.clone().into());
+            let _ = ForwardResponse::decode(input.into());
+        }
+    }
 }

@@ -21,6 +21,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::append_stream::{keep_alive_sender, send_responses};
 use super::connection::ELECTION_RPC_TIMEOUT;
+use super::forward::LeaderCommit;
 use super::metrics::PeerCounters;
 use super::peer_key;
 use super::snapshot_receiver::{ReceiveError, Received, receive};
@@ -409,6 +410,30 @@ impl Inbound {
         }
     }
 
+    /// Tells Raft of the `commit` in a response from the node `leader`, as an empty append would.
+    ///
+    /// It is ignored unless this node already follows that leader under that vote, and it passes the checks of an
+    /// append. The leader's stream brings it too, only later.
+    pub async fn learn_commit(&self, leader: NodeId, LeaderCommit { vote, committed }: LeaderCommit) {
+        let Inner { raft, log, .. } = &*self.inner;
+        // The entry may still be on its way. Without a previous log id, Raft commits only as far as the appends of this
+        // leader have matched the log, and truncates nothing.
+        let request = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: Some(committed),
+        };
+        let sender = Sender { cluster: None, node: Some(leader), refill_to: None };
+        if vote.leader_id.node_id == leader
+            && log.vote() == Some(vote)
+            && self.check_append(sender, &request).is_ok()
+            && log.committed() < Some(committed)
+        {
+            let _ = raft.append_entries(request).await;
+        }
+    }
+
     /// Returns whether this node has `vote` and the leader's entry `prev` on a disk that has not stalled.
     fn is_durable(&self, vote: Vote, prev: Option<LogId>) -> bool {
         let log = &self.inner.log;
@@ -463,7 +488,8 @@ impl Inbound {
         self.inner.vote_guard.ensure_not_diverged()?;
         let (responses, receiver) = mpsc::channel(STREAM_WINDOW);
         let (this, raft, transport) = (self.clone(), self.inner.raft.clone(), self.inner.transport.clone());
-        let mut closed = self.inner.closed.subscribe();
+        let (mut closed, watched) =
+            (self.inner.closed.subscribe(), self.inner.state_machine.recent().watch_enabled());
         self.inner.runtime.spawn(async move {
             let (mut decoder, mut keep_alive) =
                 (FrameDecoder::new(encoding), keep_alive_sender(encoding, &responses));
@@ -475,7 +501,7 @@ impl Inbound {
             let results =
                 tokio_stream::StreamExt::map_while(results, |it| Some(it.ok()?.map_err(Into::into)));
             tokio::select! {
-                () = send_responses(results, encoding, &responses) => {}
+                () = send_responses(results, watched, encoding, &responses) => {}
                 _ = closed.wait_for(|closed| *closed) => return,
             }
             transport.peer_status().record_hangup();

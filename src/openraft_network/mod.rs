@@ -9,6 +9,7 @@
 //! transport error is always reported as an error, never as a response, which could be counted as a vote.
 
 pub mod append_stream;
+pub mod coalescing;
 pub mod connection;
 pub mod factory;
 pub mod forward;

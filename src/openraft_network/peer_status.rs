@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::coalescing::Coalescer;
 use super::inbound::PeerRejection;
 use super::log_loss_detector::Followers;
 use super::transport::ANY_NODE;
@@ -57,6 +58,8 @@ pub struct PeerStatus {
     split_brain: Mutex<Option<SplitBrain>>,
     /// What followers have acknowledged, and which of them have lost it.
     pub followers: Followers,
+    /// Which followers need their appends at once.
+    pub coalescer: Coalescer,
 }
 
 impl PeerStatus {

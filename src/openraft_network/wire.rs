@@ -264,19 +264,31 @@ impl Message for AppendResponse {
 /// The response to an append in a stream: the last entry that the follower has on disk, or its rejection.
 pub type StreamResponse = Result<Option<LogId>, AppendRejection>;
 
-impl Message for StreamResponse {
+/// A frame that a follower sends on an append stream.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
+pub enum FollowerFrame {
+    /// Whether the follower has watchers. The leader assumes so until it is told otherwise.
+    Watched(bool),
+    /// The response to the oldest unanswered append.
+    #[serde(untagged)]
+    Response(StreamResponse),
+}
+
+impl Message for FollowerFrame {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
-            Ok(matching) => out.tag(0).field(matching),
-            Err(rejection) => out.field(rejection),
+            Self::Response(Ok(matching)) => out.tag(0).field(matching),
+            Self::Response(Err(rejection)) => out.field(rejection),
+            Self::Watched(is_watched) => out.tag(3).field(is_watched),
         };
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
-        match r.u8("stream response")? {
-            0 => read_log_id_option(r).map(Ok),
-            tag => AppendRejection::read(tag, r).map(Err),
-        }
+        Ok(match r.u8("stream response")? {
+            0 => Self::Response(Ok(read_log_id_option(r)?)),
+            3 => Self::Watched(r.bool("has watchers")?),
+            tag => Self::Response(Err(AppendRejection::read(tag, r)?)),
+        })
     }
 }
 

@@ -44,6 +44,7 @@ use crate::maintenance::Maintenance;
 use crate::members::Members;
 pub use crate::members::bootstrap::join::{JoinRejected, JoinRequest};
 pub use crate::members::list::ClusterMember;
+use crate::openraft_network::Inbound;
 use crate::watch::{WatchHub, WatchOptions};
 pub use auth::credentials::Credentials;
 pub use auth::jwt::JwtProvider;
@@ -87,12 +88,13 @@ impl Service {
     /// Starts all components on `node`, in dependency order. Their tasks stop with Raft.
     pub(crate) fn start(
         node: NodeContext,
+        inbound: Inbound,
         admission: Arc<AdmissionController>,
         signed_tokens: Option<JwtProvider>,
     ) -> Arc<Self> {
         let node = Arc::new(node);
         let authenticator = PasswordAuthenticator::new(&node, signed_tokens, admission.overload.clone());
-        let consensus = Consensus::start(&node, &admission);
+        let consensus = Consensus::start(&node, inbound, &admission);
         let defaults = WatchOptions::default();
         let progress_interval = node.config.etcd.as_ref().and_then(|etcd| etcd.progress_interval);
         let progress_interval = progress_interval.unwrap_or(defaults.progress_interval);

@@ -53,6 +53,8 @@ pub struct RecentEvents {
     limit: usize,
     /// The latest revision. Subscribers are only woken while the cache is enabled.
     revision: watch::Sender<i64>,
+    /// Mirrors `Ring::is_enabled`.
+    enabled: watch::Sender<bool>,
 }
 
 #[derive(Debug)]
@@ -86,6 +88,7 @@ impl RecentEvents {
             ring: Mutex::new(ring),
             views: Mutex::default(),
             limit,
+            enabled: watch::Sender::new(false),
             revision: watch::Sender::new(revision),
         }
     }
@@ -165,11 +168,17 @@ impl RecentEvents {
         self.ring.lock().is_enabled
     }
 
+    /// Subscribes to [`Self::is_enabled`].
+    pub fn watch_enabled(&self) -> watch::Receiver<bool> {
+        self.enabled.subscribe()
+    }
+
     /// Enables or disables the cache. While disabled, it stays empty and wakes no subscriber.
     pub fn set_enabled(&self, is_enabled: bool) {
         let evicted = {
             let mut ring = self.ring.lock();
             ring.is_enabled = is_enabled;
+            self.enabled.send_replace(is_enabled);
             if is_enabled {
                 return;
             }

@@ -15,6 +15,7 @@ use super::*;
 use crate::command::{Alarm, AlarmKind, Command, Write};
 use crate::error::Error;
 use crate::keyspace::{KeyRange, RangeRequest};
+use crate::openraft_network::forward::LeaderCommit;
 use crate::openraft_network::inbound::Headers;
 use crate::openraft_network::wire::{AppendRejection, AppendResponse, Message as _};
 use crate::service::Consistency;
@@ -128,6 +129,43 @@ fn only_current_leader_can_trigger_divergence() {
     let left_out = node.replica.consensus.connectivity_lost(crate::service::Connectivity::Isolated);
     node.run(async { tokio::time::timeout(Duration::from_secs(60), left_out).await })
         .expect("watch streams end");
+}
+
+#[test]
+fn commit_in_a_response_covers_only_entries_that_match_its_leader() {
+    let node = Node::start(NOWHERE, |_| {});
+    let Replica { inbound, raft, log, .. } = &node.replica;
+    let sender = inbound.check_sender(Headers::default()).unwrap();
+    let at = |vote: Vote, index| crate::LogId::new(vote.leader_id, index);
+    let append = |vote, prev_log_id, indexes: std::ops::Range<u64>| {
+        let blank = |index| crate::Entry { log_id: at(vote, index), payload: openraft::EntryPayload::Blank };
+        let entries = indexes.map(blank).collect();
+        let request = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id, entries, leader_commit: None };
+        node.run(inbound.append(sender, Encoding::Binary, request.encode(Encoding::Binary)))
+    };
+    let committed =
+        || node.run(crate::raft_types::with_raft_state(raft, |it| it.local_committed().copied())).unwrap();
+    let learn = |from, vote, log_id| {
+        node.run(inbound.learn_commit(from, LeaderCommit { vote, committed: log_id }));
+        committed()
+    };
+    let (old, new) = (Vote::new_committed(7, 2), Vote::new_committed(8, 3));
+    append(old, None, 0..5).unwrap();
+    assert_eq!(learn(3, old, at(old, 1)), None, "the vote is another node's");
+    assert_eq!(learn(2, old, at(new, 1)), None, "the entry is newer than the vote");
+    assert_eq!((learn(3, new, at(new, 3)), log.vote()), (None, Some(old)));
+    assert_eq!(learn(2, old, at(old, 1)), Some(at(old, 1)));
+
+    // The new leader has other entries from index 2, which arrive after its response.
+    append(new, None, 0..0).unwrap();
+    assert_eq!(learn(2, old, at(old, 2)), Some(at(old, 1)));
+    assert_eq!(learn(3, new, at(new, 3)), Some(at(old, 1)));
+    append(new, Some(at(old, 1)), 2..5).unwrap();
+    assert_eq!(committed(), Some(at(new, 3)));
+
+    eventually(|| log.committed() == Some(at(new, 3)));
+    learn(3, new, at(old, 4));
+    assert_eq!(append(new, None, 0..0).unwrap_err().conflict_code(), Some("diverged_log"));
 }
 
 #[test]

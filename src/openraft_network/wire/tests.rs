@@ -77,8 +77,9 @@ proptest! {
         hint in proptest::option::of(proptest::collection::vec(log_ids(), 0..4)),
     ) {
         round_trip(&AppendResponse::Success);
+        round_trip(&FollowerFrame::Watched(hint.is_some()));
         for rejection in [AppendRejection::Conflict { log_id, hint }, AppendRejection::HigherVote(vote)] {
-            round_trip(&StreamResponse::Err(rejection.clone()));
+            round_trip(&FollowerFrame::Response(Err(rejection.clone())));
             round_trip(&AppendResponse::Rejected(rejection));
         }
     }
@@ -91,13 +92,13 @@ proptest! {
         for encoding in [Encoding::Binary, Encoding::Json] {
             let whole: Vec<u8> = responses
                 .iter()
-                .flat_map(|id| encode_frame::<StreamResponse>(&Ok(*id), encoding))
+                .flat_map(|id| encode_frame(&FollowerFrame::Response(Ok(*id)), encoding))
                 .collect();
             let mut decoder = FrameDecoder::new(encoding);
             let mut seen = Vec::new();
             for chunk in whole.chunks(cut) {
                 decoder.push(chunk);
-                while let Some(response) = decoder.next_frame::<StreamResponse>().unwrap() {
+                while let Some(FollowerFrame::Response(response)) = decoder.next_frame().unwrap() {
                     seen.push(response.unwrap());
                 }
             }
@@ -173,13 +174,13 @@ fn declared_frame_length_reserves_little_memory() {
 #[test]
 fn keep_alives_are_skipped_wherever_the_stream_is_split() {
     for encoding in [Encoding::Binary, Encoding::Json] {
-        let (keep_alive, message) = (keep_alive_frame(encoding), StreamResponse::Ok(None));
+        let (keep_alive, message) = (keep_alive_frame(encoding), FollowerFrame::Response(Ok(None)));
         let frame = encode_frame(&message, encoding);
         let (mut decoder, mut messages) = (FrameDecoder::new(encoding), 0);
         for byte in [keep_alive, keep_alive, &frame, keep_alive, &frame, keep_alive].concat() {
             decoder.push(&[byte]);
             decoder.skip_keep_alives();
-            messages += decoder.next_frame::<StreamResponse>().unwrap().iter().count();
+            messages += decoder.next_frame::<FollowerFrame>().unwrap().iter().count();
         }
         assert_eq!((messages, decoder.is_empty()), (2, true), "{encoding:?}");
     }

@@ -69,6 +69,10 @@ impl Watches {
     /// or [`Self::ensure_caught_up`] fails.
     pub async fn create(&mut self, request: WatchRequest) -> Result<i64, WatchCallError> {
         self.ensure_caught_up().await?;
+        if request.from.is_none() {
+            // Or else a write that another node has just acknowledged would be reported as new.
+            self.caller.service.consensus.apply_deferred_commits().await;
+        }
         // Refresh before authorizing the new watcher, so that any later permission change applies to it too.
         self.reauthorize_if_changed();
         let principal = self.caller.authorize_watch(&request.keys).await?;

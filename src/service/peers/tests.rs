@@ -22,10 +22,11 @@ use crate::command::{Command, Outcome, OutcomeResult, Proposal};
 use crate::members::bootstrap::join::JoinRequest;
 use crate::members::handshake::{HandshakeRequest, HandshakeResponse};
 use crate::openraft_network::forward::{
-    ForwardError, ForwardRequest, ForwardResponse, ManageRequest, ManageResponse,
+    ForwardError, ForwardRequest, ForwardResponse, LeaderCommit, ManageRequest, ManageResponse,
 };
 use crate::openraft_network::wire::{
-    AppendRejection, AppendResponse, Encoding, Message, SnapshotFile, SnapshotFrame, encode_frame,
+    AppendRejection, AppendResponse, Encoding, FollowerFrame, Message, SnapshotFile, SnapshotFrame,
+    encode_frame,
 };
 use crate::store::log::codec::LeaderId;
 use crate::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote};
@@ -111,7 +112,11 @@ fn raft_messages_keep_their_encoding() {
             AppendResponse::Rejected(higher_vote()),
         ],
     );
-    assert_messages("stream-response", &[Ok(first), Err(conflict(None)), Err(higher_vote())]);
+    assert_messages(
+        "stream-response",
+        &[Ok(first), Err(conflict(None)), Err(higher_vote())].map(FollowerFrame::Response),
+    );
+    assert_messages("stream-watched", &[FollowerFrame::Watched(true)]);
 
     assert_messages("transfer-request", &[TransferLeaderRequest::<C>::new(leader, 3, first)]);
     assert_messages::<TransferLeaderResponse<C>>(
@@ -166,6 +171,7 @@ fn forwarded_messages_keep_their_encoding() {
     let write = ForwardResponse::Write {
         results,
         applied_index: 7,
+        commit: Some(LeaderCommit { vote: Vote::new_committed(3, 1), committed: log_id(7) }),
         times: CommitTimes { fsync, replication, apply },
     };
     let responses = [write, ForwardResponse::ReadLogId(Ok(log_id(7))), ForwardResponse::Committed(Ok(8))];

@@ -7,7 +7,7 @@ use kvorum_fuzz::codec::{Encode, Reader};
 use kvorum_fuzz::openraft_network::forward::{
     ForwardRequest, ForwardResponse, ManageRequest, ManageResponse,
 };
-use kvorum_fuzz::openraft_network::wire::{AppendResponse, Encoding, Message, SnapshotFrame, StreamResponse};
+use kvorum_fuzz::openraft_network::wire::{AppendResponse, Encoding, FollowerFrame, Message, SnapshotFrame};
 use kvorum_fuzz::openraft_network::{check_append, check_snapshot, check_transfer, check_vote};
 use kvorum_fuzz::store::log::codec::{read_entry, read_membership, read_stored_membership};
 use kvorum_fuzz::{LogId, TypeConfig};
@@ -31,7 +31,7 @@ fuzz_target!(|data: &[u8]| {
             let _ = append.map(|request| check_append(&request));
         }
         3 => drop(message::<AppendResponse>(encoding, input)),
-        4 => drop(message::<StreamResponse>(encoding, input)),
+        4 => drop(message::<FollowerFrame>(encoding, input)),
         5 => {
             let transfer = message::<TransferLeaderRequest<TypeConfig>>(encoding, input);
             let _ = transfer.map(|request| check_transfer(&request));

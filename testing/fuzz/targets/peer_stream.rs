@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use kvorum_fuzz::TypeConfig;
 use kvorum_fuzz::openraft_network::wire::{
-    Encoding, FrameDecoder, Message, SnapshotFrame, StreamResponse, encode_frame,
+    Encoding, FollowerFrame, FrameDecoder, Message, SnapshotFrame, encode_frame,
 };
 use libfuzzer_sys::fuzz_target;
 use openraft::raft::AppendEntriesRequest;
@@ -15,7 +15,7 @@ fuzz_target!(|data: &[u8]| {
     let encoding = if choice & 0x80 == 0 { Encoding::Binary } else { Encoding::Json };
     match choice & 3 {
         0 => frames::<AppendEntriesRequest<TypeConfig>>(encoding, data, *chunk_size),
-        1 => frames::<StreamResponse>(encoding, data, *chunk_size),
+        1 => frames::<FollowerFrame>(encoding, data, *chunk_size),
         _ => frames::<SnapshotFrame>(encoding, data, *chunk_size),
     }
 });

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -11,9 +12,10 @@ use std::time::Duration;
 use kvorum::NodeId;
 use kvorum::command::FEATURE_LEVEL;
 use kvorum::config::{Config, PeerEncoding};
+use kvorum::error::Error;
 use kvorum::node::replica::{Addrs, Replica, start_replica};
 use kvorum::openraft_network::PeerHttpClient;
-use kvorum::service::{Credentials, Service};
+use kvorum::service::{Caller, Credentials, Service};
 use kvorum::simulation::Scope;
 use kvorum::store::FatalHook;
 use kvorum::store::data_dir::DataDir;
@@ -314,6 +316,20 @@ impl Cluster {
             }
         })
     }
+}
+
+/// Runs `request` on `node` as the operator.
+pub(crate) async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+    cluster: &Cluster,
+    node: NodeId,
+    request: impl FnOnce(Caller) -> F,
+) -> io::Result<T> {
+    let (scope, service) = cluster.service(node).ok_or_else(|| io::Error::other("the node is down"))?;
+    scope
+        .handle()
+        .spawn(request(Arc::clone(&service).caller(cluster.operator())))
+        .await?
+        .map_err(io::Error::other)
 }
 
 /// Returns a hook that stands in for the process exit in production: it ends all tasks of the node.

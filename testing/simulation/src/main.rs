@@ -38,6 +38,7 @@ mod peer;
 mod plan;
 mod run;
 mod scenario;
+mod steady_writer;
 mod system;
 mod trace;
 mod users;

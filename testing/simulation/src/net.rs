@@ -98,6 +98,7 @@ struct Net {
     /// Bytes per second that each connection to a node carries.
     bandwidth: BTreeMap<NodeId, u64>,
     pools: Option<Pools>,
+    streamed_chunks: usize,
     /// Notifies waiters when links are cut or healed.
     changes: watch::Sender<u64>,
 }
@@ -124,6 +125,7 @@ pub(crate) fn begin(rng: SeededRng, latency_us: usize, resets_per_10k: usize) {
         loses_heartbeat: BTreeSet::new(),
         bandwidth: BTreeMap::new(),
         pools: None,
+        streamed_chunks: 0,
         changes: watch::Sender::new(0),
     }));
 }
@@ -183,6 +185,16 @@ pub(crate) async fn lose_heartbeat(node: NodeId) {
 /// Limits each connection to `node` to `bytes_per_second`.
 pub(crate) fn throttle(node: NodeId, bytes_per_second: u64) {
     with_net(|net| net.bandwidth.insert(node, bytes_per_second));
+}
+
+/// Resets the connection of this many chunks in 10,000.
+pub(crate) fn set_resets(per_10k: usize) {
+    with_net(|net| net.resets_per_10k = per_10k);
+}
+
+/// Returns the number of chunks of streamed requests so far.
+pub(crate) fn streamed_chunks() -> usize {
+    with_net(|net| net.streamed_chunks)
 }
 
 /// Cuts the given links.
@@ -431,6 +443,7 @@ async fn upload(mut sender: ChunkSender, mut body: PeerBody, canceled: oneshot::
         while let Some(frame) = body.frame().await {
             let Ok(frame) = frame else { return };
             let Ok(data) = frame.into_data() else { continue };
+            with_net(|net| net.streamed_chunks += usize::from(!has_known_length));
             if has_known_length {
                 sender.send_in_same_packet(data).await;
             } else if !sender.send(data).await {

@@ -6,7 +6,6 @@ use std::cell::RefCell;
 use std::io;
 use std::mem::discriminant;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -19,9 +18,10 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, call};
 use crate::plan::Plan;
 use crate::run::{bootstrap, run_plan};
+use crate::steady_writer::{SteadyWriter, Written};
 use crate::{net, trace, world};
 
 /// How long the cluster idles before the fault. Connections that only the bootstrap used are closed by then.
@@ -85,6 +85,12 @@ enum Fault {
     HangFollowerThenBlockLeaderPort,
     /// The leader is partitioned from all followers but one, which reaches every node.
     IsolateLeaderExceptOneFollower,
+    /// This node is partitioned from all others.
+    Isolate(NodeId),
+    /// This node loses power together with the leader, and starts again without it.
+    PowerOffLeaderAnd(NodeId),
+    /// This many messages in 10,000 are lost with their connection.
+    LoseMessages(usize),
     /// A firewall drops the packets of all open connections.
     DropConnections,
     /// A follower misses [`BACKLOG_MEGABYTES`], and is then reconnected by a link of this many kbit/s.
@@ -116,6 +122,8 @@ pub(crate) struct Scenario {
     sequential_leases: usize,
     /// Number of leases that one more client renews every second, in concurrent batches.
     bulk_leases: usize,
+    /// A client that replaces all others. It starts a second before the fault.
+    steady: Option<SteadyWriter>,
 }
 
 /// What the clients of the nodes that were followers at the fault have seen.
@@ -155,6 +163,8 @@ pub(crate) struct Observed {
     stalled_disks: usize,
     /// Number of nodes whose status reports that the peer port of the former leader is blocked.
     blocked_port_reports: usize,
+    #[serde(flatten)]
+    written: Option<Written>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -247,20 +257,6 @@ impl Clients {
         };
         nodes.iter().map(median_at).collect::<Option<Vec<_>>>()?.into_iter().max()
     }
-}
-
-/// Runs `request` on `node` as the operator.
-async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
-    cluster: &Cluster,
-    node: NodeId,
-    request: impl FnOnce(Caller) -> F,
-) -> io::Result<T> {
-    let (scope, service) = cluster.service(node).ok_or_else(|| io::Error::other("the node is down"))?;
-    scope
-        .handle()
-        .spawn(request(Arc::clone(&service).caller(cluster.operator())))
-        .await?
-        .map_err(io::Error::other)
 }
 
 /// Restarts `nodes` one by one, and waits until each is ready.
@@ -364,7 +360,10 @@ impl Scenario {
             }
         };
         let mut leases = Vec::new();
-        if !self.idle {
+        let writer = self.steady.map(|writer| spawn_local(writer.run(Rc::clone(cluster))));
+        if writer.is_some() {
+            sleep(Duration::from_secs(1)).await;
+        } else if !self.idle {
             for node in cluster.all() {
                 let lease =
                     call(cluster, node, async |caller| caller.lease_grant(0, LEASE_TTL).await).await?;
@@ -406,6 +405,7 @@ impl Scenario {
             |kind| clients.latency(&followers, kind, begin + RECOVERY_TIME).map(|it| it.as_millis());
         let statuses: Vec<_> =
             cluster.all().into_iter().filter_map(|node| Some(cluster.service(node)?.1.status())).collect();
+        let written = if let Some(writer) = writer { Some(writer.await??) } else { None };
         Ok(Observed {
             idle_terms: fault_term - first_term,
             terms: term(cluster) - fault_term,
@@ -423,6 +423,7 @@ impl Scenario {
             stalled_disks: statuses.iter().filter(|it| it.stalled_fsync_seconds.is_some()).count(),
             blocked_port_reports: statuses.iter().filter(|it| it.blocked_peers == [leader]).count(),
             former_leader_not_ready,
+            written,
             last_ready_ms: last_ready.map(|it| it.as_millis()),
         })
     }
@@ -531,6 +532,15 @@ impl Scenario {
                 let others = followers.get(1..).unwrap_or_default();
                 net::cut(&[links(&[leader], others), links(others, &[leader])].concat());
             }
+            Fault::Isolate(node) => {
+                net::cut(&[links(&[node], &cluster.all()), links(&cluster.all(), &[node])].concat())
+            }
+            Fault::PowerOffLeaderAnd(node) => {
+                cluster.crash(leader, Crash::Machine).await;
+                cluster.crash(node, Crash::Machine).await;
+                cluster.start(node).await;
+            }
+            Fault::LoseMessages(per_10k) => net::set_resets(per_10k),
             Fault::DropConnections => net::drop_connections(),
             Fault::ThinLink(kbit_per_second) => {
                 net::cut(&links(&[leader], &[follower]));

@@ -263,3 +263,36 @@ fn leader_keeps_its_quorum_when_all_disks_are_slow() {
         assert_at_most(&json!({"fault": {"all_fsync": fsync_ms}}), &[("terms", 0), ("read_gap_ms", 200)]);
     }
 }
+
+/// A message or an fsync takes a millisecond here.
+#[test]
+fn commits_travel_with_the_next_append_or_the_response() {
+    for (node, voters, appends, put_us) in [(1, 3, 202, 3_200), (2, 3, 202, 5_200), (2, 5, 404, 5_200)] {
+        let scenario = json!({"steady": {"node": node}, "voters": voters});
+        assert_at_most(&scenario, &[("appends_per_100_puts", appends), ("steady_put_us", put_us)]);
+    }
+}
+
+#[test]
+fn only_local_reads_wait_for_a_deferred_commit() {
+    for (probe, ms) in [("watch", 1), ("read", 5), ("new_watch", 5), ("poll", 7)] {
+        assert_at_most(&json!({"steady": {"node": 1, "probe": probe}}), &[("probe_ms", ms)]);
+    }
+}
+
+#[test]
+fn deferred_appends_lose_no_write_in_a_leader_change_a_crash_or_with_lost_messages() {
+    for (fault, gap_ms) in [
+        (json!({"transfer": 2}), 30),
+        (json!({"transfer": 3}), 30),
+        (json!("kill_leader"), 70),
+        (json!({"isolate": 1}), 1_700),
+        (json!({"power_off_leader_and": 2}), 1_400),
+        (json!({"power_off_leader_and": 3}), 1_400),
+        (json!({"lose_messages": 100}), 150),
+    ] {
+        for node in [1, 2] {
+            assert_at_most(&json!({"steady": {"node": node}, "fault": fault}), &[("steady_gap_ms", gap_ms)]);
+        }
+    }
+}
