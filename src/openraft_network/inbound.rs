@@ -543,7 +543,14 @@ impl Inbound {
         if let Some(vote) = self.recovered_leader_vote().await? {
             return Ok(VoteResponse::<TypeConfig>::new(vote, None, false).encode(encoding));
         }
+        let candidate_log = request.last_log_id;
         let mut response = self.inner.raft.pre_vote(request).await.map_err(stopped)?;
+        // A candidate with a shorter log may never win, so this node campaigns without waiting for its own timeout.
+        // Raft ignores that until the leader's lease has expired.
+        let should_campaign = candidate_log < response.last_log_id && response.vote.is_committed();
+        if should_campaign && self.inner.vote_guard.may_campaign() {
+            self.inner.raft.trigger().elect(true).await.map_err(stopped)?;
+        }
         // Checked last, because Raft handles the request only after it has saved a pending vote.
         response.vote_granted &= !self.awaits_election_result();
         Ok(response.encode(encoding))

@@ -8,7 +8,7 @@ mod watches;
 
 use std::time::Duration;
 
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, VoteResponse};
 
 use super::testing::{NOWHERE, Node, eventually};
 use super::*;
@@ -166,6 +166,26 @@ fn commit_in_a_response_covers_only_entries_that_match_its_leader() {
     eventually(|| log.committed() == Some(at(new, 3)));
     learn(3, new, at(old, 4));
     assert_eq!(append(new, None, 0..0).unwrap_err().conflict_code(), Some("diverged_log"));
+}
+
+#[test]
+fn pre_vote_with_a_shorter_log_starts_a_campaign() {
+    let node = single_voter();
+    let Replica { inbound, raft, log, .. } = &node.replica;
+    raft.runtime_config().elect(false);
+    let (sender, vote) = (inbound.check_sender(Headers::default()).unwrap(), Vote::new_committed(7, 2));
+    let heartbeat =
+        AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+    node.run(raft.append_entries(heartbeat)).unwrap().unwrap();
+    let is_granted = |last_log_id| {
+        let request = VoteRequest::<TypeConfig>::new(Vote::new(8, 3), last_log_id).encode(Encoding::Binary);
+        let response = node.run(inbound.pre_vote(sender, Encoding::Binary, request)).unwrap();
+        VoteResponse::<TypeConfig>::decode(Encoding::Binary, response).unwrap().vote_granted
+    };
+    eventually(|| is_granted(log.end()));
+    assert_eq!(log.vote(), Some(vote));
+    assert!(!is_granted(None));
+    eventually(|| log.vote() == Some(Vote::new_committed(8, 1)));
 }
 
 #[test]
