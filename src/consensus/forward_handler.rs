@@ -110,6 +110,10 @@ impl Consensus {
             Ok(pending) => pending,
             Err(error) => return vec![Err(ForwardError::Unavailable(error.to_string())); count],
         };
+        // The sender waits to apply its writes, but not its renewals.
+        let thrifty = &self.node.transport.peer_status().coalescer.thrifty;
+        let _expedited =
+            sender.node.filter(|_| flow_key != FlowKey::default()).map(|node| thrifty.expedite(node));
         let deadline = self.node.deadline();
         let mut pending = Vec::with_capacity(count);
         for proposal in proposals {

@@ -55,8 +55,8 @@ use crate::context::NodeContext;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::memory_budget::FlowKey;
-use crate::openraft_network::Inbound;
 use crate::openraft_network::forward::ForwardError;
+use crate::openraft_network::{Inbound, Transport};
 
 /// Initial backoff before retrying while the Raft status is unchanged. It is short because a new leader
 /// rejects writes until a quorum has acknowledged it once, which the status does not show.
@@ -145,6 +145,7 @@ impl Consensus {
         };
         runtime.spawn(failure_detector.run());
         runtime.spawn(heartbeat_suppression::run(raft.clone(), status.clone()));
+        runtime.spawn(track_membership(transport.clone(), status.clone()));
         let backlog = Backlog::new(node.id(), config.limits.max_inflight_requests);
         let has_join_list = config.etcd.is_some() || !config.network.join.is_empty();
         let blocker = Mutex::new((!has_join_list).then(|| INIT_HINT.to_owned()));
@@ -386,6 +387,15 @@ impl Consensus {
         }
         unfinished.timer = None;
         result
+    }
+}
+
+/// Keeps the transport informed of the effective membership, until Raft stops.
+async fn track_membership(transport: Transport, mut status: watch::Receiver<RaftStatus>) {
+    status.mark_changed();
+    while status.changed().await.is_ok() {
+        let thrifty = &transport.peer_status().coalescer.thrifty;
+        thrifty.set_membership(transport.node_id(), &status.borrow_and_update().membership);
     }
 }
 

@@ -280,6 +280,9 @@ impl ResponseStream {
                     return Some(self.fail(RPCError::Network(NetworkError::from_string(reason))));
                 }
                 Ok(Some(FollowerFrame::Response(response))) => {
+                    if let Ok(Some(matched)) = &response {
+                        coalescer.thrifty.record_acknowledged(self.target, matched.index);
+                    }
                     let recorded = self.inflight.lock().record_response(&response);
                     return Some(match recorded {
                         Ok(()) => (Ok(response.map_err(Into::into)), self),

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
+use super::thrifty::Thrifty;
 use crate::{NodeId, TypeConfig};
 
 /// How long a commit waits for the next append.
@@ -32,6 +33,8 @@ type Append = AppendEntriesRequest<TypeConfig>;
 #[derive(Debug, Clone, Default)]
 pub struct Coalescer {
     followers: Arc<Mutex<BTreeMap<NodeId, Follower>>>,
+    /// Decides the same for appends with entries.
+    pub thrifty: Thrifty,
 }
 
 #[derive(Debug, Default)]
@@ -76,6 +79,7 @@ impl Coalescer {
         let state = Follower::default();
         let flush = Arc::clone(&state.flush);
         self.followers.lock().insert(follower, state);
+        self.thrifty.reset(follower);
         let (coalescer, requests) = (self.clone(), requests.fuse());
         let appends = Appends { coalescer, follower, requests, flush, last_entries_at: None, is_busy: false };
         stream::unfold(appends, async |mut appends| Some((appends.next().await?, appends)))
@@ -115,6 +119,7 @@ impl<S: Stream<Item = Append> + Unpin> Appends<S> {
         } else {
             let now = Instant::now();
             self.is_busy = self.last_entries_at.replace(now).is_some_and(|at| now - at <= MAX_BUSY_INTERVAL);
+            self.coalescer.thrifty.record_sent(self.follower, &append);
         }
         Some(append)
     }
@@ -122,9 +127,12 @@ impl<S: Stream<Item = Append> + Unpin> Appends<S> {
     /// Returns until when `append` may be deferred, or `None` if it must be sent now.
     fn deadline(&self, append: &Append, ready_at: Instant) -> Option<Instant> {
         let may_wait = self.is_busy && !self.coalescer.followers.lock().get(&self.follower)?.has_readers();
-        (may_wait && append.entries.is_empty())
-            .then(|| ready_at + MAX_COMMIT_DELAY)
-            .filter(|at| *at > Instant::now())
+        let deadline = if append.entries.is_empty() {
+            may_wait.then(|| ready_at + MAX_COMMIT_DELAY)
+        } else {
+            self.coalescer.thrifty.deadline(self.follower, append, self.last_entries_at.filter(|_| may_wait))
+        };
+        deadline.filter(|deadline| *deadline > Instant::now())
     }
 }
 

@@ -22,6 +22,7 @@ pub mod peer_status;
 mod peer_urls;
 pub mod snapshot_receiver;
 pub mod snapshot_sender;
+pub mod thrifty;
 pub mod transport;
 pub mod validate;
 pub mod vote_guard;

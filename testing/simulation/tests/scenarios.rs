@@ -296,3 +296,20 @@ fn deferred_appends_lose_no_write_in_a_leader_change_a_crash_or_with_lost_messag
         }
     }
 }
+
+#[test]
+fn entries_are_deferred_only_with_three_voters() {
+    assert_at_most(&json!({"steady": {"node": 1}}), &[("appends_per_100_puts", 185)]);
+    for voters in [2, 4, 5] {
+        let observed = run(&json!({"steady": {"node": 1}, "voters": voters}), 1);
+        assert!(observed["appends_per_100_puts"].as_u64() >= Some((voters - 1) * 100), "{observed}");
+    }
+}
+
+#[test]
+fn stalled_follower_delays_one_write_by_at_most_five_milliseconds() {
+    for fault in [json!({"isolate": 2}), json!({"isolate": 3}), json!({"follower_downtime": 500})] {
+        let limits = [("steady_gap_ms", 4 + 5), ("steady_put_us", 3_200)];
+        assert_at_most(&json!({"steady": {"node": 1}, "fault": fault}), &limits);
+    }
+}
