@@ -8,7 +8,7 @@
 #   --arm64-binary  an arm64 server binary built from this checkout
 #   --fast          compress less, for tests
 #
-# Without --binary, it builds the server, and also an arm64 one if a cross compiler is installed.
+# Without --binary, it builds the server with pgo.sh, and also an arm64 one if a cross compiler is installed.
 set -euo pipefail
 shopt -s inherit_errexit
 
@@ -249,8 +249,7 @@ install_system_packages binutils etcd-client jq tzdata
 require_cargo
 NO_ARM64='--binary was given without --arm64-binary'
 if [[ -z $BINARY ]]; then
-    (build)
-    BINARY=$KVORUM_BIN
+    BINARY=$("$ROOT/packaging/pgo.sh")
     NO_ARM64="no cross compiler found; install g++-aarch64-linux-gnu and run \`rustup target add $ARM64\`"
     if [[ $ARCH != aarch64 && -z $ARM64_BINARY ]] && can_build_arm64; then
         build_arm64
@@ -272,6 +271,7 @@ mkdir "$OUT"
 
 make_archive "$ARCH" "$BINARY"
 [[ -z $ARM64_BINARY ]] || make_archive aarch64 "$ARM64_BINARY"
+[[ ! -f $BINARY.profdata ]] || compress <"$BINARY.profdata" >"$OUT/kvorum-$VERSION-linux-$ARCH.profdata.gz"
 make_chart
 make_image kvorum kvorum image
 make_image etcd kvorum/etcd etcd-image

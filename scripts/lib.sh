@@ -150,7 +150,7 @@ claim_target_dir() (
     [[ $(<"$marker") != "$ROOT" ]] || return 0
     # A package without a source is a path dependency or a member of the workspace.
     mapfile -t packages < <(awk -v RS= -F '"' '/^\[\[package/ && !/\nsource = / { print "--package=" $2 }' "$2/Cargo.lock")
-    for selection in --profile={dev,release} "--release --target=aarch64-unknown-linux-gnu"; do
+    for selection in --profile={dev,release} "--release --target="{aarch64,x86_64}-unknown-linux-gnu; do
         [[ $selection != *--target=* || -d $1/${selection#*=} ]] || continue
         # shellcheck disable=SC2086  # one or two arguments
         (cd "$2" && CARGO_TARGET_DIR=$1 cargo clean --quiet --locked $selection "${packages[@]}") || return
