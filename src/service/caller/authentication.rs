@@ -452,8 +452,8 @@ mod tests {
             node.replica.service.caller(Credentials { login, ..Credentials::default() })
         });
         let [correct, wrong] = &callers;
-        let [first, second] =
-            [correct, wrong].map(|caller| node.run(caller.begin_read(request, Consistency::Local)).unwrap());
+        let [first, second] = [correct, wrong]
+            .map(|caller| node.run(caller.begin_read(request, None, Consistency::Local)).unwrap());
         node.run(node.anonymous().change_auth(AuthChange::Enable)).unwrap();
         node.run(correct.end_read(first, async { Ok(()) }, |()| 0)).unwrap();
         let error = node.run(wrong.end_read(second, async { Ok(()) }, |()| 0)).unwrap_err();

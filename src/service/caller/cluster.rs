@@ -334,6 +334,7 @@ impl Caller {
     pub async fn hash_at(&self, revision: i64) -> Result<StateHash, Error> {
         let _permit = self.authorize_admin_work(Request::Hash).await?;
         self.service.consensus.wait_caught_up(self.deadline()).await?;
+        self.catch_up_to(Some(revision)).await;
         self.service
             .node
             .scan(self.flow_key(), self.deadline(), move |store, _| {

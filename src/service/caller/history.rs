@@ -41,7 +41,7 @@ impl Caller {
     /// leader confirms the read in time.
     pub async fn history(&self, query: VersionsQuery, consistency: Consistency) -> Result<KeyHistory, Error> {
         let key = query.key.clone();
-        let guard = self.begin_read(Request::ReadKey(&key), consistency).await?;
+        let guard = self.begin_read(Request::ReadKey(&key), None, consistency).await?;
         let read = self
             .service
             .node

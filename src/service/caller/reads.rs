@@ -33,7 +33,7 @@ pub(super) struct ReadGuard<'a> {
 }
 
 impl Caller {
-    /// Begins a read. Every read goes through these steps:
+    /// Begins a read at the revision `at`, or at the current one. Every read goes through these steps:
     ///
     /// 1. Unauthenticated clients and clients over their limits are rejected before they cause any work.
     /// 2. The leader confirms the read index, and this node applies the log up to it.
@@ -47,6 +47,7 @@ impl Caller {
     pub(super) async fn begin_read<'a>(
         &'a self,
         request: Request<'a>,
+        at: Option<i64>,
         consistency: Consistency,
     ) -> Result<ReadGuard<'a>, Error> {
         let deadline = self.verify_pending_password(self.deadline()).await?;
@@ -71,6 +72,9 @@ impl Caller {
             let principal = self.authorize_until(deadline, request).await?;
             let permit = permit.map_or_else(|| self.admit(class, &principal), Ok)?;
             timer.principal = Some(principal);
+            if consistency == Consistency::Local {
+                self.catch_up_to(at).await;
+            }
             self.service.node.ensure_no_corrupt_alarm().map(|()| permit)
         };
         let permit = match admitted.await {
@@ -84,6 +88,13 @@ impl Caller {
         self.service.stats.prefix_sampler.record(request);
         self.service.stats.reads.ranges.increment();
         Ok(ReadGuard { deadline: self.read_deadline(deadline), auth_store, _permit: permit, request, timer })
+    }
+
+    /// Applies deferred commits if `revision` is ahead of this node, since another node may have just returned it.
+    pub(super) async fn catch_up_to(&self, revision: Option<i64>) {
+        if revision.is_some_and(|revision| revision > self.service.node.revision()) {
+            self.service.consensus.apply_deferred_commits().await;
+        }
     }
 
     /// Runs `read` and returns its result, after authorizing it again if the auth store has changed: it may
@@ -117,7 +128,7 @@ impl Caller {
     /// revision cannot be read, [`Error::Unavailable`] or [`Error::ReadTimeout`] if no leader confirms the
     /// read in time.
     pub async fn get(&self, key: &[u8], at: Option<i64>, consistency: Consistency) -> Result<Lookup, Error> {
-        let guard = self.begin_read(Request::ReadKey(key), consistency).await?;
+        let guard = self.begin_read(Request::ReadKey(key), at, consistency).await?;
         let found = self
             .service
             .node
@@ -147,7 +158,7 @@ impl Caller {
     /// See [`Self::get`].
     pub async fn range(&self, query: RangeQuery, consistency: Consistency) -> Result<Page, Error> {
         let keys = query.keys();
-        let guard = self.begin_read(Request::Read(&keys), consistency).await?;
+        let guard = self.begin_read(Request::Read(&keys), query.at, consistency).await?;
         let page = self
             .service
             .node
@@ -165,7 +176,7 @@ impl Caller {
         consistency: Consistency,
     ) -> Result<SalvagedRange, Error> {
         let keys = query.keys();
-        let guard = self.begin_read(Request::Read(&keys), consistency).await?;
+        let guard = self.begin_read(Request::Read(&keys), query.at, consistency).await?;
         let read =
             move |store: &Store, budget: &ScanBudget<'_>| store.range_skipping_corruption(&query, budget);
         let readable = self.service.node.scan(self.flow_key(), guard.deadline, read);

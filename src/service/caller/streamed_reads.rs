@@ -84,7 +84,7 @@ impl Caller {
         }
         check_range(&request)?;
         let keys = request.keys.clone();
-        let guard = self.begin_read(Request::Read(&keys), consistency).await?;
+        let guard = self.begin_read(Request::Read(&keys), request.at, consistency).await?;
         let (store, paging) = (self.service.node.state_machine.clone(), self.paging(item_len));
         let read = move |_: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             PinnedView::new(store.pinned_store())?.read(&request, paging, response_budget, budget)
@@ -119,7 +119,8 @@ impl Caller {
         self.service.stats.txns.increment();
         let (inline, txn) = (reads_single_keys(&txn), Arc::new(txn));
         let requested = Arc::clone(&txn);
-        let guard = self.begin_read(Request::Txn(&requested), consistency).await?;
+        let guard =
+            self.begin_read(Request::Txn(&requested), requested.max_read_revision(), consistency).await?;
         let (store, paging) = (self.service.node.state_machine.clone(), self.paging(item_len));
         let read = move |_: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             PinnedView::new(store.pinned_store())?.read_txn(&txn, paging, response_budget, budget)

@@ -55,7 +55,8 @@ impl Caller {
     async fn read_txn(&self, txn: Txn, consistency: Consistency) -> Result<(i64, TxnOutcome), Error> {
         let (inline, txn) = (reads_single_keys(&txn), Arc::new(txn));
         let requested = Arc::clone(&txn);
-        let guard = self.begin_read(Request::Txn(&requested), consistency).await?;
+        let guard =
+            self.begin_read(Request::Txn(&requested), requested.max_read_revision(), consistency).await?;
         let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             let found = store.read_txn(&txn, response_budget, budget);
             response_budget.reserve_copy(JSON_PERCENT);
@@ -90,7 +91,7 @@ impl Caller {
     ) -> Result<(i64, RangeResult), Error> {
         check_range(&request)?;
         let keys = request.keys.clone();
-        let guard = self.begin_read(Request::Read(&keys), consistency).await?;
+        let guard = self.begin_read(Request::Read(&keys), request.at, consistency).await?;
         let inline = reads_one_key(&request);
         let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             store.read(&request, response_budget, budget)

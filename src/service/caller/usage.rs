@@ -24,7 +24,7 @@ impl Caller {
         consistency: Consistency,
     ) -> Result<(UsagePage, Option<DiskUsage>), Error> {
         let (keys, is_all) = (KeyRange::prefix(query.prefix.clone()), query.prefix.is_empty());
-        let mut guard = self.begin_read(Request::Read(&keys), consistency).await?;
+        let mut guard = self.begin_read(Request::Read(&keys), None, consistency).await?;
         // Pages are long by design, and would displace the slow requests that the operator is investigating.
         guard.timer.discard();
         let page = self

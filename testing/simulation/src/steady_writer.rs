@@ -32,6 +32,10 @@ enum Probe {
     NewWatch,
     /// Read the latest put.
     Read,
+    /// Read the local state at the revision of the latest put.
+    ReadAt,
+    /// Hash the local state at that revision.
+    HashAt,
     /// Poll the local state for the latest put.
     Poll,
 }
@@ -99,6 +103,15 @@ impl SteadyWriter {
                     assert!(matches!(created, WatchMessage::Created { revision: at, .. } if at >= revision));
                 }
                 Probe::Read => read(&cluster, node, puts - 1, Consistency::Linearizable).await?,
+                Probe::ReadAt => {
+                    call(&cluster, node, async move |it| {
+                        it.get(b"k", Some(revision), Consistency::Local).await
+                    })
+                    .await?;
+                }
+                Probe::HashAt => {
+                    call(&cluster, node, async move |it| it.hash_at(revision).await).await?;
+                }
                 Probe::Watch | Probe::Poll => {
                     let core = cluster.core(node).ok_or_else(|| io::Error::other("the node is down"))?;
                     let _ = core.state_machine.watch_applied().wait_for(|_| !is_behind(node, revision)).await;

@@ -144,6 +144,16 @@ impl Txn {
         })
     }
 
+    /// Returns the highest revision at which either branch reads, or `None` if all reads are at the current one.
+    pub fn max_read_revision(&self) -> Option<i64> {
+        let revision = |op: &Op| match op {
+            Op::Put(_) | Op::Delete(_) => None,
+            Op::Range(request) => request.at,
+            Op::Txn(txn) => txn.max_read_revision(),
+        };
+        self.success.iter().chain(&self.failure).filter_map(revision).max()
+    }
+
     /// Returns whether it touches only single keys at the current revision.
     pub fn has_only_point_ops(&self) -> bool {
         let is_one = |keys: &KeyRange| matches!(keys, KeyRange::One(_));
