@@ -19,7 +19,8 @@ record_profile() {
     # The server ends with _exit (src/exit.rs), which skips the handler that writes the profile.
     cc -c -fPIC -x c -o "$PGO/exit.o" - <<<'int __llvm_profile_write_file(void); void __real__exit(int);
         void __wrap__exit(int code) { __llvm_profile_write_file(); __real__exit(code); }'
-    build_stage instrumented "'-Cprofile-generate', '-Clink-arg=-Wl,--wrap=_exit', '-Clink-arg=$PGO/exit.o'"
+    # rustc keeps unused code when it instruments, but that refers to parts of RocksDB that scripts/rocksdb.sh omits.
+    build_stage instrumented "'-Cprofile-generate', '-Clink-arg=-Wl,--gc-sections,--wrap=_exit', '-Clink-arg=$PGO/exit.o'"
     rm -rf "$PGO/raw"
     LLVM_PROFILE_FILE=$PGO/raw/%p.profraw "$ROOT/benches/train.sh" --binary "$PGO/instrumented/$HOST/release/kvorum"
     [[ -z $(find "$PGO/raw" -empty) ]] || die "a node wrote an empty profile to $PGO/raw; check that it ends with _exit"
