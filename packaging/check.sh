@@ -211,7 +211,7 @@ man_pages_render() {
 # Uses the packaged configuration, overriding only the data directory and addresses.
 node_runs() {
     local http=127.0.0.1:$BASE_PORT kvorum=$UNPACKED/usr/bin/kvorum
-    "$kvorum" serve --config "$UNPACKED/etc/kvorum/kvorum.toml" --data-dir "$ETCD_WORK/data" --http-addr "$http" \
+    "$kvorum" serve --config "$UNPACKED/usr/share/kvorum/kvorum.toml" --data-dir "$ETCD_WORK/data" --http-addr "$http" \
         --join "$http" --grpc-addr "127.0.0.1:$((BASE_PORT + 1))" >"$ETCD_WORK/package-1.log" 2>&1 </dev/null &
     PIDS+=($!)
     until_true 'the node is alive' http_ok GET "$http/health" &&
@@ -253,11 +253,12 @@ data_survives_removal() {
         dpkg --remove kvorum
         grep changed /etc/kvorum/kvorum.toml
         [ ! -e /usr/bin/etcd ]
-        dpkg --purge kvorum
-        [ ! -e /etc/kvorum/kvorum.toml ]
+        dpkg --purge kvorum 2>&1 | grep "Keeping /etc/kvorum"
         rm /var/lib/kvorum/IDENTITY
         dpkg --install /kvorum.deb
+        grep changed /etc/kvorum/kvorum.toml
         dpkg --purge kvorum
+        [ ! -e /etc/kvorum ]
         [ ! -e /var/lib/kvorum ]'
 }
 
@@ -279,11 +280,11 @@ existing_etcd_is_kept() {
 
 # ---- the RPM
 
-# Apart from the license, Debian's changelog and zsh's directory, both packages have the same files.
+# Apart from /etc, the license, Debian's changelog and zsh's directory, both packages have the same files.
 rpm_matches_debian_package() {
     local rpm=("$RELEASE"/*.rpm)
     diff <(rpm --query --package --queryformat '[%{FILEDIGESTS}  .%{FILENAMES}\n]' "${rpm[0]}" |
-        sed '/^ /d; /LICENSE$/d; s/site-functions/vendor-completions/' | sort) \
+        sed '/^ /d; / \.\/etc/d; /LICENSE$/d; s/site-functions/vendor-completions/' | sort) \
         <(cd "$UNPACKED" && find . -type f ! -name copyright ! -name changelog.Debian.gz -exec sha256sum {} + | sort) &&
         [[ $(rpm --query --package --queryformat '%{PACKAGER}' "${rpm[0]}") == "$MAINTAINER" ]] &&
         rpm --query --package --requires "${rpm[0]}" | grep '^libstdc++.*GLIBCXX'
@@ -313,7 +314,7 @@ rpm_keeps_data() {
 
         dpkg-deb --raw-extract /kvorum.deb /next
         sed -i "s/^Version: .*/&.1/" /next/DEBIAN/control
-        echo "# new" >>/next/etc/kvorum/kvorum.toml
+        echo "# new" >>/next/usr/share/kvorum/kvorum.toml
         dpkg-deb -Znone --build /next /next.deb
         rpm --upgrade --nodeps "$(/source/packaging/rpm.sh --fast /next.deb /tmp)"
         [ "$(grep -v daemon-reload /calls)" = "try-restart kvorum.service" ]
@@ -321,7 +322,7 @@ rpm_keeps_data() {
         grep "# new" /etc/kvorum/kvorum.toml.rpmnew
         etcd --version
 
-        rpm --erase kvorum
+        rpm --erase kvorum 2>&1 | grep "Keeping /etc/kvorum"
         grep "disable --now kvorum.service" /calls
         grep changed /etc/kvorum/kvorum.toml.rpmsave
         [ ! -L /usr/bin/etcd ]

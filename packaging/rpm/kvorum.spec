@@ -24,6 +24,8 @@ Recommends: tzdata
 %install
 cp -a %{_sourcedir}/files/. %{buildroot}
 cd %{buildroot}/usr/share
+# Unlike dpkg, rpm keeps a changed configuration without asking.
+install -D -m 644 -t ../../etc/kvorum kvorum/kvorum.toml
 mv zsh/vendor-completions zsh/site-functions
 rm doc/kvorum/changelog.Debian.gz doc/kvorum/copyright
 install -D -m 644 -t licenses/kvorum %{_sourcedir}/LICENSE
@@ -60,6 +62,9 @@ fi
 if [ "$1" = 0 ] && [ -d /var/lib/kvorum ]; then
     rmdir /var/lib/kvorum 2>/dev/null ||
         echo "Keeping the data in /var/lib/kvorum. Delete it if you no longer need it." >&2
+fi
+if [ "$1" = 0 ] && [ -d /etc/kvorum ]; then
+    echo "Keeping /etc/kvorum, which may hold the cluster secret and keys. Delete it if you no longer need it." >&2
 fi
 
 %files
