@@ -360,6 +360,11 @@ manifests_are_valid() {
     done
 }
 
+# Anyone could publish an image under another name, and a node that lacks ours would pull it.
+image_names_are_reserved() {
+    ! grep -rP '^ *image: (?!registry\.example\.com/|localhost/)' "$PACKAGING"/{docker,kubernetes}
+}
+
 # Starts the nodes of the Compose file or the manifests, with the host names and mounts that they would have there.
 deployment_works() {
     unshare --mount --net --pid --fork --kill-child "$TOOLS/python" "$PACKAGING/emulate.py" "$1" "$BINARY"
@@ -386,6 +391,7 @@ fi
 part 'Dockerfile passes hadolint' dockerfile_is_valid || failed=1
 part 'Compose file matches its schema' compose_file_is_valid || failed=1
 part 'Kubernetes manifests match their schemas' manifests_are_valid || failed=1
+part 'manifests name no public image' image_names_are_reserved || failed=1
 part 'schemas reject invalid files' schemas_reject_invalid_files || failed=1
 # Releases are built on Debian 12. A newer glibc links the same code to newer symbols.
 if dpkg --compare-versions "$(getconf GNU_LIBC_VERSION | cut -d ' ' -f 2)" le 2.36; then

@@ -195,8 +195,7 @@ image_config() {
 # make_image TARGET REPOSITORY KIND: creates an OCI image layout, plus the manifest.json that older versions of
 # `docker load` require.
 make_image() {
-    local TARGET=$1 tag=$2:$VERSION name=kvorum-$VERSION-$3-$ARCH full_tag user packages layer config
-    if [[ $tag == */* ]]; then full_tag=docker.io/$tag; else full_tag=docker.io/library/$tag; fi
+    local TARGET=$1 tag=$2:$VERSION name=kvorum-$VERSION-$3-$ARCH user packages layer config
     rm -rf "$WORK"/{root,image}
     user=$(instruction USER)
     packages=$(fill_image "$WORK/root")
@@ -209,7 +208,7 @@ make_image() {
     mkdir -p "$WORK/image/blobs/sha256"
     config=$(image_config "sha256:$(sha256sum <"$WORK/layer.tar" | cut -d ' ' -f 1)" | add_blob config.v1+json)
     layer=$(compress <"$WORK/layer.tar" | add_blob layer.v1.tar+gzip)
-    set -- --arg tag "$tag" --arg full_tag "$full_tag" --arg version "$VERSION" \
+    set -- --arg tag "$tag" --arg full_tag "docker.io/library/$tag" --arg version "$VERSION" \
         --argjson config "$config" --argjson layer "$layer"
     jq -n "$@" '{schemaVersion: 2, mediaType: "application/vnd.oci.image.manifest.v1+json", $config, layers: [$layer]}' |
         add_blob manifest.v1+json | jq "$@" '{schemaVersion: 2, manifests: [.annotations = {
@@ -274,7 +273,7 @@ make_archive "$ARCH" "$BINARY"
 [[ ! -f $BINARY.profdata ]] || compress <"$BINARY.profdata" >"$OUT/kvorum-$VERSION-linux-$ARCH.profdata.gz"
 make_chart
 make_image kvorum kvorum image
-make_image etcd kvorum/etcd etcd-image
+make_image etcd kvorum-etcd etcd-image
 "$ROOT/packaging/deb.sh" --binary "$BINARY" --maintainer "$MAINTAINER" --output "$OUT/" $FAST >/dev/null
 "$ROOT/packaging/rpm.sh" $FAST "$OUT"/*.deb >/dev/null
 (cd "$OUT" && sha256sum kvorum* >SHA256SUMS)

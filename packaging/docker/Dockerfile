@@ -2,7 +2,7 @@
 # Defines two images. Build them from the repository root:
 #
 #   docker build -f packaging/docker/Dockerfile -t kvorum .                      a node that runs as non-root
-#   docker build -f packaging/docker/Dockerfile -t kvorum/etcd --target etcd .   a drop-in for etcd's image
+#   docker build -f packaging/docker/Dockerfile -t kvorum-etcd --target etcd .   a drop-in for etcd's image
 
 FROM rust:1.95-bookworm AS build
 WORKDIR /source

@@ -9,7 +9,9 @@
 name: kvorum
 
 x-node: &node
-  image: kvorum
+  # `setup` builds the image.
+  image: localhost/kvorum
+  pull_policy: never
   command: [serve, --config, /etc/kvorum/kvorum.toml]
   restart: unless-stopped
   stop_grace_period: 30s
@@ -27,7 +29,7 @@ x-node-config: &node-config
 
 services:
   setup:
-    image: kvorum
+    image: localhost/kvorum
     build:
       context: ../..
       dockerfile: packaging/docker/Dockerfile

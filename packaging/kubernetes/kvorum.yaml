@@ -140,7 +140,7 @@ spec:
                     app.kubernetes.io/instance: kvorum
       containers:
         - name: kvorum
-          image: kvorum:0.1.0
+          image: registry.example.com/kvorum:0.1.0
           args: [serve, --config, /etc/kvorum/kvorum.toml]
           envFrom:
             - configMapRef: {name: kvorum-join}

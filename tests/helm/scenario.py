@@ -203,7 +203,7 @@ def repair():
 def bad_image():
     """an upgrade to a missing image stops at the first pod, and is repaired"""
     refused(upgrade("--set image.tag=missing --wait --timeout 2s"), "UPGRADE FAILED")
-    until(lambda: equal(get("pod kvorum-3")["spec"]["containers"][0]["image"], "kvorum:missing"))
+    until(lambda: equal(get("pod kvorum-3")["spec"]["containers"][0]["image"].split(":")[1], "missing"))
     run(upgrade(f"{repair_option()} --set image.tag="))
     run("kubectl delete pod kvorum-3")
     until(lambda: is_ready("kvorum-3"))

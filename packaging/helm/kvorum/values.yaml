@@ -4,7 +4,8 @@
 replicas: 3
 
 image:
-  repository: kvorum
+  # A placeholder: no image is published, so push one to your own registry.
+  repository: registry.example.com/kvorum
   # Defaults to the chart's appVersion.
   tag: ""
 imagePullSecrets: []
