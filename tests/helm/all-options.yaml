@@ -14,6 +14,7 @@ podAnnotations: {team: storage}
 serviceAccountName: default
 podSecurityContext: {runAsUser: 1000660000, runAsGroup: 0, fsGroup: 1000660000}
 readinessDelaySeconds: 1
+networkPolicy: {enabled: true, clients: [{podSelector: {matchLabels: {app: billing}}}]}
 env: [{name: KVORUM_QUOTA_BYTES, value: 8GiB}]
 backup: {url: s3://backups/store, credentialsSecret: bucket}
 monitoring:

@@ -337,6 +337,14 @@ def all_options():
     equal(len(run(kvorum("member list")).splitlines()[1:]), 1)
 
 
+def network_policy():
+    """the NetworkPolicy opens the peer port only to the members"""
+    policy, members = get("networkpolicy store")["spec"], get("statefulset store")["spec"]["selector"]
+    peers, clients = policy["ingress"]
+    equal((policy["podSelector"], peers), (members, {"from": [{"podSelector": members}]}))
+    equal(*([it["port"] for it in spec["ports"]] for spec in (clients, get("service store-client")["spec"])))
+
+
 def monitoring():
     """the ServiceMonitor's settings scrape a pod, and the rules are those of alerts.yml"""
     run(kvorum("user add prometheus --new-password scrape"))
@@ -384,7 +392,8 @@ os.environ.update(PATH=f"{os.getcwd()}/bin:{os.environ['PATH']}", no_proxy="*", 
 start_control_plane()
 kubelet = Kubelet(BINARY)
 for part in (install, read_backup, restart, refuse, repair, bad_image, lose_volume, scale_up, scale_down,
-             fail_to_scale_down, scale_up_again, enlarge, scale_by_hand, uninstall, all_options, monitoring):
+             fail_to_scale_down, scale_up_again, enlarge, scale_by_hand, uninstall, all_options, network_policy,
+             monitoring):
     started, result = time.monotonic(), "FAILED"
     try:
         part()

@@ -46,6 +46,12 @@ podSecurityContext:
 # which cluster DNS caches the pod's previous address (30 seconds by default), or an update can lose quorum.
 readinessDelaySeconds: 35
 
+networkPolicy:
+  # Lets only the members reach the peer port.
+  enabled: false
+  # The sources that may reach the client ports, such as [{podSelector: {matchLabels: {app: billing}}}]. Defaults to all.
+  clients: []
+
 # Further server options, such as [{name: KVORUM_QUOTA_BYTES, value: 8GiB}].
 env: []
 
