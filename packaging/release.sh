@@ -16,8 +16,8 @@ shopt -s inherit_errexit
 source "$(dirname "${BASH_SOURCE[0]}")/../scripts/lib.sh"
 
 ARM64=aarch64-unknown-linux-gnu
-# The programs besides the server that the health check, the manifests and `kubectl exec` need in the image.
-IMAGE_PROGRAMS=(sh cat curl ls)
+# The programs besides the server that the health check, the manifests, `kubectl cp` and a restore need in the image.
+IMAGE_PROGRAMS=(sh cat cp curl df ls mkdir mv rm sleep tar)
 
 usage() {
     sed -n '2,/^set /s/^# \?//p' "${BASH_SOURCE[0]}" >&2

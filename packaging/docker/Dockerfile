@@ -40,6 +40,7 @@ RUN groupadd --gid 10001 kvorum \
     && install -d -m 700 -o kvorum -g kvorum /var/lib/kvorum
 USER 10001:10001
 VOLUME /var/lib/kvorum
+WORKDIR /var/lib/kvorum
 # A node also needs either a directory from `kvorum setup`, or KVORUM_ID, KVORUM_ADVERTISE_ADDR and KVORUM_JOIN.
 ENV KVORUM_DATA_DIR=/var/lib/kvorum KVORUM_HTTP_ADDR=0.0.0.0:21001 KVORUM_GRPC_ADDR=0.0.0.0:2379
 EXPOSE 21001

@@ -140,8 +140,8 @@ spec:
                     app.kubernetes.io/instance: kvorum
       containers:
         - name: kvorum
-          image: registry.example.com/kvorum:0.1.0
           args: [serve, --config, /etc/kvorum/kvorum.toml]
+          image: registry.example.com/kvorum:0.1.0
           envFrom:
             - configMapRef: {name: kvorum-join}
           # These override the configuration file, which was generated for the first pod.
@@ -156,6 +156,9 @@ spec:
                   fieldPath: metadata.name
             - name: KVORUM_ADVERTISE_ADDR
               value: $(KVORUM_NAME).kvorum.default.svc:21002
+            # A subdirectory of the volume, so that a restore can keep the old data beside it.
+            - name: KVORUM_DATA_DIR
+              value: /var/lib/kvorum/data
             - name: KVORUM_LOG_FORMAT
               value: json
           ports:

@@ -147,7 +147,7 @@ def install():
     until(lambda: run(kvorum("put first kept")))
     settles(3)
     refused(kvorum("get first").split(" --user")[0], "authenticat")
-    run(from_guide("kubectl exec").replace("kubectl exec kvorum-1 --", kubelet.pods["kvorum-1"].enter()))
+    run(from_guide("-- kvorum status").replace("kubectl exec kvorum-1 --", kubelet.pods["kvorum-1"].enter()))
 
 
 def read_backup():

@@ -73,5 +73,8 @@ monitoring:
   # The labels by which your Prometheus selects both resources.
   labels: {}
 
+# Pods that start while this is set run no server, so that you can restore their volumes. Changing it restarts no pod.
+maintenance: false
+
 # Allows the upgrade to this Helm revision although members are not ready. That upgrade restarts no pod.
 repairRevision: 0

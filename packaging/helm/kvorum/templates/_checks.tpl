@@ -12,9 +12,14 @@ removes none, so this is the larger of the live and the last configured number.
 {{- max (dig "spec" "replicas" 0 $live) (dig "metadata" "annotations" "kvorum/replicas" 0 $live) }}
 {{- end }}
 
-{{/* Prints "true" in a repair. Helm reuses values, so the override names one revision instead of being a switch. */}}
+{{/*
+Prints "true" in a repair, which includes entering and leaving maintenance. Helm reuses values, so repairRevision names
+one revision instead of being a switch.
+*/}}
 {{- define "kvorum.isRepair" -}}
-{{ if eq (int .Values.repairRevision) .Release.Revision }}true{{ end }}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $maintenance := or .Values.maintenance (dig "metadata" "annotations" "kvorum/maintenance" "" $live) }}
+{{- if or $maintenance (eq (int .Values.repairRevision) .Release.Revision) }}true{{ end }}
 {{- end }}
 
 {{- define "kvorum.checkUpgrade" -}}

@@ -10,6 +10,9 @@ metadata:
   annotations:
     kvorum/replicas: {{ .Values.replicas | quote }}
     kvorum/storage: {{ include "kvorum.storage" . }}
+    {{- if .Values.maintenance }}
+    kvorum/maintenance: "true"
+    {{- end }}
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.replicas }}
@@ -34,7 +37,7 @@ spec:
       {{- end }}
     spec:
       {{- include "kvorum.podSettings" . | nindent 6 }}
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: {{ if .Values.maintenance }}1{{ else }}30{{ end }}
       affinity:
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
@@ -61,9 +64,15 @@ spec:
                   matchLabels:
                     {{- include "kvorum.labels" . | nindent 20 }}
       containers:
+        {{- if .Values.maintenance }}
+        # With its own name, `kubectl exec -c maintenance` cannot reach a pod whose server still runs.
+        - name: maintenance
+          command: [sleep, infinity]
+        {{- else }}
         - name: kvorum
-          image: {{ include "kvorum.image" . }}
           args: [serve, --config, /etc/kvorum/kvorum.toml]
+        {{- end }}
+          image: {{ include "kvorum.image" . }}
           envFrom:
             - configMapRef: {name: {{ .Release.Name }}-join}
             {{- with .Values.backup.credentialsSecret }}
@@ -81,6 +90,9 @@ spec:
                   fieldPath: metadata.name
             - name: KVORUM_ADVERTISE_ADDR
               value: $(KVORUM_NAME).{{ include "kvorum.domain" . }}:21002
+            # A subdirectory of the volume, so that a restore can keep the old data beside it.
+            - name: KVORUM_DATA_DIR
+              value: /var/lib/kvorum/data
             - name: KVORUM_LOG_FORMAT
               value: json
             {{- if .Values.certManager.issuerRef }}
@@ -100,6 +112,7 @@ spec:
             - {name: http, containerPort: 21001}
             - {name: etcd, containerPort: 2379}
             - {name: peer, containerPort: 21002}
+          {{- if not .Values.maintenance }}
           # Opening a large database on a slow disk takes time, and a restart would only start it over.
           startupProbe:
             httpGet: {path: /health, port: http, scheme: HTTPS}
@@ -110,6 +123,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          {{- end }}
           readinessProbe:
             httpGet: {path: /ready, port: http, scheme: HTTPS}
             # Until DNS caches expire, other followers may not reach this pod, so no other pod may stop. Before
