@@ -5,6 +5,8 @@
 #   docker compose up --detach
 #   docker compose cp kvorum-1:/etc/kvorum/ca.crt .     for clients and browsers
 #
+# Of what `setup` prints, only the password applies here.
+#
 # On the host, the HTTP API is on ports 21001 to 21003, and the etcd API on 2379, 22379 and 32379.
 name: kvorum
 
@@ -12,7 +14,8 @@ x-node: &node
   # `setup` builds the image.
   image: localhost/kvorum
   pull_policy: never
-  command: [serve, --config, /etc/kvorum/kvorum.toml]
+  # The data is in a subdirectory of the volume, so that a restore can keep the old data beside it.
+  command: [serve, --config, /etc/kvorum/kvorum.toml, --data-dir, /var/lib/kvorum/data]
   restart: unless-stopped
   stop_grace_period: 30s
   ulimits:
