@@ -51,19 +51,20 @@ use crate::network::HttpOptions;
 use crate::openraft_network::Inbound;
 use crate::service::Service;
 use crate::store::FatalHook;
-use crate::store::data_dir::{DataDir, claim_restored};
+use crate::store::data_dir::{DataDir, LockedDir, claim_restored};
 
 /// Timeout for transferring leadership at shutdown.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for pending writes to complete at shutdown.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often to check that Raft is still running.
+/// How often to check that Raft is still running, and that its directories are still in place.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A running node. Dropping it stops it abruptly, like a crash.
 pub struct Node {
     service: Arc<Service>,
     inbound: Inbound,
+    locked_dirs: [LockedDir; 2],
     servers: Servers,
     etcd: EtcdApi,
     etcd_runtime: OwnedRuntime,
@@ -113,6 +114,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     );
     let replica = runtime.block_on(replica).map_err(|error| repair::restart_if_corrupt(error, config, &data));
     let Replica { service, inbound, .. } = replica?;
+    let locked_dirs = [LockedDir::new(data.root().into())?, LockedDir::new(data.log())?];
 
     let token = operator_token()?;
     data.write_operator_token(&token)?;
@@ -187,7 +189,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     bootstrap::start(config, &service.members, runtime.handle());
     drop(runtime_guard);
     let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));
-    Ok(Node { service, inbound, servers, etcd, etcd_runtime, runtime })
+    Ok(Node { service, inbound, locked_dirs, servers, etcd, etcd_runtime, runtime })
 }
 
 impl Node {
@@ -248,6 +250,7 @@ impl Node {
         };
         tokio::select! {
             reason = raft => reason,
+            reason = directory_lost(&self.locked_dirs) => reason,
             reason = self.service.members.fenced() => reason,
             reason = self.servers.failed() => reason,
         }
@@ -259,7 +262,7 @@ impl Node {
     /// # Errors
     /// A [`StorageError`] if the final flush fails. No acknowledged write is lost in that case.
     pub async fn stop(self) -> Result<(), StorageError> {
-        let Self { service, inbound, servers, etcd, etcd_runtime, runtime } = self;
+        let Self { service, inbound, locked_dirs: _, servers, etcd, etcd_runtime, runtime } = self;
         // A quarter of the time is left for the final flush.
         let archive_deadline =
             tokio::time::Instant::now() + service.node.config.serving.shutdown_timeout / 4 * 3;
@@ -299,6 +302,22 @@ impl Node {
         }
         drop((etcd_runtime, runtime));
         flushed.and(closed)
+    }
+}
+
+/// Waits until one of `dirs` is gone. Writes to its open files would still succeed, but no restart would find them.
+async fn directory_lost(dirs: &[LockedDir]) -> String {
+    loop {
+        tokio::time::sleep(FAILURE_CHECK_INTERVAL).await;
+        let dirs = dirs.to_vec();
+        if let Ok(Some(dir)) =
+            tokio::task::spawn_blocking(move || dirs.iter().find_map(LockedDir::lost_path)).await
+        {
+            return format!(
+                "{} or its LOCK file was deleted, moved or replaced while the node was running; unless that was intended, put it back before the next start",
+                dir.display()
+            );
+        }
     }
 }
 

@@ -34,6 +34,21 @@ async fn data_dir_in_use_or_of_other_node_is_rejected_and_untouched() {
     assert_eq!(cluster.get(1, "k", "linearizable").await.as_deref(), Some("v"));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_stops_when_its_data_dir_or_log_is_moved_away() {
+    let mut cluster = Builder::new().bootstrap(1).await;
+    cluster.put(1, "k", "v").await.ok();
+    let data_dir = cluster.nodes[&1].data_dir();
+    for dir in [data_dir.join("log"), data_dir] {
+        fs::rename(&dir, dir.with_extension("old")).unwrap();
+        assert_eq!(cluster.node(1).wait_for_exit().await, Some(1));
+        fs::rename(dir.with_extension("old"), &dir).unwrap();
+        cluster.node(1).start().await;
+        assert_eq!(cluster.get(1, "k", "linearizable").await.as_deref(), Some("v"));
+    }
+    assert!(cluster.nodes[&1].log().contains("deleted, moved or replaced"));
+}
+
 #[test]
 fn server_binary_contains_no_mutants() {
     let file = tempfile::NamedTempFile::new().unwrap();

@@ -59,6 +59,7 @@ pub use self::etcd_files::move_restored_into;
 pub use self::fence::{Fence, ReplacedCluster};
 pub use self::identity::{ClusterId, ClusterState, LogPosition, force_new_cluster_at_start};
 use self::identity::{Identity, read_identity, write_identity};
+pub use self::lock::LockedDir;
 use self::lock::lock;
 pub use self::marker::Marker;
 use crate::NodeId;
