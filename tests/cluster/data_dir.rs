@@ -16,9 +16,9 @@ fn serve(id: u64, data_dir: &std::path::Path) -> Output {
 }
 
 #[track_caller]
-fn assert_rejected(output: &Output, reason: &str) {
+fn assert_rejected(output: &Output, code: i32, reason: &str) {
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert_eq!(output.status.code(), Some(code), "{stderr}");
     assert!(stderr.contains(reason), "{stderr}");
 }
 
@@ -27,9 +27,9 @@ async fn data_dir_in_use_or_of_other_node_is_rejected_and_untouched() {
     let mut cluster = Builder::new().bootstrap(1).await;
     cluster.put(1, "k", "v").await.ok();
     let data_dir = cluster.nodes[&1].data_dir();
-    assert_rejected(&serve(1, &data_dir), "in use by a running process");
+    assert_rejected(&serve(1, &data_dir), 1, "in use by a running process");
     cluster.node(1).terminate().await;
-    assert_rejected(&serve(2, &data_dir), "--id 1");
+    assert_rejected(&serve(2, &data_dir), 2, "--id 1");
     cluster.node(1).start().await;
     assert_eq!(cluster.get(1, "k", "linearizable").await.as_deref(), Some("v"));
 }
@@ -56,7 +56,7 @@ fn server_binary_contains_no_mutants() {
     command.args(["serve", "--id", "1", "--http-addr", &free_addr(), "--data-dir"]).arg(file.path());
     // An active mutant would be announced before the node finds that the path is not a directory.
     let output = command.env("KVORUM_MUTANT", "forget-vote").output().unwrap();
-    assert_rejected(&output, file.path().to_str().unwrap());
+    assert_rejected(&output, 1, file.path().to_str().unwrap());
     assert!(!String::from_utf8_lossy(&output.stderr).contains("PLANTED BUG"));
 }
 
@@ -68,7 +68,7 @@ async fn data_dir_without_log_is_rejected_until_log_returns() {
     let data_dir = cluster.nodes[&1].data_dir();
     cluster.node(1).terminate().await;
     fs::rename(data_dir.join("log"), data_dir.join("elsewhere")).unwrap();
-    assert_rejected(&serve(1, &data_dir), "the Raft log is missing");
+    assert_rejected(&serve(1, &data_dir), 1, "the Raft log is missing");
     fs::remove_dir(data_dir.join("log")).unwrap();
     fs::rename(data_dir.join("elsewhere"), data_dir.join("log")).unwrap();
     cluster.node(1).start().await;
@@ -86,7 +86,7 @@ async fn data_dir_with_unrecoverable_state_is_rejected_until_state_returns() {
     for dir in ["state", "snapshots"] {
         fs::rename(data_dir.join(dir), data_dir.join(format!("{dir}-elsewhere"))).unwrap();
     }
-    assert_rejected(&serve(1, &data_dir), "the state is missing");
+    assert_rejected(&serve(1, &data_dir), 1, "the state is missing");
     for dir in ["state", "snapshots"] {
         fs::remove_dir_all(data_dir.join(dir)).unwrap();
         fs::rename(data_dir.join(format!("{dir}-elsewhere")), data_dir.join(dir)).unwrap();
@@ -99,16 +99,23 @@ async fn data_dir_with_unrecoverable_state_is_rejected_until_state_returns() {
 fn unrelated_directory_is_rejected_and_untouched() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("thesis.tex"), "precious").unwrap();
-    assert_rejected(&serve(1, dir.path()), "neither empty nor a Kvorum data directory");
+    assert_rejected(&serve(1, dir.path()), 2, "neither empty nor a Kvorum data directory");
     let names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(names, ["thesis.tex"]);
+}
+
+#[test]
+fn unwritable_data_dir_is_rejected_with_the_user_to_give_it_to() {
+    // Not even root may write there.
+    let remedy = format!("chown -R {} /proc/sys/kvorum", rustix::process::geteuid().as_raw());
+    assert_rejected(&serve(1, "/proc/sys/kvorum".as_ref()), 1, &remedy);
 }
 
 #[test]
 fn data_dir_of_newer_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("IDENTITY"), r#"{"format":99,"node_id":1}"#).unwrap();
-    assert_rejected(&serve(1, dir.path()), "format 99");
+    assert_rejected(&serve(1, dir.path()), 1, "format 99");
 }
 
 /// Starts a node on the part `source` of each release's fixture, and compares its responses with that release's. See

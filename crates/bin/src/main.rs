@@ -24,6 +24,7 @@ use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs};
 use kvorum::exit::{exit_immediately, exit_with_signal, reset_signal};
 use kvorum::node::StartError;
 use kvorum::node::sd_notify::{self, Notification};
+use kvorum::store::data_dir::DataDirError;
 use kvorum::store::exit_on_failure;
 use kvorum::{Node, start_node};
 use kvorum_cli::{ClusterAccess, usage};
@@ -225,6 +226,16 @@ fn serve(args: ServeArgs) -> ExitCode {
     }
     let config = match Config::load(args) {
         Ok(config) => config,
+        Err(error @ ConfigError::Missing { option: "id" }) => {
+            let hint = "a new node usually also needs its own address in KVORUM_ADVERTISE_ADDR, and those of all members in KVORUM_JOIN";
+            kvorum_cli::print_error(
+                kvorum_cli::Format::Text,
+                "invalid_input",
+                &error.to_string(),
+                Some(hint),
+            );
+            return ExitCode::from(USAGE);
+        }
         // etcd exits with code 1 for an invalid `--auth-token`.
         Err(error @ ConfigError::Value { option: "auth_token", .. }) => return fail(FAILED, &error),
         Err(error) => return fail(USAGE, &error),
@@ -280,7 +291,12 @@ fn run(config: &Config) -> ExitCode {
             Ok(Err(error)) => {
                 let event = matches!(error, StartError::Listen { .. }).then_some("listen_failed");
                 tracing::error!(code = "start_failed", event, %error, "failed to start");
-                exit_immediately(FAILED)
+                // A supervisor should not retry these. etcd has no exit code for them.
+                let is_misconfigured = matches!(
+                    error,
+                    StartError::DataDir(DataDirError::OtherNode { .. } | DataDirError::NotEmpty { .. })
+                );
+                exit_immediately(if is_misconfigured && config.etcd.is_none() { USAGE } else { FAILED })
             }
             Err(error) => fail(FAILED, &error),
         }

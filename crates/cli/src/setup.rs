@@ -297,9 +297,11 @@ fn next_steps(
         parts.extend([
             "The directories are ready. Copy each to its machine:".to_owned(),
             copies.collect::<Vec<_>>().join("\n"),
-            "Start the node there, with the Debian package or without it:".to_owned(),
+            "If a trial node has run there, run `sudo systemctl stop kvorum` and then empty /var/lib/kvorum.\n\
+             Start the node there, with the Debian package or without it:".to_owned(),
             format!(
-                "  sudo install -m 600 -o kvorum {name}/* /etc/kvorum/ && sudo systemctl enable --now kvorum\n  \
+                "  sudo install -m 600 -o kvorum {name}/* /etc/kvorum/ &&\n    \
+                 sudo systemctl enable kvorum && sudo systemctl restart kvorum\n  \
                  kvorum serve --config {name}/kvorum.toml --data-dir {name}/data"
             ),
         ]);

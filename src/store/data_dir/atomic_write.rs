@@ -8,6 +8,8 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+
 use super::lock::lock;
 use super::{DataDirError, OPERATOR_TOKEN, RESTORING};
 use crate::config::locate_data_dir;
@@ -35,8 +37,9 @@ pub fn reserve(root: &Path) -> Result<File, DataDirError> {
     Ok(lock)
 }
 
-/// Checks that `root` contains only `own` and the files that an empty data directory may have.
+/// Checks that `root` is writable, and contains only `own` and the files that an empty data directory may have.
 pub(super) fn ensure_no_unrelated_files(root: &Path, own: &[&str]) -> Result<(), DataDirError> {
+    ensure_writable(root)?;
     if !own.contains(&RESTORING) && root.join(RESTORING).exists() {
         return Err(DataDirError::RestoreIncomplete(root.into()));
     }
@@ -55,6 +58,18 @@ pub(super) fn ensure_no_unrelated_files(root: &Path, own: &[&str]) -> Result<(),
         if !is_expected && !own.contains(&name.as_str()) {
             return Err(DataDirError::NotEmpty { path: root.into(), found: name });
         }
+    }
+    Ok(())
+}
+
+/// Checks that permissions do not prevent writing to `dir`, or creating it.
+pub(super) fn ensure_writable(dir: &Path) -> Result<(), DataDirError> {
+    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+    if existing.is_dir()
+        && accessat(CWD, existing, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)
+            == Err(rustix::io::Errno::ACCESS)
+    {
+        return Err(DataDirError::NotWritable { path: dir.into(), uid: rustix::process::geteuid().as_raw() });
     }
     Ok(())
 }

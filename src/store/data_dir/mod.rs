@@ -113,6 +113,16 @@ pub enum DataDirError {
         /// The name of one unexpected entry.
         found: String,
     },
+    /// The process may not create files in the directory.
+    #[error(
+        "user {uid} has no permission to write to {dir}; create the directory if needed, and run `chown -R {uid} {dir}` (for a container, on the directory that is mounted there)", dir = path.display()
+    )]
+    NotWritable {
+        /// The directory.
+        path: PathBuf,
+        /// The effective user ID of the process.
+        uid: u32,
+    },
     /// The identity file cannot be read or parsed.
     #[error(
         "cannot parse {} ({reason}); move this node's data directory aside and start with an empty one", path.display()
