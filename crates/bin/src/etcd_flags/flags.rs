@@ -58,7 +58,7 @@ pub(super) struct Flag {
 }
 
 const NO_V2: &str = "the v2 API is not supported; migrate its clients and data to v3";
-const NO_DISCOVERY: &str = "discovery services are not supported; list the members with --initial-cluster";
+const NO_DISCOVERY: &str = "discovery services are not supported; use --initial-cluster or --discovery-srv";
 const NO_PROXY: &str =
     "proxy mode is not supported; point clients at the members, or run `etcd gateway start`";
 const NO_TRACING: &str = "tracing is not supported; see /metrics and the access log (KVORUM_ACCESS_LOG)";
@@ -68,7 +68,8 @@ const HASH_CHECK: FlagSupport = Ignored("hash checks and scrubs run by default")
 const LEASES: FlagSupport = Ignored("leases always keep their remaining TTL");
 const DOWNGRADE: FlagSupport = Ignored("applies to etcd's downgrade procedure");
 const LEARNERS: FlagSupport = Ignored("any number of learners is allowed");
-const DISCOVERY_OPTION: FlagSupport = Ignored("applies only to discovery and proxy mode, which are rejected");
+const DISCOVERY_OPTION: FlagSupport =
+    Ignored("applies only to discovery services and proxy mode, which are rejected");
 const TRACING_OPTION: FlagSupport = Ignored("applies only to tracing");
 
 macro_rules! flags {
@@ -95,6 +96,8 @@ flags! {
     "initial-cluster": Text, Supported("the initial members, as NAME=URL,…");
     "initial-cluster-state": Choice(&["new", "existing"]), Supported("new, or existing to join a cluster");
     "initial-cluster-token": Text, Supported("distinguishes clusters with the same members");
+    "discovery-srv": Text, Supported("the domain whose DNS SRV records list the initial members");
+    "discovery-srv-name": Text, Supported("a suffix for the service name of those records");
     "force-new-cluster": Bool,
         Supported("form a one-member cluster and bump the revision, unless the previous start had the flag too");
     "cert-file" "key-file": Text, Supported("the TLS certificate presented to clients, and its key");
@@ -194,7 +197,7 @@ flags! {
         "experimental-distributed-tracing-instance-id": Text, TRACING_OPTION;
     "distributed-tracing-sampling-rate" "experimental-distributed-tracing-sampling-rate": Signed, TRACING_OPTION;
 
-    "discovery" "discovery-srv" "discovery-srv-name" "discovery-endpoints" "discovery-token": Text,
+    "discovery" "discovery-endpoints" "discovery-token": Text,
         Rejected(NO_DISCOVERY);
     "proxy": Text, Removed("off", NO_PROXY);
     "discovery-fallback": Choice(&["exit", "proxy"]), DISCOVERY_OPTION;

@@ -7,7 +7,7 @@
 //!
 //! `flags.rs` has the flag table and value syntax, `config_file.rs` reads the configuration file using `yaml.rs`,
 //! and `settings.rs` interprets the values together, with `limits.rs` and `tls.rs`. `restored_dir.rs` inspects etcd
-//! files in the data directory, which take precedence over the options. Nothing here listens or sends.
+//! files in the data directory, which take precedence over the options. `srv.rs` looks up the members in DNS.
 
 mod config_file;
 mod error;
@@ -17,6 +17,7 @@ mod help;
 mod limits;
 mod restored_dir;
 mod settings;
+mod srv;
 #[cfg(test)]
 mod tests;
 mod tls;

@@ -21,6 +21,8 @@ pub(super) struct Inspection {
     pub(super) root: PathBuf,
     /// Whether a node has run there, or was restored for it by `kvorum restore`.
     pub(super) has_identity: bool,
+    /// Whether that node belongs to a cluster, or was recovered to form one.
+    pub(super) has_cluster: bool,
     /// Whether `kvorum restore` wrote it, and no node has bootstrapped from it yet. A directory from
     /// `kvorum recover` does not count, because it was already chosen from among the surviving nodes.
     pub(super) is_from_backup: bool,
@@ -45,7 +47,8 @@ pub(super) fn inspect(
         )));
     }
     let current = if is_flat { dir } else { &nested };
-    let is_from_backup = is_from_backup(current);
+    let identity = read_identity(current);
+    let is_from_backup = identity.force_new_cluster && !current.join("IDENTITY.old").exists();
     let restored = restored(dir, current, log)?;
     // A node that has run keeps its place, because its log may be a mount point.
     let has_run = is_flat && (!is_from_backup || dir.join("log").exists());
@@ -61,6 +64,7 @@ pub(super) fn inspect(
     Ok(Inspection {
         root: if stays { dir.to_owned() } else { nested },
         has_identity,
+        has_cluster: identity.cluster_id.is_some() || (identity.force_new_cluster && !is_from_backup),
         is_from_backup,
         restored,
     })
@@ -99,16 +103,18 @@ fn has_entries(dir: &Path) -> bool {
     fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
 }
 
-fn is_from_backup(root: &Path) -> bool {
-    #[derive(serde::Deserialize)]
-    struct Identity {
-        #[serde(default)]
-        force_new_cluster: bool,
-    }
+/// The fields of `IDENTITY` that decide what the flags mean.
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+struct Identity {
+    cluster_id: Option<String>,
+    force_new_cluster: bool,
+}
+
+fn read_identity(root: &Path) -> Identity {
     // An unreadable file is reported by the next step.
-    let identity = fs::read(root.join("IDENTITY")).ok();
-    let identity = identity.and_then(|text| serde_json::from_slice::<Identity>(&text).ok());
-    identity.is_some_and(|it| it.force_new_cluster) && !root.join("IDENTITY.old").exists()
+    let text = fs::read(root.join("IDENTITY")).unwrap_or_default();
+    serde_json::from_slice(&text).unwrap_or_default()
 }
 
 /// Returns a warning if `dir` has entries that belong to other programs.

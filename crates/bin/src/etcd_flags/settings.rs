@@ -17,6 +17,7 @@ use sha2::{Digest as _, Sha256};
 use super::flags::{FLAGS, Flag, FlagSupport};
 use super::limits::{self, add_limits, add_retention, add_timing};
 use super::restored_dir::Inspection;
+use super::srv::{Discovered, discover};
 use super::tls::{
     add_client_tls, add_peer_tls, add_plaintext_peers, add_tls_versions, peer_client_identity, system_cas,
 };
@@ -128,11 +129,12 @@ pub(super) fn launch(
     let forces_new_cluster = values.boolean("force-new-cluster") == Some(true);
     let dir = restored_dir::inspect(&dir, values.path("wal-dir").as_deref(), &mut notes)?;
     check_discovery(&values, &dir, &mut notes)?;
+    let discovered = discover_if_needed(&values, &dir, &urls.advertise_peers)?;
     let (own_urls, initial_cluster) = match &dir.restored {
         Some(restored) => cluster_from_restored_dir(&values, restored, &urls.advertise_peers, &mut notes)?,
-        None => cluster_from_flags(&values, &dir, name, &urls.advertise_peers)?,
+        None => cluster_from_flags(&values, &dir, name, &urls.advertise_peers, discovered.as_ref())?,
     };
-    let mut listed_peer_urls = listed_peer_urls(&values);
+    let mut listed_peer_urls = listed_peer_urls(&values, discovered);
     let restored_members = dir.restored.iter().flat_map(|restored| &restored.members);
     listed_peer_urls.extend(restored_members.map(|it| (member_id(&it.peer_urls), it.peer_urls.clone())));
     let derived = member_id(&url_strings(&own_urls));
@@ -215,7 +217,7 @@ fn validate_choices(values: &Values<'_>) -> Result<(), FlagError> {
     Ok(())
 }
 
-/// Rejects the discovery flags, unless the data directory already determines the cluster.
+/// Rejects the flags of discovery services, unless the data directory already determines the cluster.
 fn check_discovery(values: &Values<'_>, dir: &Inspection, notes: &mut Vec<String>) -> Result<(), FlagError> {
     for Flag { name, support, .. } in FLAGS {
         if let (FlagSupport::Rejected(why), Some(value)) = (support, values.text(name)) {
@@ -226,6 +228,22 @@ fn check_discovery(values: &Values<'_>, dir: &Inspection, notes: &mut Vec<String
         }
     }
     Ok(())
+}
+
+/// Looks up `--discovery-srv`, unless the cluster is already determined: a member must restart without the records.
+fn discover_if_needed(
+    values: &Values<'_>,
+    dir: &Inspection,
+    advertised: &[Url],
+) -> Result<Option<Discovered>, FlagError> {
+    let is_needed = !dir.has_cluster && dir.restored.is_none();
+    let Some(domain) = values.text("discovery-srv").filter(|_| is_needed) else { return Ok(None) };
+    if initial_cluster(values).is_some() {
+        return Err(FlagError::failure(
+            "multiple discovery or bootstrap flags are set; choose --initial-cluster or --discovery-srv",
+        ));
+    }
+    discover(values, domain, advertised).map(Some)
 }
 
 /// Builds the configuration from `options`, falling back to Kvorum's `own` options. A node without a data
@@ -250,8 +268,10 @@ fn cluster_from_flags(
     dir: &Inspection,
     name: &str,
     advertised: &[Url],
+    discovered: Option<&Discovered>,
 ) -> Result<(Vec<Url>, Option<InitialCluster>), FlagError> {
-    let members = members(values, name, advertised);
+    let name = discovered.map_or(name, |it| &it.own_name);
+    let members = discovered.map_or_else(|| members(values, name, advertised), |it| Ok(it.members.clone()));
     let own_urls = match &members {
         Ok(members) => members.get(name).cloned().unwrap_or_default(),
         // Only the first start bootstraps or joins a cluster. Later starts use the data directory.
@@ -260,10 +280,11 @@ fn cluster_from_flags(
     };
     let is_new = values.text("initial-cluster-state") != Some("existing");
     // With discovery, the default of `--initial-cluster` is not the cluster that the operator means.
-    let uses_discovery = FLAGS
-        .iter()
-        .any(|it| matches!(it.support, FlagSupport::Rejected(_)) && values.text(it.name).is_some());
-    let initial_cluster = members.ok().filter(|_| is_new && !uses_discovery);
+    let uses_discovery = values.text("discovery-srv").is_some()
+        || FLAGS
+            .iter()
+            .any(|it| matches!(it.support, FlagSupport::Rejected(_)) && values.text(it.name).is_some());
+    let initial_cluster = members.ok().filter(|_| is_new && (discovered.is_some() || !uses_discovery));
     let initial_cluster = initial_cluster
         .map(|members| build_initial_cluster(&members, values.text("initial-cluster-token")))
         .transpose()?;
@@ -370,10 +391,13 @@ fn peer_local_addr(values: &Values<'_>, advertised: &[Url]) -> Option<IpAddr> {
     addrs.find(|ip| !ip.is_loopback() && !ip.is_unspecified()).filter(|_| is_set == Some(true))
 }
 
-/// Returns the peer URLs in `--initial-cluster` by member, or none if it is malformed. That is an error only at
+/// Returns the peer URLs in DNS or `--initial-cluster` by member, or none if that is malformed. It is an error only at
 /// the first start.
-fn listed_peer_urls(values: &Values<'_>) -> BTreeMap<NodeId, Vec<String>> {
-    let members = initial_cluster(values).and_then(|list| parse_members(list).ok()).unwrap_or_default();
+fn listed_peer_urls(values: &Values<'_>, discovered: Option<Discovered>) -> BTreeMap<NodeId, Vec<String>> {
+    let members = discovered
+        .map(|it| it.members)
+        .or_else(|| parse_members(initial_cluster(values)?).ok())
+        .unwrap_or_default();
     members.values().map(|urls| url_strings(urls)).map(|urls| (member_id(&urls), urls)).collect()
 }
 

@@ -292,7 +292,11 @@ fn invalid_settings_are_rejected_with_etcd_messages() {
         ),
         (&["--cipher-suites=BOGUS"], "unexpected TLS cipher suite \"BOGUS\""),
         (&["--cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA"], "--cipher-suites cannot be honoured: none of"),
-        (&["--discovery-srv=example.org"], "--discovery-srv=example.org is not supported: "),
+        (&["--discovery=http://example.org"], "--discovery=http://example.org is not supported: "),
+        (
+            &["--discovery-srv=example.org", "--initial-cluster=a=http://a:1"],
+            "multiple discovery or bootstrap flags",
+        ),
         (&["--auth-token=jwt"], "auth_token is "),
     ] {
         let (code, message) = rejection(&empty_env, flags);
@@ -445,12 +449,14 @@ fn keep_alive_has_etcd_defaults_and_can_be_disabled() {
 }
 
 #[test]
-fn discovery_is_ignored_once_the_node_has_run() {
+fn discovery_is_ignored_once_the_node_has_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("IDENTITY"), r#"{"format":1,"node_id":7}"#).unwrap();
-    let launched = launch(&["--data-dir", dir.path().to_str().unwrap(), "--discovery-srv=example.org", "-v"]);
-    assert!(launched.notes.iter().any(|note| note.starts_with("--discovery-srv has no effect")));
-    assert_eq!(etcd(&launched.config).initial_cluster, None, "it must not bootstrap alone");
+    fs::write(dir.path().join("IDENTITY"), r#"{"format":1,"node_id":7,"cluster_id":"1"}"#).unwrap();
+    for (flag, warns) in [("--discovery=http://example.org", true), ("--discovery-srv=example.org", false)] {
+        let launched = launch(&["--data-dir", dir.path().to_str().unwrap(), flag, "-v"]);
+        assert_eq!(launched.notes.iter().any(|note| note.starts_with("--discovery")), warns);
+        assert_eq!(etcd(&launched.config).initial_cluster, None, "it must not bootstrap alone");
+    }
 }
 
 #[test]
