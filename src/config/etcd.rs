@@ -44,6 +44,8 @@ pub struct EtcdNode {
     pub attributes: MemberAttributes,
     /// The cluster to bootstrap if the node has none yet; `None` if it waits to be added to an existing one.
     pub initial_cluster: Option<InitialCluster>,
+    /// The directory for the Raft log, if it is not the data directory.
+    pub wal_dir: Option<PathBuf>,
     /// Listeners for clients.
     pub clients: Vec<ClientListener>,
     /// Listeners that serve only health checks and metrics.

@@ -85,7 +85,8 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         // Validation of the etcd flags ensures that no other member starts from such a directory.
         claim_restored(&config.data_dir, config.id)?;
     }
-    let data = Arc::new(DataDir::open(&config.data_dir, config.id)?);
+    let wal_dir = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref());
+    let data = Arc::new(DataDir::open_with_wal_dir(&config.data_dir, config.id, wal_dir)?);
     tracing::debug!(data_dir = %config.data_dir.display(), "start: locked the data directory");
     let tls = NodeTls::load(config, &data)?;
     let runtime = build_runtime("kvorum-raft", config.raft.raft_workers)?;

@@ -102,6 +102,8 @@ pub struct DiskSpace {
     /// Free bytes at the last refresh.
     free: AtomicU64,
     total: AtomicU64,
+    /// Size of the disk that holds the Raft log.
+    log_total: u64,
     report: Mutex<SpaceReport>,
 }
 
@@ -123,14 +125,21 @@ impl DiskSpace {
             reserve,
             free: AtomicU64::new(free),
             total: AtomicU64::new(total),
+            log_total: u64::MAX,
             report: Mutex::new(SpaceReport::UNLIMITED),
         }
+    }
+
+    /// Makes [`Self::capped`] also fit the `disk` that holds the Raft log, which may be a smaller one.
+    #[must_use]
+    pub fn with_log_on(self, disk: DiskUsage) -> Self {
+        Self { log_total: disk.total, ..self }
     }
 
     /// Caps `wanted` at the disk size divided by `share`. The cap is at least a megabyte, below which nothing
     /// works well.
     pub fn capped(&self, share: u64, wanted: u64) -> u64 {
-        wanted.min((self.usage().total / share).max(1 << 20))
+        wanted.min((self.usage().total.min(self.log_total) / share).max(1 << 20))
     }
 
     /// Returns the reserve in bytes.
@@ -340,6 +349,11 @@ mod tests {
         let total = DiskUsage::query(dir.path()).unwrap().total;
         assert_eq!(DiskSpace::open(dir.path(), 5).unwrap().reserve(), 5);
         assert_eq!(DiskSpace::open(dir.path(), u64::MAX).unwrap().reserve(), total / 8);
+        let small_log_disk = DiskUsage { free: 0, total: 8 << 20 };
+        assert_eq!(
+            DiskSpace::open(dir.path(), 5).unwrap().with_log_on(small_log_disk).capped(2, u64::MAX),
+            4 << 20
+        );
         assert!(DiskSpace::open(&dir.path().join("absent"), 5).is_err());
     }
 

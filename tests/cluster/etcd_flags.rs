@@ -749,3 +749,30 @@ async fn first_member_bootstraps_from_restore_and_rejoins_after_wipe() {
     .await;
     assert_eq!(wait_for_agreement(&members).await, cluster);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn log_in_wal_dir_is_required_to_start_and_found_by_a_recovery() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b"].map(|name| Member::new(dir.path(), name));
+    let list = members.each_ref().map(Member::entries).join(",");
+    let start =
+        |it: &mut Member| it.start_with(&list, "new", &["--wal-dir", it.dir.join("wal").to_str().unwrap()]);
+    members.iter_mut().for_each(start);
+    assert_all_serve(&members).await;
+    let [survivor, other] = &mut members;
+    survivor.kill().await;
+    other.kill().await;
+
+    fs::remove_dir_all(other.dir.join("wal")).unwrap();
+    start(other);
+    assert_eq!(other.wait_for_exit().await.code(), Some(1));
+    assert!(fs::read_to_string(other.log()).unwrap().contains("the Raft log is missing"));
+
+    let mut recover = Command::new(binary());
+    let output =
+        recover.args(["recover", "--yes", "--data-dir"]).arg(survivor.data()).output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    start(survivor);
+    let read = async || survivor.post("/v3/kv/range", &json!({ "key": "YQ==" })).await;
+    assert_eq!(eventually("the survivor serves", read).await["count"], "1");
+}

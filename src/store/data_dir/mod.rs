@@ -19,7 +19,7 @@
 //! DATA/tls/              self-signed certificates, if enabled
 //! DATA/revision-times    when the node reached each revision; advisory
 //! DATA/member.restored/  etcd's restored files until the node is a member; then `member.imported/`
-//! DATA/log/              the Raft log (RocksDB)
+//! DATA/log/              the Raft log (RocksDB), or a symlink to it (`wal_dir.rs`)
 //! DATA/state/CURRENT     name of the current generation
 //! DATA/state/gen-N/      the state machine (RocksDB)
 //! DATA/snapshots/ID/     the current snapshot (a RocksDB checkpoint)
@@ -44,6 +44,7 @@ mod identity;
 mod lock;
 mod marker;
 pub mod membership_cache;
+mod wal_dir;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
@@ -182,9 +183,57 @@ pub enum DataDirError {
         /// The cluster that it was asked to join.
         other: ClusterId,
     },
+    /// The Raft log is in another directory, which cannot be used.
+    #[error(transparent)]
+    WalDir(#[from] WalDirError),
     /// A file system operation failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
+}
+
+/// Why a data directory and a separate directory for its Raft log do not belong together.
+#[derive(Debug, thiserror::Error)]
+pub enum WalDirError {
+    /// The node has a cluster, but its log is not where it should be.
+    #[error(
+        "the Raft log is missing: {} does not exist; mount its disk, and check --wal-dir and the link {dir}/log. If the log is lost, move {dir} aside and start with an empty --wal-dir to rejoin the cluster; to run `kvorum recover` without the log, delete the link", log.display(), dir = root.display()
+    )]
+    Missing {
+        /// The data directory.
+        root: PathBuf,
+        /// Where the log should be.
+        log: PathBuf,
+    },
+    /// There is a log that the data directory does not refer to.
+    #[error(
+        "--wal-dir holds the Raft log {}, but {} is not its data directory; mount the disk that holds that, and check both flags. If the data is lost, move the log out of --wal-dir to rejoin the cluster", log.display(), root.display()
+    )]
+    Unclaimed {
+        /// The data directory.
+        root: PathBuf,
+        /// The log.
+        log: PathBuf,
+    },
+    /// The node has run without `--wal-dir`.
+    #[error(
+        "the Raft log is not in --wal-dir; remove the flag, or create that directory and run `mv {from} {to} && ln -s {to} {from}`", from = current.display(), to = wanted.display()
+    )]
+    NotMoved {
+        /// Where the log is.
+        current: PathBuf,
+        /// Where it should be.
+        wanted: PathBuf,
+    },
+    /// The data directory is a copy that links to the log of the original.
+    #[error(
+        "{} links to the Raft log of {}; use that directory, or copy it with `cp -aL`, which includes the log", root.display(), owner.display()
+    )]
+    Shared {
+        /// The copy.
+        root: PathBuf,
+        /// The original.
+        owner: PathBuf,
+    },
 }
 
 /// An open, locked data directory.
@@ -211,9 +260,22 @@ impl DataDir {
     /// [`DataDirError`] if the directory is locked, contains unrelated files, belongs to another node, has a
     /// newer format or a corrupt identity, is partly restored or recovered, or is fenced.
     pub fn open(root: &Path, node_id: NodeId) -> Result<Self, DataDirError> {
+        Self::open_with_wal_dir(root, node_id, None)
+    }
+
+    /// Like [`Self::open`], with the Raft log in `wal_dir`. Without one, the log stays where it is.
+    ///
+    /// # Errors
+    /// As for [`Self::open`], and [`DataDirError::WalDir`] if the two directories do not belong together.
+    pub fn open_with_wal_dir(
+        root: &Path,
+        node_id: NodeId,
+        wal_dir: Option<&Path>,
+    ) -> Result<Self, DataDirError> {
         let identity_path = root.join("IDENTITY");
         if !identity_path.exists() {
             ensure_no_unrelated_files(root, &[])?;
+            wal_dir.map_or(Ok(()), |dir| wal_dir::ensure_unused(root, dir))?;
         }
         create_root(root)?;
         let lock = lock(root)?;
@@ -248,6 +310,7 @@ impl DataDir {
                 "failed to remove a leftover test restore, which still uses disk space"
             );
         }
+        wal_dir::link(root, &identity, wal_dir)?;
         create_subdirs(root)?;
         Self::locked(root, &identity, lock)
     }
@@ -269,6 +332,7 @@ impl DataDir {
     }
 
     fn locked(root: &Path, identity: &Identity, lock: File) -> Result<Self, DataDirError> {
+        wal_dir::check_link(root, identity)?;
         let cluster_state = identity.cluster_state(root)?;
         Ok(Self {
             root: root.into(),

@@ -82,6 +82,7 @@ macro_rules! flags {
 flags! {
     "name": Text, Supported("this member's name");
     "data-dir": Text, Supported("the directory whose `member/kvorum` holds the data");
+    "wal-dir": Text, Supported("a separate directory for the Raft log");
     "config-file": Text, Supported("a file with all options, in YAML or JSON");
     "version": Bool, Supported("print the version");
     "listen-client-urls" "listen-client-http-urls": Urls, Supported("URLs to listen on for gRPC and JSON clients; an address may have both schemes");
@@ -179,8 +180,6 @@ flags! {
         "test.coverprofile" "test.outputdir": Obsolete, Ignored("etcd ignores them too");
     "v2-deprecation": Text, Ignored("there is no v2 store");
 
-    "wal-dir": Text,
-        Warn("the Raft log is stored in the data directory; move `member/kvorum/log` to the fast disk and mount it there");
     "strict-reconfig-check": Bool,
         WarnUnless("true", "only a removal that would lose the quorum is rejected, and it could not commit");
     "pre-vote": Bool, WarnUnless("true", "pre-vote is always enabled");

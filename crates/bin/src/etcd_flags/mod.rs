@@ -227,11 +227,7 @@ fn resolve(values: &FlagValues, warnings: &mut Vec<String>) -> Result<FlagValues
             FlagSupport::Ignored(_) | FlagSupport::Renamed(_) | FlagSupport::WarnUnless(..) => {}
             FlagSupport::Warn(_) | FlagSupport::Rejected(_) | FlagSupport::Removed(..)
                 if value.is_empty() => {}
-            FlagSupport::Warn(why) => {
-                warnings.push(format!("--{name} has no effect: {why}"));
-                // The WAL of a restored directory is still looked up at `--wal-dir`.
-                resolved.insert(*current, value.clone());
-            }
+            FlagSupport::Warn(why) => warnings.push(format!("--{name} has no effect: {why}")),
             // The outcome depends on the data directory.
             FlagSupport::Rejected(_) => drop(resolved.insert(*current, value.clone())),
             FlagSupport::Removed(harmless, _) if value == harmless => {}

@@ -58,7 +58,7 @@ pub(super) fn inspect(
             "this node's files are directly in {path}, so scripts that look for `{ETCD_MEMBER_DIR}` will not find them; stop it and move them into `{ETCD_NODE_DIR}`"
         ));
     } else if !is_flat {
-        notes.extend(unrelated_entries(dir));
+        notes.extend(unrelated_entries(dir, log));
     }
     let has_identity = current.join("IDENTITY").exists();
     Ok(Inspection {
@@ -90,13 +90,21 @@ fn restored(dir: &Path, root: &Path, log: Option<&Path>) -> Result<Option<Restor
         return Ok(None);
     };
     // An interrupted start may have moved only the WAL.
-    let log = log.filter(|log| has_entries(log)).map_or_else(|| moved.join("wal"), Path::to_owned);
+    let log = log.filter(|log| has_etcd_wal(log)).map_or_else(|| moved.join("wal"), Path::to_owned);
     Restored::read(&files, Some(&log)).map(Some).map_err(|why| {
         FlagError::failure(format!(
             "{path} contains etcd data, which is accepted only as written by `etcdutl snapshot restore`, but {why}. Nothing was changed. Save a snapshot of the running etcd with `etcdctl snapshot save FILE`, and restore it into a new directory on every member; if the restore used --wal-dir, pass it here too. If etcd is no longer running, restore {} from the member that stopped last, with --skip-hash-check. To copy a running cluster, see `kvorum migrate --help`",
             Restored::database(&files).display()
         ))
     })
+}
+
+fn has_etcd_wal(dir: &Path) -> bool {
+    fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .any(|it| it.path().extension().is_some_and(|end| end == "wal"))
 }
 
 fn has_entries(dir: &Path) -> bool {
@@ -118,9 +126,10 @@ fn read_identity(root: &Path) -> Identity {
 }
 
 /// Returns a warning if `dir` has entries that belong to other programs.
-fn unrelated_entries(dir: &Path) -> Option<String> {
+fn unrelated_entries(dir: &Path, log: Option<&Path>) -> Option<String> {
     let names = fs::read_dir(dir).ok()?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut names: Vec<_> = names.filter(|name| !EXPECTED_ENTRIES.contains(&name.as_str())).collect();
+    names.retain(|name| !log.is_some_and(|log| log.starts_with(dir.join(name))));
     names.sort();
     names.truncate(MAX_NAMED_ENTRIES);
     (!names.is_empty()).then(|| format!("ignoring other files in {}: {}", dir.display(), names.join(", ")))

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
 use kvorum::NodeId;
@@ -127,7 +127,10 @@ pub(super) fn launch(
     let peers = peer_listeners(&urls.peers)?;
 
     let forces_new_cluster = values.boolean("force-new-cluster") == Some(true);
-    let dir = restored_dir::inspect(&dir, values.path("wal-dir").as_deref(), &mut notes)?;
+    // etcd's default is no separate directory, and files there are taken for etcd's.
+    let default_wal_dir = absolute(dir.join("member/wal")).ok();
+    let wal_dir = values.path("wal-dir").filter(|path| absolute(path).ok() != default_wal_dir);
+    let dir = restored_dir::inspect(&dir, wal_dir.as_deref(), &mut notes)?;
     check_discovery(&values, &dir, &mut notes)?;
     let discovered = discover_if_needed(&values, &dir, &urls.advertise_peers)?;
     let (own_urls, initial_cluster) = match &dir.restored {
@@ -176,6 +179,7 @@ pub(super) fn launch(
             ..MemberAttributes::default()
         },
         initial_cluster,
+        wal_dir,
         clients,
         probes,
         peers,
