@@ -33,6 +33,9 @@
 #     examples    the example programs in four languages, through a leader failover and a frozen node
 #     console     browser tests of the console
 #     packages    the Debian package, the RPM, the images, the workflows, the Compose file and the Kubernetes manifests
+#     docker      the manual's commands under Docker, while a client writes; skipped unless run as root on Debian
+#     systemd     the same for the Debian package, on three machines with systemd
+#     kubelet     the same for the Helm chart, on a kubeadm cluster; also needs micromamba and cgroup v1
 #     fuzz        a compile check of the fuzz targets
 #
 # Each step prints a line when it starts and when it finishes. Its output is shown if it fails or if VERBOSE is set.
@@ -385,6 +388,22 @@ packages() {
     SHOW_WARNINGS=1 long_step 'packages' with_parts packaging/check.sh "$BINARY"
 }
 
+on_platform() {
+    SHOW_WARNINGS=1 long_step "$1" with_parts tests/platforms/run.sh "$BINARY" "$1"
+}
+
+docker() {
+    on_platform docker
+}
+
+systemd() {
+    on_platform systemd
+}
+
+kubelet() {
+    on_platform kubelet
+}
+
 # install_for PART...: installs the system packages that these parts need up front, because sudo can't prompt for a
 # password inside a lane.
 install_for() {
@@ -410,8 +429,8 @@ more() {
     lane server_and_torture tests && await_lanes
     ! has_failed || return 0
     lane lower_priority fuzz
-    lane torture console openapi examples limits
-    lane etcd monitoring archive kubernetes helm packages random
+    lane torture console openapi examples limits docker systemd
+    lane etcd monitoring archive kubernetes helm packages kubelet random
 }
 
 # ---- tests for one file ----
@@ -465,6 +484,7 @@ case $PART in
     simulate) builds=(simulator) ;;
     random) builds=(tests simulator) ;;
     cluster | limits | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
+    docker | systemd | kubelet) builds=(server) ;;
     nodes | compare | etcd | examples) builds=(server tests) ;;
     torture) builds=(server_and_torture tests) ;;
     -h | --help | help) usage && exit ;;

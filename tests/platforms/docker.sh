@@ -1,0 +1,73 @@
+# shellcheck shell=bash
+# Runs the images and the Compose file under Docker, as docs/getting-started/install.md describes.
+
+# shellcheck source=tests/platforms/lib.sh
+source "$(dirname "$0")/lib.sh" || exit
+
+show_logs() {
+    tail -n 5 /var/log/dockerd.log
+    docker ps --all --quiet | xargs -rtn 1 docker logs --tail 15
+}
+
+is_healthy() {
+    [[ $(docker inspect --format '{{.State.Health.Status}}' "$1") == healthy ]]
+}
+
+part 'Docker loads the release images'
+start_docker --log-level warn
+# The builds use the prebuilt server, and pull nothing.
+docker tag debian:bookworm-slim "$(awk '/ AS build$/ { print $2 }' packaging/docker/Dockerfile)"
+cp /lab/bin/kvorum prebuilt
+install /dev/stdin run.sh <<<$'#!/bin/sh\necho prebuilt'
+sed -i '/^# syntax=/d' packaging/docker/Dockerfile
+# Without CAP_SYS_RESOURCE, a container cannot exceed this process's limit.
+(($(ulimit -Hn) >= 65536)) || sed -i "s/nofile: 65536/nofile: $(ulimit -Hn)/" packaging/docker/compose.yaml
+
+part 'one node stops cleanly and keeps its data'
+follow install 'docker run -d'
+retry is_healthy kv
+retry kvorum put greeting hello
+docker stop kv
+[[ $(docker wait kv) == 0 ]]
+docker start kv
+retry kvorum get greeting
+docker rm --force kv
+
+part 'kvorum local runs in a container'
+for image in kvorum "kvorum:$VERSION"; do
+    docker run -d --name local --read-only "$image" local
+    retry docker exec local kvorum put greeting hello
+    docker rm --force local
+done
+
+part "etcd images run with etcd's command line"
+docker build -f packaging/docker/Dockerfile -t kvorum-etcd --target etcd .
+for image in kvorum-etcd "kvorum-etcd:$VERSION"; do
+    docker run -d --name etcd --health-cmd 'etcdctl endpoint health' --health-interval 1s "$image" \
+        /usr/local/bin/etcd --data-dir /etcd-data --{listen,advertise}-client-urls=http://0.0.0.0:2379
+    retry is_healthy etcd
+    docker exec etcd etcdctl put greeting hello
+    docker rm --force etcd
+done
+
+part 'Compose bootstraps a secured cluster'
+follow install 'kvorum login' 's|--rm setup|& >setup.log 2>\&1; read_password setup.log|'
+keep_writing "$(echo localhost:2100{1,2,3})" ca.crt &
+check_writes
+
+part 'upgrade loses no write'
+echo 'LABEL release=next' >>Dockerfile
+for node in kvorum-{1,2,3}; do
+    follow install 'compose build' "s/kvorum-1/$node/"
+    check_writes
+done
+(($(docker ps --quiet --filter label=release=next | wc -l) == 3))
+
+part 'lost volume loses no write'
+follow install 'volume rm'
+check_writes
+
+part 'backup file is restored'
+back_up admin backup create kv.backup
+follow install 'kvorum restore' '/compose stop/a expect_backup'
+check_restore
