@@ -57,15 +57,6 @@ generate_files() {
     gzip --best --no-name "$GENERATED"/{man,doc}/*
 }
 
-# cargo-deb makes every file in /etc a conffile, so move the default configuration to where postinst expects it.
-remove_conffile() {
-    dpkg-deb --raw-extract "$1" "$STAGE/root"
-    mv "$STAGE"/root/{etc,usr/share}/kvorum/kvorum.toml
-    rm -r "$STAGE"/root/{etc,DEBIAN/conffiles}
-    [[ " $* " != *' --fast '* ]] || export DPKG_DEB_COMPRESSOR_LEVEL=0
-    dpkg-deb --root-owner-group -Zxz --build "$STAGE/root" "$1" >/dev/null
-}
-
 install_system_packages dpkg-dev
 require_cargo
 install_cargo_deb
@@ -73,6 +64,4 @@ if [[ ${1:-} == --binary ]]; then KVORUM_BIN=$(absolute "$2") && shift 2; else (
 generate_files "$@"
 [[ " $* " == *' --output '* ]] || set -- --output "$CARGO_TARGET_DIR/debian/" "$@"
 cd "$ROOT"
-PACKAGE=$(CARGO_TARGET_DIR=$STAGE "$CARGO_DEB" --no-build --locked --package kvorum "$@" | tail -n 1)
-remove_conffile "$PACKAGE" "$@"
-printf '%s\n' "$PACKAGE"
+CARGO_TARGET_DIR=$STAGE "$CARGO_DEB" --no-build --locked --package kvorum "$@"
