@@ -206,7 +206,7 @@ pub enum WalDirError {
     },
     /// There is a log that the data directory does not refer to.
     #[error(
-        "--wal-dir holds the Raft log {}, but {} is not its data directory; mount the disk that holds that, and check both flags. If the data is lost, move the log out of --wal-dir to rejoin the cluster", log.display(), root.display()
+        "--wal-dir holds the Raft log {}, but {} is not its data directory; mount the disk that holds that, and check both flags. If the data is lost, start with an empty --wal-dir to rejoin the cluster", log.display(), root.display()
     )]
     Unclaimed {
         /// The data directory.

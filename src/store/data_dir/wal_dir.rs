@@ -33,6 +33,9 @@ pub(super) fn link(root: &Path, identity: &Identity, wal_dir: Option<&Path>) -> 
     if let Some(name) = name {
         let log = wal_dir.as_ref().map_or_else(|| link.clone(), |dir| dir.join(&name));
         if log.try_exists().map_err(failed)? {
+            if identity.force_new_cluster {
+                return rename_for_new_cluster(root, &fs::canonicalize(log).map_err(failed)?);
+            }
             return wal_dir.map_or(Ok(()), |dir| claim(root, &dir, &name));
         }
         if identity.cluster_id.is_some() {
@@ -41,18 +44,34 @@ pub(super) fn link(root: &Path, identity: &Identity, wal_dir: Option<&Path>) -> 
         fs::remove_file(&link).map_err(failed)?;
     }
     let Some(wal_dir) = wal_dir else { return Ok(()) };
+    let name = new_name().map_err(failed)?;
+    if fs::remove_dir(&link).is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+        return Err(WalDirError::NotMoved { current: link, wanted: wal_dir.join(name) }.into());
+    }
     // A restored node forms a new cluster, and the old log stays with the old data directory.
     if !identity.force_new_cluster && !root.join(ETCD_RESTORED_DIR).exists() {
         ensure_unused(root, &wal_dir)?;
     }
-    let id = getrandom::u64().map_err(|error| failed(io::Error::other(error.to_string())))?;
-    let name = format!("{PREFIX}{id:016x}");
-    if fs::remove_dir(&link).is_err_and(|error| error.kind() != ErrorKind::NotFound) {
-        return Err(WalDirError::NotMoved { current: link, wanted: wal_dir.join(name) }.into());
-    }
     ensure_writable(&wal_dir)?;
     create_root(&wal_dir.join(&name))?;
     claim(root, &wal_dir, &name)
+}
+
+/// Gives `log` a new ID, so that no copy of `root` from before its recovery pairs with the new cluster's entries.
+fn rename_for_new_cluster(root: &Path, log: &Path) -> Result<(), DataDirError> {
+    let failed = |error: io::Error| StorageError::file("renaming", log, &error);
+    ensure_not_shared(root, log)?;
+    let (wal_dir, name) = (log.with_file_name(""), new_name().map_err(failed)?);
+    fs::rename(log, wal_dir.join(&name)).map_err(failed)?;
+    // It is harmless if it stays.
+    let _ = fs::remove_file(log.with_extension("owner"));
+    sync_dir(&wal_dir)?;
+    claim(root, &wal_dir, &name)
+}
+
+fn new_name() -> io::Result<String> {
+    let id = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+    Ok(format!("{PREFIX}{id:016x}"))
 }
 
 /// Points `root` and the log `name` in `wal_dir` at each other. Writes only if one has moved, as a disk may be full.
@@ -72,10 +91,11 @@ fn claim(root: &Path, wal_dir: &Path, name: &str) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Checks that `wal_dir` holds no log, since `root` has none there.
+/// Checks that `wal_dir` holds no log of Kvorum or etcd, since `root` has none there.
 pub(super) fn ensure_unused(root: &Path, wal_dir: &Path) -> Result<(), DataDirError> {
     let mut paths = fs::read_dir(wal_dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    match paths.find(|path| log_name(path).is_some() && path.join("CURRENT").exists()) {
+    let is_own = |path: &Path| log_name(path).is_some() && path.join("CURRENT").exists();
+    match paths.find(|path| is_own(path) || path.extension().is_some_and(|end| end == "wal")) {
         Some(log) => Err(WalDirError::Unclaimed { root: root.into(), log }.into()),
         None => Ok(()),
     }
@@ -167,6 +187,21 @@ mod tests {
         force_new_cluster_at_start(&root, 1).unwrap();
         assert_ne!(used(open(&root, &wal)), old);
         assert_eq!(used(open(&aside, &wal)), old);
+    }
+
+    #[test]
+    fn empty_data_dir_is_rejected_beside_the_wal_of_etcd() {
+        let (tmp, [root, ..]) = paths();
+        fs::write(tmp.path().join("0-0.wal"), "").unwrap();
+        assert!(matches!(rejection(open(&root, tmp.path())), WalDirError::Unclaimed { .. }));
+    }
+
+    #[test]
+    fn links_from_before_a_recovery_do_not_lead_to_the_new_log() {
+        let (_tmp, [root, wal, ..]) = paths();
+        let old = used(open(&root, &wal));
+        force_new_cluster_at_start(&root, 1).unwrap();
+        assert!(used(DataDir::open(&root, 1)).starts_with(&wal) && !old.exists());
     }
 
     #[test]

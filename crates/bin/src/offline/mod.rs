@@ -43,6 +43,7 @@ mod unfence;
 use kvorum::backups::etcd_import::ENGINE_OPTIONS;
 use kvorum::backups::etcd_import::restored_dir::take_over_restored;
 use kvorum::config::Config;
+use kvorum::store::data_dir::{DataDir, DataDirError};
 
 use self::report::{FAILED, Failure, USAGE, report};
 
@@ -88,6 +89,13 @@ pub(crate) fn unfence(args: &UnfenceArgs) -> u8 {
 /// A message with the cause and what to do.
 pub(crate) fn force_new_cluster(config: &Config) -> Result<(), String> {
     take_over_restored(config)?;
+    // Find the log first. The recovery handles or reports any other problem.
+    if let Some(wal_dir) = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref())
+        && let Err(DataDirError::WalDir(error)) =
+            DataDir::open_with_wal_dir(&config.data_dir, config.id, Some(wal_dir))
+    {
+        return Err(error.to_string());
+    }
     recover::force_single_member(&config.data_dir, config.id).map_err(one_line_message)
 }
 
