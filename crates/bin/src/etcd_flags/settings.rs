@@ -240,8 +240,13 @@ fn discover_if_needed(
     dir: &Inspection,
     advertised: &[Url],
 ) -> Result<Option<Discovered>, FlagError> {
-    let is_needed = !dir.has_cluster && dir.restored.is_none();
+    // A cluster id is recorded before bootstrap has finished, so only the cached membership proves that it has.
+    let is_member = dir.has_cluster && dir.root.join("membership.json").exists();
+    let is_needed = !is_member && dir.restored.is_none();
     let Some(domain) = values.text("discovery-srv").filter(|_| is_needed) else { return Ok(None) };
+    if dir.has_cluster {
+        return Ok(discover(values, domain, advertised).ok());
+    }
     if initial_cluster(values).is_some() {
         return Err(FlagError::failure(
             "multiple discovery or bootstrap flags are set; choose --initial-cluster or --discovery-srv",

@@ -452,6 +452,7 @@ fn keep_alive_has_etcd_defaults_and_can_be_disabled() {
 fn discovery_is_ignored_once_the_node_has_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("IDENTITY"), r#"{"format":1,"node_id":7,"cluster_id":"1"}"#).unwrap();
+    fs::write(dir.path().join("membership.json"), "").unwrap();
     for (flag, warns) in [("--discovery=http://example.org", true), ("--discovery-srv=example.org", false)] {
         let launched = launch(&["--data-dir", dir.path().to_str().unwrap(), flag, "-v"]);
         assert_eq!(launched.notes.iter().any(|note| note.starts_with("--discovery")), warns);
