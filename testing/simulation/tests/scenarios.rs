@@ -275,8 +275,9 @@ fn commits_travel_with_the_next_append_or_the_response() {
 
 #[test]
 fn only_local_reads_wait_for_a_deferred_commit() {
+    // A hash also waits up to 30 ms for a simulated thread.
     for (probe, ms) in
-        [("watch", 1), ("read", 5), ("new_watch", 5), ("read_at", 5), ("hash_at", 5), ("poll", 7)]
+        [("watch", 1), ("read", 5), ("new_watch", 5), ("read_at", 5), ("hash_at", 5 + 30), ("poll", 7)]
     {
         assert_at_most(&json!({"steady": {"node": 1, "probe": probe}}), &[("probe_ms", ms)]);
     }
