@@ -413,9 +413,14 @@ impl Inbound {
     /// Tells Raft of the `commit` in a response from the node `leader`, as an empty append would.
     ///
     /// It is ignored unless this node already follows that leader under that vote, and it passes the checks of an
-    /// append. The leader's stream brings it too, only later.
+    /// append. The leader's stream brings it too, only later. If the log lacks more than the committed entry, this
+    /// first waits for it, without a timeout.
     pub async fn learn_commit(&self, leader: NodeId, LeaderCommit { vote, committed }: LeaderCommit) {
         let Inner { raft, log, .. } = &*self.inner;
+        // Raft takes this for a heartbeat, which would hide that the leader cannot reach this node.
+        if committed.index > log.end().map_or(0, |end| end.index + 1) {
+            let _ = log.durable().wait_for(|it| it.is_some_and(|it| it.index >= committed.index)).await;
+        }
         // The entry may still be on its way. Without a previous log id, Raft commits only as far as the appends of this
         // leader have matched the log, and truncates nothing.
         let request = AppendEntriesRequest {

@@ -164,6 +164,13 @@ fn commit_in_a_response_covers_only_entries_that_match_its_leader() {
     assert_eq!(committed(), Some(at(new, 3)));
 
     eventually(|| log.committed() == Some(at(new, 3)));
+    let last_heard = || {
+        node.run(crate::raft_types::with_raft_state(raft, openraft::RaftState::vote_last_modified)).unwrap()
+    };
+    let (before, ahead) = (last_heard(), LeaderCommit { vote: new, committed: at(new, 6) });
+    node.run(async { futures_util::FutureExt::now_or_never(inbound.learn_commit(3, ahead)) });
+    assert_eq!(last_heard(), before, "responses without appends must not pass for heartbeats");
+
     learn(3, new, at(old, 4));
     assert_eq!(append(new, None, 0..0).unwrap_err().conflict_code(), Some("diverged_log"));
 }
