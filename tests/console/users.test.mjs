@@ -170,8 +170,6 @@ test('history, deletions and undo name the authors', async () => {
   const { data: { revision } } = await cluster.requestOk('PUT', `${path}b`, 'first', root);
   await cluster.requestOk('PUT', `${path}a`, 'second', root);
   for (const key of 'ab') await cluster.requestOk('DELETE', path + key, undefined, anna);
-  const { data: { id } } = await cluster.requestOk('POST', '/v1/leases', { ttl: 2 }, root);
-  await cluster.requestOk('PUT', `/v1/kv/brief?lease=${id}`, 'x', root);
   await withPage(cluster, '#/history/config/checkout/by/a', async (page) => {
     await logIn(page, ...sample.LOGIN);
     await waitForText(page, 'deleted · by anna', 'changed · by root');
@@ -179,6 +177,9 @@ test('history, deletions and undo name the authors', async () => {
     await waitForText(page, /by anna\s+config\/checkout\/by\/b/);
     await go(page, `#/history?prefix=config/checkout/by/&from=${revision}`);
     await waitForText(page, 'The changes to undo were made by anna (2 keys), root (1 key).', /by\/a\s+by anna, root/);
+    // Only now: the list of deletions would look up the expired lease, and the browser would log that 404.
+    const { data: { id } } = await cluster.requestOk('POST', '/v1/leases', { ttl: 2 }, root);
+    await cluster.requestOk('PUT', `/v1/kv/brief?lease=${id}`, 'x', root);
     await waitFor('the lease has expired', async () => (await cluster.request('GET', '/v1/kv/brief', undefined, root)).status === 404);
     await go(page, '#/history/brief');
     await waitForText(page, 'deleted · by lease expiry');
