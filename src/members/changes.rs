@@ -206,7 +206,7 @@ impl Members {
                 self.remove_local(id, successor, force, timeout).await?;
             }
             ManageRequest::TransferLeader { to } => {
-                return Ok(ManageResponse::Leader(self.transfer_local(to).await?));
+                return Ok(ManageResponse::Leader(self.transfer_manually(to).await?));
             }
             ManageRequest::FinalizeUpgrade => {
                 return self.raise_feature_level(true).await.map(ManageResponse::FeatureLevel);

@@ -13,6 +13,7 @@ use super::Members;
 use super::progress::{POLL_INTERVAL, is_caught_up};
 use super::quorum::Availability;
 use crate::NodeId;
+use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
 use crate::openraft_network::connection::ELECTION_RPC_TIMEOUT;
 
@@ -25,7 +26,7 @@ pub(super) fn has_expired(seconds: Option<i64>) -> bool {
 }
 
 impl Members {
-    /// Transfers leadership to `to`, or to the best successor.
+    /// Transfers leadership to `to`, or to the best successor. Returns the new leader, which may be a third node.
     pub(crate) async fn transfer_local(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
         let own_id = self.node.id();
         let membership = self.consensus.raft_status().membership;
@@ -42,17 +43,30 @@ impl Members {
         triggered.map_err(|fatal| Error::Internal { node: own_id, reason: fatal.to_string() })?;
         let mut status = self.consensus.raft_status.clone();
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
-        let replaced = status.wait_for(|status| status.leader.is_some_and(|leader| leader != own_id));
-        let _ = tokio::time::timeout(ELECTION_RPC_TIMEOUT, replaced).await;
+        let is_replaced = |status: &RaftStatus| status.leader.is_some_and(|leader| leader != own_id);
+        let _ = tokio::time::timeout(ELECTION_RPC_TIMEOUT, status.wait_for(is_replaced)).await;
         drop(pause);
-        let changed = status.wait_for(|status| status.leader == Some(to));
-        match tokio::time::timeout_at(deadline, changed).await {
-            Ok(Ok(_)) => Ok(to),
+        match tokio::time::timeout_at(deadline, status.wait_for(is_replaced)).await {
+            Ok(Ok(status)) => Ok(status.leader.unwrap_or(to)),
             Ok(Err(_)) => Err(Error::Internal { node: own_id, reason: "Raft has stopped".to_owned() }),
             Err(_) => Err(Error::StillRunning(format!(
                 "node {to} did not become leader within {TRANSFER_TIMEOUT:?}; it may be down or behind"
             ))),
         }
+    }
+
+    /// Transfers leadership at an operator's request, and fails if another node than `to` takes over.
+    pub(super) async fn transfer_manually(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
+        let leader = self.transfer_local(to).await?;
+        if let Some(to) = to.filter(|to| *to != leader) {
+            return Err(Error::Conflict {
+                code: "unreachable_successor",
+                message: format!(
+                    "node {leader} won the election instead of node {to}; check node {to}, and try again"
+                ),
+            });
+        }
+        Ok(leader)
     }
 
     /// Returns the most up-to-date node that may vote, preferring nodes with a valid certificate.
