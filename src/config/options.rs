@@ -346,6 +346,10 @@ options! {
     #[arg(env = "KVORUM_AUTO_LEADER_TRANSFER", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = RAFT)]
     auto_leader_transfer: bool = Some(true);
 
+    /// Preference for this node as the leader, from 0 to 255; a leader transfers to a healthy voter with a higher one (default 1)
+    #[arg(env = "KVORUM_LEADER_PRIORITY", value_name = "N", help_heading = RAFT)]
+    leader_priority: u32 = Some(1);
+
     /// Number of applied log entries that triggers a snapshot (default 100000)
     #[arg(env = "KVORUM_SNAPSHOT_LOG_ENTRIES", value_name = "N", help_heading = RAFT)]
     snapshot_log_entries: u64 = Some(100_000);

@@ -21,6 +21,8 @@ pub struct RaftConfig {
     pub election_timeout_max: Duration,
     /// Whether a leader transfers leadership if a fault of its own slows down or stops the cluster.
     pub auto_leader_transfer: bool,
+    /// Preference for this node as the leader; the highest wins.
+    pub leader_priority: u8,
     /// Number of applied log entries that triggers a snapshot.
     pub snapshot_log_entries: u64,
     /// Number of log entries retained before a snapshot.
@@ -61,6 +63,8 @@ impl RaftConfig {
             election_timeout_min: Duration::from_millis(min),
             election_timeout_max: named!(options.election_timeout_max_ms).millis(1..=600_000)?,
             auto_leader_transfer: options.auto_leader_transfer != Some(false),
+            leader_priority: u8::try_from(named!(options.leader_priority).within(0..=255)?)
+                .unwrap_or(u8::MAX),
             snapshot_log_entries: named!(options.snapshot_log_entries).within(1..=1_000_000_000)?,
             raft_log_entries_to_keep: named!(options.raft_log_entries_to_keep).within(0..=1_000_000_000)?,
             snapshot_log_bytes: named!(options.snapshot_log_bytes).bytes(1 << 20..=1 << 40)?,

@@ -7,11 +7,10 @@
 
 mod slow_disk;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -19,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use self::slow_disk::SlowDiskDetector;
 use super::Members;
 use super::handshake::HandshakeResponse;
-use super::quorum::Availability;
+use super::quorum::Voters;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
 use crate::raft_types::is_quorum;
@@ -36,9 +35,6 @@ const PROBE_SILENCE: Duration = Duration::from_millis(1_500);
 const NEW_LEADER_GRACE: Duration = Duration::from_secs(4);
 /// Minimum time between two transfers by this node.
 const COOLDOWN: Duration = Duration::from_secs(10);
-
-/// The handshake responses of other voters that could take part in an election.
-type Voters = BTreeMap<NodeId, HandshakeResponse>;
 
 /// Monitors this node whenever it leads, until Raft stops.
 pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
@@ -106,15 +102,6 @@ impl Members {
             && self.give_way(&voters, "a quorum cannot connect to its peer address").await
     }
 
-    /// Performs a handshake with each of `voters`.
-    async fn survey(&self, voters: impl IntoIterator<Item = NodeId>) -> Voters {
-        let probes = voters.into_iter().map(async |id| match self.availability_of(id).await {
-            Availability::Votes(response) => Some((id, *response)),
-            Availability::CannotVote | Availability::Unreachable => None,
-        });
-        join_all(probes).await.into_iter().flatten().collect()
-    }
-
     /// Transfers leadership to the best of `voters`, and logs `reason`. Returns false if none can take over.
     async fn give_way(&self, voters: &Voters, reason: &str) -> bool {
         let membership = self.consensus.raft_status().membership;
@@ -153,6 +140,8 @@ fn successors(membership: &Membership, voters: &Voters) -> BTreeSet<NodeId> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use serde_json::json;
 
     use super::*;

@@ -188,9 +188,10 @@ impl Members {
         let Ok(_change_guard) = self.change_lock.try_lock() else {
             return Err(in_progress());
         };
-        // The leader holds this lock briefly while it raises the feature level. That is not a conflicting
-        // membership change, so the request waits instead of failing.
+        // The leader holds this lock briefly for its own work. That is not a conflicting membership change, so
+        // the request waits instead of failing.
         let _join_guard = self.join_lock.lock().await;
+        self.consensus.require_leadership()?;
         match request {
             ManageRequest::AddLearner { id, addr, votes } => {
                 self.add_learner_local(id, &addr, votes, timeout).await?;

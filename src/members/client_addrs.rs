@@ -1,8 +1,9 @@
-//! Cache of the client addresses and names that members report.
+//! Cache of the client addresses, names and leader priorities that members report.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use kvorum_api::Status;
 use parking_lot::Mutex;
 
 use crate::NodeId;
@@ -22,6 +23,7 @@ struct CachedAddrs {
     /// The address for HTTP clients.
     http_addr: Option<String>,
     name: Option<String>,
+    leader_priority: Option<u8>,
     last_queried: Option<Instant>,
 }
 
@@ -35,9 +37,17 @@ impl ClientAddrs {
         cached.http_addr = Some(client_addr(addr, http_addr));
     }
 
-    /// Caches the name of member `id`.
-    pub(super) fn set_name(&self, id: NodeId, name: Option<String>) {
-        self.members.lock().entry(id).or_default().name = name;
+    /// Caches what a member has reported in its `status`.
+    pub(super) fn record(&self, status: &Status) {
+        self.insert(status.node_id, &status.addr, &status.http_addr, status.grpc_addr.clone());
+        let mut members = self.members.lock();
+        let cached = members.entry(status.node_id).or_default();
+        (cached.name, cached.leader_priority) = (status.name.clone(), Some(status.leader_priority));
+    }
+
+    /// Returns the last reported leader priority of member `id`.
+    pub(super) fn leader_priority(&self, id: NodeId) -> Option<u8> {
+        self.members.lock().get(&id)?.leader_priority
     }
 
     /// Returns the last reported name of member `id`.

@@ -5,12 +5,11 @@
 
 use std::sync::atomic::Ordering;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 
 use super::Members;
 use crate::config::JoinAs;
+use crate::deadline::millis;
 use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIMEOUT, PeerError, Purpose};
 use crate::openraft_network::{JoinError, Transport};
@@ -75,6 +74,12 @@ pub struct HandshakeResponse {
     /// Whether its disk has stalled, so that it could not persist a vote.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_stalled: bool,
+    /// The latency of the latest fsync of its Raft log, in milliseconds.
+    #[serde(default)]
+    pub fsync_ms: u64,
+    /// Its `leader_priority`.
+    #[serde(default)]
+    pub leader_priority: u8,
     /// The members to which its last attempt to connect failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<NodeId>,
@@ -177,6 +182,8 @@ impl Members {
             cert_expires_in_seconds: self.cert_expires_in_seconds(),
             cannot_vote: cluster_state.is_none() || self.node.vote_guard.may_vote().is_err(),
             disk_stalled: self.node.log.is_stalled(),
+            fsync_ms: millis(self.node.log.fsync_latency()),
+            leader_priority: self.node.config.raft.leader_priority,
             unreachable: self.node.transport.peer_status().unreachable(),
             // With authentication enabled, unauthenticated callers must not learn member addresses.
             membership: cluster_state
@@ -244,6 +251,8 @@ impl Members {
     /// Returns another member that responds and belongs to this cluster, if there is one.
     #[cfg(not(feature = "simulation"))]
     pub(crate) async fn reachable_peer(&self) -> Option<NodeId> {
+        use futures_util::stream::{FuturesUnordered, StreamExt as _};
+
         let membership = self.consensus.raft_status().membership;
         let others = membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.node.id());
         let mut probes: FuturesUnordered<_> = others.map(|id| self.probe_member(id)).collect();

@@ -1,14 +1,16 @@
 //! Periodically calls every other member.
 //!
 //! Followers rarely contact each other. These calls keep a connection open for the next election, measure the
-//! round trip, and notice when a peer becomes unreachable or recovers.
+//! round trip, notice when a peer becomes unreachable or recovers, and fetch its leader priority.
 
+use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::watch;
 
+use super::Members;
 use super::status::STATUS_TIMEOUT;
 use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::Transport;
@@ -17,7 +19,11 @@ use crate::openraft_network::transport::Purpose;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Calls the members until Raft stops.
-pub(super) async fn run(transport: Transport, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(super) async fn run(
+    members: Weak<Members>,
+    transport: Transport,
+    mut raft_status: watch::Receiver<RaftStatus>,
+) {
     // This wait completes only when Raft stops.
     while tokio::time::timeout(INTERVAL, raft_status.wait_for(|_| false)).await.is_err() {
         let membership = raft_status.borrow().membership.clone();
@@ -28,7 +34,7 @@ pub(super) async fn run(transport: Transport, mut raft_status: watch::Receiver<R
         }
         let (others, request) = (membership.nodes().filter(|(id, _)| **id != transport.node_id()), json!({}));
         // The transport records and logs the results.
-        join_all(others.map(|(id, member)| {
+        let responses = join_all(others.map(|(id, member)| {
             transport.call_json(
                 Purpose::Heartbeat,
                 *id,
@@ -39,5 +45,9 @@ pub(super) async fn run(transport: Transport, mut raft_status: watch::Receiver<R
             )
         }))
         .await;
+        let Some(members) = members.upgrade() else { return };
+        for status in responses.iter().flatten().flat_map(|body| serde_json::from_slice(body)) {
+            members.client_addrs.record(&status);
+        }
     }
 }

@@ -6,23 +6,47 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::Members;
+use super::handshake::HandshakeResponse;
 use super::progress::{POLL_INTERVAL, is_caught_up};
-use super::quorum::Availability;
+use super::quorum::{Availability, Voters};
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
+use crate::deadline::millis;
 use crate::error::Error;
 use crate::openraft_network::connection::ELECTION_RPC_TIMEOUT;
+use crate::openraft_network::forward::ManageRequest;
 
 /// Timeout for the target to become ready, and again for it to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A leader with faster fsyncs than this never gives way for its disk (`auto_transfer/slow_disk.rs`).
+const SLOW_FSYNC_MS: u64 = 50;
 
 /// Returns whether a certificate with `seconds` of validity left has expired. `None` never expires.
 pub(super) fn has_expired(seconds: Option<i64>) -> bool {
     seconds.is_some_and(|seconds| seconds < 0)
+}
+
+/// Checks that node `id` could lead the other `voters`, and has applied the log up to `index`.
+///
+/// # Errors
+/// The reason, as a predicate whose subject is the node.
+pub(super) fn check_successor(id: NodeId, voters: &Voters, index: u64) -> Result<&HandshakeResponse, String> {
+    let node = voters.get(&id).ok_or("is unreachable, cannot vote yet, or has a stalled disk")?;
+    let applied = node.log_progress.ok_or("may have corrupt data")?.applied;
+    let cut_off =
+        voters.iter().find(|(peer, it)| node.unreachable.contains(peer) || it.unreachable.contains(&id));
+    if let Some((peer, _)) = cut_off {
+        Err(format!("is not connected to node {peer} in both directions"))
+    } else if has_expired(node.cert_expires_in_seconds) {
+        Err("has an expired certificate".to_owned())
+    } else if applied < index {
+        Err(format!("has not caught up (it has applied entry {applied} of {index})"))
+    } else {
+        Ok(node)
+    }
 }
 
 impl Members {
@@ -55,7 +79,8 @@ impl Members {
         }
     }
 
-    /// Transfers leadership at an operator's request, and fails if another node than `to` takes over.
+    /// Transfers leadership at an operator's request, and fails if another node than `to` takes over. The new
+    /// leader then disregards priorities for a while.
     pub(super) async fn transfer_manually(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
         let leader = self.transfer_local(to).await?;
         if let Some(to) = to.filter(|to| *to != leader) {
@@ -66,10 +91,23 @@ impl Members {
                 ),
             });
         }
+        let status = self.consensus.raft_status();
+        if leader == self.node.id() {
+            *self.chosen_manually.lock() = Some((Instant::now(), status.vote));
+        } else if let Some(member) = status.membership.get_node(&leader) {
+            // The new leader takes the branch above. The transfer has succeeded even if it does not respond.
+            let request = ManageRequest::TransferLeader { to: Some(leader) };
+            let _ = tokio::time::timeout(
+                ELECTION_RPC_TIMEOUT,
+                self.manage_remote(&request, leader, &member.addr),
+            )
+            .await;
+        }
         Ok(leader)
     }
 
-    /// Returns the most up-to-date node that may vote, preferring nodes with a valid certificate.
+    /// Returns the most up-to-date node that may vote, preferring nodes with a valid certificate. Health breaks
+    /// ties, and then priority.
     pub(super) async fn successor_among(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, Error> {
         if voters.is_empty() {
             return Err(Error::Conflict {
@@ -77,14 +115,15 @@ impl Members {
                 message: "there is no other voter to transfer leadership to".to_owned(),
             });
         }
-        let probes = voters.iter().map(|id| async move {
-            let Availability::Votes(handshake) = self.availability_of(*id).await else { return None };
-            Some((*id, handshake))
-        });
-        let reachable = join_all(probes).await.into_iter().flatten();
+        let reachable = self.survey(voters.iter().copied()).await.into_iter();
         let replication = self.node.metrics().replication.unwrap_or_default();
         let best = reachable.max_by_key(|(id, it)| {
-            (!has_expired(it.cert_expires_in_seconds), replication.get(id).copied().flatten())
+            (
+                !has_expired(it.cert_expires_in_seconds),
+                replication.get(id).copied().flatten(),
+                it.log_progress.is_some() && !self.has_slower_disk(it),
+                it.leader_priority,
+            )
         });
         best.map(|(id, _)| id).ok_or_else(|| Error::Conflict {
             code: "unreachable_successor",
@@ -92,6 +131,11 @@ impl Members {
                 "no successor can take over: none of the voters {voters:?} is reachable and able to vote"
             ),
         })
+    }
+
+    /// Returns whether the last fsync of `node` was slow, also compared with this node's.
+    pub(super) fn has_slower_disk(&self, node: &HandshakeResponse) -> bool {
+        node.fsync_ms > SLOW_FSYNC_MS.max(millis(self.node.log.fsync_latency()) * 3 / 2)
     }
 
     /// Waits until voter `id` is reachable, may vote and has nearly caught up. Writes are blocked during a

@@ -7,7 +7,7 @@
 //! 2. `leader_transfer`, `bootstrap::rejoin`, `voters` and `learners`: the leader's individual steps.
 //! 3. `changes`: a whole membership change, from whichever node receives the request.
 //! 4. The rest of `bootstrap`, `promotion`, `attributes`, `update_address`, `cert_expiry`, `feature_level`,
-//!    `auto_transfer`, `split_brain`, `config_check` and `list`: the features built on those.
+//!    `auto_transfer`, `leader_priority`, `split_brain`, `config_check` and `list`: the features built on those.
 
 pub(crate) mod admin_rpc;
 pub(crate) mod bootstrap;
@@ -26,6 +26,7 @@ mod client_addrs;
 mod feature_level;
 mod joint_consensus;
 mod keep_connected;
+mod leader_priority;
 mod leader_transfer;
 pub(crate) mod learners;
 mod promotion;
@@ -35,7 +36,11 @@ mod update_address;
 
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
 use self::client_addrs::ClientAddrs;
+use crate::Vote;
 use crate::consensus::Consensus;
 use crate::context::NodeContext;
 use crate::store::data_dir::{ClusterId, Marker};
@@ -48,7 +53,8 @@ pub struct Members {
     bootstrap_id: OnceLock<ClusterId>,
     /// Serializes membership changes on the leader.
     change_lock: tokio::sync::Mutex<()>,
-    /// Keeps membership changes from overlapping with a check of the members' feature levels.
+    /// Keeps membership changes from overlapping with the leader's own work: a check of the members' feature
+    /// levels, or a transfer to a preferred node.
     join_lock: tokio::sync::Mutex<()>,
     client_addrs: ClientAddrs,
     /// Returns the seconds until this node's peer certificate expires. Unset if it has no expiring
@@ -56,6 +62,10 @@ pub struct Members {
     cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set while this learner should request promotion once it has caught up.
     promotion: Marker,
+    /// When an operator last chose this node as the leader, and its vote at that time.
+    chosen_manually: Mutex<Option<(Instant, Vote)>>,
+    /// Why this leader has not transferred to a voter of higher priority.
+    priority_blocker: Mutex<Option<String>>,
     /// Set to the reason once this node is fenced.
     fenced: tokio::sync::watch::Sender<Option<String>>,
 }
@@ -73,6 +83,8 @@ impl Members {
             client_addrs: ClientAddrs::default(),
             cert_expires_in_seconds: OnceLock::new(),
             promotion: Marker::load(&node.data, "promote-pending"),
+            chosen_manually: Mutex::default(),
+            priority_blocker: Mutex::default(),
             fenced: tokio::sync::watch::Sender::new(None),
         });
         let weak = || Arc::downgrade(&members);
@@ -82,8 +94,9 @@ impl Members {
         node.runtime.spawn(promotion::run(weak(), members.promotion.watch()));
         node.runtime.spawn(bootstrap::rejoin::run(weak(), node.transport.clone(), status()));
         node.runtime.spawn(joint_consensus::run(node.raft.clone(), status()));
-        node.runtime.spawn(keep_connected::run(node.transport.clone(), status()));
+        node.runtime.spawn(keep_connected::run(weak(), node.transport.clone(), status()));
         node.runtime.spawn(split_brain::run(weak(), node.transport.clone(), status()));
+        node.runtime.spawn(leader_priority::run(weak(), status()));
         if node.config.raft.auto_leader_transfer {
             node.runtime.spawn(auto_transfer::run(weak(), status()));
         }

@@ -26,6 +26,9 @@ pub(super) enum Availability {
     Unreachable,
 }
 
+/// The handshake responses of other voters that could take part in an election.
+pub(super) type Voters = BTreeMap<NodeId, HandshakeResponse>;
+
 /// The members that could not take part in an election now.
 #[derive(Debug, Default)]
 pub(super) struct Unavailable {
@@ -85,6 +88,15 @@ impl Members {
             Err(error) if error.code() == Some(PeerRejection::CORRUPT_LOG) => Availability::CannotVote,
             Err(_) => Availability::Unreachable,
         }
+    }
+
+    /// Performs a handshake with each of `voters`.
+    pub(super) async fn survey(&self, voters: impl IntoIterator<Item = NodeId>) -> Voters {
+        let probes = voters.into_iter().map(async |id| match self.availability_of(id).await {
+            Availability::Votes(response) => Some((id, *response)),
+            Availability::CannotVote | Availability::Unreachable => None,
+        });
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// Returns those of `members` that could not take part in an election now.

@@ -36,8 +36,7 @@ impl Members {
             Some(_) | None => error.to_string(),
         })?;
         let status: Status = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-        self.client_addrs.insert(status.node_id, &status.addr, &status.http_addr, status.grpc_addr.clone());
-        self.client_addrs.set_name(status.node_id, status.name.clone());
+        self.client_addrs.record(&status);
         Ok((status, body))
     }
 }

@@ -61,7 +61,12 @@ pub fn advise(members: &[MemberStatus], leader: Option<u64>) -> Vec<Advice> {
     let alarms = members.iter().flat_map(|member| &member.status).flat_map(|status| &status.alarms).collect();
     let cluster = Cluster { members, leader, alarms };
     let nodes = members.iter().flat_map(|member| cluster.for_node(member));
-    nodes.chain(cluster.for_alarms()).chain(cluster.for_upgrade()).chain(cluster.for_quorum()).collect()
+    nodes
+        .chain(cluster.for_priorities())
+        .chain(cluster.for_alarms())
+        .chain(cluster.for_upgrade())
+        .chain(cluster.for_quorum())
+        .collect()
 }
 
 struct Cluster<'a> {
@@ -81,6 +86,12 @@ impl Cluster<'_> {
                 "kvorum alarm disarm corrupt {cluster}   # once the data is repaired; not after a migration";
             advice("alarm_corrupt", Severity::Critical, id, message, &["kvorum status {cluster}", disarm])
         })
+    }
+
+    /// Returns advice if a voter has a higher priority than the leader.
+    fn for_priorities(&self) -> Option<Advice> {
+        let leader = self.members.iter().find(|member| Some(member.id) == self.leader)?.status.as_ref()?;
+        Some(advice("preferred_leader", Severity::Warning, None, leader.priority_blocker.clone()?, &[]))
     }
 
     /// Returns advice if all members run a release with a higher feature level, but one of them holds the cluster's.

@@ -87,6 +87,11 @@ pub struct Status {
     pub term: u64,
     /// The leader's id, while its leadership is confirmed and this node is in contact with it.
     pub leader_id: Option<u64>,
+    /// Its preference as the leader; the highest wins.
+    pub leader_priority: u8,
+    /// Why it leads although a voter has a higher priority; otherwise absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub priority_blocker: Option<String>,
     /// Whether it could serve a linearizable read now.
     pub ready: bool,
     /// Why it is not ready.
@@ -194,6 +199,9 @@ pub struct MemberStatus {
     pub role: MemberRole,
     /// Whether it is the leader.
     pub leader: bool,
+    /// Its preference as the leader. Of a member that is down, the last that this node has seen, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader_priority: Option<u8>,
     /// Whether it responded to this status request.
     pub reachable: bool,
     /// Highest index at which its log matches the leader's.

@@ -48,7 +48,9 @@ stays in effect until the node responds at the new one. Updating to the old addr
 const REMOVE_HELP: &str = help!("  kvorum member remove 4\n  kvorum member remove 4 --force");
 pub(crate) const LEADER_HELP: &str = help!(
     "  kvorum leader transfer      to the most up-to-date voter
-  kvorum leader transfer 2"
+  kvorum leader transfer 2
+
+The new leader disregards `leader_priority` for 10 minutes."
 );
 const TRANSFER_HELP: &str = help!("  kvorum leader transfer\n  kvorum leader transfer 2");
 pub(crate) const UPGRADE_HELP: &str = help!(

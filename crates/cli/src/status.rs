@@ -63,6 +63,7 @@ struct Node {
     client_addr: String,
     role: String,
     leader: bool,
+    leader_priority: Option<u8>,
     reachable: bool,
     term: Option<u64>,
     applied_index: Option<u64>,
@@ -245,11 +246,15 @@ fn print_table(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
         vec!["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "SIZE", "REVISION", "HASH", "VERSION"];
     let mut rows: Vec<_> = overview.nodes.iter().map(|node| row(overview, node)).collect();
     add_names(&mut header, &mut rows, overview.nodes.iter().map(|node| node.name.as_deref()).collect());
+    let mut add_column = |title, cell: fn(&Node) -> String| {
+        header.push(title);
+        rows.iter_mut().zip(&overview.nodes).for_each(|(row, node)| row.push(cell(node)));
+    };
     if overview.nodes.iter().any(|node| node.cert_expires_in_days.is_some()) {
-        header.push("CERTIFICATE");
-        for (row, node) in rows.iter_mut().zip(&overview.nodes) {
-            row.push(or_dash(node.cert_expires_in_days.map(days)));
-        }
+        add_column("CERTIFICATE", |node| or_dash(node.cert_expires_in_days.map(days)));
+    }
+    if overview.nodes.iter().filter_map(|node| node.leader_priority).collect::<BTreeSet<_>>().len() > 1 {
+        add_column("PRIORITY", |node| or_dash(node.leader_priority));
     }
     // Apply colours after layout, because escape codes have no width.
     let mut nodes = overview.nodes.iter().peekable();
@@ -333,6 +338,7 @@ fn from_member(member: Member) -> Node {
         client_addr: member.client_addr,
         addr: member.addr,
         leader: member.leader,
+        leader_priority: member.leader_priority,
         membership: Some(member.role),
         reachable: member.reachable,
         // The lag of an unreachable node is stale.
@@ -389,6 +395,7 @@ fn as_member(endpoint: &str, status: NodeStatus) -> Member {
         pending_addr: None,
         role: MemberRole::Unknown,
         leader: false,
+        leader_priority: Some(status.leader_priority),
         reachable: true,
         matched_index: None,
         lag: None,
@@ -414,6 +421,7 @@ fn from_status(status: NodeStatus) -> Node {
         client_addr: String::new(),
         role: role.to_owned(),
         leader: false,
+        leader_priority: Some(status.leader_priority),
         reachable: true,
         term: Some(status.term),
         applied_index: status.applied_index,

@@ -39,6 +39,8 @@ pub(in crate::store) struct Counters {
     cache_bytes: AtomicU64,
     /// When the writer started the batch that it is writing, if any.
     pub(super) sync_started: Mutex<Option<Instant>>,
+    /// How long the last batch with entries took.
+    pub(super) last_sync: Mutex<Duration>,
 }
 
 impl Counters {

@@ -217,6 +217,11 @@ impl RocksLogStore {
         self.shared.counters.sync_started.lock().map_or(Duration::ZERO, |started| started.elapsed())
     }
 
+    /// Returns how long the last entries took to write and fsync, or the age of the current batch if that is longer.
+    pub fn fsync_latency(&self) -> Duration {
+        self.fsync_age().max(*self.shared.counters.last_sync.lock())
+    }
+
     /// Returns whether the current fsync has been running for so long that the disk counts as stalled.
     pub fn is_stalled(&self) -> bool {
         self.fsync_age() >= STALLED_FSYNC_AGE

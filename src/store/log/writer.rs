@@ -305,7 +305,10 @@ impl<P: Probe> Writer<P> {
         let Prepared { batch, effects, end, filled } = prepared;
         let shared = Arc::clone(&self.shared);
         let result = filled.and_then(|()| shared.with_db(|db| self.commit(db, batch, &effects)));
-        *self.shared.counters.sync_started.lock() = None;
+        let started = shared.counters.sync_started.lock().take();
+        if let Some(started) = started.filter(|_| effects.entries > 0) {
+            *shared.counters.last_sync.lock() = started.elapsed();
+        }
         self.complete(result, effects, end);
     }
 

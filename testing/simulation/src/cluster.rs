@@ -343,6 +343,9 @@ fn fatal(scope: &Scope) -> FatalHook {
 
 fn config(plan: &Plan, root: &Path, id: NodeId) -> Config {
     let mut config = Config::with_defaults(id, root.join(id.to_string()));
+    if let Some(priority) = plan.priorities.get(id as usize - 1) {
+        config.raft.leader_priority = *priority;
+    }
     if plan.uses_defaults {
         return config;
     }

@@ -128,6 +128,8 @@ pub(crate) struct Plan {
     pub(crate) canary: Option<Canary>,
     /// Whether the nodes run with their default settings, and ignore those above.
     pub(crate) uses_defaults: bool,
+    /// The leader priorities of the first nodes.
+    pub(crate) priorities: Vec<u8>,
     /// RNG from which the components of the run fork their own.
     pub(crate) rng: SeededRng,
 }
@@ -171,6 +173,7 @@ impl Plan {
             snapshot_rate: *rng.pick(&[0, 0, 64 << 10]),
             canary,
             uses_defaults: false,
+            priorities: if seed % 2 == 1 { vec![0, 3, 2] } else { Vec::new() },
             faults,
             rng,
         }

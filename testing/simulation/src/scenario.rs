@@ -32,6 +32,8 @@ const WARM_UP: Duration = Duration::from_secs(3);
 const FAULT_TIME: Duration = Duration::from_secs(20);
 /// Time after the fault from which latency is measured.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
+/// How long a node that is restarted stays down.
+const OUTAGE: Duration = Duration::from_secs(2);
 /// TTL of the clients' leases, in seconds.
 const LEASE_TTL: i64 = 10;
 /// Amount of data that a follower misses before [`Fault::ThinLink`].
@@ -124,6 +126,12 @@ pub(crate) struct Scenario {
     bulk_leases: usize,
     /// A client that replaces all others. It starts a second before the fault.
     steady: Option<SteadyWriter>,
+    /// The leader priorities of the first nodes.
+    priorities: Vec<u8>,
+    /// How long the clients run after the fault, if not for [`FAULT_TIME`].
+    seconds: Option<u64>,
+    /// Nodes that lose power for [`OUTAGE`], and how many milliseconds after the start of the fault.
+    power_loss: Option<(Vec<NodeId>, u64)>,
 }
 
 /// What the clients of the nodes that were followers at the fault have seen.
@@ -135,6 +143,12 @@ pub(crate) struct Observed {
     terms: u64,
     /// The winner of the last election.
     leader: Option<NodeId>,
+    /// Time from the fault until that election, rounded up to 100 ms.
+    last_election_ms: u128,
+    /// Why a voter of higher priority does not lead at the end.
+    priority_blocker: Option<String>,
+    /// Number of acknowledged puts that are missing at the end.
+    lost_writes: usize,
     /// The longest time without an acknowledged put at one node.
     write_gap_ms: u128,
     /// Likewise, at the node that led.
@@ -183,9 +197,9 @@ impl Request {
         })
     }
 
-    async fn send(self, caller: Caller) -> Result<(), Error> {
+    async fn send(self, caller: Caller, key: String) -> Result<(), Error> {
         match self {
-            Self::Put => caller.write(Command::put("key", "value")).await.map(drop),
+            Self::Put => caller.write(Command::put(key, "value")).await.map(drop),
             Self::Read => caller.get(b"key", None, Consistency::Linearizable).await.map(drop),
             Self::Renew(id) => caller.lease_keep_alive(id).await.map(drop),
         }
@@ -196,6 +210,8 @@ impl Request {
 struct Success {
     node: NodeId,
     request: Request,
+    /// The key, if it is a put.
+    key: String,
     start: Instant,
     end: Instant,
 }
@@ -212,14 +228,15 @@ impl Clients {
     fn start(&self, node: NodeId, request: Request) {
         let this = self.clone();
         spawn_local(async move {
-            loop {
-                let this = this.clone();
+            for number in 0_u64.. {
+                let (this, key) = (this.clone(), format!("{node}/{number}"));
                 spawn_local(async move {
                     let start = Instant::now();
-                    if call(&this.cluster, node, move |caller| request.send(caller)).await.is_ok() {
+                    if call(&this.cluster, node, |caller| request.send(caller, key.clone())).await.is_ok() {
                         this.successes.borrow_mut().push(Success {
                             node,
                             request,
+                            key,
                             start,
                             end: Instant::now(),
                         });
@@ -230,6 +247,20 @@ impl Clients {
                 sleep(request.interval()).await;
             }
         });
+    }
+
+    /// Returns the number of acknowledged puts that the most advanced node lacks.
+    fn lost_writes(&self) -> usize {
+        let stores = self
+            .cluster
+            .all()
+            .into_iter()
+            .filter_map(|node| Some(self.cluster.core(node)?.state_machine.mvcc()));
+        let store = stores.max_by_key(|store| store.revision()).expect("a node is running");
+        let is_lost = |it: &&Success| {
+            it.request == Request::Put && !matches!(store.get(it.key.as_bytes(), None), Ok(Some(_)))
+        };
+        self.successes.borrow().iter().filter(is_lost).count()
     }
 
     /// Returns the longest time since `begin` in which one of `nodes` completed no `request`.
@@ -276,6 +307,18 @@ async fn restart(cluster: &Cluster, nodes: &[NodeId]) -> io::Result<()> {
     Ok(())
 }
 
+/// Cuts the power of `nodes` after `delay`, for [`OUTAGE`].
+async fn lose_power(cluster: Rc<Cluster>, nodes: Vec<NodeId>, delay: Duration) {
+    sleep(delay).await;
+    for node in &nodes {
+        cluster.crash(*node, Crash::Machine).await;
+    }
+    sleep(OUTAGE).await;
+    for node in nodes {
+        cluster.start(node).await;
+    }
+}
+
 /// Checks `node` as `/ready` does.
 async fn ready(cluster: &Cluster, node: NodeId) -> io::Result<()> {
     let core = cluster.core(node).ok_or_else(|| io::Error::other("the node is down"))?;
@@ -309,13 +352,11 @@ fn slow_disks(nodes: &[NodeId], ms: u64) {
 impl Scenario {
     /// Runs the scenario. `seed` decides election timeouts and small variations in latency.
     pub(crate) fn run(self, seed: u64) -> io::Result<Observed> {
-        run_plan(
-            Plan::scripted(seed, self.voters.unwrap_or(3), self.learners),
-            async move |plan, cluster| {
-                self.set_up(plan, cluster).await?;
-                self.observe(cluster).await
-            },
-        )?
+        let plan = Plan::scripted(seed, self.voters.unwrap_or(3), self.learners);
+        run_plan(Plan { priorities: self.priorities.clone(), ..plan }, async move |plan, cluster| {
+            self.set_up(plan, cluster).await?;
+            self.observe(cluster).await
+        })?
     }
 
     async fn set_up(&self, plan: &Plan, cluster: &Rc<Cluster>) -> io::Result<()> {
@@ -377,6 +418,9 @@ impl Scenario {
         let (leader, fault_term) = (leader(cluster)?, term(cluster));
         let followers: Vec<_> = cluster.all().into_iter().filter(|node| *node != leader).collect();
         leases.extend(self.start_renewing(cluster, followers.first().copied().unwrap_or(leader)).await?);
+        if let Some((nodes, ms)) = self.power_loss.clone() {
+            spawn_local(lose_power(Rc::clone(cluster), nodes, Duration::from_millis(ms)));
+        }
         self.inject(cluster, leader, &followers).await?;
         trace::record(|| format!("injected {:?}; the leader was {leader}", self.fault));
         let begin = Instant::now();
@@ -385,7 +429,11 @@ impl Scenario {
         }
         let revision = |node: &NodeId| cluster.core(*node).map(|it| it.state_machine.mvcc().revision());
         let (target, mut caught_up, mut last_ready) = (revision(&leader), None, None);
-        while begin.elapsed() < FAULT_TIME {
+        let (mut last_term, mut last_election) = (fault_term, Duration::ZERO);
+        while begin.elapsed() < self.seconds.map_or(FAULT_TIME, Duration::from_secs) {
+            if term(cluster) > last_term {
+                (last_term, last_election) = (term(cluster), begin.elapsed());
+            }
             if followers.iter().all(|follower| revision(follower) >= target) {
                 caught_up.get_or_insert(begin.elapsed());
             }
@@ -410,6 +458,9 @@ impl Scenario {
             idle_terms: fault_term - first_term,
             terms: term(cluster) - fault_term,
             leader: Some(highest_vote(cluster)).filter(Vote::is_committed).map(|vote| vote.leader_id.node_id),
+            last_election_ms: last_election.as_millis(),
+            priority_blocker: statuses.iter().find_map(|it| it.priority_blocker.clone()),
+            lost_writes: clients.lost_writes(),
             write_gap_ms: clients.gap(&followers, Request::Put, begin).as_millis(),
             former_leader_write_gap_ms: clients.gap(&[leader], Request::Put, begin).as_millis(),
             read_gap_ms: clients.gap(&followers, Request::Read, begin).as_millis(),
@@ -439,7 +490,9 @@ impl Scenario {
         spawn_local(async move {
             while !sequential.is_empty() {
                 for id in sequential.iter().copied() {
-                    let _ = call(&renewing, node, move |caller| Request::Renew(id).send(caller)).await;
+                    let _ =
+                        call(&renewing, node, move |caller| Request::Renew(id).send(caller, String::new()))
+                            .await;
                 }
                 sleep(Duration::from_secs(1)).await;
             }
@@ -457,7 +510,7 @@ impl Scenario {
         Ok(leases)
     }
 
-    async fn inject(&self, cluster: &Cluster, leader: NodeId, followers: &[NodeId]) -> io::Result<()> {
+    async fn inject(&self, cluster: &Rc<Cluster>, leader: NodeId, followers: &[NodeId]) -> io::Result<()> {
         let follower = followers.last().copied().unwrap_or(leader);
         let transfer = |to| call(cluster, leader, async move |caller| caller.transfer_leader(to).await);
         match self.fault {
@@ -545,7 +598,7 @@ impl Scenario {
             Fault::ThinLink(kbit_per_second) => {
                 net::cut(&links(&[leader], &[follower]));
                 // Let the append stream fail, so that the data is not sent before the link is throttled.
-                call(cluster, leader, |caller| Request::Put.send(caller)).await?;
+                call(cluster, leader, |caller| Request::Put.send(caller, "key".to_owned())).await?;
                 sleep(RECOVERY_TIME).await;
                 for _ in 0..BACKLOG_MEGABYTES {
                     let put = Command::put("large", vec![0; 1_000_000]);

@@ -28,6 +28,20 @@ fn assert_at_most(scenario: &Value, limits: &[(&str, u64)]) {
     }
 }
 
+/// Runs `scenario`, asserts that the result has the fields of `expected`, and returns it.
+#[track_caller]
+fn assert_observed(scenario: &Value, expected: &Value) -> Value {
+    let observed = run(scenario, 1);
+    for (field, value) in expected.as_object().expect("the expectation is an object") {
+        assert_eq!(
+            observed.get(field),
+            Some(value),
+            "{field} in {observed}\n./simulate.sh --scenario '{scenario}' --seed 1 --show"
+        );
+    }
+    observed
+}
+
 #[test]
 fn killed_leader_is_replaced_at_once_on_a_lan() {
     let limits = [("idle_terms", 0), ("write_gap_ms", 200), ("read_gap_ms", 200), ("lost_leases", 0)];
@@ -314,5 +328,52 @@ fn stalled_follower_delays_one_write_by_at_most_five_milliseconds() {
     for fault in [json!({"isolate": 2}), json!({"isolate": 3}), json!({"follower_downtime": 500})] {
         let limits = [("steady_gap_ms", 4 + 5), ("steady_put_us", 3_200)];
         assert_at_most(&json!({"steady": {"node": 1}, "fault": fault}), &limits);
+    }
+}
+
+#[test]
+fn highest_priority_voter_leads_and_does_not_delay_a_failover() {
+    assert_observed(
+        &json!({"priorities": [1, 3, 2, 9], "learners": 1, "seconds": 1}),
+        &json!({"leader": 2, "idle_terms": 1}),
+    );
+    let scenario = json!({"priorities": [0, 3, 0], "fault": "kill_leader"});
+    assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", 200)]);
+}
+
+#[test]
+fn transfer_to_the_preferred_node_fails_no_write() {
+    for round_trip_ms in [0, 80] {
+        // Unlike a manual transfer, this one does not suspend priorities.
+        let scenario =
+            json!({"priorities": [2], "fault": {"unchecked_transfer": 2}, "round_trip_ms": round_trip_ms});
+        assert_observed(&scenario, &json!({"leader": 1, "terms": 2, "failed_writes": 0, "lost_leases": 0}));
+    }
+}
+
+#[test]
+fn preferred_node_does_not_return_during_its_fault_or_after_a_manual_transfer() {
+    for (fault, reason) in [
+        (json!({"leader_fsync": 200}), "has a slow disk"),
+        (json!("block_leader_port"), "is unreachable"),
+        (json!({"transfer": 2}), "a manual transfer"),
+    ] {
+        let observed =
+            assert_observed(&json!({"priorities": [2], "fault": fault, "seconds": 45}), &json!({"terms": 1}));
+        assert!(observed["priority_blocker"].to_string().contains(reason), "{observed}");
+    }
+}
+
+/// Each step of the transfer takes at least one round trip.
+#[test]
+fn preferred_node_leads_after_a_crash_at_any_step_of_the_transfer() {
+    let mut scenario =
+        json!({"priorities": [2], "fault": {"unchecked_transfer": 2}, "round_trip_ms": 100, "seconds": 40});
+    let elected = run(&scenario, 1)["last_election_ms"].as_u64().expect("it is a number");
+    for ms in (elected - 400..=elected + 200).step_by(100) {
+        for node in [1, 2] {
+            scenario["power_loss"] = json!([[node], ms]);
+            assert_observed(&scenario, &json!({"leader": 1, "lost_writes": 0, "lost_leases": 0}));
+        }
     }
 }

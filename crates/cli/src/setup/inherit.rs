@@ -14,7 +14,7 @@ use super::config_text::Settings;
 /// prefix depend on each other, so they are taken from the same file.
 const CLUSTER_WIDE: [&str; 4] = ["archive_", "auto_compaction_", "quota_bytes", "idempotency_ttl_ms"];
 /// The options that identify a node, or that `setup` maintains itself.
-const PER_NODE: [&str; 15] = [
+const PER_NODE: [&str; 16] = [
     "advertise_addr",
     "allowed_hosts",
     "cert_file",
@@ -28,6 +28,7 @@ const PER_NODE: [&str; 15] = [
     "join",
     "join_as",
     "key_file",
+    "leader_priority",
     "name",
     "peer_addr",
 ];

@@ -12,7 +12,8 @@ use crate::config::{ConfigError, Limits, Options, ServeArgs};
 const HOUR_MS: u64 = 3_600_000;
 
 /// Every numeric option, and its valid range when the other options are compatible.
-const NUMBERS: [(&str, RangeInclusive<u64>); 36] = [
+const NUMBERS: [(&str, RangeInclusive<u64>); 37] = [
+    ("leader_priority", 0..=255),
     ("heartbeat_interval_ms", 10..=60_000),
     ("election_timeout_min_ms", 20..=599_999),
     ("election_timeout_max_ms", 21..=600_000),

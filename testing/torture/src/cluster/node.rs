@@ -200,6 +200,9 @@ impl Node {
         command.args(["serve", "--id", &self.id.to_string(), "--data-dir"]).arg(self.disk.data());
         command.args(["--http-addr", &self.endpoints.inner_http, "--grpc-addr", &self.endpoints.inner_grpc]);
         command.args(["--advertise-addr", self.advertised()]);
+        if self.settings.seed % 2 == 1 {
+            command.arg(format!("--leader-priority={}", self.id % 3));
+        }
         for (name, value) in options {
             command.arg(format!("--{name}={value}"));
         }
