@@ -180,8 +180,9 @@ impl Members {
         }
         // A joining node sends this request every second until it is admitted. Check it before taking the
         // lock, so that it does not block operators' changes.
-        if let ManageRequest::Join { id, addr, votes } = &request
-            && self.check_join(*id, addr, *votes).await?.is_none()
+        // A member that has lost its data directory sends it too, and keeps its role whatever it asks for.
+        if let ManageRequest::Join { id, addr, .. } = &request
+            && self.check_join(*id, addr, false).await?.is_none()
         {
             return Ok(ManageResponse::Done);
         }

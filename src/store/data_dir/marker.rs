@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use tokio::sync::watch;
 
-use super::{DataDir, write_atomically};
+use super::{DataDir, sync_dir, write_atomically};
 use crate::error::StorageError;
 
 /// A marker file, and whether it exists.
@@ -34,7 +34,7 @@ impl Marker {
         self.is_set.subscribe()
     }
 
-    /// Durably creates the file, or removes it. A removal is not fsynced, so a crash may undo it.
+    /// Durably creates or removes the file.
     ///
     /// # Errors
     /// [`StorageError`] on I/O errors.
@@ -46,6 +46,8 @@ impl Marker {
             && error.kind() != ErrorKind::NotFound
         {
             return Err(StorageError::file("removing", path, &error));
+        } else {
+            sync_dir(&self.dir)?;
         }
         self.is_set.send_replace(is_set);
         Ok(())
