@@ -203,6 +203,9 @@ impl Members {
             ManageRequest::ChangeMembership { voters, force } => {
                 self.change_voters_local(voters, force, timeout).await?;
             }
+            ManageRequest::Switchover { voters } => {
+                return self.switchover_local(&voters, timeout).await.map(ManageResponse::Leader);
+            }
             ManageRequest::Promote { id } => self.promote_local(id, timeout).await?,
             ManageRequest::RemoveMember { id, successor, force } => {
                 self.remove_local(id, successor, force, timeout).await?;
@@ -234,7 +237,20 @@ impl Members {
         to: Option<NodeId>,
         timeout: Duration,
     ) -> Result<NodeId, Error> {
-        let result = self.manage(ManageRequest::TransferLeader { to }, timeout).await?;
+        self.change_leader(ManageRequest::TransferLeader { to }, timeout).await
+    }
+
+    /// Makes the learners `voters` the voters, and the current voters learners. Returns the new leader.
+    pub(crate) async fn switchover(
+        &self,
+        voters: BTreeSet<NodeId>,
+        timeout: Duration,
+    ) -> Result<NodeId, Error> {
+        self.change_leader(ManageRequest::Switchover { voters }, timeout).await
+    }
+
+    async fn change_leader(&self, request: ManageRequest, timeout: Duration) -> Result<NodeId, Error> {
+        let result = self.manage(request, timeout).await?;
         let ManageResponse::Leader(id) = result else {
             return Err(self.node.internal(format!("unexpected response {result:?}")));
         };

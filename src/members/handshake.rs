@@ -13,6 +13,7 @@ use crate::deadline::millis;
 use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIMEOUT, PeerError, Purpose};
 use crate::openraft_network::{JoinError, Transport};
+use crate::store::Level;
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{ClusterId, LogPosition, ReplacedCluster};
 use crate::store::recovery::force_new_cluster::{cluster_of, former_archive, root_cluster};
@@ -74,6 +75,9 @@ pub struct HandshakeResponse {
     /// Whether its disk has stalled, so that it could not persist a vote.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_stalled: bool,
+    /// Whether its free space is below the reserve, so that as a voter it would raise `NOSPACE`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub low_on_disk: bool,
     /// The latency of the latest fsync of its Raft log, in milliseconds.
     #[serde(default)]
     pub fsync_ms: u64,
@@ -182,6 +186,7 @@ impl Members {
             cert_expires_in_seconds: self.cert_expires_in_seconds(),
             cannot_vote: cluster_state.is_none() || self.node.vote_guard.may_vote().is_err(),
             disk_stalled: self.node.log.is_stalled(),
+            low_on_disk: self.node.space.level() <= Level::Low,
             fsync_ms: millis(self.node.log.fsync_latency()),
             leader_priority: self.node.config.raft.leader_priority,
             unreachable: self.node.transport.peer_status().unreachable(),

@@ -4,6 +4,9 @@
 //! alone (section 4.3 of Ongaro's dissertation). Openraft leaves the second step to the caller, which may
 //! have crashed or lost leadership by then. The cluster would then silently keep requiring both quorums, so
 //! every leader completes such changes.
+//!
+//! The log does not say whether the old voters were to be removed or demoted. They are demoted if the change
+//! replaces all of them, because a switchover must not lose a region, and learners can still be removed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,6 +15,7 @@ use openraft::errors::RaftError;
 use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 
+use super::progress::is_switchover;
 use crate::Raft;
 use crate::consensus::raft_status::RaftStatus;
 
@@ -21,7 +25,11 @@ const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Completes interrupted changes until Raft stops.
 pub(super) async fn run(raft: Raft, mut status: watch::Receiver<RaftStatus>) {
     loop {
-        let Ok(joint) = status.wait_for(leads_joint).await.map(|status| *status.membership.log_id()) else {
+        let Ok((joint, demotes)) = status
+            .wait_for(leads_joint)
+            .await
+            .map(|status| (*status.membership.log_id(), is_switchover(&status.membership)))
+        else {
             return;
         };
         let changed = status.wait_for(|status| !leads_joint(status) || *status.membership.log_id() != joint);
@@ -31,7 +39,7 @@ pub(super) async fn run(raft: Raft, mut status: watch::Receiver<RaftStatus>) {
             Err(_) => {}
         }
         // An empty change performs just the second step, which leaves only the new voters.
-        match raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await {
+        match raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), demotes).await {
             Ok(_) => tracing::info!("completed an interrupted membership change"),
             Err(RaftError::Fatal(_)) => return,
             // The first step is not committed yet, or this node is no longer the leader.

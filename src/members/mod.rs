@@ -4,7 +4,7 @@
 //! and removed. A node id is never reused. Each layer depends only on the earlier ones:
 //!
 //! 1. `handshake`, `admin_rpc`, `status`, `progress` and `quorum`: queries between members.
-//! 2. `leader_transfer`, `bootstrap::rejoin`, `voters` and `learners`: the leader's individual steps.
+//! 2. `leader_transfer`, `bootstrap::rejoin`, `voters`, `learners` and `switchover`: the leader's individual steps.
 //! 3. `changes`: a whole membership change, from whichever node receives the request.
 //! 4. The rest of `bootstrap`, `promotion`, `attributes`, `update_address`, `cert_expiry`, `feature_level`,
 //!    `auto_transfer`, `leader_priority`, `split_brain`, `config_check` and `list`: the features built on those.
@@ -32,6 +32,7 @@ pub(crate) mod learners;
 mod promotion;
 mod quorum;
 mod split_brain;
+mod switchover;
 mod update_address;
 
 use std::sync::{Arc, OnceLock};
@@ -97,6 +98,7 @@ impl Members {
         node.runtime.spawn(keep_connected::run(weak(), node.transport.clone(), status()));
         node.runtime.spawn(split_brain::run(weak(), node.transport.clone(), status()));
         node.runtime.spawn(leader_priority::run(weak(), status()));
+        node.runtime.spawn(switchover::run(weak(), node.id(), status()));
         if node.config.raft.auto_leader_transfer {
             node.runtime.spawn(auto_transfer::run(weak(), status()));
         }

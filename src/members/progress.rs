@@ -52,6 +52,11 @@ pub(crate) fn target_voters(membership: &StoredMembership) -> BTreeSet<NodeId> {
     membership.membership().get_joint_config().last().cloned().unwrap_or_default()
 }
 
+/// Returns whether `membership` is a joint configuration that replaces all voters, as a switchover does.
+pub(super) fn is_switchover(membership: &StoredMembership) -> bool {
+    matches!(&membership.membership().get_joint_config()[..], [old, new] if old.is_disjoint(new))
+}
+
 /// Returns whether a node with match index `matched` has caught up with `last`. A node that has never
 /// responded to the leader has not.
 pub(crate) fn is_caught_up(matched: Option<u64>, last: Option<u64>) -> bool {

@@ -15,7 +15,7 @@ use openraft::{ChangeMembers, ServerState};
 
 use super::Members;
 use super::admin_rpc::CHANGE_TIMEOUT;
-use super::progress::{POLL_INTERVAL, is_caught_up, target_voters};
+use super::progress::{POLL_INTERVAL, is_caught_up, is_switchover, target_voters};
 use super::quorum::Availability;
 use crate::consensus::raft_status::{RaftStatus, leader_of};
 use crate::error::Error;
@@ -194,6 +194,12 @@ impl Members {
     }
 
     async fn change(&self, change: Change, what: &str, timeout: Duration) -> Result<(), Error> {
+        // Any change would also complete an interrupted switchover, and remove the old voters. Only the
+        // repetition of a change that replaces all voters may mean that.
+        let membership = self.consensus.raft_status().membership;
+        if is_switchover(&membership) && change != Change::ReplaceAllVoters(target_voters(&membership)) {
+            return Err(in_progress());
+        }
         let propose = || {
             let (raft, change) = (self.node.raft.clone(), change.clone());
             async move { raft.change_membership(change, false).await }

@@ -317,6 +317,37 @@ pub(super) async fn transfer_leader(mut ctx: HttpRequestContext) -> Result<HttpR
     Ok(HttpResponse::Ok().json(LeaderResponse { leader_id }))
 }
 
+/// A switchover request.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Switchover {
+    /// IDs of the learners that become the voters.
+    #[schema(example = json!([4, 5, 6]))]
+    voters: Vec<u64>,
+}
+
+/// Switch over to a standby.
+///
+/// The given learners become the voters, and the voters become learners. The request can be repeated safely.
+#[utoipa::path(
+    post,
+    path = "/v1/members/switchover",
+    tag = "management",
+    request_body = Switchover,
+    responses(
+        (status = 200, description = "the new voter that leads", body = LeaderResponse),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
+    ),
+)]
+pub(super) async fn switchover(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
+    let Switchover { voters } = ctx.json(&mut permit, r#"{"voters":[4,5,6]}"#).await?;
+    let leader_id = ctx.caller().switchover(voters.into_iter().collect()).await?;
+    Ok(HttpResponse::Ok().json(LeaderResponse { leader_id }))
+}
+
 /// The result of finalizing an upgrade.
 #[derive(Serialize, ToSchema)]
 pub(super) struct FinalizeResponse {

@@ -31,7 +31,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
         leases::grant, leases::list, leases::get, leases::keep_alive, leases::revoke,
         management::init, management::add_learner, management::change_membership,
         management::members, management::add_member, management::promote, management::update_member,
-        management::remove_member, management::finalize_upgrade,
+        management::remove_member, management::switchover, management::finalize_upgrade,
         management::transfer_leader, management::build_snapshot, backup::backup,
         backup::archive_status,
         auth::can, auth::rules, alarms::list, alarms::disarm,

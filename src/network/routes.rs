@@ -106,6 +106,7 @@ impl RouteTable {
         table.on(Method::POST, "/change-membership", management::change_membership);
         table.on(Method::GET, "/v1/members", management::members);
         table.on(Method::POST, "/v1/members", management::add_member);
+        table.on(Method::POST, "/v1/members/switchover", management::switchover);
         table.on(Method::POST, "/v1/leader/transfer", management::transfer_leader);
         table.on(Method::POST, "/v1/upgrade/finalize", management::finalize_upgrade);
         table.on(Method::POST, "/v1/snapshot", management::build_snapshot);

@@ -263,6 +263,11 @@ pub enum ManageRequest {
         /// Proceed even if no quorum of them is reachable.
         force: bool,
     },
+    /// Make learners the voters, and the voters learners.
+    Switchover {
+        /// The new voters.
+        voters: BTreeSet<NodeId>,
+    },
     /// Promote a learner to voter.
     Promote {
         /// The learner.

@@ -39,6 +39,13 @@ If it is interrupted, the learner continues to catch up and requests its own pro
 repeat the command to resume waiting."
 );
 const PROMOTE_HELP: &str = help!("  kvorum member promote 4");
+const SWITCHOVER_HELP: &str = help!(
+    "  kvorum member switchover 4,5,6
+  kvorum member switchover 1,2,3      switch back
+
+The given learners must be healthy and have caught up. No acknowledged write is lost, and leases
+and watches continue. If the command is interrupted, run it again."
+);
 const UPDATE_HELP: &str = help!(
     "  kvorum member update 3 10.0.0.9:21002
 
@@ -112,6 +119,15 @@ pub enum MemberAction {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Make learners the voters, and the voters learners
+    #[command(after_help = SWITCHOVER_HELP)]
+    Switchover {
+        /// The IDs of the new voters
+        #[arg(value_name = "ID,…", value_delimiter = ',', required = true)]
+        voters: Vec<u64>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
     /// Update a member's peer address
     #[command(after_help = UPDATE_HELP)]
     Update {
@@ -142,6 +158,7 @@ impl MemberAction {
             Self::List { client }
             | Self::Add { client, .. }
             | Self::Promote { client, .. }
+            | Self::Switchover { client, .. }
             | Self::Update { client, .. }
             | Self::Remove { client, .. } => client,
             Self::Replace(args) => &args.client,
@@ -213,6 +230,8 @@ fn parse_voter(text: &str) -> Result<(u64, String), String> {
 
 /// Catching up takes as long as copying the data does.
 const ADD_TIMEOUT: Duration = Duration::from_secs(300);
+/// Covers the checks, the membership change and the leadership transfer.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between polls of a learner's lag, and between retries.
 const LAG_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -245,6 +264,12 @@ pub(crate) async fn member(action: MemberAction, io: &mut Io<'_>) -> Result<(), 
         MemberAction::Promote { id, client } => {
             client.client()?.promote(id).await?;
             io.done(&format!("node {id} is a voter"), &json!({ "id": id, "role": "voter" }))
+        }
+        MemberAction::Switchover { voters, client } => {
+            let leader = client.client_with_timeout(SWITCHOVER_TIMEOUT)?.switchover(&voters).await?;
+            let ids = voters.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
+            let text = format!("the voters are {ids}, and node {leader} is the leader");
+            io.done(&text, &json!({ "voters": voters, "leader_id": leader }))
         }
         MemberAction::Update { id, addr, client } => {
             let pending = client.client_with_timeout(ADD_TIMEOUT)?.update_member(id, &addr).await?;

@@ -32,10 +32,11 @@ pub const UNGROUPED: &str = "Other commands";
 
 /// Overrides of the help text of `--timeout`, which normally limits the whole command to 10 s. Each entry has
 /// the commands, the words that follow "How long" in their help, and their default.
-const TIMEOUTS: [(&[&str], &str, &str); 6] = [
+const TIMEOUTS: [(&[&str], &str, &str); 7] = [
     (&["ls", "du", "scan", "history", "diff", "export", "restore", "undo"], "each request may take", "10s"),
     (&["watch", "lock", "elect", "import"], "each request may take", "1m"),
     (&["member add", "member replace"], "the command may take", "5m"),
+    (&["member switchover"], "the command may take", "30s"),
     (&["snapshot"], "each node may take", "5m"),
     (&["lease keep-alive"], "the first renewal may take", "10s"),
     (&["backup create"], "a node may take to start sending", "1m"),

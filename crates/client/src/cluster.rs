@@ -92,6 +92,16 @@ impl Client {
             .map(drop)
     }
 
+    /// Makes the learners `voters` the voters, and the current voters learners. Returns the new leader. Idempotent.
+    ///
+    /// # Errors
+    /// `Api` with code `unreachable_successor` if one of them is unhealthy or behind.
+    pub async fn switchover(&self, voters: &[u64]) -> Result<u64, Error> {
+        let request =
+            management_request(Method::POST, "/v1/members/switchover").json(&json!({ "voters": voters }));
+        self.execute(&request).await?.json().map(|done: TransferBody| done.leader_id)
+    }
+
     /// Transfers leadership to `to`, or else to the most up-to-date member, and returns the new leader.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<u64, Error> {
         let body = to.map_or_else(|| json!({}), |to| json!({ "to": to }));

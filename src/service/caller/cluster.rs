@@ -106,6 +106,15 @@ impl Caller {
         self.service.members.change_membership(voters, force, self.timeout()).await
     }
 
+    /// Makes the learners `voters` the voters, and the current voters learners. Returns the new leader. Idempotent.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if they are not all learners, and [`Error::Conflict`] if one is unhealthy or behind.
+    pub async fn switchover(&self, voters: BTreeSet<NodeId>) -> Result<NodeId, Error> {
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.switchover(voters, self.timeout()).await
+    }
+
     /// Promotes a caught-up learner to voter.
     ///
     /// # Errors

@@ -219,6 +219,14 @@ impl Cluster {
         }
     }
 
+    /// Returns the nodes that are not voters according to `node`.
+    pub(crate) fn non_voters(&self, node: NodeId) -> BTreeSet<NodeId> {
+        let voters = self
+            .core(node)
+            .map(|core| core.raft.metrics().borrow_watched().membership_config.voter_ids().collect());
+        &BTreeSet::from_iter(self.all()) - &voters.unwrap_or_default()
+    }
+
     /// Kills a node and removes its data directory.
     pub(crate) async fn wipe(&self, id: NodeId) {
         self.crash(id, Crash::Machine).await;

@@ -173,6 +173,8 @@ impl Nemesis {
         let seen = self.watcher.seen();
         let nodes = self.cluster.all();
         let (other, removes) = (*self.rng.pick(&nodes), self.rng.chance(50));
+        let switches_over = fault == Fault::Membership && self.rng.chance(25);
+        let standby = self.cluster.non_voters(node);
         let operator = service.caller(self.cluster.operator());
         let task = scope.handle().spawn(async move {
             let result = if fault == Fault::Snapshot {
@@ -181,6 +183,12 @@ impl Nemesis {
                 operator.compact(seen, false).await.map(|_| ())
             } else if fault == Fault::Transfer {
                 operator.transfer_leader(None).await.map(|_| ())
+            } else if switches_over {
+                // The spare nodes are the standby, or else the voters of before the last switchover.
+                for id in &standby {
+                    let _ = operator.add_learner(*id, net::addr(*id)).await;
+                }
+                operator.switchover(standby).await.map(drop)
             } else if removes {
                 operator.remove_member(other, false).await
             } else {

@@ -35,7 +35,7 @@ pub(crate) enum Fault {
     Compact,
     /// Leadership is transferred.
     Transfer,
-    /// Members are removed and added.
+    /// Members are removed and added, or switch over.
     Membership,
     /// A wall clock is skewed.
     Clock,

@@ -3,6 +3,7 @@
 //! A scenario reports what the clients saw, in simulated time. `tests/scenarios.rs` asserts on that.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io;
 use std::mem::discriminant;
 use std::rc::Rc;
@@ -13,6 +14,7 @@ use kvorum::command::Command;
 use kvorum::error::Error;
 use kvorum::service::{Caller, Consistency};
 use kvorum::{NodeId, Vote};
+use openraft::async_runtime::watch::WatchReceiver as _;
 use rocksdb::disk::Crash;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_local;
@@ -53,6 +55,10 @@ enum Fault {
     StopLeader,
     /// The operator removes the leader from the cluster.
     RemoveLeader,
+    /// The operator switches over to the learners, and repeats the request until it succeeds.
+    Switchover,
+    /// Likewise, but the operator's connection breaks after this long, and the request is not repeated.
+    AbandonedSwitchover(u64),
     /// The operator asks for a leadership transfer to this node, or to any.
     Transfer(Option<NodeId>),
     /// Raft itself is told to transfer leadership to this node, without the leader's checks.
@@ -109,6 +115,8 @@ pub(crate) struct Scenario {
     /// Number of learners. They have the highest ids.
     learners: u64,
     round_trip_ms: u64,
+    /// The round trip between voters and learners, if it differs.
+    standby_round_trip_ms: Option<u64>,
     fsync_ms: u64,
     /// Whether a new connection takes three round trips, as with a cluster secret, instead of one.
     secret: bool,
@@ -149,6 +157,8 @@ pub(crate) struct Observed {
     priority_blocker: Option<String>,
     /// Number of acknowledged puts that are missing at the end.
     lost_writes: usize,
+    /// The voter sets and the learners at the end; absent unless a voter leads.
+    roles: Option<(Vec<BTreeSet<NodeId>>, Vec<NodeId>)>,
     /// The longest time without an acknowledged put at one node.
     write_gap_ms: u128,
     /// Likewise, at the node that led.
@@ -319,6 +329,19 @@ async fn lose_power(cluster: Rc<Cluster>, nodes: Vec<NodeId>, delay: Duration) {
     }
 }
 
+async fn switch_over(caller: Caller, standby: Vec<NodeId>, timeout: Duration) -> Result<NodeId, Error> {
+    let result = tokio::time::timeout(timeout, caller.switchover(standby.into_iter().collect())).await;
+    result.map_err(|error| Error::StillRunning(error.to_string()))?
+}
+
+/// Returns the voter sets and the learners of the leader's membership, provided that it is one of the voters.
+fn roles(cluster: &Cluster) -> Option<(Vec<BTreeSet<NodeId>>, Vec<NodeId>)> {
+    let metrics = cluster.core(cluster.leader()?)?.raft.metrics().borrow_watched().clone();
+    let membership = metrics.membership_config.membership();
+    let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
+    is_voter.then(|| (membership.get_joint_config().clone(), membership.learner_ids().collect()))
+}
+
 /// Checks `node` as `/ready` does.
 async fn ready(cluster: &Cluster, node: NodeId) -> io::Result<()> {
     let core = cluster.core(node).ok_or_else(|| io::Error::other("the node is down"))?;
@@ -370,15 +393,26 @@ impl Scenario {
         if !bootstrap(plan, cluster).await {
             return Err(io::Error::other("cluster bootstrap failed"));
         }
-        for id in plan.voters + 1..=plan.nodes() {
+        for id in self.standby() {
             call(cluster, 1, async move |caller| caller.add_learner(id, net::addr(id)).await).await?;
         }
         self.write_entries(cluster, 1, self.entries).await?;
         set_latency();
+        if let Some(ms) = self.standby_round_trip_ms {
+            let (primary, standby) = all.split_at(plan.voters as usize);
+            net::slow(
+                &[links(primary, standby), links(standby, primary)].concat(),
+                Duration::from_millis(ms) / 2,
+            );
+        }
         slow_disks(&all, self.fsync_ms);
         // The sudden change may cause an election.
         sleep(RECOVERY_TIME * 2).await;
         Ok(())
+    }
+
+    fn standby(&self) -> Vec<NodeId> {
+        (1..=self.learners).map(|number| self.voters.unwrap_or(3) + number).collect()
     }
 
     async fn write_entries(&self, cluster: &Cluster, node: NodeId, count: u64) -> io::Result<()> {
@@ -461,6 +495,7 @@ impl Scenario {
             last_election_ms: last_election.as_millis(),
             priority_blocker: statuses.iter().find_map(|it| it.priority_blocker.clone()),
             lost_writes: clients.lost_writes(),
+            roles: roles(cluster),
             write_gap_ms: clients.gap(&followers, Request::Put, begin).as_millis(),
             former_leader_write_gap_ms: clients.gap(&[leader], Request::Put, begin).as_millis(),
             read_gap_ms: clients.gap(&followers, Request::Read, begin).as_millis(),
@@ -525,6 +560,23 @@ impl Scenario {
             Fault::RemoveLeader => {
                 call(cluster, leader, async move |caller| caller.remove_member(leader, false).await).await?;
             }
+            Fault::Switchover => {
+                let (cluster, standby) = (Rc::clone(cluster), self.standby());
+                spawn_local(async move {
+                    while call(&cluster, leader, |caller| switch_over(caller, standby.clone(), FAULT_TIME))
+                        .await
+                        .is_err()
+                    {
+                        sleep(OUTAGE).await;
+                    }
+                });
+            }
+            Fault::AbandonedSwitchover(ms) => drop(
+                call(cluster, leader, |caller| {
+                    switch_over(caller, self.standby(), Duration::from_millis(ms))
+                })
+                .await,
+            ),
             // The request may be rejected.
             Fault::Transfer(to) => drop(transfer(to).await),
             Fault::UncheckedTransfer(to) => {

@@ -377,3 +377,40 @@ fn preferred_node_leads_after_a_crash_at_any_step_of_the_transfer() {
         }
     }
 }
+
+/// Returns a scenario with three voters, and three learners in another region.
+fn two_regions(fault: &Value) -> Value {
+    json!({"fault": fault, "learners": 3, "standby_round_trip_ms": 80, "secret": true, "seconds": 12})
+}
+
+fn switched_over() -> Value {
+    json!({"roles": [[[4, 5, 6]], [1, 2, 3]], "lost_writes": 0, "lost_leases": 0})
+}
+
+#[test]
+fn switchover_pauses_writes_briefly_and_fails_none() {
+    let scenario = two_regions(&json!("switchover"));
+    assert_observed(&scenario, &switched_over());
+    assert_at_most(&scenario, &[("terms", 1), ("failed_writes", 0), ("write_gap_ms", 1_000)]);
+}
+
+/// Each step takes at least one round trip.
+#[test]
+fn switchover_completes_after_a_crash_at_any_step() {
+    let mut scenario = two_regions(&json!("switchover"));
+    let elected = run(&scenario, 1)["last_election_ms"].as_u64().expect("it is a number");
+    for ms in (20..=elected + 80).step_by(80) {
+        for nodes in [&[1][..], &[4, 5, 6]] {
+            scenario["power_loss"] = json!([nodes, ms]);
+            assert_observed(&scenario, &switched_over());
+        }
+    }
+}
+
+#[test]
+fn interrupted_switchover_completes_without_the_operator() {
+    let mut scenario = two_regions(&json!({"abandoned_switchover": 140}));
+    assert_observed(&scenario, &switched_over());
+    scenario["power_loss"] = json!([[1], 140]);
+    assert_observed(&scenario, &switched_over());
+}

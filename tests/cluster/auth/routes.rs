@@ -65,7 +65,7 @@ const KEY_ROUTES: [&str; 17] = [
 ];
 
 /// Routes that need the `root` role.
-const ROOT_ROUTES: [&str; 18] = [
+const ROOT_ROUTES: [&str; 19] = [
     "POST /init",
     "POST /add-learner",
     "POST /change-membership",
@@ -73,6 +73,7 @@ const ROOT_ROUTES: [&str; 18] = [
     "POST /v1/members/{id}/promote",
     "PATCH /v1/members/{id}",
     "DELETE /v1/members/{id}",
+    "POST /v1/members/switchover",
     "POST /v1/leader/transfer",
     "POST /v1/upgrade/finalize",
     "POST /v1/snapshot",
@@ -102,6 +103,7 @@ fn body(route_name: &str) -> Value {
         "POST /change-membership" => json!([1]),
         "POST /v1/members" => json!({"id": 9, "addr": "127.0.0.1:9"}),
         "PATCH /v1/members/{id}" => json!({"addr": "127.0.0.1:9"}),
+        "POST /v1/members/switchover" => json!({"voters": [99]}),
         "POST /v1/leader/transfer" => json!({"to": 99}),
         _ => Value::Null,
     }

@@ -27,6 +27,10 @@ pub(crate) enum ReplaceMode {
     SingleStep,
     /// Promote the new node first, then remove the old one.
     PromoteThenRemove,
+    /// Switch over to the new node alone, then continue with [`Self::SwitchBack`].
+    Switchover,
+    /// Switch over to all other nodes, then continue with [`Self::SingleStep`].
+    SwitchBack,
 }
 
 /// A replacement in progress.
@@ -53,6 +57,8 @@ impl Replacement {
     /// Records the result of an attempt.
     fn record_attempt(&mut self, attempt: Result<(), String>) {
         match attempt {
+            Ok(()) if self.mode == ReplaceMode::Switchover => self.mode = ReplaceMode::SwitchBack,
+            Ok(()) if self.mode == ReplaceMode::SwitchBack => self.mode = ReplaceMode::SingleStep,
             Ok(()) => self.retire_at = Some(Instant::now() + self.linger),
             Err(_) => self.next = Instant::now() + RETRY_INTERVAL,
         }
@@ -157,6 +163,16 @@ async fn swap_member(
         http.post(via, "/add-learner", body, REQUEST_TIMEOUT).await?.ok()?;
     }
     match mode {
+        ReplaceMode::Switchover | ReplaceMode::SwitchBack => {
+            let ids = members.iter().map(|member| member.id).filter(|id| *id != new);
+            let voters = if mode == ReplaceMode::Switchover { vec![new] } else { ids.collect() };
+            http.post(via, "/v1/members/switchover", json!({ "voters": voters }).to_string(), REQUEST_TIMEOUT)
+                .await?
+                .ok()
+        }
+        ReplaceMode::SingleStep if members.iter().all(|member| is_voter(member.id) == (member.id == new)) => {
+            Err(format!("{via} has not learned of the switch back yet"))
+        }
         ReplaceMode::SingleStep => {
             let remaining = members.iter().filter(|member| member.role == "voter" && member.id != old);
             let mut voters: Vec<_> = remaining.map(|member| member.id).collect();

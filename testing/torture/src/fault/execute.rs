@@ -213,6 +213,9 @@ impl ActiveFault {
                     if *single_step { ReplaceMode::SingleStep } else { ReplaceMode::PromoteThenRemove };
                 return self.replace(cluster, *rank, mode, *linger);
             }
+            Action::Switchover(rank) => {
+                return self.replace(cluster, *rank, ReplaceMode::Switchover, Duration::ZERO);
+            }
             Action::SaveAppliedIndex(rank) => {
                 let Some(id) = self.id(*rank) else { return Ok(StepStatus::Done) };
                 self.saved_applied_index =

@@ -46,6 +46,7 @@ fn is_supported(plan: &Plan, settings: &Settings) -> bool {
         | Action::Snapshot(_)
         | Action::Compact(_)
         | Action::Replace { .. }
+        | Action::Switchover(_)
         | Action::Wipe(_)
         | Action::LoseData(_)
         | Action::SaveAppliedIndex(_)

@@ -98,6 +98,8 @@ pub enum Action {
         /// The new leader.
         to: Rank,
     },
+    /// Switches over to a new node and back, and then replaces this node with it.
+    Switchover(Rank),
     /// Asks a node to build a snapshot.
     Snapshot(Rank),
     /// Asks a node to compact the revisions that no client needs any more.

@@ -78,6 +78,7 @@ fn leftovers(plan: &Plan, nodes: usize) -> Vec<String> {
             | Action::Snapshot(_)
             | Action::Compact(_)
             | Action::Replace { .. }
+            | Action::Switchover(_)
             | Action::Wipe(_)
             | Action::LoseData(_)
             | Action::SaveAppliedIndex(_)

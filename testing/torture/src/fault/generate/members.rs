@@ -18,6 +18,11 @@ pub(in crate::fault) fn membership(builder: &mut PlanBuilder<'_>) {
     builder.plan.detail = format!("{mode}; the old node keeps running for {linger:?}");
 }
 
+pub(in crate::fault) fn switchover(builder: &mut PlanBuilder<'_>) {
+    builder.at(Duration::ZERO, Action::Switchover(0));
+    "to a new node and back".clone_into(&mut builder.plan.detail);
+}
+
 pub(in crate::fault) fn wipe(builder: &mut PlanBuilder<'_>) {
     builder.plan.leader_first = builder.rng.chance(40);
     let single_step = builder.rng.chance(50);
