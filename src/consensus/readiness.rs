@@ -11,6 +11,7 @@
 //!
 //! The task probes about once a second, without a round of messages to the voters.
 
+mod lag;
 mod logging;
 mod state;
 
@@ -22,6 +23,7 @@ use openraft::async_runtime::Instant as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use self::lag::LagTracker;
 use self::logging::LeaderChangeLogger;
 use self::state::ReadinessState;
 use super::raft_status::{RaftStatus, no_leader_reason};
@@ -63,6 +65,8 @@ struct ProbeReport {
     /// The node's vote during the probe.
     vote: Vote,
     started_at: Instant,
+    /// The latest moment whose committed entries are known to be applied.
+    current_at: Instant,
 }
 
 /// Handle to the latest probe result. Clones share the same state.
@@ -95,7 +99,12 @@ impl Readiness {
     pub(super) fn start(probe: ReadinessProbe, runtime: &Handle) -> Self {
         let (node, status) = (probe.node, probe.status.clone());
         let state = ReadinessState::NoLeader("the node has just started".to_owned());
-        let first = ProbeReport { state, vote: status.borrow().vote, started_at: probe.started };
+        let first = ProbeReport {
+            state,
+            vote: status.borrow().vote,
+            started_at: probe.started,
+            current_at: probe.started,
+        };
         let (sender, reports) = watch::channel(first);
         let (connectivity_sender, connectivity) = watch::channel(Connectivity::Connected);
         let probe_requested = Arc::new(Notify::new());
@@ -113,6 +122,12 @@ impl Readiness {
         };
         let status = self.status.borrow();
         status.leader.filter(|_| has_leader || status.vote != vote)
+    }
+
+    /// Returns the seconds of writes that this node may lack, at most its uptime; zero while it is ready.
+    pub(crate) fn lag_seconds(&self) -> u64 {
+        let report = self.reports.borrow();
+        if report.state == ReadinessState::Ready { 0 } else { report.current_at.elapsed().as_secs() }
     }
 
     /// Returns why the node was not ready at the latest probe.
@@ -165,6 +180,7 @@ impl ReadinessProbe {
     ) {
         let mut status = self.status.clone();
         let mut last_had_leader = self.started;
+        let mut lag = LagTracker::new(self.started);
         let mut logger = LeaderChangeLogger::new(self.node, self.advertised.clone());
         loop {
             let latest = status.borrow_and_update().clone();
@@ -178,7 +194,7 @@ impl ReadinessProbe {
                     Ok(()) => continue,
                     Err(_) => return,
                 },
-                state = self.probe(&latest, was_removed) => state,
+                state = self.probe(&latest, was_removed, &mut lag) => state,
             };
             let finished_at = Instant::now();
             logger.log_readiness(&state, &latest, finished_at.duration_since(last_had_leader));
@@ -200,7 +216,8 @@ impl ReadinessProbe {
             connectivity.send_if_modified(|connectivity| std::mem::replace(connectivity, current) != current);
             let interval =
                 if state == ReadinessState::Ready { PROBE_INTERVAL } else { NOT_READY_PROBE_INTERVAL };
-            reports.send_replace(ProbeReport { state, vote: latest.vote, started_at });
+            let current_at = lag.current_at(*self.applied.borrow());
+            reports.send_replace(ProbeReport { state, vote: latest.vote, started_at, current_at });
             tokio::select! {
                 biased;
                 changed = status.changed() => if changed.is_err() { return },
@@ -211,7 +228,7 @@ impl ReadinessProbe {
     }
 
     /// Determines this node's readiness with respect to the leader in `status`.
-    async fn probe(&self, status: &RaftStatus, was_removed: bool) -> ReadinessState {
+    async fn probe(&self, status: &RaftStatus, was_removed: bool, lag: &mut LagTracker) -> ReadinessState {
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let Some(leader) = status.leader else {
             // A removed node stays removed until a leader contacts it again.
@@ -222,6 +239,7 @@ impl ReadinessProbe {
         let behind = |committed| ReadinessState::Behind { applied: *self.applied.borrow(), committed };
         let request = tokio::time::timeout_at(deadline, self.committed(status)).await;
         if let Ok(Ok(index)) = request {
+            lag.record(index, deadline - PROBE_TIMEOUT);
             let (is_applied, hears_leader) =
                 join(self.wait_applied(index, deadline), self.wait_for_heartbeat(leader)).await;
             return match (is_applied, hears_leader) {

@@ -167,6 +167,11 @@ impl Service {
             "Whether this node can serve a linearizable read (0 or 1)",
             u64::from(self.consensus.not_ready_reason().is_none()),
         );
+        out.gauge(
+            "replication_lag_seconds",
+            "Seconds of the latest writes that this node may lack; 0 if it has caught up",
+            self.consensus.readiness.lag_seconds(),
+        );
         let changes = self.consensus.counters.leader_changes.get();
         out.counter("raft_leader_changes", "Leader changes seen by this node", changes);
         let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);

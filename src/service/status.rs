@@ -85,6 +85,7 @@ impl Service {
             cannot_vote: self.node.vote_blocker(),
             stalled_fsync_seconds: self.node.stalled_fsync_seconds(),
             blocked_peers: self.node.transport.peer_status().blocked(),
+            lag_seconds: self.consensus.readiness.lag_seconds(),
             last_log_index: metrics.last_log_index,
             committed_index: index(metrics.local_committed),
             applied_index: index(metrics.last_applied),

@@ -105,6 +105,9 @@ pub struct Status {
     /// The members that keep calling it, although it cannot connect to their peer addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked_peers: Vec<u64>,
+    /// Seconds of the latest writes that it may lack, at most its uptime; 0 if it has caught up. It grows while
+    /// the node has no leader.
+    pub lag_seconds: u64,
     /// Index of the last log entry.
     pub last_log_index: Option<u64>,
     /// Index of the last entry known to be committed.

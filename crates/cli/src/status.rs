@@ -30,7 +30,10 @@ pub(crate) const HELP: &str = help!(
 
 The lines below the table say how many more nodes can fail, and how to fix each
 problem. The leader is marked with *. LAG is the number of log entries by which a node
-trails the leader. Nodes at the same revision must have the same HASH, which is shown
+trails the leader, and BEHIND, shown if there are learners, the same in seconds. PRIORITY
+is shown if the nodes differ in `leader_priority`.
+
+Nodes at the same revision must have the same HASH, which is shown
 only to users who may read all keys. CERTIFICATE is the remaining validity of a node's
 certificate, if it has one. The exit code is 5 if no leader is confirmed, and 1 if an
 alarm is active, data is corrupt, a disk has stalled, a running node's peer port is
@@ -68,6 +71,7 @@ struct Node {
     term: Option<u64>,
     applied_index: Option<u64>,
     lag: Option<u64>,
+    lag_seconds: Option<u64>,
     data_bytes: Option<u64>,
     revision: Option<i64>,
     state_hash: Option<String>,
@@ -256,6 +260,9 @@ fn print_table(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
     if overview.nodes.iter().filter_map(|node| node.leader_priority).collect::<BTreeSet<_>>().len() > 1 {
         add_column("PRIORITY", |node| or_dash(node.leader_priority));
     }
+    if overview.nodes.iter().any(|node| node.role == "learner") {
+        add_column("BEHIND", |node| or_dash(node.lag_seconds.map(|seconds| format!("{seconds}s"))));
+    }
     // Apply colours after layout, because escape codes have no width.
     let mut nodes = overview.nodes.iter().peekable();
     for line in io.render_rows(&header, rows) {
@@ -426,6 +433,7 @@ fn from_status(status: NodeStatus) -> Node {
         term: Some(status.term),
         applied_index: status.applied_index,
         lag: None,
+        lag_seconds: Some(status.lag_seconds),
         data_bytes: Some(status.data_bytes),
         revision: Some(status.revision),
         state_hash: status.state_hash,

@@ -19,7 +19,7 @@ pub fn complete_status(mut body: Value) -> Value {
             "http_addr": "", "role": "follower", "term": 1, "ready": false, "revision": 1, "compacted_revision": 0,
             "data_bytes": 0, "disk_free_bytes": 0, "disk_total_bytes": 0, "disk_reserve_bytes": 0,
             "resident_bytes": 0, "uptime_seconds": 0, "alarms": [], "peers_authenticated": false, "settings": {},
-            "security_warnings": [], "leader_priority": 1,
+            "security_warnings": [], "leader_priority": 1, "lag_seconds": 0,
         });
         fill(&mut body, defaults);
     }

@@ -80,7 +80,7 @@ async fn json_output_has_stable_schema() {
     assert_eq!((&rendered["leader_id"], &rendered["cluster_id"]), (&json!(1), &json!("00000000000000ab")));
     let expected = json!({
         "id": 1, "addr": "a:1", "client_addr": "a:1", "role": "leader", "leader": true, "reachable": true, "term": 3,
-        "leader_priority": null, "applied_index": 9, "lag": 0, "data_bytes": 1_572_864, "revision": 7,
+        "leader_priority": null, "applied_index": 9, "lag": 0, "lag_seconds": 0, "data_bytes": 1_572_864, "revision": 7,
         "state_hash": "00000000000000cd", "version": "0.1.0", "ready": true,
         "feature_level": 0, "max_feature_level": 0, "auto_finalize": false,
         "not_ready_reason": null, "error": null
