@@ -3,7 +3,7 @@
 //!
 //! Both are limited by entries and by bytes, since entries range from a few bytes to many megabytes. A
 //! snapshot is also rebuilt when the current one pins many files that the state has dropped. Openraft builds
-//! no snapshots on its own.
+//! no snapshots and purges no log on its own.
 //!
 //! No snapshot is built while one is being sent, so that the log still continues from it when the receiver
 //! has installed it. There is a limit: once the log is larger than the state, or disk space is low, a
@@ -37,11 +37,10 @@ pub(crate) struct Retention {
     pub(super) snapshot_entries: u64,
     /// Log size in bytes that triggers a snapshot.
     pub(super) snapshot_bytes: u64,
-    /// Bytes of log kept before the snapshot. Openraft limits the number of entries.
+    /// Bytes of log kept before the snapshot.
     pub(super) keep_bytes: u64,
-    /// Number of entries kept before the snapshot. Set only with an archive, which Openraft's own limit would
-    /// ignore.
-    pub(super) keep_entries: Option<u64>,
+    /// Number of entries kept before the snapshot.
+    pub(super) keep_entries: u64,
 }
 
 /// The sizes of a node's log, snapshot and state.
@@ -74,7 +73,7 @@ impl Retention {
             snapshot_entries: config.raft.snapshot_log_entries,
             snapshot_bytes: space.capped(SNAPSHOT_DIVISOR, config.raft.snapshot_log_bytes),
             keep_bytes: space.capped(KEEP_DIVISOR, config.raft.raft_log_bytes_to_keep),
-            keep_entries: config.archive.is_some().then_some(config.raft.raft_log_entries_to_keep),
+            keep_entries: config.raft.raft_log_entries_to_keep,
         }
     }
 
@@ -108,7 +107,7 @@ mod tests {
         snapshot_entries: 1_000,
         snapshot_bytes: 128 * MIB,
         keep_bytes: 64 * MIB,
-        keep_entries: None,
+        keep_entries: 0,
     };
 
     #[test]

@@ -4,9 +4,9 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use kvorum_api::{LogPosition, SnapshotInfo};
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
+use openraft::{Instant as _, ServerState};
 use tokio::time::Instant;
 
 use super::Maintenance;
@@ -20,6 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between measurements of the files that only the snapshot pins, which stat every file. While
 /// space is short they are measured at every check: each file that RocksDB compacts then takes its space twice.
 const STALE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long the log is kept for a learner that does not respond.
+const LEARNER_GRACE: Duration = Duration::from_secs(30);
 
 /// Timeout for building a requested snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -87,8 +90,14 @@ impl Maintenance {
             (index(metrics.snapshot), index(metrics.purged), metrics.state == ServerState::Leader)
         };
         let log = &self.node.log;
-        let by_entries = retention.keep_entries.map_or(0, |keep| snapshot.saturating_sub(keep));
+        let by_entries = snapshot.saturating_sub(retention.keep_entries);
         let wanted = log.purge_index_keeping(snapshot, retention.keep_bytes).max(by_entries);
+        let can_catch_up = |matched: &u64| {
+            *matched >= purged.max(*last_purge_request)
+                && self.node.space.level() == Level::Ample
+                && !retention.is_overdue(log.bytes_after(*matched), extent)
+        };
+        let wanted = self.learner_progress().into_iter().filter(can_catch_up).fold(wanted, u64::min);
         let upto = self.purgeable(wanted, snapshot, extent);
         if upto > purged.max(*last_purge_request) && self.node.raft.trigger().purge_log(upto).await.is_ok() {
             *last_purge_request = upto;
@@ -98,6 +107,19 @@ impl Maintenance {
         let log_bytes = log.bytes_after(purged).saturating_sub(unarchived_bytes);
         let is_held_up = upto > purged && retention.is_overdue(log_bytes, extent);
         self.node.transport.set_replication_cutoff(if is_leader && is_held_up { upto } else { 0 });
+    }
+
+    /// Returns the match indexes of the learners that have responded to this leader recently.
+    ///
+    /// Openraft keeps entries only while a stream needs them, and then purges all or none. A learner behind a thin
+    /// link would need another snapshot after each broken connection, or if catching up took long.
+    fn learner_progress(&self) -> Vec<u64> {
+        let metrics = self.node.metrics();
+        let matched = |id| {
+            let is_alive = (*metrics.heartbeat.as_ref()?.get(&id)?)?.elapsed() < LEARNER_GRACE;
+            is_alive.then_some((*metrics.replication.as_ref()?.get(&id)?)?.index)
+        };
+        metrics.membership_config.membership().non_write_voter_ids().filter_map(matched).collect()
     }
 
     /// Returns the highest index, at most `upto`, that may be purged: entries that are archived, and those

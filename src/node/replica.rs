@@ -47,8 +47,6 @@ const STATE_BUFFER_DIVISOR: u64 = 128;
 
 /// Maximum entries per append. The log store's byte limit may apply first.
 const MAX_PAYLOAD_ENTRIES: u64 = 2_048;
-/// Maximum entries purged at once.
-const MAX_PURGE_BATCH: u64 = 1_024;
 
 /// Why a node failed to start. Each message says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -365,9 +363,6 @@ fn check_vote(log: &RocksLogStore, data: &DataDir) -> Result<(), StorageError> {
 }
 
 fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
-    // With an archive, the service purges the log instead: Raft does not know what has been archived.
-    let entries_to_keep =
-        if config.archive.is_some() { u64::MAX } else { config.raft.raft_log_entries_to_keep };
     let raft = RaftConfig {
         cluster_name: "kvorum".to_owned(),
         heartbeat_interval: millis(config.raft.heartbeat_interval),
@@ -376,9 +371,8 @@ fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
         max_payload_entries: MAX_PAYLOAD_ENTRIES,
         // The service triggers snapshots itself, also by log size.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: entries_to_keep,
-        // A larger batch would retain more entries than configured.
-        purge_batch_size: config.raft.raft_log_entries_to_keep.clamp(1, MAX_PURGE_BATCH),
+        // It also purges the log: Raft does not know what the archive or a distant learner still needs.
+        max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         // Every conflict passes `openraft_network/log_loss_detector.rs` first, which reports a follower that
         // has lost entries and keeps it from voting. Openraft then only has to refill it.

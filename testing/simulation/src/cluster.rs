@@ -354,6 +354,9 @@ fn config(plan: &Plan, root: &Path, id: NodeId) -> Config {
     if let Some(priority) = plan.priorities.get(id as usize - 1) {
         config.raft.leader_priority = *priority;
     }
+    if plan.short_log {
+        (config.raft.snapshot_log_entries, config.raft.raft_log_entries_to_keep) = (100, 10);
+    }
     if plan.uses_defaults {
         return config;
     }

@@ -128,6 +128,8 @@ pub(crate) struct Plan {
     pub(crate) canary: Option<Canary>,
     /// Whether the nodes run with their default settings, and ignore those above.
     pub(crate) uses_defaults: bool,
+    /// Whether they keep only a few seconds of log nevertheless.
+    pub(crate) short_log: bool,
     /// The leader priorities of the first nodes.
     pub(crate) priorities: Vec<u8>,
     /// RNG from which the components of the run fork their own.
@@ -173,6 +175,7 @@ impl Plan {
             snapshot_rate: *rng.pick(&[0, 0, 64 << 10]),
             canary,
             uses_defaults: false,
+            short_log: false,
             priorities: if seed % 2 == 1 { vec![0, 3, 2] } else { Vec::new() },
             faults,
             rng,

@@ -103,6 +103,8 @@ enum Fault {
     DropConnections,
     /// A follower misses [`BACKLOG_MEGABYTES`], and is then reconnected by a link of this many kbit/s.
     ThinLink(u64),
+    /// A learner needs a snapshot, over a link that carries four times the write rate. It then breaks regularly.
+    FlakyThinLink,
 }
 
 /// The conditions of a scenario.
@@ -157,6 +159,8 @@ pub(crate) struct Observed {
     priority_blocker: Option<String>,
     /// Number of acknowledged puts that are missing at the end.
     lost_writes: usize,
+    /// The highest replication lag that a node reports at the end.
+    lag_seconds: Option<u64>,
     /// The voter sets and the learners at the end; absent unless a voter leads.
     roles: Option<(Vec<BTreeSet<NodeId>>, Vec<NodeId>)>,
     /// The longest time without an acknowledged put at one node.
@@ -268,7 +272,8 @@ impl Clients {
             .filter_map(|node| Some(self.cluster.core(node)?.state_machine.mvcc()));
         let store = stores.max_by_key(|store| store.revision()).expect("a node is running");
         let is_lost = |it: &&Success| {
-            it.request == Request::Put && !matches!(store.get(it.key.as_bytes(), None), Ok(Some(_)))
+            it.request == Request::Put
+                && !store.get(it.key.as_bytes(), None).is_ok_and(|found| found.record.is_some())
         };
         self.successes.borrow().iter().filter(is_lost).count()
     }
@@ -339,7 +344,35 @@ fn roles(cluster: &Cluster) -> Option<(Vec<BTreeSet<NodeId>>, Vec<NodeId>)> {
     let metrics = cluster.core(cluster.leader()?)?.raft.metrics().borrow_watched().clone();
     let membership = metrics.membership_config.membership();
     let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
-    is_voter.then(|| (membership.get_joint_config().clone(), membership.learner_ids().collect()))
+    is_voter.then(|| (membership.get_joint_config().clone(), membership.non_write_voter_ids().collect()))
+}
+
+async fn flaky_thin_link(cluster: Rc<Cluster>, leader: NodeId, learner: NodeId) {
+    let (link, writing) = (links(&[leader], &[learner]), Rc::clone(&cluster));
+    spawn_local(async move {
+        loop {
+            let _ = call(&writing, leader, async |caller| {
+                caller.write(Command::put("large", vec![0; 5_000])).await
+            })
+            .await;
+            sleep(Duration::from_millis(100)).await;
+        }
+    });
+    net::cut(&link);
+    sleep(IDLE_TIME).await;
+    let revision = || cluster.core(learner).map(|it| it.state_machine.mvcc().revision());
+    let stale = revision();
+    net::throttle(learner, 200_000);
+    net::heal_links(&link);
+    while revision() == stale {
+        sleep(Duration::from_millis(100)).await;
+    }
+    loop {
+        net::cut(&link);
+        sleep(2 * OUTAGE).await;
+        net::heal_links(&link);
+        sleep(2 * RECOVERY_TIME).await;
+    }
 }
 
 /// Checks `node` as `/ready` does.
@@ -376,10 +409,17 @@ impl Scenario {
     /// Runs the scenario. `seed` decides election timeouts and small variations in latency.
     pub(crate) fn run(self, seed: u64) -> io::Result<Observed> {
         let plan = Plan::scripted(seed, self.voters.unwrap_or(3), self.learners);
-        run_plan(Plan { priorities: self.priorities.clone(), ..plan }, async move |plan, cluster| {
-            self.set_up(plan, cluster).await?;
-            self.observe(cluster).await
-        })?
+        run_plan(
+            Plan {
+                priorities: self.priorities.clone(),
+                short_log: matches!(self.fault, Fault::FlakyThinLink),
+                ..plan
+            },
+            async move |plan, cluster| {
+                self.set_up(plan, cluster).await?;
+                self.observe(cluster).await
+            },
+        )?
     }
 
     async fn set_up(&self, plan: &Plan, cluster: &Rc<Cluster>) -> io::Result<()> {
@@ -495,6 +535,7 @@ impl Scenario {
             last_election_ms: last_election.as_millis(),
             priority_blocker: statuses.iter().find_map(|it| it.priority_blocker.clone()),
             lost_writes: clients.lost_writes(),
+            lag_seconds: statuses.iter().map(|it| it.lag_seconds).max(),
             roles: roles(cluster),
             write_gap_ms: clients.gap(&followers, Request::Put, begin).as_millis(),
             former_leader_write_gap_ms: clients.gap(&[leader], Request::Put, begin).as_millis(),
@@ -647,6 +688,7 @@ impl Scenario {
             }
             Fault::LoseMessages(per_10k) => net::set_resets(per_10k),
             Fault::DropConnections => net::drop_connections(),
+            Fault::FlakyThinLink => drop(spawn_local(flaky_thin_link(Rc::clone(cluster), leader, follower))),
             Fault::ThinLink(kbit_per_second) => {
                 net::cut(&links(&[leader], &[follower]));
                 // Let the append stream fail, so that the data is not sent before the link is throttled.

@@ -414,3 +414,13 @@ fn interrupted_switchover_completes_without_the_operator() {
     scenario["power_loss"] = json!([[1], 140]);
     assert_observed(&scenario, &switched_over());
 }
+
+/// Without the log that the leader keeps for it, no second snapshot would get through between two breaks.
+#[test]
+fn standby_behind_a_flaky_thin_link_catches_up_and_delays_no_write() {
+    let mut scenario =
+        json!({"fault": "flaky_thin_link", "learners": 1, "standby_round_trip_ms": 80, "seconds": 110});
+    assert_at_most(&scenario, &[("lag_seconds", 8), ("terms", 0), ("former_leader_write_gap_ms", 100)]);
+    scenario["seconds"] = json!(20);
+    assert!(matches!(run(&scenario, 1)["lag_seconds"].as_u64(), Some(20..=21)));
+}
