@@ -49,7 +49,9 @@ impl Consensus {
             ForwardRequest::Committed(space) => {
                 let committed = self.read_index.unconfirmed_commit_index();
                 let is_non_member = committed.is_ok() && self.is_non_member(sender);
-                if let Some(node) = sender.node.filter(|_| !self.is_non_member(sender)) {
+                let is_voter =
+                    |node: &_| self.raft_status.borrow().membership.voter_ids().any(|id| id == *node);
+                if let Some(node) = sender.node.filter(is_voter) {
                     let purged =
                         self.node.raft.metrics().borrow_watched().purged.map_or(0, |purged| purged.index);
                     self.space_limits.record(node, space, purged);

@@ -1,9 +1,9 @@
-//! The disk space that the leader lets commands use: that of the fullest member.
+//! The disk space that the leader lets commands use: that of the fullest voter.
 //!
 //! A deletion copies its keys and their small values into the history, so a short command can write a gigabyte. A
 //! member whose disk cannot hold that would fail at the same entry at every start. Each member therefore reports its
 //! free space with its readiness probes, and the leader writes the lowest limit into the command, where apply finds the
-//! same number on every replica (I3).
+//! same number on every replica (I3). Learners do not count, because a standby must not hold up writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

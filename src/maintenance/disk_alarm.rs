@@ -1,7 +1,7 @@
 //! Low-disk alarm: raised before this node's disk fills up or once its state exceeds `quota_bytes`, and
 //! disarmed when space is available again.
 //!
-//! Each node monitors its own disk. The alarm goes through the Raft log like any write, so every replica
+//! Each voter monitors its own disk. The alarm goes through the Raft log like any write, so every replica
 //! rejects writes that add data from the same log entry on. The leader disarms the alarms of members that
 //! were removed or are unreachable, since they cannot do it themselves. A manually raised alarm is of a
 //! different kind and is left alone.
@@ -151,7 +151,9 @@ impl Maintenance {
     async fn update_own_alarm(&self) -> Result<(), Error> {
         let (member, space, backend_quota) = (self.node.id(), &self.node.space, &self.backend_quota);
         let is_raised = self.node.state_machine.mvcc().alarms().contains(&low_disk(member));
-        let level = space.level().min(backend_quota.level());
+        // A standby must not stop the writes of the voters.
+        let level =
+            if self.consensus.is_learner() { Level::Ample } else { space.level().min(backend_quota.level()) };
         let Some(raise) = alarm_change(level, is_raised) else { return Ok(()) };
         if self.consensus.raft_status().membership.get_node(&member).is_none() {
             return Ok(());

@@ -247,8 +247,11 @@ sudo install -m 600 -o kvorum node.crt node.key /etc/kvorum/   # on its machine;
         }
         if status.disk_free_bytes / 2 < status.disk_reserve_bytes && self.alarms.is_empty() {
             let (free, reserve) = (human_size(status.disk_free_bytes), human_size(status.disk_reserve_bytes));
-            let text =
-                format!("has {free} of disk space left; below {reserve}, writes that add data are rejected");
+            let text = if member.role == MemberRole::Learner {
+                format!("has {free} of disk space left; a learner exits when its disk is full")
+            } else {
+                format!("has {free} of disk space left; below {reserve}, writes that add data are rejected")
+            };
             report("low_disk", Severity::Warning, &text, &[FREE_SPACE]);
         }
         found
