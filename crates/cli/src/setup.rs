@@ -38,6 +38,7 @@ pub(crate) const HELP: &str = help!(
   kvorum setup --nodes kv1.example.net,kv2.example.net,kv3.example.net --san kv.example.net
   kvorum setup --nodes kv4=10.0.0.4          add a node to the same cluster
   kvorum setup --nodes kv4=10.0.0.4 --remove kv3      prepare to replace a node
+  kvorum setup --nodes kv4=10.1.0.4 --standby kv4     add a learner in another region
   kvorum setup --renew                       renew the certificates of all nodes
   kvorum setup --archive-url s3://b/kvorum   enable continuous backup on all nodes
 
@@ -58,12 +59,15 @@ pub struct SetupArgs {
         value_name = "[NAME=]HOST,…",
         value_delimiter = ',',
         value_parser = parse_machine,
-        required_unless_present_any = ["remove", "renew", "url", "interval_seconds", "retention_days", "key_file"]
+        required_unless_present_any = ["remove", "standby", "renew", "url", "interval_seconds", "retention_days", "key_file"]
     )]
     nodes: Vec<Machine>,
     /// Nodes to leave out of the join lists and of later runs; this does not change the cluster's membership
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     remove: Vec<String>,
+    /// All nodes that join as learners; this does not change the roles of existing members
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', num_args = 0..=1)]
+    standby: Option<Vec<String>>,
     /// Additional subject alternative names for every node, such as a load balancer's name
     #[arg(long, value_name = "HOST,…", value_delimiter = ',', value_parser = parse_host)]
     san: Vec<String>,
@@ -95,6 +99,8 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut inherited = Inherited::from_sources(&sources(&plan, out)?);
     let removed = plan.remove(&args.remove)?;
     let has_new_sans = plan.add(args.nodes, args.san)?;
+    plan.inherit_roles(&args.remove, existing_count);
+    args.standby.iter().try_for_each(|names| plan.set_standby(names))?;
     let renews = args.renew || has_new_sans;
     let dirs: Vec<_> = plan.members().map(|(_, node)| out.join(&node.name)).chain([admin.clone()]).collect();
     let sets_backup = args.backup.apply(&mut inherited, &dirs)?;
@@ -129,6 +135,9 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         } else if plan.nodes.len() > existing_count || has_new_sans || !changes.removed.is_empty() {
             write(&config, &plan.update_shared_lists(&read(&config)?))?;
         }
+        if args.standby.is_some() && update_role(plan.join_as(node), &config)? {
+            changes.new_roles.push(node.name.as_str());
+        }
         if sets_backup && !is_new && update_backup(&inherited, &dir)? {
             changes.reconfigured.push(node.name.as_str());
         }
@@ -160,6 +169,8 @@ struct Changes<'a> {
     added: Vec<String>,
     /// The existing nodes whose backup options have changed.
     reconfigured: Vec<&'a str>,
+    /// The existing nodes that have entered or left the standby.
+    new_roles: Vec<&'a str>,
     /// The IDs of the nodes that were removed.
     removed: Vec<usize>,
     warnings: Vec<String>,
@@ -234,6 +245,16 @@ fn update_backup(wanted: &Inherited, dir: &Path) -> Result<bool, Failure> {
         write(&config, &text.replace(is_backup_option, &backup)?)?;
     }
     Ok(differs || gets_key)
+}
+
+/// Sets `join_as` in the file `config`, and returns whether that changed it.
+fn update_role(join_as: &str, config: &Path) -> Result<bool, Failure> {
+    let text = ConfigText::parse(&read(config)?, config)?;
+    let differs = text.settings().get("join_as").is_none_or(|old| old != join_as);
+    if differs {
+        write(config, &text.replace(|_| false, &[("join_as".to_owned(), join_as.to_owned())].into())?)?;
+    }
+    Ok(differs)
 }
 
 fn backup_settings(settings: &Settings) -> Settings {
@@ -316,6 +337,21 @@ fn next_steps(
             changes.reconfigured.join(", ")
         ));
     }
+    if !new.is_empty() && !plan.standby.is_empty() {
+        let learners =
+            plan.members().map(|(_, node)| node.name.clone()).filter(|name| plan.standby.contains(name));
+        parts.push(format!(
+            "The standby, which joins as learners, is: {}.",
+            learners.collect::<Vec<_>>().join(", ")
+        ));
+    }
+    if !changes.new_roles.is_empty() {
+        parts.push(format!(
+            "The join_as option of {} has changed. Copy kvorum.toml from each of these directories in\n\
+             {out} to its machine. It applies when the node next joins a cluster as a new member.",
+            changes.new_roles.join(", ")
+        ));
+    }
     if written.len() > new.len() {
         parts.push(format!(
             "The nodes have new certificates. Copy node.crt and node.key from each directory in {out} to its\n\
@@ -346,7 +382,7 @@ fn next_steps(
              restart is needed."
                 .to_owned(),
         ]);
-    } else if written.is_empty() && changes.reconfigured.is_empty() {
+    } else if written.is_empty() && changes.reconfigured.is_empty() && changes.new_roles.is_empty() {
         parts.push(format!("Nothing has changed: {out} already has a directory for each of these nodes."));
     }
     parts.join("\n\n")

@@ -66,6 +66,9 @@ pub(super) struct ClusterRecord {
     /// The names of those that were removed. Their names and IDs are not used again.
     #[serde(default)]
     removed: Vec<String>,
+    /// The names of those that join as learners.
+    #[serde(default)]
+    pub(super) standby: Vec<String>,
     /// The most recently given backup options, used if no node's `kvorum.toml` remains.
     #[serde(default)]
     pub(super) backup: Settings,
@@ -80,6 +83,7 @@ impl ClusterRecord {
             sans: Vec::new(),
             nodes: Vec::new(),
             removed: Vec::new(),
+            standby: Vec::new(),
             backup: Settings::new(),
         }
     }
@@ -92,23 +96,51 @@ impl ClusterRecord {
     /// Marks the nodes with these `names` as removed, and returns their IDs.
     pub(super) fn remove(&mut self, names: &[String]) -> Result<Vec<usize>, Failure> {
         let remove = |name: &String| {
-            let Some(index) = self.nodes.iter().position(|node| node.name == *name) else {
-                let known: Vec<_> = self.members().map(|(_, node)| node.name.as_str()).collect();
-                return Err(Failure::usage(format!("there is no node {name}"))
-                    .hint(format!("the nodes are {}", known.join(", "))));
-            };
+            let index =
+                self.nodes.iter().position(|node| node.name == *name).ok_or_else(|| self.unknown(name))?;
             if !self.removed.contains(name) {
                 self.removed.push(name.clone());
             }
             Ok(index + 1)
         };
-        let ids = names.iter().map(remove).collect::<Result<Vec<_>, _>>()?;
+        let ids = names.iter().map(remove).collect::<Result<Vec<_>, Failure>>()?;
         // New nodes with no old one in their join lists would bootstrap a second cluster.
         if !ids.is_empty() && self.members().next().is_none() {
             return Err(Failure::usage("none of the existing nodes would remain")
                 .hint("add the new nodes first, and remove the old ones once those have joined"));
         }
         Ok(ids)
+    }
+
+    fn unknown(&self, name: &str) -> Failure {
+        let known: Vec<_> = self.members().map(|(_, node)| node.name.as_str()).collect();
+        Failure::usage(format!("there is no node {name}")).hint(format!("the nodes are {}", known.join(", ")))
+    }
+
+    /// Makes the nodes with these `names` the whole standby.
+    pub(super) fn set_standby(&mut self, names: &[String]) -> Result<(), Failure> {
+        if let Some(name) = names.iter().find(|name| self.members().all(|(_, node)| node.name != **name)) {
+            return Err(self.unknown(name));
+        }
+        if self.members().all(|(_, node)| names.contains(&node.name)) {
+            return Err(Failure::usage("--standby names all nodes, and a cluster needs a voter"));
+        }
+        self.standby = names.to_vec();
+        Ok(())
+    }
+
+    /// Gives each node from the index `first_new` on the role of the one in `removed` that it replaces.
+    pub(super) fn inherit_roles(&mut self, removed: &[String], first_new: usize) {
+        for (old, new) in removed.iter().zip(self.nodes.iter().skip(first_new)) {
+            if self.standby.contains(old) {
+                self.standby.push(new.name.clone());
+            }
+        }
+    }
+
+    /// Returns the TOML value of `join_as` for `node`.
+    pub(super) fn join_as(&self, node: &Machine) -> &'static str {
+        if self.standby.contains(&node.name) { r#""learner""# } else { r#""voter""# }
     }
 
     /// Adds the nodes and subject alternative names that are new, and returns whether any name was new.
@@ -187,6 +219,7 @@ advertise_addr = "{host}:{peer}"
 
 # New nodes with this list bootstrap the cluster, or join it if it already exists.
 {join}
+join_as = {role}
 
 # The secret authenticates peers and encrypts the traffic between nodes.
 cluster_secret_file = "secret"
@@ -203,6 +236,7 @@ console = "full"
             name = node.name,
             cluster = self.name,
             hash = self.root_hash,
+            role = self.join_as(node),
         )
     }
 

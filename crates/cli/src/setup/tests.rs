@@ -229,3 +229,27 @@ async fn removal_keeps_ids_and_an_existing_node_to_join() {
     assert!(config.contains("id = 3") && !config.contains("10.0.0.1"), "{config}");
     assert_eq!(run(out.path(), "--nodes a=10.0.0.1").await.0, Exit::Usage);
 }
+
+#[tokio::test]
+async fn standby_joins_as_learners_until_another_one_is_named() {
+    let out = tempfile::tempdir().unwrap();
+    for (line, exit, expected) in [
+        ("--nodes a=10.0.0.1,b=10.0.0.2 --standby b", Exit::Done, "b"),
+        ("--nodes c=10.0.0.3", Exit::Done, "b"),
+        ("--standby a,c", Exit::Done, "ac"),
+        ("--standby a,b,c", Exit::Usage, "ac"),
+        ("--standby d", Exit::Usage, "ac"),
+        // The directory of a removed node is left as it is.
+        ("--nodes d=10.0.0.4 --remove c", Exit::Done, "acd"),
+        ("--standby", Exit::Done, "c"),
+    ] {
+        assert_eq!(run(out.path(), line).await.0, exit, "{line}");
+        let learners =
+            files(out.path()).into_iter().filter(|(_, text)| text.contains(r#"join_as = "learner""#));
+        assert_eq!(
+            learners.map(|(name, _)| name.replace("/kvorum.toml", "")).collect::<String>(),
+            expected,
+            "{line}"
+        );
+    }
+}
