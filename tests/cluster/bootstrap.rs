@@ -13,7 +13,7 @@ use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
 /// Prepares nodes 1 to `nodes` with the same `--join` list, without starting them.
-async fn nodes_with_join_list(builder: Builder, nodes: NodeId) -> TestCluster {
+pub(crate) async fn nodes_with_join_list(builder: Builder, nodes: NodeId) -> TestCluster {
     let mut cluster = builder.start(0).await;
     (1..=nodes).for_each(|id| cluster.prepare_node(id));
     let list = cluster.addrs();
@@ -23,7 +23,7 @@ async fn nodes_with_join_list(builder: Builder, nodes: NodeId) -> TestCluster {
     cluster
 }
 
-async fn wait_until_ready(cluster: &TestCluster, id: NodeId) {
+pub(crate) async fn wait_until_ready(cluster: &TestCluster, id: NodeId) {
     eventually("the node is ready", async || {
         let response = cluster.http.get(cluster.addr(id), "/ready").await;
         if response.status == 200 { Ok(()) } else { Err(response.text()) }

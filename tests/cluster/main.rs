@@ -95,6 +95,7 @@ mod single_node;
 mod slow_requests;
 #[cfg(test)]
 mod split_brain;
+mod standby;
 #[cfg(test)]
 #[path = "../support/mod.rs"]
 mod support;
