@@ -171,8 +171,8 @@ impl Members {
         request: ManageRequest,
         timeout: Duration,
     ) -> Result<ManageResponse, Error> {
-        if let ManageRequest::SetWantsPromotion { wanted } = request {
-            return self.set_wants_promotion(wanted).map(|()| ManageResponse::Done);
+        if let ManageRequest::SetWantsPromotion { wanted, voters } = request {
+            return self.set_wants_promotion(wanted.then_some(voters)).map(|()| ManageResponse::Done);
         }
         self.consensus.require_leadership()?;
         if let ManageRequest::Replication = request {
@@ -217,7 +217,9 @@ impl Members {
                 return self.raise_feature_level(true).await.map(ManageResponse::FeatureLevel);
             }
             ManageRequest::Replication => return Ok(self.replication()),
-            ManageRequest::SetWantsPromotion { wanted } => self.set_wants_promotion(wanted)?,
+            ManageRequest::SetWantsPromotion { wanted, voters } => {
+                self.set_wants_promotion(wanted.then_some(voters))?;
+            }
             ManageRequest::Fingerprint { .. }
             | ManageRequest::SendState { .. }
             | ManageRequest::Init { .. } => {

@@ -83,7 +83,13 @@ impl Members {
             self.join_empty_node(&handshake, addr).await?;
         }
         if handshake.wants_promotion != votes {
-            self.manage_remote(&ManageRequest::SetWantsPromotion { wanted: votes }, id, addr).await?;
+            let current = target_voters(&self.consensus.raft_status().membership);
+            self.manage_remote(
+                &ManageRequest::SetWantsPromotion { wanted: votes, voters: current },
+                id,
+                addr,
+            )
+            .await?;
         }
         if is_member {
             return Ok(());

@@ -38,12 +38,13 @@ impl Members {
         }
     }
 
-    /// Persists whether this node should request promotion once it has caught up.
-    pub(crate) fn set_wants_promotion(&self, wanted: bool) -> Result<(), Error> {
-        if wanted == self.promotion.is_set() {
-            return Ok(());
-        }
-        self.promotion.set(wanted).map_err(|error| self.node.internal(error))
+    /// Persists that this node should request to join `voters` once it has caught up, or with `None` that it should not.
+    pub(crate) fn set_wants_promotion(&self, voters: Option<BTreeSet<NodeId>>) -> Result<(), Error> {
+        let result = match voters {
+            Some(voters) => self.promotion.set_with(serde_json::json!(voters).to_string().as_bytes()),
+            None => self.promotion.set(false),
+        };
+        result.map_err(|error| self.node.internal(error))
     }
 }
 

@@ -8,6 +8,7 @@
 //! catching up, so it is available whenever it is needed, and it survives the loss of the leader or of the
 //! operator's request. Putting it in the membership would add a field that all releases must encode alike.
 
+use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -54,7 +55,7 @@ impl Members {
         }
         let voters = target_voters(&membership);
         if voters.contains(&id) {
-            self.set_wants_promotion(false)?;
+            self.set_wants_promotion(None)?;
             tracing::info!("this node has caught up and is now a voter");
             return Ok(());
         }
@@ -68,6 +69,12 @@ impl Members {
         let matched = matched.into_iter().find(|(node, _)| *node == id).and_then(|(_, index)| index);
         if !is_caught_up(matched, last_log_index) {
             return Ok(());
+        }
+        // After a switchover, this node is in the standby region. It may have been promoted and demoted unnoticed.
+        let intended: BTreeSet<_> = serde_json::from_slice(&self.promotion.content()).unwrap_or_default();
+        if !intended.is_empty() && intended.is_disjoint(&voters) {
+            tracing::info!("all voters have been replaced since this node was added; it stays a learner");
+            return self.set_wants_promotion(None);
         }
         // With three voters of which one is dead, every quorum would need this node.
         let Unavailable { cannot_vote, unreachable } = self.unavailable_among(&voters).await;

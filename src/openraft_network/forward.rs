@@ -297,6 +297,9 @@ pub enum ManageRequest {
     SetWantsPromotion {
         /// Whether to request promotion.
         wanted: bool,
+        /// The voters that it is to join.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        voters: BTreeSet<NodeId>,
     },
     /// Return the receiver's revision and state hash. Addressed to any node, not only the leader.
     Fingerprint {

@@ -1,4 +1,4 @@
-//! Marker files: empty files in the data directory whose existence is a flag.
+//! Marker files: files in the data directory whose existence is a flag.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -39,18 +39,33 @@ impl Marker {
     /// # Errors
     /// [`StorageError`] on I/O errors.
     pub fn set(&self, is_set: bool) -> Result<(), StorageError> {
-        let path = self.dir.join(self.name);
         if is_set {
-            write_atomically(&self.dir, self.name, b"")?;
-        } else if let Err(error) = fs::remove_file(&path)
+            return self.set_with(b"");
+        }
+        let path = self.dir.join(self.name);
+        if let Err(error) = fs::remove_file(&path)
             && error.kind() != ErrorKind::NotFound
         {
             return Err(StorageError::file("removing", path, &error));
-        } else {
-            sync_dir(&self.dir)?;
         }
-        self.is_set.send_replace(is_set);
+        sync_dir(&self.dir)?;
+        self.is_set.send_replace(false);
         Ok(())
+    }
+
+    /// Durably creates the file with `content`.
+    ///
+    /// # Errors
+    /// [`StorageError`] on I/O errors.
+    pub fn set_with(&self, content: &[u8]) -> Result<(), StorageError> {
+        write_atomically(&self.dir, self.name, content)?;
+        self.is_set.send_replace(true);
+        Ok(())
+    }
+
+    /// Returns the content of the file; empty if it is missing or unreadable.
+    pub fn content(&self) -> Vec<u8> {
+        fs::read(self.dir.join(self.name)).unwrap_or_default()
     }
 }
 
