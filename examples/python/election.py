@@ -1,4 +1,4 @@
-"""Elect one leader among several processes: python election.py NAME [KEY]"""
+"""Elect one leader among several processes: python election.py NAME [PREFIX]"""
 
 import contextlib
 import sys
@@ -9,16 +9,18 @@ import kvorum
 if len(sys.argv) not in (2, 3):
     sys.exit(__doc__)
 NAME = sys.argv[1]
-KEY = sys.argv[2] if len(sys.argv) == 3 else "election/scheduler"
+PREFIX = sys.argv[2] if len(sys.argv) == 3 else "election/scheduler"
 
 
 def campaign(lease):
-    """Create the key if it is absent. Return the fencing token if this lease holds the key."""
+    """Join the queue, as etcd's clients do. Return the fencing token if this lease's key is the oldest."""
+    key = f"{PREFIX}/{lease.id:x}"
+    oldest = {"get": {"prefix": f"{PREFIX}/", "sort_by": "create_revision", "limit": 1}}
     txn = {
-        "compare": [{"key": KEY, "target": "create_revision", "relation": "=", "number": 0}],
-        "then": [{"put": {"key": KEY, "value": NAME, "lease": lease.id}}, {"get": {"key": KEY}}],
-        # An earlier attempt may have succeeded without a response, so read the key in both cases.
-        "else": [{"get": {"key": KEY}}],
+        "compare": [{"key": key, "target": "create_revision", "relation": "=", "number": 0}],
+        "then": [{"put": {"key": key, "value": NAME, "lease": lease.id}}, oldest],
+        # An earlier attempt has created the key, even if its response was lost.
+        "else": [oldest],
     }
     holder = kvorum.request("POST", "/v1/txn", json=txn)["results"][-1]["get"]["items"][0]
     return holder["create_revision"] if holder.get("lease") == lease.id else None

@@ -3,16 +3,18 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Item, type Lease, Unavailable, request, withLeases } from "./kvorum.ts";
 
-const [name, key = "election/scheduler"] = process.argv.slice(2);
-if (!name) throw new Error("usage: election.ts NAME [KEY]");
+const [name, prefix = "election/scheduler"] = process.argv.slice(2);
+if (!name) throw new Error("usage: election.ts NAME [PREFIX]");
 
-/** Creates the key if it is absent. Returns the fencing token if this lease holds the key. */
+/** Joins the queue, as etcd's clients do. Returns the fencing token if this lease's key is the oldest. */
 async function campaign(lease: Lease): Promise<number | undefined> {
+  const key = `${prefix}/${lease.id.toString(16)}`;
+  const oldest = { get: { prefix: `${prefix}/`, sort_by: "create_revision", limit: 1 } };
   const txn = JSON.stringify({
     compare: [{ key, target: "create_revision", relation: "=", number: 0 }],
-    then: [{ put: { key, value: name, lease: lease.id } }, { get: { key } }],
-    // An earlier attempt may have succeeded without a response, so read the key in both cases.
-    else: [{ get: { key } }],
+    then: [{ put: { key, value: name, lease: lease.id } }, oldest],
+    // An earlier attempt has created the key, even if its response was lost.
+    else: [oldest],
   });
   const { results } = await request<{ results: { get: { items: Item[] } }[] }>("POST", "/v1/txn", txn);
   const [holder] = results.at(-1)!.get.items;

@@ -249,6 +249,28 @@ revokes_on_exit() {
         each prints second 'second stepped down'
 }
 
+has_candidates() {
+    api '/v1/kv?prefix=election/scheduler/' | jq --exit-status ".items | length == $1" >/dev/null
+}
+
+# enqueue LANGUAGE LABEL POSITION: starts a candidate in the default election.
+enqueue() {
+    start "$1" "$2" election "$2" && until_true "$1-$2 is candidate $3" has_candidates "$3"
+}
+
+# Each language waits behind another, and they lead in the order in which they joined.
+share_election() {
+    local language position=1 previous=("${LANGUAGES[-1]}" holder)
+    enqueue "${previous[@]}" 1 && leads "${previous[@]}" || return
+    for language in "${LANGUAGES[@]}"; do enqueue "$language" mixed $((++position)) || return; done
+    for language in "${LANGUAGES[@]}"; do
+        has_lines "$language" mixed 0 && stop "${previous[@]}" TERM && leads "$language" mixed &&
+            (($(token "$language" mixed) > $(token "${previous[@]}"))) || return
+        previous=("$language" mixed)
+    done
+    stop "${previous[@]}" TERM
+}
+
 # The former leader is still down when the programs start, so their watches can only be on the follower.
 leaves_frozen_node() {
     TARGETS=("$FOLLOWER" "$LEADER")
@@ -261,6 +283,15 @@ leaves_frozen_node() {
     put app/mode white && put app/port 443 && until_true 'the history is compacted' compact &&
         each shows frozen '{"mode":"white","port":"443"}' &&
         put app/mode black && each shows frozen '{"mode":"black","port":"443"}'
+}
+
+# A waiting candidate cannot resign, because its only node is down.
+go_exits_without_cluster() {
+    [[ ${LANGUAGES[*]} == *go* ]] || return 0
+    TARGETS=("$SURVIVOR")
+    enqueue go leading 1 && leads go leading && enqueue go waiting 2 || return
+    kill_kvorum nodes "$SURVIVOR"
+    stop go waiting INT && stop go leading INT
 }
 
 compact() {
@@ -300,7 +331,9 @@ if ! part 'the cluster starts' bootstrap_kvorum nodes "$BASE_PORT" "$NODES" ||
     ! part 'a killed holder is replaced, and a killed service disappears' replaces_dead_programs ||
     ! part 'a service registers again after losing its lease' recovers_lost_lease ||
     ! part 'SIGTERM revokes the leases' revokes_on_exit ||
-    ! part 'the configuration leaves a frozen node, and reloads after a compaction' leaves_frozen_node; then
+    ! part 'candidates in different languages exclude each other' share_election ||
+    ! part 'the configuration leaves a frozen node, and reloads after a compaction' leaves_frozen_node ||
+    ! part 'one SIGINT stops a Go candidate that cannot reach the cluster' go_exits_without_cluster; then
     show_logs nodes
     show_logs example
     tail -n 5 "$ETCD_WORK"/*.out >&2

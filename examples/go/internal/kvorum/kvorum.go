@@ -39,7 +39,12 @@ type Job func(ctx context.Context, lease clientv3.LeaseID) error
 // WithLeases calls job with a lease, and again with a new one whenever it ends, until SIGINT or SIGTERM.
 func WithLeases(client *clientv3.Client, job Job) {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // A second signal ends the process at once.
+	context.AfterFunc(ctx, func() {
+		stop() // A second signal ends the process at once.
+		// A canceled Campaign resigns without a timeout. If no node responds, only closing the client ends it.
+		time.Sleep(ttl)
+		client.Close()
+	})
 	for ctx.Err() == nil {
 		if err := withLease(ctx, client, job); err != nil && ctx.Err() == nil {
 			log.Print(err)
