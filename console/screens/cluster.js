@@ -51,6 +51,8 @@ addTexts('node.', {
   hash: ['Hash', '哈希'],
   version: ['Version', '版本'],
   up: ['up for {span}', '已运行 {span}'],
+  priority: ['leader priority {priority}', '领导者优先级 {priority}'],
+  behind: ['{span} behind', '落后 {span}'],
   free: ['{size} free', '剩余 {size}'],
   certificate: ['certificate: {days} {days|day|days}', '证书：{days} 天'],
 });
@@ -77,6 +79,7 @@ const ISSUES = {
   cannot_vote: ['Node {id} cannot vote yet: {reason}', '节点 {id} 暂时不能投票：{reason}'],
   unreachable: ['Node {name} at {addr} is not responding. Start it.', '位于 {addr} 的节点 {name} 无响应，请启动它。'],
   lagging: ['Node {id} is {lag} entries behind. If this persists, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
+  preferred_leader: ['Leader priority: {message}', '首选节点未担任领导者：{message}'],
   alarm_nospace: ['Node {id} is out of space. Find the largest prefixes, delete keys, then compact to the revision that the delete prints.', '节点 {id} 空间不足。请找出最大的前缀，删除键，再压缩到该命令输出的修订号。'],
   alarm_corrupt: ['The CORRUPT alarm on node {id} blocks all reads and writes. Disarm it once the data is repaired.', '节点 {id} 的 CORRUPT 告警已阻止所有读写。数据修复后请解除告警。'],
   low_disk: ['Node {id} has {free} of disk space left. Below {reserve}, writes that add data are rejected.', '节点 {id} 磁盘剩余 {free}，低于 {reserve} 时无法新增数据。'],
@@ -172,16 +175,17 @@ function topology(members, isLost) {
 
 const COLUMNS = { id: 'name', state: '', lag: 'number', disk: '', memory: 'number', data: 'number', hash: '', version: '' };
 
-function cellsOf(member, addr, isLost) {
-  const { id, name, lag, status, error } = member;
+function cellsOf(member, addr, isLost, showsPriority) {
+  const { id, name, role, lag, status, error, leader_priority: priority } = member;
   const state = stateOf(member, isLost);
   const below = (label) => h('small', label);
-  const begin = (label) => [[h('strong', id, name && ` · ${name}`), below(addr)], [badge(ICONS[state], t(`state.${state}`)), below(label)]];
+  const node = [h('strong', id, name && ` · ${name}`), below(addr), showsPriority && priority != null && below(t('node.priority', { priority }))];
+  const begin = (label) => [node, [badge(ICONS[state], t(`state.${state}`)), below(label)]];
   if (state === 'down' || !status) return [...begin(error), ...Array(6).fill('–')];
   const { disk_free_bytes: free, disk_total_bytes: total, cert_expires_in_days: days, state_hash: hash } = status;
   return [
     ...begin(state === 'unready' ? status.not_ready_reason : t('node.up', { span: duration(status.uptime_seconds) })),
-    lag == null ? '–' : count(lag),
+    [lag == null ? '–' : count(lag), role === 'learner' && status.lag_seconds != null && below(t('node.behind', { span: duration(status.lag_seconds) }))],
     [h('span.meter', { style: { '--part': `${100 - (100 * free) / total}%` } }),
       below(t('node.free', { size: size(free) }))],
     size(status.resident_bytes),
@@ -269,7 +273,8 @@ export function show(route, { root, title, signal }) {
     update(top, header(label, lead), topology(members, isLost));
     update(issueList, issues.map(issueItem));
     const columns = Object.entries(COLUMNS).map(([name, kind]) => [t(`node.${name}`), kind]);
-    const rows = members.map((member) => ({ key: member.id, cells: cellsOf(member, clientAddr(member, members), isLost) }));
+    const showsPriority = new Set(members.flatMap((member) => member.leader_priority ?? [])).size > 1;
+    const rows = members.map((member) => ({ key: member.id, cells: cellsOf(member, clientAddr(member, members), isLost, showsPriority) }));
     update(list, panel(t('node.all'), table(t('node.all'), columns, rows)));
   }
 

@@ -124,6 +124,18 @@ groups:
             `GET /ready` on the node returns the reason.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnodenotready
 
+      - alert: KvorumStandbyBehind
+        expr: kvorum_replication_lag_seconds > 30 and kvorum_raft_is_voter == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Standby node {{ $labels.instance }} of {{ $labels.job }} is lagging.
+          description: >-
+            The learner may lack the writes of the last {{ $value | humanizeDuration }}, which a recovery
+            from it would lose. Check its disk and its link to the leader.
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumstandbybehind
+
       - alert: KvorumRestarts
         expr: changes(process_start_time_seconds{job=~"kvorum.*"}[30m]) > 2
         labels:

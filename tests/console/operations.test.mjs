@@ -1,4 +1,4 @@
-// The Leases, Backups and Load screens.
+// The Leases, Backups and Load screens, and priorities and learners on the Cluster screen.
 
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
@@ -107,3 +107,15 @@ test('leader without archive_url is reported on both screens, on every node', as
     }, { node });
   }
 });
+
+test('cluster screen shows unequal priorities, why the preferred node does not lead, and the lag of learners', () => withPage(cluster, '', async (page) => {
+  await waitForText(page, 'Node 3 is the leader');
+  assert.doesNotMatch(await textOf(page), /leader priority|sec behind/);
+  await cluster.kill(2);
+  await cluster.restart(2, ['--leader-priority', '5']);
+  await cluster.requestOk('POST', '/v1/leader/transfer', { to: 3 });
+  await waitForText(page, 'leader priority 5', 'leader priority 1', /Leader priority: .*node 2/);
+  await cluster.requestOk('DELETE', '/v1/members/2');
+  await cluster.requestOk('POST', '/v1/members', { id: 2, addr: cluster.addr(2) });
+  await waitForText(page, /learner[^]*0 sec behind/);
+}));

@@ -471,6 +471,34 @@ tests:
                 reasons under "Overload".
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumoverloaded
 
+  - name: replication lag fires only for a learner that stays behind
+    interval: 1m
+    input_series:
+      - series: 'kvorum_replication_lag_seconds{job="kvorum", instance="n1"}'
+        values: '0+60x30'
+      - series: 'kvorum_raft_is_voter{job="kvorum", instance="n1"}'
+        values: '1x30'
+      - series: 'kvorum_replication_lag_seconds{job="kvorum", instance="n4"}'
+        values: '0+60x30'
+      - series: 'kvorum_raft_is_voter{job="kvorum", instance="n4"}'
+        values: '0x30'
+      - series: 'kvorum_replication_lag_seconds{job="kvorum", instance="n5"}'
+        values: '5x30'
+      - series: 'kvorum_raft_is_voter{job="kvorum", instance="n5"}'
+        values: '0x30'
+    alert_rule_test:
+      - { eval_time: 4m, alertname: KvorumStandbyBehind }
+      - eval_time: 10m
+        alertname: KvorumStandbyBehind
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kvorum, instance: n4 }
+            exp_annotations:
+              summary: Standby node n4 of kvorum is lagging.
+              description: >-
+                The learner may lack the writes of the last 10m 0s, which a recovery
+                from it would lose. Check its disk and its link to the leader.
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumstandbybehind
+
   - name: archive lag fires only if every node reports it
     interval: 1m
     input_series:
