@@ -28,8 +28,9 @@ use crate::store::snapshot::SnapshotDir;
 use crate::tasks;
 use crate::{LogId, NodeId, TypeConfig, Vote};
 
-/// Initial and maximum backoff before retrying an unreachable peer.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// Initial and maximum backoff before retrying an unreachable peer. A live one whose streams broke twice in a row waits
+/// for the first two steps, and so do the writes of its clients.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(2));
 
 /// Minimum timeout of a vote, pre-vote or leadership transfer request. It covers a new connection on a link
 /// around the globe, and the voter's fsync. Raft tolerates a response however late it is.
