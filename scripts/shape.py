@@ -16,7 +16,7 @@ from pathlib import Path
 
 ROOT = Path(sys.argv[1] if len(sys.argv) > 1 else Path(__file__).parent.parent)
 # Each of these is one tightly coupled component split across files. Don't add to this list.
-EXEMPT = ("crates/mvcc/", "src/watch/", "src/store/apply")
+EXEMPT = ("src/watch/", "src/store/apply")
 MAX_FIELDS = 12
 MAX_CONSOLE_BYTES = 200_000
 COMMENT = {".rs": "//", ".js": "//", ".css": "/*", ".html": "<!--", ".sh": "#", ".py": "#"}

@@ -14,10 +14,9 @@ use crate::engine::{Batch, ColumnFamily, Scan};
 use crate::lease::store_attachment;
 use crate::schema::{
     self, CHANGES, CURRENT, ChangeKind, HEAD_KEY, Head, LARGE_VALUE_BYTES, LEASE_KEYS, META, OLDEST_REVISION,
-    RecordCodec as _, StoredChange, StoredValue, VALUES,
+    RecordCodec as _, StoredChange, StoredValue, VALUES, corrupt_record,
 };
-use crate::store::{Shared, WriteGuard};
-use crate::view::corrupt_record;
+use crate::shared::{Shared, WriteGuard};
 use crate::{Record, Store};
 
 /// Batch size in bytes.

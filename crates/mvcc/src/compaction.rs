@@ -23,9 +23,9 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::engine::{Batch, Db, Scan};
 use crate::schema::{
-    self, CHANGES, ChangeKind, HISTORY, RecordCodec as _, StoredChange, StoredValue, VALUES,
+    self, CHANGES, ChangeKind, HISTORY, RecordCodec as _, StoredChange, StoredValue, VALUES, corrupt_change,
+    corrupt_record,
 };
-use crate::view::{corrupt_change, corrupt_record};
 use crate::{Change, Record, history};
 
 /// Number of changes scanned per batch.
@@ -35,6 +35,8 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Number of batches after which the changes themselves are deleted as one range. Each range tombstone slows
 /// later scans a little.
 const BATCHES_PER_RANGE: usize = 50;
+/// Less garbage than this is not worth a flush. It is small in tests, so that their data can be.
+pub(super) const MIN_GARBAGE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 1 << 20 };
 
 /// Minimum interval between flushes. Without it, a client that compacts constantly would keep RocksDB
 /// rewriting all files.
@@ -351,4 +353,11 @@ fn remove_changes(db: &Db, end: &[u8]) -> Result<(), StorageError> {
     // Use a range tombstone instead of dropping files, which would bypass the order of batches (see the
     // module comment).
     db.write(batch)
+}
+
+/// Returns the obsolete bytes with which a store is opened. Their real number is lost, so this is just enough for a
+/// routine defragmentation to look for them.
+pub(super) fn initial_obsolete_bytes(db: &Db) -> Result<u64, StorageError> {
+    let has_tombstones = db.sst_files(VALUES)?.iter().any(|file| file.tombstones > 0);
+    Ok(if has_tombstones { 2 * db.sst_bytes(db.family(VALUES)) + MIN_GARBAGE_BYTES } else { 0 })
 }

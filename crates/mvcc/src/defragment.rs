@@ -15,12 +15,11 @@ use std::sync::atomic::Ordering;
 use kvorum_core::error::StorageError;
 
 use crate::Store;
-use crate::compaction::Reclaimer;
+use crate::compaction::{MIN_GARBAGE_BYTES, Reclaimer};
 use crate::engine::{BlobFile, Db, SstFile};
 use crate::schema::{self, CHANGES, FAMILIES, VALUES};
+use crate::store::compacted_change_bytes;
 
-/// Less garbage than this is not worth a flush. It is small in tests, so that their data can be.
-const MIN_GARBAGE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 1 << 20 };
 /// A routine defragmentation leaves less garbage than this in blob files alone.
 const MIN_ROUTINE_BYTES: u64 = 8 * MIN_GARBAGE_BYTES;
 /// A blob file below this size is tiny. Every flush with a large value adds a file, however little it holds.
@@ -199,13 +198,6 @@ impl Defragmentation {
     }
 }
 
-/// Returns the obsolete bytes with which a store is opened. Their real number is lost, so this is just enough for a
-/// routine defragmentation to look for them.
-pub(super) fn initial_obsolete_bytes(db: &Db) -> Result<u64, StorageError> {
-    let has_tombstones = db.sst_files(VALUES)?.iter().any(|file| file.tombstones > 0);
-    Ok(if has_tombstones { 2 * db.sst_bytes(db.family(VALUES)) + MIN_GARBAGE_BYTES } else { 0 })
-}
-
 /// Plans the compaction of the compacted changes, and of each column family with many tombstones.
 fn plan_others(store: &Store) -> Result<Vec<Step>, StorageError> {
     let (db, mut steps) = (&store.shared.db, Vec::new());
@@ -278,10 +270,4 @@ fn relocate(db: &Db, reclaimer: &Reclaimer, file: &BlobFile) -> Result<(), Stora
         }
     }
     Ok(())
-}
-
-/// Estimates the size of the compacted changes that are still in files.
-pub(super) fn compacted_change_bytes(store: &Store) -> u64 {
-    let end = schema::change_key(store.compacted_revision(), 0);
-    store.shared.db.sst_bytes_before(store.shared.family(CHANGES), &end)
 }

@@ -15,7 +15,7 @@ use kvorum_core::error::StorageError;
 
 use crate::engine::Db;
 use crate::schema::{COPIED_BYTES_KEY, LARGE_VALUE_BYTES, META, StoredValue};
-use crate::store::Shared;
+use crate::shared::Shared;
 
 /// Number of keys of a group that may need point tombstones. It is tiny in tests.
 pub(crate) const GROUP_KEYS: u8 = if cfg!(any(test, feature = "simulation")) { 2 } else { 16 };

@@ -13,8 +13,8 @@ use crate::alarm::Alarms;
 use crate::engine::Scan;
 use crate::history::{ChangeRecords, ChangeRun};
 use crate::large_values::read_record;
-use crate::schema::{self, ALARMS_KEY, CHANGES, LEASE_CLOCK_KEY, LEASES, META, StoredChange};
-use crate::view::{Bounds, View, corrupt_change};
+use crate::schema::{self, ALARMS_KEY, CHANGES, LEASE_CLOCK_KEY, LEASES, META, StoredChange, corrupt_change};
+use crate::view::{Bounds, View};
 use crate::{Change, ChangeKind, KeyValue, Lease, ReadError, Record, ScanBudget, Store};
 
 /// Number of changes buffered at a time. A change's resulting record is usually held by a later change in the

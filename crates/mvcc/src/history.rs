@@ -20,8 +20,9 @@ use kvorum_core::error::StorageError;
 
 use crate::engine::Scan;
 use crate::large_values::{Entries, read_record};
-use crate::schema::{self, CHANGES, CURRENT, HISTORY, RecordCodec as _, StoredChange};
-use crate::view::{corrupt_change, corrupt_record};
+use crate::schema::{
+    self, CHANGES, CURRENT, HISTORY, RecordCodec as _, StoredChange, corrupt_change, corrupt_record,
+};
 use crate::{Change, ChangeKind, Record};
 
 /// Number of replacements of a key between two indexed changes.

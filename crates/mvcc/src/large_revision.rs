@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use crate::engine::Cursor;
 use crate::history::{self, ChangeRun};
 use crate::large_values::Entries as _;
-use crate::schema::{self, CHANGES, StoredChange};
-use crate::view::{View, check_readable, corrupt_change};
+use crate::schema::{self, CHANGES, StoredChange, check_readable, corrupt_change};
+use crate::view::View;
 use crate::{Change, ChangeKind, Event, PinnedView, ReadError, RevisionEvents};
 
 /// Maximum memory of a page's events in bytes, unless it has only one. It is tiny in tests.

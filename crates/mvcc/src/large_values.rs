@@ -3,7 +3,7 @@
 //! A large value is written once, under the revision that set it. It is not moved when its key is
 //! overwritten, because the replacing change references it, and it is deleted when that change is compacted.
 //! A reader that reads a record and then its value may therefore find the value gone if both happened in
-//! between. A reader that uses a [`View`] cannot.
+//! between. A reader that uses a [`View`](crate::view::View) cannot.
 //!
 //! Separating large values means that RocksDB compactions do not rewrite them, and that counts, keys-only
 //! reads and revision compares do not read them. Small values stay inline, so that a page of them takes a
@@ -15,9 +15,7 @@ use kvorum_core::error::StorageError;
 
 use crate::Record;
 use crate::engine::{Cursor, Pinned, Scan};
-use crate::schema::{self, RecordCodec as _, StoredValue, VALUES};
-use crate::store::Shared;
-use crate::view::{View, corrupt_record};
+use crate::schema::{self, RecordCodec as _, StoredValue, VALUES, corrupt_record};
 
 /// Read access to the column families, either live or through a view.
 pub(super) trait Entries {
@@ -26,26 +24,6 @@ pub(super) trait Entries {
 
     /// Opens a cursor over the column family `family`.
     fn cursor(&self, family: &'static str, scan: Scan) -> Cursor<'_>;
-}
-
-impl Entries for Shared {
-    fn entry(&self, family: &'static str, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
-        self.db.get(self.family(family), key)
-    }
-
-    fn cursor(&self, family: &'static str, scan: Scan) -> Cursor<'_> {
-        self.db.cursor(self.family(family), scan)
-    }
-}
-
-impl Entries for View<'_> {
-    fn entry(&self, family: &'static str, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
-        self.db.get(self.shared.family(family), key)
-    }
-
-    fn cursor(&self, family: &'static str, scan: Scan) -> Cursor<'_> {
-        self.db.cursor(self.shared.family(family), scan)
-    }
 }
 
 /// Returns a record's value. `header` supplies the revision that set it.

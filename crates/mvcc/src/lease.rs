@@ -13,7 +13,7 @@ use kvorum_core::error::StorageError;
 use crate::engine::{Batch, ColumnFamily, Scan};
 use crate::gaps::GapCursor;
 use crate::schema::{self, ATTACHMENT_PREFIX_BYTES, LEASE_CLOCK_KEY, LEASE_KEYS, LEASES, META};
-use crate::store::Shared;
+use crate::shared::Shared;
 use crate::{Lease, LeaseChange, Store, WriteSession};
 
 impl Lease {

@@ -64,6 +64,7 @@ mod rewind;
 mod salvage;
 mod scan_budget;
 mod schema;
+mod shared;
 mod staging;
 mod store;
 mod txn;

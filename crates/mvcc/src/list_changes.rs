@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use crate::engine::Scan;
 use crate::large_values::Entries as _;
-use crate::schema::{self, CHANGES, ChangeKind, StoredChange};
-use crate::view::{View, corrupt_change};
+use crate::schema::{self, CHANGES, ChangeKind, StoredChange, corrupt_change};
+use crate::view::View;
 use crate::{Author, Change, ReadError, ScanBudget, Store};
 
 /// Number of scanned changes after which a page ends at the next revision boundary.

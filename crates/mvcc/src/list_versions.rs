@@ -10,8 +10,8 @@ use kvorum_core::error::StorageError;
 
 use crate::history::{LaterChange, stored_at};
 use crate::large_values::{Entries as _, read_record};
-use crate::schema::{self, CHANGES, RecordCodec as _, StoredChange};
-use crate::view::{View, corrupt_change, corrupt_record};
+use crate::schema::{self, CHANGES, RecordCodec as _, StoredChange, corrupt_change, corrupt_record};
+use crate::view::View;
 use crate::{Author, ReadError, Record, ScanBudget, Store};
 
 /// A query for a key's versions.

@@ -12,7 +12,7 @@
 //! This module also produces the quota rejections. A change that does not increase usage is never rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, ControlFlow};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
@@ -22,11 +22,9 @@ use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::KeyRange;
 
 use crate::engine::{Batch, ColumnFamily, Db, Scan};
-use crate::range::Source;
-use crate::schema::{CURRENT, META, QUOTA_KEY_PREFIX, RecordCodec as _};
-use crate::store::Shared;
-use crate::view::corrupt_record;
-use crate::{Extent, ReadError, Record, ScanBudget, Store, WriteSession};
+use crate::schema::{CURRENT, META, QUOTA_KEY_PREFIX, RecordCodec as _, corrupt_record};
+use crate::shared::Shared;
+use crate::{Record, Store};
 
 const QUOTA_VERSION: u8 = 1;
 
@@ -46,7 +44,7 @@ pub type Quotas = BTreeMap<Bytes, Quota>;
 
 impl Quota {
     /// Creates a quota whose count has not started.
-    fn uncounted(prefix: &Bytes, limit: u64) -> Self {
+    pub(super) fn uncounted(prefix: &Bytes, limit: u64) -> Self {
         Self { limit, used: 0, next: Some(prefix.clone()) }
     }
 
@@ -121,7 +119,7 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    fn new(quotas: Arc<Quotas>) -> Self {
+    pub(super) fn new(quotas: Arc<Quotas>) -> Self {
         Self { quotas, changes: BTreeMap::new() }
     }
 
@@ -153,7 +151,7 @@ impl Growth {
 
 /// Returns the rejection for a put that would exceed a quota. `before` returns the length of the key's
 /// current value, and is called only if that matters.
-fn put_rejection(
+pub(super) fn put_rejection(
     quotas: &Arc<Quotas>,
     key: &[u8],
     value: usize,
@@ -216,9 +214,9 @@ impl Shared {
 
 /// The quotas as modified by a write session.
 pub(super) struct QuotaDelta {
-    all: Arc<Quotas>,
+    pub(super) all: Arc<Quotas>,
     /// The prefixes of the quotas that the session set, updated or removed.
-    touched: BTreeSet<Bytes>,
+    pub(super) touched: BTreeSet<Bytes>,
 }
 
 impl QuotaDelta {
@@ -257,85 +255,6 @@ impl QuotaDelta {
                 None => batch.delete(meta, &quota_key(prefix)),
             }
         }
-    }
-}
-
-impl WriteSession<'_> {
-    /// Returns the quota set on exactly `prefix`.
-    pub fn quota(&self, prefix: &[u8]) -> Option<&Quota> {
-        self.quotas.all.get(prefix)
-    }
-
-    /// Limits the keys with `prefix` to `limit` bytes, without taking a revision. A new quota has not
-    /// [counted](Self::continue_count) any keys yet.
-    pub fn set_quota(&mut self, prefix: &[u8], limit: u64) {
-        // Copy the prefix so that it does not pin the whole log entry.
-        let prefix = Bytes::copy_from_slice(prefix);
-        let uncounted = Quota::uncounted(&prefix, limit);
-        Arc::make_mut(&mut self.quotas.all).entry(prefix.clone()).or_insert(uncounted).limit = limit;
-        self.quotas.touched.insert(prefix);
-    }
-
-    /// Removes the quota set on exactly `prefix`. Returns whether there was one.
-    pub fn remove_quota(&mut self, prefix: &[u8]) -> bool {
-        let Some((prefix, _)) = Arc::make_mut(&mut self.quotas.all).remove_entry(prefix) else {
-            return false;
-        };
-        self.quotas.touched.insert(prefix);
-        true
-    }
-
-    /// Continues the count of the quota on exactly `prefix`, if it is incomplete. Counts up to `max`, but at
-    /// least one key.
-    ///
-    /// # Errors
-    /// [`StorageError`] if the storage fails. The session must then be dropped.
-    pub fn continue_count(&mut self, prefix: &[u8], max: Extent) -> Result<(), StorageError> {
-        let Some(start) = self.quota(prefix).and_then(|quota| quota.next.clone()) else { return Ok(()) };
-        let prefix = Bytes::copy_from_slice(prefix);
-        let keys = match KeyRange::prefix(prefix.clone()).end() {
-            Some(end) => KeyRange::Between { start, end },
-            None => KeyRange::From(start),
-        };
-        let (mut remaining, mut counted, mut next) = (max, 0, None);
-        let walked = self.walk(&keys, None, true, &ScanBudget::unlimited(), &mut |found| {
-            let bytes = found.key.len() + found.value.len();
-            if remaining.take(bytes) || counted == 0 {
-                counted += bytes as u64;
-                return Ok(ControlFlow::Continue(()));
-            }
-            next = Some(Bytes::copy_from_slice(found.key));
-            Ok(ControlFlow::Break(()))
-        });
-        walked.map_err(ReadError::into_storage_error)?;
-        if let Some(quota) = Arc::make_mut(&mut self.quotas.all).get_mut(&prefix) {
-            quota.used += counted;
-            quota.next = next;
-        }
-        self.quotas.touched.insert(prefix);
-        Ok(())
-    }
-
-    /// Returns the rejection for a put of `key` with a value of length `value`, if it would exceed a quota.
-    ///
-    /// # Errors
-    /// [`StorageError`] if the storage fails.
-    pub fn quota_rejection(&mut self, key: &[u8], value: usize) -> Result<Option<Rejection>, StorageError> {
-        if self.quotas.all.is_empty() {
-            return Ok(None);
-        }
-        let quotas = Arc::clone(&self.quotas.all);
-        put_rejection(&quotas, key, value, || self.value_len(key))
-    }
-
-    /// Returns the length of the key's current value, or `None` if it is absent.
-    pub(super) fn value_len(&mut self, key: &[u8]) -> Result<Option<usize>, StorageError> {
-        Ok(self.get_lazy(key)?.map(|record| record.value().len()))
-    }
-
-    /// Returns an empty tracker for one command's growth, or `None` if there are no quotas.
-    pub(super) fn growth(&self) -> Option<Growth> {
-        (!self.quotas.all.is_empty()).then(|| Growth::new(Arc::clone(&self.quotas.all)))
     }
 }
 

@@ -11,8 +11,8 @@ use kvorum_core::keyspace::{KeyRange, RangeRequest, RangeResult, Sort, SortBy};
 use kvorum_core::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 
 use crate::large_values::{Entries, read_value};
-use crate::schema::{RecordCodec as _, StoredValue};
-use crate::view::{Bounds, View, check_readable, corrupt_record};
+use crate::schema::{RecordCodec as _, StoredValue, check_readable, corrupt_record};
+use crate::view::{Bounds, View};
 use crate::{KeyValue, ReadError, Record, ScanBudget, Store};
 
 /// An item visited by a scan: a key, its record header and its stored value.

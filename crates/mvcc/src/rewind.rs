@@ -21,9 +21,8 @@ use crate::engine::Batch;
 use crate::lease::store_attachment;
 use crate::schema::{
     self, CHANGES, CURRENT, HEAD_KEY, HISTORY, Head, IDEMPOTENCY, LEASE_KEYS, LEASES, META, RecordCodec as _,
-    StoredChange, StoredValue, VALUES,
+    StoredChange, StoredValue, VALUES, check_readable, corrupt_change, corrupt_record,
 };
-use crate::view::{check_readable, corrupt_change, corrupt_record};
 use crate::{Change, ChangeKind, Lease, ReadError, Record, Store, history};
 
 /// Maximum number of changes undone per batch.

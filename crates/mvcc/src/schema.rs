@@ -4,11 +4,12 @@
 use bytes::{BufMut, Bytes};
 use kvorum_core::codec::DecodeError;
 use kvorum_core::command::{Alarm, AlarmKind};
+use kvorum_core::error::StorageError;
 use twox_hash::XxHash3_64;
 
 use crate::alarm::Alarms;
 use crate::engine::{ColumnFamilySpec, Scan, Workload};
-use crate::{Author, Change, Event, Lease, Record};
+use crate::{Author, Change, Event, Lease, ReadError, Record};
 
 /// The format version of the state directory.
 pub const FORMAT_VERSION: u32 = 1;
@@ -589,6 +590,25 @@ impl<'a> Fields<'a> {
     fn finish(self) -> Result<(), DecodeError> {
         if self.0.is_empty() { Ok(()) } else { Err(DecodeError::Trailing(self.0.len())) }
     }
+}
+
+pub(super) fn check_readable(head: &Head, at: i64) -> Result<(), ReadError> {
+    if at > head.revision {
+        return Err(ReadError::FutureRevision { requested: at, current: head.revision });
+    }
+    let oldest = head.oldest();
+    if at < oldest {
+        return Err(ReadError::Compacted { requested: at, oldest });
+    }
+    Ok(())
+}
+
+pub(super) fn corrupt_record(source: DecodeError) -> StorageError {
+    StorageError::Corrupt { what: "a key's record", source }
+}
+
+pub(super) fn corrupt_change(source: DecodeError) -> StorageError {
+    StorageError::Corrupt { what: "a change", source }
 }
 
 #[cfg(test)]

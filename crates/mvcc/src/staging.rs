@@ -14,9 +14,8 @@ use kvorum_core::error::StorageError;
 
 use crate::Change;
 use crate::engine::{Batch, Db, Scan};
-use crate::schema::{self, CHANGES, HISTORY, META, STAGED_KEY};
-use crate::store::Shared;
-use crate::view::corrupt_change;
+use crate::schema::{self, CHANGES, HISTORY, META, STAGED_KEY, corrupt_change};
+use crate::shared::Shared;
 
 /// Size of the session's batch from which deletions are staged, and of each batch of staged changes. It is tiny in
 /// tests, so that most of their deletions are staged.

@@ -14,8 +14,9 @@ use crate::engine::Scan;
 use crate::large_values::Entries as _;
 use crate::schema::{
     self, CHANGES, CURRENT, FAMILIES, HISTORY, RecordCodec as _, StoredChange, StoredValue, VALUES,
+    corrupt_change, corrupt_record,
 };
-use crate::view::{Bounds, View, corrupt_change, corrupt_record};
+use crate::view::{Bounds, View};
 use crate::{Change, ReadError, Record, ScanBudget, Store};
 
 /// Number of records and changes after which a page ends: about a tenth of a second of work.
@@ -160,7 +161,7 @@ impl FileUsage {
     pub fn estimate(store: &Store, large_values: LargeValueBytes) -> Self {
         let (db, total) = (&store.shared.db, store.disk_bytes());
         let live = |name| db.live_file_bytes(store.shared.family(name));
-        let compacted = crate::defragment::compacted_change_bytes(store);
+        let compacted = crate::store::compacted_change_bytes(store);
         let values = live(VALUES).saturating_sub(store.obsolete_bytes().saturating_sub(compacted));
         let share = |bytes: u64| {
             let all = u128::from(large_values.live) + u128::from(large_values.history);

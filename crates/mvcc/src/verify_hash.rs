@@ -9,8 +9,7 @@ use bytes::Bytes;
 use kvorum_core::error::StorageError;
 
 use crate::history::ChangeRun;
-use crate::schema::{self, CHANGES, StoredChange};
-use crate::view::corrupt_change;
+use crate::schema::{self, CHANGES, StoredChange, corrupt_change};
 use crate::{Change, RangeQuery, ReadError, ScanBudget, Store};
 
 /// Number of changes buffered at a time. A change's resulting record is usually held by a later change in the

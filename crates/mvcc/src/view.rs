@@ -14,14 +14,15 @@ use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::{KeyRange, KeySet};
 
 use crate::count_cache::{CountGuard, SPAN_KEYS, Step};
-use crate::engine::{DbView, Scan};
+use crate::engine::{Cursor, DbView, Pinned, Scan};
 use crate::gaps::{GapCursor, SessionGaps};
 use crate::history::{self, ChangeRecords, ChangeRun, LaterChange};
-use crate::large_values::{LazyRecord, read_record, read_value};
+use crate::large_values::{Entries, LazyRecord, read_record, read_value};
 use crate::schema::{
     self, CHANGES, CURRENT, HEAD_KEY, HISTORY, Head, META, RecordCodec as _, StoredChange, StoredValue,
+    check_readable, corrupt_change, corrupt_record,
 };
-use crate::store::Shared;
+use crate::shared::Shared;
 use crate::{
     Change, Event, KeyValue, Lookup, Page, RangeQuery, ReadError, Record, RevisionEvents, ScanBudget, Store,
 };
@@ -562,15 +563,14 @@ impl<'a> View<'a> {
     }
 }
 
-pub(super) fn check_readable(head: &Head, at: i64) -> Result<(), ReadError> {
-    if at > head.revision {
-        return Err(ReadError::FutureRevision { requested: at, current: head.revision });
+impl Entries for View<'_> {
+    fn entry(&self, family: &'static str, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
+        self.db.get(self.shared.family(family), key)
     }
-    let oldest = head.oldest();
-    if at < oldest {
-        return Err(ReadError::Compacted { requested: at, oldest });
+
+    fn cursor(&self, family: &'static str, scan: Scan) -> Cursor<'_> {
+        self.db.cursor(self.shared.family(family), scan)
     }
-    Ok(())
 }
 
 type Entry<'a> = (&'a [u8], &'a [u8]);
@@ -592,14 +592,6 @@ pub(super) fn advance_to(
         cursor.step()?;
     }
     if cursor.key().is_some_and(|here| here < key) { cursor.seek(key) } else { Ok(()) }
-}
-
-pub(super) fn corrupt_record(source: DecodeError) -> StorageError {
-    StorageError::Corrupt { what: "a key's record", source }
-}
-
-pub(super) fn corrupt_change(source: DecodeError) -> StorageError {
-    StorageError::Corrupt { what: "a change", source }
 }
 
 fn corrupt_history_key(source: DecodeError) -> StorageError {

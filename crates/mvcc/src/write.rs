@@ -9,6 +9,7 @@
 //! but produces no event.
 
 pub(super) mod large_deletes;
+mod quotas;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -24,10 +25,13 @@ use crate::gaps::{GapCursor, SessionGaps};
 use crate::large_values::LazyRecord;
 use crate::quota::QuotaDelta;
 use crate::range::{ScanItem, Source, Visitor};
-use crate::schema::{self, ChangeKind, HEAD_KEY, Head, LARGE_VALUE_BYTES, RecordCodec as _, StoredChange};
+use crate::schema::{
+    self, ChangeKind, HEAD_KEY, Head, LARGE_VALUE_BYTES, RecordCodec as _, StoredChange, check_readable,
+    corrupt_record,
+};
+use crate::shared::{Shared, WriteGuard};
 use crate::staging::Staging;
-use crate::store::{Shared, WriteGuard};
-use crate::view::{Bounds, View, check_readable, corrupt_record};
+use crate::view::{Bounds, View};
 use crate::{
     Author, Event, Lease, LeaseChange, MAX_EVENT_BYTES, ReadError, Record, RevisionEvents, ScanBudget,
     history,

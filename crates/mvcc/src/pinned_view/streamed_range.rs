@@ -16,7 +16,8 @@ use kvorum_core::keyspace::{KeyRange, RangeRequest, RangeResult};
 
 use crate::large_values::LazyRecord;
 use crate::range::{ITEM_BYTES, ScanItem, Source, read_range, read_txn, size};
-use crate::view::{View, check_readable};
+use crate::schema::check_readable;
+use crate::view::View;
 use crate::{KeyValue, PinnedView, ReadError, Record, ResponseBudget, ScanBudget, history};
 
 /// Returns the encoded size of an item, given its record without the value, and the lengths of its key and value.

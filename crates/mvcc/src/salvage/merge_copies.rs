@@ -14,8 +14,10 @@ use kvorum_core::error::StorageError;
 
 use super::skip_corrupt::{Probe, next_readable_key};
 use crate::engine::{Batch, Db, Scan, Wal};
-use crate::schema::{self, CHANGES, CURRENT, RecordCodec as _, StoredChange, StoredValue, VALUES};
-use crate::view::{corrupt_change, corrupt_record};
+use crate::schema::{
+    self, CHANGES, CURRENT, RecordCodec as _, StoredChange, StoredValue, VALUES, corrupt_change,
+    corrupt_record,
+};
 use crate::{Change, EngineOptions, Record, Store};
 
 /// Batch size in bytes.

@@ -10,7 +10,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
 
-use crate::view::{Bounds, View, check_readable};
+use crate::schema::check_readable;
+use crate::view::{Bounds, View};
 use crate::{Page, RangeQuery, ReadError, ScanBudget, Store};
 
 /// How many bytes longer than the surrounding keys a probe key may be.

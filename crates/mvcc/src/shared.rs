@@ -1,0 +1,147 @@
+//! The state that all handles, views and write sessions of a store share.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use kvorum_core::error::StorageError;
+use parking_lot::{Condvar, Mutex};
+
+use crate::alarm::Alarms;
+use crate::compaction::Reclaimer;
+use crate::count_cache::CountCache;
+use crate::engine::{Batch, ColumnFamily, Cursor, Db, Pinned, Scan};
+use crate::large_values::Entries;
+use crate::quota::Quotas;
+use crate::record_cache::RecordCache;
+use crate::schema::Head;
+
+pub(super) struct Shared {
+    /// Declared first, so that it releases the database before that is closed.
+    pub(super) reclaimer: Option<Reclaimer>,
+    pub(super) db: Arc<Db>,
+    pub(super) record_cache: RecordCache,
+    pub(super) counts: CountCache,
+    /// The head of the last batch known to be visible.
+    pub(super) head: ArcSwap<Head>,
+    /// The revision of the last batch whose commit has started.
+    pub(super) committing: AtomicI64,
+    /// The active alarms as of the last visible batch.
+    pub(super) alarms: ArcSwap<Alarms>,
+    /// The quotas as of the last visible batch.
+    pub(super) quotas: ArcSwap<Quotas>,
+    /// The feature level as of the last visible batch.
+    pub(super) feature_level: AtomicU8,
+    /// The copied bytes as of the last visible batch.
+    pub(super) copied_bytes: AtomicU64,
+    /// For each lease whose keys are being deleted in chunks, the key up to which none remain. Lets scans
+    /// skip the tombstones.
+    pub(super) swept: Mutex<BTreeMap<i64, Bytes>>,
+    /// For each prefix, a key before which no idempotency entry remains, as of the last visible batch. Lets scans
+    /// skip the tombstones.
+    pub(super) idempotency_fronts: Mutex<BTreeMap<Bytes, Bytes>>,
+    /// Capacity to preallocate for the next batch, based on the size of the last one.
+    pub(super) batch_capacity: AtomicUsize,
+    /// See [`Store::deletion_progress`].
+    pub(super) deletion_progress: AtomicU64,
+    /// The highest number of a blob file that is not to be merged with others.
+    pub(super) merged_blob_files: AtomicU64,
+    pub(super) write_lock: WriteLock,
+}
+
+impl Shared {
+    pub(super) fn family(&self, name: &str) -> ColumnFamily<'_> {
+        self.db.family(name)
+    }
+
+    pub(super) fn head(&self) -> Head {
+        **self.head.load()
+    }
+
+    /// Returns whether no batch after `revision` has started to commit.
+    ///
+    /// Call it after the read. The marker is set before a batch is written, so a read that saw the batch also
+    /// sees the marker.
+    pub(super) fn is_settled_at(&self, revision: i64) -> bool {
+        self.committing.load(Ordering::SeqCst) == revision
+    }
+
+    /// Writes a batch and then publishes its head, along with the alarms and quotas if it changed them.
+    pub(super) fn commit(
+        &self,
+        batch: Batch,
+        head: Head,
+        alarms: Option<Alarms>,
+        quotas: Option<Arc<Quotas>>,
+    ) -> Result<(), StorageError> {
+        self.committing.store(head.revision, Ordering::SeqCst);
+        // Store the quotas first, because a reader that sees the batch may publish its head.
+        if let Some(quotas) = quotas {
+            self.quotas.store(quotas);
+        }
+        self.db.write(batch)?;
+        if let Some(alarms) = alarms {
+            self.alarms.store(Arc::new(alarms));
+        }
+        // Publish only after the write: a client that learns a revision must be able to read it.
+        self.publish(head);
+        if let Some(reclaimer) = &self.reclaimer {
+            reclaimer.request(head.compacted);
+        }
+        Ok(())
+    }
+
+    /// Publishes a head whose batch is visible. Called by the writer, or by a reader that saw the batch
+    /// before the writer published it.
+    pub(super) fn publish(&self, head: Head) {
+        let order = |head: &Head| (head.revision, head.compacted);
+        self.head.rcu(|known| if order(known) < order(&head) { Arc::new(head) } else { Arc::clone(known) });
+    }
+
+    pub(super) fn lock_for_write(&self) -> WriteGuard<'_> {
+        self.write_lock.lock()
+    }
+}
+
+/// Admits one write session at a time. Unlike a mutex guard, a [`WriteGuard`] can move between threads, as
+/// async tasks do.
+#[derive(Default)]
+pub(super) struct WriteLock {
+    locked: Mutex<bool>,
+    released: Condvar,
+}
+
+impl WriteLock {
+    fn lock(&self) -> WriteGuard<'_> {
+        let mut locked = self.locked.lock();
+        while *locked {
+            self.released.wait(&mut locked);
+        }
+        *locked = true;
+        WriteGuard { write_lock: self }
+    }
+}
+
+/// Exclusive write access, released on drop.
+pub(super) struct WriteGuard<'a> {
+    write_lock: &'a WriteLock,
+}
+
+impl Drop for WriteGuard<'_> {
+    fn drop(&mut self) {
+        *self.write_lock.locked.lock() = false;
+        self.write_lock.released.notify_one();
+    }
+}
+
+impl Entries for Shared {
+    fn entry(&self, family: &'static str, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
+        self.db.get(self.family(family), key)
+    }
+
+    fn cursor(&self, family: &'static str, scan: Scan) -> Cursor<'_> {
+        self.db.cursor(self.family(family), scan)
+    }
+}
