@@ -49,7 +49,7 @@ impl Store {
 impl WriteSession<'_> {
     /// Returns the first active alarm of `kind`, including this session's changes.
     pub fn alarm_of(&self, kind: AlarmKind) -> Option<Alarm> {
-        match &self.alarms {
+        match &self.meta.alarms {
             Some(alarms) => alarms.first(kind),
             None => self.shared.alarms.load().first(kind),
         }
@@ -57,7 +57,7 @@ impl WriteSession<'_> {
 
     /// Raises or disarms an alarm without taking a revision. Returns whether it was active before.
     pub fn set_alarm(&mut self, alarm: Alarm, raised: bool) -> bool {
-        let alarms = self.alarms.get_or_insert_with(|| (**self.shared.alarms.load()).clone());
+        let alarms = self.meta.alarms.get_or_insert_with(|| (**self.shared.alarms.load()).clone());
         let was_raised = alarms.0.contains(&alarm);
         if was_raised != raised {
             if raised {

@@ -56,7 +56,7 @@ impl Store {
     /// fails.
     pub fn bulk_load(&self) -> Result<BulkLoader<'_>, StorageError> {
         let shared = &*self.shared;
-        let guard = shared.lock_for_write();
+        let guard = shared.write_lock.lock();
         let current = shared.family(CURRENT);
         let mut keys = shared.db.cursor(current, Scan::default());
         keys.first()?;

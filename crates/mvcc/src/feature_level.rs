@@ -33,9 +33,10 @@ impl Store {
 impl WriteSession<'_> {
     /// Raises the feature level to `level` if it is lower, without taking a revision.
     pub fn raise_feature_level(&mut self, level: u8) {
-        let current = self.feature_level.unwrap_or_else(|| self.shared.feature_level.load(Ordering::Acquire));
+        let current =
+            self.meta.feature_level.unwrap_or_else(|| self.shared.feature_level.load(Ordering::Acquire));
         if current < level {
-            self.feature_level = Some(level);
+            self.meta.feature_level = Some(level);
             self.batch.put(self.families.meta, FEATURE_LEVEL_KEY, &[level]);
         }
     }

@@ -3,7 +3,7 @@
 //! The keys' records determine which lease each key belongs to; the index only avoids a full scan. Callers
 //! decide when a lease expires: nothing here interprets the lease clock.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -74,10 +74,37 @@ impl Store {
     }
 }
 
+/// The leases and their attachments as modified by a write session.
+#[derive(Default)]
+pub(super) struct LeaseDelta {
+    /// The modified leases; `None` if removed.
+    changed: BTreeMap<i64, Option<Lease>>,
+    /// The index keys of the lease attachments that were added.
+    attached: BTreeSet<Bytes>,
+    /// The index keys of those that were removed, even if they were added again.
+    detached: BTreeSet<Bytes>,
+    /// For each lease that accepts no new keys, the key up to which none remain; `None` once the lease is removed.
+    pub(super) swept: BTreeMap<i64, Option<Bytes>>,
+    /// The new lease clock, if it was advanced.
+    clock: Option<u64>,
+}
+
+impl LeaseDelta {
+    /// Merges the sweep positions into those `known` from earlier batches, once this one is committed.
+    pub(super) fn merge_swept_into(self, known: &mut BTreeMap<i64, Bytes>) {
+        for (id, key) in self.swept {
+            match key {
+                Some(key) => known.insert(id, key),
+                None => known.remove(&id),
+            };
+        }
+    }
+}
+
 impl WriteSession<'_> {
     /// Returns the lease `id` as of this session, even if it is `ending`.
     pub fn lease(&self, id: i64) -> Result<Option<Lease>, StorageError> {
-        match self.leases.get(&id) {
+        match self.leases.changed.get(&id) {
             Some(lease) => Ok(*lease),
             None => stored_lease(self.shared, id),
         }
@@ -86,23 +113,23 @@ impl WriteSession<'_> {
     /// Stores a lease under its id.
     pub fn set_lease(&mut self, lease: Lease) {
         self.batch.put(self.families.leases, &schema::lease_key(lease.id), &lease.encode());
-        self.leases.insert(lease.id, Some(lease));
+        self.leases.changed.insert(lease.id, Some(lease));
         self.committed.leases.push(LeaseChange::Set(lease));
     }
 
     /// Removes a lease without deleting its attached keys.
     pub fn remove_lease(&mut self, id: i64) {
         self.batch.delete(self.families.leases, &schema::lease_key(id));
-        self.leases.insert(id, None);
-        self.swept.insert(id, None);
+        self.leases.changed.insert(id, None);
+        self.leases.swept.insert(id, None);
         self.committed.leases.push(LeaseChange::Removed(id));
     }
 
     /// Returns the key up to which the lease is known to have no keys.
     fn swept(&self, id: i64) -> Option<Bytes> {
-        match self.swept.get(&id) {
+        match self.leases.swept.get(&id) {
             Some(swept) => swept.clone(),
-            None => self.shared.swept.lock().get(&id).cloned(),
+            None => self.hints.swept.get(&id).cloned(),
         }
     }
 
@@ -126,16 +153,16 @@ impl WriteSession<'_> {
         let swept = self.swept(id).filter(|swept| swept >= from);
         let start = swept.as_deref().map_or(Bound::Included(from.as_ref()), Bound::Excluded);
         let scan = attachments(id, start);
-        let added = self.attached.range(Bytes::from(scan.start.clone().unwrap_or_default())..);
+        let added = self.leases.attached.range(Bytes::from(scan.start.clone().unwrap_or_default())..);
         let lease = schema::lease_key(id);
         let added = added.map_while(|added| added.strip_prefix(&lease)).take(limit);
         let mut keys: Vec<_> = added.map(Bytes::copy_from_slice).collect();
         let is_detached = |stored: &[u8]| {
-            self.detached.contains(stored)
-                || stored.get(ATTACHMENT_PREFIX_BYTES..).is_some_and(|key| self.deleted.contains(key))
+            self.leases.detached.contains(stored)
+                || stored.get(ATTACHMENT_PREFIX_BYTES..).is_some_and(|key| self.overlay.deleted.contains(key))
         };
         let stored =
-            GapCursor::open(self.shared, LEASE_KEYS, scan, Some(&self.gaps.lease_keys), is_detached)?;
+            GapCursor::open(self.shared, LEASE_KEYS, scan, Some(&self.overlay.gaps.lease_keys), is_detached)?;
         keys.extend(read_attachments(stored, limit)?);
         keys.sort();
         keys.truncate(limit);
@@ -144,13 +171,13 @@ impl WriteSession<'_> {
 
     /// Returns the lease clock in milliseconds.
     pub fn lease_clock(&self) -> Result<u64, StorageError> {
-        self.lease_clock.map_or_else(|| stored_clock(self.shared), Ok)
+        self.leases.clock.map_or_else(|| stored_clock(self.shared), Ok)
     }
 
     /// Sets the lease clock.
     pub fn set_lease_clock(&mut self, clock: u64) {
         self.batch.put(self.families.meta, LEASE_CLOCK_KEY, &clock.to_le_bytes());
-        self.lease_clock = Some(clock);
+        self.leases.clock = Some(clock);
         self.committed.leases.push(LeaseChange::Clock(clock));
     }
 
@@ -162,11 +189,11 @@ impl WriteSession<'_> {
         store_attachment(&mut self.batch, self.families.lease_keys, key, from, to);
         if from != 0 {
             let index_key = index_key(from, key);
-            self.attached.remove(index_key.as_slice());
-            self.detached.insert(index_key.into());
+            self.leases.attached.remove(index_key.as_slice());
+            self.leases.detached.insert(index_key.into());
         }
         if to != 0 {
-            self.attached.insert(index_key(to, key).into());
+            self.leases.attached.insert(index_key(to, key).into());
         }
     }
 }
@@ -196,22 +223,6 @@ pub(super) fn index_key(id: i64, key: &[u8]) -> Vec<u8> {
     let mut stored = Vec::with_capacity(ATTACHMENT_PREFIX_BYTES + key.len());
     schema::attachment_key(&mut stored, id, key);
     stored
-}
-
-impl Shared {
-    /// Merges the sweep positions of a committed batch.
-    pub(super) fn record_swept(&self, swept: BTreeMap<i64, Option<Bytes>>) {
-        if swept.is_empty() {
-            return;
-        }
-        let mut known = self.swept.lock();
-        for (id, key) in swept {
-            match key {
-                Some(key) => known.insert(id, key),
-                None => known.remove(&id),
-            };
-        }
-    }
 }
 
 fn stored_lease(shared: &Shared, id: i64) -> Result<Option<Lease>, StorageError> {

@@ -41,7 +41,7 @@ impl Store {
     /// with its records.
     pub fn rewind(&self, revision: i64) -> Result<(), ReadError> {
         let shared = &*self.shared;
-        let _guard = shared.lock_for_write();
+        let _guard = shared.write_lock.lock();
         let hash = self.hash_at(revision)?;
         let Head { revision: newest, compacted, .. } = shared.head();
         if revision == newest {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::alarm::Alarms;
 use crate::compaction::Reclaimer;
@@ -36,19 +36,12 @@ pub(super) struct Shared {
     pub(super) feature_level: AtomicU8,
     /// The copied bytes as of the last visible batch.
     pub(super) copied_bytes: AtomicU64,
-    /// For each lease whose keys are being deleted in chunks, the key up to which none remain. Lets scans
-    /// skip the tombstones.
-    pub(super) swept: Mutex<BTreeMap<i64, Bytes>>,
-    /// For each prefix, a key before which no idempotency entry remains, as of the last visible batch. Lets scans
-    /// skip the tombstones.
-    pub(super) idempotency_fronts: Mutex<BTreeMap<Bytes, Bytes>>,
-    /// Capacity to preallocate for the next batch, based on the size of the last one.
-    pub(super) batch_capacity: AtomicUsize,
-    /// See [`Store::deletion_progress`].
+    /// See [`crate::Store::deletion_progress`].
     pub(super) deletion_progress: AtomicU64,
     /// The highest number of a blob file that is not to be merged with others.
     pub(super) merged_blob_files: AtomicU64,
-    pub(super) write_lock: WriteLock,
+    /// Admits one writer at a time.
+    pub(super) write_lock: Mutex<WriterHints>,
 }
 
 impl Shared {
@@ -99,42 +92,23 @@ impl Shared {
         let order = |head: &Head| (head.revision, head.compacted);
         self.head.rcu(|known| if order(known) < order(&head) { Arc::new(head) } else { Arc::clone(known) });
     }
-
-    pub(super) fn lock_for_write(&self) -> WriteGuard<'_> {
-        self.write_lock.lock()
-    }
 }
 
-/// Admits one write session at a time. Unlike a mutex guard, a [`WriteGuard`] can move between threads, as
-/// async tasks do.
+/// What one write session leaves for the next. No stored state depends on it.
 #[derive(Default)]
-pub(super) struct WriteLock {
-    locked: Mutex<bool>,
-    released: Condvar,
-}
-
-impl WriteLock {
-    fn lock(&self) -> WriteGuard<'_> {
-        let mut locked = self.locked.lock();
-        while *locked {
-            self.released.wait(&mut locked);
-        }
-        *locked = true;
-        WriteGuard { write_lock: self }
-    }
+pub(super) struct WriterHints {
+    /// For each lease whose keys are being deleted in chunks, the key up to which none remain. Lets scans
+    /// skip the tombstones.
+    pub(super) swept: BTreeMap<i64, Bytes>,
+    /// For each prefix, a key before which no idempotency entry remains, as of the last visible batch. Lets scans
+    /// skip the tombstones.
+    pub(super) idempotency_fronts: BTreeMap<Bytes, Bytes>,
+    /// Capacity to preallocate for the next batch, based on the size of the last one.
+    pub(super) batch_capacity: usize,
 }
 
 /// Exclusive write access, released on drop.
-pub(super) struct WriteGuard<'a> {
-    write_lock: &'a WriteLock,
-}
-
-impl Drop for WriteGuard<'_> {
-    fn drop(&mut self) {
-        *self.write_lock.locked.lock() = false;
-        self.write_lock.released.notify_one();
-    }
-}
+pub(super) type WriteGuard<'a> = MutexGuard<'a, WriterHints>;
 
 impl Entries for Shared {
     fn entry(&self, family: &'static str, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {

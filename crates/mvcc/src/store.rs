@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
@@ -19,7 +19,7 @@ use crate::engine::{Batch, Db, Wal};
 use crate::quota;
 use crate::record_cache::RecordCache;
 use crate::schema::{self, FORMAT_KEY, FORMAT_VERSION, HEAD_KEY, Head};
-use crate::shared::{Shared, WriteLock};
+use crate::shared::Shared;
 use crate::{EngineOptions, MemoryUsage, WriteSession, delete_limit, feature_level, staging};
 
 /// A multi-version store in its own directory. Clones share the store, and the directory is released when the
@@ -82,12 +82,9 @@ impl Store {
                 quotas: ArcSwap::from_pointee(quotas),
                 feature_level: AtomicU8::new(feature_level),
                 copied_bytes,
-                swept: Mutex::default(),
-                idempotency_fronts: Mutex::default(),
-                batch_capacity: AtomicUsize::new(0),
                 deletion_progress: AtomicU64::new(0),
                 merged_blob_files: AtomicU64::new(0),
-                write_lock: WriteLock::default(),
+                write_lock: Mutex::default(),
             }),
         })
     }

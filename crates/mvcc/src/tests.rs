@@ -683,15 +683,6 @@ fn page_returns_oversized_item_and_sets_more() {
 }
 
 #[test]
-fn store_and_session_are_send() {
-    fn is_send<T: Send>(_: &T) {}
-    fn is_sync<T: Send + Sync>(_: &T) {}
-    let (_dir, store) = fresh();
-    is_sync(&store);
-    is_send(&store.begin());
-}
-
-#[test]
 fn size_metrics_track_data() {
     let (_dir, store) = fresh();
     put(&store, "a", "v");

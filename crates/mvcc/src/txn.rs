@@ -160,7 +160,7 @@ impl WriteSession<'_> {
         if let Some(rejection) = self.txn_quota_rejection(&effects)? {
             return Ok(Err(rejection));
         }
-        self.copied_bytes = self.copied_bytes.saturating_add(rewritten + tally.used().disk_bytes);
+        self.meta.copied_bytes = self.meta.copied_bytes.saturating_add(rewritten + tally.used().disk_bytes);
         let operations = |counts: &OpCounts| counts.puts + counts.deletes + counts.ranges;
         let before = operations(self.op_counts());
         let done =
@@ -231,7 +231,8 @@ impl WriteSession<'_> {
     ) -> Result<(), ReadError> {
         match (&request.keys, request.at) {
             (KeyRange::One(key), None) => {
-                let record = self.get_lazy(key)?.filter(|_| !request.count_only && !request.keys_only);
+                let record =
+                    self.overlay.get_lazy(key)?.filter(|_| !request.count_only && !request.keys_only);
                 return scan_budget.count(key.len() + record.map_or(0, |record| record.value().len()));
             }
             (_, Some(at)) => self.check_readable(at)?,
@@ -252,7 +253,7 @@ impl WriteSession<'_> {
         put: &'t PutOp,
         effects: &mut Effects<'t>,
     ) -> Result<Option<Rejection>, StorageError> {
-        let previous = self.get_lazy(&put.key)?;
+        let previous = self.overlay.get_lazy(&put.key)?;
         if previous.is_none() && (put.value.is_none() || put.lease.is_none()) {
             return Ok(Some(Rejection::KeyNotFound));
         }
@@ -288,7 +289,7 @@ impl WriteSession<'_> {
         mut accept: impl FnMut(Deleted<'_>) -> bool,
     ) -> Result<bool, StorageError> {
         for key in deleted.keys.iter().filter(|key| !deleted.ranges.contains(key)) {
-            if let Some(record) = self.get_lazy(key)?
+            if let Some(record) = self.overlay.get_lazy(key)?
                 && !accept(Deleted {
                     key,
                     value: record.value(),
@@ -379,7 +380,7 @@ impl WriteSession<'_> {
         let previous = if returns_previous || put.value.is_none() {
             self.get(&put.key)?
         } else if put.lease.is_none() {
-            self.get_lazy(&put.key)?.map(|record| record.header().clone())
+            self.overlay.get_lazy(&put.key)?.map(|record| record.header().clone())
         } else {
             None
         };

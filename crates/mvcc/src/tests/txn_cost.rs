@@ -190,7 +190,7 @@ fn remembered_gaps_take_bounded_memory() {
     session.commit().unwrap();
     let session = store.begin();
     assert_eq!(session.count(&KeyRange::all(), None, &crate::ScanBudget::unlimited()).unwrap(), 200);
-    assert!((1..=MAX_BYTES / (2 * LARGE)).contains(&session.gaps.current.len()));
+    assert!((1..=MAX_BYTES / (2 * LARGE)).contains(&session.overlay.gaps.current.len()));
 }
 
 #[test]

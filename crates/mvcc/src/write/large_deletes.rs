@@ -122,13 +122,13 @@ impl WriteSession<'_> {
         let LeaseDeletion { size, is_complete, id, first: mut chunk } = plan;
         let (mut remaining, mut run) = (size.keys as usize, Run::default());
         self.op_counts().deletes += remaining;
-        self.copied_bytes = self.copied_bytes.saturating_add(size.disk_bytes);
+        self.meta.copied_bytes = self.meta.copied_bytes.saturating_add(size.disk_bytes);
         self.at_one_revision(|session| {
             loop {
                 chunk.items.truncate(remaining);
                 remaining -= chunk.items.len();
                 if !is_complete && let Some(last) = chunk.items.last() {
-                    session.swept.insert(id, Some(last.key.clone()));
+                    session.leases.swept.insert(id, Some(last.key.clone()));
                 }
                 for item in chunk.items {
                     if !item.is_adjacent {
@@ -171,7 +171,7 @@ impl WriteSession<'_> {
         let end = successor(last);
         let next = (keys.len() == CHUNK_KEYS).then(|| end.clone());
         if start.is_empty() && keys.len() == 1 {
-            items.extend(self.peek(first)?.map(|record| Item {
+            items.extend(self.overlay.peek(first)?.map(|record| Item {
                 key: first.clone(),
                 record,
                 is_adjacent: false,
@@ -182,11 +182,12 @@ impl WriteSession<'_> {
         let start = if start.is_empty() { first } else { start }.clone();
         let (mut from, bounds) =
             (Bound::Included(start.clone()), Bounds { start, end: Some(end), bypass_cache: true });
-        let (gaps, is_deleted) = (Some(&self.gaps.current), |key: &[u8]| self.is_deleted(key));
+        let (gaps, is_deleted) =
+            (Some(&self.overlay.gaps.current), |key: &[u8]| self.overlay.is_deleted(key));
         let mut stored = GapCursor::open(self.shared, CURRENT, bounds.scan(), gaps, is_deleted)?;
         for key in keys {
             let is_adjacent = stored.key().is_none_or(|other| other >= &*key)
-                && self.records.range((from, Bound::Excluded(key.clone()))).next().is_none();
+                && self.overlay.records.range((from, Bound::Excluded(key.clone()))).next().is_none();
             advance_to(&mut stored, &key)?;
             let mut record = None;
             if let Some((_, bytes)) = stored.entry().filter(|(found, _)| *found == key) {
@@ -194,7 +195,7 @@ impl WriteSession<'_> {
                 stored.step()?;
             }
             from = Bound::Excluded(key.clone());
-            let record = self.records.get(&key).cloned().or(record);
+            let record = self.overlay.records.get(&key).cloned().or(record);
             items.extend(record.map(|record| Item { key, record, is_adjacent }));
         }
         Ok(Chunk { items, next })
@@ -210,9 +211,9 @@ impl WriteSession<'_> {
             std::mem::replace(count, GROUP_KEYS.min(*count + 1)) == GROUP_KEYS
         };
         let prefers_point = run.span.is_none()
-            && (self.absent.len() < POINT_KEYS || position < LONG_RUN_KEYS)
+            && (self.overlay.absent.len() < POINT_KEYS || position < LONG_RUN_KEYS)
             && self.size_in_bytes() < POINT_BYTES;
-        if position < min_points || prefers_point || self.records.contains_key(&key) {
+        if position < min_points || prefers_point || self.overlay.records.contains_key(&key) {
             return self.remove_record(key, &record);
         }
         self.log_change(ChangeKind::Delete, &key, Some(&record), None)?;
@@ -238,7 +239,7 @@ impl WriteSession<'_> {
             self.batch.delete_range(self.families.lease_keys, &start, &end);
         }
         let span = KeyRange::Between { start, end };
-        self.deleted.add(&span);
-        self.gaps.current.add(&span);
+        self.overlay.deleted.add(&span);
+        self.overlay.gaps.current.add(&span);
     }
 }

@@ -82,7 +82,7 @@ impl WriteSession<'_> {
 
     /// Returns the length of the key's current value, or `None` if it is absent.
     pub(crate) fn value_len(&mut self, key: &[u8]) -> Result<Option<usize>, StorageError> {
-        Ok(self.get_lazy(key)?.map(|record| record.value().len()))
+        Ok(self.overlay.get_lazy(key)?.map(|record| record.value().len()))
     }
 
     /// Returns an empty tracker for one command's growth, or `None` if there are no quotas.
