@@ -7,7 +7,6 @@ mod etcd;
 mod fair_sharing;
 mod model;
 mod resume_points;
-mod throughput;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -24,7 +24,6 @@ mod revision_bump;
 mod rewind;
 mod separator;
 mod streamed_range;
-mod throughput;
 mod txn;
 mod txn_cost;
 mod usage;

@@ -8,7 +8,6 @@ mod crash;
 mod model;
 mod openraft_suite;
 mod power_loss;
-mod throughput;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
