@@ -489,14 +489,13 @@ async fn range_stream_merges_to_same_result_as_range() {
     let rejected = keys.range_stream(future).await.map(drop);
     assert_rejected(rejected, Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision");
 
-    // A stream whose revision is compacted midway fails with an error.
+    // A stream whose revision is compacted midway still completes.
     let mut narrow = KvClient::new(small_window_channel(&cluster, 1).await);
     let mut overtaken =
         narrow.range_stream(pb::RangeRequest { revision: 30, ..all }).await.unwrap().into_inner();
-    overtaken.message().await.unwrap().unwrap();
+    let first = overtaken.message().await.unwrap().unwrap().range_response.unwrap();
     keys.compact(pb::CompactionRequest { revision: 35, physical: false }).await.unwrap();
-    let compacted = "etcdserver: mvcc: required revision has been compacted";
-    assert_rejected(merge_chunks(overtaken).await, Code::OutOfRange, compacted);
+    assert_eq!(first.kvs.len() + merge_chunks(overtaken).await.unwrap().kvs.len(), 29 * 25);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -540,13 +539,13 @@ async fn responses_over_memory_budget_are_rejected_without_hiding_writes() {
             keys.txn(put_and_read(&key, &few)).await.unwrap();
         }
     }
-    // A stream takes all that the reads of one client may. The next waits until the stalled client is disconnected.
+    // A stream exceeds the budget, but holds only a page of it, so a stalled one does not keep out the next.
     let mut stalled = KvClient::new(small_window_channel(&cluster, 2).await);
     let unread = stalled.range_stream(all.clone()).await.unwrap();
     let mut keys = KvClient::new(small_window_channel(&cluster, 2).await);
     let streamed = keys.range_stream(all.clone()).await.unwrap();
     assert_eq!(merge_chunks(streamed.into_inner()).await.unwrap().kvs.len(), 12);
-    merge_chunks(unread.into_inner()).await.unwrap_err();
+    assert_eq!(merge_chunks(unread.into_inner()).await.unwrap().kvs.len(), 12);
     // A canceled stream releases its memory too.
     drop(keys.range_stream(all.clone()).await.unwrap());
     for id in cluster.ids() {

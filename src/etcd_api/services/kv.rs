@@ -1,7 +1,5 @@
 //! The KV service.
 
-use std::sync::Arc;
-
 use futures_util::StreamExt as _;
 use kvorum_etcd_proto::etcdserverpb::kv_server::Kv;
 use kvorum_etcd_proto::streamed_ranges::{Streamed, Tail};
@@ -103,7 +101,7 @@ impl Kv for Services {
         let request = request.into_inner();
         let consistency = consistency(request.serializable);
         let request = convert::range(request)?;
-        range_stream::start(Arc::clone(&self.context), caller, request, consistency).await
+        range_stream::start(&self.context, &caller, request, consistency).await
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Reply<pb::PutResponse> {
