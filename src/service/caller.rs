@@ -6,9 +6,9 @@
 
 pub mod alarms;
 pub mod history;
+pub mod large_reads;
 pub mod leases;
 pub mod reads;
-pub mod streamed_reads;
 pub mod txn;
 pub mod usage;
 pub mod users;

@@ -11,7 +11,7 @@ mod inflate;
 mod json;
 mod methods;
 mod offload;
-pub mod streamed_ranges;
+pub mod range_encoding;
 #[cfg(test)]
 mod tests;
 mod transcoder;

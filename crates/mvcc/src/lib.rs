@@ -85,7 +85,7 @@ pub use large_revision::LargeRevision;
 pub use list_changes::{ChangePage, ChangedKeys, ChangesQuery};
 pub use list_versions::{KeyVersion, Versions, VersionsQuery};
 pub use pinned_view::PinnedView;
-pub use pinned_view::streamed_range::{ItemLen, Paging, RangeTail};
+pub use pinned_view::range_tail::{ItemLen, Paging, RangeTail};
 pub use quota::{Quota, Quotas};
 pub use range::ResponseBudget;
 pub use salvage::merge_copies::merge;

@@ -1,6 +1,6 @@
 //! A view of the store that outlives the call that created it, for responses that are read while they are sent.
 
-pub(super) mod streamed_range;
+pub(super) mod range_tail;
 
 use std::fmt;
 use std::ops::{Deref, RangeInclusive};

@@ -8,7 +8,7 @@ use kvorum_etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, Tar
 use kvorum_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvorum_etcd_proto::etcdserverpb::request_op::Request;
 use kvorum_etcd_proto::etcdserverpb::response_op::Response;
-use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb, streamed_ranges};
+use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb, range_encoding};
 use tonic::Status;
 
 use crate::command::{Compare, DeleteOp, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome};
@@ -164,7 +164,7 @@ pub(super) fn key_value(item: KeyValue) -> mvccpb::KeyValue {
 /// Returns the bytes that an item adds to a range response, given its record without the value.
 pub(super) fn item_len(record: &Record, key_len: usize, value_len: usize) -> usize {
     let metadata = key_value(KeyValue { key: Bytes::new(), record: record.clone() });
-    streamed_ranges::item_len(&metadata, key_len, value_len)
+    range_encoding::item_len(&metadata, key_len, value_len)
 }
 
 pub(super) fn range_response(header: pb::ResponseHeader, found: RangeResult) -> pb::RangeResponse {

@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt as _;
 use kvorum_etcd_proto::etcdserverpb::kv_server::Kv;
-use kvorum_etcd_proto::streamed_ranges::{Streamed, Tail};
+use kvorum_etcd_proto::range_encoding::{Streamed, Tail};
 use kvorum_etcd_proto::{etcdserverpb as pb, offload};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};

@@ -2,7 +2,7 @@
 //!
 //! Read-only transactions bypass the Raft log: like any other read, they wait for the read index and are
 //! served from the local state. Point reads run inline. Anything that may scan runs on a blocking thread,
-//! with limits on concurrency and response size. Responses of any size are in `streamed_reads.rs`.
+//! with limits on concurrency and response size. Responses of any size are in `large_reads.rs`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
