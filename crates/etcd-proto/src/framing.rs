@@ -23,11 +23,6 @@ impl Prefix {
     }
 }
 
-/// Returns whether `bytes` is exactly one message with its prefix.
-pub fn is_single_message(bytes: &[u8]) -> bool {
-    Prefix::parse(bytes).is_some_and(|prefix| bytes.len() - PREFIX_BYTES == prefix.length)
-}
-
 /// Writes the prefix of an uncompressed message of `length` bytes.
 pub(crate) fn put_prefix(framed: &mut BytesMut, length: u32) {
     framed.put_u8(0);
@@ -35,7 +30,7 @@ pub(crate) fn put_prefix(framed: &mut BytesMut, length: u32) {
 }
 
 /// Returns the error for an oversized message, in the wording of etcd's gRPC library.
-pub(crate) fn too_large(length: usize, max_bytes: usize) -> Status {
+pub fn too_large(length: usize, max_bytes: usize) -> Status {
     Status::resource_exhausted(format!("grpc: received message larger than max ({length} vs. {max_bytes})"))
 }
 
@@ -49,10 +44,5 @@ mod tests {
         put_prefix(&mut framed, 70_000);
         assert_eq!(Prefix::parse(&framed), Some(Prefix { is_compressed: false, length: 70_000 }));
         assert_eq!(Prefix::parse(&framed[..4]), None);
-        assert!(!is_single_message(&framed));
-        framed.extend_from_slice(&vec![1; 70_000]);
-        assert!(is_single_message(&framed));
-        framed.put_u8(1);
-        assert!(!is_single_message(&framed));
     }
 }

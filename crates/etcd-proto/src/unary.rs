@@ -7,7 +7,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
@@ -18,21 +18,15 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use crate::framing::{PREFIX_BYTES, Prefix, put_prefix, too_large};
+use crate::framing::{PREFIX_BYTES, put_prefix};
 use crate::{LARGE_BYTES, Large, offload};
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const OK: HeaderValue = HeaderValue::from_static("0");
 
-/// Returns whether [`serve`] can handle a request with these `headers`. It does not support compression.
-pub fn is_uncompressed(headers: &HeaderMap) -> bool {
-    headers.get("grpc-encoding").is_none_or(|encoding| encoding == "identity")
-}
-
-/// Serves a unary RPC with `handler`. The request message may have at most `limit` bytes.
+/// Serves a unary RPC with `handler`. The body must be one uncompressed message, whose size has been checked.
 pub async fn serve<Q, A, F>(
     call: http::Request<Body>,
-    limit: usize,
     handler: impl FnOnce(Request<Q>) -> F,
 ) -> http::Response<Body>
 where
@@ -41,7 +35,7 @@ where
     F: Future<Output = Result<Response<A>, Status>>,
 {
     let (head, body) = call.into_parts();
-    let result = match request(body, limit).await {
+    let result = match decode(body).await {
         Ok(message) => {
             let metadata = MetadataMap::from_headers(head.headers);
             handler(Request::from_parts(metadata, head.extensions, message)).await
@@ -58,68 +52,10 @@ where
     result.unwrap_or_else(Status::into_http)
 }
 
-/// Reads the single request message.
-async fn request<Q: Message + Default>(mut body: Body, limit: usize) -> Result<Q, Status> {
-    let mut buffer = RequestBuffer::default();
-    while let Some(frame) = body.frame().await {
-        // Request trailers are ignored.
-        if let Ok(chunk) = frame?.into_data() {
-            buffer.push(chunk);
-            buffer.check(limit)?;
-        }
-    }
-    Q::decode(buffer.message()?).map_err(|error| Status::internal(error.to_string()))
-}
-
-/// The bytes of a request received so far. Most requests arrive in one chunk.
-#[derive(Default)]
-struct RequestBuffer {
-    first: Bytes,
-    more: BytesMut,
-}
-
-impl RequestBuffer {
-    fn push(&mut self, chunk: Bytes) {
-        if self.is_empty() {
-            self.first = chunk;
-            return;
-        }
-        if self.more.is_empty() {
-            self.more.extend_from_slice(&std::mem::take(&mut self.first));
-        }
-        self.more.extend_from_slice(&chunk);
-    }
-
-    fn is_empty(&self) -> bool {
-        self.bytes().is_empty()
-    }
-
-    fn bytes(&self) -> &[u8] {
-        if self.more.is_empty() { &self.first } else { &self.more }
-    }
-
-    /// Rejects input that cannot become a valid request, whatever follows.
-    fn check(&self, limit: usize) -> Result<(), Status> {
-        match Prefix::parse(self.bytes()) {
-            Some(Prefix { is_compressed: true, .. }) => {
-                Err(Status::internal("the request is compressed, but its headers declare no encoding"))
-            }
-            Some(Prefix { length, .. }) if length > limit => Err(too_large(length, limit)),
-            Some(Prefix { length, .. }) if self.bytes().len() - PREFIX_BYTES > length => {
-                Err(Status::internal("the RPC has more than one request"))
-            }
-            Some(_) | None => Ok(()),
-        }
-    }
-
-    fn message(self) -> Result<Bytes, Status> {
-        let Some(Prefix { length, .. }) = Prefix::parse(self.bytes()) else {
-            return Err(Status::internal("the RPC has no request"));
-        };
-        let mut message = if self.more.is_empty() { self.first } else { self.more.freeze() };
-        message.advance(PREFIX_BYTES);
-        if message.len() == length { Ok(message) } else { Err(Status::internal("the request is truncated")) }
-    }
+async fn decode<Q: Message + Default>(body: Body) -> Result<Q, Status> {
+    let framed = body.collect().await?.to_bytes();
+    Q::decode(framed.slice(PREFIX_BYTES.min(framed.len())..))
+        .map_err(|error| Status::internal(error.to_string()))
 }
 
 fn encode_response<A: Encode>(reply: Response<A>) -> Result<http::Response<Body>, Status> {
@@ -227,8 +163,6 @@ mod tests {
     use super::*;
     use crate::etcdserverpb::{PutRequest, PutResponse, ResponseHeader};
 
-    const LIMIT: usize = 100;
-
     fn framed(message: &[u8]) -> Vec<u8> {
         let length = u32::try_from(message.len()).unwrap();
         [&[0][..], &length.to_be_bytes(), message].concat()
@@ -241,7 +175,7 @@ mod tests {
 
     /// Echoes the request's lease as the revision, and rejects a negative lease.
     async fn echo(http_request: http::Request<Body>) -> http::Response<Body> {
-        serve(http_request, LIMIT, |request: Request<PutRequest>| {
+        serve(http_request, |request: Request<PutRequest>| {
             let lease = request.get_ref().lease;
             if lease < 0 {
                 return ready(Err(Status::not_found("no lease 100%")));
@@ -272,21 +206,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_decodes_at_any_chunk_boundary() {
-        let header = Some(ResponseHeader { revision: 7, ..ResponseHeader::default() });
-        let expected = framed(&PutResponse { header, ..PutResponse::default() }.encode_to_vec());
-        let request = put(7);
-        for at in 0..=request.len() {
-            let (one, other) = request.split_at(at);
-            let call = call(vec![Ok(one.to_vec()), Ok(other.to_vec())]);
-            let (message, status) = read_response(echo(call).await).await;
-            assert_eq!((message.unwrap(), status.code()), (expected.clone().into(), Code::Ok), "cut at {at}");
-        }
-        let bytes = call(request.into_iter().map(|byte| Ok(vec![byte])).collect());
-        assert_eq!(read_response(echo(bytes).await).await.0.unwrap(), expected);
-    }
-
-    #[tokio::test]
     async fn empty_message_is_valid_request() {
         let (message, _) = read_response(echo(call(vec![Ok(framed(b""))])).await).await;
         assert!(message.is_some());
@@ -312,46 +231,7 @@ mod tests {
 
     #[tokio::test]
     async fn malformed_request_is_rejected() {
-        let mut compressed = put(7);
-        compressed[0] = 1;
-        let mut broken = put(7);
-        broken.pop();
-        let too_long = [&[0][..], &200_u32.to_be_bytes()].concat();
-        for (chunks, code, message) in [
-            (vec![], Code::Internal, "the RPC has no request"),
-            (vec![Ok(vec![0, 0])], Code::Internal, "the RPC has no request"),
-            (vec![Ok(broken)], Code::Internal, "the request is truncated"),
-            (vec![Ok(put(7)), Ok(put(7))], Code::Internal, "the RPC has more than one request"),
-            (
-                vec![Ok(compressed)],
-                Code::Internal,
-                "the request is compressed, but its headers declare no encoding",
-            ),
-            // Rejected before the message arrives.
-            (
-                vec![Ok(too_long), Err(Status::unknown("the body was read too far"))],
-                Code::ResourceExhausted,
-                "grpc: received message larger than max (200 vs. 100)",
-            ),
-            (vec![Ok(put(7)), Err(Status::aborted("gone"))], Code::Aborted, "gone"),
-        ] {
-            let (_, status) = read_response(echo(call(chunks)).await).await;
-            assert_eq!((status.code(), status.message()), (code, message));
-        }
         let garbage = call(vec![Ok(framed(&[0xff; 9]))]);
         assert_eq!(read_response(echo(garbage).await).await.1.code(), Code::Internal);
-    }
-
-    #[test]
-    fn only_identity_encoding_is_uncompressed() {
-        let headers = |encoding| {
-            HeaderMap::from_iter([(
-                http::HeaderName::from_static("grpc-encoding"),
-                HeaderValue::from_static(encoding),
-            )])
-        };
-        assert!(is_uncompressed(&HeaderMap::new()));
-        assert!(is_uncompressed(&headers("identity")));
-        assert!(!is_uncompressed(&headers("gzip")));
     }
 }

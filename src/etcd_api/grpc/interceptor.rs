@@ -13,25 +13,25 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt as _;
+use http_body_util::Full;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::header::HeaderName;
 use hyper::{HeaderMap, Request, Response};
-use kvorum_etcd_proto::gateway::{BodyRejection, TimeoutBody};
-use kvorum_etcd_proto::{Method, inflated, method, take_gzip};
+use kvorum_etcd_proto::{Method, method, take_gzip};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::body::Body;
-use tonic::codegen::{Service, StdError};
+use tonic::codegen::Service;
 use tonic::{Code, Status};
 
 use super::connection::{Connection, PendingResponse};
 use super::lock_waiters::{WaitHandle, WaitState};
 use super::metered_body::Metered;
 use super::metrics::{BLOCKING_METHODS, GrpcMetrics, OTHER, code_name};
-use super::prepaid_body::{PrepaidBody, Prepayment};
-use super::request_body::{AuthGate, RequestBytes, RequestMeter, StreamMeter, TxnMeter, UploadMeter};
+use super::prepaid_body::Prepayment;
+use super::request_body::{AuthGate, RequestBytes, StreamMeter, UploadMeter};
 use super::request_context::RequestContext;
+use super::request_message::{MessageLimits, inflate, read_message};
 use super::response_body::{MeteredResponse, trailers};
 use super::stream_backlog::StreamBacklog;
 use crate::admission::connections::PreAuthPermit;
@@ -153,41 +153,57 @@ impl Interceptor {
         self.shared.closed.send_replace(true);
     }
 
-    /// Meters the body of a request that consists of a single message. `gzip` is set if it may be
-    /// compressed.
-    fn meter_request<B>(
+    /// Passes an admitted request to its service. `bytes` is its memory, if it has a single message.
+    fn dispatch(
         &self,
-        name: &str,
+        mut request: Request<Body>,
+        name: &'static str,
         caller: FlowKey,
-        body: Metered<B, UploadMeter>,
-        gzip: Option<AuthGate>,
-        bytes: &RequestBytes,
-    ) -> Body
-    where
-        B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
-    {
-        let preauth_permit = body.meter.preauth_permit().filter(|_| gzip.is_some()).cloned();
-        let prepayment = self.prepayment(caller, bytes, body.meter.preauth_permit().is_some());
-        let body = self
-            .meter_with_timeout(PrepaidBody::grpc(body, prepayment, self.shared.max_message_bytes), bytes);
-        let Some(gate) = gzip else { return self.meter_txn(name, body, bytes) };
-        // Also charge for the decompressed message. A rejection keeps its original status.
-        let body = inflate(body, self.shared.max_message_bytes, gate, preauth_permit).map_err(BodyRejection);
-        self.meter_txn(name, self.meter_with_timeout(body, bytes), bytes)
-    }
-
-    /// Meters the messages of a request stream.
-    fn meter_stream(&self, caller: FlowKey, body: Body) -> Body {
-        Body::new(StreamMeter::new(
-            body,
-            RequestBytes::new(&self.admission().streamed.share_of(caller), &self.admission().overload),
-        ))
-    }
-
-    /// Meters `body` and times it out if it stalls. A body that never completes would hold its permit
-    /// forever.
-    fn meter_with_timeout<B>(&self, body: B, bytes: &RequestBytes) -> TimeoutBody<Metered<B, RequestMeter>> {
-        TimeoutBody::new(RequestMeter::protobuf(body, bytes.clone()), self.shared.body_timeout)
+        upload: UploadMeter,
+        bytes: Option<&RequestBytes>,
+    ) -> ResponseFuture {
+        let is_gzip = take_gzip(request.headers_mut());
+        if request.headers().get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
+            let status = Status::unimplemented(
+                "etcdserver: the request's encoding is not supported; use gzip or none",
+            );
+            return Box::pin(async move { Ok(status.into_http()) });
+        }
+        // A JSON body has already passed a gate.
+        let gate = if self.is_gateway { AuthGate::default() } else { RequestContext::auth_gate(&request) };
+        let (head, body) = request.into_parts();
+        let Some(bytes) = bytes else {
+            let (admission, preauth_permit) = (self.admission(), upload.preauth_permit().cloned());
+            let meter = |body| {
+                Body::new(StreamMeter::new(
+                    body,
+                    RequestBytes::new(&admission.streamed.share_of(caller), &admission.overload),
+                ))
+            };
+            let body = Body::new(Metered { body: gate.guard(body, false), meter: upload });
+            let body = meter(self.metrics().count_received(name, body));
+            let body =
+                if is_gzip { meter(inflate(body, MAX_STREAMED_BYTES, gate, preauth_permit)) } else { body };
+            return self.shared.services.call(Request::from_parts(head, body));
+        };
+        let (shared, prepayment) =
+            (Arc::clone(&self.shared), self.prepayment(caller, bytes, upload.preauth_permit().is_some()));
+        let limits = MessageLimits {
+            gate,
+            upload,
+            prepayment,
+            max_bytes: shared.max_message_bytes,
+            is_gzip,
+            is_txn: name == TXN,
+        };
+        Box::pin(async move {
+            match read_message(body, limits).await {
+                Ok(message) => {
+                    shared.services.call(Request::from_parts(head, Body::new(Full::new(message)))).await
+                }
+                Err(status) => Ok(status.into_http()),
+            }
+        })
     }
 
     /// Returns the means to reserve memory for a large request that is charged to `bytes`.
@@ -203,18 +219,6 @@ impl Interceptor {
             caller,
             body_timeout: self.shared.body_timeout,
             is_unauthenticated,
-        }
-    }
-
-    /// Also charges for the operations if the request is a transaction.
-    fn meter_txn<B>(&self, name: &str, body: B, bytes: &RequestBytes) -> Body
-    where
-        B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
-    {
-        if name == TXN {
-            Body::new(TxnMeter::new(body, bytes.clone(), self.shared.max_message_bytes))
-        } else {
-            Body::new(body)
         }
     }
 
@@ -394,28 +398,7 @@ impl Service<Request<Body>> for Interceptor {
             .then(|| termination(self.shared.closed.subscribe(), deadline, preauth_permit.clone()));
         let (name, is_gateway) = (in_flight.name, self.is_gateway);
         let shared = is_streaming.then(|| Arc::clone(&self.shared));
-        let is_gzip = take_gzip(request.headers_mut());
-        // A JSON body has already passed a gate.
-        let gate = if is_gateway { AuthGate::default() } else { RequestContext::auth_gate(&request) };
-        let mut future = self.shared.services.call(request.map(|body| {
-            let body = gate.guard(body, has_one_request);
-            let Some(bytes) = &bytes else {
-                let body = Body::new(Metered { body, meter: upload.unwrap_or_default() });
-                let body = self.meter_stream(caller, self.metrics().count_received(name, body));
-                if !is_gzip {
-                    return body;
-                }
-                return self
-                    .meter_stream(caller, inflate(body, MAX_STREAMED_BYTES, gate, preauth_permit.clone()));
-            };
-            self.meter_request(
-                name,
-                caller,
-                Metered { body, meter: upload.unwrap_or_default() },
-                is_gzip.then_some(gate),
-                bytes,
-            )
-        }));
+        let mut future = self.dispatch(request, name, caller, upload.unwrap_or_default(), bytes.as_ref());
         if preauth_permit.is_some() {
             future = Box::pin(async move {
                 tokio::select! {
@@ -455,20 +438,6 @@ impl Service<Request<Body>> for Interceptor {
             }))
         })
     }
-}
-
-/// Decompresses the messages of `body` that `gate` admits, and charges them to the pre-auth pool if the request
-/// is unauthenticated.
-fn inflate<B>(body: B, max_bytes: usize, gate: AuthGate, preauth_permit: Option<Arc<PreAuthPermit>>) -> Body
-where
-    B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
-{
-    let body = inflated(body, max_bytes, move |bytes| gate.clone().admit(bytes));
-    let Some(preauth_permit) = preauth_permit else { return body };
-    Body::new(body.map_frame(move |frame| {
-        preauth_permit.grow(frame.data_ref().map_or(0, Bytes::len));
-        frame
-    }))
 }
 
 /// Resolves with the status at which a stream must be ended early.
@@ -600,8 +569,6 @@ pub(in crate::etcd_api) fn deadline(headers: &HeaderMap) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use http_body_util::Full;
-
     use super::super::metrics::tests::RequestCount;
     use super::*;
     use crate::admission::controller::EXEMPT_ROUTES;
@@ -707,30 +674,5 @@ mod tests {
                 count(OTHER, Code::Ok)
             ]
         );
-    }
-
-    #[tokio::test]
-    async fn compressed_request_error_names_cause() {
-        let interceptor = interceptor(true);
-        // An oversized message, and one that is not gzip.
-        for (sent, code, message) in [
-            (&b"\x01\0\0\x04\x01"[..], Code::ResourceExhausted, "received message larger than max"),
-            (b"\x01\0\0\0\x04\0\0\0\0", Code::Internal, "failed to decompress"),
-        ] {
-            for name in ["/etcdserverpb.KV/Put", TXN] {
-                let bytes =
-                    RequestBytes::new(interceptor.admission().memory(), &interceptor.admission().overload);
-                let body = Metered { body: Body::new(Full::from(sent)), meter: UploadMeter::default() };
-                let metered = interceptor.meter_request(
-                    name,
-                    FlowKey::default(),
-                    body,
-                    Some(AuthGate::default()),
-                    &bytes,
-                );
-                let error = metered.collect().await.unwrap_err();
-                assert!(error.code() == code && error.message().contains(message), "{error:?}");
-            }
-        }
     }
 }

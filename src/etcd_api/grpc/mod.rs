@@ -13,6 +13,7 @@ pub(super) mod preauth_eviction;
 pub(super) mod prepaid_body;
 pub(super) mod request_body;
 pub(super) mod request_context;
+mod request_message;
 pub(super) mod response_body;
 pub(super) mod server;
 pub(super) mod stream_backlog;

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
-use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix};
 use kvorum_etcd_proto::gateway::BodyRejection;
 use tonic::Status;
 use tonic::codegen::StdError;
@@ -35,35 +34,31 @@ pub(in crate::etcd_api) struct Prepayment {
     pub(in crate::etcd_api) is_unauthenticated: bool,
 }
 
-/// The body of a request with a single message. A large one holds back its first frame until its memory is reserved.
+impl Prepayment {
+    /// Returns whether a request that needs this much memory must pay for it, now that it has `received` bytes.
+    pub(super) fn is_due(&self, needed: usize, received: usize) -> bool {
+        needed > UNCOUNTED_BYTES && (!self.is_unauthenticated || received > MAX_BYTES_BEFORE_AUTH)
+    }
+
+    /// Waits until `needed` bytes are reserved.
+    pub(super) async fn pay(&self, needed: usize) -> Result<(), Status> {
+        self.bytes.prepay(needed, &self.admission, self.caller, self.body_timeout / 5 * 4).await
+    }
+}
+
+/// The JSON body of a request with a single message. A large one holds back its first frame until its memory is reserved.
 pub(in crate::etcd_api) struct PrepaidBody<B> {
     body: B,
     /// `None` once it has been made, or if none is needed.
     prepayment: Option<Prepayment>,
-    /// The memory that the request needs, once it is known.
+    /// The memory that the request needs, if it is known.
     needed: Option<usize>,
-    max_bytes: usize,
     received: usize,
-    /// The start of a gRPC body. Flow control can split even that over several frames.
-    prefix: [u8; PREFIX_BYTES],
     /// Yields the frame that is held back.
     waiting: Option<BoxFuture<'static, Result<Frame<Bytes>, Status>>>,
 }
 
 impl<B> PrepaidBody<B> {
-    /// Wraps a gRPC body, whose message has at most `max_bytes`.
-    pub(in crate::etcd_api) fn grpc(body: B, prepayment: Prepayment, max_bytes: usize) -> Self {
-        Self {
-            body,
-            prepayment: Some(prepayment),
-            needed: None,
-            max_bytes,
-            received: 0,
-            prefix: [0; PREFIX_BYTES],
-            waiting: None,
-        }
-    }
-
     /// Wraps a JSON body of `length` bytes, if known. It is charged for itself, and for its protobuf form of up to
     /// three quarters the size. Nothing is reserved for one that exceeds `max_bytes`, which the gateway rejects.
     pub(in crate::etcd_api) fn json(
@@ -75,28 +70,14 @@ impl<B> PrepaidBody<B> {
         let length =
             length.and_then(|length| usize::try_from(length).ok()).filter(|length| *length <= max_bytes);
         let needed = length.map(|length| (length / 4).saturating_mul(7));
-        let prepayment = prepayment.filter(|_| needed.is_some());
-        Self { body, prepayment, needed, max_bytes, received: 0, prefix: [0; PREFIX_BYTES], waiting: None }
+        Self { body, prepayment, needed, received: 0, waiting: None }
     }
 
     /// Counts `data`. Returns the prepayment and its size if that is due now.
     fn count(&mut self, data: &[u8]) -> Option<(Prepayment, usize)> {
-        if self.received < PREFIX_BYTES && self.needed.is_none() {
-            self.prefix.iter_mut().skip(self.received).zip(data).for_each(|(slot, byte)| *slot = *byte);
-            let is_complete = self.received + data.len() >= PREFIX_BYTES;
-            // The decoder rejects an oversized message with a more specific error.
-            let length = Prefix::parse(&self.prefix)
-                .filter(|_| is_complete)
-                .map(|prefix| prefix.length)
-                .filter(|length| *length <= self.max_bytes);
-            self.needed = length.map(|length| PREFIX_BYTES + length);
-        }
         self.received += data.len();
-        let needed = self.needed.filter(|needed| *needed > UNCOUNTED_BYTES)?;
-        let is_due = |prepayment: &mut Prepayment| {
-            !prepayment.is_unauthenticated || self.received > MAX_BYTES_BEFORE_AUTH
-        };
-        Some((self.prepayment.take_if(is_due)?, needed))
+        let needed = self.needed?;
+        Some((self.prepayment.take_if(|it| it.is_due(needed, self.received))?, needed))
     }
 }
 
@@ -121,10 +102,7 @@ impl<B: HttpBody<Data = Bytes, Error: Into<StdError>> + Unpin> HttpBody for Prep
             let Some((prepayment, needed)) = frame.data_ref().and_then(|data| self.count(data)) else {
                 return Poll::Ready(Some(Ok(frame)));
             };
-            self.waiting = Some(Box::pin(async move {
-                let Prepayment { bytes, admission, caller, body_timeout, .. } = prepayment;
-                bytes.prepay(needed, &admission, caller, body_timeout / 5 * 4).await.map(|()| frame)
-            }));
+            self.waiting = Some(Box::pin(async move { prepayment.pay(needed).await.map(|()| frame) }));
         }
     }
 
@@ -140,17 +118,6 @@ impl<B: HttpBody<Data = Bytes, Error: Into<StdError>> + Unpin> HttpBody for Prep
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn length_is_found_however_prefix_is_split() {
-        for frame_bytes in 1..=7 {
-            let mut body = PrepaidBody::json((), None, None, 1 << 20);
-            for frame in [0, 0, 1, 0, 0, 9, 9].chunks(frame_bytes) {
-                body.count(frame);
-            }
-            assert_eq!(body.needed, Some(PREFIX_BYTES + (1 << 16)), "frames of {frame_bytes} bytes");
-        }
-    }
 
     #[test]
     fn declared_length_above_limit_reserves_nothing() {

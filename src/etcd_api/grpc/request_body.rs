@@ -8,13 +8,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::{BodyExt as _, Either, StreamBody};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
-use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix, is_single_message};
+use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix};
 use kvorum_etcd_proto::gateway::BodyRejection;
-use kvorum_etcd_proto::operations_in_txn;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tonic::Status;
@@ -37,7 +36,7 @@ pub(super) const UNCOUNTED_BYTES: usize = 4 << 10;
 /// message counts both as it arrives and as it would be decompressed.
 pub(super) const MAX_BYTES_BEFORE_AUTH: usize = 16 << 10;
 /// Approximate memory overhead of a decoded transaction operation, excluding its payload.
-const OPERATION_OVERHEAD_BYTES: usize = 256;
+pub(super) const OPERATION_OVERHEAD_BYTES: usize = 256;
 /// With at least this many operations, a rejection is blamed on their number rather than on the node's load.
 const MANY_OPERATIONS: usize = 16_384;
 
@@ -108,6 +107,11 @@ impl RequestBytes {
         let mut account = self.0.lock();
         account.total = 0;
         account.reservation.shrink_to(0);
+    }
+
+    /// Charges `bytes` that have just arrived. Returns `false` if they do not fit, or the request must give way.
+    pub(super) fn receive(&self, bytes: usize) -> bool {
+        self.grow(bytes) && !self.must_give_way()
     }
 
     /// Returns whether the request holds memory for which another caller starves.
@@ -298,7 +302,8 @@ impl UploadMeter {
         self.auth_state.as_ref()?.permit()
     }
 
-    fn record(&self, bytes: usize) -> Result<(), Status> {
+    /// Charges `bytes` more of the body, and fails if the user then exceeds its in-flight limits.
+    pub(super) fn record(&self, bytes: usize) -> Result<(), Status> {
         match (&self.auth_state, &self.tracked) {
             (Some(AuthState::Pending(preauth_permit)), _) if bytes > 0 => preauth_permit.grow(bytes),
             (Some(AuthState::Authenticated { principal, .. }), Some(tracked)) => {
@@ -318,25 +323,18 @@ impl Meter for UploadMeter {
     }
 }
 
-/// Charges a request body to the memory budget as it arrives.
+/// Charges a JSON body to the memory budget as it arrives.
 #[derive(Debug)]
 pub(in crate::etcd_api) struct RequestMeter {
     bytes: Option<RequestBytes>,
-    count_operations: fn(&[u8]) -> usize,
     operations: usize,
 }
 
 impl RequestMeter {
-    /// Meters a protobuf body.
-    pub(in crate::etcd_api) fn protobuf<B>(body: B, bytes: RequestBytes) -> Metered<B, Self> {
-        Metered { body, meter: Self { bytes: Some(bytes), count_operations: |_| 0, operations: 0 } }
-    }
-
     /// Meters a JSON body, unless `bytes` is `None`. Every object and array is counted as a potential
     /// operation.
     pub(in crate::etcd_api) fn json<B>(body: B, bytes: Option<RequestBytes>) -> Metered<Pin<Box<B>>, Self> {
-        let count_operations = |part: &[u8]| part.iter().filter(|byte| matches!(byte, b'{' | b'[')).count();
-        Metered { body: Box::pin(body), meter: Self { bytes, count_operations, operations: 0 } }
+        Metered { body: Box::pin(body), meter: Self { bytes, operations: 0 } }
     }
 }
 
@@ -345,14 +343,10 @@ impl Meter for RequestMeter {
 
     fn count(&mut self, data: &[u8]) -> Result<(), StdError> {
         let Some(bytes) = &self.bytes else { return Ok(()) };
-        let operations = (self.count_operations)(data);
+        let operations = data.iter().filter(|byte| matches!(byte, b'{' | b'[')).count();
         self.operations += operations;
         let size = data.len().saturating_add(operations.saturating_mul(OPERATION_OVERHEAD_BYTES));
-        if bytes.grow(size) && !bytes.must_give_way() {
-            Ok(())
-        } else {
-            Err(BodyRejection(bytes.reject(self.operations)).into())
-        }
+        if bytes.receive(size) { Ok(()) } else { Err(BodyRejection(bytes.reject(self.operations)).into()) }
     }
 }
 
@@ -405,128 +399,26 @@ impl Meter for StreamMeter {
     }
 }
 
-/// Buffers a transaction's body, and releases it once its operations have been charged as well.
-#[derive(Debug)]
-pub(in crate::etcd_api) struct TxnMeter<B> {
-    body: B,
-    bytes: RequestBytes,
-    max_bytes: usize,
-    buffer: BytesMut,
-    has_ended: bool,
-}
-
-impl<B> TxnMeter<B> {
-    /// Buffers at most `max_bytes`. The decoder rejects a longer request.
-    pub(in crate::etcd_api) fn new(body: B, bytes: RequestBytes, max_bytes: usize) -> Self {
-        Self { body, bytes, max_bytes, buffer: BytesMut::new(), has_ended: false }
-    }
-
-    fn release(&mut self) -> Result<Frame<Bytes>, Status> {
-        let buffer = self.buffer.split().freeze();
-        let operations = operations_in_txn(buffer.get(PREFIX_BYTES..).unwrap_or_default());
-        let fits = self.bytes.grow(operations.saturating_mul(OPERATION_OVERHEAD_BYTES));
-        if fits { Ok(Frame::data(buffer)) } else { Err(self.bytes.reject(operations)) }
-    }
-}
-
-impl<B> HttpBody for TxnMeter<B>
-where
-    B: HttpBody<Data = Bytes, Error = Status> + Unpin,
-{
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        while !self.has_ended {
-            match ready!(Pin::new(&mut self.body).poll_frame(context)) {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) if self.buffer.is_empty() && is_single_message(&data) => {
-                        self.buffer = data.into();
-                    }
-                    Ok(data) => {
-                        self.buffer.extend_from_slice(&data);
-                        if self.buffer.len() > self.max_bytes {
-                            return Poll::Ready(Some(self.release()));
-                        }
-                    }
-                    // Request trailers carry no information.
-                    Err(_) => {}
-                },
-                Some(Err(status)) => return Poll::Ready(Some(Err(status))),
-                None => self.has_ended = true,
-            }
-        }
-        if self.buffer.is_empty() {
-            return Poll::Ready(None);
-        }
-        Poll::Ready(Some(self.release()))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.has_ended && self.buffer.is_empty()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use kvorum_etcd_proto::gateway::TimeoutBody;
     use tonic::Code;
-    use tonic::body::Body;
 
     use super::*;
     use crate::etcd_api::tests::{framed, parts};
-
-    async fn meter_txn(sent: Body, budget: &Arc<MemoryBudget>, max_bytes: usize) -> Result<Bytes, Status> {
-        let bytes = RequestBytes::new(budget, &OverloadReporter::new(1));
-        let metered = RequestMeter::protobuf(sent, bytes.clone());
-        let body = TimeoutBody::new(metered, Duration::from_secs(10));
-        Ok(TxnMeter::new(body, bytes, max_bytes).collect().await?.to_bytes())
-    }
-
-    #[tokio::test]
-    async fn txn_body_is_unchanged_for_any_chunking() {
-        let budget = MemoryBudget::new(1 << 20);
-        let message = framed(&[0x12, 0].repeat(300));
-        for length in [1, 5, 64, message.len(), message.len() + 1] {
-            let sent = parts(message.chunks(length).map(<[u8]>::to_vec).collect());
-            assert_eq!(meter_txn(sent, &budget, 1 << 10).await.unwrap(), message, "{length}");
-        }
-        // An oversized body is passed on for the decoder to reject.
-        let sent = parts(message.chunks(64).map(<[u8]>::to_vec).collect());
-        assert_eq!(meter_txn(sent, &budget, 100).await.unwrap(), message);
-        assert!(meter_txn(parts(vec![]), &budget, 100).await.unwrap().is_empty());
-        assert_eq!(budget.reserved(), 0);
-    }
-
-    #[tokio::test]
-    async fn txn_with_too_many_ops_is_rejected_before_decoding() {
-        let budget = MemoryBudget::new(1 << 20);
-        for (operations, message) in [
-            (10_000, "etcdserver: too many requests"),
-            (100_000, "etcdserver: too many operations in txn request"),
-        ] {
-            let sent = parts(vec![framed(&[0x12, 0].repeat(operations))]);
-            assert_eq!(meter_txn(sent, &budget, 1 << 20).await.unwrap_err().message(), message);
-        }
-        assert_eq!(budget.reserved(), 0);
-    }
 
     #[tokio::test]
     async fn request_bytes_are_charged_until_end_and_limited() {
         let budget = MemoryBudget::new(100_000);
         let bytes = RequestBytes::new(&budget, &OverloadReporter::new(1));
-        let small = RequestMeter::protobuf(parts(vec![vec![0; UNCOUNTED_BYTES]]), bytes.clone());
+        let small = RequestMeter::json(parts(vec![vec![0; UNCOUNTED_BYTES]]), Some(bytes.clone()));
         small.collect().await.unwrap();
         assert_eq!(budget.reserved(), 0);
-        let more = RequestMeter::protobuf(parts(vec![vec![0; 50_000]; 2]), bytes.clone());
+        let more = RequestMeter::json(parts(vec![vec![0; 50_000]; 2]), Some(bytes.clone()));
         more.collect().await.unwrap();
         assert_eq!(budget.reserved(), 100_000);
-        let other = RequestMeter::protobuf(
+        let other = RequestMeter::json(
             parts(vec![vec![0; 5_000]]),
-            RequestBytes::new(&budget, &OverloadReporter::new(1)),
+            Some(RequestBytes::new(&budget, &OverloadReporter::new(1))),
         );
         let error = other.collect().await.unwrap_err();
         assert_eq!(error.downcast::<BodyRejection>().unwrap().0.code(), Code::ResourceExhausted);

@@ -60,22 +60,23 @@ pub fn all(context: &Arc<Context>) -> Dispatch {
 fn kv_service(service: Arc<Services>, limit: usize) -> Dispatch {
     let general = KvServer::from_arc(Arc::clone(&service)).max_decoding_message_size(limit);
     Dispatch::default().with_named(KvServer::<Services>::NAME, move |call| {
-        if !unary::is_uncompressed(call.headers()) {
-            return general.clone().call(call);
-        }
         let service = Arc::clone(&service);
         match call.uri().path() {
             "/etcdserverpb.KV/Range" => Box::pin(async move {
-                Ok(unary::serve(call, limit, |request| kv::range(&service.context, request)).await)
+                Ok(unary::serve(call, |request| kv::range(&service.context, request)).await)
             }),
-            "/etcdserverpb.KV/Put" => Box::pin(async move {
-                Ok(unary::serve(call, limit, async |request| service.put(request).await).await)
-            }),
-            "/etcdserverpb.KV/Txn" => Box::pin(async move {
-                Ok(unary::serve(call, limit, |request| kv::txn(&service.context, request)).await)
-            }),
+            "/etcdserverpb.KV/Put" => {
+                Box::pin(
+                    async move { Ok(unary::serve(call, async |request| service.put(request).await).await) },
+                )
+            }
+            "/etcdserverpb.KV/Txn" => {
+                Box::pin(
+                    async move { Ok(unary::serve(call, |request| kv::txn(&service.context, request)).await) },
+                )
+            }
             "/etcdserverpb.KV/DeleteRange" => Box::pin(async move {
-                Ok(unary::serve(call, limit, async |request| service.delete_range(request).await).await)
+                Ok(unary::serve(call, async |request| service.delete_range(request).await).await)
             }),
             _ => general.clone().call(call),
         }

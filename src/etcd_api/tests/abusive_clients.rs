@@ -85,7 +85,7 @@ async fn oversized_requests_are_rejected() {
     let fits = LockRequest { name: vec![b'a'; max - 100].into(), lease: 0 };
     assert_eq!(locks.lock(fits).await.unwrap().into_inner().key.len(), max - 100);
     let rejection = locks.lock(LockRequest { name: vec![b'a'; max + 1].into(), lease: 0 }).await.unwrap_err();
-    assert_eq!(rejection.code(), Code::OutOfRange, "{rejection}");
+    assert_eq!(rejection.code(), Code::ResourceExhausted, "{rejection}");
 
     let body = format!(r#"{{"name":"{}"}}"#, "A".repeat(2 * max));
     let rejection = fixture.call("POST", "/v3/lock/lock", &body).await;
