@@ -86,6 +86,16 @@ impl<M: Message + 'static> Encode for M {
     }
 }
 
+/// The response of an RPC that has one request and streams its responses.
+pub struct Messages<M>(pub BoxStream<'static, Result<M, Status>>);
+
+impl<M: Message + 'static> Encode for Messages<M> {
+    fn encode(self) -> Result<Encoded, Status> {
+        let framed = self.0.map(|message| Ok(Encode::encode(message?)?.first));
+        Ok(Encoded { first: Bytes::new(), rest: Some(framed.boxed()), has_ended: false })
+    }
+}
+
 fn checked_length(length: usize) -> Result<u32, Status> {
     i32::try_from(length).map(i32::cast_unsigned).map_err(|_| {
         Status::resource_exhausted(format!(
@@ -95,7 +105,7 @@ fn checked_length(length: usize) -> Result<u32, Status> {
     })
 }
 
-/// A response body with one message, followed by the status trailer.
+/// A response body, followed by the status trailer.
 pub struct Encoded {
     first: Bytes,
     rest: Option<BoxStream<'static, Result<Bytes, Status>>>,

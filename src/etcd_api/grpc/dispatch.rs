@@ -1,6 +1,6 @@
 //! Routes a request to its gRPC service by the first segment of its path.
 //!
-//! `Range`, `Put`, `Txn` and `DeleteRange` bypass tonic's machinery, which is built for bidirectional
+//! The KV service bypasses tonic's machinery, which is built for bidirectional
 //! streams: `crates/etcd-proto/src/unary.rs` decodes the one request and encodes the one response. This saves
 //! 5% of the server's time per read, and allocates exactly the bytes that a response needs.
 

@@ -1,21 +1,43 @@
-//! The KV service.
+//! The KV service. It does without tonic's generated server, which needs each response as a whole.
+
+use std::sync::Arc;
 
 use futures_util::StreamExt as _;
-use kvorum_etcd_proto::etcdserverpb::kv_server::Kv;
 use kvorum_etcd_proto::range_encoding::{Streamed, Tail};
+use kvorum_etcd_proto::unary::{Messages, serve};
 use kvorum_etcd_proto::{etcdserverpb as pb, offload};
-use tonic::codegen::BoxStream;
+use tonic::body::Body;
 use tonic::{Request, Response, Status};
 
-use super::context::{Reply, Services};
+use super::context::Reply;
 use super::range_stream;
 use super::{Context, convert, with_reservation};
 use crate::command::{Command, DeleteOp, Op, OpOutcome, OutcomeResult, PutOp, Txn, Write};
 use crate::error::Error;
+use crate::etcd_api::ResponseFuture;
 use crate::grpc_status;
 use crate::keyspace::KeyRange;
 use crate::memory_budget::ResponseReservation;
 use crate::service::{Caller, Consistency, TailPages};
+
+/// Routes `call` to its method.
+pub(super) fn route(context: Arc<Context>, call: hyper::Request<Body>) -> ResponseFuture {
+    match call.uri().path() {
+        "/etcdserverpb.KV/Range" => Box::pin(async move { Ok(serve(call, |it| range(&context, it)).await) }),
+        "/etcdserverpb.KV/Put" => Box::pin(async move { Ok(serve(call, |it| put(&context, it)).await) }),
+        "/etcdserverpb.KV/Txn" => Box::pin(async move { Ok(serve(call, |it| txn(&context, it)).await) }),
+        "/etcdserverpb.KV/DeleteRange" => {
+            Box::pin(async move { Ok(serve(call, |it| delete_range(&context, it)).await) })
+        }
+        "/etcdserverpb.KV/RangeStream" => {
+            Box::pin(async move { Ok(serve(call, |it| range_stream(&context, it)).await) })
+        }
+        "/etcdserverpb.KV/Compact" => {
+            Box::pin(async move { Ok(serve(call, |it| compact(&context, it)).await) })
+        }
+        _ => Box::pin(async { Ok(Status::unimplemented("").into_http()) }),
+    }
+}
 
 /// Returns the status for a failed put. If neither its lease nor its key exists, a standalone put reports the
 /// missing lease, unlike a put in a transaction.
@@ -44,22 +66,12 @@ fn outcome_mismatch() -> Status {
     Status::internal("etcdserver: the outcome does not match the request type")
 }
 
-/// Returns the error for a request that tonic's router passes on. Tonic needs a response as a whole, so `Range` and
-/// `Txn` are served without it, unless their encoding is one that it rejects first.
-fn unsupported_encoding() -> Status {
-    Status::unimplemented("etcdserver: the request's encoding is not supported; use gzip or none")
-}
-
 fn into_tail(TailPages { bytes, pages }: TailPages) -> Tail {
     let pages = pages.map(|page| Ok(page?.into_iter().map(convert::key_value).collect()));
     Tail { bytes, pages: pages.boxed() }
 }
 
-/// Serves `Range`.
-pub(super) async fn range(
-    context: &Context,
-    request: Request<pb::RangeRequest>,
-) -> Reply<Streamed<pb::RangeResponse>> {
+async fn range(context: &Context, request: Request<pb::RangeRequest>) -> Reply<Streamed<pb::RangeResponse>> {
     let caller = context.caller(&request);
     let request = request.into_inner();
     let consistency = consistency(request.serializable);
@@ -71,11 +83,7 @@ pub(super) async fn range(
     Ok(with_reservation(Streamed { message, tails }, bytes))
 }
 
-/// Serves `Txn`.
-pub(super) async fn txn(
-    context: &Context,
-    request: Request<pb::TxnRequest>,
-) -> Reply<Streamed<pb::TxnResponse>> {
+async fn txn(context: &Context, request: Request<pb::TxnRequest>) -> Reply<Streamed<pb::TxnResponse>> {
     let caller = context.idempotent_caller(&request)?;
     let request = request.into_inner();
     let consistency = consistency(convert::is_serializable(&request));
@@ -88,76 +96,72 @@ pub(super) async fn txn(
     Ok(with_reservation(Streamed { message, tails }, bytes))
 }
 
-#[tonic::async_trait]
-impl Kv for Services {
-    async fn range(&self, _: Request<pb::RangeRequest>) -> Reply<pb::RangeResponse> {
-        Err(unsupported_encoding())
-    }
+async fn range_stream(
+    context: &Context,
+    request: Request<pb::RangeRequest>,
+) -> Reply<Messages<pb::RangeStreamResponse>> {
+    let caller = context.caller(&request);
+    let request = request.into_inner();
+    let consistency = consistency(request.serializable);
+    let request = convert::range(request)?;
+    range_stream::start(context, &caller, request, consistency).await
+}
 
-    type RangeStreamStream = BoxStream<pb::RangeStreamResponse>;
-
-    async fn range_stream(&self, request: Request<pb::RangeRequest>) -> Reply<Self::RangeStreamStream> {
-        let caller = self.context.caller(&request);
-        let request = request.into_inner();
-        let consistency = consistency(request.serializable);
-        let request = convert::range(request)?;
-        range_stream::start(&self.context, &caller, request, consistency).await
-    }
-
-    async fn put(&self, request: Request<pb::PutRequest>) -> Reply<pb::PutResponse> {
-        let caller = self.context.caller(&request);
-        let put = convert::put(request.into_inner())?;
-        let (revision, prev_kv, bytes) = match (put.value, put.lease) {
-            (Some(value), Some(lease)) if !put.want_previous => {
-                // Fast path: the equivalent plain put has a smaller command and a smaller outcome.
-                let command = Command::new(Write::Put { key: put.key, value, lease });
-                let written = caller.write(command).await;
-                (written?.revision, None, ResponseReservation::default())
+async fn put(context: &Context, request: Request<pb::PutRequest>) -> Reply<pb::PutResponse> {
+    let caller = context.caller(&request);
+    let put = convert::put(request.into_inner())?;
+    let (revision, prev_kv, bytes) = match (put.value, put.lease) {
+        (Some(value), Some(lease)) if !put.want_previous => {
+            // Fast path: the equivalent plain put has a smaller command and a smaller outcome.
+            let command = Command::new(Write::Put { key: put.key, value, lease });
+            let written = caller.write(command).await;
+            (written?.revision, None, ResponseReservation::default())
+        }
+        (value, lease) => match execute_op(&caller, Op::Put(PutOp { value, lease, ..put })).await {
+            Ok((revision, Some(OpOutcome::Put { revision: _, previous }), bytes)) => {
+                (revision, previous, bytes)
             }
-            (value, lease) => match execute_op(&caller, Op::Put(PutOp { value, lease, ..put })).await {
-                Ok((revision, Some(OpOutcome::Put { revision: _, previous }), bytes)) => {
-                    (revision, previous, bytes)
+            Ok(_) => return Err(outcome_mismatch()),
+            Err(error) => return Err(put_status(&caller, error, lease.unwrap_or_default()).await),
+        },
+    };
+    let header = Some(context.header(revision));
+    Ok(with_reservation(pb::PutResponse { header, prev_kv: prev_kv.map(convert::key_value) }, bytes))
+}
+
+async fn delete_range(
+    context: &Context,
+    request: Request<pb::DeleteRangeRequest>,
+) -> Reply<pb::DeleteRangeResponse> {
+    let caller = context.caller(&request);
+    let delete = convert::delete(request.into_inner())?;
+    let (revision, count, previous, bytes) = match delete.keys {
+        KeyRange::One(key) if !delete.want_previous => {
+            let outcome = caller.write(Command::new(Write::Delete { key })).await?;
+            let OutcomeResult::Deleted { count } = outcome.result else { return Err(outcome_mismatch()) };
+            (outcome.revision, count, Vec::new(), ResponseReservation::default())
+        }
+        keys @ (KeyRange::One(_) | KeyRange::From(_) | KeyRange::Between { .. }) => {
+            let delete = DeleteOp { keys, want_previous: delete.want_previous };
+            match execute_op(&caller, Op::Delete(delete)).await? {
+                (revision, Some(OpOutcome::Deleted { revision: _, count, previous }), bytes) => {
+                    (revision, count, previous, bytes)
                 }
-                Ok(_) => return Err(outcome_mismatch()),
-                Err(error) => return Err(put_status(&caller, error, lease.unwrap_or_default()).await),
-            },
-        };
-        let header = Some(self.context.header(revision));
-        Ok(with_reservation(pb::PutResponse { header, prev_kv: prev_kv.map(convert::key_value) }, bytes))
-    }
-
-    async fn delete_range(&self, request: Request<pb::DeleteRangeRequest>) -> Reply<pb::DeleteRangeResponse> {
-        let caller = self.context.caller(&request);
-        let delete = convert::delete(request.into_inner())?;
-        let (revision, count, previous, bytes) = match delete.keys {
-            KeyRange::One(key) if !delete.want_previous => {
-                let outcome = caller.write(Command::new(Write::Delete { key })).await?;
-                let OutcomeResult::Deleted { count } = outcome.result else { return Err(outcome_mismatch()) };
-                (outcome.revision, count, Vec::new(), ResponseReservation::default())
+                _ => return Err(outcome_mismatch()),
             }
-            keys @ (KeyRange::One(_) | KeyRange::From(_) | KeyRange::Between { .. }) => {
-                let delete = DeleteOp { keys, want_previous: delete.want_previous };
-                match execute_op(&caller, Op::Delete(delete)).await? {
-                    (revision, Some(OpOutcome::Deleted { revision: _, count, previous }), bytes) => {
-                        (revision, count, previous, bytes)
-                    }
-                    _ => return Err(outcome_mismatch()),
-                }
-            }
-        };
-        let header = self.context.header(revision);
-        let response = offload(bytes.count(), move || convert::delete_response(header, count, previous));
-        Ok(with_reservation(response.await?, bytes))
-    }
+        }
+    };
+    let header = context.header(revision);
+    let response = offload(bytes.count(), move || convert::delete_response(header, count, previous));
+    Ok(with_reservation(response.await?, bytes))
+}
 
-    async fn txn(&self, _: Request<pb::TxnRequest>) -> Reply<pb::TxnResponse> {
-        Err(unsupported_encoding())
-    }
-
-    async fn compact(&self, request: Request<pb::CompactionRequest>) -> Reply<pb::CompactionResponse> {
-        let caller = self.context.caller(&request);
-        let pb::CompactionRequest { revision, physical } = request.into_inner();
-        let revision = caller.compact(revision, physical).await?;
-        Ok(Response::new(pb::CompactionResponse { header: Some(self.context.header(revision)) }))
-    }
+async fn compact(
+    context: &Context,
+    request: Request<pb::CompactionRequest>,
+) -> Reply<pb::CompactionResponse> {
+    let caller = context.caller(&request);
+    let pb::CompactionRequest { revision, physical } = request.into_inner();
+    let revision = caller.compact(revision, physical).await?;
+    Ok(Response::new(pb::CompactionResponse { header: Some(context.header(revision)) }))
 }

@@ -4,7 +4,7 @@
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_etcd_proto::etcdserverpb as pb;
-use tonic::codegen::BoxStream;
+use kvorum_etcd_proto::unary::Messages;
 use tonic::{Response, Status};
 
 use super::{Context, convert, with_reservation};
@@ -22,7 +22,7 @@ pub(super) async fn start(
     caller: &Caller,
     request: RangeRequest,
     consistency: Consistency,
-) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
+) -> Result<Response<Messages<pb::RangeStreamResponse>>, Status> {
     let (revision, mut found, tail) = caller.stream_range(request, convert::item_len, consistency).await?;
     let reservation = std::mem::take(&mut found.counted);
     let head = split(std::mem::take(&mut found.items));
@@ -39,7 +39,7 @@ pub(super) async fn start(
         let response = pb::RangeResponse { kvs, ..last.take_if(|_| is_last).unwrap_or_default() };
         Ok(Some((pb::RangeStreamResponse { range_response: Some(response) }, (pages, last))))
     });
-    Ok(with_reservation(Box::pin(responses), reservation))
+    Ok(with_reservation(Messages(responses.boxed()), reservation))
 }
 
 /// Splits `items` into pages.
