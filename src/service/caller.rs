@@ -21,6 +21,7 @@ mod backups;
 mod cluster;
 mod memory;
 mod quotas;
+mod read_index;
 mod writes;
 
 use std::fmt;

@@ -9,6 +9,7 @@ use crate::NodeId;
 use crate::command::Alarm;
 use crate::config::Limits;
 use crate::consensus::consistency::Consistency;
+use crate::consensus::read_index::Reader;
 use crate::consensus::readiness::Connectivity;
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -174,5 +175,13 @@ impl Service {
             return Ok(());
         }
         self.consensus.wait_for(Consistency::Linearizable, Deadline::after(timeout)).await
+    }
+
+    /// Applies the latest logins, users and roles, for credentials that this node does not know. Their client is not
+    /// authenticated, so the error names no cause.
+    pub(super) async fn await_latest_logins(&self, deadline: Deadline) -> Result<(), Error> {
+        let result =
+            self.consensus.wait_on(Reader::ApiWorker, Consistency::Linearizable, deadline, None).await;
+        result.map_err(|error| if matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() })
     }
 }

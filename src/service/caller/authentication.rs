@@ -17,16 +17,12 @@ use tokio::sync::OnceCell;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{AuthFuture, Authenticator, PreAuthPermit};
 use crate::admission::request_tracker::TrackedRequest;
-use crate::admission::stages::StageTimer;
 use crate::auth::{AuthError, AuthStore, Principal};
-use crate::consensus::consistency::Consistency;
-use crate::consensus::read_index::Reader;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::service::Service;
 use crate::service::auth::credentials::{Credentials, fingerprint, split_token};
 use crate::service::auth::jwt::JwtProvider;
-use crate::service::probes::no_leader;
 
 use super::Caller;
 
@@ -198,7 +194,7 @@ impl Caller {
         let mut principal = self.principal(&state_machine.auth_store());
         if principal == Err(AuthError::Denied) {
             // This node may not have applied the certificate's user yet.
-            self.catch_up(Consistency::Linearizable, self.deadline()).await?;
+            self.service.await_latest_logins(self.deadline()).await?;
             principal = self.principal(&state_machine.auth_store());
         }
         let principal = principal?;
@@ -328,7 +324,7 @@ impl Caller {
         if presented.token.is_some() {
             if self.token_validity(presented).is_none() {
                 // Catch up with the leader, not with the untrusted index in the token.
-                self.catch_up(Consistency::Linearizable, deadline).await?;
+                self.service.await_latest_logins(deadline).await?;
             }
             if let Some(preauth) = self.preauth.as_ref().filter(|_| self.known_principal().is_some()) {
                 preauth.mark_authenticated();
@@ -397,7 +393,7 @@ impl Caller {
         match check().await {
             Err(Error::Auth(error)) => {
                 // This node may not have applied the user or the new password yet.
-                self.catch_up(Consistency::Linearizable, self.deadline()).await?;
+                self.service.await_latest_logins(self.deadline()).await?;
                 if Arc::ptr_eq(&auth_store, &service.node.state_machine.auth_store_arc()) {
                     return Err(error.into());
                 }
@@ -406,37 +402,13 @@ impl Caller {
             verified => verified,
         }
     }
-
-    /// Waits until this node's state is as recent as `consistency` requires. Unauthenticated clients get a
-    /// generic error instead of the cause.
-    pub(super) async fn catch_up(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
-        self.timed_catch_up(consistency, deadline, None).await
-    }
-
-    pub(super) async fn timed_catch_up(
-        &self,
-        consistency: Consistency,
-        deadline: Deadline,
-        timer: Option<&StageTimer>,
-    ) -> Result<(), Error> {
-        self.service.consensus.wait_on(Reader::ApiWorker, consistency, deadline, timer).await.map_err(
-            |error| {
-                let auth_store = self.service.node.state_machine.auth_store();
-                let is_known = match self.principal(&auth_store) {
-                    Ok(Principal::User { name, at }) => auth_store.is_login_valid(&name, at),
-                    Ok(Principal::Operator) => true,
-                    Ok(Principal::Anonymous) | Err(_) => !auth_store.is_enabled(),
-                };
-                if is_known || matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() }
-            },
-        )
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::auth::{AuthChange, ROOT, Request};
+    use crate::consensus::consistency::Consistency;
     use crate::node::replica::testing::{NOWHERE, Node};
 
     #[test]

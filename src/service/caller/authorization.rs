@@ -139,7 +139,7 @@ impl Caller {
         if consistency != Consistency::Local {
             self.preauthorize(deadline, request).await?;
         }
-        self.catch_up(consistency, deadline).await?;
+        self.wait_for_read_index(consistency, deadline, None).await?;
         // Authorize again: before catching up, this node may have considered authentication disabled.
         self.authorize_until(deadline, request).await.map(drop)
     }

@@ -45,7 +45,7 @@ impl Caller {
         const TIMEOUT: Duration = Duration::from_secs(2);
         self.ensure_authenticated().await?;
         if self.service.auth_enabled() && !self.has_secret() {
-            let _ = self.catch_up(Consistency::Linearizable, Deadline::after(TIMEOUT)).await;
+            let _ = self.wait_for_read_index(Consistency::Linearizable, Deadline::after(TIMEOUT), None).await;
         }
         Ok(())
     }

@@ -185,7 +185,7 @@ impl Caller {
     async fn has_caught_up_after(&self, renewed: &Result<LeaseRenewed, Error>) -> bool {
         matches!(renewed, Err(Error::Auth(AuthError::Anonymous)))
             && self.has_credentials()
-            && self.catch_up(Consistency::Linearizable, self.deadline()).await.is_ok()
+            && self.wait_for_read_index(Consistency::Linearizable, self.deadline(), None).await.is_ok()
     }
 
     /// Renews each of `ids` and returns the results in the same order.

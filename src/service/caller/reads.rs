@@ -67,7 +67,7 @@ impl Caller {
                 timer.principal = Some(principal);
                 timer.stages.enter(Stage::ReadIndex);
             }
-            self.timed_catch_up(consistency, deadline, Some(&timer.stages)).await?;
+            self.wait_for_read_index(consistency, deadline, Some(&timer.stages)).await?;
             // Authorize again: before catching up, this node may have considered authentication disabled.
             let principal = self.authorize_until(deadline, request).await?;
             let permit = permit.map_or_else(|| self.admit(class, &principal), Ok)?;

@@ -102,7 +102,7 @@ impl Caller {
         }
         let deadline = self.deadline();
         self.await_root(deadline).await?;
-        self.catch_up(Consistency::Linearizable, deadline).await?;
+        self.wait_for_read_index(Consistency::Linearizable, deadline, None).await?;
         self.service.stamp().ok_or_else(no_leader)
     }
 

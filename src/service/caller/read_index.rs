@@ -1,0 +1,33 @@
+//! The wait that makes a read linearizable, on behalf of a caller.
+
+use super::Caller;
+use crate::admission::stages::StageTimer;
+use crate::auth::Principal;
+use crate::consensus::consistency::Consistency;
+use crate::consensus::read_index::Reader;
+use crate::deadline::Deadline;
+use crate::error::Error;
+use crate::service::probes::no_leader;
+
+impl Caller {
+    /// Waits until this node's state is as recent as `consistency` requires. Unauthenticated clients get a
+    /// generic error instead of the cause.
+    pub(super) async fn wait_for_read_index(
+        &self,
+        consistency: Consistency,
+        deadline: Deadline,
+        timer: Option<&StageTimer>,
+    ) -> Result<(), Error> {
+        self.service.consensus.wait_on(Reader::ApiWorker, consistency, deadline, timer).await.map_err(
+            |error| {
+                let auth_store = self.service.node.state_machine.auth_store();
+                let is_known = match self.principal(&auth_store) {
+                    Ok(Principal::User { name, at }) => auth_store.is_login_valid(&name, at),
+                    Ok(Principal::Operator) => true,
+                    Ok(Principal::Anonymous) | Err(_) => !auth_store.is_enabled(),
+                };
+                if is_known || matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() }
+            },
+        )
+    }
+}
