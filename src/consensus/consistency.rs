@@ -6,9 +6,6 @@ pub enum Consistency {
     /// Sees every write that was acknowledged before the read began, whichever
     /// node serves it.
     Linearizable,
-    /// Requests a leader-lease read, but is served as [`Self::Linearizable`], which is never weaker.
-    /// Followers expire the leader's lease early (`failure_detector.rs`), so it proves nothing.
-    Lease,
     /// Reads this node's applied state, which may be stale.
     Local,
 }

@@ -32,13 +32,13 @@ impl Consensus {
     ) -> Result<(), Error> {
         self.node.ensure_not_diverged()?;
         match consistency {
-            Consistency::Linearizable | Consistency::Lease if Mutant::ReadWithoutIndex.is_active() => Ok(()),
+            Consistency::Linearizable if Mutant::ReadWithoutIndex.is_active() => Ok(()),
             Consistency::Local => {
                 self.counters.reads_local.increment();
                 self.wait_caught_up(deadline).await?;
                 self.readiness.ensure_not_removed()
             }
-            Consistency::Linearizable | Consistency::Lease => {
+            Consistency::Linearizable => {
                 self.counters.reads_linearizable.increment();
                 // A read-index request has no side effects, so unlike a write it can be retried when its
                 // outcome is unknown.

@@ -123,7 +123,7 @@ pub(super) fn done() -> HttpResponse {
     path = "/read",
     tag = "simple",
     request_body(content = String, content_type = "application/json", example = json!("k")),
-    params(("consistency" = Option<String>, Query, description = "linearizable, lease or local (the default here)")),
+    params(("consistency" = Option<String>, Query, description = "linearizable or local (the default here)")),
     responses(
         (status = 200, description = "the value; empty when the key does not exist", body = ReadResponse, example = json!({"Ok": "v"})),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
@@ -165,7 +165,7 @@ pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, Ht
     method(get, post),
     path = "/read-all",
     tag = "simple",
-    params(("consistency" = Option<String>, Query, description = "linearizable, lease or local (the default here)")),
+    params(("consistency" = Option<String>, Query, description = "linearizable or local (the default here)")),
     responses(
         (status = 200, description = "all keys and values", body = ReadAllResponse, example = json!({"Ok": {"k": "v"}})),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),

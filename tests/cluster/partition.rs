@@ -29,11 +29,8 @@ async fn isolated_leader_acknowledges_nothing_while_majority_continues() {
         assert!(matches!(response.status, 503 | 504), "{}: {}", response.status, response.text());
         assert!(matches!(response.code().as_str(), "unavailable" | "outcome_unknown" | "not_leader"));
     }
-    for consistency in ["linearizable", "lease"] {
-        let path = format!("/v1/kv/k?consistency={consistency}");
-        let response = cluster.http.get(cluster.addr(old), &path).await;
-        assert!(matches!(response.status, 503 | 504), "{}: {}", response.status, response.text());
-    }
+    let response = cluster.http.get(cluster.addr(old), "/v1/kv/k").await;
+    assert!(matches!(response.status, 503 | 504), "{}: {}", response.status, response.text());
     let new = cluster.leader_among(&majority).await;
     assert_ne!(new, old);
     cluster.put(new, "k", "after").await.ok();
@@ -89,7 +86,7 @@ async fn leader_that_cannot_receive_acknowledges_nothing() {
     }
     let response = cluster.put_once(old, "k", "doubtful").await;
     assert!(matches!(response.status, 503 | 504), "{}: {}", response.status, response.text());
-    let read = cluster.http.get(cluster.addr(old), "/v1/kv/k?consistency=lease").await;
+    let read = cluster.http.get(cluster.addr(old), "/v1/kv/k?consistency=linearizable").await;
     assert!(matches!(read.status, 503 | 504), "{}: {}", read.status, read.text());
     cluster.links.heal();
     cluster.converge().await;

@@ -38,9 +38,8 @@ async fn linearizable_follower_read_sees_latest_acknowledged_write() {
         let value = number.to_string();
         cluster.put_once(leader, "k", &value).await.ok();
         for id in cluster.ids() {
-            let consistency = if number % 2 == 0 { "linearizable" } else { "lease" };
             assert_eq!(
-                cluster.get_once(id, "k", consistency).await.as_deref(),
+                cluster.get_once(id, "k", "linearizable").await.as_deref(),
                 Some(value.as_str()),
                 "node {id}"
             );

@@ -82,8 +82,6 @@ pub(crate) enum ConsistencyArg {
     /// Sees every previously acknowledged write.
     #[default]
     Linearizable,
-    /// Same guarantee as linearizable; also served by read index.
-    Lease,
     /// Reads the responding node's state, which may be stale.
     Local,
 }
@@ -92,7 +90,6 @@ impl From<ConsistencyArg> for Consistency {
     fn from(arg: ConsistencyArg) -> Self {
         match arg {
             ConsistencyArg::Linearizable => Self::Linearizable,
-            ConsistencyArg::Lease => Self::Lease,
             ConsistencyArg::Local => Self::Local,
         }
     }

@@ -29,9 +29,6 @@ pub enum Consistency {
     /// Sees every write that was acknowledged before the read began.
     #[default]
     Linearizable,
-    /// Currently equivalent to `Linearizable`: the server uses a read index, and assumes nothing about
-    /// clocks.
-    Lease,
     /// Reads the state that the responding node has applied, which may be stale.
     Local,
 }
@@ -41,7 +38,6 @@ impl Consistency {
     pub(crate) fn add_to(self, request: ApiRequest) -> ApiRequest {
         match self {
             Self::Linearizable => request,
-            Self::Lease => request.parameter("consistency", Some("lease")),
             Self::Local => request.parameter("consistency", Some("local")),
         }
     }

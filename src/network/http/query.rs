@@ -79,9 +79,8 @@ impl Query {
         match self.bytes(CONSISTENCY).map(AsRef::as_ref) {
             None => Ok(default),
             Some(b"linearizable") => Ok(Consistency::Linearizable),
-            Some(b"lease") => Ok(Consistency::Lease),
             Some(b"local") => Ok(Consistency::Local),
-            Some(_) => Err(Error::Invalid("consistency must be linearizable, lease or local".to_owned())),
+            Some(_) => Err(Error::Invalid("consistency must be linearizable or local".to_owned())),
         }
     }
 }

@@ -79,7 +79,7 @@ fn complete_operation(method: &str, operation: &mut Value) {
 }
 
 fn complete_schemas(schemas: &mut Value) {
-    set(schemas, "Consistency", json!({ "type": "string", "enum": ["linearizable", "lease", "local"] }));
+    set(schemas, "Consistency", json!({ "type": "string", "enum": ["linearizable", "local"] }));
     for (schema, field, values) in FIELD_ENUMS {
         set(at(schemas, &format!("/{schema}/properties/{field}")), "enum", values);
     }

@@ -219,7 +219,8 @@ fn parameters_are_checked() {
     t.request("PUT", "/v1/kv/k?revision=1", "v").error(400, "invalid_request");
     t.request("PUT", "/v1/kv/k?lease=-1", "v").error(400, "invalid_request");
     t.request("DELETE", "/v1/kv/k?consistency=local", "").error(400, "invalid_request");
-    for target in ["/v1/kv/k?consistency=lease", "/v1/kv/k?"] {
+    t.request("GET", "/v1/kv/k?consistency=lease", "").error(400, "invalid_request");
+    for target in ["/v1/kv/k?consistency=linearizable", "/v1/kv/k?"] {
         t.request("GET", target, "").error(404, "not_found");
     }
 }

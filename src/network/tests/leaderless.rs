@@ -8,7 +8,6 @@ fn reads_default_to_linearizable_except_in_base_api() {
     for (method, path, body, status) in [
         ("GET", "/v1/kv/k", "", 503),
         ("GET", "/v1/kv/k?consistency=linearizable", "", 503),
-        ("GET", "/v1/kv/k?consistency=lease", "", 503),
         ("GET", "/v1/kv/k?consistency=local", "", 404),
         ("GET", "/v1/kv", "", 503),
         ("GET", "/v1/kv?consistency=local", "", 200),
@@ -30,7 +29,7 @@ fn reads_default_to_linearizable_except_in_base_api() {
         ("GET", "/read-all", "", 200),
         ("GET", "/v1/backup", "", 503),
         ("GET", "/v1/backup?consistency=local", "", 200),
-        ("POST", "/read-all?consistency=lease", "", 503),
+        ("POST", "/read-all?consistency=linearizable", "", 503),
     ] {
         // Only local reads get the long timeout; the others would wait it out.
         let t = if status == 503 { &short_timeout } else { &long_timeout };

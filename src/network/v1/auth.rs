@@ -32,7 +32,7 @@ use crate::service::{Consistency, VisibleAuthStore};
         ("permission" = String, Query, description = "read or write"),
         ("key" = Option<String>, Query, description = "a single key"),
         ("prefix" = Option<String>, Query, description = "all keys with this prefix; empty for all keys"),
-        ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
+        ("consistency" = Option<String>, Query, description = "linearizable (the default) or local"),
     ),
     responses(
         (status = 200, description = "whether the access is allowed, and by which roles", body = CanResponse),
@@ -114,7 +114,7 @@ pub(in crate::network) struct PolicyResponse<'a> {
     get,
     path = "/v1/auth/policy",
     tag = "management",
-    params(("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local")),
+    params(("consistency" = Option<String>, Query, description = "linearizable (the default) or local")),
     responses(
         (status = 200, description = "the users and roles", body = PolicyResponse, content_type = "application/json"),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),

@@ -33,7 +33,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
     get,
     path = "/v1/backup",
     tag = "management",
-    params(("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local")),
+    params(("consistency" = Option<String>, Query, description = "linearizable (the default) or local")),
     responses(
         (status = 200, description = "the backup file", body = Vec<u8>, content_type = "application/octet-stream", headers(
             ("X-Kvorum-Revision" = i64, description = "the backup's revision"),

@@ -87,7 +87,7 @@ pub(in crate::network) struct ChangesResponse<'a> {
         ("before" = Option<i64>, Query, description = "only revisions before this one"),
         ("limit" = Option<u64>, Query, description = "maximum revisions per page (default 100)"),
         ("names" = Option<u64>, Query, description = "maximum keys listed per revision (default 10)"),
-        ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
+        ("consistency" = Option<String>, Query, description = "linearizable (the default) or local"),
     ),
     responses(
         (status = 200, description = "a page; it may be empty even if more pages follow", body = ChangesResponse, content_type = "application/json"),

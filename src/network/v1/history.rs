@@ -140,7 +140,7 @@ pub(in crate::network) struct OldestRevision {
         ("limit" = Option<u64>, Query, description = "maximum versions per page (default 100)"),
         ("before" = Option<i64>, Query, description = "only versions written before this revision"),
         ("keys_only" = Option<bool>, Query, description = "omit the values"),
-        ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
+        ("consistency" = Option<String>, Query, description = "linearizable (the default) or local"),
     ),
     responses(
         (status = 200, description = "a page; empty if the key has no retained history", body = HistoryResponse, content_type = "application/json"),

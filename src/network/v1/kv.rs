@@ -153,7 +153,7 @@ fn unexpected_outcome(ctx: &HttpRequestContext, outcome: &Outcome) -> HttpError 
     params(
         ("key" = String, Path, description = "percent-encoded key; slashes need no escaping"),
         ("revision" = Option<i64>, Query, description = "read at this historical revision"),
-        ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
+        ("consistency" = Option<String>, Query, description = "linearizable (the default) or local"),
         ("If-None-Match" = Option<String>, Header, description = "\"REV\", …: 304 if the modification revision is one of these"),
         ("If-Match" = Option<String>, Header, description = "\"REV\", …: 412 unless the modification revision is one of these"),
     ),
@@ -336,7 +336,7 @@ pub(in crate::network) struct ListResponse<'a> {
         ("keys_only" = Option<bool>, Query, description = "omit the values"),
         ("count_only" = Option<bool>, Query, description = "return only the number of keys"),
         ("revision" = Option<i64>, Query, description = "read at this historical revision"),
-        ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
+        ("consistency" = Option<String>, Query, description = "linearizable (the default) or local"),
     ),
     responses(
         (status = 200, description = "a page, or the count if count_only is set", body = ListResponse, content_type = "application/json"),

@@ -96,7 +96,7 @@ pub(in crate::network) async fn grant(mut ctx: HttpRequestContext) -> Result<Htt
     path = "/v1/leases",
     operation_id = "list_leases",
     tag = "leases",
-    params(("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local")),
+    params(("consistency" = Option<String>, Query, description = "linearizable (the default) or local")),
     responses(
         (status = 200, description = "the leases", body = LeasesResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
@@ -121,7 +121,7 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
     params(
         ("id" = i64, Path, description = "lease ID"),
         ("keys" = Option<bool>, Query, description = "include the attached keys"),
-        ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
+        ("consistency" = Option<String>, Query, description = "linearizable (the default) or local"),
     ),
     responses(
         (status = 200, description = "the state of the lease", body = LeaseResponse, content_type = "application/json"),

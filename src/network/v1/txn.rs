@@ -330,7 +330,7 @@ pub(in crate::network) struct NestedResult<'a> {
         "else": [{"get": {"key": "lock"}}],
     })),
     params(
-        ("consistency" = Option<String>, Query, description = "for a read-only transaction: linearizable (the default), lease or local"),
+        ("consistency" = Option<String>, Query, description = "for a read-only transaction: linearizable (the default) or local"),
         RetryHeaders,
     ),
     responses(

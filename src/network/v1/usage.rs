@@ -85,7 +85,7 @@ pub(in crate::network) struct UsageResponse<'a> {
         ("separator" = Option<String>, Query, description = "the text that ends a level (default /)"),
         ("depth" = Option<u64>, Query, description = "levels below the prefix to group by (default 1)"),
         ("cursor" = Option<String>, Query, description = "continue from the previous page, with the same other parameters"),
-        ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
+        ("consistency" = Option<String>, Query, description = "linearizable (the default) or local"),
     ),
     responses(
         (status = 200, description = "a page", body = UsageResponse, content_type = "application/json"),

@@ -246,10 +246,8 @@ fn node_without_quorum_serves_only_local_reads() {
     node.lose_quorum();
     let caller = node.anonymous().with_timeout(Duration::from_millis(300));
     let all = || RangeRequest::new(KeyRange::all());
-    for consistency in [Consistency::Linearizable, Consistency::Lease] {
-        let read = node.run(caller.read(all(), consistency));
-        assert!(matches!(read, Err(Error::Unavailable { .. } | Error::ReadTimeout(_))), "{read:?}");
-    }
+    let read = node.run(caller.read(all(), Consistency::Linearizable));
+    assert!(matches!(read, Err(Error::Unavailable { .. } | Error::ReadTimeout(_))), "{read:?}");
     node.run(node.anonymous().read(all(), Consistency::Local)).unwrap();
 }
 

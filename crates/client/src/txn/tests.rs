@@ -127,11 +127,11 @@ async fn ambiguous_txn_is_retried_only_if_safe() {
 #[tokio::test]
 async fn txn_options_map_to_query_and_headers() {
     let (node, client) = node([done()]).await;
-    let options = TxnOptions { idempotency_key: Some("t".to_owned()), consistency: Consistency::Lease };
+    let options = TxnOptions { idempotency_key: Some("t".to_owned()), consistency: Consistency::Local };
     let document = r#"{ "then": [], "then": [] }"#;
     client.txn_document(document, options).await.unwrap();
     let request = &node.requests()[0];
-    assert_eq!(request.target, "/v1/txn?consistency=lease");
+    assert_eq!(request.target, "/v1/txn?consistency=local");
     assert_eq!(request.header("idempotency-key"), Some("t"));
     assert_eq!(request.header("content-type"), Some("application/json"));
     assert_eq!(request.body, document.as_bytes());

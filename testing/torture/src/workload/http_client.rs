@@ -22,28 +22,11 @@ pub(super) enum Route {
     BaseRead,
 }
 
-/// The `consistency` parameter of a non-local read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadConsistency {
-    /// `linearizable`.
-    Linearizable,
-    /// `lease`: must give the same guarantee as `linearizable`.
-    Lease,
-}
-
 /// Builds the HTTP request for `request`. With `plain`, prefers the dedicated route to a transaction.
-pub(super) fn request(
-    request: &ClientRequest,
-    plain: bool,
-    read_consistency: ReadConsistency,
-) -> (Route, HttpRequest) {
+pub(super) fn request(request: &ClientRequest, plain: bool) -> (Route, HttpRequest) {
     match request {
         ClientRequest::Txn { compares, then, otherwise, local } => {
-            let consistency = match (local, read_consistency) {
-                (true, _) => "local",
-                (false, ReadConsistency::Linearizable) => "linearizable",
-                (false, ReadConsistency::Lease) => "lease",
-            };
+            let consistency = if *local { "local" } else { "linearizable" };
             let use_dedicated = plain && otherwise.is_empty();
             use_dedicated
                 .then(|| dedicated_route(compares, then, consistency))
@@ -260,7 +243,7 @@ mod tests {
     }
 
     fn encode(request: &ClientRequest, plain: bool) -> (Route, String, Vec<(&'static str, String)>) {
-        let (route, http) = super::request(request, plain, ReadConsistency::Linearizable);
+        let (route, http) = super::request(request, plain);
         (route, format!("{} {}", http.method, http.path), http.headers)
     }
 
@@ -360,11 +343,8 @@ mod tests {
 
     #[test]
     fn base_api_uses_json_strings() {
-        let (_, request) = super::request(
-            &ClientRequest::BaseWrite { key: "k".to_owned(), value: None },
-            true,
-            ReadConsistency::Lease,
-        );
+        let (_, request) =
+            super::request(&ClientRequest::BaseWrite { key: "k".to_owned(), value: None }, true);
         assert_eq!((request.path.as_str(), request.body.as_str()), ("/write", r#"{"Del":{"key":"k"}}"#));
         let read = ClientRequest::BaseRead { key: "k".to_owned() };
         let found = Outcome::BaseFound { value: String::new() };

@@ -20,7 +20,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
 use super::grpc_client::{AuthChannel, Encoding};
-use super::http_client::{self, ReadConsistency, Route};
+use super::http_client::{self, Route};
 use super::permissions::{AdminTransport, AuthChangeOutcome, RbacChange};
 use super::session::{Session, Shared};
 use super::transport::{ClientTransport, GrantedLease, Renewal};
@@ -81,9 +81,8 @@ impl Network {
         request: &ClientRequest,
         rng: &mut SeededRng,
     ) -> Outcome {
-        let freshness = if rng.chance(25) { ReadConsistency::Lease } else { ReadConsistency::Linearizable };
         let plain = rng.chance(65);
-        let (route, mut http) = http_client::request(request, plain, freshness);
+        let (route, mut http) = http_client::request(request, plain);
         let is_retried = !request.is_read_only() && rng.chance(self.retry_percent);
         if is_retried {
             let idempotency_key = format!("{:016x}-{}", rng.next(), self.shared.new_value());
