@@ -16,7 +16,7 @@ const [MAX_PAGES, BATCH_SIZE] = [20, 40];
 // A plan of this size fits into one transaction and into the tab's storage.
 const MAX_PLAN_BYTES = 3 * 2 ** 20;
 // The form's checkboxes, and the equivalent `kvorum undo` flags.
-const OPTIONS = { exact: '--exact', leased: '--include-leased', unleased: '--include-expired' };
+const OPTIONS = { exact: '--delete-created', leased: '--include-leased', unleased: '--include-expired' };
 
 addTexts('undo.', {
   lately: ['Recently deleted', '最近删除'],

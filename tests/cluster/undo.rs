@@ -55,7 +55,8 @@ async fn undo_restores_prefix_without_overwriting_concurrent_writes() {
         })
     };
     let at = format!("@{time_ms}");
-    let output = cli.output(&["undo", "config/", "--since", &at, "--exact", "--yes", "--json"], b"").await;
+    let output =
+        cli.output(&["undo", "config/", "--since", &at, "--delete-created", "--yes", "--json"], b"").await;
     stop.store(true, Ordering::Relaxed);
     writer.await.unwrap();
     // Exit code 4 means that the busy key was written concurrently.
@@ -74,7 +75,7 @@ async fn undo_restores_prefix_without_overwriting_concurrent_writes() {
 
     // With the writer stopped, a second run restores the rest.
     let revision = good.to_string();
-    cli.ok(&["undo", "config/", "--since", &revision, "--exact", "--yes"]).await;
+    cli.ok(&["undo", "config/", "--since", &revision, "--delete-created", "--yes"]).await;
     assert_all_good(&cluster).await;
 
     cli.ok(&["del", "--prefix", "config/1"]).await;
@@ -130,8 +131,12 @@ async fn printed_undo_command_reverts_only_that_deletion() {
     run(r#"kvorum del --prefix -- "$P"; for k in "$P"b x y z; do kvorum put -- "$k" later; done"#).await;
     run(&format!("kvorum undo '' --since {since} --yes")).await;
     assert_eq!(keys().await, "a=old b=later x=later y=later z=theirs");
-    let line =
-        undo_command_for(&format!("kvorum undo '' --since {since} --yes --exact"), &operator, &cluster).await;
+    let line = undo_command_for(
+        &format!("kvorum undo '' --since {since} --yes --delete-created"),
+        &operator,
+        &cluster,
+    )
+    .await;
     assert_eq!(keys().await, "a=old b=theirs z=theirs");
     run(&line).await;
     assert_eq!(keys().await, "a=old b=later x=later y=later z=theirs");
@@ -139,7 +144,7 @@ async fn printed_undo_command_reverts_only_that_deletion() {
     // The cluster is less than a day old.
     let printed = cli.ok(&["diff", "--from", "1d ago"]).await;
     assert!(printed.contains("empty initial state") && printed.ends_with("+ z\ttheirs\n"), "{printed}");
-    assert_eq!(cli.code(&["undo", "", "--since", "1d ago", "--exact", "--yes"]).await, Some(3));
+    assert_eq!(cli.code(&["undo", "", "--since", "1d ago", "--delete-created", "--yes"]).await, Some(3));
     cli.ok(&["compact", "3"]).await;
     assert_eq!(cli.code(&["diff", "--from", "1d ago"]).await, Some(3));
 }
@@ -176,7 +181,7 @@ async fn undo_skips_leased_keys_by_default_and_preserves_their_order() {
         };
         cli.ok(&["del", "--prefix", "app/"]).await;
         cli.ok(&["put", "app/held/d", "", "--lease", lease.trim()]).await;
-        let printed = undo(&["--exact"]).await;
+        let printed = undo(&["--delete-created"]).await;
         for key in contenders.iter().chain(&["app/held/d"]) {
             assert!(printed.contains(&format!("! {key}\t(skipped: lease ")), "{printed}");
         }

@@ -40,7 +40,7 @@ const DOCUMENTED: &[&str] = &[
     "diff --from 1204",
     "diff --from @1797084180 --to 2026-12-12T14:03Z --prefix p --keys-only -o json",
     "diff --from 1204 --archive s3://b/p",
-    "undo p --since 1204 --until 1205 --exact --yes",
+    "undo p --since 1204 --until 1205 --delete-created --yes",
     "undo p --archive f --dry-run --json",
     "lease grant 30s --id 7",
     "lease revoke 7",

@@ -97,8 +97,8 @@ impl ReusableOptions {
         let prefix = text.split(char::is_control).next().unwrap_or_default();
         let range =
             ["--since", &(revision - 1).to_string(), "--until", &revision.to_string()].map(String::from);
-        let exact = has_put.then(|| "--exact".to_owned());
-        let line = undo_command(prefix, range.into_iter().chain(exact).chain(self.0.clone()));
+        let delete_created = has_put.then(|| "--delete-created".to_owned());
+        let line = undo_command(prefix, range.into_iter().chain(delete_created).chain(self.0.clone()));
         io.out.flush()?;
         io.notice(&if io.is_json() {
             json!({ "undo": line }).to_string()

@@ -133,7 +133,9 @@ async fn diff_lists_changes_and_fetches_only_modified_values() {
 
 /// Runs an undo that restores all keys to revision 5.
 async fn undo_all(node: &MockServer, captured: &mut Captured, extra: &[&str]) -> Exit {
-    captured.run(node, &[&["undo", "", "--since", "5", "--exact", "--include-expired"], extra].concat()).await
+    captured
+        .run(node, &[&["undo", "", "--since", "5", "--delete-created", "--include-expired"], extra].concat())
+        .await
 }
 
 #[tokio::test]
@@ -164,7 +166,7 @@ async fn time_before_cluster_creation_is_valid_for_diff_but_not_undo() {
         });
         let node = node.await;
         let diff = ["diff", "--from", "2020-01-01"];
-        for line in [&diff[..], &["undo", "", "--since", "2020-01-01", "--exact", "--yes"]] {
+        for line in [&diff[..], &["undo", "", "--since", "2020-01-01", "--delete-created", "--yes"]] {
             let mut captured = Captured::default();
             let exit = captured.run(&node, line).await;
             if began_empty && line == diff {

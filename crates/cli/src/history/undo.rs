@@ -29,12 +29,12 @@ use crate::time_spec::{PointInTime, parse_point_in_time};
 pub(crate) const HELP: &str = help!(
     "  kvorum undo config/ --since '10m ago'
   kvorum undo config/ --since 1204 --until 1205      undo only revision 1205
-  kvorum undo config/ --since 1204 --exact           also delete keys created since
+  kvorum undo config/ --since 1204 --delete-created           also delete keys created since
   kvorum undo config/ --since '3d ago' --archive s3://backups/kvorum
 
 Previews the changes, names who made them, and asks for confirmation. Deleted keys are restored, and
 overwritten keys get their old values, regardless of who changed them. Keys created since are skipped
-unless you add --exact. With --until, every key written after that point is skipped too.
+unless you add --delete-created. With --until, every key written after that point is skipped too.
 
 REV is a revision, as a plain number. TIME is '2026-12-12 14:03' (UTC, or with an offset such as
 +01:00) or '10m ago'. The cluster keeps 24 hours of history by default.
@@ -64,8 +64,8 @@ pub struct UndoArgs {
     until: Option<PointInTime>,
     /// Also delete or overwrite keys created since
     #[arg(long)]
-    exact: bool,
-    /// Also restore deleted keys whose lease is alive, such as released locks; with --exact, delete new ones
+    delete_created: bool,
+    /// Also restore deleted keys whose lease is alive, such as released locks; with --delete-created, delete new ones
     #[arg(long)]
     include_leased: bool,
     /// Like --include-leased, but also restore keys whose lease has expired. These keys never expire
@@ -122,7 +122,7 @@ impl UndoArgs {
             now,
             past,
             until,
-            exact: self.exact,
+            delete_created: self.delete_created,
             include_leased: self.include_leased || self.include_expired,
             include_expired: self.include_expired,
             client,
@@ -258,7 +258,8 @@ async fn preview(
             io.line(&format!("… and {more} more; --dry-run lists all"))?;
         }
         io.line(&if printer.count() == 0 { "nothing to undo".to_owned() } else { printer.summary() })?;
-        let newer = if has_end { "written since" } else { "created since (--exact undoes that too)" };
+        let newer =
+            if has_end { "written since" } else { "created since (--delete-created undoes that too)" };
         for (keys, reason) in [
             (&skipped.newer, newer),
             (&skipped.leased, "they have a lease and may be locks (--include-leased undoes them too)"),

@@ -40,7 +40,7 @@ pub(super) struct UndoSpec {
     /// The state after the mistake, if that is not the current state.
     pub(super) until: Option<State>,
     /// Also reverts the creation of keys.
-    pub(super) exact: bool,
+    pub(super) delete_created: bool,
     /// Also restores and deletes leased keys.
     pub(super) include_leased: bool,
     /// Also restores keys whose lease has expired.
@@ -74,7 +74,7 @@ impl UndoSpec {
     /// Returns the plan's file name, which is stable for the same undo on the same cluster.
     pub(super) fn plan_name(&self, cluster_id: Option<&str>) -> String {
         let points = (self.past.origin(), self.past.revision(), self.until.as_ref().map(State::revision));
-        let options = [self.exact, self.include_leased, self.include_expired];
+        let options = [self.delete_created, self.include_leased, self.include_expired];
         let identity = serde_json::json!([cluster_id, self.prefix.as_ref(), points, options]);
         let mut name = String::new();
         name.extend(Sha256::digest(identity.to_string()).iter().take(12).map(|byte| format!("{byte:02x}")));
@@ -158,7 +158,7 @@ impl HistoryCursor<'_> {
         let Some(found) = self.comparison.next().await? else { return Ok(None) };
         let mut candidates = Vec::new();
         for difference in found {
-            let mut is_newer = !spec.exact && spec.is_new(&difference);
+            let mut is_newer = !spec.delete_created && spec.is_new(&difference);
             if let Some((next, reader)) = &mut self.until {
                 while next.as_ref().is_some_and(|item| item.key < difference.key) {
                     *next = reader.next().await?;
