@@ -206,6 +206,7 @@ export const code = (text) => h('div.code',
 export function undoCommand(label, prefix, options) {
   const [key, word] = [decodeKey(prefix), shellQuote(prefix)];
   if (key.includes('\0')) return h('p', t('nul'));
+  if (key && !key.endsWith('/')) options += ' --prefix';
   return [h('p', label), code(`kvorum undo ${key[0] === '-' ? `${options} ${TARGET} -- ${word}` : `${word} ${options} ${TARGET}`}`)];
 }
 

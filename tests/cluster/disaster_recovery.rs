@@ -245,7 +245,7 @@ async fn undo_and_point_in_time_recovery_revert_accidental_writes() {
     let time = format!("@{}", revision_time(&cluster, good).await);
 
     operator.ok("kvorum del config/mode && kvorum put config/port 80", &cluster).await;
-    operator.substitute("--since '10m ago'", &format!("--yes --since {time}"));
+    operator.substitute("undo config/ --since", "undo config/ --yes --since");
     operator.substitute("'10m ago'", &time);
     // There is no prompt without a terminal.
     operator.substitute("Restore 2 keys in prod to revision 1204? [y/N] y", "…");

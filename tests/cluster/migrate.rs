@@ -49,7 +49,7 @@ async fn migration_preserves_revisions_history_and_leases() {
     new.node(1).start().await;
     new.leader().await;
     // The cluster has history from revision 1, but did not start out empty.
-    assert_eq!(Cli::new(&new).code(&["diff", "--from", "1d ago"]).await, Some(3));
+    assert_eq!(Cli::new(&new).code(&["diff", "--since", "1d ago"]).await, Some(3));
 
     // More changes in one revision than a transaction may have operations.
     cli.ok(&["del", "--prefix", "k-many-"]).await;

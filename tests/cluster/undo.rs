@@ -82,7 +82,7 @@ async fn undo_restores_prefix_without_overwriting_concurrent_writes() {
     let printed = cli.ok(&["undo", "config/", "--archive", backup, "--yes"]).await;
     assert!(printed.contains("\nrestored 1000 keys at revision "), "{printed}");
     assert_all_good(&cluster).await;
-    let printed = cli.ok(&["diff", "--archive", backup, "--from", "1", "--prefix", BUSY_KEY]).await;
+    let printed = cli.ok(&["diff", "--archive", backup, "--since", "1", "--prefix", BUSY_KEY]).await;
     assert!(printed.ends_with("\n+ config/0000\tgood\n"), "{printed}");
     cluster.converge().await;
 }
@@ -142,11 +142,8 @@ async fn printed_undo_command_reverts_only_that_deletion() {
     assert_eq!(keys().await, "a=old b=later x=later y=later z=theirs");
 
     // The cluster is less than a day old.
-    let printed = cli.ok(&["diff", "--from", "1d ago"]).await;
-    assert!(printed.contains("empty initial state") && printed.ends_with("+ z\ttheirs\n"), "{printed}");
     assert_eq!(cli.code(&["undo", "", "--since", "1d ago", "--delete-created", "--yes"]).await, Some(3));
-    cli.ok(&["compact", "3"]).await;
-    assert_eq!(cli.code(&["diff", "--from", "1d ago"]).await, Some(3));
+    assert_eq!(cli.code(&["diff", "--since", "1d ago"]).await, Some(3));
 }
 
 /// Returns the keys under `prefix` ordered by create revision, and asserts that those are distinct.
@@ -270,4 +267,49 @@ async fn failed_undo_resumes_after_compaction() {
     assert_eq!(found["config/2400"].value, "theirs");
     // The saved plan is deleted after the last write.
     assert_eq!(cli.code(&undo).await, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_key_is_listed_compared_and_undone_without_its_neighbours() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
+    let run = async |line: &str| cli.ok(&line.split(' ').collect::<Vec<_>>()).await;
+    for line in ["put u/1 good", "put u/1 bad", "put u/10 other", "put u/11 gone", "del u/11"] {
+        run(line).await;
+    }
+    let listed = async |line: &str| {
+        let printed: Value = serde_json::from_str(&run(&format!("{line} --json")).await).unwrap();
+        let changes = printed["changes"].as_array().unwrap().iter();
+        changes.map(|it| format!("{}+{}-{}", it["revision"], it["put"], it["deleted"])).collect::<Vec<_>>()
+    };
+    assert_eq!(listed("undo u/1").await, ["3+1-0", "2+1-0"]);
+    assert_eq!(listed("history u/ --limit 2").await, ["6+0-1", "5+1-0"]);
+    assert_eq!(listed("history u/1 --prefix --since 2 --until 4").await, ["4+1-0", "3+1-0"]);
+    assert!(
+        !run("history u/1 --since 2").await.contains("good")
+            && !run("history u/1 --until 2").await.contains("bad")
+    );
+    assert_eq!(cli.code(&["undo", "u/", "--yes"]).await, Some(2));
+    assert!(!run("diff u/1 --since 2").await.contains("u/10"));
+
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("kv.backup").display().to_string();
+    run(&format!("backup create {backup}")).await;
+    for (line, expected) in [
+        ("undo u/1 --since 2", "good other"),
+        ("undo u/1 --since 2 --prefix", "good"),
+        (&format!("undo u/1 --archive {backup}"), "bad"),
+    ] {
+        run(&format!("{line} --delete-created --yes")).await;
+        let values = cluster.scan(1, "u/", "linearizable").await.into_values().map(|found| found.value);
+        assert_eq!(values.collect::<Vec<_>>().join(" "), expected, "{line}");
+    }
+
+    run("put u/10 other").await;
+    run("del --prefix u/1").await;
+    assert!(
+        listed("undo u/1").await[0].ends_with("+0-1"),
+        "a revision that also changed a neighbour is listed"
+    );
+    assert!(run("history u/1 --since 10d").await.contains("good"), "the cluster is younger than that");
 }

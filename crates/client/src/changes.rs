@@ -43,6 +43,8 @@ pub struct Changes {
 pub struct ChangedKeys {
     /// The revision.
     pub revision: i64,
+    /// When it was written, in Unix milliseconds, if the node recorded that.
+    pub time_ms: Option<u64>,
     /// The number of keys, which can exceed the length of `keys`.
     pub count: u64,
     /// The longest prefix that all of the keys share.
@@ -73,6 +75,7 @@ impl Client {
 #[derive(Deserialize)]
 struct ChangedBody {
     revision: i64,
+    time_ms: Option<u64>,
     count: u64,
     prefix: Option<String>,
     prefix_base64: Option<Base64>,
@@ -84,8 +87,10 @@ struct ChangedBody {
 struct Key(#[serde(deserialize_with = "KeyBody::read")] Bytes);
 
 impl From<ChangedBody> for ChangedKeys {
-    fn from(ChangedBody { revision, count, prefix, prefix_base64, keys, author }: ChangedBody) -> Self {
+    fn from(
+        ChangedBody { revision, time_ms, count, prefix, prefix_base64, keys, author }: ChangedBody,
+    ) -> Self {
         let prefix = text_or_base64(prefix, prefix_base64).unwrap_or_default();
-        Self { revision, count, prefix, keys: keys.into_iter().map(|key| key.0).collect(), author }
+        Self { revision, time_ms, count, prefix, keys: keys.into_iter().map(|key| key.0).collect(), author }
     }
 }

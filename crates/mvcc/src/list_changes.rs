@@ -43,7 +43,8 @@ pub struct ChangedKeys {
     pub count: u64,
     /// The longest common prefix of their keys.
     pub prefix: Bytes,
-    /// The keys, possibly truncated.
+    /// The keys, in order and possibly truncated. A key that equals the query's prefix is kept, so that a client can
+    /// follow one key.
     pub keys: Vec<Bytes>,
     /// Who made the revision, if that was recorded.
     pub author: Option<Author>,
@@ -115,7 +116,11 @@ impl ChangesQuery {
                 let item = page.items.last_mut().expect("the revision's item was just pushed");
                 item.count += 1;
                 item.prefix.truncate(item.prefix.iter().zip(&key).take_while(|(a, b)| a == b).count());
-                if item.keys.len() < self.max_keys && bytes < self.max_bytes {
+                let is_exact = key == self.prefix;
+                if is_exact {
+                    item.keys.truncate(self.max_keys.saturating_sub(1));
+                }
+                if item.keys.len() < self.max_keys && (is_exact || bytes < self.max_bytes) {
                     bytes += key.len();
                     item.keys.push(key);
                 }

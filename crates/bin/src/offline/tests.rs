@@ -158,8 +158,8 @@ fn incomplete_command_line_is_rejected_with_hint() {
         assert!(hint.contains("--data-dir") && hint.contains("kvorum undo"), "{hint}");
     }
     for (args, line) in [
-        (&["--prefix", "a b", "--to-revision", "7", "--yes"][..], "`kvorum undo 'a b' --since 7`"),
-        (&["--prefix", "a", "--from", "kv.backup"], "`kvorum undo a --archive kv.backup`"),
+        (&["--prefix", "a b", "--to-revision", "7", "--yes"][..], "`kvorum undo 'a b' --prefix --since 7`"),
+        (&["--prefix", "a", "--from", "kv.backup"], "`kvorum undo a --prefix --archive kv.backup`"),
     ] {
         assert!(check(args).unwrap_err().hint.unwrap().ends_with(line), "{line}");
     }

@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use kvorum_client::{Author, ChangesOptions, Client, Error};
 use serde_json::{Value, json};
 
+use super::selection::Selection;
 use crate::output::{escape, pluralize};
 
 /// The server's limit on revisions per page.
@@ -23,10 +23,15 @@ pub(super) struct Authors {
 }
 
 impl Authors {
-    /// Reads the changes under `prefix` in the revisions after `after`, up to `until`.
-    pub(super) async fn read(client: &Client, prefix: &Bytes, after: i64, until: i64) -> Result<Self, Error> {
+    /// Reads the changes to `keys` in the revisions after `after`, up to `until`.
+    pub(super) async fn read(
+        client: &Client,
+        keys: &Selection,
+        after: i64,
+        until: i64,
+    ) -> Result<Self, Error> {
         let mut options = ChangesOptions {
-            prefix: prefix.clone(),
+            prefix: keys.key.clone(),
             after: Some(after),
             before: Some(until.saturating_add(1)),
             only_deletions: false,
@@ -37,7 +42,9 @@ impl Authors {
         for _ in 0..MAX_PAGES {
             let page = client.changes(&options).await?;
             for change in page.changes {
-                *counts.entry(change.author).or_default() += change.count;
+                if let count @ 1.. = keys.count_in(&change) {
+                    *counts.entry(change.author).or_default() += count;
+                }
             }
             options.before = page.next;
             if page.next.is_none() {
@@ -91,7 +98,8 @@ mod tests {
         let pages = pages.map(|(changes, next)| json!({ "revision": 9, "oldest_revision": 1, "changes": changes, "next": next }));
         let node = MockServer::steps(pages.map(|page| Step::reply(200, page.to_string()))).await;
         let client = Client::builder().endpoints([node.addr()]).build().unwrap();
-        let authors = Authors::read(&client, &"a/".into(), 3, 8).await.unwrap();
+        let authors =
+            Authors::read(&client, &Selection { key: "a/".into(), is_prefix: true }, 3, 8).await.unwrap();
         let text =
             r"in this interval: 12 changes by bob\n, 2 changes by (unknown), 1 change by (lease expiry)";
         assert_eq!(authors.text().as_deref(), Some(text));

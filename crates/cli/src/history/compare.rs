@@ -10,6 +10,7 @@ use std::mem;
 use bytes::Bytes;
 use kvorum_client::Item;
 
+use super::selection::Selection;
 use super::state::{Reader, State};
 use crate::failure::Failure;
 
@@ -65,8 +66,8 @@ struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
-    async fn open(state: &'a State, prefix: &Bytes, keys_only: bool) -> Result<Self, Failure> {
-        let mut reader = state.read(prefix, keys_only);
+    async fn open(state: &'a State, keys: &Selection, keys_only: bool) -> Result<Self, Failure> {
+        let mut reader = state.read(keys, keys_only);
         let next = reader.next().await?;
         Ok(Self { state, reader, next })
     }
@@ -78,17 +79,17 @@ impl<'a> Cursor<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// Starts comparing the keys under `prefix`.
+    /// Starts comparing `keys`.
     pub(super) async fn open(
         from: &'a State,
         to: &'a State,
-        prefix: &Bytes,
+        keys: &Selection,
         keys_only: bool,
     ) -> Result<Self, Failure> {
         let is_same_history = from.is_live() && to.is_live();
         Ok(Self {
-            from: Cursor::open(from, prefix, is_same_history).await?,
-            to: Cursor::open(to, prefix, is_same_history).await?,
+            from: Cursor::open(from, keys, is_same_history).await?,
+            to: Cursor::open(to, keys, is_same_history).await?,
             keys_only,
             compares_leases: false,
         })

@@ -6,21 +6,22 @@ use clap::Args;
 
 use super::compare::Comparison;
 use super::render::Printer;
+use super::selection::PrefixArg;
 use super::state::State;
 use super::{ArchiveArgs, StoredState};
-use crate::args::{ClientArgs, bytes, help};
+use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
 use crate::output::{Io, Object};
 use crate::time_spec::{PointInTime, parse_point_in_time};
 
 pub(crate) const HELP: &str = help!(
-    "  kvorum diff --from '10m ago'
-  kvorum diff --from '2026-12-12 14:03' --to '2026-12-12 14:10' --prefix config/
-  kvorum diff --from 1204 --keys-only
-  kvorum diff --from '3d ago' --archive s3://backups/kvorum
+    "  kvorum diff --since 10m
+  kvorum diff config/ --since '2026-12-12 14:03' --until '2026-12-12 14:10'
+  kvorum diff --since 1204 --keys-only
+  kvorum diff config/mode --since 3d --archive s3://backups/kvorum
 
 REV is a revision, as a plain number. TIME is '2026-12-12 14:03' (UTC, or with an offset such as
-+01:00), '10m ago', or @ followed by Unix seconds. Lines starting with - show the earlier state,
++01:00), an age such as 10m, or @ and Unix seconds. Lines starting with - show the earlier state,
 lines starting with + the later one. Long text is shortened to the part around the first difference,
 and binary values are shown as their size and a SHA-256 prefix. The exit code is 0 whether or not
 the states differ.
@@ -32,15 +33,16 @@ backup, an etcd snapshot or an archive, and no running node is needed."
 /// Arguments of `diff`.
 #[derive(Debug, Args)]
 pub struct DiffArgs {
+    /// The key or prefix to compare [default: all keys]
+    key: Option<OsString>,
+    #[command(flatten)]
+    prefix: PrefixArg,
     /// The earlier state
     #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time)]
-    from: PointInTime,
+    since: PointInTime,
     /// The later state [default: now, or the latest in the archive]
     #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time)]
-    to: Option<PointInTime>,
-    /// Compare only keys with this prefix
-    #[arg(long, value_name = "PREFIX")]
-    prefix: Option<OsString>,
+    until: Option<PointInTime>,
     /// Omit values, and also list keys that were rewritten with the same value
     #[arg(long)]
     keys_only: bool,
@@ -64,28 +66,28 @@ impl DiffArgs {
         mut open: impl FnMut(&ArchiveArgs, Option<PointInTime>) -> Result<StoredState, E>,
     ) -> Result<(), E> {
         if !self.needs_cluster() {
-            self.stored = Some((open(&self.archive, Some(self.from))?, open(&self.archive, self.to)?));
+            self.stored = Some((open(&self.archive, Some(self.since))?, open(&self.archive, self.until)?));
         }
         Ok(())
     }
 }
 
 pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let prefix = args.prefix.map(bytes).unwrap_or_default();
+    let keys = args.prefix.select(args.key.unwrap_or_default());
     let (from, to) = if let Some((from, to)) = args.stored {
         (State::Stored(from), State::Stored(to))
     } else {
         let client = args.client.client()?;
         // Pin the later state first, so that the diff excludes writes made while the command runs.
-        let to = match args.to {
-            Some(point) => State::at_or_initial(&client, point).await?,
-            None => State::now(&client, &prefix).await?,
+        let to = match args.until {
+            Some(point) => State::at(&client, point).await?,
+            None => State::now(&client, &keys).await?,
         };
-        (State::at_or_initial(&client, args.from).await?, to)
+        (State::at(&client, args.since).await?, to)
     };
     let mut printer = Printer::new(args.keys_only);
     // Fail on an unreadable state before printing anything.
-    let mut comparison = Comparison::open(&from, &to, &prefix, args.keys_only).await?;
+    let mut comparison = Comparison::open(&from, &to, &keys, args.keys_only).await?;
     Printer::begin(io, &from, &to)?;
     while let Some(found) = comparison.next().await? {
         printer.print(io, &found)?;
@@ -95,6 +97,9 @@ pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure>
         io.out.flush()?;
         // The summary goes to stderr, so that piped output contains only the differences.
         io.notice(&printer.summary());
+        if let Some(hint) = keys.hint().filter(|_| printer.count() == 0) {
+            io.notice(hint);
+        }
     }
     Ok(())
 }

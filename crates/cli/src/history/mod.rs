@@ -5,10 +5,12 @@
 //! formats; the caller supplies them as a [`HistorySource`].
 
 mod authors;
+mod changes;
 mod compare;
 mod deletions;
 mod diff;
 mod render;
+mod selection;
 mod shell_hint;
 mod state;
 mod undo;

@@ -7,6 +7,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use kvorum_client::Client;
 use serde_json::json;
 
+use super::selection::implies_prefix;
 use crate::args::ConnectionArgs;
 use crate::failure::Failure;
 use crate::output::{Io, shell_quote};
@@ -111,7 +112,8 @@ impl ReusableOptions {
 
 /// Returns the `kvorum undo` command for `prefix` and `options`, quoted for a shell.
 pub fn undo_command(prefix: &str, options: impl Iterator<Item = String>) -> String {
-    let mut words: Vec<_> = options.map(|word| shell_quote(&word)).collect();
+    let flag = (!implies_prefix(prefix.as_bytes())).then(|| "--prefix".to_owned());
+    let mut words: Vec<_> = flag.into_iter().chain(options).map(|word| shell_quote(&word)).collect();
     if prefix.starts_with('-') {
         words.extend(["--".to_owned(), shell_quote(prefix)]);
     } else {
@@ -127,6 +129,6 @@ mod tests {
     #[test]
     fn undo_command_keeps_backslashes_outside_quotes() {
         let line = undo_command(r"a\'b c", ["=x".to_owned()].into_iter());
-        assert_eq!(line, r"kvorum undo 'a'\\''\''b c' '=x'");
+        assert_eq!(line, r"kvorum undo 'a'\\''\''b c' --prefix '=x'");
     }
 }

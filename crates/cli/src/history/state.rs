@@ -10,14 +10,12 @@ use kvorum_client::{
 use serde_json::{Value, json};
 
 use super::StoredState;
+use super::selection::Selection;
 use crate::failure::{Exit, Failure};
 use crate::time_spec::{PointInTime, format_time, now_ms};
 
 /// Clock skew tolerated between this machine and the nodes before a time counts as being in the future.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
-
-/// The revision of an empty cluster.
-const FIRST_REVISION: i64 = 1;
 
 /// Error codes of reads rejected for their size.
 const SIZE_LIMIT_CODES: [&str; 2] = ["response_too_large", "too_many_operations"];
@@ -42,26 +40,15 @@ pub(super) struct Live {
 
 impl State {
     /// Returns the live cluster's current state.
-    pub(super) async fn now(client: &Client, prefix: &Bytes) -> Result<Self, Failure> {
-        let revision = current_revision(client, prefix).await?;
+    pub(super) async fn now(client: &Client, keys: &Selection) -> Result<Self, Failure> {
+        let revision = current_revision(client, keys).await?;
         let client = client.clone();
         Ok(Self::Live(Box::new(Live { client, revision, time_ms: None, label: Some("now") })))
     }
 
-    /// Returns the live cluster's state at `point`, as an undo target. Rejects a time before the cluster was
-    /// created, because reverting to it would delete everything.
+    /// Returns the live cluster's state at `point`. Rejects a time before the cluster was created: a comparison with
+    /// nothing would hide every deletion, and reverting to it would delete everything.
     pub(super) async fn at(client: &Client, point: PointInTime) -> Result<Self, Failure> {
-        Self::find(client, point, false).await
-    }
-
-    /// Returns the live cluster's state at `point`, for display. If the cluster started empty, a time before
-    /// its creation yields the empty initial state.
-    pub(super) async fn at_or_initial(client: &Client, point: PointInTime) -> Result<Self, Failure> {
-        Self::find(client, point, true).await
-    }
-
-    async fn find(client: &Client, point: PointInTime, allows_initial_state: bool) -> Result<Self, Failure> {
-        let mut label = None;
         let revision = match point {
             PointInTime::Revision(revision) => revision,
             PointInTime::Time(time_ms) if time_ms > now_ms() + MAX_CLOCK_SKEW_MS => {
@@ -72,10 +59,6 @@ impl State {
             }
             PointInTime::Time(time_ms) => match client.revision_at(time_ms).await? {
                 RevisionLookup::Revision(revision) => revision,
-                RevisionLookup::Unknown { began_empty: true, .. } if allows_initial_state => {
-                    label = Some("the cluster's empty initial state");
-                    FIRST_REVISION
-                }
                 RevisionLookup::Unknown { oldest, .. } => return Err(time_not_found(time_ms, oldest)),
                 RevisionLookup::Ambiguous(reports) => return Err(ambiguous_time(time_ms, &reports)),
             },
@@ -83,7 +66,7 @@ impl State {
         // The time is only for display, so errors are ignored.
         let time_ms = client.time_of(revision).await.unwrap_or_default();
         let client = client.clone();
-        Ok(Self::Live(Box::new(Live { client, revision, time_ms, label })))
+        Ok(Self::Live(Box::new(Live { client, revision, time_ms, label: None })))
     }
 
     pub(super) fn revision(&self) -> i64 {
@@ -131,17 +114,17 @@ impl State {
         matches!(self, Self::Live(_))
     }
 
-    /// Returns a reader for the keys under `prefix`. With `keys_only`, it may omit values.
-    pub(super) fn read(&self, prefix: &Bytes, keys_only: bool) -> Reader {
+    /// Returns a reader for `keys`. With `keys_only`, it may omit values.
+    pub(super) fn read(&self, keys: &Selection, keys_only: bool) -> Reader {
         match self {
             Self::Live(live) => {
-                let (range, revision) = (Range::Prefix(prefix.clone()), Some(live.revision));
+                let (range, revision) = (keys.range(), Some(live.revision));
                 let options = ListOptions { range, revision, keys_only, ..ListOptions::default() };
                 Reader::Live(Box::new(live.client.scan(options)))
             }
             Self::Stored(past) => Reader::Stored {
                 past: past.clone(),
-                prefix: prefix.clone(),
+                keys: keys.clone(),
                 last: None,
                 page: Vec::new().into_iter(),
             },
@@ -204,7 +187,7 @@ pub(super) async fn read_items(
 #[derive(Debug)]
 pub(super) enum Reader {
     Live(Box<Scan>),
-    Stored { past: StoredState, prefix: Bytes, last: Option<Bytes>, page: vec::IntoIter<Item> },
+    Stored { past: StoredState, keys: Selection, last: Option<Bytes>, page: vec::IntoIter<Item> },
 }
 
 impl Reader {
@@ -212,13 +195,15 @@ impl Reader {
     pub(super) async fn next(&mut self) -> Result<Option<Item>, Failure> {
         match self {
             Self::Live(scan) => scan.try_next().await.map_err(read_failure),
-            Self::Stored { past, prefix, last, page } => {
+            Self::Stored { past, keys, last, page } => {
                 if page.as_slice().is_empty() {
-                    let found =
-                        past.0.items(prefix, last.as_deref()).map_err(|message| storage_failure(&message))?;
+                    let found = past
+                        .0
+                        .items(&keys.key, last.as_deref())
+                        .map_err(|message| storage_failure(&message))?;
                     *page = found.into_iter();
                 }
-                let item = page.next();
+                let item = page.next().filter(|item| keys.is_prefix || item.key == keys.key);
                 if let Some(item) = &item {
                     *last = Some(item.key.clone());
                 }
@@ -228,9 +213,9 @@ impl Reader {
     }
 }
 
-/// Reads the store's revision. Needs only read permission on the keys under `prefix`.
-pub(super) async fn current_revision(client: &Client, prefix: &Bytes) -> Result<i64, Failure> {
-    let range = Range::Prefix(prefix.clone());
+/// Reads the store's revision. Needs only read permission on `keys`.
+pub(super) async fn current_revision(client: &Client, keys: &Selection) -> Result<i64, Failure> {
+    let range = keys.range();
     let options = ListOptions { range, limit: Some(1), keys_only: true, ..ListOptions::default() };
     Ok(client.list(&options, None).await?.revision)
 }
@@ -265,7 +250,7 @@ fn time_not_found(time_ms: u64, oldest: Option<(i64, u64)>) -> Failure {
         None => format!("{message}; it has not recorded any times yet, which is normal in its first seconds"),
     };
     Failure::new(Exit::NotFound, "not_found", message).hint(
-        "specify a later time or a revision (`kvorum history KEY` lists revisions); an archive \
+        "specify a later time or a revision (`kvorum history PREFIX/` lists revisions); an archive \
          (--archive) may have older history",
     )
 }
@@ -276,7 +261,7 @@ fn ambiguous_time(time_ms: u64, reports: &[(u64, i64)]) -> Failure {
     let (time, reports) = (format_time(time_ms), reports.join(", "));
     let message = format!("the nodes disagree on the revision at {time}: {reports}");
     Failure::new(Exit::NotFound, "ambiguous_time", message).hint(
-        "a node had a wrong clock or was down at that time: specify a revision instead (`undo --since N`, \
-         `diff --from N`); `kvorum history KEY` lists a key's revisions",
+        "a node had a wrong clock or was down at that time: specify a revision instead (`--since N`); \
+         `kvorum history KEY` lists revisions",
     )
 }

@@ -14,30 +14,33 @@ use serde_json::json;
 
 use super::authors::Authors;
 use super::render::Printer;
+use super::selection::PrefixArg;
 use super::shell_hint::ReusableOptions;
 use super::state::State;
 use super::undo_plan_file::{Draft, Plan};
 use super::undo_selection::{KeySample, Skipped, UndoSpec};
 use super::undo_writer::{UNCERTAIN, Writer, WrittenBatch, uncertain};
-use super::{ArchiveArgs, StoredState};
-use crate::args::{ClientArgs, bytes, help};
+use super::{ArchiveArgs, StoredState, changes};
+use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, Streams, pluralize};
 use crate::signals::StopSignals;
 use crate::time_spec::{PointInTime, parse_point_in_time};
 
 pub(crate) const HELP: &str = help!(
-    "  kvorum undo config/ --since '10m ago'
-  kvorum undo config/ --since 1204 --until 1205      undo only revision 1205
-  kvorum undo config/ --since 1204 --delete-created           also delete keys created since
-  kvorum undo config/ --since '3d ago' --archive s3://backups/kvorum
+    "  kvorum undo config/                                 list the recent changes
+  kvorum undo config/ --since 10m
+  kvorum undo config/mode --since 10m                 only this key
+  kvorum undo config/ --since 1204 --until 1205       undo only revision 1205
+  kvorum undo config/ --since 1204 --delete-created   also delete keys created since
+  kvorum undo config/ --since 3d --archive s3://backups/kvorum
 
 Previews the changes, names who made them, and asks for confirmation. Deleted keys are restored, and
 overwritten keys get their old values, regardless of who changed them. Keys created since are skipped
 unless you add --delete-created. With --until, every key written after that point is skipped too.
 
 REV is a revision, as a plain number. TIME is '2026-12-12 14:03' (UTC, or with an offset such as
-+01:00) or '10m ago'. The cluster keeps 24 hours of history by default.
++01:00) or an age such as 10m. The cluster keeps 24 hours of history by default.
 
 Leased keys, such as locks, belong to running programs: they are listed, but neither restored nor
 deleted. --include-leased restores them one at a time in creation order, so a released lock is held
@@ -54,13 +57,15 @@ const MAX_PREVIEWED_KEYS: u64 = 40;
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "these are command-line flags")]
 pub struct UndoArgs {
-    /// Prefix of the keys to restore; '' matches every key
-    prefix: OsString,
+    /// The key or prefix to restore; '' matches every key
+    key: OsString,
+    #[command(flatten)]
+    prefix: PrefixArg,
     /// Restore the keys to their state at this revision or time [default with --archive: the latest]
-    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time, required_unless_present = "archive")]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time)]
     since: Option<PointInTime>,
     /// Undo only changes up to this revision or time, and skip every key written later
-    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time, conflicts_with = "archive")]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time, conflicts_with = "archive", requires = "since")]
     until: Option<PointInTime>,
     /// Also delete or overwrite keys created since
     #[arg(long)]
@@ -103,12 +108,15 @@ impl UndoArgs {
 
     /// Resolves `--since` and `--until` to revisions.
     async fn spec(&self) -> Result<UndoSpec, Failure> {
-        let (client, prefix) = (self.client.client()?, bytes(self.prefix.clone()));
-        let now = State::now(&client, &prefix).await?;
+        let (client, keys) = (self.client.client()?, self.prefix.select(self.key.clone()));
+        let now = State::now(&client, &keys).await?;
         let past = match (self.stored.clone(), self.since) {
             (Some(past), _) => State::Stored(past),
             (None, Some(point)) => State::at(&client, point).await?,
-            (None, None) => return Err(Failure::usage("--since is missing").hint("add --since '10m ago'")),
+            (None, None) => {
+                return Err(Failure::usage("--since is missing")
+                    .hint("add --since 10m, or omit --yes to list the recent changes"));
+            }
         };
         let until = match self.until {
             Some(point) => Some(State::at(&client, point).await?),
@@ -118,7 +126,7 @@ impl UndoArgs {
             return Err(Failure::usage("--until is earlier than --since").hint("swap them"));
         }
         Ok(UndoSpec {
-            prefix,
+            keys,
             now,
             past,
             until,
@@ -154,6 +162,18 @@ async fn cluster_id(args: &ClientArgs, io: &mut Io<'_>) -> Result<Option<String>
 }
 
 pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    if args.since.is_none() && args.stored.is_none() && !args.yes {
+        let (client, keys) = (args.client.client()?, args.prefix.select(args.key));
+        let newest = changes::list(&client, &keys, (None, None), changes::DEFAULT_LIMIT, io).await?;
+        if !io.is_json() {
+            io.out.flush()?;
+            io.notice(&format!(
+                "nothing was changed; to undo revision {newest}, add --since {} --until {newest}, and --delete-created if it created keys",
+                newest - 1
+            ));
+        }
+        return Ok(());
+    }
     let spec = args.spec().await?;
     let name = spec.plan_name(spec.client.status().await?.cluster_id.as_deref());
     let mut saved = Plan::find(&io.environment, &name)?;
@@ -171,7 +191,7 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     // An archive's revisions may be those of another cluster.
     if count > 0 && spec.past.is_live() {
         let until = spec.until.as_ref().unwrap_or(&spec.now).revision();
-        match Authors::read(&spec.client, &spec.prefix, spec.past.revision(), until).await {
+        match Authors::read(&spec.client, &spec.keys, spec.past.revision(), until).await {
             Ok(read) => authors = read,
             // They only inform the decision, and must not stand in the way of a repair.
             Err(error) => io.notice(&format!("warning: cannot read who made these changes: {error}")),
@@ -224,7 +244,7 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     if printer.removed > 1 {
         let options = args.repeated.with_cluster(&args.client.connection, &spec.client);
         for batch in &writer.batches {
-            options.print_undo_hint(&spec.prefix, batch.revision, true, io)?;
+            options.print_undo_hint(&spec.keys.key, batch.revision, true, io)?;
         }
     }
     if writer.conflicts.count == 0 { Ok(()) } else { Err(conflict_failure(&writer.conflicts)) }
@@ -271,6 +291,16 @@ async fn preview(
             if keys.count > 0 {
                 io.line(&format!("skipped, {reason}: {keys}"))?;
             }
+        }
+        let hint = if skipped.newer.count == 0 {
+            spec.keys.hint()
+        } else {
+            (has_end && !spec.delete_created)
+                .then_some("hint: undoing the creation of a key takes --delete-created")
+        };
+        if let Some(hint) = hint.filter(|_| printer.count() == 0) {
+            io.out.flush()?;
+            io.notice(hint);
         }
         if skipped.is_uncertain {
             io.out.flush()?;

@@ -19,6 +19,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::compare::{Comparison, Difference};
 use super::deletions::Deletions;
+use super::selection::Selection;
 use super::state::{Reader, State, read_items};
 use super::undo_plan_file::Plan;
 use crate::failure::Failure;
@@ -33,7 +34,7 @@ const BATCH_KEYS: usize = 64;
 
 /// Specifies which changes to undo.
 pub(super) struct UndoSpec {
-    pub(super) prefix: Bytes,
+    pub(super) keys: Selection,
     pub(super) now: State,
     /// The state before the mistake.
     pub(super) past: State,
@@ -57,25 +58,25 @@ impl UndoSpec {
         let (mistake_end, source) = if let Some(plan) = saved {
             (plan.revision, Source::Saved(plan))
         } else {
-            let mut comparison = Comparison::open(&self.now, &self.past, &self.prefix, false).await?;
+            let mut comparison = Comparison::open(&self.now, &self.past, &self.keys, false).await?;
             comparison.compares_leases = true;
             let mut until = None;
             if let Some(state) = &self.until {
-                let mut reader = state.read(&self.prefix, true);
+                let mut reader = state.read(&self.keys, true);
                 until = Some((reader.next().await?, reader));
             }
             let history = Box::new(HistoryCursor { comparison, until });
             (self.until.as_ref().unwrap_or(&self.now).revision(), Source::History(history))
         };
-        let deletions = Deletions::new(&self.client, &self.prefix, mistake_end);
+        let deletions = Deletions::new(&self.client, &self.keys.key, mistake_end);
         Ok(UndoPlanner { spec: self, source, deletions, skipped: Skipped::default() })
     }
 
     /// Returns the plan's file name, which is stable for the same undo on the same cluster.
     pub(super) fn plan_name(&self, cluster_id: Option<&str>) -> String {
         let points = (self.past.origin(), self.past.revision(), self.until.as_ref().map(State::revision));
-        let options = [self.delete_created, self.include_leased, self.include_expired];
-        let identity = serde_json::json!([cluster_id, self.prefix.as_ref(), points, options]);
+        let options = [self.keys.is_prefix, self.delete_created, self.include_leased, self.include_expired];
+        let identity = serde_json::json!([cluster_id, self.keys.key.as_ref(), points, options]);
         let mut name = String::new();
         name.extend(Sha256::digest(identity.to_string()).iter().take(12).map(|byte| format!("{byte:02x}")));
         name + ".plan"

@@ -112,7 +112,7 @@ impl<'a> Writer<'a> {
             spec,
             pending: Vec::new(),
             size: TxnSize::default(),
-            deletions: Deletions::new(&spec.client, &spec.prefix, spec.now.revision()),
+            deletions: Deletions::new(&spec.client, &spec.keys.key, spec.now.revision()),
             stops_if_uncertain: false,
             batches: Vec::new(),
             conflicts: KeySample::default(),
@@ -195,7 +195,7 @@ impl<'a> Writer<'a> {
         if absent.is_empty() {
             return Ok(());
         }
-        self.deletions.advance(current_revision(&self.spec.client, &self.spec.prefix).await?).await?;
+        self.deletions.advance(current_revision(&self.spec.client, &self.spec.keys).await?).await?;
         let deleted = self.deletions.find_deleted(&absent).await?;
         if self.deletions.is_uncertain && self.stops_if_uncertain && self.batches.is_empty() {
             return Err(uncertain());

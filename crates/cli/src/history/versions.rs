@@ -1,15 +1,16 @@
-//! `history`: lists the versions of a key, newest first.
+//! `history`: lists the versions of a key, or the changes under a prefix, newest first.
 
 use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{History, HistoryOptions, KeyVersion};
+use kvorum_client::{Client, History, HistoryOptions, KeyVersion};
 
 use super::render::render_value;
-use super::state::storage_failure;
-use super::{ArchiveArgs, StoredState, authors};
-use crate::args::{ClientArgs, bytes, help};
+use super::selection::PrefixArg;
+use super::state::{State, storage_failure};
+use super::{ArchiveArgs, StoredState, authors, changes};
+use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, escape, item_json, key_json, or_dash};
 use crate::time_spec::{PointInTime, format_time, parse_point_in_time};
@@ -20,29 +21,34 @@ const PAGE_LIMIT: u64 = 100;
 pub(crate) const HELP: &str = help!(
     "  kvorum history config/mode
   kvorum history config/mode --limit 100 -o json
-  kvorum get config/mode --revision 1204 | kvorum put config/mode -      restore one version
+  kvorum history config/ --since 10m      the revisions that changed keys under a prefix
   kvorum history config/mode --archive /backup/kvorum-1204-20261212T140307Z.backup
-  kvorum history config/mode --archive s3://backups/kvorum --at '3d ago'
+  kvorum history config/mode --archive s3://backups/kvorum --until 3d
 
 Deletions are listed as versions too. The cluster keeps 24 hours of history by default; older
 versions are in an archive or in backups. Each state in an archive has the history that the cluster
-had at that time: use --at to select an earlier state. Times, where recorded, show when the
+had at that time: use --until to select an earlier state. Times, where recorded, show when the
 responding node or the archive received the revision. BY is the user, if authentication was enabled."
 );
 
 /// Arguments of `history`.
 #[derive(Debug, Args)]
 pub struct HistoryArgs {
-    /// The key
+    /// The key or prefix
     key: OsString,
+    #[command(flatten)]
+    prefix: PrefixArg,
     /// Stop after this many versions
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = changes::DEFAULT_LIMIT, value_parser = clap::value_parser!(u64).range(1..))]
     limit: u64,
     #[command(flatten)]
     archive: ArchiveArgs,
-    /// Read the archive as of this revision or time, written as for `diff` [default: the latest]
-    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time, requires = "archive")]
-    at: Option<PointInTime>,
+    /// List only changes after this revision or time, written as for `diff`
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time, conflicts_with = "archive")]
+    since: Option<PointInTime>,
+    /// List only changes up to this revision or time [default: the latest]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time)]
+    until: Option<PointInTime>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
     /// The state to read, if it comes from an archive.
@@ -61,28 +67,53 @@ impl HistoryArgs {
         mut open: impl FnMut(&ArchiveArgs, Option<PointInTime>) -> Result<StoredState, E>,
     ) -> Result<(), E> {
         if !self.needs_cluster() {
-            self.stored = Some(open(&self.archive, self.at)?);
+            self.stored = Some(open(&self.archive, self.until)?);
         }
         Ok(())
     }
 }
 
 pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let key = bytes(args.key);
+    let keys = args.prefix.select(args.key);
+    let key = keys.key.clone();
     let mut history = match &args.stored {
+        Some(_) if keys.is_prefix => {
+            return Err(Failure::usage("the history in an archive can be listed only for one key")
+                .hint("`kvorum diff` compares the keys under a prefix"));
+        }
         Some(past) => past.0.versions(&key, None, args.limit).map_err(|message| storage_failure(&message))?,
-        None => read_from_cluster(&args.client, &key, args.limit).await?,
+        None => {
+            let client = args.client.client()?;
+            let revision = async |point| match point {
+                Some(point) => State::at(&client, point).await.map(|state| Some(state.revision())),
+                None => Ok(None),
+            };
+            let after = match revision(args.since).await {
+                // The history starts after that time, so all of it is wanted.
+                Err(failure) if matches!(failure.exit(), Exit::NotFound) => None,
+                after => after?,
+            };
+            let before = revision(args.until).await?.map(|it| it.saturating_add(1));
+            if before.is_some() && before <= after {
+                return Err(Failure::usage("--until is earlier than --since").hint("swap them"));
+            }
+            if keys.is_prefix {
+                return changes::list(&client, &keys, (after, before), args.limit, io).await.map(drop);
+            }
+            let mut history = read_from_cluster(&client, &key, before, args.limit).await?;
+            history.more &= history.versions.last().map(|it| it.revision) > after;
+            history.versions.retain(|it| Some(it.revision) > after);
+            history
+        }
     };
-    if history.versions.is_empty() {
+    if history.versions.is_empty() && args.since.is_none() {
         let name = escape(&key);
         let message =
             format!("no history for key \"{name}\": it never existed, or its history has been compacted");
-        let hint = if key.ends_with(b"/") {
-            "`kvorum diff --prefix` shows the changes under a prefix"
-        } else if args.stored.is_some() {
-            "a restore or a recovery starts a new history; for the one before it, pass an earlier time as --at"
+        let hint = if args.stored.is_some() {
+            "a restore or a recovery starts a new history; for the one before it, pass an earlier time as --until".to_owned()
         } else {
-            "an archive or a backup may have older history: see --archive and --at"
+            keys.extend_hint("an archive or a backup may have older history: see --archive and --until")
         };
         return Err(Failure::new(Exit::NotFound, "not_found", message).hint(hint));
     }
@@ -96,9 +127,9 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
     let is_truncated = first.and_then(|first| first.item).is_some_and(|item| item.version > 1);
     let notice = if history.more {
         Some("there are earlier versions: see --limit")
-    } else if is_truncated {
+    } else if is_truncated && args.since.is_none() {
         Some(
-            "earlier versions have been compacted; an archive or a backup may have them: see --archive and --at",
+            "earlier versions have been compacted; an archive or a backup may have them: see --archive and --until",
         )
     } else {
         None
@@ -110,14 +141,18 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
     Ok(())
 }
 
-async fn read_from_cluster(client: &ClientArgs, key: &Bytes, limit: u64) -> Result<History, Failure> {
-    let client = client.client()?;
+async fn read_from_cluster(
+    client: &Client,
+    key: &Bytes,
+    before: Option<i64>,
+    limit: u64,
+) -> Result<History, Failure> {
     let page = |before, remaining: u64| HistoryOptions {
         before,
         limit: Some(remaining.min(PAGE_LIMIT)),
         ..HistoryOptions::default()
     };
-    let mut all = client.history(key, page(None, limit)).await?;
+    let mut all = client.history(key, page(before, limit)).await?;
     while all.more
         && let Some(remaining) =
             limit.checked_sub(all.versions.len() as u64).filter(|remaining| *remaining > 0)

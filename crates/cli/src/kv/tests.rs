@@ -236,7 +236,8 @@ async fn del_prints_undo_command_without_secrets() {
     };
     let line = ["del", "--prefix", "it's\n", "--user", "bob:hush", "--cluster-secret", "hush", "--json"];
     let (_, captured, node) = run(response(2), &line).await;
-    let undo = format!(r"kvorum undo 'it'\''s' --since 7 --until 8 --endpoints {} --user bob", node.addr());
+    let undo =
+        format!(r"kvorum undo 'it'\''s' --prefix --since 7 --until 8 --endpoints {} --user bob", node.addr());
     assert_eq!(captured.err(), format!("{}\n", json!({ "undo": undo })));
     let (_, captured, _) = run(response(1), &line).await;
     assert_eq!(captured.err(), "");

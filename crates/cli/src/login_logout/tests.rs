@@ -292,5 +292,8 @@ async fn undo_hint_names_saved_cluster_or_responding_endpoint() {
     assert!(output.ends_with(&format!("--until 8 --endpoints http://{addr}\n")), "{output}");
     home.ok(&format!("login prod --endpoints {addr}"), &[]).await;
     let output = home.ok("del --prefix a", &[]).await;
-    assert!(output.ends_with("to undo: kvorum undo a --since 7 --until 8 --context prod\n"), "{output}");
+    assert!(
+        output.ends_with("to undo: kvorum undo a --prefix --since 7 --until 8 --context prod\n"),
+        "{output}"
+    );
 }

@@ -137,7 +137,7 @@ async fn txn_deleting_several_keys_prints_undo_command() {
     let range = json!({ "delete": { "start": "app/a", "end": "app/b" } });
     for (other, prefix) in [
         (json!({ "get": { "key": "elsewhere" } }), "app/"),
-        (json!({ "txn": { "else": [{ "put": { "key": "apple" } }] } }), "app"),
+        (json!({ "txn": { "else": [{ "put": { "key": "apple" } }] } }), "app --prefix"),
         (json!({ "delete": { "start": "app/z" } }), "''"),
         (json!({ "put": { "key_base64": "/w==" } }), "''"),
     ] {
