@@ -19,7 +19,7 @@ const MIN_UNIX_MILLIS: u64 = 100_000_000_000;
 const MIN_BUMPED_REVISION: u64 = 1_000 * MIN_UNIX_MILLIS;
 
 const FORMATS_HINT: &str = "write a time as '2026-12-12 14:03' (UTC unless followed by an offset such as \
-                     +01:00), as '10m ago', or in Unix seconds";
+                     +01:00), as 10m or '10m ago', or in Unix seconds";
 
 /// A point in a store's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum PointInTime {
 }
 
 /// Parses a command-line time into Unix milliseconds. Accepts `2026-12-12 14:03` (optionally with seconds,
-/// `T`, `Z` or an offset), `10m ago`, `now`, and Unix seconds.
+/// `T`, `Z` or an offset), `10m` or `10m ago`, `now`, and Unix seconds.
 ///
 /// # Errors
 /// A message that lists the accepted formats.
@@ -50,9 +50,10 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
     }
     let time = if text == "now" {
         Some(now_ms())
-    } else if let Some(span) = text.strip_suffix("ago") {
-        kvorum_units::duration_with_unit(span.trim())
-            .and_then(|span| now_ms().checked_sub(span.as_millis().try_into().ok()?))
+    } else if let Some(span) =
+        kvorum_units::duration_with_unit(text.strip_suffix("ago").unwrap_or(text).trim())
+    {
+        span.as_millis().try_into().ok().and_then(|ms| now_ms().checked_sub(ms))
     } else {
         parse_date_ms(text)
     };
@@ -175,6 +176,7 @@ mod tests {
     fn relative_times_count_back_from_now() {
         for (text, seconds) in [
             ("10m ago", 600),
+            ("10m", 600),
             ("1h 30m ago", 5_400),
             ("2 days ago", 172_800),
             ("90s ago", 90),
@@ -197,7 +199,6 @@ mod tests {
             "ago",
             "m ago",
             "10 ago",
-            "10m",
             "soon",
             "14:03",
             "1969-12-31",
