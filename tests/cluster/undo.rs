@@ -313,3 +313,17 @@ async fn one_key_is_listed_compared_and_undone_without_its_neighbours() {
     );
     assert!(run("history u/1 --since 10d").await.contains("good"), "the cluster is younger than that");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn printed_undo_command_works_after_a_failover() {
+    let (mut cluster, operator) = (Builder::new().bootstrap(3).await, Operator::new());
+    let script = format!(
+        "kvorum put a1 v; kvorum put a2 v; kvorum del --prefix a --endpoints {}",
+        cluster.addrs().join(",")
+    );
+    let line = undo_command_for(&script, &operator, &cluster).await;
+    assert!(line.ends_with(&cluster.addrs().join(",")), "{line}");
+    cluster.node(1).kill();
+    cluster.leader().await;
+    assert!(operator.ok(&line, &cluster).await.contains("restored 2 keys"));
+}

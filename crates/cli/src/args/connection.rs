@@ -245,11 +245,16 @@ impl ConnectionArgs {
     }
 
     /// Returns an option and value that select this cluster from any terminal and after any login: the saved
-    /// context, or else one endpoint.
+    /// context, or else all endpoints.
     pub(crate) fn cluster_option(&self, client: &Client) -> (&'static str, String) {
         match self.saved.get() {
             Some(saved) => ("context", saved.name.clone()),
-            None => ("endpoints", self.last_endpoint(client)),
+            None => (
+                "endpoints",
+                Some(self.effective().0.endpoints.join(","))
+                    .filter(|all| !all.is_empty())
+                    .unwrap_or_else(|| self.last_endpoint(client)),
+            ),
         }
     }
 

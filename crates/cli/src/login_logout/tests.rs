@@ -282,14 +282,14 @@ async fn bench_uses_saved_cluster_only_if_named() {
 }
 
 #[tokio::test]
-async fn undo_hint_names_saved_cluster_or_responding_endpoint() {
+async fn undo_hint_names_saved_cluster_or_all_endpoints() {
     let response = json!({ "node_id": 1, "version": "0", "addr": "a:1", "role": "leader", "term": 1,
                          "revision": 8, "succeeded": true,
                          "results": [{ "delete": { "revision": 8, "deleted": 2 } }] });
     let node = MockServer::steps([Step::reply(200, response.to_string())]).await;
     let (home, addr) = (Home(tempfile::tempdir().unwrap()), node.addr());
     let output = home.ok(&format!("del --prefix a --endpoints 127.0.0.1:1,http://{addr}"), &[]).await;
-    assert!(output.ends_with(&format!("--until 8 --endpoints http://{addr}\n")), "{output}");
+    assert!(output.ends_with(&format!("--until 8 --endpoints 127.0.0.1:1,http://{addr}\n")), "{output}");
     home.ok(&format!("login prod --endpoints {addr}"), &[]).await;
     let output = home.ok("del --prefix a", &[]).await;
     assert!(
