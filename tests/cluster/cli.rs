@@ -503,3 +503,16 @@ async fn revision_bump_fails_watches_from_before_restore_as_compacted() {
     assert_eq!(cli.code(&["bump-revision", "9000000000000000"]).await, Some(1));
     assert_eq!(cluster.converge().await.revision, again + 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn put_with_a_ttl_keeps_its_lease_only_if_it_writes() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
+    for code in [0, 4] {
+        assert_eq!(cli.code(&["put", "session", "v", "--ttl", "1h", "--if-absent"]).await, Some(code));
+    }
+    assert_ne!(cli.code(&["put", "", "v", "--ttl", "1h"]).await, Some(0));
+    let lease = cli.ok(&["lease", "list"]).await;
+    let shown = cli.ok(&["lease", "show", lease.trim(), "--keys", "--json"]).await;
+    assert!(shown.contains("3600") && shown.contains("session"), "{shown}");
+}

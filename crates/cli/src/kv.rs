@@ -13,7 +13,9 @@ use kvorum_client::{
 };
 use serde_json::json;
 
-use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, read_document};
+use crate::args::{
+    ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, parse_ttl, read_document,
+};
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
 use crate::output::{Io, Object, cell, escape, is_text, item_json};
@@ -23,6 +25,7 @@ pub(crate) const PUT_HELP: &str = help!(
     "  kvorum put greeting hello
   kvorum put config --file app.toml
   date | kvorum put now
+  kvorum put session/7 alice --ttl 30m
   kvorum put lock me --if-absent
   kvorum put counter 8 --if-revision 41
   kvorum put order/17 paid --idempotency-key \"$(uuidgen)\"
@@ -79,6 +82,9 @@ pub struct PutArgs {
     /// Attach the key to this lease, so that it is deleted when the lease expires
     #[arg(long, value_name = "ID", value_parser = parse_lease_id)]
     lease: Option<i64>,
+    /// Delete the key after this time, by attaching it to a new lease: 30s, 2m, 1h, 7d
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl, conflicts_with_all = ["lease", "idempotency_key"])]
+    ttl: Option<i64>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -155,14 +161,25 @@ fn condition(absent: bool, exists: bool, revision: Option<i64>) -> Option<Condit
 
 pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
+    let value = value(args.value, args.file.as_deref(), io)?;
+    let granted = match args.ttl {
+        Some(ttl) => Some(client.lease_grant(Duration::from_secs(ttl.unsigned_abs())).await?.id),
+        None => None,
+    };
     let options = PutOptions {
         condition: condition(args.if_absent, args.if_exists, args.if_revision),
         idempotency_key: args.idempotency_key,
-        lease: args.lease,
+        lease: granted.or(args.lease),
     };
-    let value = value(args.value, args.file.as_deref(), io)?;
     let key = bytes(args.key);
-    let done = client.put_with(&key, value, options).await.map_err(|error| {
+    let result = client.put_with(&key, value, options).await;
+    if let (Some(id), Err(error)) = (granted, &result)
+        && !matches!(error, Error::OutcomeUnknown { .. })
+    {
+        // A loop that retries the write would pile up leases until they expire.
+        let _ = client.lease_revoke(id).await;
+    }
+    let done = result.map_err(|error| {
         if args.if_absent && matches!(error, Error::ConditionFailed { .. }) {
             return Failure::from(error).hint("the key already exists; omit --if-absent to overwrite it");
         }
