@@ -24,7 +24,7 @@ use crate::scan;
 pub(crate) const PUT_HELP: &str = help!(
     "  kvorum put greeting hello
   kvorum put config --file app.toml
-  date | kvorum put now
+  date | kvorum put now -
   kvorum put session/7 alice --ttl 30m
   kvorum put lock me --if-absent
   kvorum put counter 8 --if-revision 41
@@ -61,7 +61,7 @@ const PREFIX_HINT: &str = "add --prefix for all keys that start with this text";
 pub struct PutArgs {
     /// The key
     key: OsString,
-    /// The value; read from standard input if omitted or `-`
+    /// The value, or `-` for standard input
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
     /// Read the value from a file
@@ -196,16 +196,10 @@ fn value(argument: Option<OsString>, file: Option<&Path>, io: &mut Io<'_>) -> Re
     let dash = Path::new("-");
     match (file, argument) {
         (None, Some(text)) if text != *dash.as_os_str() => Ok(bytes(text)),
-        (None, None) => {
-            // An unset shell variable looks like an omitted value, so an empty one must be explicit.
-            let piped = if io.in_is_terminal { Vec::new() } else { read_document(dash, io)? };
-            let missing = || {
-                Failure::usage("the value is missing, and standard input has none").hint(
-                    "pass it after the key, with --file, or through a pipe; write '' for an empty value",
-                )
-            };
-            Some(piped.into()).filter(|value: &Bytes| !value.is_empty()).ok_or_else(missing)
-        }
+        // An unset shell variable looks like an omitted value, and standard input may be that of a whole loop.
+        (None, None) => Err(Failure::usage("the value is missing").hint(
+            "pass it after the key or with --file; write - for standard input, and '' for an empty value",
+        )),
         (file, _) => Ok(read_document(file.unwrap_or(dash), io)?.into()),
     }
 }

@@ -275,15 +275,11 @@ async fn del_of_all_keys_needs_confirmation() {
 }
 
 #[tokio::test]
-async fn put_without_a_value_reads_a_pipe_unless_that_is_empty() {
+async fn put_without_a_value_leaves_standard_input_unread() {
     let node = MockServer::steps([Step::reply(200, r#"{"revision":2,"created":true,"version":1}"#)]).await;
-    for (input, in_is_terminal, exit) in
-        [("", false, Exit::Usage), ("typed", true, Exit::Usage), ("x\n", false, Exit::Done)]
-    {
-        let mut captured =
-            Captured { input: std::io::Cursor::new(input.into()), in_is_terminal, ..Captured::default() };
-        assert_eq!(captured.run(&node, &["put", "k"]).await, exit, "{}", captured.err());
-    }
+    let mut captured = Captured { input: std::io::Cursor::new("x\n".into()), ..Captured::default() };
+    assert_eq!(captured.run(&node, &["put", "k"]).await, Exit::Usage);
+    assert_eq!(captured.run(&node, &["put", "k", "-"]).await, Exit::Done);
     assert_eq!(node.requests().pop().unwrap().body, b"x\n");
 }
 
