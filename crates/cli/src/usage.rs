@@ -59,6 +59,13 @@ const LONG_HELP_ONLY: [&str; 10] = [
 const SERVE_SHORT_HELP: [&str; 8] =
     ["config", "id", "data-dir", "http-addr", "grpc-addr", "peer-addr", "join", "cluster-secret-file"];
 
+/// Commands of etcdctl that cannot be translated, mostly because its IDs are hexadecimal, and what to use instead.
+const ETCDCTL_HINTS: [(&[&str], &str); 3] = [
+    (&["defrag"], "nodes defragment themselves after `kvorum compact`; `etcdctl defrag` forces it"),
+    (&["move-leader"], "use `kvorum leader transfer ID`, with the decimal ID from `kvorum status`"),
+    (&["lease", "timetolive"], "use `kvorum lease show ID`; `kvorum lease list` shows the IDs"),
+];
+
 /// Parses a process's arguments, starting with the program name.
 ///
 /// # Errors
@@ -67,6 +74,13 @@ pub fn parse<P: Parser>(words: impl IntoIterator<Item = OsString>) -> Result<P, 
     let mut words: Vec<_> = words.into_iter().collect();
     let options = take_leading_options(&mut words);
     let mut words = translate_aliases(words);
+    if let Some((command, hint)) = ETCDCTL_HINTS
+        .iter()
+        .find(|(command, _)| words.get(1..=command.len()).is_some_and(|given| given == *command))
+    {
+        let message = format!("`{}` is a command of etcdctl\nhint: {hint}\n", command.join(" "));
+        return Err(clap::Error::raw(clap::error::ErrorKind::InvalidSubcommand, message));
+    }
     // Without a complete command, they would hide the help or the real error.
     if !options.is_empty()
         && let Some(end) = subcommand_end(&P::command(), &words)
@@ -256,6 +270,13 @@ mod tests {
         }
         assert!(matches!(parsed("members --json").unwrap().command, crate::Command::Member(_)));
         assert!(matches!(parsed("snapshot save file").unwrap().command, crate::Command::Backup(_)));
+        for (line, hint) in [
+            ("defrag", "compact"),
+            ("--json move-leader 2", "leader transfer"),
+            ("lease timetolive 7", "lease show"),
+        ] {
+            assert!(error_text(line).contains(&format!("`kvorum {hint}")), "{line}");
+        }
     }
 
     #[test]
