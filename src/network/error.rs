@@ -363,7 +363,7 @@ fn service_details(error: &Error) -> Value {
         Error::DeletionTooLarge { max_keys, max_bytes } | Error::ScanTooLarge { max_keys, max_bytes } => {
             json!({ "max_keys": max_keys, "max_bytes": max_bytes })
         }
-        Error::Unavailable { has_no_cluster: true, .. } => json!({ "no_cluster": true }),
+        Error::Unavailable { has_no_cluster: true, .. } => json!({ "uninitialized": true }),
         Error::Overloaded { limit: bound, .. } => json!({ "limit": bound.name() }),
         Error::ResponseTooLarge { limit } => json!({ "limit": limit }),
         Error::ResponseUnavailable { revision, reason: _ } => json!({ "revision": revision }),

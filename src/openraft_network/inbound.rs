@@ -133,7 +133,7 @@ pub enum PeerRejection {
 
 impl PeerRejection {
     /// Code of [`Self::NoCluster`], which prompts a leader to admit the node.
-    pub const NO_CLUSTER: &str = "no_cluster";
+    pub const UNINITIALIZED: &str = "uninitialized";
     /// Code of [`Self::CorruptSnapshot`], which prompts the sender to verify its own files.
     pub const CORRUPT_SNAPSHOT: &str = "corrupt_snapshot";
     /// Code returned by a node quarantined with a corrupt log. It has no variant, because Raft does not run
@@ -146,10 +146,10 @@ impl PeerRejection {
         match self {
             Self::WrongNode { .. } => Some("wrong_node"),
             Self::WrongCluster(_) | Self::SenderUninitialized(_) => Some("wrong_cluster"),
-            Self::NoCluster => Some(Self::NO_CLUSTER),
+            Self::NoCluster => Some(Self::UNINITIALIZED),
             Self::CatchingUp { .. } | Self::Corrupt => Some("may_not_vote"),
             Self::NotVoter => Some("not_a_voter"),
-            Self::Diverged { .. } => Some("diverged_log"),
+            Self::Diverged { .. } => Some("log_diverged"),
             Self::OutdatedLeader { .. } => Some("outdated_leader"),
             Self::SnapshotStored => Some("kept_for_recovery"),
             Self::CorruptSnapshot { .. } => Some(Self::CORRUPT_SNAPSHOT),

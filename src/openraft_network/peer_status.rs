@@ -65,7 +65,7 @@ pub struct PeerStatus {
 impl PeerStatus {
     /// Records that a peer has rejected a message with this `code`.
     pub(super) fn record_rejection(&self, target: NodeId, code: Option<&str>) {
-        if code == Some(PeerRejection::NO_CLUSTER) && target != ANY_NODE {
+        if code == Some(PeerRejection::UNINITIALIZED) && target != ANY_NODE {
             self.uninitialized.lock().insert(target);
             self.uninitialized_changed.notify_one();
         }

@@ -58,7 +58,7 @@ async fn join_list_bootstraps_once_even_if_members_return_wiped() {
     }
     wait_for_log(&cluster, 2, &format!("the node at {} is unreachable", cluster.addr(4))).await;
     let (reason, details) = cluster.put_once(2, "k", "lost").await.error(503, "unavailable");
-    assert!(reason.contains("once 2 of the 3 nodes are up") && details["no_cluster"] == true, "{reason}");
+    assert!(reason.contains("once 2 of the 3 nodes are up") && details["uninitialized"] == true, "{reason}");
     cluster.http.post(cluster.addr(2), "/init", &json!([])).await.error(409, "no_quorum");
 
     for id in [3, 4] {

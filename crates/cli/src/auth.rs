@@ -215,7 +215,7 @@ async fn ensure_peers_authenticated(client: &Client) -> Result<(), Failure> {
     let message = format!(
         "nodes {unsecured:?} do not authenticate their peers, so any client could pose as one and read all data; nothing was changed"
     );
-    Err(Failure::failed("unauthenticated_peers", message).hint(
+    Err(Failure::failed("peer_auth_disabled", message).hint(
         "start all nodes with the same --cluster-secret-file, or with --peer-trusted-ca-file, and finish \
          any rollout of them; or add --allow-unauthenticated-peers if only trusted hosts can reach the \
          nodes",

@@ -180,7 +180,7 @@ impl Client {
     /// drops the token when it restarts, or when the token has been idle for `auth_token_ttl`.
     ///
     /// # Errors
-    /// `Unauthenticated` if the password is wrong; `Api` with code `auth_not_enabled` if authentication is
+    /// `Unauthenticated` if the password is wrong; `Api` with code `auth_disabled` if authentication is
     /// disabled.
     pub async fn log_in(&self, user: &str, password: &str) -> Result<String, Error> {
         #[derive(Deserialize)]

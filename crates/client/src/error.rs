@@ -196,7 +196,7 @@ impl ErrorParts {
     pub(crate) fn unavailable(self) -> Error {
         let cause = if matches!(self.code.as_str(), "overloaded" | "throttled") {
             UnavailableCause::Overloaded
-        } else if self.details.contains_key("no_cluster") || self.details.contains_key("corrupt_log") {
+        } else if self.details.contains_key("uninitialized") || self.details.contains_key("corrupt_log") {
             UnavailableCause::NeedsOperator
         } else {
             UnavailableCause::Other

@@ -63,7 +63,7 @@ const MAPPINGS: [Mapping; 24] = [
         "no_root_role",
         Some("the user root does not have the role root"),
     ),
-    ("authentication is not enabled", 409, "auth_not_enabled", None),
+    ("authentication is not enabled", 409, "auth_disabled", None),
     (
         "invalid auth management",
         400,

@@ -60,7 +60,7 @@ const STAMP_SEPARATOR: &str = ".kvorum-stamp-";
 /// execute.
 const CONCLUSIVE_CODES: [&str; 16] = [
     "response_unavailable",
-    "auth_not_enabled",
+    "auth_disabled",
     "compacted",
     "condition_failed",
     "duplicate_key",
@@ -732,7 +732,7 @@ fn classify_api_error<T>(
         }
         "not_leader" | "unavailable" | "overloaded" | "throttled" => {
             let retry_after =
-                if parts.details.contains_key("no_cluster") { Some(NEVER) } else { retry_after };
+                if parts.details.contains_key("uninitialized") { Some(NEVER) } else { retry_after };
             Attempt::Rejected { error: parts.unavailable(), retry_after }
         }
         "condition_failed" => Attempt::Final(Error::ConditionFailed {

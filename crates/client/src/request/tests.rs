@@ -169,13 +169,13 @@ async fn node_error_takes_precedence_over_later_timeout() {
 
 #[tokio::test]
 async fn nodes_without_cluster_are_retried_only_if_another_may_serve() {
-    let body = r#"{"error":{"code":"unavailable","message":"no cluster","details":{"no_cluster":true}}}"#;
-    let no_cluster = || Step::reply(503, body).with_header("retry-after", "1");
-    let lone = MockServer::steps([no_cluster(), value()]).await;
+    let body = r#"{"error":{"code":"unavailable","message":"no cluster","details":{"uninitialized":true}}}"#;
+    let uninitialized = || Step::reply(503, body).with_header("retry-after", "1");
+    let lone = MockServer::steps([uninitialized(), value()]).await;
     let outcome = client(&[lone.addr()], LONG).get("k").await;
     assert!(matches!(outcome, Err(Error::Unavailable { .. })), "{outcome:?}");
 
-    let empty = MockServer::steps([no_cluster(), no_cluster()]).await;
+    let empty = MockServer::steps([uninitialized(), uninitialized()]).await;
     let member = MockServer::steps([Step::error(503, "unavailable"), value()]).await;
     client(&[empty.addr(), member.addr()], LONG).get("k").await.unwrap();
 }

@@ -157,7 +157,7 @@ impl AuthError {
             Self::Denied => "permission_denied",
             Self::WrongPassword => "wrong_password",
             Self::NoPassword => "no_password",
-            Self::NotEnabled => "auth_not_enabled",
+            Self::NotEnabled => "auth_disabled",
             Self::EmptyUserName | Self::EmptyRoleName | Self::BuiltIn | Self::RootRequired | Self::NoKeys => {
                 "invalid_request"
             }
