@@ -192,9 +192,10 @@ pub(super) async fn unless_deposed<T>(
 /// Classifies a failed RPC as definitely not executed or of unknown outcome.
 pub(super) fn to_forward_error(error: &PeerError) -> ForwardError {
     match error {
-        PeerError::Unreachable { .. } | PeerError::Rejected { .. } => {
-            ForwardError::Unavailable(error.to_string())
-        }
+        PeerError::Unreachable { .. } => ForwardError::Unavailable(format!(
+            "no leader is reachable; a majority of the voters must be running and reachable ({error})"
+        )),
+        PeerError::Rejected { .. } => ForwardError::Unavailable(error.to_string()),
         PeerError::Broken { .. } | PeerError::Timeout { .. } => ForwardError::Unknown(error.to_string()),
     }
 }

@@ -125,7 +125,8 @@ fn print_disk(disk: &DiskUsage, io: &mut Io<'_>) -> Result<(), Failure> {
         (human_size(parts.iter().map(|(_, bytes, _)| bytes).sum()), human_size(disk.free_bytes));
     io.line(&format!("\nnode {} uses {used} of its disk, and {free} are free:", disk.node_id))?;
     let rows = parts.map(|(name, bytes, remedy)| vec![name.to_owned(), human_size(bytes), remedy.to_owned()]);
-    io.rows(&["FILES", "SIZE", "FREED BY"], rows)
+    io.rows(&["FILES", "SIZE", "FREED BY"], rows)?;
+    io.line("Files are compressed, and recent writes are only in the Raft log.")
 }
 
 #[cfg(test)]

@@ -32,7 +32,8 @@ Each line sets one key, as written by `kvorum export`: {\"key\":\"k\",\"value\":
 and expires after that many seconds. Other fields are ignored, and other keys are unchanged.
 An import is not atomic: clients see the keys imported so far, and these
 remain if the import fails. It reports where it stopped; resume from there, or start
-over, which is safe because an import is idempotent.
+over, which is safe because an import is idempotent. After Ctrl-C or a timeout, the last
+batch may still be applied, also when a hung node resumes.
 
 From an etcd snapshot (`etcdctl snapshot save`, or the file db of a data directory), the
 keys at its last revision are imported, with its users, roles and raised alarms. If etcd had

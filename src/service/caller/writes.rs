@@ -186,6 +186,13 @@ impl Caller {
                     command.clone().with_principal(self.authorize_latest(Request::Write(command)).await?);
                 self.service.timed_write(self.flow_key(), &command, self.deadline(), timer).await
             }
+            // Apply reports only the fact. This node now has the same permissions, and can say which is missing.
+            Err(denied @ Error::Auth(AuthError::Denied)) => {
+                match self.check_permission(Request::Write(command)) {
+                    Err(explained @ Error::PermissionDenied(_)) => Err(explained),
+                    Ok(_) | Err(_) => Err(denied),
+                }
+            }
             result => result,
         }
     }

@@ -66,7 +66,12 @@ pub(super) async fn replace(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(), F
     let (id, role) = outcome?;
     let role = if role == MemberRole::Voter { "voter" } else { "learner" };
     let text = format!("node {} was removed, and node {id} at {} is a {role}", args.dead, args.addr);
-    io.done(&text, &json!({ "removed": args.dead, "id": id, "role": role }))
+    io.done(&text, &json!({ "removed": args.dead, "id": id, "role": role }))?;
+    if io.err_is_terminal && !io.is_json() {
+        io.out.flush()?;
+        io.notice("hint: update the endpoints of your clients, and save them here with `kvorum login`");
+    }
+    Ok(())
 }
 
 /// Performs the remaining steps, and returns the new node's ID and role.

@@ -28,7 +28,8 @@ pub(crate) const HELP: &str = help!(
 Deletions are listed as versions too. The cluster keeps 24 hours of history by default; older
 versions are in an archive or in backups. Each state in an archive has the history that the cluster
 had at that time: use --until to select an earlier state. Times, where recorded, show when the
-responding node or the archive received the revision. BY is the user, if authentication was enabled."
+responding node or the archive received the revision. BY is the user, if authentication was enabled.
+The times from before a restore are only in the archive."
 );
 
 /// Arguments of `history`.
