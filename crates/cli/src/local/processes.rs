@@ -97,6 +97,8 @@ impl NodeProcesses {
             }
             // Not as an argument, which every user of the machine can read.
             command.env("KVORUM_CLUSTER_SECRET", secret).env_remove("KVORUM_CLUSTER_SECRET_FILE");
+            command
+                .env("KVORUM_CONSOLE", std::env::var_os("KVORUM_CONSOLE").unwrap_or_else(|| "full".into()));
             let child = command
                 .args(["serve", "--id", &node.id.to_string(), "--http-addr", &node.addr])
                 .args(["--join", &plan.addrs().collect::<Vec<_>>().join(",")])
