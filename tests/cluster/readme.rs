@@ -62,7 +62,7 @@ async fn readme_commands_print_expected_output() {
     let mut steps = parse_transcript(&text);
     let mut take =
         |prefix: &str| steps.remove(steps.iter().position(|it| it.command.starts_with(prefix)).unwrap());
-    // The page opens with an example and does the setup for it later. The binary is already built.
+    // The test does the setup itself, because the binary is already built.
     let (start, _, export) = (take("./run.sh"), take("alias kvorum="), take("export KVORUM_ENDPOINTS="));
     let (mut operator, no_cluster) = (Operator::new(), Builder::new().start(0).await);
     operator.set("KVORUM_ENDPOINTS", export.command.split_once('=').unwrap().1);
