@@ -180,7 +180,7 @@ test('every problem is reported with its remedy', () => withPage(cluster, '#/clu
 }` }));
 
 test('client commands select the cluster, and offline commands do not', () => withPage(cluster, '#/backups', async (page) => {
-  await waitForText(page, /kvorum undo PREFIX --since '.*' --context prod/);
+  await waitForText(page, /kvorum undo PREFIX --since '.*' --prefix --context prod/);
   assert.doesNotMatch(await textOf(page, '.code pre'), /--context|--endpoints/);
   // Without a quoted name, the shell would run the rest of it.
   await page.evaluate(async () => (await import('/console/api.js')).updateSession('cluster', { cluster: { name: "it's; ls" } }));
