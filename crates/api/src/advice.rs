@@ -127,6 +127,12 @@ kvorum backup create before.backup --consistency local {node}
 sudo systemctl stop kvorum
 sudo -u kvorum kvorum recover --data-dir /var/lib/kvorum   # or wherever its data is";
             let rest = format!("{needed} needed for quorum: start the others to recover without data loss");
+            let has_standby = self.members.iter().any(|it| it.role == MemberRole::Learner && it.reachable);
+            let recover = if running == 0 && has_standby {
+                "# only if they are permanently lost, see \"Loss of the primary region\" in docs/how-to/zones-and-regions.md"
+            } else {
+                recover
+            };
             return report("no_quorum", &rest, &[&self.start("on their machines"), recover]);
         }
         if voting >= needed {

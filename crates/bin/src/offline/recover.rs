@@ -168,7 +168,11 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         return Ok(Report { lines, json });
     }
     objection.map_or(Ok(()), Err)?;
-    execute(RecoveryPlan { chosen, source, beyond }, args.fence, Report { lines, json })
+    let mut report = execute(RecoveryPlan { chosen, source, beyond }, args.fence, Report { lines, json })?;
+    report.lines.extend((args.force && !args.fence).then(|| {
+"\nIf this is a copy for a drill, do none of this: leave the other members running, and serve the copy\nat another address, without the node's configuration file.".to_owned()
+}));
+    Ok(report)
 }
 
 /// Executes `plan`, and adds the outcome to the report of the inspection. With `fence`, even a learner fences.
