@@ -11,6 +11,7 @@ use kvorum::NodeId;
 use kvorum::config::{Millis, Options, Seconds};
 use kvorum::mvcc::{EngineOptions, Store};
 use kvorum::service::Status;
+use kvorum_rocksdb_manifest::{CURRENT, data_files, manifest_name};
 use serde_json::json;
 
 use crate::cli::Cli;
@@ -84,7 +85,7 @@ async fn corrupt_state_and_snapshot(cluster: &mut TestCluster, node: NodeId) {
 
 /// Returns the largest SST file that the state in `data` shares with a snapshot.
 fn shared_table(data: &Path) -> PathBuf {
-    let tables = files(&state_dir(data), ".sst").into_iter();
+    let tables = live_tables(&state_dir(data)).into_iter();
     let shared = tables.filter_map(|path| Some((fs::metadata(&path).ok()?, path)));
     shared.filter(|(metadata, _)| metadata.nlink() > 1).max_by_key(|(metadata, _)| metadata.len()).unwrap().1
 }
@@ -103,9 +104,16 @@ fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
     files.filter(|path| path.file_name().unwrap().to_str().unwrap().contains(part)).collect()
 }
 
-/// Flips a bit in the largest file whose name contains `part`.
-fn flip_bit_in_largest(dir: &Path, part: &str) {
-    let largest = files(dir, part).into_iter().max_by_key(|path| fs::metadata(path).unwrap().len());
+/// Returns the SST files that the database in `dir` still needs. A compaction that finishes during shutdown may leave
+/// its inputs behind, and the next start deletes them unread.
+fn live_tables(dir: &Path) -> Vec<PathBuf> {
+    let name = manifest_name(&fs::read(dir.join(CURRENT)).unwrap()).unwrap();
+    let live = data_files(&name, &fs::read(dir.join(&name)).unwrap()).unwrap();
+    files(dir, ".sst").into_iter().filter(|path| live.iter().any(|file| path.ends_with(&file.name))).collect()
+}
+
+fn flip_bit_in_largest(files: Vec<PathBuf>) {
+    let largest = files.into_iter().max_by_key(|path| fs::metadata(path).unwrap().len());
     flip_bit(&largest.unwrap());
 }
 
@@ -165,9 +173,9 @@ async fn bit_flip_in_sst_or_manifest_is_detected_and_repaired() {
     cluster.assert_has_all(&acknowledged).await;
     // This includes the leader, which restarts as a follower.
     let leader = cluster.leader().await;
-    corrupt_and_repair(&mut cluster, leader, 2, |state| flip_bit_in_largest(state, ".sst")).await;
+    corrupt_and_repair(&mut cluster, leader, 2, |state| flip_bit_in_largest(live_tables(state))).await;
     let other = cluster.other_than(leader);
-    corrupt_and_repair(&mut cluster, other, 3, |state| flip_bit_in_largest(state, "MANIFEST")).await;
+    corrupt_and_repair(&mut cluster, other, 3, |state| flip_bit_in_largest(files(state, "MANIFEST"))).await;
     cluster.assert_has_all(&acknowledged).await;
 }
 
@@ -186,7 +194,7 @@ async fn single_node_rebuilds_corrupt_state_from_snapshot_and_log() {
             snapshots.into_iter().any(|snapshot| snapshot.join(path.file_name().unwrap()).exists())
         };
         // All SST files that are not shared with a snapshot.
-        let unshared: Vec<_> = files(&state, ".sst").into_iter().filter(|path| !is_shared(path)).collect();
+        let unshared: Vec<_> = live_tables(&state).into_iter().filter(|path| !is_shared(path)).collect();
         assert!(!unshared.is_empty());
         for path in &unshared {
             flip_bit(path);
