@@ -454,10 +454,12 @@ impl Hub {
     /// Returns the next revision to dispatch, if it has been applied.
     pub(super) fn next_to_dispatch(&self) -> Option<i64> {
         let mut registry = self.registry.lock();
+        // Read first: a revision applied after the fast-forward would be read from disk, for no watcher.
+        let applied = self.history.recent().revision();
         self.fast_forward_if_idle(&mut registry);
         registry.respond_to_progress_requests();
         self.history.recent().release_views(registry.cursor);
-        (registry.cursor < self.history.recent().revision()).then(|| registry.cursor.saturating_add(1))
+        (registry.cursor < applied).then(|| registry.cursor.saturating_add(1))
     }
 
     /// Offers a revision to all matching synced watchers, and returns their number and roughly that of their sessions.

@@ -144,3 +144,42 @@ async fn write_popular_key() -> Duration {
     assert!(drain(&mut quiet).iter().any(|message| matches!(message, WatchMessage::Progress { .. })));
     elapsed
 }
+
+/// A history that commits a revision before each access to its event cache, as a concurrent apply might.
+struct RacingHistory(Arc<MemoryHistory>);
+
+impl History for RacingHistory {
+    fn revision(&self) -> i64 {
+        self.0.revision()
+    }
+
+    fn compacted(&self) -> i64 {
+        self.0.compacted()
+    }
+
+    fn recent(&self) -> &RecentEvents {
+        self.0.recent.push(vec![self.0.state.lock().change(&[(b"a", Some(b"v"))])]);
+        &self.0.recent
+    }
+
+    fn events(
+        &self,
+        from: i64,
+        limit: usize,
+        max_bytes: usize,
+        keys: Option<&KeySet>,
+    ) -> Result<Vec<RevisionEvents>, ReadError> {
+        self.0.events(from, limit, max_bytes, keys)
+    }
+}
+
+#[test]
+fn hub_without_watchers_dispatches_nothing_during_concurrent_applies() {
+    let history = RacingHistory(Arc::new(MemoryHistory::new(1_000)));
+    let hub = Arc::new(Hub::new(Arc::new(history), WatchOptions::default()));
+    assert_eq!(hub.next_to_dispatch(), None);
+
+    let mut session = WatchSession::new(Arc::clone(&hub));
+    session.create(WatchRequest { from: Some(1_000), ..one("a") }).unwrap();
+    assert!(hub.next_to_dispatch().is_some());
+}
