@@ -13,18 +13,18 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: kvorum
-  namespace: default
+  name: "kvorum"
+  namespace: "default"
   labels:
     app.kubernetes.io/name: kvorum
-    app.kubernetes.io/instance: kvorum
+    app.kubernetes.io/instance: "kvorum"
 spec:
   # This limits evictions, as by `kubectl drain`. Updates and scaling ignore it.
   maxUnavailable: 1
   selector:
     matchLabels:
       app.kubernetes.io/name: kvorum
-      app.kubernetes.io/instance: kvorum
+      app.kubernetes.io/instance: "kvorum"
 ---
 # A pod with an empty volume contacts these addresses. They are outside the pod template, so that scaling restarts
 # no pod.
@@ -32,21 +32,21 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: kvorum-join
-  namespace: default
+  namespace: "default"
   labels:
     app.kubernetes.io/name: kvorum
-    app.kubernetes.io/instance: kvorum
+    app.kubernetes.io/instance: "kvorum"
 data:
   KVORUM_JOIN: kvorum-1.kvorum.default.svc:21002,kvorum-2.kvorum.default.svc:21002,kvorum-3.kvorum.default.svc:21002
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: kvorum
-  namespace: default
+  name: "kvorum"
+  namespace: "default"
   labels:
     app.kubernetes.io/name: kvorum
-    app.kubernetes.io/instance: kvorum
+    app.kubernetes.io/instance: "kvorum"
     app.kubernetes.io/component: members
 spec:
   # A headless service, so that the nodes can resolve each other before any of them is ready.
@@ -54,7 +54,7 @@ spec:
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: kvorum
-    app.kubernetes.io/instance: kvorum
+    app.kubernetes.io/instance: "kvorum"
   ports:
     - {name: http, port: 21001}
     - {name: etcd, port: 2379}
@@ -64,14 +64,14 @@ apiVersion: v1
 kind: Service
 metadata:
   name: kvorum-client
-  namespace: default
+  namespace: "default"
   labels:
     app.kubernetes.io/name: kvorum
-    app.kubernetes.io/instance: kvorum
+    app.kubernetes.io/instance: "kvorum"
 spec:
   selector:
     app.kubernetes.io/name: kvorum
-    app.kubernetes.io/instance: kvorum
+    app.kubernetes.io/instance: "kvorum"
   ports:
     - {name: http, port: 21001}
     - {name: etcd, port: 2379}
@@ -79,17 +79,17 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: kvorum
-  namespace: default
+  name: "kvorum"
+  namespace: "default"
   labels:
     app.kubernetes.io/name: kvorum
-    app.kubernetes.io/instance: kvorum
+    app.kubernetes.io/instance: "kvorum"
   # The chart compares an upgrade with these.
   annotations:
     kvorum/replicas: "3"
     kvorum/storage: size=20Gi,className=
 spec:
-  serviceName: kvorum
+  serviceName: "kvorum"
   replicas: 3
   # Pod ordinals double as node IDs.
   ordinals:
@@ -102,12 +102,12 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: kvorum
-      app.kubernetes.io/instance: kvorum
+      app.kubernetes.io/instance: "kvorum"
   template:
     metadata:
       labels:
         app.kubernetes.io/name: kvorum
-        app.kubernetes.io/instance: kvorum
+        app.kubernetes.io/instance: "kvorum"
     spec:
       automountServiceAccountToken: false
       # Service links would add KVORUM_… variables, which the server could take for options.
@@ -129,7 +129,7 @@ spec:
               labelSelector:
                 matchLabels:
                   app.kubernetes.io/name: kvorum
-                  app.kubernetes.io/instance: kvorum
+                  app.kubernetes.io/instance: "kvorum"
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
@@ -137,7 +137,7 @@ spec:
                 labelSelector:
                   matchLabels:
                     app.kubernetes.io/name: kvorum
-                    app.kubernetes.io/instance: kvorum
+                    app.kubernetes.io/instance: "kvorum"
       containers:
         - name: kvorum
           args: [serve, --config, /etc/kvorum/kvorum.toml]
@@ -202,7 +202,7 @@ spec:
         - name: tmp
           emptyDir: {}
         - name: secret
-          secret: {secretName: kvorum, defaultMode: 0440}
+          secret: {secretName: "kvorum", defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -55,6 +55,14 @@ ids_can_be_unset() {
         ! grep -E '(runAsUser|runAsGroup|fsGroup):' "$ETCD_WORK/rendered"
 }
 
+# Unquoted, YAML reads these valid names as a boolean and a number.
+names_are_quoted() {
+    helm template on "$CHART" --namespace 2026 --values "$ROOT/tests/helm/all-options.yaml" \
+        --set-string={existingSecret,storage.className,{backup,monitoring}.credentialsSecret}=2026 >"$ETCD_WORK/rendered" &&
+        helm template on "$CHART" >>"$ETCD_WORK/rendered" &&
+        ! grep -E '[:-] (on|2026)([,}]|$)' "$ETCD_WORK/rendered"
+}
+
 manifest_is_current() {
     "$ROOT/packaging/helm/manifest.sh" | diff -u "$ROOT/packaging/kubernetes/kvorum.yaml" - ||
         { say 'run: packaging/helm/manifest.sh >packaging/kubernetes/kvorum.yaml' && return 1; }
@@ -77,6 +85,7 @@ part 'values schema rejects invalid values' schema_rejects_invalid_values || fai
 part 'chart has the version of the server' versions_match || failed=1
 part 'readiness delay outlasts the DNS cache' delay_outlasts_dns_cache || failed=1
 part 'user and group IDs can be unset' ids_can_be_unset || failed=1
+part 'names are quoted' names_are_quoted || failed=1
 part 'plain manifest is current' manifest_is_current || failed=1
 # Every process, address and mount of the scenario vanishes with these namespaces.
 isolated=(unshare --mount --net --pid --fork --kill-child --mount-proc)

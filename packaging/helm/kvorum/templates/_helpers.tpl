@@ -1,7 +1,7 @@
 {{/* The labels of all resources, and the pod selector, which is immutable: never add a version. */}}
 {{- define "kvorum.labels" -}}
 app.kubernetes.io/name: kvorum
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
 {{- define "kvorum.image" -}}

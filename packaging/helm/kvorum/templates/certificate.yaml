@@ -2,12 +2,12 @@
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ $.Release.Name }}
-  namespace: {{ $.Release.Namespace }}
+  name: {{ $.Release.Name | quote }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "kvorum.labels" $ | nindent 4 }}
 spec:
-  secretName: {{ include "kvorum.tlsSecret" $ }}
+  secretName: {{ include "kvorum.tlsSecret" $ | quote }}
   issuerRef:
     {{- toYaml . | nindent 4 }}
   privateKey: {algorithm: ECDSA, size: 256}

@@ -4,8 +4,8 @@
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ .Release.Name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ .Release.Name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- toYaml $labels | nindent 4 }}
 spec:
@@ -21,11 +21,11 @@ spec:
       tlsConfig:
         serverName: {{ .Release.Name }}-client.{{ .Release.Namespace }}.svc
         ca:
-          secret: {name: {{ include "kvorum.tlsSecret" . }}, key: ca.crt}
+          secret: {name: {{ include "kvorum.tlsSecret" . | quote }}, key: ca.crt}
       {{- with $monitoring.credentialsSecret }}
       basicAuth:
-        username: {name: {{ . }}, key: username}
-        password: {name: {{ . }}, key: password}
+        username: {name: {{ . | quote }}, key: username}
+        password: {name: {{ . | quote }}, key: password}
       {{- end }}
       relabelings:
         # The alerts expect one job per cluster, whose name starts with `kvorum`.
@@ -38,8 +38,8 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ .Release.Name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- toYaml $labels | nindent 4 }}
 spec:

@@ -5,7 +5,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ .Release.Name }}-scale-down
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "kvorum.labels" . | nindent 4 }}
   annotations:
@@ -48,7 +48,7 @@ spec:
             - {name: tls, mountPath: /etc/kvorum-tls, readOnly: true}
       volumes:
         - name: secret
-          secret: {secretName: {{ include "kvorum.secret" . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "kvorum.secret" . | quote }}, defaultMode: 0440}
         - name: tls
-          secret: {secretName: {{ include "kvorum.tlsSecret" . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "kvorum.tlsSecret" . | quote }}, defaultMode: 0440}
 {{- end }}

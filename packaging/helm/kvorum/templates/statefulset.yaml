@@ -2,8 +2,8 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ .Release.Name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "kvorum.labels" . | nindent 4 }}
   # The chart compares an upgrade with these.
@@ -14,7 +14,7 @@ metadata:
     kvorum/maintenance: "true"
     {{- end }}
 spec:
-  serviceName: {{ .Release.Name }}
+  serviceName: {{ .Release.Name | quote }}
   replicas: {{ .Values.replicas }}
   # Pod ordinals double as node IDs.
   ordinals:
@@ -76,7 +76,7 @@ spec:
           envFrom:
             - configMapRef: {name: {{ .Release.Name }}-join}
             {{- with .Values.backup.credentialsSecret }}
-            - secretRef: {name: {{ . }}}
+            - secretRef: {name: {{ . | quote }}}
             {{- end }}
           # These override the configuration file, which was generated for the first pod.
           env:
@@ -147,10 +147,10 @@ spec:
         - name: tmp
           emptyDir: {}
         - name: secret
-          secret: {secretName: {{ include "kvorum.secret" . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "kvorum.secret" . | quote }}, defaultMode: 0440}
         {{- if .Values.certManager.issuerRef }}
         - name: tls
-          secret: {secretName: {{ include "kvorum.tlsSecret" . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "kvorum.tlsSecret" . | quote }}, defaultMode: 0440}
         {{- end }}
   volumeClaimTemplates:
     - metadata:
@@ -158,7 +158,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}
-        storageClassName: {{ . }}
+        storageClassName: {{ . | quote }}
         {{- end }}
         resources:
           requests:
