@@ -323,7 +323,8 @@ def expiry_of_a_large_lease(node):
 
 @case
 def expiry_of_many_leases(node):
-    due = time.monotonic() + 90
+    # The leases expire together, after a setup that takes over 90 seconds on a busy machine.
+    due = time.monotonic() + 210
     node.grant(100_000, lambda: round(due - time.monotonic()))
     node.fill((key(number), noise(1023), number // 3 + 1) for number in range(300_000))
     return expiry(node)
