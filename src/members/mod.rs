@@ -63,6 +63,8 @@ pub struct Members {
     cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set while this learner should request promotion once it has caught up.
     promotion: Marker,
+    /// When this learner could first have served a linearizable read.
+    caught_up_at: OnceLock<Instant>,
     /// When an operator last chose this node as the leader, and its vote at that time.
     chosen_manually: Mutex<Option<(Instant, Vote)>>,
     /// Why this leader has not transferred to a voter of higher priority.
@@ -84,6 +86,7 @@ impl Members {
             client_addrs: ClientAddrs::default(),
             cert_expires_in_seconds: OnceLock::new(),
             promotion: Marker::load(&node.data, "promote-pending"),
+            caught_up_at: OnceLock::new(),
             chosen_manually: Mutex::default(),
             priority_blocker: Mutex::default(),
             fenced: tokio::sync::watch::Sender::new(None),

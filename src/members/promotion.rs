@@ -14,15 +14,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::Members;
-use super::progress::{is_caught_up, target_voters};
+use super::progress::{POLL_INTERVAL, is_caught_up, target_voters};
 use super::quorum::Unavailable;
+use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 
 /// Interval between checks of the learner's progress.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a learner that has caught up delays its readiness. It is not promoted while a voter is down, and the
+/// repair of that voter may be waiting for this node.
+const MAX_READINESS_DELAY: Duration = Duration::from_secs(10);
 
 /// Requests promotion while the marker is set. Runs until the node is dropped.
 pub(super) async fn run(members: Weak<Members>, mut wants_promotion: watch::Receiver<bool>) {
@@ -43,6 +48,49 @@ pub(super) async fn run(members: Weak<Members>, mut wants_promotion: watch::Rece
 }
 
 impl Members {
+    /// Returns whether this node must not pass a health check yet. Call it only after a linearizable read: the first
+    /// call starts [`MAX_READINESS_DELAY`].
+    ///
+    /// In etcd, a member that was added as a voter votes by the time it serves a read. A rolling replacement then stops
+    /// the next member, which would lose quorum if this one were still a learner.
+    pub(crate) fn awaits_promotion(&self) -> bool {
+        if self.node.config.etcd.is_none() || !self.promotion.is_set() {
+            return false;
+        }
+        let stored = self.consensus.raft_status().membership;
+        // A joint configuration still needs a quorum of the old voters.
+        let is_voter = matches!(&stored.membership().get_joint_config()[..], [voters] if voters.contains(&self.node.id()));
+        !is_voter && self.caught_up_at.get_or_init(Instant::now).elapsed() < MAX_READINESS_DELAY
+    }
+
+    /// Waits while [`Self::awaits_promotion`] holds.
+    ///
+    /// # Errors
+    /// [`Error::ReadTimeout`] at the deadline.
+    pub(crate) async fn wait_for_promotion(&self, deadline: Deadline) -> Result<(), Error> {
+        while self.awaits_promotion() {
+            if deadline.has_passed() {
+                return Err(Error::ReadTimeout(deadline.timeout));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Checks that this node can serve a linearizable read, and is not about to be promoted.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] with the reason.
+    pub(crate) async fn ready(&self) -> Result<(), Error> {
+        self.consensus.ready().await?;
+        if self.awaits_promotion() {
+            return Err(Error::unavailable(
+                "this member has caught up, and is waiting for its promotion to voter",
+            ));
+        }
+        Ok(())
+    }
+
     /// Requests promotion if this learner has caught up, and clears the marker once it is a voter.
     async fn request_promotion(&self) -> Result<(), Error> {
         let id = self.node.id();

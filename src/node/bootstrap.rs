@@ -203,7 +203,7 @@ fn init_command(members: &Members) -> String {
 
 /// Logs etcd's readiness lines as soon as clients can be served.
 async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
-    while members.consensus.ready().await.is_err() {
+    while members.ready().await.is_err() {
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
     // A script that waits for these lines may then ask any member for the member list.

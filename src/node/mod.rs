@@ -217,7 +217,7 @@ impl Node {
     /// Returns a future that notifies the process supervisor when the node is ready, and then keeps it
     /// updated on the node's status.
     pub fn notify_supervisor(&self, config: &Config) -> impl Future<Output = ()> + Send + use<> {
-        sd_status::run(Arc::clone(&self.service.consensus), config.etcd.is_some())
+        sd_status::run(Arc::clone(&self.service.members), config.etcd.is_some())
     }
 
     /// Waits until the node has been removed from its cluster.

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::consensus::Consensus;
+use crate::members::Members;
 use crate::node::sd_notify::{self, Notification};
 
 /// How long readiness is withheld from the supervisor. No node serves without a quorum, so an operator who
@@ -19,19 +19,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Notifies the supervisor when the node is ready, then sends its status periodically for as long as Raft
 /// responds. `auto_bootstrap` is true for a node that joins or bootstraps a cluster without an operator.
-pub(super) async fn run(consensus: Arc<Consensus>, auto_bootstrap: bool) {
+pub(super) async fn run(members: Arc<Members>, auto_bootstrap: bool) {
     if !sd_notify::is_enabled() {
         return;
     }
     let _ = tokio::time::timeout(
         READY_TIMEOUT,
-        sd_notify::with_timeout_extension(wait_until_serving(&consensus, auto_bootstrap)),
+        sd_notify::with_timeout_extension(wait_until_serving(&members, auto_bootstrap)),
     )
     .await;
     loop {
-        let not_ready = consensus.ready().await.err().map(|error| error.to_string());
+        let not_ready = members.ready().await.err().map(|error| error.to_string());
         // This call goes through the Raft task, so a hung Raft stops the notifications.
-        if consensus.node.is_initialized().await.is_ok() {
+        if members.node.is_initialized().await.is_ok() {
             sd_notify::notify(Notification::Ready(not_ready.as_deref().unwrap_or("serving")));
         }
         tokio::time::sleep(sd_notify::ping_interval()).await;
@@ -40,10 +40,10 @@ pub(super) async fn run(consensus: Arc<Consensus>, auto_bootstrap: bool) {
 
 /// Waits until the node serves reads. Returns immediately if an operator has yet to bootstrap a cluster or
 /// add the node to one, since that may require the node to be running.
-async fn wait_until_serving(consensus: &Consensus, auto_bootstrap: bool) {
+async fn wait_until_serving(members: &Members, auto_bootstrap: bool) {
     loop {
-        let has_cluster = auto_bootstrap || consensus.node.is_initialized().await.unwrap_or(false);
-        if !has_cluster || consensus.ready().await.is_ok() {
+        let has_cluster = auto_bootstrap || members.node.is_initialized().await.unwrap_or(false);
+        if !has_cluster || members.ready().await.is_ok() {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

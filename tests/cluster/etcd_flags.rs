@@ -295,6 +295,43 @@ async fn initial_cluster_bootstraps_once_despite_late_or_wiped_members() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn added_member_votes_once_it_is_healthy() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut first = Member::new(dir.path(), "a");
+    first.start(&first.entries(), "new");
+    first.wait_for_log("ready to serve client requests").await;
+    let add = async |name| {
+        let mut member = Member::new(dir.path(), name);
+        first.post("/v3/cluster/member/add", &json!({ "peerURLs": [member.peer_url] })).await.unwrap();
+        member.start(&format!("{},{}", first.entries(), member.entries()), "existing");
+        member
+    };
+    let read = async |member: &Member| member.post("/v3/kv/range", &json!({ "key": "YQ==" })).await;
+    let is_learner = async |member: &Member| {
+        member.post("/v3/maintenance/status", &json!({})).await.unwrap()["isLearner"] == true
+    };
+
+    let mut second = add("b").await;
+    eventually("the member is healthy", async || {
+        let response = second.http.send("GET", &second.client_addr, "/health", &[], String::new()).await;
+        let response = response.map_err(|error| error.to_string())?;
+        if response.status == 200 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+    assert!(!is_learner(&second).await);
+
+    let third = add("c").await;
+    eventually("the member serves reads", async || read(&third).await).await;
+    second.kill().await;
+    assert_all_serve(std::slice::from_ref(&first)).await;
+
+    // A member that cannot be promoted, because a voter is down, serves all the same.
+    let fourth = add("d").await;
+    eventually("the learner serves reads", async || read(&fourth).await).await;
+    assert!(is_learner(&fourth).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sole_member_accepts_new_members_after_peer_url_update() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = Vec::from(["a", "b"].map(|name| Member::new(dir.path(), name)));

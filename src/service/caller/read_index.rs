@@ -28,6 +28,11 @@ impl Caller {
                 };
                 if is_known || matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() }
             },
-        )
+        )?;
+        match consistency {
+            // `etcdctl endpoint health` is such a read.
+            Consistency::Linearizable => self.service.members.wait_for_promotion(deadline).await,
+            Consistency::Local => Ok(()),
+        }
     }
 }
