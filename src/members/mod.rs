@@ -1,7 +1,7 @@
 //! Cluster membership: bootstrap, membership changes and leadership transfer.
 //!
 //! After a cluster is bootstrapped, nodes join as learners and can be promoted, given a new address, replaced
-//! and removed. A node id is never reused. Each layer depends only on the earlier ones:
+//! and removed. Each layer depends only on the earlier ones:
 //!
 //! 1. `handshake`, `admin_rpc`, `status`, `progress` and `quorum`: queries between members.
 //! 2. `leader_transfer`, `bootstrap::rejoin`, `voters`, `learners` and `switchover`: the leader's individual steps.

@@ -19,9 +19,12 @@ use tokio::time::Instant;
 use super::Members;
 use super::progress::{POLL_INTERVAL, is_caught_up, target_voters};
 use super::quorum::Unavailable;
+use crate::StoredMembership;
+use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
+use crate::raft_types::with_raft_state;
 
 /// Interval between checks of the learner's progress.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,14 +56,10 @@ impl Members {
     ///
     /// In etcd, a member that was added as a voter votes by the time it serves a read. A rolling replacement then stops
     /// the next member, which would lose quorum if this one were still a learner.
-    pub(crate) fn awaits_promotion(&self) -> bool {
-        if self.node.config.etcd.is_none() || !self.promotion.is_set() {
-            return false;
-        }
-        let stored = self.consensus.raft_status().membership;
-        // A joint configuration still needs a quorum of the old voters.
-        let is_voter = matches!(&stored.membership().get_joint_config()[..], [voters] if voters.contains(&self.node.id()));
-        !is_voter && self.caught_up_at.get_or_init(Instant::now).elapsed() < MAX_READINESS_DELAY
+    fn awaits_promotion(&self) -> bool {
+        self.node.config.etcd.is_some()
+            && self.promotion.is_set()
+            && self.caught_up_at.get_or_init(Instant::now).elapsed() < MAX_READINESS_DELAY
     }
 
     /// Waits while [`Self::awaits_promotion`] holds.
@@ -91,6 +90,16 @@ impl Members {
         Ok(())
     }
 
+    /// Returns whether `membership` is still the latest after a linearizable read. While it catches up, a node that
+    /// reuses the ID of a removed member finds that ID in old memberships.
+    async fn is_current(&self, membership: &StoredMembership) -> Result<bool, Error> {
+        self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
+        // Unlike the Raft status, this cannot lag behind the state machine.
+        let latest =
+            with_raft_state(&self.node.raft, |state| *state.membership_state.effective().log_id()).await;
+        Ok(latest.is_ok_and(|latest| latest == *membership.log_id()))
+    }
+
     /// Requests promotion if this learner has caught up, and clears the marker once it is a voter.
     async fn request_promotion(&self) -> Result<(), Error> {
         let id = self.node.id();
@@ -103,8 +112,11 @@ impl Members {
         }
         let voters = target_voters(&membership);
         if voters.contains(&id) {
-            self.set_wants_promotion(None)?;
-            tracing::info!("this node has caught up and is now a voter");
+            // A joint configuration still needs a quorum of the old voters.
+            if membership.membership().get_joint_config().len() == 1 && self.is_current(&membership).await? {
+                self.set_wants_promotion(None)?;
+                tracing::info!("this node has caught up and is now a voter");
+            }
             return Ok(());
         }
         // The node would raise the quorum size without being able to vote.
@@ -121,6 +133,9 @@ impl Members {
         // After a switchover, this node is in the standby region. It may have been promoted and demoted unnoticed.
         let intended: BTreeSet<_> = serde_json::from_slice(&self.promotion.content()).unwrap_or_default();
         if !intended.is_empty() && intended.is_disjoint(&voters) {
+            if !self.is_current(&membership).await? {
+                return Ok(());
+            }
             tracing::info!("all voters have been replaced since this node was added; it stays a learner");
             return self.set_wants_promotion(None);
         }

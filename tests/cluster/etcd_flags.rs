@@ -332,6 +332,28 @@ async fn added_member_votes_once_it_is_healthy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn added_member_is_promoted_although_its_old_log_lists_it_as_a_voter() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b", "c"].map(|name| Member::new(dir.path(), name));
+    let list = members.each_ref().map(Member::entries).join(",");
+    for member in &mut members {
+        member.start(&list, "new");
+    }
+    wait_for_agreement(&members).await;
+    let status = members[2].post("/v3/maintenance/status", &json!({})).await.unwrap();
+    members[2].kill().await;
+    assert_all_serve(&members[..2]).await;
+
+    let id = json!({ "ID": status["header"]["member_id"] });
+    members[0].post("/v3/cluster/member/remove", &id).await.unwrap();
+    members[0].post("/v3/cluster/member/add", &json!({ "peerURLs": [members[2].peer_url] })).await.unwrap();
+    members[2].start(&list, "existing");
+    members[2].wait_for_log("this node has caught up and is now a voter").await;
+    members[1].kill().await;
+    assert_all_serve(&members[..1]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sole_member_accepts_new_members_after_peer_url_update() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = Vec::from(["a", "b"].map(|name| Member::new(dir.path(), name)));
