@@ -167,6 +167,8 @@ part 'cluster is recovered from its last volume'
 cp "$ACKNOWLEDGED" /lab/backed-up
 follow kubernetes '-- kvorum status' 's/kvorum-1/kvorum-3/; s/status/get --prefix written/'
 kubectl delete pvc data-kvorum-{1,2} --wait=false
+kubectl delete pod kvorum-{1,2}
+retry kubectl wait --for=condition=PodScheduled pod/kvorum-{1,2}
 stop_members
 expect_backup
 follow kubernetes 'kvorum recover'
