@@ -5,7 +5,7 @@
 //! expires its own lease on that leader and requests pre-votes. It never expires another node's lease and
 //! never skips the pre-vote, so a leader that a quorum can still reach keeps its term. A machine that loses
 //! power or network sends nothing, so the usual election timeout applies. After a false alarm, the voter
-//! rejects pre-votes again as soon as it hears from the leader (`openraft_network/inbound.rs`).
+//! rejects pre-votes again as soon as it hears from the leader (`openraft_network/peer_status.rs`).
 //!
 //! Neither reads nor client leases depend on Raft's leader lease (`quorum_check.rs`), so expiring it early
 //! risks only an unnecessary election.

@@ -129,6 +129,7 @@ impl Consensus {
             advertised: node.addrs.advertise.clone(),
             raft: raft.clone(),
             read_index: read_index.clone(),
+            transport: transport.clone(),
             vote_guard: node.vote_guard.clone(),
             applied: state_machine.watch_applied(),
             status: status.clone(),
@@ -144,7 +145,8 @@ impl Consensus {
             timeout: config.raft.election_timeout_max,
         };
         runtime.spawn(failure_detector.run());
-        runtime.spawn(heartbeat_suppression::run(raft.clone(), status.clone()));
+        runtime.spawn(heartbeat_suppression::run(raft.clone(), transport.clone(), status.clone()));
+        runtime.spawn(detect_pauses(transport.clone(), config.raft.heartbeat_interval, status.clone()));
         runtime.spawn(track_membership(transport.clone(), status.clone()));
         let backlog = Backlog::new(node.id(), config.limits.max_inflight_requests);
         let has_join_list = config.etcd.is_some() || !config.network.join.is_empty();
@@ -196,7 +198,13 @@ impl Consensus {
 
     /// Returns the members whose readiness probes have reached this leader within the last `window`.
     pub(crate) fn recent_probers(&self, window: Duration) -> BTreeSet<NodeId> {
-        self.probed_at.lock().iter().filter(|(_, at)| at.elapsed() <= window).map(|(id, _)| *id).collect()
+        let pauses = &self.node.transport.peer_status().pauses;
+        self.probed_at
+            .lock()
+            .iter()
+            .filter(|(_, at)| pauses.running_time(**at) <= window)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Sends this node's free disk space to the leader now, instead of with the next readiness probe.
@@ -388,6 +396,15 @@ impl Consensus {
         unfinished.timer = None;
         result
     }
+}
+
+/// Runs the pause detector until Raft stops.
+async fn detect_pauses(
+    transport: Transport,
+    heartbeat_interval: Duration,
+    mut status: watch::Receiver<RaftStatus>,
+) {
+    transport.peer_status().pauses.run(heartbeat_interval, status.wait_for(|_| false)).await;
 }
 
 /// Keeps the transport informed of the effective membership, until Raft stops.

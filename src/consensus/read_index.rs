@@ -365,7 +365,8 @@ impl ReadIndex {
     }
 
     /// Returns the commit index if this node is the leader and has a recent quorum acknowledgement. Sends no
-    /// messages, so a leader that was just deposed may succeed too: never serve a read based on the result.
+    /// messages, so a leader that was deposed just now, or while it was paused, may succeed too: never serve a read
+    /// based on the result.
     pub(super) fn unconfirmed_commit_index(&self) -> Committed {
         let me = self.inner.transport.node_id();
         let metrics = self.inner.raft.metrics();
@@ -378,7 +379,8 @@ impl ReadIndex {
         }
         let is_sole_voter = metrics.membership_config.voter_ids().all(|voter| voter == me);
         let since_ack = metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed());
-        if !is_sole_voter && since_ack.is_none_or(|since_ack| since_ack > self.inner.quorum_ack_window) {
+        let pauses = &self.inner.transport.peer_status().pauses;
+        if !is_sole_voter && since_ack.is_none_or(|it| pauses.exceeds(it, self.inner.quorum_ack_window)) {
             return Err(ForwardError::Unavailable(format!(
                 "leader {me} has no quorum; a majority of the voters must be running and reachable"
             )));

@@ -9,7 +9,8 @@
 //! Openraft keeps reporting the last leader even after it has lost its quorum. In this module, a node has a
 //! leader only while one is confirmed.
 //!
-//! The task probes about once a second, without a round of messages to the voters.
+//! The task probes about once a second, without a round of messages to the voters. Its timeouts do not count the
+//! pauses of this process.
 
 mod lag;
 mod logging;
@@ -29,8 +30,9 @@ use self::state::ReadinessState;
 use super::raft_status::{RaftStatus, no_leader_reason};
 use super::read_index::ReadIndex;
 use crate::error::Error;
-use crate::openraft_network::VoteGuard;
 use crate::openraft_network::forward::ForwardError;
+use crate::openraft_network::pause_detector::PauseDetector;
+use crate::openraft_network::{Transport, VoteGuard};
 use crate::raft_types::with_raft_state;
 use crate::tasks::Handle;
 use crate::{NodeId, Raft, Vote};
@@ -87,6 +89,7 @@ pub(super) struct ReadinessProbe {
     pub(super) advertised: String,
     pub(super) raft: Raft,
     pub(super) read_index: ReadIndex,
+    pub(super) transport: Transport,
     pub(super) vote_guard: VoteGuard,
     pub(super) applied: watch::Receiver<u64>,
     pub(super) status: watch::Receiver<RaftStatus>,
@@ -196,18 +199,21 @@ impl ReadinessProbe {
                 },
                 state = self.probe(&latest, was_removed, &mut lag) => state,
             };
-            let finished_at = Instant::now();
-            logger.log_readiness(&state, &latest, finished_at.duration_since(last_had_leader));
             if state.has_leader() {
-                last_had_leader = finished_at;
+                last_had_leader = Instant::now();
             }
+            let leaderless_for = self.pauses().running_time(last_had_leader);
+            // Its request may have timed out during a pause.
+            let was_paused = started_at.elapsed() > self.pauses().running_time(started_at) + PROBE_TIMEOUT;
+            if was_paused && !state.has_leader() && leaderless_for < LEADER_LOSS_TIMEOUT {
+                continue;
+            }
+            logger.log_readiness(&state, &latest, leaderless_for);
             let current = match state {
                 // Its watchers would receive no more events, stuck at revisions that diverge from the
                 // cluster's.
                 _ if self.vote_guard.ensure_not_diverged().is_err() => Connectivity::Isolated,
-                _ if finished_at.duration_since(last_had_leader) < LEADER_LOSS_TIMEOUT => {
-                    Connectivity::Connected
-                }
+                _ if leaderless_for < LEADER_LOSS_TIMEOUT => Connectivity::Connected,
                 ReadinessState::Isolated(_) | ReadinessState::Removed => Connectivity::Isolated,
                 ReadinessState::Ready | ReadinessState::Behind { .. } | ReadinessState::NoLeader(_) => {
                     Connectivity::Leaderless
@@ -227,9 +233,13 @@ impl ReadinessProbe {
         }
     }
 
+    fn pauses(&self) -> &PauseDetector {
+        &self.transport.peer_status().pauses
+    }
+
     /// Determines this node's readiness with respect to the leader in `status`.
     async fn probe(&self, status: &RaftStatus, was_removed: bool, lag: &mut LagTracker) -> ReadinessState {
-        let deadline = Instant::now() + PROBE_TIMEOUT;
+        let started_at = Instant::now();
         let Some(leader) = status.leader else {
             // A removed node stays removed until a leader contacts it again.
             let is_removed = was_removed || self.is_removed_according_to_peers(status).await;
@@ -237,11 +247,11 @@ impl ReadinessProbe {
             return if is_removed { ReadinessState::Removed } else { ReadinessState::NoLeader(reason()) };
         };
         let behind = |committed| ReadinessState::Behind { applied: *self.applied.borrow(), committed };
-        let request = tokio::time::timeout_at(deadline, self.committed(status)).await;
-        if let Ok(Ok(index)) = request {
-            lag.record(index, deadline - PROBE_TIMEOUT);
+        let request = self.pauses().timeout(started_at, PROBE_TIMEOUT, self.committed(status)).await;
+        if let Some(Ok(index)) = request {
+            lag.record(index, started_at);
             let (is_applied, hears_leader) =
-                join(self.wait_applied(index, deadline), self.wait_for_heartbeat(leader)).await;
+                join(self.wait_applied(index, started_at), self.wait_for_heartbeat(leader)).await;
             return match (is_applied, hears_leader) {
                 (_, false) => ReadinessState::Isolated(leader),
                 (true, true) => ReadinessState::Ready,
@@ -250,20 +260,20 @@ impl ReadinessProbe {
         }
         let hears_leader = self.has_recent_heartbeat(leader).await;
         match request {
-            Ok(Err(ForwardError::NotMember)) if !hears_leader => ReadinessState::Removed,
+            Some(Err(ForwardError::NotMember)) if !hears_leader => ReadinessState::Removed,
             // The nodes that knew of the removal may be gone by now.
             _ if was_removed && !hears_leader => ReadinessState::Removed,
             _ if !hears_leader && self.is_removed_according_to_peers(status).await => ReadinessState::Removed,
             // A joining node learns of the members one by one.
-            Ok(Err(ForwardError::NotMember)) => behind(None),
+            Some(Err(ForwardError::NotMember)) => behind(None),
             _ if hears_leader && status.leader_addr().is_none() => behind(None),
-            Ok(Err(ForwardError::Unavailable(reason) | ForwardError::Unknown(reason))) => {
+            Some(Err(ForwardError::Unavailable(reason) | ForwardError::Unknown(reason))) => {
                 ReadinessState::NoLeader(reason)
             }
-            Ok(Ok(_) | Err(ForwardError::NotLeader { .. })) => {
+            Some(Ok(_) | Err(ForwardError::NotLeader { .. })) => {
                 ReadinessState::NoLeader("the leader is changing".to_owned())
             }
-            Err(_) => {
+            None => {
                 ReadinessState::NoLeader(format!("node {leader} did not respond within {PROBE_TIMEOUT:?}"))
             }
         }
@@ -304,18 +314,17 @@ impl ReadinessProbe {
         join_all(request).await.contains(&true)
     }
 
-    async fn wait_applied(&self, index: u64, deadline: Instant) -> bool {
+    async fn wait_applied(&self, index: u64, started_at: Instant) -> bool {
         let mut applied = self.applied.clone();
         let reached = applied.wait_for(|applied| *applied >= index);
-        matches!(tokio::time::timeout_at(deadline, reached).await, Ok(Ok(_)))
+        matches!(self.pauses().timeout(started_at, PROBE_TIMEOUT, reached).await, Some(Ok(_)))
     }
 
     /// Returns whether a message from the leader arrived recently, or arrives within the probe timeout.
     async fn wait_for_heartbeat(&self, leader: NodeId) -> bool {
-        let deadline = Instant::now() + PROBE_TIMEOUT;
-        // A process that was paused still has the messages from that time in its socket buffers.
+        let started_at = Instant::now();
         while !self.has_recent_heartbeat(leader).await {
-            if Instant::now() >= deadline {
+            if self.pauses().running_time(started_at) >= PROBE_TIMEOUT {
                 return false;
             }
             tokio::time::sleep(HEARTBEAT_POLL_INTERVAL).await;
@@ -335,7 +344,7 @@ impl ReadinessProbe {
                 // Count silence only from this node's startup.
                 let silence =
                     heard.map_or(Duration::MAX, |heard| heard.elapsed()).min(self.started.elapsed());
-                silence <= MAX_MISSED_HEARTBEATS * self.heartbeat_interval
+                !self.pauses().exceeds(silence, MAX_MISSED_HEARTBEATS * self.heartbeat_interval)
             }
             // Raft is busy or stopping, which says nothing about the leader.
             Ok(Err(_)) | Err(_) => true,

@@ -279,6 +279,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // A pre-vote is for the next term. Openraft repeats it after an election timeout.
+        if self.transport.peer_status().is_leader_alive(rpc.vote.leader_id.term.saturating_sub(1)) {
+            return Err(RPCError::Network(NetworkError::from_string(
+                "this node has not given up on its leader",
+            )));
+        }
         self.call_for_election(RPCTypes::Vote, "/pre-vote", &rpc, &option).await
     }
 

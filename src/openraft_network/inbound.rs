@@ -10,11 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::poll_fn;
-use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
 };
 use openraft::storage::Snapshot;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -358,7 +356,8 @@ impl Inbound {
         vote_guard.ensure_not_diverged()
     }
 
-    /// Checks an append before Raft sees it, and stops voting if its sender is refilling this node.
+    /// Checks an append before Raft sees it, and records that its sender is alive. Stops voting if the sender is refilling
+    /// this node.
     fn check_append(
         &self,
         sender: Sender,
@@ -372,6 +371,8 @@ impl Inbound {
         if let Some(end) = sender.refill_to.filter(|end| end.term == request.vote.leader_id.term) {
             self.inner.vote_guard.abstain_until(end);
         }
+        let lease = Duration::from_millis(self.inner.raft.config().election_timeout_max);
+        self.inner.transport.peer_status().record_leader_contact(request.vote.leader_id.term, lease);
         Ok(())
     }
 
@@ -545,9 +546,6 @@ impl Inbound {
         let request = VoteRequest::decode(encoding, body)?;
         check_vote(&request)?;
         self.inner.vote_guard.may_vote()?;
-        if let Some(vote) = self.recovered_leader_vote().await? {
-            return Ok(VoteResponse::<TypeConfig>::new(vote, None, false).encode(encoding));
-        }
         let candidate_log = request.last_log_id;
         let mut response = self.inner.raft.pre_vote(request).await.map_err(stopped)?;
         // A candidate with a shorter log may never win, so this node campaigns without waiting for its own timeout.
@@ -558,6 +556,8 @@ impl Inbound {
         }
         // Checked last, because Raft handles the request only after it has saved a pending vote.
         response.vote_granted &= !self.awaits_election_result();
+        response.vote_granted &=
+            !self.inner.transport.peer_status().is_leader_alive(response.vote.leader_id.term);
         Ok(response.encode(encoding))
     }
 
@@ -567,23 +567,6 @@ impl Inbound {
         self.inner.log.vote_saved().is_some_and(|saved| {
             saved.end.elapsed() < (2 * (saved.end - saved.start)).min(ELECTION_RPC_TIMEOUT)
         })
-    }
-
-    /// Returns the leader's vote if this node has heard from it recently, and after suspecting its failure.
-    /// Openraft never renews a leader lease that was expired early, so one false suspicion would otherwise
-    /// leave the leader unprotected for the rest of its term.
-    async fn recovered_leader_vote(&self) -> Result<Option<Vote>, PeerRejection> {
-        let peer_status = self.inner.transport.peer_status();
-        if peer_status.since_leader_suspected().is_none() {
-            return Ok(None);
-        }
-        let query =
-            with_raft_state(&self.inner.raft, |state| (*state.vote_ref(), state.vote_last_modified()));
-        let (vote, last_heard) = query.await.map_err(stopped)?;
-        let lease = Duration::from_millis(self.inner.raft.config().election_timeout_max);
-        let silence = last_heard.map_or(Duration::MAX, |last_heard| last_heard.elapsed());
-        let is_back = silence < lease && Some(silence) < peer_status.since_leader_suspected();
-        Ok((vote.is_committed() && is_back).then_some(vote))
     }
 
     /// Handles `/transfer-leader`.

@@ -11,10 +11,11 @@
 //! Unlike the admission of an empty node, the refill waits for no quorum without the follower: with two voters,
 //! or with three of which one is down, there would be none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::store::data_dir::LogPosition;
 use crate::{LogId, NodeId, Vote};
@@ -36,6 +37,8 @@ struct Progress {
     losses: u64,
     /// The position that the follower must reach before it votes again.
     refill_to: Option<LogPosition>,
+    /// When the last response arrived that accepts the vote.
+    responded_at: Option<Instant>,
 }
 
 impl Progress {
@@ -74,6 +77,15 @@ impl Followers {
         if let Some((_, progress)) = self.0.lock().get(&follower) {
             progress.lock().record_loss();
         }
+    }
+
+    /// Returns the followers from which a response that accepts `vote` has arrived `since` an instant, however late.
+    pub(crate) fn responders(&self, vote: Vote, since: Instant) -> BTreeSet<NodeId> {
+        let all = self.0.lock();
+        let active = all
+            .iter()
+            .filter(|(_, (it, progress))| *it == vote && progress.lock().responded_at >= Some(since));
+        active.map(|(follower, _)| *follower).collect()
     }
 
     /// Returns the position that `follower` must reach before it votes again, while it is being refilled.
@@ -128,6 +140,7 @@ impl Tracker {
     /// Records that the follower has the log up to `matched` on disk.
     pub(super) fn record_acknowledged(&mut self, matched: Option<LogId>) {
         let mut progress = self.progress.lock();
+        progress.responded_at = Some(Instant::now());
         if progress.losses != self.losses {
             return;
         }
@@ -153,6 +166,7 @@ impl Tracker {
     /// [`StaleConflict`] when Openraft must not see the conflict.
     pub(super) fn record_conflict(&self, at: LogId) -> Result<(), StaleConflict> {
         let mut progress = self.progress.lock();
+        progress.responded_at = Some(Instant::now());
         if progress.losses == self.losses && Some(at.index) <= self.acknowledged {
             tracing::error!(
                 code = "log_entries_lost",

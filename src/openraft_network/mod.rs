@@ -17,6 +17,7 @@ pub mod http_client;
 pub mod inbound;
 pub mod log_loss_detector;
 pub mod metrics;
+pub mod pause_detector;
 pub mod peer_key;
 pub mod peer_status;
 mod peer_urls;

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::coalescing::Coalescer;
 use super::inbound::PeerRejection;
 use super::log_loss_detector::Followers;
+use super::pause_detector::PauseDetector;
 use super::transport::ANY_NODE;
 use crate::NodeId;
 
@@ -25,6 +26,14 @@ struct Outage {
     /// The last two failures that followed a call, the latest first. One is no evidence of a blocked port: the
     /// attempt may have started before the peer did.
     failed_after_call: [Option<Instant>; 2],
+}
+
+/// The last sign that the leader of `term` is alive.
+#[derive(Debug, Clone, Copy)]
+struct LeaderContact {
+    term: u64,
+    at: Instant,
+    lease: Duration,
 }
 
 /// Another cluster that serves at the address of a member or a listed peer.
@@ -51,8 +60,8 @@ pub struct PeerStatus {
     recovery: Notify,
     /// For each follower, notified when it acknowledges a heartbeat.
     heartbeat_acks: Mutex<BTreeMap<NodeId, Arc<Notify>>>,
-    /// When this node last suspected that its leader had failed.
-    leader_suspected_at: Mutex<Option<Instant>>,
+    /// `None` while this node suspects that its leader has failed.
+    leader_contact: Mutex<Option<LeaderContact>>,
     /// Notified when a message to or from a peer is rejected, because the peer may belong to another cluster.
     other_cluster: Notify,
     split_brain: Mutex<Option<SplitBrain>>,
@@ -60,6 +69,8 @@ pub struct PeerStatus {
     pub followers: Followers,
     /// Which followers need their appends at once.
     pub coalescer: Coalescer,
+    /// When this node could not have heard from any peer.
+    pub pauses: PauseDetector,
 }
 
 impl PeerStatus {
@@ -118,12 +129,25 @@ impl PeerStatus {
 
     /// Records that this node suspects its leader has failed.
     pub fn record_leader_suspected(&self) {
-        *self.leader_suspected_at.lock() = Some(Instant::now());
+        *self.leader_contact.lock() = None;
     }
 
-    /// Returns the time since this node last suspected its leader, if it ever did.
-    pub(super) fn since_leader_suspected(&self) -> Option<Duration> {
-        self.leader_suspected_at.lock().map(|at| at.elapsed())
+    /// Records that this node has heard from the leader of `term`, or as that leader from a quorum. The leader then counts
+    /// as alive for the duration of its `lease`.
+    pub(crate) fn record_leader_contact(&self, term: u64, lease: Duration) {
+        let mut contact = self.leader_contact.lock();
+        if contact.is_none_or(|it| it.term <= term) {
+            *contact = Some(LeaderContact { term, at: Instant::now(), lease });
+        }
+    }
+
+    /// Returns whether the leader of `term` counts as alive, so that this node neither requests nor grants a pre-vote.
+    ///
+    /// Openraft's leader lease still applies, but is not enough. It expires during a pause of this node, and is never
+    /// renewed once the failure detector has expired it by mistake.
+    pub(super) fn is_leader_alive(&self, term: u64) -> bool {
+        let contact = *self.leader_contact.lock();
+        contact.is_some_and(|it| it.term == term && self.pauses.running_time(it.at) < it.lease)
     }
 
     /// Returns the split brain that the last check found, if any.

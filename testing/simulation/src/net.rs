@@ -197,6 +197,11 @@ pub(crate) fn streamed_chunks() -> usize {
     with_net(|net| net.streamed_chunks)
 }
 
+/// Returns the links from each node of `from` to each node of `to`.
+pub(crate) fn links(from: &[NodeId], to: &[NodeId]) -> Vec<(NodeId, NodeId)> {
+    from.iter().flat_map(|from| to.iter().map(|to| (*from, *to))).collect()
+}
+
 /// Cuts the given links.
 pub(crate) fn cut(links: &[(NodeId, NodeId)]) {
     with_net(|net| {

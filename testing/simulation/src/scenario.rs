@@ -12,7 +12,8 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use kvorum::command::Command;
 use kvorum::error::Error;
-use kvorum::service::{Caller, Consistency};
+use kvorum::service::{Caller, Connectivity, Consistency};
+use kvorum::simulation::Scope;
 use kvorum::{NodeId, Vote};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use rocksdb::disk::Crash;
@@ -21,6 +22,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, call};
+use crate::net::links;
 use crate::plan::Plan;
 use crate::run::{bootstrap, run_plan};
 use crate::steady_writer::{SteadyWriter, Written};
@@ -83,7 +85,9 @@ enum Fault {
     AllFsync(u64),
     /// One fsync takes this long on the leader, every three seconds.
     LeaderFsyncStalls(u64),
-    /// The leader can open connections, but accept none.
+    /// This node can open connections, but accept none.
+    BlockPort(NodeId),
+    /// Likewise for the leader.
     BlockLeaderPort,
     /// Likewise, but only for ten seconds.
     BlockLeaderPortBriefly,
@@ -142,6 +146,38 @@ pub(crate) struct Scenario {
     seconds: Option<u64>,
     /// Nodes that lose power for [`OUTAGE`], and how many milliseconds after the start of the fault.
     power_loss: Option<(Vec<NodeId>, u64)>,
+    /// Nodes that are paused repeatedly from the start of the fault. Node 1 leads then.
+    pauses: Option<Pauses>,
+}
+
+/// Pauses of whole processes, as by a hypervisor or a CPU limit.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Pauses {
+    nodes: Vec<NodeId>,
+    /// The length of each pause.
+    ms: u64,
+    /// The time between two pauses.
+    gap_ms: u64,
+    count: usize,
+}
+
+impl Pauses {
+    async fn run(self, cluster: Rc<Cluster>) {
+        let mut scopes: Vec<_> =
+            self.nodes.iter().filter_map(|node| Some(cluster.service(*node)?.0)).collect();
+        for _ in 0..self.count {
+            scopes.iter().for_each(Scope::pause);
+            sleep(Duration::from_millis(self.ms)).await;
+            // They never resume at the same instant, and each is the last in turn.
+            scopes.rotate_left(1);
+            for scope in &scopes {
+                scope.resume();
+                sleep(Duration::from_millis(7)).await;
+            }
+            sleep(Duration::from_millis(self.gap_ms)).await;
+        }
+    }
 }
 
 /// What the clients of the nodes that were followers at the fault have seen.
@@ -179,6 +215,10 @@ pub(crate) struct Observed {
     failed_writes: usize,
     /// Number of reads that failed.
     failed_reads: usize,
+    /// Number of nodes that have canceled the watches that require a leader.
+    canceled_watches: usize,
+    /// Time from the fault until the last of them did.
+    cancellation_ms: Option<u128>,
     /// Number of leases that expired although their clients kept renewing them.
     lost_leases: usize,
     /// Time until all had applied the leader's revision at the fault; absent if one never did.
@@ -305,6 +345,19 @@ impl Clients {
     }
 }
 
+/// Returns a list that receives the time at which each running node first cancels the watches that require a leader.
+fn record_cancellations(cluster: &Cluster) -> Rc<RefCell<Vec<Instant>>> {
+    let times = Rc::<RefCell<Vec<_>>>::default();
+    for (_, service) in cluster.all().into_iter().filter_map(|node| cluster.service(node)) {
+        let (canceled, times) = (service.wait_disconnected(Connectivity::Leaderless), Rc::clone(&times));
+        spawn_local(async move {
+            canceled.await;
+            times.borrow_mut().push(Instant::now());
+        });
+    }
+    times
+}
+
 /// Restarts `nodes` one by one, and waits until each is ready.
 async fn restart(cluster: &Cluster, nodes: &[NodeId]) -> io::Result<()> {
     for node in nodes {
@@ -393,10 +446,6 @@ fn highest_vote(cluster: &Cluster) -> Vote {
 
 fn term(cluster: &Cluster) -> u64 {
     highest_vote(cluster).leader_id.term
-}
-
-fn links(from: &[NodeId], to: &[NodeId]) -> Vec<(NodeId, NodeId)> {
-    from.iter().flat_map(|from| to.iter().map(|to| (*from, *to))).collect()
 }
 
 fn slow_disks(nodes: &[NodeId], ms: u64) {
@@ -498,6 +547,14 @@ impl Scenario {
         self.inject(cluster, leader, &followers).await?;
         trace::record(|| format!("injected {:?}; the leader was {leader}", self.fault));
         let begin = Instant::now();
+        let cancellations = record_cancellations(cluster);
+        if let Some(pauses) = self.pauses.clone() {
+            let pausing = spawn_local(pauses.run(Rc::clone(cluster)));
+            // While all logs are equal, any voter can win an election.
+            if self.idle {
+                pausing.await?;
+            }
+        }
         if self.idle {
             start_clients();
         }
@@ -545,6 +602,8 @@ impl Scenario {
             renewal_ms: latency(Request::Renew(0)),
             failed_writes: clients.failures.borrow().iter().filter(|(_, it)| *it == Request::Put).count(),
             failed_reads: clients.failures.borrow().iter().filter(is_failed_read).count(),
+            canceled_watches: cancellations.borrow().len(),
+            cancellation_ms: cancellations.borrow().last().map(|at| (*at - begin).as_millis()),
             lost_leases: leases.iter().filter(is_lost).count(),
             catch_up_ms: caught_up.map(|it| it.as_millis()),
             stalled_disks: statuses.iter().filter(|it| it.stalled_fsync_seconds.is_some()).count(),
@@ -657,6 +716,7 @@ impl Scenario {
                     sleep(Duration::from_secs(3)).await;
                 }
             })),
+            Fault::BlockPort(node) => net::block_port(node),
             Fault::BlockLeaderPort => net::block_port(leader),
             Fault::BlockLeaderPortBriefly => {
                 net::block_port(leader);

@@ -78,6 +78,63 @@ fn lost_heartbeat_causes_no_election_while_a_voter_is_down() {
     assert_at_most(&json!({"fault": "kill_follower_then_lose_heartbeat", "idle": true}), &[("terms", 0)]);
 }
 
+/// Returns a scenario in which `nodes` are paused `count` times for `ms`.
+fn pauses(nodes: &[u64], ms: u64, count: u64, idle: bool) -> Value {
+    let pauses = json!({"nodes": nodes, "ms": ms, "gap_ms": 1_200, "count": count});
+    json!({"pauses": pauses, "idle": idle, "seconds": count * (ms + 1_200) / 1_000 + 3})
+}
+
+const UNDISTURBED: [(&str, u64); 5] =
+    [("terms", 0), ("canceled_watches", 0), ("failed_writes", 0), ("failed_reads", 0), ("lost_leases", 0)];
+
+#[test]
+fn pause_of_all_members_costs_no_election_and_no_watch() {
+    for (ms, count, idle) in [(800, 10, false), (1_500, 10, false), (3_000, 5, false), (30_000, 5, true)] {
+        assert_at_most(&pauses(&[1, 2, 3], ms, count, idle), &UNDISTURBED);
+    }
+}
+
+#[test]
+fn pause_of_all_followers_costs_no_election() {
+    for (ms, idle) in [(800, false), (1_500, true)] {
+        assert_at_most(&pauses(&[2, 3], ms, 10, idle), &UNDISTURBED);
+    }
+    // The leader cannot tell these from a partition. It cancels its watches, and suppresses its heartbeats.
+    for ms in [2_500, 3_500, 5_000, 6_500] {
+        assert_at_most(&pauses(&[2, 3], ms, 4, true), &[("terms", 0), ("canceled_watches", 1)]);
+    }
+}
+
+#[test]
+fn pause_of_the_quorum_gives_no_vote_to_a_member_that_cannot_hear_the_leader() {
+    let mut scenario = pauses(&[1, 2], 1_500, 10, true);
+    scenario["fault"] = json!({"block_port": 3});
+    assert_at_most(&scenario, &[("terms", 0)]);
+}
+
+#[test]
+fn pauses_as_under_a_cpu_limit_keep_a_live_leader_and_replace_a_partitioned_one() {
+    let mut scenario = json!({"pauses": {"nodes": [1, 2, 3], "ms": 700, "gap_ms": 10, "count": 30}});
+    assert_at_most(&scenario, &UNDISTURBED);
+    (scenario["fault"], scenario["pauses"]["nodes"]) = (json!({"isolate": 1}), json!([2, 3]));
+    assert_at_most(&scenario, &[("write_gap_ms", 8_000)]);
+}
+
+#[test]
+fn partitioned_member_cancels_its_watches_after_three_seconds() {
+    for node in [1, 2] {
+        assert_at_most(
+            &json!({"fault": {"isolate": node}}),
+            &[("canceled_watches", 1), ("cancellation_ms", 4_200)],
+        );
+    }
+}
+
+#[test]
+fn frozen_leader_is_replaced_after_its_lease_and_an_election_timeout() {
+    assert_at_most(&pauses(&[1], 5_000, 1, false), &[("terms", 1), ("last_election_ms", 1_200)]);
+}
+
 #[test]
 fn transfer_succeeds_while_a_voter_is_down() {
     let scenario = json!({"fault": "kill_follower_then_transfer"});
@@ -151,7 +208,7 @@ fn transfer_reaches_its_target_on_slow_disks() {
 /// The others need the vote of the follower that the leader still reaches.
 #[test]
 fn leader_without_a_quorum_lets_its_last_follower_vote() {
-    for (round_trip_ms, gap_ms) in [(0, 2_500), (400, 6_000)] {
+    for (round_trip_ms, gap_ms) in [(0, 4_000), (400, 7_500)] {
         let fault = "isolate_leader_except_one_follower";
         let scenario = json!({"fault": fault, "voters": 4, "round_trip_ms": round_trip_ms});
         assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", gap_ms)]);
