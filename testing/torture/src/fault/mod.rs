@@ -43,7 +43,7 @@ enum Overlap {
 
 impl Fault {
     /// All faults. The seed selects them by index, so their order matters.
-    pub const ALL: [Self; 40] = [
+    pub const ALL: [Self; 41] = [
         // A node is killed and restarted.
         Self::new("kill-one", FaultKind::Kill, Any, |builder| processes::kill(builder, 1)),
         // The leader is killed.
@@ -128,6 +128,8 @@ impl Fault {
         Self::new("replace-certificate", FaultKind::Maintenance, Exclusive, members::replace_certificate),
         // A new node becomes the only voter, and the others learners, and then the reverse. No node may be wiped.
         Self::new("switchover", FaultKind::Membership, First, members::switchover),
+        // All nodes are paused, as when their host stalls.
+        Self::new("pause-all", FaultKind::Pause, Any, processes::pause_all),
     ];
 
     const fn new(

@@ -27,7 +27,7 @@ fn select_matches_prefixes_dedupes_and_sorts() {
         |names: &str| Fault::select(&names.split(',').map(str::to_owned).collect::<Vec<_>>()).unwrap();
     assert_eq!(
         select("wipe,pause-leader,pause"),
-        ["pause", "pause-leader", "wipe", "wipe-same-id"].map(named)
+        ["pause", "pause-leader", "wipe", "wipe-same-id", "pause-all"].map(named)
     );
     assert_eq!((select("all"), select("none")), (Fault::ALL.to_vec(), Vec::new()));
 }
@@ -121,6 +121,7 @@ fn plans_match_fault_names() {
             (named("kill-one"), 1),
             (named("kill-majority"), nodes / 2 + 1),
             (named("kill-all"), nodes),
+            (named("pause-all"), nodes),
             (named("power-loss-majority"), nodes / 2 + 1),
             (named("power-loss-all"), nodes),
         ] {

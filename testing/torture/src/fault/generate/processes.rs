@@ -66,6 +66,17 @@ pub(in crate::fault) fn pause(builder: &mut PlanBuilder<'_>) {
     builder.plan.detail = format!("for {time:?}");
 }
 
+pub(in crate::fault) fn pause_all(builder: &mut PlanBuilder<'_>) {
+    let (nodes, time) = (builder.nodes, builder.rng.millis(700, 6_000));
+    builder.target(nodes);
+    for rank in 0..nodes {
+        builder.at(Duration::ZERO, Action::Pause(rank));
+        let delay = builder.rng.millis(0, 60);
+        builder.at(time + delay, Action::Resume(rank));
+    }
+    builder.plan.detail = format!("{nodes} nodes for {time:?}");
+}
+
 pub(in crate::fault) fn restart(builder: &mut PlanBuilder<'_>) {
     let nodes = builder.nodes;
     builder.target(nodes);
