@@ -36,16 +36,21 @@ const SUSPENSION: Duration = Duration::from_secs(600);
 /// What this node knows about a voter of higher priority.
 #[derive(Debug, Default)]
 struct Preferred {
+    /// The incarnation that has passed the checks.
+    incarnation: String,
     passed_checks: u32,
     /// The time of the last transfer to it, and the backoff since then.
     last_attempt: Option<(Instant, Duration)>,
 }
 
 impl Preferred {
-    /// Records the result of a check. Returns why the node may not take over at `now`.
-    fn record_check(&mut self, health: Result<(), String>, now: Instant) -> Result<(), String> {
-        self.passed_checks = if health.is_ok() { self.passed_checks.saturating_add(1) } else { 0 };
-        health?;
+    /// Records the result of a check, which is the incarnation of a healthy node. Returns why the node may not take
+    /// over at `now`.
+    fn record_check(&mut self, health: Result<String, String>, now: Instant) -> Result<(), String> {
+        let passed_checks = std::mem::take(&mut self.passed_checks);
+        // A node in a crash loop can restart between two checks.
+        let has_restarted = std::mem::replace(&mut self.incarnation, health?) != self.incarnation;
+        self.passed_checks = if has_restarted { 1 } else { passed_checks.saturating_add(1) };
         let wait = self.last_attempt.map_or(0, |(at, backoff)| (at + backoff - now).as_secs());
         if wait > 0 {
             Err(format!("failed to take over or to stay the leader; the next attempt is in {wait} s"))
@@ -154,8 +159,8 @@ impl Members {
         SUSPENSION.checked_sub(at.elapsed()).filter(|_| vote == self.consensus.raft_status().vote)
     }
 
-    /// Like [`check_successor`], but also compares node `id` with this one.
-    fn check_preferred(&self, id: NodeId, voters: &Voters, applied: u64) -> Result<(), String> {
+    /// Like [`check_successor`], but also compares node `id` with this one. Returns its incarnation.
+    fn check_preferred(&self, id: NodeId, voters: &Voters, applied: u64) -> Result<String, String> {
         let node = check_successor(id, voters, applied)?;
         if self.has_slower_disk(node) {
             return Err(format!("has a slow disk: its last fsync took {} ms", node.fsync_ms));
@@ -163,7 +168,7 @@ impl Members {
         if node.unreachable.contains(&self.node.id()) {
             return Err("cannot connect to the leader".to_owned());
         }
-        Ok(())
+        Ok(node.incarnation.clone())
     }
 }
 
@@ -176,7 +181,7 @@ mod tests {
         let (mut node, start) = (Preferred::default(), Instant::now());
         let is_attempted = |second: &u64| {
             let now = start + Duration::from_secs(*second);
-            let health = if is_healthy(*second) { Ok(()) } else { Err(String::new()) };
+            let health = if is_healthy(*second) { Ok(String::new()) } else { Err(String::new()) };
             node.record_check(health, now).map(|()| node.record_attempt(now)).is_ok()
         };
         (1..=seconds).filter(is_attempted).collect()
@@ -186,6 +191,14 @@ mod tests {
     fn backoff_doubles_up_to_its_limit_and_resets_after_a_quiet_hour() {
         assert_eq!(attempts(4_000, |_| true), [10, 30, 70, 150, 310, 630, 1_270, 2_550, 3_830]);
         assert_eq!(attempts(4_050, |second| !(100..=4_000).contains(&second)), [10, 30, 70, 4_010, 4_030]);
+    }
+
+    #[test]
+    fn node_that_restarts_between_checks_is_never_chosen() {
+        let mut node = Preferred::default();
+        assert!(
+            (0..100).all(|second| node.record_check(Ok((second / 9).to_string()), Instant::now()).is_err())
+        );
     }
 
     #[test]
