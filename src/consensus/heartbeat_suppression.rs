@@ -5,7 +5,7 @@
 //! heartbeats, in case its quorum is back. This takes the place of etcd's `CheckQuorum`.
 //!
 //! Only a partial partition needs this, whereas a needless silence costs an election. So the leader waits well beyond
-//! its lease, does not count its own pauses, and resumes as soon as a quorum has responded, however late.
+//! its lease, does not count its own pauses, and resumes as soon as a quorum has responded.
 //!
 //! Openraft's `quorum_loss_probe_interval` is similar, but counts a new leader's lease from before it and its
 //! followers save its vote. If those two fsyncs outlast the lease, it silences every leader as soon as it is elected.
@@ -41,8 +41,13 @@ pub(super) async fn run(raft: Raft, transport: Transport, mut status: watch::Rec
             }
             () = monitor_quorum(&raft, &transport, vote) => {}
         }
-        raft.runtime_config().heartbeat(true);
+        set_heartbeats(&raft, &transport, true);
     }
+}
+
+fn set_heartbeats(raft: &Raft, transport: &Transport, enabled: bool) {
+    raft.runtime_config().heartbeat(enabled);
+    transport.peer_status().is_suppressed.send_replace(!enabled);
 }
 
 async fn monitor_quorum(raft: &Raft, transport: &Transport, vote: Vote) {
@@ -66,7 +71,7 @@ async fn monitor_quorum(raft: &Raft, transport: &Transport, vote: Vote) {
         }
         if !has_quorum || !sends_heartbeats {
             sends_heartbeats = !sends_heartbeats;
-            raft.runtime_config().heartbeat(sends_heartbeats);
+            set_heartbeats(raft, transport, sends_heartbeats);
         }
         (since, timeout) = (Instant::now(), if sends_heartbeats { lease + STALL_TOLERANCE } else { period });
     }

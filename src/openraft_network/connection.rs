@@ -252,6 +252,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 },
                 () = heartbeat_acks.notified() => None,
             };
+            // Retransmissions would renew the follower's lease as heartbeats do.
+            let _ = self.transport.peer_status().is_suppressed.subscribe().wait_for(|it| !it).await;
             // A new leader commits nothing until it has found where the follower's log matches, with a stream of
             // one append for each probe. These reuse a pooled connection too.
             // Peeking can cost a step of the backoff, so it is skipped for a peer that is down.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::coalescing::Coalescer;
@@ -71,6 +71,8 @@ pub struct PeerStatus {
     pub coalescer: Coalescer,
     /// When this node could not have heard from any peer.
     pub pauses: PauseDetector,
+    /// Whether this leader suppresses its heartbeats (`consensus/heartbeat_suppression.rs`).
+    pub(crate) is_suppressed: watch::Sender<bool>,
 }
 
 impl PeerStatus {
