@@ -105,8 +105,12 @@ impl Maintenance {
         // Entries kept for the archive do not count against followers.
         let unarchived_bytes = log.bytes_after(upto).saturating_sub(log.bytes_after(wanted));
         let log_bytes = log.bytes_after(purged).saturating_sub(unarchived_bytes);
-        let is_held_up = upto > purged && retention.is_overdue(log_bytes, extent);
-        self.node.transport.set_replication_cutoff(if is_leader && is_held_up { upto } else { 0 });
+        let is_held_up = is_leader && upto > purged && retention.is_overdue(log_bytes, extent);
+        self.node.transport.set_replication_cutoff(if is_held_up { upto } else { 0 });
+        if is_held_up {
+            // Openraft keeps the entries of a failed stream throughout its backoff. An error means that Raft has stopped.
+            let _ = self.node.raft.trigger().reset_backoff([]).await;
+        }
     }
 
     /// Returns the match indexes of the learners that have responded to this leader recently.

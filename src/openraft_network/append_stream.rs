@@ -271,13 +271,7 @@ impl ResponseStream {
                 Ok(Some(FollowerFrame::Response(Ok(Some(matched)))))
                     if self.transport.is_cut_off(matched.index) =>
                 {
-                    tracing::warn!(
-                        code = "follower_lagging",
-                        node = self.target,
-                        "follower is too far behind; sending a snapshot instead of the log"
-                    );
-                    let reason = "the follower is holding back log compaction";
-                    return Some(self.fail(RPCError::Network(NetworkError::from_string(reason))));
+                    return Some(self.cut_off());
                 }
                 Ok(Some(FollowerFrame::Response(response))) => {
                     if let Ok(Some(matched)) = &response {
@@ -291,6 +285,11 @@ impl ResponseStream {
                 }
                 Ok(None) => {}
                 Err(error) => return Some(self.fail(RPCError::Network(NetworkError::new(&error)))),
+            }
+            // On a thin link, only keep-alive frames may arrive for minutes.
+            let acknowledged = self.inflight.lock().tracker.as_ref().and_then(Tracker::acknowledged);
+            if acknowledged.is_some_and(|index| self.transport.is_cut_off(index)) {
+                return Some(self.cut_off());
             }
             match self.next_chunk().await {
                 Ok(Some(chunk)) => self.decoder.push(&chunk),
@@ -322,6 +321,15 @@ impl ResponseStream {
                 Err(_) => {}
             }
         }
+    }
+
+    fn cut_off(self) -> (RpcResult, Self) {
+        tracing::warn!(
+            code = "follower_lagging",
+            node = self.target,
+            "follower is too far behind; sending a snapshot instead of the log"
+        );
+        self.fail(RPCError::Network(NetworkError::from_string("the follower is holding back log compaction")))
     }
 
     fn fail(mut self, error: RPCError<TypeConfig>) -> (RpcResult, Self) {
