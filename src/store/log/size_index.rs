@@ -5,8 +5,8 @@
 
 use std::collections::VecDeque;
 
-/// Initial distance between marks, in bytes.
-const STEP: u64 = 1 << 20;
+/// Initial distance between marks, in bytes. The simulation scales down all sizes of the log.
+const STEP: u64 = if cfg!(feature = "simulation") { 8 << 10 } else { 1 << 20 };
 /// Above this many marks, every other one is dropped.
 const MAX_MARKS: usize = 8_192;
 

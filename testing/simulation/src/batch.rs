@@ -10,8 +10,8 @@ use crate::scenario::Scenario;
 use crate::trace;
 
 const USAGE: &str = "\
-Usage: simulate.sh --seeds N [--from S] [--jobs J] [--canary restore|ignore-fsync]
-       simulate.sh --seed S [--show] [--canary restore|ignore-fsync]
+Usage: simulate.sh --seeds N [--from S] [--jobs J] [--canary NAME]
+       simulate.sh --seed S [--show] [--canary NAME]
        simulate.sh --scenario JSON [--seed S] [--show]
 
 Runs N seeds, each in its own process, or a single seed in this process.
@@ -19,7 +19,9 @@ Runs N seeds, each in its own process, or a single seed in this process.
 for '{\"fault\":\"kill_leader\",\"round_trip_ms\":150}'. See testing/simulation/src/scenario.rs.
 --show prints the trace.
 --canary injects a bug to verify that it is detected: `restore` lets a restarted leader
-resume its term, `ignore-fsync` makes disks acknowledge syncs without performing them.
+resume its term, `ignore-fsync` makes disks acknowledge syncs without performing them,
+`keep-leading` stops automatic leadership transfers, and `keep-log` lets a lagging follower hold
+back log purging.
 ";
 
 #[derive(Default)]
@@ -61,6 +63,8 @@ pub(crate) fn main() -> ExitCode {
         None => None,
         Some("restore") => Some(Canary::LeaderRestore),
         Some("ignore-fsync") => Some(Canary::IgnoreFsync),
+        Some("keep-leading") => Some(Canary::KeepLeading),
+        Some("keep-log") => Some(Canary::KeepLog),
         Some(_) => {
             eprint!("{USAGE}");
             return ExitCode::from(2);

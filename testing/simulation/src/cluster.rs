@@ -2,12 +2,12 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use kvorum::NodeId;
 use kvorum::command::FEATURE_LEVEL;
@@ -24,11 +24,13 @@ use rocksdb::disk::Crash;
 use tokio::task::{JoinHandle, yield_now};
 
 use crate::peer::PeerServices;
-use crate::plan::Plan;
+use crate::plan::{Canary, Plan};
 use crate::{net, trace};
 
 /// The operator's auth token.
 const OPERATOR_TOKEN: &str = "operator";
+/// Log size that triggers a snapshot in a random run. It is small, so that the liveness phase can exceed it.
+pub(crate) const SNAPSHOT_LOG_BYTES: u64 = 64 << 10;
 /// Scheduler yields after a crash, to let the node's remaining tasks be dropped.
 const DROP_YIELDS: usize = 50;
 
@@ -53,6 +55,7 @@ pub(crate) struct Cluster {
     root: PathBuf,
     /// Whether authentication is enabled.
     pub(crate) auth_enabled: bool,
+    has_secret: bool,
     configs: BTreeMap<NodeId, Config>,
     slots: RefCell<BTreeMap<NodeId, Slot>>,
     /// The nodes that run the next release. Every graceful stop upgrades the node.
@@ -70,6 +73,7 @@ impl Cluster {
         Rc::new(Self {
             root: root.to_owned(),
             auth_enabled: plan.auth_enabled,
+            has_secret: plan.has_secret,
             configs,
             slots: RefCell::new(slots),
             upgraded: RefCell::default(),
@@ -119,7 +123,7 @@ impl Cluster {
 
     /// Returns credentials with all permissions.
     pub(crate) fn operator(&self) -> Credentials {
-        let token = self.auth_enabled.then(|| OPERATOR_TOKEN.to_owned());
+        let token = (self.auth_enabled || self.has_secret).then(|| OPERATOR_TOKEN.to_owned());
         Credentials { token, ..Credentials::default() }
     }
 
@@ -175,7 +179,11 @@ impl Cluster {
         match starting.await {
             Ok(Ok(core)) => {
                 core.service.set_operator_token(OPERATOR_TOKEN.to_owned());
-                let services = PeerServices { inbound: core.inbound.clone(), service: core.service.clone() };
+                let services = PeerServices {
+                    inbound: core.inbound.clone(),
+                    service: core.service.clone(),
+                    has_secret: self.has_secret,
+                };
                 net::join(id, scope.handle(), services);
                 let incarnation = Incarnation { scope, core: Arc::new(core) };
                 if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
@@ -326,6 +334,16 @@ impl Cluster {
     }
 }
 
+impl fmt::Display for Cluster {
+    /// Describes each node's progress.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.all().into_iter().try_for_each(|node| match self.core(node) {
+            None => write!(f, "{node} is down; "),
+            Some(core) => write!(f, "{node}: {}; ", *core.raft.metrics().borrow_watched()),
+        })
+    }
+}
+
 /// Runs `request` on `node` as the operator.
 pub(crate) async fn call<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
     cluster: &Cluster,
@@ -365,6 +383,14 @@ fn config(plan: &Plan, root: &Path, id: NodeId) -> Config {
     config.raft.election_timeout_max = plan.heartbeat * 6;
     config.raft.snapshot_log_entries = plan.snapshot_entries;
     config.raft.raft_log_entries_to_keep = plan.keep_entries;
+    config.raft.snapshot_log_bytes = SNAPSHOT_LOG_BYTES;
+    if plan.canary == Some(Canary::KeepLog) {
+        // Snapshots are as frequent, but the limit for a lagging follower is out of reach.
+        (config.raft.snapshot_log_entries, config.raft.snapshot_log_bytes) = (10, 1 << 40);
+    }
+    config.raft.raft_log_bytes_to_keep = 2 * SNAPSHOT_LOG_BYTES;
+    config.raft.auto_leader_transfer = plan.canary != Some(Canary::KeepLeading);
+    config.security.cluster_secret = plan.has_secret.then(|| OPERATOR_TOKEN.to_owned().into());
     config.storage.raft_log_cache_bytes = plan.log_cache;
     config.limits.request_timeout = plan.request_timeout;
     config.raft.learner_catch_up_timeout = Duration::from_secs(10);

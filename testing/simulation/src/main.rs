@@ -19,7 +19,8 @@
 //!   its current incarnation (`kvorum::simulation::Scope`) and die with it.
 //! - Clocks and random numbers (`system.rs`).
 //!
-//! Random runs check safety. Scenarios (`scenario.rs`) inject one fault each, and measure availability.
+//! Random runs check safety, and end with a liveness phase (`liveness/`). Scenarios (`scenario.rs`) inject one
+//! fault each, and measure availability.
 //!
 //! Tasks run in Tokio's order, perturbed by random yields derived from the seed.
 //!
@@ -32,6 +33,7 @@
 mod batch;
 mod clients;
 mod cluster;
+mod liveness;
 mod nemesis;
 mod net;
 mod peer;

@@ -5,8 +5,8 @@
 //! chunks come back. A cut link holds chunks back, as TCP does, until it heals or one side gives up. A reset
 //! connection loses the chunks in flight, and the receiver sees the reset. Nothing is delivered twice.
 //!
-//! In a random run, chance decides whether a request finds a pooled connection. Scenarios measure time, so they
-//! [model the pools](model_pools) and the round trips that a new connection costs.
+//! In most random runs, chance decides whether a request finds a pooled connection. Those with a cluster secret, and
+//! all scenarios, [model the pools](model_pools) and the round trips that a new connection costs.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,7 @@ const MAX_CHUNKS_IN_FLIGHT: usize = 16;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a connection stays in its pool.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Size of the chunks in which data crosses a link with limited bandwidth.
+/// Maximum size of the chunks in which data crosses a link with limited bandwidth. At least ten arrive per second.
 const THROTTLED_CHUNK_BYTES: usize = 16 << 10;
 
 /// The connection pools of all nodes.
@@ -95,7 +95,7 @@ struct Net {
     dropped_at: Option<Instant>,
     /// Nodes whose next heartbeat is lost.
     loses_heartbeat: BTreeSet<NodeId>,
-    /// Bytes per second that each connection to a node carries.
+    /// Bytes per second that each connection of a node carries.
     bandwidth: BTreeMap<NodeId, u64>,
     pools: Option<Pools>,
     streamed_chunks: usize,
@@ -182,9 +182,14 @@ pub(crate) async fn lose_heartbeat(node: NodeId) {
     }
 }
 
-/// Limits each connection to `node` to `bytes_per_second`.
+/// Limits each connection of `node` to `bytes_per_second` in each direction.
 pub(crate) fn throttle(node: NodeId, bytes_per_second: u64) {
     with_net(|net| net.bandwidth.insert(node, bytes_per_second));
+}
+
+/// Returns whether `node` is behind a thin link.
+pub(crate) fn is_throttled(node: NodeId) -> bool {
+    with_net(|net| net.bandwidth.contains_key(&node))
 }
 
 /// Resets the connection of this many chunks in 10,000.
@@ -208,6 +213,11 @@ pub(crate) fn cut(links: &[(NodeId, NodeId)]) {
         net.cut.extend(links);
         net.changes.send_modify(|changes| *changes += 1);
     });
+}
+
+/// Returns whether the link between two nodes is cut in either direction.
+pub(crate) fn is_cut(one: NodeId, other: NodeId) -> bool {
+    with_net(|net| net.cut.contains(&(one, other)) || net.cut.contains(&(other, one)))
 }
 
 /// Heals the given links.
@@ -234,6 +244,7 @@ pub(crate) fn heal() {
         net.cut.clear();
         net.slow.clear();
         net.blocked_ports.clear();
+        net.bandwidth.clear();
         net.resets_per_10k = 0;
         net.changes.send_modify(|changes| *changes += 1);
     });
@@ -286,11 +297,14 @@ impl ChunkSender {
 
     /// Sends data with no latency after the previous chunk. Returns false if the connection is broken.
     async fn send_in_same_packet(&mut self, mut data: Bytes) -> bool {
-        let Some(bandwidth) = with_net(|net| net.bandwidth.get(&self.route.to).copied()) else {
+        let ends = [self.route.from, self.route.to];
+        let Some(bandwidth) =
+            with_net(|net| ends.iter().filter_map(|end| net.bandwidth.get(end)).min().copied())
+        else {
             return self.chunks.send(Chunk::Data(data, self.last)).await.is_ok();
         };
         while !data.is_empty() {
-            let chunk = data.split_to(data.len().min(THROTTLED_CHUNK_BYTES));
+            let chunk = data.split_to(data.len().min(THROTTLED_CHUNK_BYTES).min(bandwidth as usize / 10));
             self.last += Duration::from_secs_f64(chunk.len() as f64 / bandwidth as f64);
             if self.chunks.send(Chunk::Data(chunk, self.last)).await.is_err() {
                 return false;

@@ -24,6 +24,8 @@ const MAX_BUFFERED_CHUNKS: usize = 16;
 pub(crate) struct PeerServices {
     pub(crate) inbound: Inbound,
     pub(crate) service: Arc<Service>,
+    /// Whether all nodes have the cluster secret. Its proof belongs to the connection, which is not simulated.
+    pub(crate) has_secret: bool,
 }
 
 /// Handles a peer request.
@@ -34,7 +36,11 @@ pub(crate) async fn serve(
 ) -> (StatusCode, PeerResponse) {
     let error = match services
         .service
-        .serve_peer(&services.inbound, head.uri.path(), SimulatedRequest { head, body })
+        .serve_peer(
+            &services.inbound,
+            head.uri.path(),
+            SimulatedRequest { head, body, has_secret: services.has_secret },
+        )
         .await
     {
         Ok((_, response)) => return (StatusCode::OK, response),
@@ -55,6 +61,7 @@ pub(crate) async fn serve(
 struct SimulatedRequest<'a> {
     head: &'a Parts,
     body: IncomingBody,
+    has_secret: bool,
 }
 
 impl PeerRequest for SimulatedRequest<'_> {
@@ -67,7 +74,7 @@ impl PeerRequest for SimulatedRequest<'_> {
     }
 
     fn knows_secret(&self) -> bool {
-        false
+        self.has_secret
     }
 
     fn mark_peer(&self) {}

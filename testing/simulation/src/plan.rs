@@ -77,6 +77,10 @@ pub(crate) enum Canary {
     LeaderRestore,
     /// Disks acknowledge syncs without performing them.
     IgnoreFsync,
+    /// A leader with a hung disk or a blocked port does not transfer leadership.
+    KeepLeading,
+    /// A leader keeps its log for a lagging follower without a limit.
+    KeepLog,
 }
 
 /// The parameters of a run.
@@ -87,6 +91,10 @@ pub(crate) struct Plan {
     pub(crate) voters: u64,
     /// Number of additional nodes that may join.
     pub(crate) spares: u64,
+    /// Whether those are learners from the start.
+    pub(crate) has_standby: bool,
+    /// Whether the nodes have a cluster secret.
+    pub(crate) has_secret: bool,
     pub(crate) clients: usize,
     /// Number of clients that take locks.
     pub(crate) lockers: usize,
@@ -146,18 +154,23 @@ impl Plan {
             faults.push(Fault::PowerLoss);
             faults.push(Fault::Blackout);
         }
+        // Use a separate RNG, so that these choices do not shift the other parameters.
+        let mut options = SeededRng::new(!seed);
+        let [auth_enabled, has_standby, has_secret, has_priorities] =
+            [50, 25, 30, 50].map(|it| options.chance(it));
         Self {
             seed,
             voters: *rng.pick(&[3, 3, 3, 5]),
-            spares: if faults.contains(&Fault::Membership) { 2 } else { 0 },
+            spares: if has_standby || faults.contains(&Fault::Membership) { 2 } else { 0 },
+            has_standby,
+            has_secret,
             clients: 2 + rng.below(5),
             lockers: *rng.pick(&[0, 0, 1, 3]),
             weights: rng.pick(&WEIGHTS).clone(),
             registers: *rng.pick(&[1, 2, 5, 20]),
             duration: rng.millis(4_000, 12_000),
             think_ms: *rng.pick(&[10, 40, 150]),
-            // Use a separate RNG, so that this choice does not shift the other parameters.
-            auth_enabled: SeededRng::new(!seed).chance(50),
+            auth_enabled,
             nemeses: *rng.pick(&[1, 1, 2]),
             fault_interval_ms: *rng.pick(&[500, 2_000, 4_000]),
             fault_ms: *rng.pick(&[300, 1_500, 5_000]),
@@ -176,7 +189,7 @@ impl Plan {
             canary,
             uses_defaults: false,
             short_log: false,
-            priorities: if seed % 2 == 1 { vec![0, 3, 2] } else { Vec::new() },
+            priorities: (0..7).filter(|_| has_priorities).map(|_| options.below(4) as u8).collect(),
             faults,
             rng,
         }
@@ -189,6 +202,7 @@ impl Plan {
             spares,
             faults: Vec::new(),
             auth_enabled: false,
+            has_secret: false,
             latency_us: 200,
             resets_per_10k: 0,
             jitter: 0,

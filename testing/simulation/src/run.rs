@@ -24,20 +24,20 @@ use tokio::task::LocalSet;
 use tokio::time::{sleep, timeout};
 
 use crate::clients::{DirectClient, record};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, call};
 use crate::nemesis::Nemesis;
 use crate::plan::{Canary, Plan};
 use crate::users::{User, set_up_auth};
 use crate::watcher::Watcher;
 use crate::world::{DiskRng, SeededWorld};
-use crate::{net, system, trace, world};
+use crate::{liveness, net, system, trace, world};
 
 /// Maximum time for the cluster to converge once faults have stopped.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of clients whose permission is repeatedly revoked and granted.
 const GUESTS: usize = 2;
-/// How long clients keep running after all faults have stopped.
-const COOLDOWN: Duration = Duration::from_secs(2);
+/// How long clients keep running into the liveness phase.
+const COOLDOWN: Duration = Duration::from_secs(3);
 
 /// The stack size of a main thread.
 const STACK_BYTES: usize = 8 << 20;
@@ -152,13 +152,22 @@ fn set_up(plan: &mut Plan, root: &Path) -> Rc<Cluster> {
 async fn simulate(plan: &mut Plan, cluster: &Rc<Cluster>) -> Report {
     let watcher = Watcher::new(Rc::clone(cluster), plan.rng.fork());
     let (mut recorded, mut final_states) = (Recorded::default(), Vec::new());
+    if plan.has_secret {
+        net::model_pools(3);
+    }
     if bootstrap(plan, cluster).await && (!plan.auth_enabled || set_up_auth(cluster).await) {
+        for id in (plan.voters + 1..=plan.nodes()).filter(|_| plan.has_standby) {
+            let added =
+                call(cluster, 1, async move |caller| caller.add_learner(id, net::addr(id)).await).await;
+            trace::record(|| format!("adding the standby {id}: {added:?}"));
+        }
+        liveness::prepare(cluster).await;
         let supervisor = cluster.supervise();
         let watching = tokio::task::spawn_local(Rc::clone(&watcher).run());
         recorded = nemesis_task(plan, cluster, &watcher).await;
         match wait_for_convergence(cluster).await {
             Some(members) => final_states = states(cluster, &members),
-            None => cluster.report_problem(format!("the cluster did not converge: {}", describe(cluster))),
+            None => cluster.report_problem(format!("the cluster did not converge: {cluster}")),
         }
         let last = final_states.first().map_or(0, |state| state.revision);
         if !watcher.wait_for_revision(last).await {
@@ -224,7 +233,7 @@ pub(crate) async fn bootstrap(plan: &Plan, cluster: &Rc<Cluster>) -> bool {
     false
 }
 
-/// Runs the workload during fault injection, and for a while afterwards.
+/// Runs the workload during fault injection, and then the liveness phase.
 async fn nemesis_task(plan: &mut Plan, cluster: &Rc<Cluster>, watcher: &Rc<Watcher>) -> Recorded {
     let endpoints =
         cluster.all().into_iter().map(|node| Endpoint { node, http: String::new(), grpc: String::new() });
@@ -273,9 +282,11 @@ async fn nemesis_task(plan: &mut Plan, cluster: &Rc<Cluster>, watcher: &Rc<Watch
     }
     // The nemeses return immediately if the plan has no faults.
     sleep(until.saturating_sub(Duration::from_nanos(system::now()))).await;
+    tokio::join!(liveness::run(cluster, watcher, plan.rng.fork()), async {
+        sleep(COOLDOWN).await;
+        phase.send_replace(Phase::Halt);
+    });
     heal(cluster).await;
-    sleep(COOLDOWN).await;
-    phase.send_replace(Phase::Halt);
     for client in clients {
         match client.await {
             Ok(done) => recorded.merge(done),
@@ -298,18 +309,6 @@ async fn heal(cluster: &Rc<Cluster>) {
     sleep(Duration::from_secs(1)).await;
 }
 
-/// Describes each node's progress, for error messages.
-fn describe(cluster: &Cluster) -> String {
-    let nodes = cluster.all().into_iter().map(|node| match cluster.core(node) {
-        None => format!("{node} is down"),
-        Some(core) => {
-            let metrics = core.raft.metrics().borrow_watched().clone();
-            format!("{node}: {metrics}")
-        }
-    });
-    nodes.collect::<Vec<_>>().join("; ")
-}
-
 /// Waits until there is a leader and all members have applied its whole log. Returns the members, or `None`
 /// on timeout.
 async fn wait_for_convergence(cluster: &Rc<Cluster>) -> Option<BTreeSet<NodeId>> {
@@ -317,6 +316,9 @@ async fn wait_for_convergence(cluster: &Rc<Cluster>) -> Option<BTreeSet<NodeId>>
     while u128::from(system::now() - started) < CONVERGENCE_TIMEOUT.as_nanos() {
         sleep(Duration::from_millis(100)).await;
         let Some(leader) = cluster.leader().and_then(|leader| cluster.core(leader)) else { continue };
+        if leader.state_machine.leases().get(liveness::LONG_LEASE).is_some() {
+            let _ = leader.service.caller(cluster.operator()).lease_revoke(liveness::LONG_LEASE).await;
+        }
         // Check leases first: once all have expired, nothing more is written.
         if leader
             .service

@@ -42,6 +42,18 @@ fn canary_leader_restore_is_detected() {
 }
 
 #[test]
+fn canaries_that_keep_all_answers_right_fail_the_liveness_phase() {
+    for (canary, fault, symptom) in
+        [("keep-leading", "HungFsync", "failed"), ("keep-log", "ThinLink", "has grown")]
+    {
+        let output = run(&["--seeds", "20", "--canary", canary]);
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let is_detected = |line: &str| ["liveness", fault, symptom].iter().all(|part| line.contains(part));
+        assert!(stdout.lines().any(is_detected), "{canary}: {stdout}");
+    }
+}
+
+#[test]
 fn mutant_unchecked_txn_permissions_is_detected() {
     let mut program = Command::new(env!("CARGO_BIN_EXE_kvorum-simulation"));
     let output = program.env("KVORUM_MUTANT", "unchecked-txn").args(["--seeds", "12"]).output();

@@ -1,0 +1,85 @@
+//! The faults of the nodes outside the healthy quorum.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use kvorum::NodeId;
+use kvorum_torture::rng::SeededRng;
+use rocksdb::disk::Crash;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::cluster::Cluster;
+use crate::net::{self, links};
+use crate::world;
+
+/// Outlasts every run.
+const FOREVER: Duration = Duration::from_secs(86_400);
+
+/// The state in which a node stays throughout the liveness phase.
+#[derive(Debug)]
+pub(super) enum PermanentFault {
+    Down,
+    Paused,
+    /// It restarts with an empty data directory, at this interval.
+    Wiped(Duration),
+    HungFsync,
+    /// Each fsync takes this long.
+    SlowFsync(Duration),
+    /// It can open connections, but accept none.
+    BlockedPort,
+    /// Its packets do not reach these nodes.
+    CannotSendTo(Vec<NodeId>),
+    /// The packets of these nodes do not reach it.
+    CannotReceiveFrom(Vec<NodeId>),
+    /// Each of its connections carries this many bytes per second, which is less than the clients write.
+    ThinLink(u64),
+}
+
+impl PermanentFault {
+    pub(super) fn random(node: NodeId, cluster: &Cluster, rng: &mut SeededRng) -> Self {
+        let mut peers = cluster.all();
+        peers.retain(|peer| *peer != node);
+        let (first, percent) = (*rng.pick(&peers), *rng.pick(&[50, 100]));
+        peers.retain(|peer| *peer == first || rng.chance(percent));
+        match rng.below(9) {
+            0 => Self::Down,
+            1 => Self::Paused,
+            2 => Self::Wiped(if rng.chance(30) { FOREVER } else { rng.millis(200, 8_000) }),
+            3 => Self::HungFsync,
+            4 => Self::SlowFsync(Duration::from_millis(*rng.pick(&[100, 400, 1_500, 5_000]))),
+            5 => Self::BlockedPort,
+            6 => Self::CannotSendTo(peers),
+            7 => Self::CannotReceiveFrom(peers),
+            _ => Self::ThinLink(*rng.pick(&[8_000, 32_000, 100_000])),
+        }
+    }
+
+    /// Keeps the claimed `node` in this state until `verdict` closes, and then releases it.
+    pub(super) async fn inject(self, cluster: Rc<Cluster>, node: NodeId, mut verdict: watch::Receiver<()>) {
+        match &self {
+            Self::Down => cluster.crash(node, Crash::Machine).await,
+            Self::Paused => cluster.service(node).into_iter().for_each(|(scope, _)| scope.pause()),
+            Self::Wiped(interval) => loop {
+                cluster.wipe(node).await;
+                cluster.start(node).await;
+                if timeout(*interval, verdict.changed()).await.is_ok() {
+                    break;
+                }
+            },
+            Self::HungFsync => world::slow_disk(node, FOREVER),
+            Self::SlowFsync(latency) => world::slow_disk(node, *latency),
+            Self::BlockedPort => net::block_port(node),
+            Self::CannotSendTo(peers) => net::cut(&links(&[node], peers)),
+            Self::CannotReceiveFrom(peers) => net::cut(&links(peers, &[node])),
+            Self::ThinLink(bytes_per_second) => net::throttle(node, *bytes_per_second),
+        }
+        let _ = verdict.changed().await;
+        if matches!(self, Self::Down | Self::HungFsync) {
+            cluster.crash(node, Crash::Machine).await;
+            world::slow_disk(node, Duration::ZERO);
+            cluster.start(node).await;
+        }
+        cluster.release(node);
+    }
+}
