@@ -212,7 +212,9 @@ groups:
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslownetwork
 
       - alert: KvorumDiskNearlyFull
-        expr: kvorum_disk_free_bytes < 2 * kvorum_disk_reserve_bytes
+        expr: |
+          kvorum_disk_free_bytes < 2 * kvorum_disk_reserve_bytes
+          or kvorum_raft_log_disk_free_bytes < 2 * kvorum_raft_log_disk_reserve_bytes
         for: 2m
         labels:
           severity: critical
@@ -236,6 +238,15 @@ groups:
             writes that add data. Compact old revisions, keep less history (auto_compaction_retention),
             delete keys, or enlarge the disk. `kvorum du` shows what takes the space.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfillingup
+
+      - alert: KvorumLogRetentionExceeded
+        expr: sum by (job) (increase(kvorum_raft_log_retention_exceeded_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The Raft log of {{ $labels.job }} no longer waits for a learner or the archive.
+          description: The leader has purged entries that were still needed. Its log says by whom.
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumlogretentionexceeded
 
       - alert: KvorumConnectionsRejected
         expr: increase(kvorum_connections_rejected_total[5m]) > 0

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::Maintenance;
 use crate::command::{Alarm, AlarmKind, Write};
 use crate::error::Error;
-use crate::store::Level;
+use crate::store::{DiskSpace, Level};
 use crate::{NodeId, tasks};
 
 /// Maximum interval between disk checks.
@@ -118,7 +118,7 @@ impl Maintenance {
                 backend_quota.refresh(|| state_machine.kept_bytes(counted_up_to), obsolete);
             }
             space.refresh_report(&state_machine)?;
-            space.ensure_ballast()
+            space.disks().try_for_each(DiskSpace::ensure_ballast)
         });
         if let Ok(Err(error)) = checked.await {
             tracing::warn!(code = "disk_check_failed", %error, "failed to check disk space");
@@ -131,8 +131,8 @@ impl Maintenance {
 
     /// Returns the time until the next check: the earliest that the alarm could become necessary.
     fn space_check_interval(&self) -> Duration {
-        let space = &self.node.space;
-        let disk_headroom = space.usage().free.checked_sub(space.reserve());
+        let headroom = |disk: &DiskSpace| disk.usage().free.checked_sub(disk.reserve());
+        let disk_headroom = self.node.space.disks().filter_map(headroom).min();
         let quota_headroom = self.backend_quota.read().and_then(|(used, limit)| limit.checked_sub(used));
         let quota_headroom = quota_headroom.filter(|_| !self.has_small_quota());
         check_interval_for(disk_headroom, MIN_CHECK_INTERVAL)
@@ -149,7 +149,7 @@ impl Maintenance {
 
     /// Raises or disarms this node's alarm according to free space and the quota.
     async fn update_own_alarm(&self) -> Result<(), Error> {
-        let (member, space, backend_quota) = (self.node.id(), &self.node.space, &self.backend_quota);
+        let (member, space, backend_quota) = (self.node.id(), self.node.space.fullest(), &self.backend_quota);
         let is_raised = self.node.state_machine.mvcc().alarms().contains(&low_disk(member));
         // A standby must not stop the writes of the voters.
         let level =

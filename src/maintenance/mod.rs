@@ -38,6 +38,8 @@ pub(crate) struct Maintenance {
     archiver: Arc<Progress>,
     /// Number of automatic compactions by this node.
     pub(crate) compactions: Counter,
+    /// Number of times that this node, as the leader, has purged entries that a learner or the archive needed.
+    pub(crate) retention_exceeded: Counter,
     pub(crate) integrity: Arc<Integrity>,
 }
 
@@ -54,6 +56,7 @@ impl Maintenance {
             defragment_requests,
             archiver: Arc::clone(&backups.archiver),
             compactions: Counter::default(),
+            retention_exceeded: Counter::default(),
             integrity: Integrity::start(members, watch),
         });
         let weak = || Arc::downgrade(&maintenance);

@@ -6,7 +6,7 @@
 //! no snapshots and purges no log on its own.
 //!
 //! No snapshot is built while one is being sent, so that the log still continues from it when the receiver
-//! has installed it. There is a limit: once the log is larger than the state, or disk space is low, a
+//! has installed it. There is a limit: once the log is larger than the state, or than its disk can spare, a
 //! follower that holds up purging is sent a (newer) snapshot. Entries that are not archived yet are also
 //! kept, up to a fraction of the free space; beyond that, the archiver starts over with a new base backup.
 
@@ -18,6 +18,9 @@ const STALE_DIVISOR: u64 = 4;
 /// While a follower needs it, the log may grow to this multiple of the snapshot threshold, or to the size of
 /// the state. Beyond that, sending a snapshot is cheaper.
 const LAGGING_FOLLOWER_FACTOR: u64 = 8;
+
+/// It may also take only this fraction (1/N) of the log disk's free space. RocksDB frees purged entries with a delay.
+const LAGGING_FOLLOWER_DIVISOR: u64 = 3;
 
 /// Fraction of the free space (1/N) that unarchived entries may take.
 const ARCHIVE_DIVISOR: u64 = 8;
@@ -54,15 +57,17 @@ pub(super) struct LogExtent {
     pub(super) stale_bytes: u64,
     /// Size of the state in bytes.
     pub(super) state_bytes: u64,
-    /// Whether disk space is low.
+    /// Free bytes on the log's disk.
+    pub(super) free_bytes: u64,
+    /// Whether either disk is low on space.
     pub(super) is_low_on_disk: bool,
 }
 
 impl LogExtent {
-    /// Returns the maximum bytes of unarchived log to keep, given `free` bytes of disk space.
-    pub(super) fn archive_bytes(&self, free: u64) -> u64 {
+    /// Returns the maximum bytes of unarchived log to keep.
+    pub(super) fn archive_bytes(&self) -> u64 {
         let limit = ARCHIVE_BYTES.max(self.state_bytes);
-        if self.is_low_on_disk { 0 } else { limit.min(free / ARCHIVE_DIVISOR) }
+        if self.is_low_on_disk { 0 } else { limit.min(self.free_bytes / ARCHIVE_DIVISOR) }
     }
 }
 
@@ -94,6 +99,7 @@ impl Retention {
     /// Returns whether the log is too large to keep for a lagging follower.
     pub(super) fn is_overdue(&self, log_bytes: u64, extent: &LogExtent) -> bool {
         let limit = self.snapshot_bytes.saturating_mul(LAGGING_FOLLOWER_FACTOR).max(extent.state_bytes);
+        let limit = limit.min((extent.free_bytes / LAGGING_FOLLOWER_DIVISOR).max(self.snapshot_bytes));
         log_bytes > limit || (extent.is_low_on_disk && log_bytes > self.snapshot_bytes)
     }
 }
@@ -130,23 +136,24 @@ mod tests {
 
     #[test]
     fn unarchived_log_is_limited_by_free_space() {
-        let small = LogExtent::default();
+        let small = LogExtent { free_bytes: 800_000 * MIB, ..LogExtent::default() };
         let large = LogExtent { state_bytes: 50_000 * MIB, ..small };
-        assert_eq!(small.archive_bytes(800 * MIB), 100 * MIB);
-        assert_eq!(small.archive_bytes(800_000 * MIB), 4_096 * MIB);
-        assert_eq!(large.archive_bytes(800_000 * MIB), 50_000 * MIB);
-        assert_eq!(LogExtent { is_low_on_disk: true, ..large }.archive_bytes(800 * MIB), 0);
+        assert_eq!(LogExtent { free_bytes: 800 * MIB, ..small }.archive_bytes(), 100 * MIB);
+        assert_eq!(small.archive_bytes(), 4_096 * MIB);
+        assert_eq!(large.archive_bytes(), 50_000 * MIB);
+        assert_eq!(LogExtent { is_low_on_disk: true, ..large }.archive_bytes(), 0);
     }
 
     #[test]
     fn log_is_kept_for_follower_until_snapshot_is_cheaper() {
-        let small = LogExtent::default();
+        let small = LogExtent { free_bytes: 800_000 * MIB, ..LogExtent::default() };
         let large = LogExtent { state_bytes: 5_000 * MIB, ..small };
         assert!(!RETENTION.is_overdue(1_024 * MIB, &small));
         assert!(RETENTION.is_overdue(1_025 * MIB, &small));
         assert!(!RETENTION.is_overdue(5_000 * MIB, &large));
         assert!(RETENTION.is_overdue(5_001 * MIB, &large));
         // Low disk space overrides the follower's needs.
+        assert!(RETENTION.is_overdue(301 * MIB, &LogExtent { free_bytes: 900 * MIB, ..large }));
         assert!(RETENTION.is_overdue(129 * MIB, &LogExtent { is_low_on_disk: true, ..large }));
         assert!(!RETENTION.is_overdue(127 * MIB, &LogExtent { is_low_on_disk: true, ..large }));
     }

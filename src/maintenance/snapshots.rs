@@ -1,5 +1,7 @@
 //! Applies the [`Retention`] policy: triggers snapshots and purges the Raft log.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use super::Maintenance;
 use super::retention::{LogExtent, Retention};
 use crate::error::Error;
 use crate::store::Level;
-use crate::{TypeConfig, tasks};
+use crate::{NodeId, TypeConfig, tasks};
 
 /// Interval between checks whether a snapshot is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -76,7 +78,8 @@ impl Maintenance {
             log_bytes: self.node.log.bytes_after(snapshot),
             stale_bytes,
             state_bytes: state_machine.mvcc().disk_bytes(),
-            is_low_on_disk: matches!(self.node.space.level(), Level::Critical | Level::Low),
+            free_bytes: self.node.space.log_disk().usage().free,
+            is_low_on_disk: self.node.space.fullest().level() <= Level::Low,
         }
     }
 
@@ -94,12 +97,16 @@ impl Maintenance {
         let wanted = log.purge_index_keeping(snapshot, retention.keep_bytes).max(by_entries);
         let can_catch_up = |matched: &u64| {
             *matched >= purged.max(*last_purge_request)
-                && self.node.space.level() == Level::Ample
+                && self.node.space.log_disk().level() == Level::Ample
                 && !retention.is_overdue(log.bytes_after(*matched), extent)
         };
-        let wanted = self.learner_progress().into_iter().filter(can_catch_up).fold(wanted, u64::min);
+        let learners = self.learner_progress();
+        let wanted = learners.values().copied().filter(can_catch_up).fold(wanted, u64::min);
         let upto = self.purgeable(wanted, snapshot, extent);
         if upto > purged.max(*last_purge_request) && self.node.raft.trigger().purge_log(upto).await.is_ok() {
+            if is_leader {
+                self.report_given_up(purged.max(*last_purge_request)..upto, &learners);
+            }
             *last_purge_request = upto;
         }
         // Entries kept for the archive do not count against followers.
@@ -113,15 +120,34 @@ impl Maintenance {
         }
     }
 
+    /// Warns of the archive and of each of the `learners`, if its last entry is among those that are `purged` now.
+    fn report_given_up(&self, purged: Range<u64>, learners: &BTreeMap<NodeId, u64>) {
+        let learners = learners.iter().map(|(id, matched)| (format!("learner {id}"), *matched));
+        let all = learners.chain(self.archived_index().map(|index| ("the archive".to_owned(), index)));
+        for (needed_by, index) in all.filter(|(_, index)| purged.contains(index)) {
+            self.retention_exceeded.increment();
+            tracing::warn!(
+                code = "log_retention_exceeded",
+                needed_by,
+                index,
+                "purging log entries that are still needed; a learner then needs a snapshot, and the archive a base backup"
+            );
+        }
+    }
+
+    fn archived_index(&self) -> Option<u64> {
+        self.archiver.metrics().archived.map(|end| end.index.saturating_sub(1))
+    }
+
     /// Returns the match indexes of the learners that have responded to this leader recently.
     ///
     /// Openraft keeps entries only while a stream needs them, and then purges all or none. A learner behind a thin
     /// link would need another snapshot after each broken connection, or if catching up took long.
-    fn learner_progress(&self) -> Vec<u64> {
+    fn learner_progress(&self) -> BTreeMap<NodeId, u64> {
         let metrics = self.node.metrics();
         let matched = |id| {
             let is_alive = (*metrics.heartbeat.as_ref()?.get(&id)?)?.elapsed() < LEARNER_GRACE;
-            is_alive.then_some((*metrics.replication.as_ref()?.get(&id)?)?.index)
+            is_alive.then_some((id, (*metrics.replication.as_ref()?.get(&id)?)?.index))
         };
         metrics.membership_config.membership().non_write_voter_ids().filter_map(matched).collect()
     }
@@ -132,8 +158,8 @@ impl Maintenance {
         if self.node.config.archive.is_none() {
             return upto;
         }
-        let archived = self.archiver.metrics().archived.map_or(0, |end| end.index.saturating_sub(1));
-        let limit = extent.archive_bytes(self.node.space.usage().free);
+        let archived = self.archived_index().unwrap_or(0);
+        let limit = extent.archive_bytes();
         upto.min(archived.max(self.node.log.purge_index_keeping(snapshot, limit)))
     }
 

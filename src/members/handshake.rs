@@ -186,7 +186,7 @@ impl Members {
             cert_expires_in_seconds: self.cert_expires_in_seconds(),
             cannot_vote: cluster_state.is_none() || self.node.vote_guard.may_vote().is_err(),
             disk_stalled: self.node.log.is_stalled(),
-            low_on_disk: self.node.space.level() <= Level::Low,
+            low_on_disk: self.node.space.fullest().level() <= Level::Low,
             fsync_ms: millis(self.node.log.fsync_latency()),
             leader_priority: self.node.config.raft.leader_priority,
             unreachable: self.node.transport.peer_status().unreachable(),

@@ -32,7 +32,6 @@ use crate::service::{JwtProvider, Service};
 use crate::store::apply::stored_attributes;
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError};
-use crate::store::disk_space::DiskUsage;
 use crate::store::recovery::force_new_cluster::adopt_state;
 use crate::store::recovery::health::StorageHealth;
 use crate::store::recovery::marker::RepairMarker;
@@ -151,8 +150,8 @@ pub async fn start_replica(
     runtime: Handle,
 ) -> Result<Replica, StartError> {
     let space = DiskSpace::open(data.root(), config.storage.disk_reserve_bytes)?;
-    let space = Arc::new(space.with_log_on(DiskUsage::query(&data.log())?));
-    space.release_ballast_if_full()?;
+    let space = Arc::new(space.with_log_in(&data.log(), config.storage.disk_reserve_bytes)?);
+    space.disks().try_for_each(DiskSpace::release_ballast_if_full)?;
     let buffer =
         |divisor, wanted: usize| usize::try_from(space.capped(divisor, wanted as u64)).unwrap_or(wanted);
     let defaults = LogOptions::default();

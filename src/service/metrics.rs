@@ -299,6 +299,22 @@ impl Service {
             "Free bytes below which writes that add data are rejected",
             space.reserve(),
         );
+        let log_disk = space.log_disk();
+        out.gauge(
+            "raft_log_disk_free_bytes",
+            "Free bytes on the Raft log's file system",
+            log_disk.usage().free,
+        );
+        out.gauge(
+            "raft_log_disk_reserve_bytes",
+            "The reserve on the Raft log's file system",
+            log_disk.reserve(),
+        );
+        out.counter(
+            "raft_log_retention_exceeded",
+            "Purges by this leader of log entries that a learner or the archive still needed",
+            self.maintenance.retention_exceeded.get(),
+        );
         if let Some((used, limit)) = self.maintenance.backend_quota.read() {
             let help = "State size in bytes above which writes that add data are rejected";
             out.gauge("state_quota_bytes", help, limit);

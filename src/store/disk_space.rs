@@ -1,4 +1,4 @@
-//! Disk space of the data directory: free space, reserve, ballast and backend quota.
+//! Disk space of the data directory and the Raft log: free space, reserve, ballast and backend quota.
 //!
 //! Freeing space takes space: a delete is a log entry, and compaction writes new files before it removes old
 //! ones. Part of the disk is therefore a reserve, which writes that add data may not use. Other programs can
@@ -7,6 +7,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,7 +16,7 @@ use parking_lot::Mutex;
 use super::StateMachineStore;
 use crate::error::StorageError;
 
-/// Name of the ballast file in the data directory.
+/// Name of the ballast file in the data directory, and in the directory of a log that has its own disk.
 pub(super) const BALLAST: &str = "BALLAST";
 /// Maximum ballast size, enough to flush the log's memtables when it is opened.
 const MAX_BALLAST_BYTES: u64 = 64 << 20;
@@ -94,7 +95,7 @@ fn spare_bytes(free: u64, reserve: u64) -> (u64, u64) {
     (above(reserve / 2), above(reserve / 8).clamp(MIN_SPARE_BYTES, (reserve / 64).max(1 << 20)))
 }
 
-/// Tracks the free space of the data directory's disk.
+/// Tracks the free space of a directory's disk.
 #[derive(Debug)]
 pub struct DiskSpace {
     dir: PathBuf,
@@ -102,8 +103,8 @@ pub struct DiskSpace {
     /// Free bytes at the last refresh.
     free: AtomicU64,
     total: AtomicU64,
-    /// Size of the disk that holds the Raft log.
-    log_total: u64,
+    /// The disk that holds the Raft log, if it is another one.
+    log: Option<Box<Self>>,
     report: Mutex<SpaceReport>,
 }
 
@@ -125,21 +126,41 @@ impl DiskSpace {
             reserve,
             free: AtomicU64::new(free),
             total: AtomicU64::new(total),
-            log_total: u64::MAX,
+            log: None,
             report: Mutex::new(SpaceReport::UNLIMITED),
         }
     }
 
-    /// Makes [`Self::capped`] also fit the `disk` that holds the Raft log, which may be a smaller one.
-    #[must_use]
-    pub fn with_log_on(self, disk: DiskUsage) -> Self {
-        Self { log_total: disk.total, ..self }
+    /// Also tracks the disk of the Raft log in `dir`, if it is another one. Its reserve is as for [`Self::open`].
+    ///
+    /// # Errors
+    /// [`StorageError`] if the file system cannot be queried.
+    pub fn with_log_in(self, dir: &Path, wanted: u64) -> Result<Self, StorageError> {
+        // A project quota gives a directory its own size on the same device.
+        let identity = |disk: &Self| (fs::metadata(&disk.dir).map(|it| it.dev()).ok(), disk.usage().total);
+        let log = Some(Self::open(dir, wanted)?).filter(|log| identity(log) != identity(&self));
+        Ok(Self { log: log.map(Box::new), ..self })
     }
 
-    /// Caps `wanted` at the disk size divided by `share`. The cap is at least a megabyte, below which nothing
+    /// Returns the disk that holds the Raft log, which may be this one.
+    pub fn log_disk(&self) -> &Self {
+        self.log.as_deref().unwrap_or(self)
+    }
+
+    /// Returns this disk, and that of the Raft log if it is another one.
+    pub fn disks(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.log.as_deref())
+    }
+
+    /// Returns the one of [`Self::disks`] that has the lowest level.
+    pub fn fullest(&self) -> &Self {
+        self.disks().min_by_key(|disk| disk.level()).unwrap_or(self)
+    }
+
+    /// Caps `wanted` at the smaller disk's size divided by `share`. The cap is at least a megabyte, below which nothing
     /// works well.
     pub fn capped(&self, share: u64, wanted: u64) -> u64 {
-        wanted.min((self.usage().total.min(self.log_total) / share).max(1 << 20))
+        wanted.min((self.usage().total.min(self.log_disk().usage().total) / share).max(1 << 20))
     }
 
     /// Returns the reserve in bytes.
@@ -158,12 +179,13 @@ impl DiskSpace {
         Ok(usage)
     }
 
-    /// Like [`Self::refresh`], and updates the report for `state_machine`.
+    /// Refreshes all [`Self::disks`], and updates the report for `state_machine`.
     ///
     /// # Errors
     /// [`StorageError`] if the file system cannot be queried.
     pub fn refresh_report(&self, state_machine: &StateMachineStore) -> Result<(), StorageError> {
         let (store, applied) = (state_machine.mvcc(), state_machine.applied_index().load(Ordering::Acquire));
+        self.log.as_deref().map(Self::refresh).transpose()?;
         // In this order, data that is written or flushed meanwhile counts twice instead of not at all.
         let (copied, unflushed) = (store.copied_bytes(), store.memory_bytes().write_buffers);
         let (bulk, small) = spare_bytes(self.refresh()?.free.saturating_sub(unflushed), self.reserve);
@@ -349,12 +371,17 @@ mod tests {
         let total = DiskUsage::query(dir.path()).unwrap().total;
         assert_eq!(DiskSpace::open(dir.path(), 5).unwrap().reserve(), 5);
         assert_eq!(DiskSpace::open(dir.path(), u64::MAX).unwrap().reserve(), total / 8);
-        let small_log_disk = DiskUsage { free: 0, total: 8 << 20 };
-        assert_eq!(
-            DiskSpace::open(dir.path(), 5).unwrap().with_log_on(small_log_disk).capped(2, u64::MAX),
-            4 << 20
-        );
         assert!(DiskSpace::open(&dir.path().join("absent"), 5).is_err());
+    }
+
+    #[test]
+    fn log_disk_counts_only_if_it_is_another_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut space = DiskSpace::open(dir.path(), 5).unwrap().with_log_in(dir.path(), 5).unwrap();
+        assert_eq!(space.disks().count(), 1);
+        space.log = Some(DiskSpace::with(dir.path(), MIB, DiskUsage { free: 0, total: 8 * MIB }).into());
+        assert_eq!(space.capped(2, u64::MAX), 4 * MIB);
+        assert_eq!((space.level(), space.fullest().level()), (Level::Ample, Level::Critical));
     }
 
     #[test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
-use kvorum::config::{ByteSize, Millis, Options};
+use kvorum::NodeId;
+use kvorum::config::{ByteSize, Millis, Options, Seconds};
 use serde_json::json;
 
 use crate::docs::Operator;
@@ -15,6 +16,7 @@ use crate::support::disk::SmallDisk;
 use crate::support::eventually;
 use crate::support::http::TestResponse;
 use crate::support::load::noise;
+use crate::support::node::copy_dir;
 
 const MIB: u64 = 1 << 20;
 /// Number of concurrent writers.
@@ -39,6 +41,14 @@ async fn put(cluster: &TestCluster, number: u64) -> TestResponse {
     let via = ids[usize::try_from(number).unwrap() % ids.len()];
     let path = format!("/v1/kv/large-{number:06}");
     cluster.http.call("PUT", cluster.addr(via), &path, &[], noise(number)).await
+}
+
+async fn wait_until_puts_succeed(cluster: &TestCluster, via: NodeId) {
+    eventually("puts are accepted again", async || {
+        let response = cluster.put_once(via, "small", "x").await;
+        if response.status < 300 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
 }
 
 /// Puts new keys until they are persistently rejected for lack of space, since a RocksDB compaction may free
@@ -171,12 +181,58 @@ async fn deletion_that_does_not_fit_on_a_follower_is_rejected_and_the_runbook_fr
             ["deleted"],
         0
     );
-    eventually("puts are accepted again", async || {
-        let response = cluster.put_once(follower, "small", "x").await;
-        if response.status == 507 { Err(response.text()) } else { Ok(()) }
+    wait_until_puts_succeed(&cluster, follower).await;
+    cluster.converge().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn separate_log_disk_outlasts_an_archive_outage_and_has_an_alarm_and_a_ballast() {
+    if !can_mount() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let [archive, wal] = ["archive", "wal"].map(|name| dir.path().join(name));
+    let [archive_disk, log_disk] = [&archive, &wal].map(|path| SmallDisk::mount(path, 64 * MIB).unwrap());
+    let archived = |options: &mut Options| {
+        options.archive_url = Some(archive.to_str().unwrap().to_owned());
+        options.archive_interval_seconds = Some(Seconds(1));
+    };
+    let mut cluster = Builder::new().options(archived).bootstrap(1).await;
+    cluster.node(1).terminate().await;
+    let log = cluster.node(1).data_dir().join("log");
+    copy_dir(&log, &wal.join("log"));
+    std::fs::remove_dir_all(&log).and_then(|()| std::os::unix::fs::symlink(wal.join("log"), &log)).unwrap();
+    cluster.node(1).start().await;
+    eventually("a segment is archived", async || {
+        cluster.put(1, "small", "x").await.ok();
+        let segments = cluster.counter(1, "backup_segments").await;
+        if segments > 0 { Ok(()) } else { Err("nothing is archived".to_owned()) }
     })
     .await;
-    cluster.converge().await;
+
+    archive_disk.fill();
+    for number in 0..100 {
+        // A burst can outrun the purge, and then raises the alarm for a moment.
+        eventually("a put succeeds", async || {
+            let response = put(&cluster, number).await;
+            if response.status < 300 { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert!(cluster.node(1).log().contains("log_retention_exceeded"));
+
+    eventually("the alarm is raised", async || {
+        log_disk.leave_free(7 * MIB);
+        let status = cluster.status(1).await;
+        if status.alarms.is_empty() { Err(format!("{status:?}")) } else { Ok(()) }
+    })
+    .await;
+    cluster.node(1).kill();
+    log_disk.fill();
+    cluster.node(1).start().await;
+    log_disk.remove_filler();
+    wait_until_puts_succeed(&cluster, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -621,3 +621,20 @@ tests:
                 restorable. `kvorum backup status` shows which. Take backups with `kvorum backup create`
                 until this is fixed.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunverified
+
+  - name: kvorum_raft_log_retention_exceeded_total rises once
+    interval: 1m
+    input_series:
+      - series: 'kvorum_raft_log_retention_exceeded_total{job="kvorum", instance="n1"}'
+        values: '0x5 1x30'
+    alert_rule_test:
+      - { eval_time: 4m, alertname: KvorumLogRetentionExceeded }
+      - eval_time: 7m
+        alertname: KvorumLogRetentionExceeded
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kvorum }
+            exp_annotations:
+              summary: The Raft log of kvorum no longer waits for a learner or the archive.
+              description: The leader has purged entries that were still needed. Its log says by whom.
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumlogretentionexceeded
+      - { eval_time: 30m, alertname: KvorumLogRetentionExceeded }

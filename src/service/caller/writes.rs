@@ -307,7 +307,7 @@ impl Service {
             return Some(member);
         }
         let needs_space = write.traits().effect >= Effect::Changes;
-        (needs_space && self.node.space.level() == Level::Critical).then(|| self.node.id())
+        (needs_space && self.node.space.fullest().level() == Level::Critical).then(|| self.node.id())
     }
 
     /// Returns the error for a put that exceeds a quota. A write whose outcome depends on more than its key is left

@@ -381,7 +381,8 @@ impl DataDir {
     /// Returns the size of the Raft log's files, including its WAL. Unreadable files count as zero.
     pub fn log_bytes(&self) -> u64 {
         let Ok(files) = fs::read_dir(self.log()) else { return 0 };
-        files.filter_map(|file| file.ok()?.metadata().ok()).map(|metadata| metadata.len()).sum()
+        let files = files.flatten().filter(|file| file.file_name() != super::disk_space::BALLAST);
+        files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
     }
 
     /// Returns the directory of the state machine's generations.
