@@ -317,7 +317,9 @@ impl NodeContext {
             }
             Rejection::ScanTooLarge { max_keys, max_bytes } => Error::ScanTooLarge { max_keys, max_bytes },
             Rejection::RewriteTooLarge { max_bytes } => Error::RewriteTooLarge { max_bytes },
-            Rejection::InsufficientSpace { available_bytes } => Error::InsufficientSpace { available_bytes },
+            Rejection::InsufficientSpace { available_bytes, member } => {
+                Error::InsufficientSpace { available_bytes, member }
+            }
             Rejection::Auth(error) => Error::Auth(error),
             Rejection::QuotaExceeded { prefix, limit, bytes } => {
                 let denial = self

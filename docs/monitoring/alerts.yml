@@ -248,6 +248,15 @@ groups:
           description: The leader has purged entries that were still needed. Its log says by whom.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumlogretentionexceeded
 
+      - alert: KvorumLeaseExpiryDelayed
+        expr: sum by (job) (increase(kvorum_lease_expiry_delays_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Lease expiry in {{ $labels.job }} is waiting for disk space.
+          description: The keys of expired leases are deleted late, so locks may stay held. Free some space.
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumleaseexpirydelayed
+
       - alert: KvorumConnectionsRejected
         expr: increase(kvorum_connections_rejected_total[5m]) > 0
         for: 5m

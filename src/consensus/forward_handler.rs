@@ -3,7 +3,6 @@
 //! Requests from non-members are rejected, because such a node would never apply the result.
 
 use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
 
 use super::{Consensus, timeout_error};
@@ -52,9 +51,12 @@ impl Consensus {
                 let is_voter =
                     |node: &_| self.raft_status.borrow().membership.voter_ids().any(|id| id == *node);
                 if let Some(node) = sender.node.filter(is_voter) {
-                    let purged =
-                        self.node.raft.metrics().borrow_watched().purged.map_or(0, |purged| purged.index);
-                    self.space_limits.record(node, space, purged);
+                    let metrics = self.node.metrics();
+                    let matched =
+                        metrics.replication.and_then(|all| *all.get(&node)?).map_or(0, |it| it.index);
+                    let needs_snapshot =
+                        metrics.purged.is_some_and(|it| it.index > matched.max(space.applied));
+                    self.space_limits.record(node, space, needs_snapshot);
                 }
                 if let Some(node) = sender.node.filter(|_| committed.is_ok() && !is_non_member) {
                     self.probed_at.lock().insert(node, Instant::now());

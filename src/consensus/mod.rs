@@ -104,8 +104,7 @@ impl Consensus {
         let counters = Arc::new(ConsensusCounters::default());
         let status = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
         let clock = IdempotencyClock::new(state_machine.clone(), status.clone());
-        let space_limits =
-            Arc::new(SpaceLimits::new(node.id(), Arc::clone(&node.space), state_machine.clone()));
+        let space_limits = Arc::new(SpaceLimits::new(node, status.clone()));
         let proposer = proposer::start(
             raft.clone(),
             clock,

@@ -1,6 +1,6 @@
 //! Proposes writes on the leader, in batches.
 
-use std::cell::LazyCell;
+use std::cell::OnceCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use super::raft_status::leader_of;
 use super::space_limits::SpaceLimits;
 use super::write_queue::{BatchLimits, Responders, WriteQueue};
 use crate::admission::stages::CommitTimes;
-use crate::command::Proposal;
+use crate::command::{OutcomeResult, Proposal, Rejection};
 use crate::openraft_network::forward::ForwardError;
 use crate::store::log::timeline::Timeline;
 use crate::tasks::Handle;
-use crate::{Raft, TypeConfig};
+use crate::{NodeId, Raft, TypeConfig};
 
 /// While one batch is fsynced and replicated, the next accumulates from this node's clients and from
 /// forwarding nodes.
@@ -36,10 +36,14 @@ pub(super) fn start(
     WriteQueue::start(runtime, BATCH_LIMITS, move |proposals, waiters| {
         // Read the clock as late as possible: a write may have been queued under a previous leader.
         let now = clock.read();
-        let space_limit = LazyCell::new(|| space_limits.lowest(|report| report.limit));
-        let complete = |proposal: Proposal| proposal.proposed_at(now).with_space_limit(|| *space_limit);
+        let limits = OnceCell::new();
+        let limit =
+            |proposal: &Proposal| space_limits.select(*limits.get_or_init(|| space_limits.get()), proposal);
+        let complete = |proposal: Proposal| proposal.proposed_at(now).with_space_limit(limit);
         let proposals: Vec<_> = proposals.into_iter().map(complete).collect();
-        propose(raft.clone(), Arc::clone(&timeline), Proposal::batch_entries(proposals), waiters, timeout)
+        let (entries, fullest) =
+            (Proposal::batch_entries(proposals), limits.get().map_or(0, |it| it.fullest));
+        propose(raft.clone(), Arc::clone(&timeline), entries, waiters, fullest, timeout)
     })
 }
 
@@ -48,23 +52,25 @@ async fn propose(
     timeline: Arc<Timeline>,
     entries: Vec<(Proposal, usize)>,
     waiters: Responders,
+    fullest: NodeId,
     timeout: Duration,
 ) {
     let (started, until) = (std::time::Instant::now(), Instant::now() + timeout);
     let times = |index| timeline.commit_times(index, started, std::time::Instant::now());
     let (entries, counts): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
     match raft.client_write_many(entries, WriteOption::default()).await {
-        Ok(written) => respond_all(written, &counts, waiters, times, until, timeout).await,
+        Ok(written) => respond_all(written, &counts, waiters, fullest, times, until, timeout).await,
         Err(fatal) => waiters.fail(&ForwardError::Unknown(fatal.to_string())),
     }
 }
 
 /// Delivers each write's outcome, until all are delivered or Raft stops. `counts` gives the number of writes
-/// in each entry, and `times` how long the entry at an index took.
+/// in each entry, and `times` how long the entry at an index took. `fullest` is the voter that set the space limit.
 async fn respond_all(
     mut written: impl Stream<Item = Result<WriteResult<TypeConfig>, Fatal<TypeConfig>>> + Unpin,
     counts: &[usize],
     mut waiters: Responders,
+    fullest: NodeId,
     times: impl Fn(u64) -> CommitTimes,
     until: Instant,
     timeout: Duration,
@@ -78,7 +84,14 @@ async fn respond_all(
                     *count,
                     "each write of an entry gets its own outcome"
                 );
-                let mut outcomes = response.response.0.into_iter();
+                let mut outcomes = response.response.0.into_iter().map(|mut outcome| {
+                    if let OutcomeResult::Rejected(Rejection::InsufficientSpace { member, .. }) =
+                        &mut outcome.result
+                    {
+                        *member = fullest;
+                    }
+                    outcome
+                });
                 for _ in 0..*count {
                     let lost =
                         || ForwardError::Unknown("the log entry had no outcome for the write".to_owned());
@@ -137,6 +150,7 @@ mod tests {
                         written.unwrap(),
                         &[2],
                         waiters,
+                        0,
                         |_| CommitTimes::default(),
                         until,
                         Duration::from_secs(60),

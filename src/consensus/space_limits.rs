@@ -1,94 +1,221 @@
-//! The disk space that the leader lets commands use: that of the fullest voter.
+//! The disk space that the leader lets commands use.
 //!
 //! A deletion copies its keys and their small values into the history, so a short command can write a gigabyte. A
 //! member whose disk cannot hold that would fail at the same entry at every start. Each member therefore reports its
-//! free space with its readiness probes, and the leader writes the lowest limit into the command, where apply finds the
-//! same number on every replica (I3). Learners do not count, because a standby must not hold up writes.
+//! free space with its readiness probes, and the leader writes a limit into the command, where apply finds the same
+//! number on every replica (I3). Learners do not count, because a standby must not hold up writes.
+//!
+//! A large deletion must fit on the fullest voter. Locks depend on lease expiry and on small deletions, which a minority
+//! must not hold up (I14), so those need to fit only on the running quorum that has the most room. The exception
+//! is a voter that has raised `LowDisk`: if its disk filled, nothing could be freed there.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::NodeId;
-use crate::command::AlarmKind;
+use super::raft_status::RaftStatus;
+use crate::command::{Alarm, AlarmKind, Proposal, Write};
+use crate::context::NodeContext;
+use crate::openraft_network::Transport;
+use crate::raft_types::is_quorum;
 use crate::store::{DiskSpace, SpaceReport, StateMachineStore};
+use crate::{Membership, NodeId};
 
-/// Age from which a report is stale: a few probe intervals.
+/// How long a report may fail to advance before it is stale: a few probe intervals.
 const STALE_AGE: Duration = Duration::from_secs(5);
-/// How long a stale report still counts: long enough for a restart.
+/// How long the last report of a member still counts: long enough for a restart.
 const MAX_AGE: Duration = Duration::from_secs(60);
-/// Bytes that commands may take although a report is stale, or that of a member with a low disk is missing. A member
-/// that is down must not hold up the others.
-const UNREPORTED_BYTES: u64 = 4 << 20;
+/// Bytes that commands may take although a report is stale, or that of a member with a low disk is missing. Lease
+/// expiry and deletions of single keys may take as much although a minority has no room.
+const SMALL_BYTES: u64 = 4 << 20;
+/// Likewise for range deletions. A put can take more.
+const SMALL_RANGE_BYTES: u64 = 256 << 10;
 
 /// The reports of all members.
 pub(crate) struct SpaceLimits {
-    id: NodeId,
     own: Arc<DiskSpace>,
     state_machine: StateMachineStore,
-    others: Mutex<BTreeMap<NodeId, (SpaceReport, Instant)>>,
+    transport: Transport,
+    status: watch::Receiver<RaftStatus>,
+    others: Mutex<BTreeMap<NodeId, Received>>,
+}
+
+struct Received {
+    report: SpaceReport,
+    at: Instant,
+    /// When a report last showed that the member had applied more, or as much as this node.
+    advanced_at: Instant,
+}
+
+/// What the leader knows of a voter's disk.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct VoterSpace {
+    pub(crate) id: NodeId,
+    pub(crate) report: SpaceReport,
+    /// Whether the voter has stopped reporting, or applying.
+    pub(crate) is_stale: bool,
+}
+
+/// Limits on the [copied bytes](crate::mvcc::Store::copied_bytes) of the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Limits {
+    /// For any command.
+    any: u64,
+    /// For lease expiry, revocations and operations on single keys. It is at least as high.
+    pub(crate) small: u64,
+    /// For the remaining keys of large leases.
+    pub(crate) background: u64,
+    /// The voter with the least room, on which a rejected command does not fit.
+    pub(crate) fullest: NodeId,
+}
+
+impl Limits {
+    /// Derives the limits from `voters`, the bytes that are `copied` so far, and the active `alarms`.
+    fn new(voters: &[VoterSpace], membership: &Membership, copied: u64, alarms: &[Alarm]) -> Self {
+        let after = |bytes| copied.saturating_add(bytes);
+        let floor = |it: &VoterSpace| if it.is_stale { after(SMALL_BYTES) } else { 0 };
+        let lowest = |field: fn(&SpaceReport) -> u64| {
+            voters.iter().map(|it| (field(&it.report).max(floor(it)), it.id)).min().unwrap_or_default()
+        };
+        let of_quorum = |field: fn(&SpaceReport) -> u64| {
+            let (mut running, mut ids) =
+                (Vec::from_iter(voters.iter().filter(|it| !it.is_stale)), BTreeSet::new());
+            running.sort_by_key(|it| Reverse(field(&it.report)));
+            let last = running.iter().find(|it| ids.insert(it.id) && is_quorum(membership, &ids));
+            let limit = last.map_or_else(|| lowest(field).0, |it| field(&it.report));
+            let full = voters
+                .iter()
+                .filter(|it| alarms.contains(&Alarm { kind: AlarmKind::LowDisk, member: it.id }));
+            full.map(|it| field(&it.report).max(floor(it))).fold(limit, u64::min)
+        };
+        let ((limit, fullest), quorum) = (lowest(|it| it.limit), of_quorum(|it| it.limit));
+        let [any, small] = [SMALL_RANGE_BYTES, SMALL_BYTES].map(|bytes| limit.max(quorum.min(after(bytes))));
+        Self { any, small, background: of_quorum(|it| it.background_limit), fullest }
+    }
 }
 
 impl SpaceLimits {
-    pub(super) fn new(id: NodeId, own: Arc<DiskSpace>, state_machine: StateMachineStore) -> Self {
-        Self { id, own, state_machine, others: Mutex::default() }
+    pub(super) fn new(node: &NodeContext, status: watch::Receiver<RaftStatus>) -> Self {
+        let (state_machine, transport) = (node.state_machine.clone(), node.transport.clone());
+        Self { own: Arc::clone(&node.space), state_machine, transport, status, others: Mutex::default() }
     }
 
-    /// Records the report of `member`. It is ignored if the member needs entries up to `purged`, which this node no
-    /// longer has: it will get a snapshot instead of applying all that it is behind by.
-    pub(super) fn record(&self, member: NodeId, report: SpaceReport, purged: u64) {
-        let mut others = self.others.lock();
-        others.retain(|other, (_, at)| *other != member && at.elapsed() <= MAX_AGE);
-        if report.applied >= purged {
-            others.insert(member, (report, Instant::now()));
+    /// Records the report of `member`. If it `needs_snapshot`, it does not apply all that it is behind by, and so
+    /// limits nothing.
+    pub(super) fn record(&self, member: NodeId, mut report: SpaceReport, needs_snapshot: bool) {
+        let (mut others, at) = (self.others.lock(), Instant::now());
+        let previous = others.remove(&member);
+        let is_behind = report.applied < self.state_machine.applied_index().load(Ordering::Acquire);
+        let stuck = previous.filter(|it| is_behind && it.report.applied == report.applied);
+        if needs_snapshot {
+            (report.limit, report.background_limit) = (u64::MAX, u64::MAX);
         }
+        others.insert(member, Received { report, at, advanced_at: stuck.map_or(at, |it| it.advanced_at) });
     }
 
-    /// Returns the lowest value of `field` among the members.
-    pub(crate) fn lowest(&self, field: fn(&SpaceReport) -> u64) -> u64 {
-        let (store, others) = (self.state_machine.mvcc(), self.others.lock());
-        let reported = |member: &NodeId| others.get(member).filter(|(_, at)| at.elapsed() <= MAX_AGE);
-        let is_missing = store.alarms().into_iter().any(|alarm| {
-            alarm.kind == AlarmKind::LowDisk && alarm.member != self.id && reported(&alarm.member).is_none()
+    /// Returns the reports of this node, and of the other voters in `membership` that have sent one.
+    pub(crate) fn voters(&self, membership: &Membership) -> Vec<VoterSpace> {
+        let (mut others, pauses) = (self.others.lock(), &self.transport.peer_status().pauses);
+        let is_voter = |id: &NodeId| membership.get_joint_config().iter().any(|voters| voters.contains(id));
+        others.retain(|id, it| is_voter(id) && !pauses.exceeds(it.at.elapsed(), MAX_AGE));
+        let others = others.iter().map(|(id, it)| VoterSpace {
+            id: *id,
+            report: it.report,
+            is_stale: pauses.exceeds(it.advanced_at.elapsed(), STALE_AGE),
         });
-        let unreported = store.copied_bytes().saturating_add(UNREPORTED_BYTES);
-        let limits = others.keys().filter_map(reported).map(|(report, at)| {
-            if at.elapsed() <= STALE_AGE { field(report) } else { field(report).max(unreported) }
-        });
-        limits.chain(is_missing.then_some(unreported)).fold(field(&self.own.report()), u64::min)
+        others
+            .chain([VoterSpace { id: self.transport.node_id(), report: self.own.report(), is_stale: false }])
+            .collect()
+    }
+
+    /// Returns the current limits.
+    pub(crate) fn get(&self) -> Limits {
+        let (store, membership) = (self.state_machine.mvcc(), Arc::clone(&self.status.borrow().membership));
+        let (mut voters, alarms) = (self.voters(membership.membership()), store.alarms());
+        for alarm in alarms.iter().filter(|alarm| alarm.kind == AlarmKind::LowDisk) {
+            if voters.iter().all(|it| it.id != alarm.member) {
+                let report = SpaceReport { limit: 0, background_limit: 0, ..SpaceReport::UNLIMITED };
+                voters.push(VoterSpace { id: alarm.member, report, is_stale: true });
+            }
+        }
+        Limits::new(&voters, membership.membership(), store.copied_bytes(), &alarms)
+    }
+
+    /// Returns the one of `limits` that applies to `proposal`. It is decoded only while a voter is nearly full.
+    pub(super) fn select(&self, limits: Limits, proposal: &Proposal) -> u64 {
+        let is_small = || match proposal.decode().map(|command| command.write) {
+            Ok(Write::Txn(txn)) => txn.has_only_point_ops(),
+            Ok(Write::LeaseRevoke { id }) => self.state_machine.leases().get(id).is_none_or(|it| !it.ending),
+            Ok(_) | Err(_) => true,
+        };
+        if limits.small > limits.any && is_small() { limits.small } else { limits.any }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Write;
+    use crate::Member;
     use crate::node::replica::testing::{NOWHERE, Node};
 
+    const AMPLE: u64 = 1 << 30;
+
+    fn three_voters() -> Membership {
+        let nodes: BTreeMap<_, _> = (1..=3).map(|id| (id, Member::default())).collect();
+        Membership::new(vec![(1..=3).collect()], nodes).unwrap()
+    }
+
     #[test]
-    fn fullest_member_that_follows_the_log_sets_the_limit() {
+    fn fullest_voter_limits_large_deletions_and_the_best_running_quorum_small_ones() {
+        for (room, stale, has_alarm, [any, small, background]) in [
+            ([AMPLE, AMPLE, AMPLE / 2], 0, false, [AMPLE / 2, AMPLE / 2, AMPLE]),
+            ([AMPLE, AMPLE, 7], 0, false, [SMALL_RANGE_BYTES, SMALL_BYTES, AMPLE]),
+            ([AMPLE, AMPLE, 7], 0, true, [7; 3]),
+            ([AMPLE, AMPLE, 7], 3, true, [SMALL_BYTES; 3]),
+            ([AMPLE, AMPLE, 7], 2, false, [7; 3]),
+            ([AMPLE, 9, 7], 0, false, [9; 3]),
+        ] {
+            let voters = (1..).zip(room).map(|(id, limit)| {
+                let report = SpaceReport { limit, background_limit: limit, ..SpaceReport::UNLIMITED };
+                VoterSpace { id, report, is_stale: id == stale }
+            });
+            let alarm = has_alarm.then_some(Alarm { kind: AlarmKind::LowDisk, member: 3 });
+            let limits = Limits::new(&Vec::from_iter(voters), &three_voters(), 0, alarm.as_slice());
+            assert_eq!(limits, Limits { any, small, background, fullest: 3 }, "{room:?} {stale} {has_alarm}");
+        }
+    }
+
+    #[test]
+    fn report_is_stale_if_it_is_behind_and_does_not_advance() {
         let node = Node::start_single_voter(NOWHERE, |_| {});
         let consensus = &node.replica.service.consensus;
-        let (limits, report) = (&consensus.space_limits, |applied, limit| SpaceReport {
-            applied,
-            limit,
-            ..SpaceReport::UNLIMITED
-        });
-        let lowest = || limits.lowest(|report| report.limit);
-        node.run(async {
-            assert!(lowest() > UNREPORTED_BYTES);
-            let alarm = Write::Alarm { kind: AlarmKind::LowDisk, member: 2, raised: true };
-            consensus.commit_internal(alarm).await.unwrap();
-            // The leader disarms the alarm of a node that is no member, at any moment.
-            assert!(lowest() == UNREPORTED_BYTES || limits.state_machine.mvcc().alarms().is_empty());
-            limits.record(2, report(7, 1), 7);
-            limits.record(3, report(6, 0), 7);
-            assert_eq!(lowest(), 1);
-            limits.others.lock().get_mut(&2).unwrap().1 -= 2 * STALE_AGE;
-            assert_eq!(lowest(), UNREPORTED_BYTES);
-        });
+        node.run(consensus.commit_internal(Write::LeaseRenew { ids: Vec::new() })).unwrap();
+        let limits = SpaceLimits::new(&consensus.node, consensus.raft_status.clone());
+        let later = |applied, needs_snapshot| {
+            limits.others.lock().values_mut().for_each(|it| it.advanced_at -= 2 * STALE_AGE);
+            limits.record(2, SpaceReport { applied, limit: 0, ..SpaceReport::UNLIMITED }, needs_snapshot);
+            limits.voters(&three_voters()).remove(0)
+        };
+        let found = [0, 0, 1, 1, 999, 999].map(|applied| later(applied, false).is_stale);
+        assert_eq!(found, [false, true, false, true, false, false]);
+        assert_eq!([false, true].map(|needs_snapshot| later(0, needs_snapshot).report.limit), [0, u64::MAX]);
+    }
+
+    #[test]
+    fn missing_report_of_a_member_with_an_alarm_limits_large_deletions() {
+        let node = Node::start_single_voter(NOWHERE, |_| {});
+        let consensus = &node.replica.service.consensus;
+        let limits = &consensus.space_limits;
+        assert!(limits.get().any > SMALL_BYTES);
+        let alarm = Write::Alarm { kind: AlarmKind::LowDisk, member: 2, raised: true };
+        node.run(consensus.commit_internal(alarm)).unwrap();
+        // The leader disarms the alarm of a node that is no member, at any moment.
+        assert!(limits.get().any == SMALL_BYTES || limits.state_machine.mvcc().alarms().is_empty());
     }
 }

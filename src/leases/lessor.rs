@@ -7,7 +7,7 @@
 //!
 //! An expiry is proposed only after a quorum has confirmed this node's leadership. One command deletes at
 //! most 1,000 keys, or those of one larger lease. A lease with more keys than any command may delete expires
-//! immediately, and later ticks delete them. Deleting keys takes disk space, so expiry slows down while a member is short of it.
+//! immediately, and later ticks delete them. Deleting keys takes disk space, so expiry slows down while a quorum is short of it.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ const TARGET_WRITE_DELAY: Duration = Duration::from_millis(12);
 /// Cost of deleting one chunk of a large lease's keys, measured in leases.
 const CHUNK_WEIGHT: usize = KEYS_PER_REVOKE_STEP / 2;
 
-/// What the free disk space of the fullest member is enough for.
+/// What the voters' free disk space is enough for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum SpaceFor {
     Nothing,
@@ -54,6 +54,9 @@ pub(super) trait Leader: Send + Sync {
 
     /// Returns what there is disk space for.
     fn space(&self) -> SpaceFor;
+
+    /// Reports that keys are due for deletion, but do not fit.
+    fn report_space_wait(&self);
 
     /// Confirms leadership with a quorum, and waits until all previously committed entries are applied.
     fn confirm(&self) -> impl Future<Output = Result<(), ForwardError>> + Send;
@@ -144,6 +147,12 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
             }
             // Ticks that can delete nothing would only fill the log.
             let space = self.node()?.space();
+            let is_overdue = upcoming.first_expiry.is_some_and(|first| first <= upcoming.clock);
+            if (upcoming.has_ending && space != SpaceFor::Everything)
+                || (is_overdue && space == SpaceFor::Nothing)
+            {
+                self.node()?.report_space_wait();
+            }
             upcoming.has_ending &= space == SpaceFor::Everything;
             upcoming.first_expiry.take_if(|_| space == SpaceFor::Nothing);
             if let Err(error) = self.round(&mut clock, &upcoming).await? {

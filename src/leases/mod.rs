@@ -55,6 +55,9 @@ pub(crate) struct Leases {
     pub(crate) renewed: Counter,
     /// Number of leases that this node expired as leader.
     pub(crate) expired: Counter,
+    /// Number of minutes in which expiry has waited for disk space.
+    pub(crate) space_waits: Counter,
+    space_wait_reported: Mutex<Option<Instant>>,
 }
 
 impl Leases {
@@ -70,6 +73,8 @@ impl Leases {
             read_index_timed_out: Mutex::default(),
             renewed: Counter::default(),
             expired: Counter::default(),
+            space_waits: Counter::default(),
+            space_wait_reported: Mutex::default(),
         });
         let weak = Arc::downgrade(&leases);
         queue.start(weak.clone(), &node.runtime);
@@ -180,13 +185,23 @@ impl Leader for Arc<Leases> {
 
     fn space(&self) -> SpaceFor {
         let needed = self.node.state_machine.mvcc().copied_bytes().saturating_add(MIN_EXPIRY_BYTES);
-        let limits = &self.consensus.space_limits;
-        if limits.lowest(|report| report.background_limit) >= needed {
+        let limits = self.consensus.space_limits.get();
+        if limits.background >= needed {
             SpaceFor::Everything
-        } else if limits.lowest(|report| report.limit) >= needed {
+        } else if limits.small >= needed {
             SpaceFor::DueLeases
         } else {
             SpaceFor::Nothing
+        }
+    }
+
+    fn report_space_wait(&self) {
+        let mut reported = self.space_wait_reported.lock();
+        if reported.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
+            *reported = Some(Instant::now());
+            self.space_waits.increment();
+            let member = self.consensus.space_limits.get().fullest;
+            tracing::warn!(code = "lease_expiry_delayed", member, "lease expiry is waiting for disk space");
         }
     }
 

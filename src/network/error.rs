@@ -359,7 +359,9 @@ fn service_details(error: &Error) -> Value {
         Error::LeaseTtlTooLarge { ttl, limit } => json!({ "ttl": ttl, "limit": limit }),
         Error::TooManyOperations { count, limit } => json!({ "count": count, "limit": limit }),
         Error::RewriteTooLarge { max_bytes } => json!({ "max_bytes": max_bytes }),
-        Error::InsufficientSpace { available_bytes } => json!({ "available_bytes": available_bytes }),
+        Error::InsufficientSpace { available_bytes, member } => {
+            json!({ "available_bytes": available_bytes, "member": member })
+        }
         Error::DeletionTooLarge { max_keys, max_bytes } | Error::ScanTooLarge { max_keys, max_bytes } => {
             json!({ "max_keys": max_keys, "max_bytes": max_bytes })
         }
@@ -482,10 +484,10 @@ mod tests {
             ),
             (Error::RewriteTooLarge { max_bytes: 2 }, 413, "rewrite_too_large", json!({"max_bytes": 2})),
             (
-                Error::InsufficientSpace { available_bytes: 2 },
+                Error::InsufficientSpace { available_bytes: 2, member: 3 },
                 507,
                 "insufficient_space",
-                json!({"available_bytes": 2}),
+                json!({"available_bytes": 2, "member": 3}),
             ),
             (Error::ResponseTooLarge { limit: 1 }, 413, "response_too_large", json!({"limit": 1})),
             (

@@ -379,6 +379,8 @@ impl Service {
             "Expired leases revoked by this node as leader",
             self.leases.expired.get(),
         );
+        let help = "Minutes in which lease expiry has waited for disk space on this leader";
+        out.counter("lease_expiry_delays", help, self.leases.space_waits.get());
         self.admission.collect_metrics(out);
     }
 }

@@ -173,6 +173,7 @@ async fn deletion_that_does_not_fit_on_a_follower_is_rejected_and_the_runbook_fr
     let rejected = cluster.http.post(cluster.addr(leader), "/v1/txn", &delete).await;
     rejected.error(507, "insufficient_space");
     assert!(rejected.text().contains("--chunked"), "{}", rejected.text());
+    assert_eq!(rejected.json()["error"]["details"]["member"], follower);
     assert_eq!(cluster.converge().await.revision, revision);
 
     Operator::new().follow("full-disk", &mut cluster, leader).await;

@@ -638,3 +638,20 @@ tests:
               description: The leader has purged entries that were still needed. Its log says by whom.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumlogretentionexceeded
       - { eval_time: 30m, alertname: KvorumLogRetentionExceeded }
+
+  - name: kvorum_lease_expiry_delays_total rises once
+    interval: 1m
+    input_series:
+      - series: 'kvorum_lease_expiry_delays_total{job="kvorum", instance="n1"}'
+        values: '0x5 1x30'
+    alert_rule_test:
+      - { eval_time: 4m, alertname: KvorumLeaseExpiryDelayed }
+      - eval_time: 7m
+        alertname: KvorumLeaseExpiryDelayed
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kvorum }
+            exp_annotations:
+              summary: Lease expiry in kvorum is waiting for disk space.
+              description: The keys of expired leases are deleted late, so locks may stay held. Free some space.
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumleaseexpirydelayed
+      - { eval_time: 30m, alertname: KvorumLeaseExpiryDelayed }

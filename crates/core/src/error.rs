@@ -276,11 +276,13 @@ pub enum Error {
     },
     /// What a write deletes or rewrites may not fit on the disk of a member. Not executed.
     #[error(
-        "the request needs more than the {available_bytes} bytes of disk space that the fullest member can spare, because old versions are kept until they are compacted; delete in chunks with `kvorum del --prefix --chunked --compact PREFIX`, or enlarge the disk"
+        "the request needs more than the {available_bytes} bytes of disk space that member {member} can spare, because old versions are kept until they are compacted; delete in chunks with `kvorum del --prefix --chunked --compact PREFIX`, or enlarge the disk"
     )]
     InsufficientSpace {
         /// The bytes that it could have used.
         available_bytes: u64,
+        /// The voter that has the least room.
+        member: u64,
     },
     /// The result of a read exceeds the response size limit.
     #[error(

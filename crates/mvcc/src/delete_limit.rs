@@ -149,7 +149,7 @@ impl<'a> DeleteTally<'a> {
     pub(crate) fn rejection(&self) -> Rejection {
         let Self { limit, used, excess, .. } = self;
         if excess.disk_bytes > 0 {
-            return Rejection::InsufficientSpace { available_bytes: limit.disk_bytes };
+            return Rejection::InsufficientSpace { available_bytes: limit.disk_bytes, member: 0 };
         }
         Rejection::DeletionTooLarge {
             max_keys: if excess.memory_bytes > 0 { used.keys } else { limit.keys },

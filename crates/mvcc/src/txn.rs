@@ -137,7 +137,10 @@ impl WriteSession<'_> {
         }
         let rewritten = effects.rewritten_bytes;
         if rewritten > limits.removed.disk_bytes {
-            return Ok(Err(Rejection::InsufficientSpace { available_bytes: limits.removed.disk_bytes }));
+            return Ok(Err(Rejection::InsufficientSpace {
+                available_bytes: limits.removed.disk_bytes,
+                member: 0,
+            }));
         }
         let by_puts =
             DeleteLimit { memory_bytes: 2 * rewritten, disk_bytes: rewritten, ..DeleteLimit::default() };

@@ -17,6 +17,7 @@ struct FakeNode {
     /// The term in which the log appends entries.
     log_term: AtomicU64,
     has_quorum: AtomicBool,
+    has_waited_for_space: AtomicBool,
     space: Mutex<SpaceFor>,
     confirmed: AtomicUsize,
     /// The number of leases in each tick, in order.
@@ -67,6 +68,10 @@ impl Leader for Arc<FakeNode> {
 
     fn space(&self) -> SpaceFor {
         *self.space.lock()
+    }
+
+    fn report_space_wait(&self) {
+        self.has_waited_for_space.store(true, Ordering::SeqCst);
     }
 
     async fn confirm(&self) -> Result<(), ForwardError> {
@@ -172,6 +177,7 @@ fn expiry_waits_for_disk_space_while_the_clock_runs() {
         let lessor = start(&node, ServerState::Leader, 1);
         until(|| node.leases.clock() > 0).await;
         assert!(node.ticks.lock().iter().all(|count| *count == 0));
+        assert!(node.has_waited_for_space.load(Ordering::SeqCst));
         *node.space.lock() = SpaceFor::DueLeases;
         until(|| node.leases.get(1).is_none() && node.ticks.lock().last() == Some(&0)).await;
         assert!(node.leases.get(2).is_some());

@@ -52,7 +52,10 @@ pub(super) fn revoke(
     };
     let revocation = Revoker::new(max).revoke(session, lease)?;
     if revocation == Revocation::Deferred && !lease.ending {
-        return Ok(OutcomeResult::Rejected(Rejection::InsufficientSpace { available_bytes: max.disk_bytes }));
+        return Ok(OutcomeResult::Rejected(Rejection::InsufficientSpace {
+            available_bytes: max.disk_bytes,
+            member: 0,
+        }));
     }
     Ok(OutcomeResult::LeaseRevoked { more: revocation != Revocation::Complete })
 }

@@ -520,10 +520,10 @@ impl Proposal {
     /// Sets the [space limit](Command::space_limit) of a command that has one. Other commands and undecodable bytes are
     /// returned unchanged.
     #[must_use]
-    pub fn with_space_limit(self, limit: impl FnOnce() -> u64) -> Self {
+    pub fn with_space_limit(self, limit: impl FnOnce(&Self) -> u64) -> Self {
         let mut r = Reader::new(self.0.clone());
         let Ok(CommandHeader { space_limit: Some(_), .. }) = read_header(&mut r) else { return self };
-        self.overwrite_last_read(&r, &limit().to_le_bytes())
+        self.overwrite_last_read(&r, &limit(&self).to_le_bytes())
     }
 
     /// Returns a copy in which `field` replaces the bytes that `r` has read last.

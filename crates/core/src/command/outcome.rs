@@ -115,6 +115,8 @@ pub enum Rejection {
     InsufficientSpace {
         /// What remains of the limit.
         available_bytes: u64,
+        /// The voter that has the least room. The leader adds it to the outcome; until then it is zero.
+        member: u64,
     },
     /// Authorization failed, or the auth change is invalid.
     #[error(transparent)]
@@ -358,7 +360,9 @@ impl Encode for Rejection {
             }
             Self::StaleStamp => out.tag(24),
             Self::RewriteTooLarge { max_bytes } => out.tag(25).field(max_bytes),
-            Self::InsufficientSpace { available_bytes } => out.tag(26).field(available_bytes),
+            Self::InsufficientSpace { available_bytes, member } => {
+                out.tag(26).field(available_bytes).field(member)
+            }
         };
     }
 }
@@ -390,7 +394,10 @@ fn read_rejection(r: &mut Reader, tag: u8) -> Result<Rejection, DecodeError> {
         },
         24 => Rejection::StaleStamp,
         25 => Rejection::RewriteTooLarge { max_bytes: r.u64("max bytes")? },
-        26 => Rejection::InsufficientSpace { available_bytes: r.u64("available bytes")? },
+        26 => Rejection::InsufficientSpace {
+            available_bytes: r.u64("available bytes")?,
+            member: r.u64("member")?,
+        },
         tag => return Err(DecodeError::UnknownTag { field: "outcome", tag }),
     })
 }

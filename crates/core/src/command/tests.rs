@@ -239,7 +239,8 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
             .prop_map(|(max_keys, max_bytes)| Rejection::DeletionTooLarge { max_keys, max_bytes }),
         any::<(u64, u64)>().prop_map(|(max_keys, max_bytes)| Rejection::ScanTooLarge { max_keys, max_bytes }),
         any::<u64>().prop_map(|max_bytes| Rejection::RewriteTooLarge { max_bytes }),
-        any::<u64>().prop_map(|available_bytes| Rejection::InsufficientSpace { available_bytes }),
+        any::<(u64, u64)>()
+            .prop_map(|(available_bytes, member)| Rejection::InsufficientSpace { available_bytes, member }),
         proptest::sample::select(AuthError::all().collect::<Vec<_>>()).prop_map(Rejection::Auth),
         (bytes(), any::<(u64, u64)>()).prop_map(|(prefix, (limit, bytes))| Rejection::QuotaExceeded {
             prefix,
@@ -295,7 +296,7 @@ proptest! {
 
     #[test]
     fn space_limit_is_set_in_place_and_not_fingerprinted(command in commands(), limit in any::<u64>()) {
-        let limited = command.encode().with_space_limit(|| limit);
+        let limited = command.encode().with_space_limit(|_| limit);
         prop_assert_eq!(limited.fingerprint(), command.encode().fingerprint());
         prop_assert_eq!(limited.decode(), Ok(Command { space_limit: command.space_limit.map(|_| limit), ..command }));
     }

@@ -28,7 +28,7 @@ fn delete(prefix: &'static str) -> Write {
 }
 
 fn insufficient(available_bytes: u64) -> OutcomeResult {
-    OutcomeResult::Rejected(Rejection::InsufficientSpace { available_bytes })
+    OutcomeResult::Rejected(Rejection::InsufficientSpace { available_bytes, member: 0 })
 }
 
 #[test]
