@@ -214,10 +214,10 @@ impl NodeContext {
         url(self.config.security.tls.clients.is_enabled(), addr)
     }
 
-    /// Returns the active alarms in the local state. `LowDisk` is reported as `NoSpace`.
+    /// Returns the active alarms in the local state. The automatic ones are reported as `NoSpace`.
     pub(crate) fn known_alarms(&self) -> Vec<Alarm> {
         let normalize = |alarm: Alarm| match alarm.kind {
-            AlarmKind::LowDisk => Alarm { kind: AlarmKind::NoSpace, ..alarm },
+            AlarmKind::LowDisk | AlarmKind::QuorumLowDisk => Alarm { kind: AlarmKind::NoSpace, ..alarm },
             AlarmKind::NoSpace | AlarmKind::Corrupt => alarm,
         };
         let alarms: BTreeSet<_> = self.state_machine.mvcc().alarms().into_iter().map(normalize).collect();

@@ -33,6 +33,9 @@ pub trait World {
     /// Returns how long a blocking job waits for a thread.
     fn job_time(&self, node: NodeId) -> Duration;
 
+    /// Returns the free and the total bytes of the current node's disk that holds `path`.
+    fn disk_usage(&self, path: &std::path::Path) -> (u64, u64);
+
     /// Delivers a request from the current node to a peer.
     fn carry(
         &self,

@@ -80,9 +80,9 @@ const ISSUES = {
   unreachable: ['Node {name} at {addr} is not responding. Start it.', '位于 {addr} 的节点 {name} 无响应，请启动它。'],
   lagging: ['Node {id} is {lag} entries behind. If this persists, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
   preferred_leader: ['Leader priority: {message}', '首选节点未担任领导者：{message}'],
-  alarm_nospace: ['Node {id} is out of space. Find the largest prefixes, delete keys, then compact to the revision that the delete prints.', '节点 {id} 空间不足。请找出最大的前缀，删除键，再压缩到该命令输出的修订号。'],
+  alarm_nospace: ['Node {id} is out of space. Remove other files from its disk, or delete keys and then compact to the revision that the delete prints.', '节点 {id} 空间不足。请清理其磁盘上的其他文件，或删除键后压缩到该命令输出的修订号。'],
   alarm_corrupt: ['The CORRUPT alarm on node {id} blocks all reads and writes. Disarm it once the data is repaired.', '节点 {id} 的 CORRUPT 告警已阻止所有读写。数据修复后请解除告警。'],
-  low_disk: ['Node {id} has {free} of disk space left. Below {reserve}, writes that add data are rejected.', '节点 {id} 磁盘剩余 {free}，低于 {reserve} 时无法新增数据。'],
+  low_disk: ['Low disk space: {message}', '节点 {id} 磁盘空间不足：{message}'],
   upgrade_not_finalized: ['An upgrade is not finalized, so the nodes can still be rolled back. Finalizing it enables the new features and prevents a rollback.', '升级尚未最终确认，节点仍可回滚。确认后将启用新功能，且无法再回滚。'],
   insecure: ['Security warning on {n|node|nodes} {ids}: {reason}', '节点 {ids} 存在安全警告：{reason}'],
   certificate_expiry: ['The certificate of node {id} expires in {days} {days|day|days}. Replace it; no restart is needed.', '节点 {id} 的证书将在 {days} 天后过期。请替换，无需重启。'],
@@ -116,7 +116,6 @@ function findIssues({ leader_id: leader, members, advice = [], ...check }, texts
     const values = {
       id, message, name: member?.name ? `${id} (${member.name})` : id, addr: member && clientAddr(member, members),
       reason: status[kind] ?? status.not_ready_reason, lag: count(member?.lag ?? 0), days: Math.max(0, status.cert_expires_in_days),
-      free: size(status.disk_free_bytes ?? 0), reserve: size(status.disk_reserve_bytes ?? 0),
     };
     const commands = steps.map((step) => step.replaceAll('{cluster}', TARGET).replaceAll('{node}', survivor));
     report(LEVELS[severity] ?? 'warn', Object.hasOwn(ISSUES, kind) ? kind : 'other', values, ...(commands.length ? commands : [STATUS]));

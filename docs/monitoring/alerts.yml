@@ -221,9 +221,8 @@ groups:
         annotations:
           summary: The disk of node {{ $labels.instance }} of {{ $labels.job }} is nearly full.
           description: >-
-            Free space is below twice the disk reserve. Once it reaches the reserve, the cluster rejects
-            writes that add data. `kvorum du` shows what takes the space. Delete keys and compact, or
-            enlarge the disk.
+            Free space is below twice the disk reserve. At the reserve, the cluster loses a spare voter,
+            or rejects writes that add data. `kvorum status` says which, and how much of the disk is Kvorum's.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdisknearlyfull
 
       - alert: KvorumDiskFillingUp
@@ -234,9 +233,9 @@ groups:
         annotations:
           summary: The disk of node {{ $labels.instance }} of {{ $labels.job }} is filling up.
           description: >-
-            At this rate, free space reaches the disk reserve within a day, and the cluster then rejects
-            writes that add data. Compact old revisions, keep less history (auto_compaction_retention),
-            delete keys, or enlarge the disk. `kvorum du` shows what takes the space.
+            At this rate, free space reaches the disk reserve within a day. Compact old revisions, keep less
+            history (auto_compaction_retention), delete keys or other files, or enlarge the disk.
+            `kvorum du` shows what takes the space.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfillingup
 
       - alert: KvorumLogRetentionExceeded

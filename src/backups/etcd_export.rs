@@ -240,10 +240,10 @@ fn put(item: KeyValue) -> etcd::Event {
     })
 }
 
-/// Converts an alarm to etcd's format. `LowDisk` becomes `NOSPACE`.
+/// Converts an alarm to etcd's format. The automatic ones become `NOSPACE`.
 fn alarm(raised: Alarm) -> etcd::Alarm {
     let kind = match raised.kind {
-        AlarmKind::NoSpace | AlarmKind::LowDisk => etcd::Alarm::NOSPACE,
+        AlarmKind::NoSpace | AlarmKind::LowDisk | AlarmKind::QuorumLowDisk => etcd::Alarm::NOSPACE,
         AlarmKind::Corrupt => etcd::Alarm::CORRUPT,
     };
     etcd::Alarm { member_id: raised.member, kind }

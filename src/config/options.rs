@@ -383,8 +383,8 @@ options! {
     #[arg(env = "KVORUM_WRITE_BUFFER_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
     write_buffer_bytes: ByteSize = Some(ByteSize(32 << 20));
 
-    /// Space kept free on the data directory's disk, at most an eighth of the disk; below it the cluster
-    /// rejects writes that add data (default 2GiB)
+    /// Space kept free on the disks of the data directory and the log, at most an eighth of each; below it the
+    /// cluster rejects writes that add data, unless other programs have filled the disk and a quorum has room (default 2GiB)
     #[arg(env = "KVORUM_DISK_RESERVE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
     disk_reserve_bytes: ByteSize = Some(ByteSize(2 << 30));
 

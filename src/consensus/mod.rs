@@ -13,6 +13,7 @@ pub(crate) mod metrics;
 pub(crate) mod raft_status;
 pub mod read_index;
 pub(crate) mod readiness;
+pub(crate) mod space_limits;
 
 mod backlog;
 mod catch_up_guard;
@@ -25,7 +26,6 @@ mod latency_estimate;
 mod proposer;
 mod quorum_check;
 mod reads;
-mod space_limits;
 mod write_queue;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::raft_status::RaftStatus;
@@ -24,11 +24,11 @@ use crate::command::{Alarm, AlarmKind, Proposal, Write};
 use crate::context::NodeContext;
 use crate::openraft_network::Transport;
 use crate::raft_types::is_quorum;
-use crate::store::{DiskSpace, SpaceReport, StateMachineStore};
+use crate::store::{DiskSpace, Level, SpaceReport, StateMachineStore};
 use crate::{Membership, NodeId};
 
 /// How long a report may fail to advance before it is stale: a few probe intervals.
-const STALE_AGE: Duration = Duration::from_secs(5);
+pub(crate) const STALE_AGE: Duration = Duration::from_secs(5);
 /// How long the last report of a member still counts: long enough for a restart.
 const MAX_AGE: Duration = Duration::from_secs(60);
 /// Bytes that commands may take although a report is stale, or that of a member with a low disk is missing. Lease
@@ -44,6 +44,8 @@ pub(crate) struct SpaceLimits {
     transport: Transport,
     status: watch::Receiver<RaftStatus>,
     others: Mutex<BTreeMap<NodeId, Received>>,
+    /// Notified when another voter reports a new level.
+    pub(crate) level_changed: Arc<Notify>,
 }
 
 struct Received {
@@ -85,7 +87,7 @@ impl Limits {
         };
         let of_quorum = |field: fn(&SpaceReport) -> u64| {
             let (mut running, mut ids) =
-                (Vec::from_iter(voters.iter().filter(|it| !it.is_stale)), BTreeSet::new());
+                (voters.iter().filter(|it| !it.is_stale).collect::<Vec<_>>(), BTreeSet::new());
             running.sort_by_key(|it| Reverse(field(&it.report)));
             let last = running.iter().find(|it| ids.insert(it.id) && is_quorum(membership, &ids));
             let limit = last.map_or_else(|| lowest(field).0, |it| field(&it.report));
@@ -103,7 +105,14 @@ impl Limits {
 impl SpaceLimits {
     pub(super) fn new(node: &NodeContext, status: watch::Receiver<RaftStatus>) -> Self {
         let (state_machine, transport) = (node.state_machine.clone(), node.transport.clone());
-        Self { own: Arc::clone(&node.space), state_machine, transport, status, others: Mutex::default() }
+        Self {
+            own: Arc::clone(&node.space),
+            state_machine,
+            transport,
+            status,
+            others: Mutex::default(),
+            level_changed: Arc::default(),
+        }
     }
 
     /// Records the report of `member`. If it `needs_snapshot`, it does not apply all that it is behind by, and so
@@ -111,6 +120,9 @@ impl SpaceLimits {
     pub(super) fn record(&self, member: NodeId, mut report: SpaceReport, needs_snapshot: bool) {
         let (mut others, at) = (self.others.lock(), Instant::now());
         let previous = others.remove(&member);
+        if previous.as_ref().map_or(Level::Ample, |it| it.report.level()) != report.level() {
+            self.level_changed.notify_one();
+        }
         let is_behind = report.applied < self.state_machine.applied_index().load(Ordering::Acquire);
         let stuck = previous.filter(|it| is_behind && it.report.applied == report.applied);
         if needs_snapshot {
@@ -138,7 +150,7 @@ impl SpaceLimits {
     pub(crate) fn get(&self) -> Limits {
         let (store, membership) = (self.state_machine.mvcc(), Arc::clone(&self.status.borrow().membership));
         let (mut voters, alarms) = (self.voters(membership.membership()), store.alarms());
-        for alarm in alarms.iter().filter(|alarm| alarm.kind == AlarmKind::LowDisk) {
+        for alarm in alarms.iter().filter(|alarm| AlarmKind::AUTOMATIC.contains(&alarm.kind)) {
             if voters.iter().all(|it| it.id != alarm.member) {
                 let report = SpaceReport { limit: 0, background_limit: 0, ..SpaceReport::UNLIMITED };
                 voters.push(VoterSpace { id: alarm.member, report, is_stale: true });
@@ -186,7 +198,7 @@ mod tests {
                 VoterSpace { id, report, is_stale: id == stale }
             });
             let alarm = has_alarm.then_some(Alarm { kind: AlarmKind::LowDisk, member: 3 });
-            let limits = Limits::new(&Vec::from_iter(voters), &three_voters(), 0, alarm.as_slice());
+            let limits = Limits::new(&voters.collect::<Vec<_>>(), &three_voters(), 0, alarm.as_slice());
             assert_eq!(limits, Limits { any, small, background, fullest: 3 }, "{room:?} {stale} {has_alarm}");
         }
     }

@@ -1,10 +1,12 @@
-//! Low-disk alarm: raised before this node's disk fills up or once its state exceeds `quota_bytes`, and
-//! disarmed when space is available again.
+//! Low-disk alarms: raised before the cluster runs out of space, and disarmed when space is available again.
 //!
-//! Each voter monitors its own disk. The alarm goes through the Raft log like any write, so every replica
-//! rejects writes that add data from the same log entry on. The leader disarms the alarms of members that
-//! were removed or are unreachable, since they cannot do it themselves. A manually raised alarm is of a
-//! different kind and is left alone.
+//! An alarm goes through the Raft log like any write, so every replica rejects writes that add data from the same log
+//! entry on. A manually raised alarm is of a different kind and is left alone.
+//!
+//! - A voter raises `LowDisk` if its state exceeds `quota_bytes`, or if a disk that holds mostly its own data is nearly
+//!   full: nothing else could be freed there. The leader disarms it for members that were removed or are unreachable.
+//! - A disk that another program fills costs the cluster only that voter (I14). The leader raises `QuorumLowDisk` while
+//!   the running voters that have room are no quorum.
 //!
 //! Nodes also reject such writes before proposing them, so that they use no log space. Space is reclaimed
 //! without further writes, by `defragmenter`.
@@ -14,7 +16,7 @@
 //! and disarming have a hysteresis of one eighth. The estimate is off by a few megabytes, so for a quota
 //! below `SMALL_QUOTA`, as used to test runbooks, the records themselves are counted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -23,10 +25,12 @@ use openraft::Instant as _;
 use tokio::time::Instant;
 
 use super::Maintenance;
-use crate::command::{Alarm, AlarmKind, Write};
+use crate::command::{Alarm, AlarmKind, Command, Write};
+use crate::consensus::space_limits::{STALE_AGE, VoterSpace};
 use crate::error::Error;
+use crate::raft_types::is_quorum;
 use crate::store::{DiskSpace, Level};
-use crate::{NodeId, tasks};
+use crate::{Membership, NodeId, Vote, tasks};
 
 /// Maximum interval between disk checks.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,16 +48,25 @@ const ABSENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum age of the last heartbeat response for a member to count as alive.
 const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(5);
 
+/// What the task remembers between checks.
+struct Monitor {
+    absences: AbsenceTracker,
+    /// Whether this node has reported that it is short of space.
+    is_short: bool,
+    /// The vote under which it has last led, and since when.
+    leadership: Option<(Vote, Instant)>,
+}
+
 /// Monitors the disk until the node is dropped.
 pub(super) async fn run(maintenance: Weak<Maintenance>) {
-    let mut absences = AbsenceTracker::default();
+    let mut monitor = Monitor { absences: AbsenceTracker::default(), is_short: false, leadership: None };
     loop {
         let Some(maintenance) = maintenance.upgrade() else { return };
         // Check even without a reserve: disk metrics are exported, and an alarm may be left over from a run
         // that had one.
         maintenance.check_space().await;
         {
-            let mut updating = pin!(maintenance.update_alarms(&mut absences));
+            let mut updating = pin!(maintenance.update_alarms(&mut monitor));
             // Without a quorum this takes a long time, during which the disk may fill up.
             loop {
                 tokio::select! {
@@ -63,8 +76,9 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
             }
         }
         let interval = maintenance.space_check_interval();
+        let level_changed = Arc::clone(&maintenance.consensus.space_limits.level_changed);
         drop(maintenance);
-        tokio::time::sleep(interval).await;
+        let _ = tokio::time::timeout(interval, level_changed.notified()).await;
     }
 }
 
@@ -83,6 +97,29 @@ fn alarm_change(level: Level, is_raised: bool) -> Option<bool> {
         Level::Critical | Level::Low => (!is_raised).then_some(true),
         Level::Tight => None,
         Level::Ample => is_raised.then_some(false),
+    }
+}
+
+/// Returns the members that should have the `QuorumLowDisk` alarm, given those that have it `raised`. A leader that
+/// `is_new` may just not have the reports of all `voters` yet.
+fn quorum_alarms(
+    membership: &Membership,
+    voters: &[VoterSpace],
+    raised: &BTreeSet<NodeId>,
+    is_new: bool,
+) -> BTreeSet<NodeId> {
+    let (mut short, mut with_room) = (BTreeSet::new(), BTreeSet::new());
+    for voter in voters.iter().filter(|it| !it.is_stale) {
+        let is_raised = raised.contains(&voter.id);
+        let is_short = alarm_change(voter.report.level(), is_raised).unwrap_or(is_raised);
+        if is_short { &mut short } else { &mut with_room }.insert(voter.id);
+    }
+    if is_quorum(membership, &with_room) {
+        BTreeSet::new()
+    } else if is_new && is_quorum(membership, &(&membership.voter_ids().collect::<BTreeSet<_>>() - &short)) {
+        raised - &with_room
+    } else {
+        &(raised - &with_room) | &short
     }
 }
 
@@ -109,6 +146,7 @@ impl Maintenance {
         let counted_up_to = self.has_small_quota().then_some(SMALL_QUOTA);
         // Counting scans the whole state, and a nearly full disk is checked far too often for that.
         let is_due = counted_up_to.is_none() || backend_quota.is_due(MAX_CHECK_INTERVAL / 2);
+        let dirs = [self.node.data.state(), self.node.data.snapshots(), self.node.data.log()];
         // Some file systems are slow to respond.
         let checked = tasks::spawn_blocking(move || {
             if is_due {
@@ -118,6 +156,7 @@ impl Maintenance {
                 backend_quota.refresh(|| state_machine.kept_bytes(counted_up_to), obsolete);
             }
             space.refresh_report(&state_machine)?;
+            space.measure_low_disks(&dirs);
             space.disks().try_for_each(DiskSpace::ensure_ballast)
         });
         if let Ok(Err(error)) = checked.await {
@@ -139,30 +178,87 @@ impl Maintenance {
             .min(check_interval_for(quota_headroom, MIN_QUOTA_CHECK_INTERVAL))
     }
 
-    /// Updates the alarms of this node and of absent members.
-    async fn update_alarms(&self, absences: &mut AbsenceTracker) {
-        if let Err(error) = self.update_own_alarm().await {
+    /// Updates the alarms that this node is responsible for.
+    async fn update_alarms(&self, monitor: &mut Monitor) {
+        self.report_shortage(&mut monitor.is_short).await;
+        let updated =
+            self.update_quorum_alarms(&mut monitor.leadership).await.and(self.update_own_alarm().await);
+        if let Err(error) = updated {
             tracing::debug!(%error, "failed to update low-disk alarm; retrying");
         }
-        self.disarm_for_absent(absences).await;
+        self.disarm_for_absent(&mut monitor.absences).await;
+    }
+
+    /// Tells the operator and the leader when this node becomes short of space, and when it has room again.
+    async fn report_shortage(&self, is_short: &mut bool) {
+        let Some(changed) = alarm_change(self.node.space.report().level(), *is_short) else { return };
+        *is_short = changed;
+        // The leader's limit on deletions must change before an alarm does.
+        self.consensus.report_space().await;
+        match self.node.space.low_disks().into_iter().min_by_key(|disk| Level::from(*disk)) {
+            Some(disk) if *is_short => tracing::warn!(
+                code = "low_disk",
+                free = disk.free_bytes,
+                reserve = disk.reserve_bytes,
+                used = disk.used_bytes,
+                own = disk.own_bytes,
+                is_log_disk = disk.is_log_disk,
+                "this node is short of disk space, and exits if the disk fills; free space or enlarge the disk"
+            ),
+            Some(_) | None => tracing::info!("this node has enough disk space again"),
+        }
+    }
+
+    /// On the leader, raises or disarms `QuorumLowDisk` according to the voters' reports.
+    async fn update_quorum_alarms(&self, leadership: &mut Option<(Vote, Instant)>) -> Result<(), Error> {
+        let (status, kind) = (self.consensus.raft_status(), AlarmKind::QuorumLowDisk);
+        if !self.consensus.has_quorum() {
+            *leadership = None;
+            return Ok(());
+        }
+        leadership.take_if(|(vote, _)| *vote != status.vote);
+        let is_new = leadership.get_or_insert((status.vote, Instant::now())).1.elapsed() < STALE_AGE;
+        let alarms = self.node.state_machine.mvcc().alarms();
+        let raised = alarms.iter().filter(|alarm| alarm.kind == kind).map(|alarm| alarm.member).collect();
+        let membership = status.membership.membership();
+        let wanted =
+            quorum_alarms(membership, &self.consensus.space_limits.voters(membership), &raised, is_new);
+        for member in (&wanted - &raised).into_iter().chain(&raised - &wanted) {
+            let raised = wanted.contains(&member);
+            // It is not forwarded, because the reports of a deposed leader are outdated.
+            let proposal = Command::new(Write::Alarm { kind, member, raised }).encode();
+            let proposed = self.consensus.propose(proposal, self.node.deadline()).await;
+            proposed.map_err(|error| Error::unavailable(error.to_string()))?;
+            if raised {
+                tracing::warn!(
+                    code = "no_space",
+                    member,
+                    "the running voters that have disk space are no quorum: the cluster rejects writes that add data; free space on this member, or start the others"
+                );
+            } else {
+                tracing::info!(member, "space is available again; low-disk alarm disarmed");
+            }
+        }
+        Ok(())
     }
 
     /// Raises or disarms this node's alarm according to free space and the quota.
     async fn update_own_alarm(&self) -> Result<(), Error> {
         let (member, space, backend_quota) = (self.node.id(), self.node.space.fullest(), &self.backend_quota);
         let is_raised = self.node.state_machine.mvcc().alarms().contains(&low_disk(member));
+        // A node with corrupt data keeps its whole log, however long the repair takes.
+        let own_level =
+            if self.node.health.is_corrupt() { Level::Ample } else { self.node.space.own_level() };
         // A standby must not stop the writes of the voters.
         let level =
-            if self.consensus.is_learner() { Level::Ample } else { space.level().min(backend_quota.level()) };
+            if self.consensus.is_learner() { Level::Ample } else { own_level.min(backend_quota.level()) };
         let Some(raise) = alarm_change(level, is_raised) else { return Ok(()) };
         if self.consensus.raft_status().membership.get_node(&member).is_none() {
             return Ok(());
         }
-        // Once the alarm has changed, so must the limit that the leader gives to deletions.
-        self.consensus.report_space().await;
         self.set_low_disk(member, raise).await?;
         let (free, reserve) = (space.usage().free, space.reserve());
-        if let Some((used, quota)) = backend_quota.read().filter(|_| raise && space.level() > level) {
+        if let Some((used, quota)) = backend_quota.read().filter(|_| raise && own_level > level) {
             tracing::warn!(
                 code = "no_space",
                 used,
@@ -244,6 +340,37 @@ mod tests {
                 (when_raised, when_not),
                 "{level:?}"
             );
+        }
+    }
+
+    #[test]
+    fn quorum_alarm_is_active_only_while_the_running_voters_with_room_are_no_quorum() {
+        let nodes: BTreeMap<_, _> = (1..=3).map(|id| (id, crate::Member::default())).collect();
+        let membership = Membership::new(vec![(1..=3).collect()], nodes).unwrap();
+        let (down, low, tight, ample) = (0, 90, 120, 200);
+        for (free, raised, is_new, wanted) in [
+            ([ample, tight, low], &[][..], false, &[][..]),
+            ([ample, low, low], &[], true, &[2, 3]),
+            ([ample, down, low], &[], false, &[3]),
+            ([ample, down, low], &[], true, &[]),
+            ([ample, down, low], &[3], true, &[3]),
+            ([ample, down, down], &[], false, &[]),
+            ([ample, tight, low], &[3], false, &[]),
+            ([ample, tight, low], &[2, 3], false, &[2, 3]),
+            ([ample, ample, down], &[2, 3], true, &[]),
+        ] {
+            let voters = (1..).zip(free).map(|(id, free)| {
+                let report =
+                    crate::store::SpaceReport { free, reserve: 100, ..crate::store::SpaceReport::UNLIMITED };
+                VoterSpace { id, report, is_stale: free == down }
+            });
+            let found = quorum_alarms(
+                &membership,
+                &voters.collect::<Vec<_>>(),
+                &raised.iter().copied().collect(),
+                is_new,
+            );
+            assert_eq!(Vec::from_iter(found), wanted, "{free:?} {raised:?} {is_new}");
         }
     }
 

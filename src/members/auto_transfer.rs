@@ -2,7 +2,9 @@
 //!
 //! The leader responds to a write only once its own log has it, so a slow disk there delays all writes. It also
 //! opens the connections for replication itself, so it keeps leading if its peer port is blocked, while the
-//! followers can forward nothing. It gives way only to a successor that does not share the fault, so leadership
+//! followers can forward nothing. And it exits if another program fills its disk.
+//!
+//! It gives way only to a successor that does not share the fault, so leadership
 //! cannot flap.
 
 mod slow_disk;
@@ -11,6 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
+use kvorum_api::LowDisk;
 use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -19,9 +22,11 @@ use self::slow_disk::SlowDiskDetector;
 use super::Members;
 use super::handshake::HandshakeResponse;
 use super::quorum::Voters;
+use crate::command::AlarmKind;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
 use crate::raft_types::is_quorum;
+use crate::store::Level;
 use crate::{LogId, Membership, NodeId};
 
 /// Interval at which the leader checks itself.
@@ -57,6 +62,8 @@ pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver
                 members.give_way(&members.survey(faster).await, reason).await
             } else if started.elapsed() > NEW_LEADER_GRACE && members.is_quorum_silent() {
                 members.give_way_if_unreachable().await
+            } else if members.is_short_of_space() {
+                members.give_way_for_space().await
             } else {
                 continue;
             };
@@ -100,6 +107,21 @@ impl Members {
         let connected = voters.iter().filter(|(_, it)| !it.unreachable.contains(&me)).map(|(id, _)| *id);
         !is_quorum(membership.membership(), &connected.chain([me]).collect())
             && self.give_way(&voters, "a quorum cannot connect to its peer address").await
+    }
+
+    /// Returns whether this node's disk is nearly full, while the cluster keeps accepting writes.
+    fn is_short_of_space(&self) -> bool {
+        let is_filled_by_others = |disk: &LowDisk| !disk.is_mostly_own() && Level::from(*disk) <= Level::Low;
+        self.node.space.low_disks().iter().any(is_filled_by_others)
+            && self.node.state_machine.mvcc().alarm_of(AlarmKind::NoSpace).is_none()
+    }
+
+    /// Transfers leadership if the voters that have room are a quorum. Returns whether it did.
+    async fn give_way_for_space(&self) -> bool {
+        let (me, membership) = (self.node.id(), self.consensus.raft_status().membership);
+        let mut voters = self.survey(membership.voter_ids().filter(|id| *id != me)).await;
+        voters.retain(|_, it| !it.low_on_disk);
+        self.give_way(&voters, "its disk is nearly full").await
     }
 
     /// Transfers leadership to the best of `voters`, and logs `reason`. Returns false if none can take over.

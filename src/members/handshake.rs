@@ -75,7 +75,7 @@ pub struct HandshakeResponse {
     /// Whether its disk has stalled, so that it could not persist a vote.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_stalled: bool,
-    /// Whether its free space is below the reserve, so that as a voter it would raise `NOSPACE`.
+    /// Whether its free space is below the reserve on either disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub low_on_disk: bool,
     /// The latency of the latest fsync of its Raft log, in milliseconds.

@@ -42,6 +42,8 @@ pub(super) fn check_successor(id: NodeId, voters: &Voters, index: u64) -> Result
         Err(format!("is not connected to node {peer} in both directions"))
     } else if has_expired(node.cert_expires_in_seconds) {
         Err("has an expired certificate".to_owned())
+    } else if node.low_on_disk {
+        Err("is low on disk space".to_owned())
     } else if applied < index {
         Err(format!("has not caught up (it has applied entry {applied} of {index})"))
     } else {
@@ -106,8 +108,8 @@ impl Members {
         Ok(leader)
     }
 
-    /// Returns the most up-to-date node that may vote, preferring nodes with a valid certificate. Health breaks
-    /// ties, and then priority.
+    /// Returns the most up-to-date node that may vote, preferring nodes with a valid certificate and disk space.
+    /// Health breaks ties, and then priority.
     pub(super) async fn successor_among(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, Error> {
         if voters.is_empty() {
             return Err(Error::Conflict {
@@ -120,6 +122,7 @@ impl Members {
         let best = reachable.max_by_key(|(id, it)| {
             (
                 !has_expired(it.cert_expires_in_seconds),
+                !it.low_on_disk,
                 replication.get(id).copied().flatten(),
                 it.log_progress.is_some() && !self.has_slower_disk(it),
                 it.leader_priority,

@@ -91,7 +91,7 @@ impl Members {
                 Ok(node) if node.unreachable.contains(&self.node.id()) => {
                     Some(format!("node {id} cannot connect to the leader"))
                 }
-                Ok(node) => node.low_on_disk.then(|| format!("node {id} is low on disk space")),
+                Ok(_) => None,
                 Err(reason) => Some(format!("node {id} {reason}")),
             });
             let Some(blocker) = blocker else { return Ok(()) };

@@ -100,8 +100,8 @@ impl ForwardRequest {
                 out.tag(1).list(proposals)
             }
             Self::ReadLogId => out.tag(2),
-            Self::Committed(SpaceReport { applied, limit, background_limit }) => {
-                out.tag(3).field(applied).field(limit).field(background_limit)
+            Self::Committed(SpaceReport { applied, limit, background_limit, free, reserve }) => {
+                out.tag(3).field(applied).field(limit).field(background_limit).field(free).field(reserve)
             }
         };
         out.into()
@@ -116,6 +116,8 @@ impl ForwardRequest {
                 applied: r.u64("applied index")?,
                 limit: r.u64("space limit")?,
                 background_limit: r.u64("background space limit")?,
+                free: r.u64("free space")?,
+                reserve: r.u64("disk reserve")?,
             })),
             tag => Err(DecodeError::UnknownTag { field: "forwarded request", tag }),
         })

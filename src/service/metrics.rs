@@ -294,11 +294,7 @@ impl Service {
         let space = &self.node.space;
         out.gauge("disk_free_bytes", "Free bytes on the data directory's file system", space.usage().free);
         out.gauge("disk_total_bytes", "Total bytes on the data directory's file system", space.usage().total);
-        out.gauge(
-            "disk_reserve_bytes",
-            "Free bytes below which writes that add data are rejected",
-            space.reserve(),
-        );
+        out.gauge("disk_reserve_bytes", "Free bytes below which the node is short of space", space.reserve());
         let log_disk = space.log_disk();
         out.gauge(
             "raft_log_disk_free_bytes",

@@ -98,6 +98,7 @@ impl Service {
             disk_free_bytes: disk.free,
             disk_total_bytes: disk.total,
             disk_reserve_bytes: self.node.space.reserve(),
+            low_disks: self.node.space.low_disks(),
             resident_bytes: resident_bytes(),
             uptime_seconds: self.stats.started.elapsed().as_secs(),
             alarms: self.node.known_alarms().into_iter().map(raised_alarm).collect(),

@@ -5,13 +5,17 @@
 //! fill the disk too, so there is also a small ballast file, which is deleted if startup finds no free space.
 //! This module knows nothing of alarms or members.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use kvorum_api::LowDisk;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::StateMachineStore;
 use crate::error::StorageError;
@@ -24,6 +28,8 @@ const MAX_BALLAST_BYTES: u64 = 64 << 20;
 const MIN_SPARE_BYTES: u64 = 32 << 10;
 /// The reserve is at most the disk size divided by this, so that small disks stay usable.
 const RESERVE_DIVISOR: u64 = 8;
+/// Interval between measurements of the node's own files on a nearly full disk, while its level is unchanged.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Free and total space of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,10 +53,11 @@ impl DiskUsage {
         Ok(Self { free: bytes(found.f_bavail), total: bytes(found.f_blocks) })
     }
 
-    /// The simulated disk is never full.
+    /// Queries the simulated disk that holds `path`.
     #[cfg(feature = "simulation")]
-    pub fn query(_path: &Path) -> Result<Self, StorageError> {
-        Ok(Self { free: u64::MAX / 2, total: u64::MAX / 2 })
+    pub fn query(path: &Path) -> Result<Self, StorageError> {
+        let (free, total) = crate::simulation::world().disk_usage(path);
+        Ok(Self { free, total })
     }
 }
 
@@ -68,6 +75,23 @@ pub enum Level {
     Ample,
 }
 
+impl Level {
+    fn new(free: u64, reserve: u64) -> Self {
+        match free {
+            _ if free < reserve / 4 => Self::Critical,
+            _ if free < reserve => Self::Low,
+            _ if free < reserve.saturating_add(reserve / 2) => Self::Tight,
+            _ => Self::Ample,
+        }
+    }
+}
+
+impl From<LowDisk> for Level {
+    fn from(disk: LowDisk) -> Self {
+        Self::new(disk.free_bytes, disk.reserve_bytes)
+    }
+}
+
 /// The free space of a member, as limits on the [copied bytes](crate::mvcc::Store::copied_bytes) of the store.
 ///
 /// They stay valid as entries are applied, because those advance the count.
@@ -80,11 +104,21 @@ pub struct SpaceReport {
     /// The limit for the remaining keys of expired or revoked leases. It leaves those small deletions to other leases,
     /// and to an operator who frees the disk.
     pub background_limit: u64,
+    /// Free bytes on its fullest disk.
+    pub free: u64,
+    /// The reserve of that disk, in bytes.
+    pub reserve: u64,
 }
 
 impl SpaceReport {
     /// The report of a disk that has not been measured yet.
-    pub const UNLIMITED: Self = Self { applied: 0, limit: u64::MAX, background_limit: u64::MAX };
+    pub const UNLIMITED: Self =
+        Self { applied: 0, limit: u64::MAX, background_limit: u64::MAX, free: u64::MAX, reserve: 0 };
+
+    /// Returns the level of the member's fullest disk.
+    pub fn level(&self) -> Level {
+        Level::new(self.free, self.reserve)
+    }
 }
 
 /// Returns how many of the `free` bytes deletions may take until the next refresh: in bulk, and in small amounts.
@@ -106,6 +140,8 @@ pub struct DiskSpace {
     /// The disk that holds the Raft log, if it is another one.
     log: Option<Box<Self>>,
     report: Mutex<SpaceReport>,
+    /// The last measurement and its time, while the disk is nearly full.
+    low: Mutex<Option<(Instant, LowDisk)>>,
 }
 
 impl DiskSpace {
@@ -127,6 +163,7 @@ impl DiskSpace {
             free: AtomicU64::new(free),
             total: AtomicU64::new(total),
             log: None,
+            low: Mutex::default(),
             report: Mutex::new(SpaceReport::UNLIMITED),
         }
     }
@@ -193,7 +230,14 @@ impl DiskSpace {
         let limit =
             |bytes| if state_machine.apply_halted() { u64::MAX } else { copied.saturating_add(bytes) };
         let [limit, background_limit] = [bulk.max(small), bulk].map(limit);
-        *self.report.lock() = SpaceReport { applied, limit, background_limit };
+        let fullest = self.fullest();
+        *self.report.lock() = SpaceReport {
+            applied,
+            limit,
+            background_limit,
+            free: fullest.usage().free,
+            reserve: fullest.reserve,
+        };
         Ok(())
     }
 
@@ -209,12 +253,56 @@ impl DiskSpace {
 
     /// Returns the level at the last refresh.
     pub fn level(&self) -> Level {
-        match self.usage().free {
-            free if free < self.reserve / 4 => Level::Critical,
-            free if free < self.reserve => Level::Low,
-            free if free < self.reserve.saturating_add(self.reserve / 2) => Level::Tight,
-            _ => Level::Ample,
+        Level::new(self.usage().free, self.reserve)
+    }
+
+    /// Measures how much of each nearly full disk the files in the node's `dirs` take. Blocks.
+    pub fn measure_low_disks(&self, dirs: &[PathBuf]) {
+        for (position, disk) in self.disks().enumerate() {
+            let (DiskUsage { free, total }, level) = (disk.usage(), disk.level());
+            let is_current =
+                |(at, it): (Instant, LowDisk)| at.elapsed() < MEASURE_INTERVAL && Level::from(it) == level;
+            if disk.low.lock().is_some_and(is_current) {
+                continue;
+            }
+            let low = (free / 2 < disk.reserve).then(|| LowDisk {
+                is_log_disk: position > 0,
+                free_bytes: free,
+                reserve_bytes: disk.reserve,
+                used_bytes: total.saturating_sub(free),
+                own_bytes: disk.allocated_bytes(dirs),
+            });
+            *disk.low.lock() = low.map(|low| (Instant::now(), low));
         }
+    }
+
+    /// Returns the space that the ballast and the files in `dirs` take on this disk. Hard links count once.
+    fn allocated_bytes(&self, dirs: &[PathBuf]) -> u64 {
+        let device = fs::metadata(&self.dir).map(|it| it.dev()).ok();
+        let (mut paths, mut blocks) = ([dirs, &[self.ballast()]].concat(), BTreeMap::new());
+        while let Some(path) = paths.pop() {
+            // Files disappear meanwhile.
+            let Some(file) = fs::metadata(&path).ok().filter(|it| Some(it.dev()) == device) else { continue };
+            if blocks.insert(file.ino(), file.blocks()).is_none() && file.is_dir() {
+                paths.extend(fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()));
+            }
+        }
+        blocks.values().sum::<u64>() * 512
+    }
+
+    /// Returns the disks on which less than twice the reserve was free at the last measurement.
+    pub fn low_disks(&self) -> Vec<LowDisk> {
+        self.disks().filter_map(|disk| disk.low.lock().map(|(_, low)| low)).collect()
+    }
+
+    /// Returns the lowest level among the disks that hold mostly the node's own data.
+    pub fn own_level(&self) -> Level {
+        self.low_disks()
+            .into_iter()
+            .filter(LowDisk::is_mostly_own)
+            .map(Level::from)
+            .min()
+            .unwrap_or(Level::Ample)
     }
 
     fn ballast(&self) -> PathBuf {
@@ -286,7 +374,7 @@ pub struct BackendQuota {
     /// The state's size at the last refresh.
     used: AtomicU64,
     /// Time of the last refresh.
-    refreshed_at: Mutex<Option<tokio::time::Instant>>,
+    refreshed_at: Mutex<Option<Instant>>,
 }
 
 impl BackendQuota {
@@ -308,11 +396,11 @@ impl BackendQuota {
     }
 
     /// Returns whether `interval` has passed since this last returned `true`.
-    pub fn is_due(&self, interval: std::time::Duration) -> bool {
+    pub fn is_due(&self, interval: Duration) -> bool {
         let mut refreshed_at = self.refreshed_at.lock();
         let is_due = refreshed_at.is_none_or(|at| at.elapsed() >= interval);
         if is_due {
-            *refreshed_at = Some(tokio::time::Instant::now());
+            *refreshed_at = Some(Instant::now());
         }
         is_due
     }
@@ -382,6 +470,22 @@ mod tests {
         space.log = Some(DiskSpace::with(dir.path(), MIB, DiskUsage { free: 0, total: 8 * MIB }).into());
         assert_eq!(space.capped(2, u64::MAX), 4 * MIB);
         assert_eq!((space.level(), space.fullest().level()), (Level::Ample, Level::Critical));
+    }
+
+    #[test]
+    fn own_data_counts_hard_links_once_and_no_other_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path().join("state");
+        fs::create_dir_all(state.join("1")).unwrap();
+        for path in [state.join("1/file"), dir.path().join("other")] {
+            allocate(&File::create(path).unwrap(), 2 * MIB).unwrap();
+        }
+        fs::hard_link(state.join("1/file"), state.join("link")).unwrap();
+        for (used, level) in [(3 * MIB, Level::Critical), (5 * MIB, Level::Ample)] {
+            let space = DiskSpace::with(dir.path(), MIB, DiskUsage { free: 0, total: used });
+            space.measure_low_disks(std::slice::from_ref(&state));
+            assert_eq!(space.own_level(), level, "{:?}", space.low_disks());
+        }
     }
 
     #[test]

@@ -137,6 +137,60 @@ async fn full_disk_rejects_puts_until_delete_and_compaction_free_space() {
     cluster.converge().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disk_that_another_program_fills_rejects_writes_only_if_the_quorum_needs_it() {
+    if !can_mount() {
+        return;
+    }
+    let transfers = |options: &mut Options| options.auto_leader_transfer = None;
+    let mut cluster = Builder::new().options(transfers).disk_size(128 * MIB).bootstrap(3).await;
+    let short = cluster.leader().await;
+    cluster.disks[&short].leave_free(3 * MIB);
+    let leader = eventually("another voter leads", async || {
+        Some(cluster.leader().await).filter(|leader| *leader != short).ok_or("it still leads".to_owned())
+    })
+    .await;
+    for id in cluster.ids() {
+        cluster.put(id, "small", "x").await.ok();
+    }
+    let advice = cluster.members(leader).await.advice;
+    assert!(advice.iter().any(|it| it.node_id == Some(short) && it.code == "low_disk"), "{advice:?}");
+
+    let spare = cluster.ids().into_iter().find(|id| ![short, leader].contains(id)).unwrap();
+    cluster.node(spare).kill();
+    eventually("puts are rejected", async || {
+        let response = cluster.put_once(leader, "small", "x").await;
+        if response.status == 507 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+    cluster.node(spare).start().await;
+    wait_until_puts_succeed(&cluster, leader).await;
+
+    // These do not fit on its disk.
+    for number in 0..10 {
+        cluster.http.call("PUT", cluster.addr(leader), "/v1/kv/large", &[], noise(number)).await.ok();
+    }
+    assert_eq!(cluster.node(short).wait_for_exit().await, Some(1));
+    cluster.disks[&short].remove_filler();
+    cluster.node(short).start().await;
+    cluster.converge().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn smallest_disk_raises_the_alarm_before_the_store_fills_it() {
+    if !can_mount() {
+        return;
+    }
+    let long_timeout = |options: &mut Options| options.request_timeout_ms = Some(Millis(25_000));
+    let mut cluster = Builder::new().options(long_timeout).disk_size(256 * MIB).bootstrap(3).await;
+    let follower = cluster.other_than(cluster.leader().await);
+    cluster.disks[&follower].leave_free(192 * MIB);
+    fill(&cluster).await;
+    let alarms = cluster.converge().await.alarms;
+    assert_eq!(alarms.iter().map(|alarm| alarm.member_id).collect::<Vec<_>>(), [follower]);
+    assert!(cluster.node(follower).is_running());
+}
+
 /// Unlike large values, small ones are copied into the history, so deleting these takes more than the free space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletion_that_does_not_fit_on_a_follower_is_rejected_and_the_runbook_frees_its_disk() {
@@ -162,10 +216,10 @@ async fn deletion_that_does_not_fit_on_a_follower_is_rejected_and_the_runbook_fr
     }
     let revision = cluster.converge().await.revision;
     // The reserve is 32 MiB. The node may still be removing files.
-    eventually("the leader knows that the follower's disk is full", async || {
+    eventually("the follower has told the leader that its disk is full", async || {
         cluster.disks[&follower].leave_free(30 * MIB);
-        let status = cluster.status(leader).await;
-        if status.alarms.is_empty() { Err(format!("{status:?}")) } else { Ok(()) }
+        let log = cluster.node(follower).log();
+        if log.contains("short of disk space") { Ok(()) } else { Err(log) }
     })
     .await;
 

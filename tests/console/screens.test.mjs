@@ -149,7 +149,7 @@ const ISSUES = [
   [{ not_ready_reason: 'it is starting' }, {}, advice('not_ready'), 'Node 2 reports: it is starting', 'kvorum status'],
   [{ cannot_vote: 'it is empty' }, {}, advice('cannot_vote'), 'Node 2 cannot vote yet: it is empty'],
   [{ cert_expires_in_days: 1 }, {}, advice('certificate_expiry'), 'The certificate of node 2 expires in 1 day.'],
-  [{ disk_free_bytes: 3 * 2 ** 30, disk_reserve_bytes: 2 * 2 ** 30 }, {}, advice('low_disk'), 'Node 2 has 3 GiB of disk space left. Below 2 GiB'],
+  [{}, {}, advice('low_disk'), 'Low disk space: node 2 is odd'],
   [{ security_warnings: [{ code: 'w', message: 'auth is disabled', command: 'kvorum auth enable' }] }, {}, [], 'Security warning on node 2: auth is disabled', 'kvorum auth enable --context prod'],
   [{}, { status: null }, advice('unreachable', 'sudo systemctl start kvorum'), 'Node 2 (kv2) at', 'sudo systemctl start kvorum'],
   [{}, { lag: 50_000 }, advice('lagging'), 'Node 2 is 50,000 entries behind.'],

@@ -391,10 +391,9 @@ tests:
             exp_annotations:
               summary: The disk of node n1 of kvorum is filling up.
               description: >-
-                At this rate, free space reaches the disk reserve within a day, and the cluster then
-                rejects writes that add data. Compact old revisions, keep less history
-                (auto_compaction_retention), delete keys, or enlarge the disk. `kvorum du` shows what
-                takes the space.
+                At this rate, free space reaches the disk reserve within a day. Compact old revisions, keep less
+                history (auto_compaction_retention), delete keys or other files, or enlarge the disk.
+                `kvorum du` shows what takes the space.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfillingup
       - { eval_time: 1m, alertname: KvorumDiskNearlyFull }
       - eval_time: 3m
@@ -404,9 +403,8 @@ tests:
             exp_annotations:
               summary: The disk of node n3 of kvorum is nearly full.
               description: >-
-                Free space is below twice the disk reserve. Once it reaches the reserve, the cluster
-                rejects writes that add data. `kvorum du` shows what takes the space. Delete keys and
-                compact, or enlarge the disk.
+                Free space is below twice the disk reserve. At the reserve, the cluster loses a spare voter,
+                or rejects writes that add data. `kvorum status` says which, and how much of the disk is Kvorum's.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdisknearlyfull
       - { eval_time: 2h, alertname: KvorumConnectionsRejected }
 

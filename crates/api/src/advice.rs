@@ -19,6 +19,8 @@ kvorum du {cluster}                    # what takes the space
 kvorum del --prefix PREFIX {cluster}   # keys that you no longer need
 kvorum compact REVISION {cluster}      # the revision printed by the delete
 # compaction discards the history before that revision, so this deletion cannot be undone";
+const REMOVE_FILES: &str =
+    "df -h   # on its machine; remove the files of other programs, or enlarge the disk";
 
 /// How urgent a problem is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +82,12 @@ impl Cluster<'_> {
         self.alarms.iter().map(|RaisedAlarm { member_id, alarm }| {
             let (id, message) = (Some(*member_id), format!("alarm {alarm} is active on member {member_id}"));
             if alarm == "NOSPACE" {
-                return advice("alarm_nospace", Severity::Error, id, message, &[FREE_SPACE]);
+                let status =
+                    self.members.iter().find(|it| it.id == *member_id).and_then(|it| it.status.as_ref());
+                let is_shared =
+                    status.is_some_and(|it| it.low_disks.iter().any(|disk| !disk.is_mostly_own()));
+                let steps: &[_] = if is_shared { &[REMOVE_FILES, FREE_SPACE] } else { &[FREE_SPACE] };
+                return advice("alarm_nospace", Severity::Error, id, message, steps);
             }
             let disarm =
                 "kvorum alarm disarm corrupt {cluster}   # once the data is repaired; not after a migration";
@@ -229,6 +236,15 @@ kvorum member replace {} NEW-HOST:{port} {{cluster}}",
         }
     }
 
+    /// Returns whether the running voters other than `id` that have room are a quorum.
+    fn has_quorum_with_room_besides(&self, id: u64) -> bool {
+        let voters = || self.members.iter().filter(|member| member.role == MemberRole::Voter);
+        let others = voters().filter(|member| member.id != id).flat_map(|member| &member.status);
+        let with_room =
+            others.filter(|it| it.low_disks.iter().all(|disk| disk.free_bytes >= disk.reserve_bytes));
+        with_room.count() > voters().count() / 2
+    }
+
     fn for_node(&self, member: &MemberStatus) -> Vec<Advice> {
         let mut found = Vec::from_iter(self.for_availability(member));
         let Some(status) = &member.status else { return found };
@@ -251,14 +267,28 @@ sudo install -m 600 -o kvorum node.crt node.key /etc/kvorum/   # on its machine;
             };
             report("certificate_expiry", severity, &text, &[&renew]);
         }
-        if status.disk_free_bytes / 2 < status.disk_reserve_bytes && self.alarms.is_empty() {
-            let (free, reserve) = (human_size(status.disk_free_bytes), human_size(status.disk_reserve_bytes));
-            let text = if member.role == MemberRole::Learner {
-                format!("has {free} of disk space left; a learner exits when its disk is full")
+        for disk in &status.low_disks {
+            let [free, reserve, used, own] =
+                [disk.free_bytes, disk.reserve_bytes, disk.used_bytes, disk.own_bytes].map(human_size);
+            let effect = if member.role == MemberRole::Learner {
+                "a learner exits when its disk is full".to_owned()
+            } else if disk.is_mostly_own() || !self.has_quorum_with_room_besides(member.id) {
+                format!("below {reserve}, writes that add data are rejected")
+            } else if disk.free_bytes < disk.reserve_bytes {
+                "the cluster has lost a spare voter, which exits when its disk is full".to_owned()
             } else {
-                format!("has {free} of disk space left; below {reserve}, writes that add data are rejected")
+                format!("below {reserve}, the cluster will lose a spare voter")
             };
-            report("low_disk", Severity::Warning, &text, &[FREE_SPACE]);
+            let name = if disk.is_log_disk { "log disk" } else { "disk" };
+            let text = format!(
+                "has {free} of {name} space left, and Kvorum holds {own} of the {used} in use; {effect}"
+            );
+            report(
+                "low_disk",
+                Severity::Warning,
+                &text,
+                &[if disk.is_mostly_own() { FREE_SPACE } else { REMOVE_FILES }],
+            );
         }
         found
     }

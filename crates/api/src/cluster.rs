@@ -134,8 +134,11 @@ pub struct Status {
     pub disk_free_bytes: u64,
     /// Total size of that disk, in bytes.
     pub disk_total_bytes: u64,
-    /// Free space below which the cluster rejects writes that add data, in bytes.
+    /// Free space below which it is short of space, in bytes.
     pub disk_reserve_bytes: u64,
+    /// Those of its disks on which less than twice the reserve is free.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub low_disks: Vec<LowDisk>,
     /// Resident memory, in bytes.
     pub resident_bytes: u64,
     /// Uptime in seconds.
@@ -167,6 +170,29 @@ pub struct Status {
     pub archiver: Option<ArchiverStatus>,
     /// Security warnings: the ways in which it is exposed to unauthenticated clients on other machines.
     pub security_warnings: Vec<SecurityWarning>,
+}
+
+/// A disk that is nearly full. All sizes are in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LowDisk {
+    /// Whether it is a separate disk for the Raft log.
+    pub is_log_disk: bool,
+    /// Free space.
+    pub free_bytes: u64,
+    /// Free space below which the node is short of space.
+    pub reserve_bytes: u64,
+    /// Space in use.
+    pub used_bytes: u64,
+    /// The part of it that the node's state, snapshots, log and ballast take.
+    pub own_bytes: u64,
+}
+
+impl LowDisk {
+    /// Returns whether the disk holds mostly the node's own data, so that little else can be freed.
+    pub fn is_mostly_own(&self) -> bool {
+        self.own_bytes > self.used_bytes / 2
+    }
 }
 
 /// A way in which a node is exposed to unauthenticated clients.

@@ -23,13 +23,15 @@ impl Alarms {
             .map_err(|source| StorageError::Corrupt { what: "the list of alarms", source })
     }
 
-    /// Returns the first alarm of `kind`. A `LowDisk` alarm also counts as `NoSpace`.
+    /// Returns the first alarm of `kind`. An automatic alarm also counts as `NoSpace`.
     fn first(&self, kind: AlarmKind) -> Option<Alarm> {
         let from = Alarm { kind, member: 0 };
         let first = self.0.range(from..).next().filter(|alarm| alarm.kind == kind).copied();
         match kind {
-            AlarmKind::NoSpace => first.or_else(|| self.first(AlarmKind::LowDisk)),
-            AlarmKind::LowDisk | AlarmKind::Corrupt => first,
+            AlarmKind::NoSpace => {
+                first.or_else(|| AlarmKind::AUTOMATIC.into_iter().find_map(|it| self.first(it)))
+            }
+            AlarmKind::LowDisk | AlarmKind::QuorumLowDisk | AlarmKind::Corrupt => first,
         }
     }
 }

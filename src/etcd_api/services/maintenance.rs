@@ -58,7 +58,7 @@ fn alarm_kind(alarm: i32) -> Result<Option<AlarmKind>, Status> {
 
 fn alarm_member(Alarm { kind, member }: Alarm) -> pb::AlarmMember {
     let alarm = match kind {
-        AlarmKind::NoSpace | AlarmKind::LowDisk => pb::AlarmType::Nospace,
+        AlarmKind::NoSpace | AlarmKind::LowDisk | AlarmKind::QuorumLowDisk => pb::AlarmType::Nospace,
         AlarmKind::Corrupt => pb::AlarmType::Corrupt,
     };
     pb::AlarmMember { member_id: member, alarm: alarm.into() }

@@ -26,13 +26,13 @@ impl Caller {
         }
         let Alarm { kind, member } = alarm;
         let mut set = (0, false);
-        // Disarming `NoSpace` also disarms `LowDisk`, which clients see under the same name. A node whose
-        // disk is still full raises it again.
-        let implied = (kind == AlarmKind::NoSpace && !raised).then_some(AlarmKind::LowDisk);
-        for kind in implied.into_iter().chain([kind]) {
+        // Disarming `NoSpace` also disarms the automatic alarms, which clients see under the same name. They are
+        // raised again if a disk is still full.
+        let implied = AlarmKind::AUTOMATIC.into_iter().filter(|_| kind == AlarmKind::NoSpace && !raised);
+        for kind in implied.chain([kind]) {
             // Each command needs its own idempotency key. No client can send one with a NUL byte.
-            let idempotency = self.idempotency.as_deref().filter(|_| Some(kind) == implied).map(|given| {
-                Idempotency { key: [given.key.as_ref(), b"\0"].concat().into(), ..given.clone() }
+            let idempotency = self.idempotency.as_deref().filter(|_| kind != alarm.kind).map(|given| {
+                Idempotency { key: [given.key.as_ref(), &[0, kind.tag()]].concat().into(), ..given.clone() }
             });
             let command = Command { idempotency, ..Command::new(Write::Alarm { kind, member, raised }) };
             let outcome = self.write(command).await?;

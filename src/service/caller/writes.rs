@@ -301,13 +301,13 @@ impl Service {
             // The corruption alarm takes precedence in the error.
             return None;
         }
-        if let Some(Alarm { member, .. }) = store.alarm_of(AlarmKind::NoSpace)
-            && write.may_add()
-        {
+        let (alarm, space) = (store.alarm_of(AlarmKind::NoSpace), &self.node.space);
+        if let Some(Alarm { member, .. }) = alarm.filter(|_| write.may_add()) {
             return Some(member);
         }
-        let needs_space = write.traits().effect >= Effect::Changes;
-        (needs_space && self.node.space.fullest().level() == Level::Critical).then(|| self.node.id())
+        let is_short = write.traits().effect >= Effect::Changes && space.fullest().level() == Level::Critical;
+        // Otherwise the other members accept the same write, so rejecting it here would save no space.
+        (is_short && (alarm.is_some() || space.own_level() == Level::Critical)).then(|| self.node.id())
     }
 
     /// Returns the error for a put that exceeds a quota. A write whose outcome depends on more than its key is left

@@ -156,6 +156,8 @@ fn forwarded_messages_keep_their_encoding() {
                 applied: 1,
                 limit: 3,
                 background_limit: 2,
+                free: 5,
+                reserve: 4,
             }),
         ]
         .map(|it| it.encode()),

@@ -43,6 +43,8 @@ pub mod store {
         pub applied: u64,
         pub limit: u64,
         pub background_limit: u64,
+        pub free: u64,
+        pub reserve: u64,
     }
 }
 

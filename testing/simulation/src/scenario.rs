@@ -85,6 +85,8 @@ enum Fault {
     AllFsync(u64),
     /// One fsync takes this long on the leader, every three seconds.
     LeaderFsyncStalls(u64),
+    /// Another program nearly fills the disk that holds the log of this node.
+    LowDisk(NodeId),
     /// This node can open connections, but accept none.
     BlockPort(NodeId),
     /// Likewise for the leader.
@@ -716,6 +718,7 @@ impl Scenario {
                     sleep(Duration::from_secs(3)).await;
                 }
             })),
+            Fault::LowDisk(node) => world::fill_disk(node, true, Some(1 << 20)),
             Fault::BlockPort(node) => net::block_port(node),
             Fault::BlockLeaderPort => net::block_port(leader),
             Fault::BlockLeaderPortBriefly => {

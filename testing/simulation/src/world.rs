@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -9,7 +10,7 @@ use hyper::{Request, Response};
 use kvorum::NodeId;
 use kvorum::openraft_network::http_client::SendError;
 use kvorum::openraft_network::transport::{PeerBody, PeerResponseBody, Purpose};
-use kvorum::simulation::World;
+use kvorum::simulation::{World, current_node};
 use kvorum_torture::rng::SeededRng;
 use tokio::time::Instant;
 
@@ -23,6 +24,8 @@ struct Machine {
     sync: Duration,
     /// Wall clock skew, in nanoseconds.
     skew: i64,
+    /// What another program has left free on the disks of the data directory and of the log.
+    free: [Option<u64>; 2],
 }
 
 thread_local! {
@@ -32,6 +35,12 @@ thread_local! {
 /// Adds latency to every sync of a node.
 pub(crate) fn slow_disk(node: NodeId, sync: Duration) {
     MACHINES.with_borrow_mut(|machines| machines.entry(node).or_default().sync = sync);
+}
+
+/// Leaves only `free` bytes on the disk of a node's log or data directory. `None` frees the disk.
+pub(crate) fn fill_disk(node: NodeId, is_log: bool, free: Option<u64>) {
+    let free = if is_log { [None, free] } else { [free, None] };
+    MACHINES.with_borrow_mut(|machines| machines.entry(node).or_default().free = free);
 }
 
 /// Skews a node's wall clock.
@@ -94,6 +103,17 @@ impl World for SeededWorld {
     fn job_time(&self, _node: NodeId) -> Duration {
         let mut rng = self.latency_rng.borrow_mut();
         if rng.chance(50) { Duration::ZERO } else { rng.millis(1, 30) }
+    }
+
+    /// Nodes with an odd ID have a separate disk for the log.
+    fn disk_usage(&self, path: &Path) -> (u64, u64) {
+        let [data, log] = machine(current_node()).free;
+        let (free, total) = match (current_node() % 2 == 1, path.ends_with("log")) {
+            (true, true) => (log, 1 << 39),
+            (true, false) => (data, 1 << 40),
+            (false, _) => (data.or(log), 1 << 40),
+        };
+        (free.unwrap_or(total), total)
     }
 
     fn carry(

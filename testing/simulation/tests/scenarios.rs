@@ -250,6 +250,14 @@ fn leader_with_a_slow_disk_transfers_leadership_once() {
 }
 
 #[test]
+fn low_disk_of_one_voter_fails_no_write_even_if_all_members_pause() {
+    assert_observed(&json!({"fault": {"low_disk": 1}}), &json!({"terms": 1, "failed_writes": 0}));
+    let mut scenario = pauses(&[1, 2, 3], 4_500, 4, false);
+    scenario["fault"] = json!({"low_disk": 2});
+    assert_at_most(&scenario, &UNDISTURBED);
+}
+
+#[test]
 fn leader_stays_if_no_quorum_is_faster_or_its_stalls_are_short() {
     for fault in
         [json!({"all_fsync": 200}), json!({"two_nodes_fsync": 200}), json!({"leader_fsync_stalls": 300})]
@@ -413,6 +421,7 @@ fn preferred_node_does_not_return_during_its_fault_or_after_a_manual_transfer() 
     for (fault, reason) in [
         (json!({"leader_fsync": 200}), "has a slow disk"),
         (json!("block_leader_port"), "is unreachable"),
+        (json!({"low_disk": 1}), "is low on disk space"),
         (json!({"transfer": 2}), "a manual transfer"),
     ] {
         let observed =

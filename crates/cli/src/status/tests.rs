@@ -274,13 +274,30 @@ async fn advice_reports_fault_tolerance_and_recovery_steps() {
     assert!(!two_down.contains("leader") && !two_down.contains("replace"), "{two_down}");
 }
 
+fn low_disk(free: u64, own: u64) -> serde_json::Value {
+    json!([{"is_log_disk": false, "free_bytes": free, "reserve_bytes": 200, "used_bytes": 900, "own_bytes": own}])
+}
+
+#[tokio::test]
+async fn advice_on_a_disk_that_another_program_fills_depends_on_the_other_voters() {
+    for (running, free, effect) in [
+        (3, 300, "below 200 B, the cluster will lose a spare voter"),
+        (3, 100, "the cluster has lost a spare voter"),
+        (2, 100, "below 200 B, writes that add data are rejected"),
+    ] {
+        let mut body = three(running);
+        body["members"][1]["status"]["low_disks"] = low_disk(free, 10);
+        let out = rendered(&body).await;
+        assert!(out.contains(&format!("Kvorum holds 10 B of the 900 B in use; {effect}")), "{out}");
+    }
+}
+
 #[tokio::test]
 async fn advice_warns_of_lag_cert_expiry_and_low_disk() {
     let mut body = three(3);
     body["members"][1]["lag"] = json!(200_000);
     body["members"][1]["status"]["cert_expires_in_days"] = json!(1);
-    body["members"][2]["status"]["disk_free_bytes"] = json!(300);
-    body["members"][2]["status"]["disk_reserve_bytes"] = json!(200);
+    body["members"][2]["status"]["low_disks"] = low_disk(300, 800);
     let out = rendered(&body).await;
     for part in ["behind\n  kvorum member list", "in 1 day\n  kvorum setup --renew", "rejected\n  kvorum du"]
     {

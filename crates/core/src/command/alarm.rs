@@ -14,23 +14,32 @@ pub enum AlarmKind {
     /// Out of space. It stays active until explicitly disarmed.
     #[display("NOSPACE")]
     NoSpace,
-    /// A member's disk is nearly full. It has the same effect and name as [`Self::NoSpace`], but members
+    /// The store has nearly filled a member's disk, or exceeds its quota.
+    /// It has the same effect and name as [`Self::NoSpace`], but members
     /// raise and disarm it automatically. It is a separate kind so that they never disarm an alarm raised by
     /// someone else.
     #[display("NOSPACE")]
     LowDisk,
+    /// A voter is short of space, and those that have room are no quorum. It has the same effect and name too, but
+    /// the leader raises and disarms it.
+    #[display("NOSPACE")]
+    QuorumLowDisk,
     /// The data may be corrupt.
     #[display("CORRUPT")]
     Corrupt,
 }
 
 impl AlarmKind {
+    /// The kinds that nodes raise by themselves, and that clients see as [`Self::NoSpace`].
+    pub const AUTOMATIC: [Self; 2] = [Self::LowDisk, Self::QuorumLowDisk];
+
     /// Returns the tag used on disk and on the wire.
     pub fn tag(self) -> u8 {
         match self {
             Self::NoSpace => 1,
             Self::Corrupt => 2,
             Self::LowDisk => 3,
+            Self::QuorumLowDisk => 4,
         }
     }
 
@@ -40,6 +49,7 @@ impl AlarmKind {
             1 => Ok(Self::NoSpace),
             2 => Ok(Self::Corrupt),
             3 => Ok(Self::LowDisk),
+            4 => Ok(Self::QuorumLowDisk),
             tag => Err(DecodeError::UnknownTag { field: "alarm kind", tag }),
         }
     }

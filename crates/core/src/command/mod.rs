@@ -230,7 +230,7 @@ impl Write {
             | Self::Quota(QuotaChange::Set { .. } | QuotaChange::Remove { .. }) => {
                 (Store, Effect::None, Administration)
             }
-            Self::Alarm { kind: AlarmKind::LowDisk, .. }
+            Self::Alarm { kind: AlarmKind::LowDisk | AlarmKind::QuorumLowDisk, .. }
             | Self::LeaseTick { .. }
             | Self::FeatureLevel { .. }
             | Self::Login { .. }

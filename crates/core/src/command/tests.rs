@@ -87,7 +87,12 @@ fn txns() -> impl Strategy<Value = Txn> {
 }
 
 fn alarm_kinds() -> impl Strategy<Value = AlarmKind> {
-    prop_oneof![Just(AlarmKind::NoSpace), Just(AlarmKind::LowDisk), Just(AlarmKind::Corrupt)]
+    prop_oneof![
+        Just(AlarmKind::NoSpace),
+        Just(AlarmKind::LowDisk),
+        Just(AlarmKind::QuorumLowDisk),
+        Just(AlarmKind::Corrupt)
+    ]
 }
 
 fn quota_changes() -> impl Strategy<Value = QuotaChange> {

@@ -7,7 +7,7 @@ use kvorum::NodeId;
 use kvorum_torture::rng::SeededRng;
 use rocksdb::disk::Crash;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
 use crate::net::{self, links};
@@ -34,6 +34,13 @@ pub(super) enum PermanentFault {
     CannotReceiveFrom(Vec<NodeId>),
     /// Each of its connections carries this many bytes per second, which is less than the clients write.
     ThinLink(u64),
+    /// Another program has filled one of its disks. Once the leader knows, the node exits if nothing is `free`, or
+    /// gets a second fault.
+    LowDisk {
+        is_log: bool,
+        free: u64,
+        and: Option<Box<Self>>,
+    },
 }
 
 impl PermanentFault {
@@ -42,7 +49,12 @@ impl PermanentFault {
         peers.retain(|peer| *peer != node);
         let (first, percent) = (*rng.pick(&peers), *rng.pick(&[50, 100]));
         peers.retain(|peer| *peer == first || rng.chance(percent));
-        match rng.below(9) {
+        match rng.below(11) {
+            9 | 10 => Self::LowDisk {
+                is_log: rng.chance(30),
+                free: *rng.pick(&[0, 1 << 20, 1 << 20, 1 << 30]),
+                and: rng.chance(40).then(|| Self::random(node, cluster, rng).into()),
+            },
             0 => Self::Down,
             1 => Self::Paused,
             2 => Self::Wiped(if rng.chance(30) { FOREVER } else { rng.millis(200, 8_000) }),
@@ -56,8 +68,21 @@ impl PermanentFault {
     }
 
     /// Keeps the claimed `node` in this state until `verdict` closes, and then releases it.
-    pub(super) async fn inject(self, cluster: Rc<Cluster>, node: NodeId, mut verdict: watch::Receiver<()>) {
-        match &self {
+    pub(super) async fn inject(self, cluster: Rc<Cluster>, node: NodeId, verdict: watch::Receiver<()>) {
+        self.hold(&cluster, node, verdict).await;
+        world::fill_disk(node, false, None);
+        cluster.release(node);
+    }
+
+    async fn hold(&self, cluster: &Cluster, node: NodeId, mut verdict: watch::Receiver<()>) {
+        match self {
+            Self::LowDisk { is_log, free, and } => {
+                world::fill_disk(node, *is_log, Some(*free));
+                sleep(Duration::from_secs(2)).await;
+                if let Some(next) = if *free == 0 { Some(&Self::Down) } else { and.as_deref() } {
+                    return Box::pin(next.hold(cluster, node, verdict)).await;
+                }
+            }
             Self::Down => cluster.crash(node, Crash::Machine).await,
             Self::Paused => cluster.service(node).into_iter().for_each(|(scope, _)| scope.pause()),
             Self::Wiped(interval) => loop {
@@ -80,6 +105,5 @@ impl PermanentFault {
             world::slow_disk(node, Duration::ZERO);
             cluster.start(node).await;
         }
-        cluster.release(node);
     }
 }
