@@ -22,7 +22,7 @@ const TOLERANCE: Duration = Duration::from_millis(10);
 /// Number of pauses that are remembered. Earlier ones count as running time.
 const MAX_PAUSES: usize = 512;
 
-/// The recent pauses of this process. There are none until [`Self::run`] is polled.
+/// The recent pauses of this process. There are none until its timer runs.
 #[derive(Debug, Default)]
 pub struct PauseDetector(Mutex<Pauses>);
 
