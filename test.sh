@@ -284,8 +284,8 @@ doctests() {
 }
 
 simulate() {
-    step 'simulation: determinism, planted bugs and scenarios' ./simulate.sh test
-    step 'simulation: seeds 1 to 150' ./simulate.sh --seeds 150
+    long_step 'simulation: determinism, planted bugs and scenarios' ./simulate.sh test
+    long_step 'simulation: seeds 1 to 150' ./simulate.sh --seeds 150
 }
 
 compare() {
@@ -344,7 +344,7 @@ random() {
     use_seed "$RANDOM_SEED"
     unit
     step 'unit tests: timing' run_tests kvorum lib --ignored popular_key
-    step "simulation: 150 seeds from $TEST_SEED" ./simulate.sh --seeds 150 --from "$TEST_SEED"
+    long_step "simulation: 150 seeds from $TEST_SEED" ./simulate.sh --seeds 150 --from "$TEST_SEED"
 }
 
 limits() {
