@@ -303,6 +303,10 @@ impl NodeContext {
             },
             Rejection::LeaseNotFound { id } => Error::LeaseNotFound { id },
             Rejection::LeaseExists { id } => Error::LeaseExists { id },
+            Rejection::MemberNotFound { .. } => Error::NotFound(rejection.to_string()),
+            Rejection::MemberExists { .. } => {
+                Error::Conflict { code: "node_id_in_use", message: rejection.to_string() }
+            }
             Rejection::KeyNotFound => Error::KeyNotFound,
             Rejection::Compacted { requested, oldest } => Error::Compacted { requested, oldest },
             Rejection::FutureRevision { requested, current } => Error::FutureRevision { requested, current },

@@ -1,10 +1,7 @@
-//! Member attributes (name and URLs), and pending members that have attributes before they run.
+//! Member attributes: a member's name and URLs.
 //!
 //! A node started with etcd's flags publishes its own attributes once it is a member, and again whenever its
-//! name or client URLs differ. As in etcd, its peer URLs then change only by an update. A member added
-//! through etcd's API need not be running yet. Its attributes mark it as pending, and it joins when the
-//! leader can reach it. Until then it does not count towards the quorum, so a member that never starts does
-//! no harm.
+//! name or client URLs differ. As in etcd, its peer URLs then change only by an update.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,10 +11,8 @@ use tokio::sync::watch;
 
 use super::Members;
 use crate::NodeId;
-use crate::command::{MemberAttributes, MemberChange, Write};
+use crate::command::{MemberAttributes, MemberChange};
 use crate::consensus::raft_status::RaftStatus;
-use crate::openraft_network::forward::ManageRequest;
-use crate::openraft_network::transport::ANY_NODE;
 use crate::store::apply::{AttributesByMember, published, stored_attributes};
 use crate::store::data_dir::membership_cache::save_peer_urls;
 
@@ -28,8 +23,6 @@ const PUBLISH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Keeps the member attributes up to date until Raft stops or the node is dropped.
 pub(super) async fn run(members: Weak<Members>, mut status: watch::Receiver<RaftStatus>) {
-    // The last error logged for each pending member.
-    let mut logged = BTreeMap::new();
     let mut cached = BTreeMap::new();
     // This wait completes only when Raft stops.
     while tokio::time::timeout(CHECK_INTERVAL, status.wait_for(|_| false)).await.is_err() {
@@ -37,9 +30,6 @@ pub(super) async fn run(members: Weak<Members>, mut status: watch::Receiver<Raft
         members.cache_peer_urls(&mut cached).await;
         if members.consensus.has_leader() {
             members.publish_attributes().await;
-            if members.consensus.is_leader() {
-                members.add_pending_members(&mut logged).await;
-            }
         }
     }
 }
@@ -91,7 +81,7 @@ impl Members {
         // A node that no longer runs with etcd's flags is identified by its id again.
         self.update_attributes(match own {
             Some(attributes) => MemberChange::Publish { id, attributes: Box::new(attributes) },
-            None => MemberChange::Remove { id },
+            None => MemberChange::Unpublish { id },
         })
         .await;
         false
@@ -116,50 +106,8 @@ impl Members {
     }
 
     pub(super) async fn update_attributes(&self, change: MemberChange) {
-        if let Err(error) = self.consensus.commit_internal(Write::Member(change)).await {
+        if let Err(error) = self.commit_member_change(change).await {
             tracing::debug!(%error, "failed to update member attributes; retrying");
-        }
-    }
-
-    /// Runs on the leader: admits pending members that are now running, and deletes the attributes of removed
-    /// members. `logged` holds the errors already logged.
-    async fn add_pending_members(&self, logged: &mut BTreeMap<NodeId, String>) {
-        let membership = self.consensus.raft_status().membership;
-        let all_attributes = self.member_attributes();
-        self.node.transport.set_peer_urls(&all_attributes);
-        logged.retain(|id, _| all_attributes.contains_key(id));
-        for (id, attributes) in all_attributes {
-            if membership.get_node(&id).is_some() {
-                continue;
-            }
-            let has_joined =
-                attributes.peer_addrs().any(|addr| membership.nodes().any(|(_, it)| it.addr == addr));
-            // If a node joined at this address under another id, these attributes are obsolete.
-            let Some(votes) = attributes.will_vote.filter(|_| !has_joined) else {
-                // The member may have been added again during an earlier probe.
-                if self.member_attributes().get(&id) == Some(&attributes) {
-                    self.update_attributes(MemberChange::Remove { id }).await;
-                }
-                continue;
-            };
-            // A pending member that is not running yet does not respond.
-            let first = attributes.peer_addrs().next().unwrap_or_default();
-            let Ok(peer) = self.probe(ANY_NODE, &first).await else { continue };
-            let addr = self.node.transport.selected_addr(&first);
-            let request = ManageRequest::Join { id: peer.node_id, addr: addr.clone(), votes };
-            match self.manage(request, self.node.request_timeout()).await {
-                Ok(_) => tracing::info!(node = peer.node_id, addr, "pending member joined"),
-                Err(error) => {
-                    let message = error.to_string();
-                    if logged.get(&id) != Some(&message) {
-                        tracing::warn!(
-                            code = "member_admission_failed",
-                            addr, error = %message, "failed to admit pending member"
-                        );
-                        logged.insert(id, message);
-                    }
-                }
-            }
         }
     }
 }

@@ -29,6 +29,7 @@ mod keep_connected;
 mod leader_priority;
 mod leader_transfer;
 pub(crate) mod learners;
+mod pending;
 mod promotion;
 mod quorum;
 mod split_brain;
@@ -93,6 +94,7 @@ impl Members {
         });
         let weak = || Arc::downgrade(&members);
         node.runtime.spawn(feature_level::run(weak(), status()));
+        node.runtime.spawn(pending::run(weak(), status()));
         node.runtime.spawn(attributes::run(weak(), status()));
         node.runtime.spawn(update_address::run(weak(), status()));
         node.runtime.spawn(promotion::run(weak(), members.promotion.watch()));

@@ -17,6 +17,8 @@ use super::Members;
 use super::admin_rpc::CHANGE_TIMEOUT;
 use super::progress::{POLL_INTERVAL, is_caught_up, is_switchover, target_voters};
 use super::quorum::Availability;
+use crate::auth::Principal;
+use crate::command::{MemberChange, OutcomeResult, Write};
 use crate::consensus::raft_status::{RaftStatus, leader_of};
 use crate::error::Error;
 use crate::{Member, NodeId, TypeConfig};
@@ -161,7 +163,8 @@ impl Members {
     ) -> Result<(), Error> {
         let membership = self.consensus.raft_status().membership;
         if membership.get_node(&id).is_none() {
-            return Err(Error::NotFound(format!("node {id} is not a member")));
+            // It may be pending. The caller's lock keeps it from being admitted meanwhile.
+            return self.commit_member_change(MemberChange::Remove { id }).await;
         }
         if let Some(successor) = successor
             && (successor == id || membership.get_node(&successor).is_none())
@@ -250,6 +253,15 @@ impl Members {
                 Err(RaftError::Fatal(fatal)) => return Err(self.node.internal(fatal)),
             }
         }
+    }
+
+    /// Commits `change`, and fails if apply rejects it.
+    pub(super) async fn commit_member_change(&self, change: MemberChange) -> Result<(), Error> {
+        let outcome = self.consensus.commit_internal(Write::Member(change)).await?;
+        if let OutcomeResult::Rejected(rejection) = outcome.result {
+            return Err(self.node.rejection_error(rejection, &Principal::Operator, outcome.revision));
+        }
+        Ok(())
     }
 
     fn change_error(&self, error: ClientWriteError<TypeConfig>) -> Error {

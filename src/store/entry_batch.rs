@@ -80,7 +80,13 @@ impl<'a> EntryBatch<'a> {
                     session,
                     auth,
                     command,
-                    Context { proposal, term, index, max_response_bytes },
+                    Context {
+                        proposal,
+                        term,
+                        index,
+                        membership: applied.membership.membership(),
+                        max_response_bytes,
+                    },
                 )?,
                 Err(rejection) => {
                     let result = OutcomeResult::Rejected(rejection.clone());
@@ -91,6 +97,7 @@ impl<'a> EntryBatch<'a> {
         match &entry.payload {
             EntryPayload::Normal(_) => {}
             EntryPayload::Membership(membership) => {
+                apply::change_membership(session, applied.membership.membership(), membership)?;
                 applied.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
                 *has_membership = true;
                 on_outcome(Outcome { revision: session.revision(), result: OutcomeResult::Nothing });

@@ -256,10 +256,7 @@ impl Cluster for Services {
         let caller = self.context.caller(&request);
         caller.may_manage().await?;
         let id = request.into_inner().id;
-        let removed = match caller.remove_unstarted_member(id).await {
-            Err(Error::NotFound(_)) => caller.remove_member(id, false).await,
-            result => result,
-        };
+        let removed = caller.remove_member(id, false).await;
         // The only invalid removal is that of the last voter.
         removed.map_err(|error| membership_status(&error, not_enough_started))?;
         let members = members_after(&caller, Change::Removed(id)).await;
@@ -279,9 +276,7 @@ impl Cluster for Services {
         if members.iter().any(|member| member.id != id && given.overlaps(member)) {
             return Err(peer_url_exists());
         }
-        let updated = if known.is_pending() {
-            caller.update_unstarted_member(id, given.urls).await
-        } else if known.attributes.is_some() {
+        let updated = if known.attributes.is_some() {
             caller.update_peer_urls(id, given.urls).await
         } else if given.urls.len() == 1 {
             caller.update_member(id, given.addr).await.map(drop)

@@ -124,7 +124,7 @@ impl Caller {
         self.service.members.promote(id, self.timeout()).await
     }
 
-    /// Removes a voter or learner.
+    /// Removes a voter, a learner or a pending member.
     ///
     /// # Errors
     /// Returns an [`Error`] if the node is not a member, is the last voter, or the remaining voters have no
@@ -177,7 +177,7 @@ impl Caller {
         members.await_address_update(&update, self.timeout()).await
     }
 
-    /// Replaces the peer URLs of member `id`, which was started with etcd's flags. Peers use the former ones
+    /// Replaces the peer URLs of member `id`, which is pending or has etcd's flags. Peers use the former ones
     /// until it responds at a new one.
     ///
     /// # Errors
@@ -194,16 +194,6 @@ impl Caller {
         check_peer_urls(&urls)?;
         let members = &self.service.members;
         let attributes = MemberAttributes { peer_urls: urls.clone(), ..MemberAttributes::default() };
-        let is_taken =
-            |other: &ClusterMember| other.id != id && attributes.peer_addrs().any(|it| other.is_at(&it));
-        if let Some(ClusterMember { id: other, addr, .. }) =
-            members.known_members().into_iter().find(is_taken)
-        {
-            let message = format!(
-                "the address belongs to member {other} at {addr}; update or remove that member first"
-            );
-            return Err(Error::Conflict { code: "node_id_in_use", message });
-        }
         let update = members.update_for_urls(id, &attributes);
         if let Some(update) = &update {
             members.reject_wrong_port(&update.addr).await?;
@@ -414,43 +404,9 @@ impl Caller {
         self.service.members.require_current_quorum().await?;
         let attributes =
             MemberAttributes { peer_urls, will_vote: Some(votes), ..MemberAttributes::default() };
-        self.write_attributes(MemberChange::Write { id, attributes: attributes.clone().into() }).await?;
+        self.write_attributes(MemberChange::Add { id, attributes: attributes.clone().into() }).await?;
         tracing::info!(node = id, url, "added unstarted member; it joins when it starts");
         Ok((id, attributes))
-    }
-
-    /// Changes the peer URLs of the unstarted member `id`.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] if there is no such unstarted member, or any error of [`Self::add_unstarted_member`].
-    pub async fn update_unstarted_member(&self, id: NodeId, peer_urls: Vec<String>) -> Result<(), Error> {
-        let _permit = self.authorize_membership_change().await?;
-        let attributes = self.unstarted_attributes(id)?;
-        check_peer_urls(&peer_urls)?;
-        self.write_attributes(MemberChange::Write {
-            id,
-            attributes: MemberAttributes { peer_urls, ..attributes }.into(),
-        })
-        .await
-    }
-
-    /// Removes the unstarted member `id`.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] if there is no such unstarted member, or any error of [`Self::write`].
-    pub async fn remove_unstarted_member(&self, id: NodeId) -> Result<(), Error> {
-        let _permit = self.authorize_membership_change().await?;
-        self.unstarted_attributes(id)?;
-        self.write_attributes(MemberChange::Remove { id }).await
-    }
-
-    /// Returns the attributes of an unstarted member.
-    fn unstarted_attributes(&self, id: NodeId) -> Result<MemberAttributes, Error> {
-        // A member that has just joined may not have published its own attributes yet.
-        let has_joined = self.service.consensus.raft_status().membership.get_node(&id).is_some();
-        let attributes = self.service.members.member_attributes().remove(&id);
-        let attributes = attributes.filter(|attributes| attributes.will_vote.is_some() && !has_joined);
-        attributes.ok_or_else(|| Error::NotFound(format!("node {id} is not an unstarted member")))
     }
 
     async fn write_attributes(&self, change: MemberChange) -> Result<(), Error> {

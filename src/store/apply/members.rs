@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes};
 
-use super::corrupt;
-use crate::NodeId;
+use super::{Context, corrupt};
 use crate::codec::{DecodeError, Reader, versioned};
-use crate::command::{AddressUpdate, MemberAttributes, MemberChange, OutcomeResult};
+use crate::command::{AddressUpdate, MemberAttributes, MemberChange, OutcomeResult, Rejection, dial_addr};
 use crate::error::StorageError;
 use crate::mvcc::{Store, WriteSession};
+use crate::{Membership, NodeId};
 
 /// Key of the member attributes, in the same keyspace as idempotency keys.
 const ATTRIBUTES_KEY: &[u8] = b"m";
@@ -52,28 +52,46 @@ pub fn published(own: &MemberAttributes, stored: &MemberAttributes) -> MemberAtt
     }
 }
 
-/// Applies a change to the member attributes or the pending address update.
+/// Applies `change` if its condition holds.
 pub(super) fn change(
     session: &mut WriteSession<'_>,
     change: &MemberChange,
+    Context { membership, .. }: Context<'_>,
 ) -> Result<OutcomeResult, StorageError> {
     let mut by_member = decode(session.idempotency_get(ATTRIBUTES_KEY)?)?;
+    let has_joined = |id| membership.get_node(id).is_some();
+    let exists = |id| has_joined(id) || by_member.contains_key(id);
+    let reject = |rejection| Ok(OutcomeResult::Rejected(rejection));
     match change {
-        MemberChange::Write { id, attributes } => {
+        MemberChange::Add { id, attributes } => {
+            let other = other_member_at(&attributes.peer_urls, *id, membership, &by_member);
+            if let Some(id) = exists(id).then_some(*id).or(other) {
+                return reject(Rejection::MemberExists { id });
+            }
             by_member.insert(*id, MemberAttributes::clone(attributes));
         }
-        MemberChange::Remove { id } => drop(by_member.remove(id)),
+        MemberChange::Remove { id } | MemberChange::SetPeerUrls { id, .. } if !exists(id) => {
+            return reject(Rejection::MemberNotFound { id: *id });
+        }
+        MemberChange::Remove { id } if has_joined(id) => return reject(Rejection::MemberExists { id: *id }),
+        MemberChange::Publish { id, .. } | MemberChange::Unpublish { id } if !has_joined(id) => {}
+        MemberChange::Remove { id } | MemberChange::Unpublish { id } => drop(by_member.remove(id)),
         MemberChange::Publish { id, attributes } => {
             let stored = by_member.entry(*id).or_default();
             *stored = published(attributes, stored);
         }
         MemberChange::SetPeerUrls { id, urls } => {
+            if let Some(id) = other_member_at(urls, *id, membership, &by_member) {
+                return reject(Rejection::MemberExists { id });
+            }
             let stored = by_member.entry(*id).or_default();
             let replaced = std::mem::replace(&mut stored.peer_urls, urls.clone());
-            stored.former_peer_urls.retain(|url| !replaced.contains(url));
-            stored.former_peer_urls.extend(replaced);
-            // The member is most likely still at the oldest.
-            stored.former_peer_urls.truncate(MAX_FORMER_URLS);
+            if has_joined(id) {
+                stored.former_peer_urls.retain(|url| !replaced.contains(url));
+                stored.former_peer_urls.extend(replaced);
+                // The member is most likely still at the oldest.
+                stored.former_peer_urls.truncate(MAX_FORMER_URLS);
+            }
         }
         MemberChange::ConfirmPeerUrls { id, urls } => {
             if let Some(stored) = by_member.get_mut(id).filter(|stored| stored.peer_urls == *urls) {
@@ -90,6 +108,42 @@ pub(super) fn change(
     }
     session.idempotency_put(Bytes::from_static(ATTRIBUTES_KEY), encode(&by_member).into());
     Ok(OutcomeResult::Nothing)
+}
+
+/// Returns a member other than `id` that has the address of one of `urls`.
+fn other_member_at(
+    urls: &[String],
+    id: NodeId,
+    membership: &Membership,
+    by_member: &AttributesByMember,
+) -> Option<NodeId> {
+    let wanted: Vec<_> = urls.iter().filter_map(|url| dial_addr(url)).collect();
+    let listed = by_member.iter().flat_map(|(id, it)| it.peer_addrs().map(move |addr| (*id, addr)));
+    let unlisted = membership.nodes().filter(|(id, _)| !by_member.contains_key(id));
+    let mut all = listed.chain(unlisted.map(|(id, member)| (*id, member.addr.clone())));
+    all.find(|(other, addr)| *other != id && wanted.contains(addr)).map(|(other, _)| other)
+}
+
+/// Applies the entry that replaces the `old` membership with the `new` one.
+///
+/// A member's attributes go with the entry that removes it, so a member that is added next starts afresh.
+pub(in crate::store) fn change_membership(
+    session: &mut WriteSession<'_>,
+    old: &Membership,
+    new: &Membership,
+) -> Result<(), StorageError> {
+    let stored = decode(session.idempotency_get(ATTRIBUTES_KEY)?)?;
+    let mut by_member = stored.clone();
+    let is_added_at = |addr| new.nodes().any(|(id, it)| it.addr == addr && old.get_node(id).is_none());
+    by_member.retain(|id, attributes| {
+        // A node that does not derive its ID from its URLs takes the place of the pending member.
+        let is_pending = old.get_node(id).is_none() && !attributes.peer_addrs().any(is_added_at);
+        is_pending || new.get_node(id).is_some()
+    });
+    if by_member != stored {
+        session.idempotency_put(Bytes::from_static(ATTRIBUTES_KEY), encode(&by_member).into());
+    }
+    Ok(())
 }
 
 /// Deletes all member attributes and the pending address update, so that another cluster can use the state.

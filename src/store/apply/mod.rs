@@ -22,8 +22,9 @@ use self::idempotency::execute_idempotent;
 pub(super) use self::idempotency::{has_cached_outcome, idempotency_clock};
 pub use self::leases::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, granted};
 use self::leases::{grant, renew, revoke, tick};
-pub(super) use self::members::clear_member_attributes;
 pub use self::members::{AttributesByMember, published, stored_address_update, stored_attributes};
+pub(super) use self::members::{change_membership, clear_member_attributes};
+use crate::Membership;
 use crate::auth::{AuthError, Principal, Request};
 use crate::codec::DecodeError;
 use crate::command::{
@@ -76,6 +77,8 @@ pub struct Context<'a> {
     pub term: u64,
     /// The index of its log entry.
     pub index: u64,
+    /// The membership as of that entry.
+    pub membership: &'a Membership,
     /// The size in bytes up to which a client wants the response; `None` if none is waiting. This must not affect the
     /// stored state.
     pub max_response_bytes: Option<usize>,
@@ -275,7 +278,7 @@ fn execute(
             }
         }
         Write::Quota(change) => quotas::change(session, change)?,
-        Write::Member(change) => members::change(session, change)?,
+        Write::Member(change) => members::change(session, change, context)?,
     };
     Ok(Outcome { revision: session.revision(), result })
 }

@@ -36,7 +36,13 @@ fn apply_with(
     auth: &mut AuthBatch,
     proposal: &Proposal,
 ) -> Result<Outcome, StorageError> {
-    let context = Context { proposal, term: TERM, index: 1, max_response_bytes: Some(MAX_RESPONSE_BYTES) };
+    let context = Context {
+        proposal,
+        term: TERM,
+        index: 1,
+        membership: &Membership::default(),
+        max_response_bytes: Some(MAX_RESPONSE_BYTES),
+    };
     let (_, command) = decode(proposal)?.remove(0);
     match command {
         Ok(command) => apply(session, auth, &command, context),

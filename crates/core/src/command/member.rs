@@ -41,17 +41,20 @@ pub struct AddressUpdate {
 }
 
 /// A change to member attributes or to the pending address update.
+///
+/// Apply checks the condition of each change, because whatever its proposer has read may be stale by then. A *pending*
+/// member has attributes, but is not in Raft's membership yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberChange {
-    /// Creates or replaces a member's attributes.
-    Write {
+    /// Adds a pending member, unless another member has its ID or one of its addresses.
+    Add {
         /// Member id.
         id: NodeId,
         /// The new attributes.
         attributes: Box<MemberAttributes>,
     },
-    /// Removes a member's attributes, if any.
+    /// Removes a member if it is still pending.
     Remove {
         /// Member id.
         id: NodeId,
@@ -65,14 +68,15 @@ pub enum MemberChange {
         next: Option<AddressUpdate>,
     },
     /// Sets a running member's name and client URLs, and its peer URLs only if it has none. They may have been
-    /// updated while it was down.
+    /// updated while it was down. It is a no-op if the member has been removed.
     Publish {
         /// Member id.
         id: NodeId,
         /// The attributes that it was started with.
         attributes: Box<MemberAttributes>,
     },
-    /// Replaces a member's peer URLs, and adds those that it had to its former ones.
+    /// Replaces a member's peer URLs, unless another member has one of their addresses. A member that has joined keeps
+    /// those that it had as its former ones.
     SetPeerUrls {
         /// Member id.
         id: NodeId,
@@ -85,6 +89,11 @@ pub enum MemberChange {
         id: NodeId,
         /// The URLs, at one of which it has responded.
         urls: Vec<String>,
+    },
+    /// Removes the attributes of a member that runs without etcd's flags. It is a no-op if the member has been removed.
+    Unpublish {
+        /// Member id.
+        id: NodeId,
     },
 }
 
@@ -128,7 +137,7 @@ impl MemberAttributes {
 impl Encode for MemberChange {
     fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Write { id, attributes } => attributes.encode_to(out.tag(1).field(id)),
+            Self::Add { id, attributes } => attributes.encode_to(out.tag(1).field(id)),
             Self::Remove { id } => id.encode_to(out.tag(2)),
             Self::UpdateAddress { expected, next } => next.encode_to(out.tag(3).field(expected)),
             Self::Publish { id, attributes } => attributes.encode_to(out.tag(4).field(id)),
@@ -138,6 +147,7 @@ impl Encode for MemberChange {
             Self::ConfirmPeerUrls { id, urls } => {
                 out.tag(6).field(id).list(urls);
             }
+            Self::Unpublish { id } => id.encode_to(out.tag(7)),
         }
     }
 }
@@ -146,9 +156,7 @@ impl MemberChange {
     /// Decodes the output of [`Encode::encode_to`].
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("member change")? {
-            1 => {
-                Ok(Self::Write { id: r.u64("member")?, attributes: MemberAttributes::decode_from(r)?.into() })
-            }
+            1 => Ok(Self::Add { id: r.u64("member")?, attributes: MemberAttributes::decode_from(r)?.into() }),
             2 => Ok(Self::Remove { id: r.u64("member")? }),
             3 => Ok(Self::UpdateAddress {
                 expected: r.option("move", AddressUpdate::decode_from)?,
@@ -166,6 +174,7 @@ impl MemberChange {
                 id: r.u64("member")?,
                 urls: r.list("peer URLs", |r| r.string("URL"))?,
             }),
+            7 => Ok(Self::Unpublish { id: r.u64("member")? }),
             tag => Err(DecodeError::UnknownTag { field: "member change", tag }),
         }
     }

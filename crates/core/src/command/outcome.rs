@@ -135,6 +135,18 @@ pub enum Rejection {
         /// The bytes that the keys would use.
         bytes: u64,
     },
+    /// The member to be changed does not exist.
+    #[error("node {id} is not a member")]
+    MemberNotFound {
+        /// Member id.
+        id: u64,
+    },
+    /// Another member has the ID or the address.
+    #[error("the ID or address belongs to member {id}; update or remove that member first")]
+    MemberExists {
+        /// The id of that member.
+        id: u64,
+    },
 }
 
 /// The outcome of an applied command.
@@ -363,6 +375,8 @@ impl Encode for Rejection {
             Self::InsufficientSpace { available_bytes, member } => {
                 out.tag(26).field(available_bytes).field(member)
             }
+            Self::MemberNotFound { id } => out.tag(27).field(id),
+            Self::MemberExists { id } => out.tag(28).field(id),
         };
     }
 }
@@ -398,6 +412,8 @@ fn read_rejection(r: &mut Reader, tag: u8) -> Result<Rejection, DecodeError> {
             available_bytes: r.u64("available bytes")?,
             member: r.u64("member")?,
         },
+        27 => Rejection::MemberNotFound { id: r.u64("member")? },
+        28 => Rejection::MemberExists { id: r.u64("member")? },
         tag => return Err(DecodeError::UnknownTag { field: "outcome", tag }),
     })
 }

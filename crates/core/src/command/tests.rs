@@ -123,8 +123,9 @@ fn member_changes() -> impl Strategy<Value = MemberChange> {
         (any::<u64>(), urls()).prop_map(|(id, urls)| MemberChange::SetPeerUrls { id, urls }),
         (any::<u64>(), urls()).prop_map(|(id, urls)| MemberChange::ConfirmPeerUrls { id, urls }),
         (any::<u64>(), attributes)
-            .prop_map(|(id, attributes)| MemberChange::Write { id, attributes: Box::new(attributes) }),
+            .prop_map(|(id, attributes)| MemberChange::Add { id, attributes: Box::new(attributes) }),
         any::<u64>().prop_map(|id| MemberChange::Remove { id }),
+        any::<u64>().prop_map(|id| MemberChange::Unpublish { id }),
     ]
 }
 
@@ -234,6 +235,8 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
         ".*".prop_map(Rejection::Undecodable),
         any::<i64>().prop_map(|id| Rejection::LeaseNotFound { id }),
         any::<i64>().prop_map(|id| Rejection::LeaseExists { id }),
+        any::<u64>().prop_map(|id| Rejection::MemberNotFound { id }),
+        any::<u64>().prop_map(|id| Rejection::MemberExists { id }),
         Just(Rejection::KeyNotFound),
         any::<(i64, i64)>().prop_map(|(requested, oldest)| Rejection::Compacted { requested, oldest }),
         any::<(i64, i64)>().prop_map(|(requested, current)| Rejection::FutureRevision { requested, current }),
@@ -377,7 +380,7 @@ fn member_change_encoding_matches_format_spec() {
     };
     let written =
         b"\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a\x01\0\0\0\x01\0\0\0p\0\0\0\0\x01\x01\x01\0\0\0\x01\0\0\0f";
-    assert_encoding(MemberChange::Write { id: 7, attributes: Box::new(attributes) }, written);
+    assert_encoding(MemberChange::Add { id: 7, attributes: Box::new(attributes) }, written);
     assert_encoding(MemberChange::Remove { id: 7 }, b"\x02\x07\0\0\0\0\0\0\0");
     let urls = vec!["p".to_owned()];
     assert_encoding(

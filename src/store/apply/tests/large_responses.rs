@@ -20,7 +20,13 @@ fn outcome_caching_is_independent_of_waiting_client() {
         machine.run(&Command::put("k", vec![7; replaced]));
         machine.run(&Command::put("other", vec![b'z'; sorted]));
         let mut session = machine.mvcc().begin();
-        let context = Context { proposal: &command.encode(), term: TERM, index: 1, max_response_bytes };
+        let context = Context {
+            proposal: &command.encode(),
+            term: TERM,
+            index: 1,
+            membership: &Membership::default(),
+            max_response_bytes,
+        };
         let response = apply(&mut session, &mut AuthBatch::default(), &command, context).unwrap();
         session.commit().unwrap();
         let stored = machine.mvcc().idempotency(b"t\0\0\0\0t").unwrap().unwrap();

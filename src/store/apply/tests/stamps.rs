@@ -35,6 +35,7 @@ impl Log {
                 proposal,
                 term: TERM,
                 index: self.applied,
+                membership: &Membership::default(),
                 max_response_bytes: Some(MAX_RESPONSE_BYTES),
             };
             apply(&mut session, &mut auth, &proposal.decode().unwrap(), context).unwrap().result

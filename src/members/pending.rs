@@ -1,0 +1,71 @@
+//! Admits pending members. Runs on the leader.
+//!
+//! A member added through etcd's API need not be running yet. Its attributes mark it as pending, and it joins when the
+//! leader can reach it. Until then it does not count towards the quorum, so a member that never starts does no harm.
+
+use std::collections::BTreeMap;
+use std::sync::Weak;
+use std::time::Duration;
+
+use openraft::ServerState;
+use tokio::sync::watch;
+
+use super::Members;
+use super::list::ClusterMember;
+use crate::NodeId;
+use crate::consensus::consistency::Consistency;
+use crate::consensus::raft_status::RaftStatus;
+use crate::error::Error;
+use crate::openraft_network::transport::ANY_NODE;
+
+/// Interval between probes of the pending members.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Admits pending members whenever this node leads, until Raft stops or the node is dropped.
+pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
+    // The last error logged for each pending member.
+    let mut logged = BTreeMap::new();
+    while raft_status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let Some(members) = members.upgrade() else { return };
+        members.add_pending_members(&mut logged).await;
+    }
+}
+
+impl Members {
+    /// Admits pending members that are now running. `logged` holds the errors already logged.
+    async fn add_pending_members(&self, logged: &mut BTreeMap<NodeId, String>) {
+        let all_attributes = self.member_attributes();
+        self.node.transport.set_peer_urls(&all_attributes);
+        logged.retain(|id, _| all_attributes.contains_key(id));
+        for pending in self.pending_members() {
+            // A pending member that is not running yet does not respond.
+            let Ok(peer) = self.probe(ANY_NODE, &pending.addr).await else { continue };
+            let (id, addr) = (pending.id, self.node.transport.selected_addr(&pending.addr));
+            match self.admit(&pending, peer.node_id, &addr).await {
+                Ok(()) => {}
+                Err(error) => {
+                    let message = error.to_string();
+                    if logged.get(&id) != Some(&message) {
+                        tracing::warn!(
+                            code = "member_admission_failed",
+                            addr, error = %message, "failed to admit pending member"
+                        );
+                        logged.insert(id, message);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Adds node `id` at `addr` as the `pending` member, unless that was removed or updated during the probe.
+    async fn admit(&self, pending: &ClusterMember, id: NodeId, addr: &str) -> Result<(), Error> {
+        let _join_guard = self.join_lock.lock().await;
+        self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
+        if self.consensus.is_leader() && self.pending_members().contains(pending) {
+            self.join_local(id, addr, !pending.is_learner, self.node.request_timeout()).await?;
+            tracing::info!(node = id, addr, "pending member joined");
+        }
+        Ok(())
+    }
+}
