@@ -61,6 +61,12 @@ pub(crate) fn can_share_log(one: &LogId, other: &LogId) -> bool {
     one.cmp(other) == one.index.cmp(&other.index)
 }
 
+/// Returns whether node `id` is in every voter set, so that its promotion is complete.
+pub(crate) fn has_vote(membership: &Membership, id: NodeId) -> bool {
+    let configs = membership.get_joint_config();
+    !configs.is_empty() && configs.iter().all(|voters| voters.contains(&id))
+}
+
 /// Returns whether `nodes` form a quorum, of both voter sets during joint consensus.
 pub(crate) fn is_quorum(membership: &Membership, nodes: &BTreeSet<NodeId>) -> bool {
     membership.get_joint_config().iter().all(|voters| voters.intersection(nodes).count() > voters.len() / 2)

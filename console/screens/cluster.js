@@ -77,6 +77,7 @@ const ISSUES = {
   not_ready: REPORTED,
   corruption: REPORTED,
   cannot_vote: ['Node {id} cannot vote yet: {reason}', '节点 {id} 暂时不能投票：{reason}'],
+  awaiting_promotion: ['Node {id} was added as a voter, but does not vote yet. Stop no other member.', '节点 {id} 已作为投票节点添加，但尚未获得投票权。请勿停止其他成员。'],
   unreachable: ['Node {name} at {addr} is not responding. Start it.', '位于 {addr} 的节点 {name} 无响应，请启动它。'],
   lagging: ['Node {id} is {lag} entries behind. If this persists, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
   preferred_leader: ['Leader priority: {message}', '首选节点未担任领导者：{message}'],

@@ -3,8 +3,6 @@
 //! The leader executes one change at a time. Other nodes forward the request, and retry on the next leader
 //! after a failover. Each wait has its own timeout, and the error says if the operation continues after it.
 
-use super::progress::POLL_INTERVAL;
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -13,6 +11,7 @@ use tokio::time::Instant;
 use super::Members;
 use super::handshake::HandshakeResponse;
 use super::learners::check_member;
+use super::progress::POLL_INTERVAL;
 use super::voters::in_progress;
 use crate::NodeId;
 use crate::consensus::wait_to_retry;
@@ -40,8 +39,8 @@ impl Members {
     /// Returns its id, which is fetched from the node unless `id` is given.
     ///
     /// # Errors
-    /// [`Error::CatchUp`] on timeout. The learner remains a member, keeps catching up, and requests promotion
-    /// itself.
+    /// [`Error::CatchUp`] on timeout. The learner remains a member, keeps catching up, and is promoted later.
+    /// So it is after [`Error::Conflict`] with `no_quorum`, if its promotion waits for a voter.
     pub(crate) async fn add_member(
         &self,
         id: Option<NodeId>,
@@ -165,15 +164,12 @@ impl Members {
         }
     }
 
-    /// Executes a management request on this node, which must be the leader unless the request is node-local.
+    /// Executes a management request on this node, which must be the leader.
     pub(crate) async fn manage_local(
         &self,
         request: ManageRequest,
         timeout: Duration,
     ) -> Result<ManageResponse, Error> {
-        if let ManageRequest::SetWantsPromotion { wanted, voters } = request {
-            return self.set_wants_promotion(wanted.then_some(voters)).map(|()| ManageResponse::Done);
-        }
         self.consensus.require_leadership()?;
         if let ManageRequest::Replication = request {
             return Ok(self.replication());
@@ -186,16 +182,22 @@ impl Members {
         {
             return Ok(ManageResponse::Done);
         }
-        let Ok(_change_guard) = self.change_lock.try_lock() else {
+        let Ok(change_guard) = self.change_lock.try_lock() else {
             return Err(in_progress());
         };
         // The leader holds this lock briefly for its own work. That is not a conflicting membership change, so
         // the request waits instead of failing.
-        let _join_guard = self.join_lock.lock().await;
+        let join_guard = self.join_lock.lock().await;
         self.consensus.require_leadership()?;
         match request {
             ManageRequest::AddLearner { id, addr, votes } => {
-                self.add_learner_local(id, &addr, votes, timeout).await?;
+                self.join_local(id, &addr, votes, timeout).await?;
+                // A learner that is slow, or has died, must not hold up other changes, such as its own removal.
+                drop((change_guard, join_guard));
+                self.wait_caught_up(id).await?;
+                if votes {
+                    self.wait_until_promoted(id, timeout).await?;
+                }
             }
             ManageRequest::Join { id, addr, votes } => {
                 self.join_local(id, &addr, votes, timeout).await?;
@@ -217,9 +219,6 @@ impl Members {
                 return self.raise_feature_level(true).await.map(ManageResponse::FeatureLevel);
             }
             ManageRequest::Replication => return Ok(self.replication()),
-            ManageRequest::SetWantsPromotion { wanted, voters } => {
-                self.set_wants_promotion(wanted.then_some(voters))?;
-            }
             ManageRequest::Fingerprint { .. }
             | ManageRequest::SendState { .. }
             | ManageRequest::Init { .. } => {

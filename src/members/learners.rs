@@ -1,9 +1,8 @@
 //! Adds nodes to the cluster. Runs on the leader.
 //!
 //! Every node joins as a learner. Learners do not count towards the quorum, so a slow or dead one blocks
-//! nothing. A node that should become a voter is notified before it is added, and requests promotion itself
-//! once it has caught up (`promotion.rs`). Neither this leader nor the operator's request has to survive
-//! until then.
+//! nothing. If the node is to vote, that intent is committed first, so that any leader promotes it
+//! (`promotion.rs`).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,8 +12,8 @@ use tokio::time::Instant;
 use super::Members;
 use super::handshake::{HandshakeResponse, handshake_error};
 use super::progress::{POLL_INTERVAL, is_caught_up, target_voters};
+use crate::command::{MemberAttributes, MemberChange};
 use crate::error::Error;
-use crate::openraft_network::forward::ManageRequest;
 use crate::openraft_network::transport::ANY_NODE;
 use crate::{Member, NodeId, StoredMembership};
 
@@ -22,22 +21,6 @@ use crate::{Member, NodeId, StoredMembership};
 const MAX_ADDR_BYTES: usize = 255 + 6;
 
 impl Members {
-    /// Adds a learner, waits until it has caught up, and promotes it if `votes` is set.
-    pub(super) async fn add_learner_local(
-        &self,
-        id: NodeId,
-        addr: &str,
-        votes: bool,
-        timeout: Duration,
-    ) -> Result<(), Error> {
-        self.join_local(id, addr, votes, timeout).await?;
-        self.wait_caught_up(id).await?;
-        if votes && !target_voters(&self.consensus.raft_status().membership).contains(&id) {
-            self.promote_local(id, timeout).await?;
-        }
-        Ok(())
-    }
-
     /// Validates a request to add a node, to be promoted later if `votes` is set. Returns the node's
     /// handshake response, or `None` if there is nothing to do. Has no side effects.
     ///
@@ -62,7 +45,7 @@ impl Members {
         }
         let handshake = self.probe(id, addr).await.map_err(|error| handshake_error(id, &error))?;
         self.check_new_node(id, addr, &handshake)?;
-        Ok(Some(handshake).filter(|peer| !is_member || peer.wants_promotion != votes))
+        Ok(Some(handshake))
     }
 
     /// Adds a node as a learner unless it is already a member. Does not wait for it to catch up.
@@ -82,14 +65,16 @@ impl Members {
         if !is_member && handshake.cluster_id.is_none() {
             self.join_empty_node(&handshake, addr).await?;
         }
-        if handshake.wants_promotion != votes {
-            let current = target_voters(&self.consensus.raft_status().membership);
-            self.manage_remote(
-                &ManageRequest::SetWantsPromotion { wanted: votes, voters: current },
-                id,
-                addr,
-            )
-            .await?;
+        let is_pending_voter =
+            |it: &MemberAttributes| it.will_vote == Some(true) && it.peer_addrs().any(|it| it == addr);
+        let votes = votes || self.member_attributes().values().any(is_pending_voter);
+        // An earlier addition of this ID may have failed after it had recorded the intent.
+        if votes || self.awaiting_promotion().contains(&id) {
+            let term = self.node.metrics().current_term;
+            self.commit_member_change(MemberChange::SetIntent { id, votes, term }).await?;
+            if self.awaiting_promotion().contains(&id) != votes && !self.node.state_machine.has_voter(id) {
+                return Err(Error::unavailable(format!("the leader changed before node {id} was added")));
+            }
         }
         if is_member {
             return Ok(());
@@ -146,13 +131,19 @@ impl Members {
         Err(Error::Conflict { code: "member_address_mismatch", message })
     }
 
-    async fn wait_caught_up(&self, id: NodeId) -> Result<(), Error> {
+    /// Waits until learner `id` has caught up.
+    pub(super) async fn wait_caught_up(&self, id: NodeId) -> Result<(), Error> {
         let timeout = self.node.config.raft.learner_catch_up_timeout;
         let deadline = Instant::now() + timeout;
         // This is at or beyond the log end in the node's join grant, which it must reach before it may vote.
         let (target_index, _) = self.progress_of(id);
         loop {
             self.consensus.require_leadership()?;
+            if !self.node.state_machine.has_member(id)
+                && self.node.metrics().membership_config.get_node(&id).is_none()
+            {
+                return Err(Error::NotFound(format!("learner {id} was removed before it had caught up")));
+            }
             let (last, matched) = self.progress_of(id);
             let has_applied = self.node.state_machine.applied_index().load(Ordering::Acquire) > 0;
             if has_applied && matched >= target_index && is_caught_up(matched, last) {

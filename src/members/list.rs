@@ -28,8 +28,10 @@ pub struct ClusterMember {
     pub addr: String,
     /// Its address for etcd clients as `host:port`. `None` if it has not responded since this node started.
     pub client_addr: Option<String>,
-    /// Whether it is a non-voting learner.
+    /// Whether it is a learner, and is not to be promoted automatically.
     pub is_learner: bool,
+    /// Whether it has joined and, if it was added as a voter, votes.
+    pub is_started: bool,
     /// Its name and URLs, if published.
     pub attributes: Option<MemberAttributes>,
 }
@@ -54,7 +56,11 @@ impl Members {
         let voters: std::collections::BTreeSet<_> = membership.voter_ids().collect();
         let mut all_attributes = self.member_attributes();
         let updates = self.pending_address_updates();
-        let listed = membership.nodes().map(|(id, member)| {
+        // Read before the intents, which precede a learner's entry in the log and are then sure to be applied too.
+        let applied: Vec<_> =
+            membership.nodes().map(|(id, _)| self.node.state_machine.has_member(*id)).collect();
+        let awaiting = self.awaiting_promotion();
+        let listed = membership.nodes().zip(applied).map(|((id, member), is_applied)| {
             // etcd lists a new address immediately, and scripts rely on that.
             let addr = updates.iter().find(|it| it.id == *id).map_or(&member.addr, |it| &it.addr);
             // This node knows its own attributes before they are published.
@@ -65,7 +71,8 @@ impl Members {
                 id: *id,
                 addr: addr.clone(),
                 client_addr: self.client_addrs.etcd_addr(*id),
-                is_learner: !voters.contains(id),
+                is_learner: !voters.contains(id) && !awaiting.contains(id),
+                is_started: is_applied && !awaiting.contains(id),
                 // It has joined, even if its attributes still mark it as pending.
                 attributes: attributes.map(|attributes| MemberAttributes { will_vote: None, ..attributes }),
             }
@@ -86,6 +93,7 @@ impl Members {
                 addr,
                 client_addr: None,
                 is_learner: !votes,
+                is_started: false,
                 attributes: Some(attributes),
             })
         });

@@ -4,9 +4,9 @@
 //! and removed. Each layer depends only on the earlier ones:
 //!
 //! 1. `handshake`, `admin_rpc`, `status`, `progress` and `quorum`: queries between members.
-//! 2. `leader_transfer`, `bootstrap::rejoin`, `voters`, `learners` and `switchover`: the leader's individual steps.
+//! 2. `leader_transfer`, `bootstrap::rejoin`, `voters`, `learners`, `promotion` and `switchover`: the leader's steps.
 //! 3. `changes`: a whole membership change, from whichever node receives the request.
-//! 4. The rest of `bootstrap`, `promotion`, `attributes`, `update_address`, `cert_expiry`, `feature_level`,
+//! 4. The rest of `bootstrap`, `attributes`, `update_address`, `cert_expiry`, `feature_level`,
 //!    `auto_transfer`, `leader_priority`, `split_brain`, `config_check` and `list`: the features built on those.
 
 pub(crate) mod admin_rpc;
@@ -36,6 +36,7 @@ mod split_brain;
 mod switchover;
 mod update_address;
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -45,7 +46,7 @@ use self::client_addrs::ClientAddrs;
 use crate::Vote;
 use crate::consensus::Consensus;
 use crate::context::NodeContext;
-use crate::store::data_dir::{ClusterId, Marker};
+use crate::store::data_dir::ClusterId;
 
 /// This node's membership service.
 pub struct Members {
@@ -55,17 +56,15 @@ pub struct Members {
     bootstrap_id: OnceLock<ClusterId>,
     /// Serializes membership changes on the leader.
     change_lock: tokio::sync::Mutex<()>,
-    /// Keeps membership changes from overlapping with the leader's own work: a check of the members' feature
-    /// levels, or a transfer to a preferred node.
+    /// Keeps membership changes from overlapping with the leader's own work: an admission, a promotion, a check of
+    /// the members' feature levels, or a transfer to a preferred node.
     join_lock: tokio::sync::Mutex<()>,
     client_addrs: ClientAddrs,
     /// Returns the seconds until this node's peer certificate expires. Unset if it has no expiring
     /// certificate.
     cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
-    /// Set while this learner should request promotion once it has caught up.
-    promotion: Marker,
-    /// When this learner could first have served a linearizable read.
-    caught_up_at: OnceLock<Instant>,
+    /// Set once this node has waited so long for its promotion that it serves as a learner.
+    is_promotion_deferred: AtomicBool,
     /// When an operator last chose this node as the leader, and its vote at that time.
     chosen_manually: Mutex<Option<(Instant, Vote)>>,
     /// Why this leader has not transferred to a voter of higher priority.
@@ -86,8 +85,7 @@ impl Members {
             join_lock: tokio::sync::Mutex::new(()),
             client_addrs: ClientAddrs::default(),
             cert_expires_in_seconds: OnceLock::new(),
-            promotion: Marker::load(&node.data, "promote-pending"),
-            caught_up_at: OnceLock::new(),
+            is_promotion_deferred: AtomicBool::new(false),
             chosen_manually: Mutex::default(),
             priority_blocker: Mutex::default(),
             fenced: tokio::sync::watch::Sender::new(None),
@@ -97,7 +95,7 @@ impl Members {
         node.runtime.spawn(pending::run(weak(), status()));
         node.runtime.spawn(attributes::run(weak(), status()));
         node.runtime.spawn(update_address::run(weak(), status()));
-        node.runtime.spawn(promotion::run(weak(), members.promotion.watch()));
+        node.runtime.spawn(promotion::run(weak(), node.id(), status()));
         node.runtime.spawn(bootstrap::rejoin::run(weak(), node.transport.clone(), status()));
         node.runtime.spawn(joint_consensus::run(node.raft.clone(), status()));
         node.runtime.spawn(keep_connected::run(weak(), node.transport.clone(), status()));

@@ -1,11 +1,11 @@
-//! Replication progress of members as the leader sees it, and this node's promotion marker.
+//! Replication progress of members as the leader sees it, and the learners that await promotion.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Members;
-use crate::error::Error;
 use crate::openraft_network::forward::ManageResponse;
+use crate::store::apply::stored_intents;
 use crate::{NodeId, StoredMembership};
 
 /// Interval for polling a node's progress.
@@ -38,13 +38,12 @@ impl Members {
         }
     }
 
-    /// Persists that this node should request to join `voters` once it has caught up, or with `None` that it should not.
-    pub(crate) fn set_wants_promotion(&self, voters: Option<BTreeSet<NodeId>>) -> Result<(), Error> {
-        let result = match voters {
-            Some(voters) => self.promotion.set_with(serde_json::json!(voters).to_string().as_bytes()),
-            None => self.promotion.set(false),
-        };
-        result.map_err(|error| self.node.internal(error))
+    /// Returns the nodes that were added as voters and do not vote yet, as of the last applied entry.
+    pub(super) fn awaiting_promotion(&self) -> BTreeSet<NodeId> {
+        stored_intents(&self.node.state_machine.mvcc()).unwrap_or_else(|error| {
+            self.node.state_machine.record_corruption(&error);
+            BTreeSet::new()
+        })
     }
 }
 

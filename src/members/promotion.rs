@@ -1,77 +1,100 @@
-//! Automatic promotion: a learner requests promotion once it has caught up.
+//! Automatic promotion: the leader promotes a learner that was added as a voter, once it has caught up.
 //!
-//! An operator who adds a node says whether it should vote, and the node records that in its data directory.
-//! The operator does not have to wait: the learner asks the current leader, which runs the usual promotion
-//! checks (`changes.rs`).
+//! The intent to vote is replicated state (`store/apply/members.rs`). It survives the loss of the leader, of the
+//! operator's request and of the learner's data directory.
 //!
-//! The marker is kept by the learner, not in the Raft log. It matters only while the learner is running and
-//! catching up, so it is available whenever it is needed, and it survives the loss of the leader or of the
-//! operator's request. Putting it in the membership would add a field that all releases must encode alike.
+//! In etcd, such a member votes by the time it serves a read. A rolling replacement then stops the next member, which
+//! would lose quorum if this one were still a learner. It is therefore not ready until it votes.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use openraft::raft::Precondition;
+use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::Members;
-use super::progress::{POLL_INTERVAL, is_caught_up, target_voters};
+use super::progress::{POLL_INTERVAL, target_voters};
 use super::quorum::Unavailable;
-use crate::StoredMembership;
-use crate::consensus::consistency::Consistency;
+use crate::NodeId;
+use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::openraft_network::forward::{ManageRequest, ManageResponse};
-use crate::raft_types::with_raft_state;
 
-/// Interval between checks of the learner's progress.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a learner that has caught up delays its readiness. It is not promoted while a voter is down, and the
-/// repair of that voter may be waiting for this node.
+/// Interval between checks of the learners' progress.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Additional delay after a check that has probed the voters in vain.
+const RETRY_BACKOFF: Duration = Duration::from_millis(400);
+/// How long a learner that waits only for a voter delays its readiness. The repair of that voter may be waiting for
+/// this node.
 const MAX_READINESS_DELAY: Duration = Duration::from_secs(10);
 
-/// Requests promotion while the marker is set. Runs until the node is dropped.
-pub(super) async fn run(members: Weak<Members>, mut wants_promotion: watch::Receiver<bool>) {
-    // The last error that was logged.
-    let mut logged = String::new();
-    while wants_promotion.wait_for(|wanted| *wanted).await.is_ok() {
+/// Promotes learners while node `id` leads, and times its own wait while it is one. Runs until Raft stops.
+pub(super) async fn run(members: Weak<Members>, id: NodeId, mut raft_status: watch::Receiver<RaftStatus>) {
+    let has_work = |status: &RaftStatus| {
+        status
+            .membership
+            .membership()
+            .non_write_voter_ids()
+            .any(|it| it == id || status.state == ServerState::Leader)
+    };
+    // The wait is counted in checks, so a pause of the process does not count.
+    let (mut waited, mut logged) = (Duration::ZERO, None);
+    while raft_status.wait_for(|status| has_work(status) || !waited.is_zero()).await.is_ok() {
+        sleep(CHECK_INTERVAL + if logged.is_some() { RETRY_BACKOFF } else { Duration::ZERO }).await;
         let Some(members) = members.upgrade() else { return };
-        if let Err(error) = members.request_promotion().await {
-            let blocker = error.to_string();
-            if blocker != logged {
-                tracing::info!(reason = %blocker, "learner not promoted yet; retrying");
-                logged = blocker;
-            }
+        let voters = target_voters(&members.consensus.raft_status().membership);
+        if !members.has_intent() {
+            waited = Duration::ZERO;
+        } else if raises_quorum(&voters) && members.consensus.not_ready_reason().is_none() {
+            waited += CHECK_INTERVAL;
         }
-        drop(members);
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        members.is_promotion_deferred.store(waited >= MAX_READINESS_DELAY, Ordering::Relaxed);
+        let blocker = members.promote_next().await.err().map(|error| error.to_string());
+        if let Some(reason) = blocker.as_ref().filter(|_| blocker != logged) {
+            tracing::info!(reason, "learner not promoted yet; retrying");
+        }
+        logged = blocker;
     }
 }
 
+/// Returns whether a majority of `voters` and one more node is larger than a majority of `voters`.
+fn raises_quorum(voters: &BTreeSet<NodeId>) -> bool {
+    !voters.len().is_multiple_of(2)
+}
+
 impl Members {
-    /// Returns whether this node must not pass a health check yet. Call it only after a linearizable read: the first
-    /// call starts [`MAX_READINESS_DELAY`].
-    ///
-    /// In etcd, a member that was added as a voter votes by the time it serves a read. A rolling replacement then stops
-    /// the next member, which would lose quorum if this one were still a learner.
-    fn awaits_promotion(&self) -> bool {
-        self.node.config.etcd.is_some()
-            && self.promotion.is_set()
-            && self.caught_up_at.get_or_init(Instant::now).elapsed() < MAX_READINESS_DELAY
+    /// Returns whether this node was added as a voter and does not vote yet.
+    fn has_intent(&self) -> bool {
+        // Every linearizable read gets here, so a voter does not read the store.
+        !self.node.state_machine.has_voter(self.node.id())
+            && self.awaiting_promotion().contains(&self.node.id())
     }
 
-    /// Waits while [`Self::awaits_promotion`] holds.
+    /// Returns whether this node serves as a learner, because its promotion has been waiting for another voter.
+    pub(crate) fn is_promotion_deferred(&self) -> bool {
+        self.is_promotion_deferred.load(Ordering::Relaxed)
+    }
+
+    /// Returns why this node must not pass a health check, although it may be able to serve.
+    fn promotion_wait(&self) -> Option<String> {
+        (self.has_intent() && !self.is_promotion_deferred())
+            .then(|| "this member is waiting for its promotion to voter".to_owned())
+    }
+
+    /// Waits until this node votes or its promotion is deferred, if it was added as a voter.
     ///
     /// # Errors
     /// [`Error::ReadTimeout`] at the deadline.
     pub(crate) async fn wait_for_promotion(&self, deadline: Deadline) -> Result<(), Error> {
-        while self.awaits_promotion() {
+        while self.promotion_wait().is_some() {
             if deadline.has_passed() {
                 return Err(Error::ReadTimeout(deadline.timeout));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -82,83 +105,75 @@ impl Members {
     /// [`Error::Unavailable`] with the reason.
     pub(crate) async fn ready(&self) -> Result<(), Error> {
         self.consensus.ready().await?;
-        if self.awaits_promotion() {
-            return Err(Error::unavailable(
-                "this member has caught up, and is waiting for its promotion to voter",
-            ));
+        self.promotion_wait().map_or(Ok(()), |reason| Err(Error::unavailable(reason)))
+    }
+
+    /// Returns why this node is not ready, from the latest probe.
+    pub(crate) fn not_ready_reason(&self) -> Option<String> {
+        self.consensus.not_ready_reason().or_else(|| self.promotion_wait())
+    }
+
+    /// Waits on the leader until learner `id`, which has caught up, votes.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] with `no_quorum` if it waits for a voter, and [`Error::StillRunning`] after `timeout`.
+    pub(super) async fn wait_until_promoted(&self, id: NodeId, timeout: Duration) -> Result<(), Error> {
+        let started = Instant::now();
+        while !self.node.state_machine.has_voter(id) {
+            self.consensus.require_leadership()?;
+            let voters = target_voters(&self.consensus.raft_status().membership);
+            if started.elapsed() >= 2 * RETRY_BACKOFF && !voters.contains(&id) {
+                self.check_promotion(id, voters).await?;
+            }
+            if started.elapsed() >= timeout {
+                return Err(Error::StillRunning(format!(
+                    "learner {id} has caught up, but was not promoted within {timeout:?}; see `kvorum status`"
+                )));
+            }
+            sleep(CHECK_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Returns whether `membership` is still the latest after a linearizable read. While it catches up, a node that
-    /// reuses the ID of a removed member finds that ID in old memberships.
-    async fn is_current(&self, membership: &StoredMembership) -> Result<bool, Error> {
-        self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
-        // Unlike the Raft status, this cannot lag behind the state machine.
-        let latest =
-            with_raft_state(&self.node.raft, |state| *state.membership_state.effective().log_id()).await;
-        Ok(latest.is_ok_and(|latest| latest == *membership.log_id()))
+    /// Promotes a learner that awaits it and has caught up, if there is one and this node leads.
+    async fn promote_next(&self) -> Result<(), Error> {
+        let RaftStatus { state, membership, .. } = self.consensus.raft_status();
+        if state != ServerState::Leader || membership.membership().get_joint_config().len() > 1 {
+            return Ok(());
+        }
+        let Some(id) = self.promotable().await else { return Ok(()) };
+        // The probe of a dead voter must not hold the lock, which its removal needs. If an operator's change comes in
+        // between, the precondition fails.
+        self.check_promotion(id, target_voters(&membership)).await?;
+        let _join_guard = self.join_lock.lock().await;
+        if self.consensus.raft_status().membership != membership {
+            return Ok(());
+        }
+        let change = || {
+            let (raft, change) = (self.node.raft.clone(), ChangeMembers::AddVoterIds(BTreeSet::from([id])));
+            let unchanged =
+                Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() };
+            async move { raft.change_membership_if(change, false, [unchanged]).await }
+        };
+        self.commit_change(change, "promoting the learner", self.node.request_timeout()).await?;
+        tracing::info!(node = id, "promoted a learner that has caught up");
+        Ok(())
     }
 
-    /// Requests promotion if this learner has caught up, and clears the marker once it is a voter.
-    async fn request_promotion(&self) -> Result<(), Error> {
-        let id = self.node.id();
-        let membership = self.consensus.raft_status().membership;
-        let applied = self.node.state_machine.applied_index().load(Ordering::Acquire);
-        // An uncommitted membership may be rolled back.
-        let is_committed = membership.log_id().is_some_and(|set| set.index <= applied);
-        if !is_committed || membership.get_node(&id).is_none() {
-            return Ok(());
+    /// Checks that learner `id` may join `voters` now. With three voters of which one is dead, every quorum would
+    /// need it.
+    async fn check_promotion(&self, id: NodeId, voters: BTreeSet<NodeId>) -> Result<(), Error> {
+        if !raises_quorum(&voters) {
+            return self.require_current_quorum().await;
         }
-        let voters = target_voters(&membership);
-        if voters.contains(&id) {
-            // A joint configuration still needs a quorum of the old voters.
-            if membership.membership().get_joint_config().len() == 1 && self.is_current(&membership).await? {
-                self.set_wants_promotion(None)?;
-                tracing::info!("this node has caught up and is now a voter");
-            }
-            return Ok(());
-        }
-        // The node would raise the quorum size without being able to vote.
-        if self.node.vote_guard.may_vote().is_err() {
-            return Ok(());
-        }
-        // Unlike the promotion below, this query does not take the membership change lock.
-        let progress = self.manage(ManageRequest::Replication, self.node.request_timeout()).await?;
-        let ManageResponse::Replication { last_log_index, matched } = progress else { return Ok(()) };
-        let matched = matched.into_iter().find(|(node, _)| *node == id).and_then(|(_, index)| index);
-        if !is_caught_up(matched, last_log_index) {
-            return Ok(());
-        }
-        // After a switchover, this node is in the standby region. It may have been promoted and demoted unnoticed.
-        let intended: BTreeSet<_> = serde_json::from_slice(&self.promotion.content()).unwrap_or_default();
-        if !intended.is_empty() && intended.is_disjoint(&voters) {
-            if !self.is_current(&membership).await? {
-                return Ok(());
-            }
-            tracing::info!("all voters have been replaced since this node was added; it stays a learner");
-            return self.set_wants_promotion(None);
-        }
-        // With three voters of which one is dead, every quorum would need this node.
         let Unavailable { cannot_vote, unreachable } = self.unavailable_among(&voters).await;
-        if !cannot_vote.is_empty() {
-            return Err(Error::Conflict {
-                code: "no_quorum",
-                message: format!(
-                    "the voters {:?} cannot vote yet, and adding a voter could raise the quorum; wait until they are refilled",
-                    Vec::from_iter(cannot_vote)
-                ),
-            });
+        let missing = Vec::from_iter(&cannot_vote | &unreachable);
+        if missing.is_empty() {
+            return Ok(());
         }
-        let down = Vec::from_iter(unreachable);
-        if !down.is_empty() {
-            return Err(Error::Conflict {
-                code: "no_quorum",
-                message: format!(
-                    "the voters {down:?} are unreachable, and adding a voter could raise the quorum; start them, or replace one of them with this node using `kvorum member replace`"
-                ),
-            });
-        }
-        self.promote(id, self.node.request_timeout()).await
+        let message = format!(
+            "node {id} was added, but stays a learner while the voters {missing:?} are unreachable or cannot vote yet, because another voter would raise the quorum; it is promoted when they return, or when one of them is removed"
+        );
+        Err(Error::Conflict { code: "no_quorum", message })
     }
 }

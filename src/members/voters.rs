@@ -147,7 +147,17 @@ impl Members {
         Err(Error::CatchUp { message: format!("learner {id} {blocker}"), matched_index, last_log_index })
     }
 
-    /// Removes a member, and promotes `successor` in its place if one is given.
+    /// Returns a learner that awaits promotion and has caught up.
+    pub(super) async fn promotable(&self) -> Option<NodeId> {
+        // An entry that is not applied yet may end its intent.
+        if *self.consensus.raft_status().membership.log_id() > self.node.state_machine.applied_log_id() {
+            return None;
+        }
+        let check = async |id| self.require_caught_up(id).await.is_ok().then_some(id);
+        join_all(self.awaiting_promotion().into_iter().map(check)).await.into_iter().flatten().next()
+    }
+
+    /// Removes a member, and promotes `successor` in its place, or else a learner that awaits promotion.
     ///
     /// Doing both in one change is the safe way to replace a dead member. The old and new voter sets have the
     /// same size, so every old quorum without the dead member is also a new quorum. The members that form a
@@ -180,10 +190,15 @@ impl Members {
             return self.change(ChangeMembers::RemoveNodes(learner), "removing the learner", timeout).await;
         }
         let mut voters = target_voters(&membership);
-        let successor = successor.filter(|successor| !voters.contains(successor));
-        if let Some(successor) = successor {
-            self.require_caught_up(successor).await?;
-        }
+        let successor = match successor {
+            Some(successor) if !voters.contains(&successor) => {
+                self.require_caught_up(successor).await.map(|()| Some(successor))?
+            }
+            None if voters.len() > 1 && membership.membership().get_joint_config().len() == 1 => {
+                self.promotable().await
+            }
+            Some(_) | None => None,
+        };
         voters.extend(successor);
         voters.remove(&id);
         if voters.is_empty() {

@@ -294,15 +294,6 @@ pub enum ManageRequest {
     FinalizeUpgrade,
     /// Return each member's matched index.
     Replication,
-    /// Set whether the receiver requests promotion once it has caught up. Addressed to any node, not only the
-    /// leader.
-    SetWantsPromotion {
-        /// Whether to request promotion.
-        wanted: bool,
-        /// The voters that it is to join.
-        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-        voters: BTreeSet<NodeId>,
-    },
     /// Return the receiver's revision and state hash. Addressed to any node, not only the leader.
     Fingerprint {
         /// The revision to hash, if any.

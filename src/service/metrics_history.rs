@@ -229,7 +229,7 @@ async fn run(service: Weak<Service>, mut previous: CounterReading) -> Option<()>
             // Round, because the timer and the wall clock may differ slightly.
             step: (now_ms + STEP_MS / 2) / STEP_MS,
             node: service.node.id(),
-            ready: service.consensus.not_ready_reason().is_none(),
+            ready: service.members.not_ready_reason().is_none(),
             metrics: current.since(&previous),
         };
         service.stats.history.add(service.node.is_member().then_some(sample), now_ms);

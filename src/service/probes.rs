@@ -90,9 +90,9 @@ impl Service {
         self.consensus.is_leader()
     }
 
-    /// Returns whether this node is a learner.
+    /// Returns whether this node is a learner, other than one that serves while its promotion waits for a voter.
     pub fn is_learner(&self) -> bool {
-        self.consensus.is_learner()
+        self.consensus.is_learner() && !self.members.is_promotion_deferred()
     }
 
     /// Returns whether this node knows of a confirmed leader.

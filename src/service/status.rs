@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kvorum_api::{ClusterStatus, MemberRole, MemberStatus, NodeRole};
+use kvorum_api::{Advice, ClusterStatus, MemberRole, MemberStatus, NodeRole};
 use openraft::ServerState;
 use openraft::metrics::RaftMetrics;
 
@@ -62,7 +62,7 @@ impl Service {
             with_auth_hash(store.state_hash(), self.node.state_machine.auth_store().hash());
         let disk = self.node.space.usage();
         let index = |log_id: Option<crate::LogId>| log_id.map(|it| it.index);
-        let not_ready_reason = self.consensus.not_ready_reason();
+        let not_ready_reason = self.members.not_ready_reason();
         Status {
             node_id: self.node.id(),
             name: self.members.name_of(self.node.id()),
@@ -176,12 +176,10 @@ impl Service {
             }
         });
         let members: Vec<_> = members.collect();
-        Ok(ClusterStatus {
-            advice: kvorum_api::advise(&members, leader_id),
-            cluster_id: self.node.cluster_id(),
-            leader_id,
-            members,
-            config_check,
-        })
+        let added = self.members.known_members().into_iter().chain(self.members.pending_members());
+        let unpromoted = added.filter(|it| !it.is_learner && !voters.contains(&it.id));
+        let mut advice = kvorum_api::advise(&members, leader_id);
+        advice.extend(unpromoted.map(|it| Advice::awaiting_promotion(it.id, &it.addr)));
+        Ok(ClusterStatus { advice, cluster_id: self.node.cluster_id(), leader_id, members, config_check })
     }
 }

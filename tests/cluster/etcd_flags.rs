@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 
 use futures_util::{SinkExt as _, StreamExt as _};
+use kvorum::command::member_id;
 use kvorum_certs::{CertAndKey, CertificateAuthority};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
@@ -174,6 +175,23 @@ impl Member {
 }
 
 impl Member {
+    /// Adds or removes `member`, through this one.
+    async fn change_members(&self, verb: &str, member: &Self) {
+        let urls = std::slice::from_ref(&member.peer_url);
+        let body = if verb == "add" { json!({ "peerURLs": urls }) } else { json!({ "ID": member_id(urls) }) };
+        self.post(&format!("/v3/cluster/member/{verb}"), &body).await.unwrap();
+    }
+
+    /// Waits until the health check at `path` passes.
+    async fn wait_until_passes(&self, path: &str) {
+        eventually(path, async || {
+            let response = self.http.send("GET", &self.client_addr, path, &[], String::new()).await;
+            let response = response.map_err(|error| error.to_string())?;
+            if response.status == 200 { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+    }
+
     /// Enables authentication, with the password `pw` for `root`.
     async fn enable_auth(&self) {
         self.wait_for_log("ready to serve client requests").await;
@@ -312,15 +330,10 @@ async fn added_member_votes_once_it_is_healthy() {
     };
 
     let mut second = add("b").await;
-    eventually("the member is healthy", async || {
-        let response = second.http.send("GET", &second.client_addr, "/health", &[], String::new()).await;
-        let response = response.map_err(|error| error.to_string())?;
-        if response.status == 200 { Ok(()) } else { Err(response.text()) }
-    })
-    .await;
+    second.wait_until_passes("/health").await;
     assert!(!is_learner(&second).await);
 
-    let third = add("c").await;
+    let mut third = add("c").await;
     eventually("the member serves reads", async || read(&third).await).await;
     second.kill().await;
     assert_all_serve(std::slice::from_ref(&first)).await;
@@ -329,6 +342,42 @@ async fn added_member_votes_once_it_is_healthy() {
     let fourth = add("d").await;
     eventually("the learner serves reads", async || read(&fourth).await).await;
     assert!(is_learner(&fourth).await);
+    fourth.wait_until_passes("/readyz").await;
+    let unstarted = [String::new(), fourth.peer_url.clone(), String::new()];
+    for member in [&first, &fourth] {
+        assert!(member.list().await.unwrap().1.contains(&unstarted), "{}", member.name);
+    }
+
+    // It takes over the vote of the dead member, so the next one can stop at once.
+    first.change_members("remove", &second).await;
+    third.kill().await;
+    assert_all_serve(&[first, fourth]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rolling_replacement_can_rely_on_the_member_list() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b", "c"].map(|name| Member::new(dir.path(), name));
+    let list = members.each_ref().map(Member::entries).join(",");
+    for member in &mut members {
+        member.start(&list, "new");
+    }
+    wait_for_agreement(&members).await;
+    for _ in 0..members.len() {
+        let [replaced, other, _] = &mut members;
+        replaced.wipe().await;
+        assert_all_serve(std::slice::from_ref(other)).await;
+        other.change_members("remove", replaced).await;
+        other.change_members("add", replaced).await;
+        replaced.start(&list, "existing");
+        eventually("the member is listed as started", async || {
+            let (_, listed) = other.list().await?;
+            if listed.contains(&replaced.info()) { Ok(()) } else { Err(format!("{listed:?}")) }
+        })
+        .await;
+        members.rotate_left(1);
+    }
+    assert_all_serve(&members).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -348,7 +397,7 @@ async fn added_member_is_promoted_although_its_old_log_lists_it_as_a_voter() {
     members[0].post("/v3/cluster/member/remove", &id).await.unwrap();
     members[0].post("/v3/cluster/member/add", &json!({ "peerURLs": [members[2].peer_url] })).await.unwrap();
     members[2].start(&list, "existing");
-    members[2].wait_for_log("this node has caught up and is now a voter").await;
+    wait_for_agreement(&members).await;
     members[1].kill().await;
     assert_all_serve(&members[..1]).await;
 }

@@ -109,6 +109,36 @@ async fn learner_is_promoted_after_cli_exit_and_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn promotion_waits_for_a_voter_only_if_it_would_raise_the_quorum() {
+    let mut cluster = Builder::new().bootstrap(3).await;
+    let leader = cluster.leader().await;
+    let down = cluster.other_than(leader);
+    cluster.node(down).kill();
+    cluster.add_node(4).await;
+    let body = json!({ "addr": cluster.addr(4), "promote": true });
+    cluster.http.post(cluster.addr(leader), "/v1/members", &body).await.error(409, "no_quorum");
+
+    // The intent does not depend on the learner's data directory.
+    cluster.node(4).kill();
+    std::fs::remove_dir_all(cluster.node(4).data_dir()).unwrap();
+    cluster.node(4).start().await;
+    eventually("the learner has caught up, and is not ready", async || {
+        let response = cluster.http.call("GET", cluster.addr(4), "/ready", &[], "").await.text();
+        if response.contains("waiting for its promotion") { Ok(()) } else { Err(response) }
+    })
+    .await;
+    let advice = cluster.members(leader).await.advice;
+    assert!(advice.iter().any(|it| it.code == "awaiting_promotion" && it.node_id == Some(4)), "{advice:?}");
+    cluster.node(down).start().await;
+    wait_for_voters(&cluster, leader, &[], &[1, 2, 3, 4]).await;
+
+    cluster.node(down).kill();
+    cluster.options_mut().join = Some(vec![cluster.addr(leader).to_owned()]);
+    cluster.add_node(5).await;
+    wait_for_voters(&cluster, leader, &[], &[1, 2, 3, 4, 5]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_join_automatically_after_init_on_one_node() {
     let mut cluster = Builder::new().start(1).await;
     let first = cluster.addr(1).to_owned();

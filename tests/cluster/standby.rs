@@ -8,7 +8,6 @@ use serde_json::json;
 
 use crate::bootstrap::{nodes_with_join_list, wait_until_ready};
 use crate::cli::Cli;
-use crate::replace::wait_for_log;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
@@ -54,14 +53,8 @@ async fn demoted_voter_stays_a_learner_after_a_wipe_until_the_switch_back() {
     // The node may have been refilled before it could send this itself.
     let join = json!({ "id": 1, "addr": cluster.addr(1), "votes": true });
     assert_eq!(cluster.http.post(cluster.addr(2), JOIN_PATH, &join).await.ok().json(), "done");
-    assert!(!cluster.node(1).data_dir().join("promote-pending").exists());
+    assert!(cluster.members(2).await.advice.iter().all(|advice| advice.code != "awaiting_promotion"));
     assert_eq!(cluster.voters(2).await, [2]);
-
-    // As if it had not noticed its promotion before the switchover.
-    cluster.node(1).kill();
-    fs::write(cluster.node(1).data_dir().join("promote-pending"), "[1]").unwrap();
-    cluster.node(1).start().await;
-    wait_for_log(&cluster, 1, "it stays a learner").await;
 
     cli.ok(&["member", "switchover", "1"]).await;
     assert_eq!(cluster.voters(1).await, [1]);

@@ -53,6 +53,18 @@ pub struct Advice {
     pub steps: Vec<String>,
 }
 
+impl Advice {
+    /// Returns the advice on member `id` at the peer address `addr`, which was added as a voter and is not one yet.
+    pub fn awaiting_promotion(id: u64, addr: &str) -> Self {
+        let message =
+            format!("node {id} at {addr} was added as a voter, but does not vote yet; stop no other member");
+        let steps = "\
+# it is promoted once it is running and has caught up; if a voter is down, start or remove that one
+kvorum member list {cluster}";
+        advice("awaiting_promotion", Severity::Warning, Some(id), message, &[steps])
+    }
+}
+
 fn advice(code: &str, severity: Severity, node_id: Option<u64>, message: String, steps: &[&str]) -> Advice {
     let steps = steps.iter().map(|&step| step.to_owned()).collect();
     Advice { code: code.to_owned(), severity, node_id, message, steps }

@@ -35,7 +35,7 @@ const ADD_HELP: &str = help!(
   kvorum member add 4 10.0.0.4:21001 --promote
 
 The command returns when the learner has caught up, or with --promote when it is a voter.
-If it is interrupted, the learner continues to catch up and requests its own promotion;
+If it is interrupted, the learner continues to catch up and is promoted all the same;
 repeat the command to resume waiting."
 );
 const PROMOTE_HELP: &str = help!("  kvorum member promote 4");

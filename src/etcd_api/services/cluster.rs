@@ -1,7 +1,7 @@
 //! The Cluster service: lists and changes members in etcd's terms.
 //!
-//! A member is described by its attributes, or otherwise by one peer URL and one client URL. An added member
-//! is either already running or unstarted; its attributes mark it as unstarted until the leader reaches it.
+//! A member is described by its attributes, or otherwise by one peer URL and one client URL. An unstarted
+//! member has neither a name nor client URLs, as in etcd.
 //! As everywhere else, changes require the cluster secret if there is one.
 
 use std::time::Duration;
@@ -41,7 +41,14 @@ async fn add_unstarted_member(
         }
         membership_status(&error, || grpc_status::from_error(&error))
     })?;
-    let added = ClusterMember { id, addr, client_addr: None, is_learner, attributes: Some(attributes) };
+    let added = ClusterMember {
+        id,
+        addr,
+        client_addr: None,
+        is_learner,
+        is_started: false,
+        attributes: Some(attributes),
+    };
     Ok(Response::new(pb::MemberAddResponse {
         header: Some(header(context)),
         member: Some(member(caller, added.clone())),
@@ -102,17 +109,16 @@ impl Change {
 }
 
 fn member(caller: &Caller, member: ClusterMember) -> pb::Member {
-    let ClusterMember { id, addr, client_addr, is_learner, attributes } = member;
-    if let Some(MemberAttributes { name, peer_urls, client_urls, .. }) = attributes {
-        return pb::Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: client_urls, is_learner };
-    }
-    pb::Member {
-        id,
-        name: format!("node-{id}"),
-        peer_ur_ls: vec![caller.peer_url(&addr)],
-        client_ur_ls: client_addr.iter().map(|addr| caller.client_url(addr)).collect(),
-        is_learner,
-    }
+    let ClusterMember { id, addr, client_addr, is_learner, is_started, attributes } = member;
+    let MemberAttributes { name, peer_urls, client_urls, .. } =
+        attributes.unwrap_or_else(|| MemberAttributes {
+            name: format!("node-{id}"),
+            peer_urls: vec![caller.peer_url(&addr)],
+            client_urls: client_addr.iter().map(|addr| caller.client_url(addr)).collect(),
+            ..MemberAttributes::default()
+        });
+    let (name, client_urls) = if is_started { (name, client_urls) } else { Default::default() };
+    pb::Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: client_urls, is_learner }
 }
 
 fn bad_urls() -> Status {
@@ -228,20 +234,17 @@ impl Cluster for Services {
         if members.iter().any(|member| member.id == id) {
             return Err(Status::failed_precondition("etcdserver: member ID already exist"));
         }
-        match caller.add_learner(id, addr.clone()).await {
-            // The member was added, and a learner does not have to be caught up.
-            Err(Error::CatchUp { .. }) if request.is_learner => {}
-            Err(Error::CatchUp { message, .. }) => return Err(still_behind(&message)),
-            other => other.map_err(to_status)?,
-        }
-        if !request.is_learner {
-            match caller.promote(id).await {
-                Err(Error::CatchUp { message, .. }) => return Err(still_behind(&message)),
-                other => other.map_err(to_status)?,
+        let is_learner = request.is_learner;
+        let result = caller.add_member(Some(id), addr.clone(), !is_learner).await;
+        let is_started = result.is_ok();
+        if let Err(error) = result {
+            // The addition has succeeded even if the member has not caught up, or its promotion has to wait.
+            let members = caller.member_list(Consistency::Linearizable).await.unwrap_or_default();
+            if !members.iter().any(|it| it.id == id && it.is_at(&addr) && it.is_learner == is_learner) {
+                return Err(to_status(error));
             }
         }
-        let is_learner = request.is_learner;
-        let added = ClusterMember { id, addr, client_addr: None, is_learner, attributes: None };
+        let added = ClusterMember { id, addr, client_addr: None, is_learner, is_started, attributes: None };
         Ok(Response::new(pb::MemberAddResponse {
             header: Some(header(&self.context)),
             member: Some(member(&caller, added.clone())),
@@ -318,11 +321,6 @@ fn not_a_learner() -> Status {
     Status::failed_precondition("etcdserver: can only promote a learner member")
 }
 
-/// Returns the status for a new voter that is still a learner because it has not caught up.
-fn still_behind(message: &str) -> Status {
-    Status::deadline_exceeded(format!("etcdserver: {message}"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -364,7 +362,7 @@ mod tests {
     fn change_is_applied_to_stale_member_list() {
         let member = |id, is_learner| {
             let addr = format!("10.0.0.{id}:2380");
-            ClusterMember { id, addr, client_addr: None, is_learner, attributes: None }
+            ClusterMember { id, addr, client_addr: None, is_learner, is_started: true, attributes: None }
         };
         let after = |change: Change| {
             let mut members = vec![member(1, false), member(3, true)];

@@ -79,8 +79,7 @@ impl Caller {
     /// Returns the id that the node reports, which must match `id` if that is given, and whether it is a voter.
     ///
     /// # Errors
-    /// [`Error::CatchUp`] on timeout. The learner remains a member, keeps catching up, and requests its own
-    /// promotion.
+    /// [`Error::CatchUp`] on timeout. The learner remains a member, keeps catching up, and is promoted later.
     pub async fn add_member(
         &self,
         id: Option<NodeId>,

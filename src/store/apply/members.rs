@@ -1,24 +1,27 @@
 //! Member attributes, stored as a single entry that is rewritten as a whole. A second entry holds the pending
-//! address update.
+//! address update, and a third the learners that are to vote.
 //!
 //! They describe the cluster and not its data, so they consume no revision and are excluded from the state
 //! hash. A new cluster bootstrapped from this state starts without them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes};
 
 use super::{Context, corrupt};
-use crate::codec::{DecodeError, Reader, versioned};
+use crate::codec::{DecodeError, Reader, Writer as _, read_versioned, versioned};
 use crate::command::{AddressUpdate, MemberAttributes, MemberChange, OutcomeResult, Rejection, dial_addr};
 use crate::error::StorageError;
 use crate::mvcc::{Store, WriteSession};
+use crate::raft_types::has_vote;
 use crate::{Membership, NodeId};
 
 /// Key of the member attributes, in the same keyspace as idempotency keys.
 const ATTRIBUTES_KEY: &[u8] = b"m";
 /// Key of the pending address update.
 const ADDRESS_UPDATE_KEY: &[u8] = b"v";
+/// Key of the nodes that have the intent to vote.
+const INTENTS_KEY: &[u8] = b"p";
 const VERSION: u8 = 1;
 /// Maximum number of former peer URLs of a member, which repeated updates would otherwise accumulate.
 const MAX_FORMER_URLS: usize = 16;
@@ -42,6 +45,14 @@ pub fn stored_address_update(store: &Store) -> Result<Option<AddressUpdate>, Sto
     decode_address_update(store.idempotency(ADDRESS_UPDATE_KEY)?)
 }
 
+/// Reads the nodes that were added as voters and do not vote yet. After a failed addition, one may not be a member.
+///
+/// # Errors
+/// [`StorageError`] if they cannot be read or decoded.
+pub fn stored_intents(store: &Store) -> Result<BTreeSet<NodeId>, StorageError> {
+    decode_intents(store.idempotency(INTENTS_KEY)?)
+}
+
 /// Returns the attributes of a member that has the `stored` ones and publishes its `own`.
 pub fn published(own: &MemberAttributes, stored: &MemberAttributes) -> MemberAttributes {
     let urls = if stored.peer_urls.is_empty() { own } else { stored };
@@ -56,7 +67,7 @@ pub fn published(own: &MemberAttributes, stored: &MemberAttributes) -> MemberAtt
 pub(super) fn change(
     session: &mut WriteSession<'_>,
     change: &MemberChange,
-    Context { membership, .. }: Context<'_>,
+    Context { membership, term: entry_term, .. }: Context<'_>,
 ) -> Result<OutcomeResult, StorageError> {
     let mut by_member = decode(session.idempotency_get(ATTRIBUTES_KEY)?)?;
     let has_joined = |id| membership.get_node(id).is_some();
@@ -98,6 +109,18 @@ pub(super) fn change(
                 stored.former_peer_urls.clear();
             }
         }
+        MemberChange::SetIntent { id, votes, term } => {
+            if *term == entry_term && !has_vote(membership, *id) {
+                update_intents(session, |intents| {
+                    if *votes {
+                        intents.insert(*id);
+                    } else if !has_joined(id) {
+                        intents.remove(id);
+                    }
+                })?;
+            }
+            return Ok(OutcomeResult::Nothing);
+        }
         MemberChange::UpdateAddress { expected, next } => {
             if decode_address_update(session.idempotency_get(ADDRESS_UPDATE_KEY)?)? == *expected {
                 session
@@ -126,7 +149,8 @@ fn other_member_at(
 
 /// Applies the entry that replaces the `old` membership with the `new` one.
 ///
-/// A member's attributes go with the entry that removes it, so a member that is added next starts afresh.
+/// A member's attributes go with the entry that removes it, so a member that is added next starts afresh. Its
+/// intent to vote ends with its promotion, its removal or a switchover, after which it is in the standby's region.
 pub(in crate::store) fn change_membership(
     session: &mut WriteSession<'_>,
     old: &Membership,
@@ -134,8 +158,14 @@ pub(in crate::store) fn change_membership(
 ) -> Result<(), StorageError> {
     let stored = decode(session.idempotency_get(ATTRIBUTES_KEY)?)?;
     let mut by_member = stored.clone();
+    let is_switchover = new.non_write_voter_ids().any(|id| old.voter_ids().any(|voter| voter == id));
+    let is_removed = |id: &NodeId| old.get_node(id).is_some() && new.get_node(id).is_none();
+    update_intents(session, |intents| {
+        intents.retain(|id| !(is_switchover || is_removed(id) || has_vote(new, *id)));
+    })?;
     let is_added_at = |addr| new.nodes().any(|(id, it)| it.addr == addr && old.get_node(id).is_none());
     by_member.retain(|id, attributes| {
+        attributes.will_vote = attributes.will_vote.map(|votes| votes && !is_switchover);
         // A node that does not derive its ID from its URLs takes the place of the pending member.
         let is_pending = old.get_node(id).is_none() && !attributes.peer_addrs().any(is_added_at);
         is_pending || new.get_node(id).is_some()
@@ -146,10 +176,32 @@ pub(in crate::store) fn change_membership(
     Ok(())
 }
 
-/// Deletes all member attributes and the pending address update, so that another cluster can use the state.
+fn update_intents(
+    session: &mut WriteSession<'_>,
+    update: impl FnOnce(&mut BTreeSet<NodeId>),
+) -> Result<(), StorageError> {
+    let stored = decode_intents(session.idempotency_get(INTENTS_KEY)?)?;
+    let mut intents = stored.clone();
+    update(&mut intents);
+    if intents != stored {
+        let mut out = vec![VERSION];
+        out.list(&intents);
+        session.idempotency_put(Bytes::from_static(INTENTS_KEY), out.into());
+    }
+    Ok(())
+}
+
+fn decode_intents(stored: Option<Bytes>) -> Result<BTreeSet<NodeId>, StorageError> {
+    let Some(stored) = stored else { return Ok(BTreeSet::new()) };
+    let read = read_versioned(stored, "intents", VERSION, |r| r.list("members", |r| r.u64("member")));
+    read.map(BTreeSet::from_iter).map_err(|source| corrupt("the intents to vote", source))
+}
+
+/// Deletes all three entries, so that another cluster can use the state.
 pub(in crate::store) fn clear_member_attributes(session: &mut WriteSession<'_>) {
     session.idempotency_delete(Bytes::from_static(ATTRIBUTES_KEY));
     session.idempotency_delete(Bytes::from_static(ADDRESS_UPDATE_KEY));
+    session.idempotency_delete(Bytes::from_static(INTENTS_KEY));
 }
 
 fn decode_address_update(stored: Option<Bytes>) -> Result<Option<AddressUpdate>, StorageError> {

@@ -22,7 +22,9 @@ use self::idempotency::execute_idempotent;
 pub(super) use self::idempotency::{has_cached_outcome, idempotency_clock};
 pub use self::leases::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, granted};
 use self::leases::{grant, renew, revoke, tick};
-pub use self::members::{AttributesByMember, published, stored_address_update, stored_attributes};
+pub use self::members::{
+    AttributesByMember, published, stored_address_update, stored_attributes, stored_intents,
+};
 pub(super) use self::members::{change_membership, clear_member_attributes};
 use crate::Membership;
 use crate::auth::{AuthError, Principal, Request};

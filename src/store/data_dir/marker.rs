@@ -3,8 +3,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::PathBuf;
-
-use tokio::sync::watch;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{DataDir, sync_dir, write_atomically};
 use crate::error::StorageError;
@@ -14,24 +13,19 @@ use crate::error::StorageError;
 pub struct Marker {
     dir: PathBuf,
     name: &'static str,
-    is_set: watch::Sender<bool>,
+    is_set: AtomicBool,
 }
 
 impl Marker {
     /// Loads the marker `name` from the node's data directory.
     pub fn load(data: &DataDir, name: &'static str) -> Self {
         let dir = data.root().to_owned();
-        Self { is_set: watch::Sender::new(dir.join(name).exists()), dir, name }
+        Self { is_set: AtomicBool::new(dir.join(name).exists()), dir, name }
     }
 
     /// Returns whether the file exists.
     pub fn is_set(&self) -> bool {
-        *self.is_set.borrow()
-    }
-
-    /// Subscribes to changes. The channel closes when the node shuts down.
-    pub fn watch(&self) -> watch::Receiver<bool> {
-        self.is_set.subscribe()
+        self.is_set.load(Ordering::Acquire)
     }
 
     /// Durably creates or removes the file.
@@ -40,32 +34,18 @@ impl Marker {
     /// [`StorageError`] on I/O errors.
     pub fn set(&self, is_set: bool) -> Result<(), StorageError> {
         if is_set {
-            return self.set_with(b"");
+            write_atomically(&self.dir, self.name, b"")?;
+        } else {
+            let path = self.dir.join(self.name);
+            if let Err(error) = fs::remove_file(&path)
+                && error.kind() != ErrorKind::NotFound
+            {
+                return Err(StorageError::file("removing", path, &error));
+            }
+            sync_dir(&self.dir)?;
         }
-        let path = self.dir.join(self.name);
-        if let Err(error) = fs::remove_file(&path)
-            && error.kind() != ErrorKind::NotFound
-        {
-            return Err(StorageError::file("removing", path, &error));
-        }
-        sync_dir(&self.dir)?;
-        self.is_set.send_replace(false);
+        self.is_set.store(is_set, Ordering::Release);
         Ok(())
-    }
-
-    /// Durably creates the file with `content`.
-    ///
-    /// # Errors
-    /// [`StorageError`] on I/O errors.
-    pub fn set_with(&self, content: &[u8]) -> Result<(), StorageError> {
-        write_atomically(&self.dir, self.name, content)?;
-        self.is_set.send_replace(true);
-        Ok(())
-    }
-
-    /// Returns the content of the file; empty if it is missing or unreadable.
-    pub fn content(&self) -> Vec<u8> {
-        fs::read(self.dir.join(self.name)).unwrap_or_default()
     }
 }
 
@@ -81,7 +61,7 @@ mod tests {
         for is_set in [true, true, false, false] {
             let marker = reopen();
             marker.set(is_set).unwrap();
-            assert_eq!((marker.is_set(), *marker.watch().borrow()), (is_set, is_set));
+            assert_eq!(marker.is_set(), is_set);
             assert_eq!(reopen().is_set(), is_set);
         }
     }

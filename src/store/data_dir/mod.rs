@@ -9,7 +9,6 @@
 //! DATA/BALLAST           optional: reserved space, released to start on a full disk
 //! DATA/secret            the cluster secret, if an operator has put it here
 //! DATA/operator-token    grants all permissions on this node until it restarts
-//! DATA/promote-pending   present while the node is a learner awaiting promotion
 //! DATA/membership.json   cached membership, for startup without a readable state
 //! DATA/peer-urls.json    cached peer URLs, likewise
 //! DATA/state-unverified  present while the state is an unverified copy from a peer

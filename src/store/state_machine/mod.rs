@@ -49,6 +49,7 @@ use crate::engine::EngineOptions;
 use crate::error::StorageError;
 use crate::metrics::Histogram;
 use crate::mvcc::{OpCounts, Store};
+use crate::raft_types::has_vote;
 use crate::{LogId, NodeId};
 
 /// The state machine's cumulative metrics.
@@ -206,6 +207,11 @@ impl StateMachineStore {
     /// Returns whether `id` is a member as of the last applied log entry.
     pub fn has_member(&self, id: NodeId) -> bool {
         self.shared.progress.applied.lock().membership.get_node(&id).is_some()
+    }
+
+    /// Returns whether `id` is in every voter set as of the last applied log entry.
+    pub fn has_voter(&self, id: NodeId) -> bool {
+        has_vote(self.shared.progress.applied.lock().membership.membership(), id)
     }
 
     /// Returns the leases as of the last applied log entry.

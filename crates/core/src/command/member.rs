@@ -40,7 +40,7 @@ pub struct AddressUpdate {
     pub addr: String,
 }
 
-/// A change to member attributes or to the pending address update.
+/// A change to member attributes, to the intent to vote, or to the pending address update.
 ///
 /// Apply checks the condition of each change, because whatever its proposer has read may be stale by then. A *pending*
 /// member has attributes, but is not in Raft's membership yet.
@@ -95,6 +95,15 @@ pub enum MemberChange {
         /// Member id.
         id: NodeId,
     },
+    /// Records whether a learner, or a node that is about to become one, is to be promoted once it has caught up.
+    SetIntent {
+        /// Member id.
+        id: NodeId,
+        /// Whether it is to vote. The intent of a node that has joined cannot be withdrawn.
+        votes: bool,
+        /// The term of the leader that adds the node. In another term, the change is a no-op.
+        term: u64,
+    },
 }
 
 impl Encode for AddressUpdate {
@@ -148,6 +157,7 @@ impl Encode for MemberChange {
                 out.tag(6).field(id).list(urls);
             }
             Self::Unpublish { id } => id.encode_to(out.tag(7)),
+            Self::SetIntent { id, votes, term } => term.encode_to(out.tag(8).field(id).field(votes)),
         }
     }
 }
@@ -175,6 +185,7 @@ impl MemberChange {
                 urls: r.list("peer URLs", |r| r.string("URL"))?,
             }),
             7 => Ok(Self::Unpublish { id: r.u64("member")? }),
+            8 => Ok(Self::SetIntent { id: r.u64("member")?, votes: r.bool("vote")?, term: r.u64("term")? }),
             tag => Err(DecodeError::UnknownTag { field: "member change", tag }),
         }
     }

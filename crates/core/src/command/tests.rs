@@ -126,6 +126,7 @@ fn member_changes() -> impl Strategy<Value = MemberChange> {
             .prop_map(|(id, attributes)| MemberChange::Add { id, attributes: Box::new(attributes) }),
         any::<u64>().prop_map(|id| MemberChange::Remove { id }),
         any::<u64>().prop_map(|id| MemberChange::Unpublish { id }),
+        any::<(u64, bool, u64)>().prop_map(|(id, votes, term)| MemberChange::SetIntent { id, votes, term }),
     ]
 }
 

@@ -59,6 +59,14 @@ impl Replica {
         if let OutcomeResult::Rejected(rejection) = outcome.result { Err(rejection) } else { Ok(()) }
     }
 
+    fn intend(&self, id: u64, votes: bool) {
+        self.apply(MemberChange::SetIntent { id, votes, term: TERM }).unwrap();
+    }
+
+    fn intents(&self) -> Vec<u64> {
+        Vec::from_iter(stored_intents(self.machine.mvcc()).unwrap())
+    }
+
     fn stored(&self) -> AttributesByMember {
         stored_attributes(self.machine.mvcc()).unwrap()
     }
@@ -144,6 +152,41 @@ fn updated_peer_urls_survive_publishing_and_keep_former_ones_until_confirmed() {
     assert_eq!(apply(publish(1, "c")), pending);
     assert_eq!(apply(MemberChange::ConfirmPeerUrls { id: 1, urls: urls("typo") }), pending);
     assert!(apply(MemberChange::ConfirmPeerUrls { id: 1, urls: urls("b") }).2.is_empty());
+}
+
+#[test]
+fn only_a_promotion_a_removal_or_a_switchover_ends_the_intent_to_vote() {
+    let mut replica = Replica::new(&[1]);
+    for id in 1..=4 {
+        replica.intend(id, true);
+    }
+    replica.apply(add(6, "n6")).unwrap();
+    replica.reconfigure(&[&[1]], &[2]);
+    replica.reconfigure(&[&[1], &[1, 2]], &[3, 4, 5]);
+    replica.intend(3, false);
+    replica.machine.restart();
+    assert_eq!(replica.intents(), [2, 3, 4], "a joint configuration still needs the old quorum");
+    replica.reconfigure(&[&[1, 2]], &[3, 4, 5]);
+    assert_eq!(replica.intents(), [3, 4]);
+    replica.reconfigure(&[&[2]], &[4, 5]);
+    assert_eq!(replica.intents(), [4], "it outlasts the voters that were there first");
+    replica.reconfigure(&[&[2], &[5]], &[4]);
+    replica.reconfigure(&[&[5]], &[2, 4]);
+    assert_eq!((replica.intents(), replica.stored()[&6].will_vote), (vec![], Some(false)));
+}
+
+#[test]
+fn intent_of_a_failed_addition_a_deposed_leader_or_another_cluster_has_no_effect() {
+    let replica = Replica::new(&[1]);
+    replica.intend(2, true);
+    replica.intend(2, false);
+    replica.apply(MemberChange::SetIntent { id: 3, votes: true, term: TERM - 1 }).unwrap();
+    replica.intend(4, true);
+    assert_eq!(replica.intents(), [4]);
+    let mut session = replica.machine.mvcc().begin();
+    clear_member_attributes(&mut session);
+    session.commit().unwrap();
+    assert!(replica.intents().is_empty());
 }
 
 #[test]
