@@ -59,6 +59,9 @@ pub struct HandshakeResponse {
     pub holds_feature_level: bool,
     /// Identifies the node's incarnation. Changes at every start.
     pub incarnation: String,
+    /// Whether it has etcd's flags, and this incarnation has been a member. If it is none now, it is about to exit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_served: bool,
     /// Its log progress. Absent if its data is corrupt or lacks entries that it once acknowledged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_progress: Option<LogProgress>,
@@ -178,6 +181,7 @@ impl Members {
             feature_level: self.node.config.feature_level,
             holds_feature_level: !self.node.config.auto_finalize,
             incarnation: self.node.vote_guard.incarnation().to_owned(),
+            has_served: self.has_served.load(Ordering::Relaxed),
             log_progress: self.log_progress(),
             cert_expires_in_seconds: self.cert_expires_in_seconds(),
             cannot_vote: cluster_state.is_none() || self.node.vote_guard.may_vote().is_err(),

@@ -65,6 +65,8 @@ pub struct Members {
     cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set once this node has waited so long for its promotion that it serves as a learner.
     is_promotion_deferred: AtomicBool,
+    /// Set once this node, which has etcd's flags, has confirmed that it is a member.
+    pub(crate) has_served: AtomicBool,
     /// When an operator last chose this node as the leader, and its vote at that time.
     chosen_manually: Mutex<Option<(Instant, Vote)>>,
     /// Why this leader has not transferred to a voter of higher priority.
@@ -86,6 +88,7 @@ impl Members {
             client_addrs: ClientAddrs::default(),
             cert_expires_in_seconds: OnceLock::new(),
             is_promotion_deferred: AtomicBool::new(false),
+            has_served: AtomicBool::new(false),
             chosen_manually: Mutex::default(),
             priority_blocker: Mutex::default(),
             fenced: tokio::sync::watch::Sender::new(None),

@@ -41,6 +41,10 @@ impl Members {
         for pending in self.pending_members() {
             // A pending member that is not running yet does not respond.
             let Ok(peer) = self.probe(ANY_NODE, &pending.addr).await else { continue };
+            // This is the removed member that is being replaced. It must not get a vote just before it is wiped.
+            if peer.has_served && peer.cluster_id == self.node.cluster_id() {
+                continue;
+            }
             let (id, addr) = (pending.id, self.node.transport.selected_addr(&pending.addr));
             match self.admit(&pending, peer.node_id, &addr).await {
                 Ok(()) => {}

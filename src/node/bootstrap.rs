@@ -6,6 +6,7 @@
 //! Otherwise a removed node would rejoin by itself.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -203,6 +204,10 @@ fn init_command(members: &Members) -> String {
 
 /// Logs etcd's readiness lines as soon as clients can be served.
 async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
+    while members.consensus.ready().await.is_err() {
+        tokio::time::sleep(ROUND_INTERVAL).await;
+    }
+    members.has_served.store(true, Ordering::Relaxed);
     while members.ready().await.is_err() {
         tokio::time::sleep(ROUND_INTERVAL).await;
     }

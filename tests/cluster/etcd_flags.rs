@@ -403,6 +403,25 @@ async fn added_member_is_promoted_although_its_old_log_lists_it_as_a_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn removed_process_is_not_taken_for_its_replacement() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = ["a", "b"].map(|name| Member::new(dir.path(), name));
+    let list = members.each_ref().map(Member::entries).join(",");
+    for member in &mut members {
+        member.start(&list, "new");
+    }
+    let [other, replaced] = &mut members;
+    replaced.wait_for_log("ready to serve client requests").await;
+    other.change_members("remove", replaced).await;
+    other.change_members("add", replaced).await;
+    assert_eq!(replaced.wait_for_exit().await.code(), Some(0));
+    fs::remove_dir_all(replaced.data()).unwrap();
+    replaced.start(&list, "existing");
+    wait_for_agreement(&members).await;
+    assert_all_serve(&members).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sole_member_accepts_new_members_after_peer_url_update() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = Vec::from(["a", "b"].map(|name| Member::new(dir.path(), name)));

@@ -224,9 +224,9 @@ impl Cluster for Services {
         }
         let to_status = |error: Error| membership_status(&error, || grpc_status::from_error(&error));
         let id = match caller.identify(&addr).await {
-            Ok(handshake) => handshake.node_id,
-            // No node is running at that address.
-            Err(Error::Unavailable { .. }) => {
+            Ok(peer) if !peer.has_served || members.iter().any(|it| it.id == peer.node_id) => peer.node_id,
+            // No node is running at that address, except perhaps a removed one that is about to exit.
+            Ok(_) | Err(Error::Unavailable { .. }) => {
                 return add_unstarted_member(&self.context, &caller, given, request.is_learner).await;
             }
             Err(error) => return Err(to_status(error)),
