@@ -97,7 +97,7 @@ impl Members {
             return;
         }
         let data = Arc::clone(&self.node.data);
-        match tokio::task::spawn_blocking(move || save_peer_urls(&data, &urls).map(|()| urls)).await {
+        match crate::tasks::spawn_blocking(move || save_peer_urls(&data, &urls).map(|()| urls)).await {
             Ok(Ok(urls)) => *cached = urls,
             Ok(Err(error)) => tracing::debug!(%error, "failed to cache the peer URLs; retrying"),
             // The node is stopping.

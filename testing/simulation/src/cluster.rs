@@ -23,6 +23,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use rocksdb::disk::Crash;
 use tokio::task::{JoinHandle, yield_now};
 
+use crate::operator::Requests;
 use crate::peer::PeerServices;
 use crate::plan::{Canary, Plan};
 use crate::{net, trace};
@@ -62,6 +63,7 @@ pub(crate) struct Cluster {
     upgraded: RefCell<BTreeSet<NodeId>>,
     /// Held during a membership change or a wipe.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
+    pub(crate) requests: Requests,
     /// Invariant violations seen so far.
     problems: RefCell<Vec<String>>,
 }
@@ -78,6 +80,7 @@ impl Cluster {
             slots: RefCell::new(slots),
             upgraded: RefCell::default(),
             membership_lock: tokio::sync::Mutex::default(),
+            requests: Requests::default(),
             problems: RefCell::default(),
         })
     }

@@ -36,6 +36,7 @@ mod cluster;
 mod liveness;
 mod nemesis;
 mod net;
+mod operator;
 mod peer;
 mod plan;
 mod run;

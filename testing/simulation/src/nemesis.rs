@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::Cluster;
 use crate::plan::{Fault, Plan};
 use crate::watcher::Watcher;
-use crate::{net, system, trace, world};
+use crate::{net, operator, system, trace, world};
 
 /// Timeout of an operator's request.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(15);
@@ -96,6 +96,13 @@ impl Nemesis {
                 }
             }
             Fault::Wipe => self.wipe(victim, duration).await,
+            Fault::Replace => {
+                let Ok(members) = self.cluster.membership_lock.try_lock() else { return };
+                if !operator::run(&self.cluster, &mut self.rng).await {
+                    // As in `wipe`.
+                    std::mem::forget(members);
+                }
+            }
         }
     }
 
@@ -177,7 +184,7 @@ impl Nemesis {
         let standby = self.cluster.non_voters(node);
         let operator = service.caller(self.cluster.operator());
         let task = scope.handle().spawn(async move {
-            let result = if fault == Fault::Snapshot {
+            if fault == Fault::Snapshot {
                 operator.build_snapshot().await.map(|_| ())
             } else if fault == Fault::Compact {
                 operator.compact(seen, false).await.map(|_| ())
@@ -196,10 +203,12 @@ impl Nemesis {
                     Ok(()) => operator.promote(other).await,
                     Err(error) => Err(error),
                 }
-            };
-            result.map_err(|error| error.to_string())
+            }
         });
-        let result = timeout(OPERATOR_TIMEOUT, task).await;
+        let result = timeout(OPERATOR_TIMEOUT, task).await.ok().and_then(Result::ok);
+        if fault == Fault::Membership {
+            self.cluster.requests.record(&if switches_over { nodes } else { vec![other] }, result.as_ref());
+        }
         trace::record(|| format!("operator at {node}: {fault:?} {other} -> {result:?}"));
     }
 }

@@ -41,9 +41,11 @@ pub(crate) enum Fault {
     Clock,
     /// A voter loses its data directory and restarts with the same id.
     Wipe,
+    /// An impatient operator replaces members.
+    Replace,
 }
 
-/// All fault kinds.
+/// The fault kinds that are drawn together.
 const FAULTS: [Fault; 16] = [
     Fault::Kill,
     Fault::PowerLoss,
@@ -153,6 +155,9 @@ impl Plan {
         if canary.is_some() {
             faults.push(Fault::PowerLoss);
             faults.push(Fault::Blackout);
+        } else if seed.is_multiple_of(3) {
+            // About every third fault.
+            faults.extend(vec![Fault::Replace; faults.len() / 2 + 1]);
         }
         // Use a separate RNG, so that these choices do not shift the other parameters.
         let mut options = SeededRng::new(!seed);
@@ -161,7 +166,12 @@ impl Plan {
         Self {
             seed,
             voters: *rng.pick(&[3, 3, 3, 5]),
-            spares: if has_standby || faults.contains(&Fault::Membership) { 2 } else { 0 },
+            spares: if has_standby || faults.iter().any(|it| matches!(it, Fault::Membership | Fault::Replace))
+            {
+                2
+            } else {
+                0
+            },
             has_standby,
             has_secret,
             clients: 2 + rng.below(5),

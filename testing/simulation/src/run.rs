@@ -287,6 +287,7 @@ async fn nemesis_task(plan: &mut Plan, cluster: &Rc<Cluster>, watcher: &Rc<Watch
         phase.send_replace(Phase::Halt);
     });
     heal(cluster).await;
+    liveness::check_promotions(cluster, watcher).await;
     for client in clients {
         match client.await {
             Ok(done) => recorded.merge(done),

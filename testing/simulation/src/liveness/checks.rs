@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{LONG_LEASE, POLL_INTERVAL, SHORT_LEASE};
 use crate::cluster::{Cluster, SNAPSHOT_LOG_BYTES, call};
+use crate::operator::find;
 use crate::watcher::Watcher;
 use crate::{net, system};
 
@@ -57,6 +58,7 @@ impl Checks<'_> {
         nodes.retain(|node| !net::is_cut(leader, *node));
         let first =
             *nodes.first().ok_or_else(|| format!("the quorum is cut off from its leader, node {leader}"))?;
+        self.has_promoted(first).await?;
         let end = Instant::now() + duration;
         let rounds = try_join4(
             self.serves_requests(&nodes, end),
@@ -70,6 +72,30 @@ impl Checks<'_> {
             error = self.use_faulty_nodes() => error,
             result = rounds => result.map(drop),
         }
+    }
+
+    /// Checks at `node` that each healthy node that was added as a voter votes, unless that would raise the quorum
+    /// while a voter is faulty.
+    pub(super) async fn has_promoted(&self, node: NodeId) -> Result<(), String> {
+        for added in &self.cluster.requests.voters() & &self.quorum {
+            let members =
+                self.send(node, "a member listing", async |it| it.member_list(Linearizable).await).await?;
+            let voters = &BTreeSet::from_iter(self.cluster.all()) - &self.cluster.non_voters(node);
+            let leader =
+                self.cluster.core(node).and_then(|it| it.raft.metrics().borrow_watched().current_leader);
+            let is_cut_off = leader.is_some_and(|it| net::is_cut(it, added));
+            let may_wait = is_cut_off || voters.len() % 2 == 1 && !voters.is_subset(&self.quorum);
+            match find(&members, added) {
+                Some(it) if it.is_started && voters.contains(&added) => {}
+                Some(it) if !it.is_started && !it.is_learner && may_wait => {}
+                listed => {
+                    return Err(format!(
+                        "node {added} was added to the voters {voters:?}, and is listed as {listed:?}"
+                    ));
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn keeps_leader_and_bounds_log(&self, nodes: &[NodeId], vote: Vote) -> Checked {

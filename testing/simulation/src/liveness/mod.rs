@@ -91,7 +91,8 @@ pub(crate) async fn run(cluster: &Rc<Cluster>, watcher: &Watcher, mut rng: Seede
 }
 
 /// Returns a minimal quorum of every active configuration, among the voters that have their data and may vote. There
-/// is none while it would need a node that is being refilled, or while a node is restarting.
+/// is none while it would need a node that is being refilled, or while a node is restarting. The nodes that may be
+/// about to vote are added to it.
 fn choose_quorum(cluster: &Cluster, rng: &mut SeededRng) -> Option<BTreeSet<NodeId>> {
     let mut nodes = Some(cluster.running()).filter(|running| *running == cluster.all())?;
     let metrics = nodes.iter().map(|node| Some(cluster.core(*node)?.raft.metrics().borrow_watched().clone()));
@@ -105,6 +106,10 @@ fn choose_quorum(cluster: &Cluster, rng: &mut SeededRng) -> Option<BTreeSet<Node
     let is_quorum =
         |nodes: &BTreeSet<_>| active.iter().all(|voters| (*voters & nodes).len() > voters.len() / 2);
 
+    // Their promotion may raise the quorum, by at most one each.
+    let mut joining = cluster.requests.attempted.borrow().clone();
+    joining.retain(|node| !active.iter().all(|voters| voters.contains(node)));
+
     nodes.retain(|node| cluster.has_caught_up(*node));
     let mut quorum = Some(nodes.iter().copied().collect()).filter(is_quorum)?;
     // A faulty leader is the hardest case.
@@ -116,5 +121,17 @@ fn choose_quorum(cluster: &Cluster, rng: &mut SeededRng) -> Option<BTreeSet<Node
             quorum.insert(node);
         }
     }
-    Some(quorum)
+    Some(&quorum | &joining)
+}
+
+/// Checks that every node that was added as a voter votes. Call it once all nodes are healthy.
+pub(crate) async fn check_promotions(cluster: &Cluster, watcher: &Watcher) {
+    let (checks, begin) =
+        (Checks { cluster, watcher, quorum: cluster.all().into_iter().collect() }, Instant::now());
+    while let Err(error) = checks.has_promoted(cluster.leader().unwrap_or(1)).await {
+        if begin.elapsed() > REFILL_TIMEOUT {
+            return cluster.report_problem(format!("liveness: all nodes are healthy, but {error}"));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
