@@ -194,7 +194,7 @@ impl Members {
                 self.join_local(id, &addr, votes, timeout).await?;
                 // A learner that is slow, or has died, must not hold up other changes, such as its own removal.
                 drop((change_guard, join_guard));
-                self.wait_caught_up(id).await?;
+                self.wait_caught_up(id, votes).await?;
                 if votes {
                     self.wait_until_promoted(id, timeout).await?;
                 }

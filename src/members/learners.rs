@@ -56,6 +56,7 @@ impl Members {
         votes: bool,
         timeout: Duration,
     ) -> Result<(), Error> {
+        let term = self.leader_term()?;
         let Some(handshake) = self.check_join(id, addr, votes).await? else { return Ok(()) };
         let is_member = self.consensus.raft_status().membership.get_node(&id).is_some();
         if !is_member {
@@ -70,7 +71,6 @@ impl Members {
         let votes = votes || self.member_attributes().values().any(is_pending_voter);
         // An earlier addition of this ID may have failed after it had recorded the intent.
         if votes || self.awaiting_promotion().contains(&id) {
-            let term = self.node.metrics().current_term;
             self.commit_member_change(MemberChange::SetIntent { id, votes, term }).await?;
             if self.awaiting_promotion().contains(&id) != votes && !self.node.state_machine.has_voter(id) {
                 return Err(Error::unavailable(format!("the leader changed before node {id} was added")));
@@ -131,19 +131,29 @@ impl Members {
         Err(Error::Conflict { code: "member_address_mismatch", message })
     }
 
+    /// Checks that this node still leads, and that no other change has canceled the addition of node `id`. A retry
+    /// would undo that change, so it takes precedence.
+    pub(super) fn require_addition(&self, id: NodeId, votes: bool) -> Result<(), Error> {
+        let has_intent = self.awaiting_promotion().contains(&id);
+        let membership = self.consensus.raft_status().membership;
+        let is_voter = self.node.state_machine.has_voter(id) || target_voters(&membership).contains(&id);
+        let is_member = self.node.state_machine.has_member(id) || membership.get_node(&id).is_some();
+        if has_intent || is_voter || (is_member && !votes) {
+            return self.consensus.require_leadership();
+        }
+        Err(Error::NotFound(format!(
+            "node {id} was added, but a removal or a switchover came before it was ready"
+        )))
+    }
+
     /// Waits until learner `id` has caught up.
-    pub(super) async fn wait_caught_up(&self, id: NodeId) -> Result<(), Error> {
+    pub(super) async fn wait_caught_up(&self, id: NodeId, votes: bool) -> Result<(), Error> {
         let timeout = self.node.config.raft.learner_catch_up_timeout;
         let deadline = Instant::now() + timeout;
         // This is at or beyond the log end in the node's join grant, which it must reach before it may vote.
         let (target_index, _) = self.progress_of(id);
         loop {
-            self.consensus.require_leadership()?;
-            if !self.node.state_machine.has_member(id)
-                && self.node.metrics().membership_config.get_node(&id).is_none()
-            {
-                return Err(Error::NotFound(format!("learner {id} was removed before it had caught up")));
-            }
+            self.require_addition(id, votes)?;
             let (last, matched) = self.progress_of(id);
             let has_applied = self.node.state_machine.applied_index().load(Ordering::Acquire) > 0;
             if has_applied && matched >= target_index && is_caught_up(matched, last) {

@@ -49,7 +49,8 @@ pub(super) async fn run(members: Weak<Members>, id: NodeId, mut raft_status: wat
         let voters = target_voters(&members.consensus.raft_status().membership);
         if !members.has_intent() {
             waited = Duration::ZERO;
-        } else if raises_quorum(&voters) && members.consensus.not_ready_reason().is_none() {
+        } else if voters.len() > 1 && raises_quorum(&voters) && members.consensus.not_ready_reason().is_none()
+        {
             waited += CHECK_INTERVAL;
         }
         members.is_promotion_deferred.store(waited >= MAX_READINESS_DELAY, Ordering::Relaxed);
@@ -120,7 +121,7 @@ impl Members {
     pub(super) async fn wait_until_promoted(&self, id: NodeId, timeout: Duration) -> Result<(), Error> {
         let started = Instant::now();
         while !self.node.state_machine.has_voter(id) {
-            self.consensus.require_leadership()?;
+            self.require_addition(id, true)?;
             let voters = target_voters(&self.consensus.raft_status().membership);
             if started.elapsed() >= 2 * RETRY_BACKOFF && !voters.contains(&id) {
                 self.check_promotion(id, voters).await?;

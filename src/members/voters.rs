@@ -174,7 +174,13 @@ impl Members {
         let membership = self.consensus.raft_status().membership;
         if membership.get_node(&id).is_none() {
             // It may be pending. The caller's lock keeps it from being admitted meanwhile.
-            return self.commit_member_change(MemberChange::Remove { id }).await;
+            let term = self.leader_term()?;
+            self.commit_member_change(MemberChange::Remove { id, term }).await?;
+            // If another leader has appended the change, it was a no-op, and the request is retried.
+            if self.leader_term()? != term {
+                return Err(Error::unavailable(format!("the leader changed before node {id} was removed")));
+            }
+            return Ok(());
         }
         if let Some(successor) = successor
             && (successor == id || membership.get_node(&successor).is_none())
@@ -268,6 +274,13 @@ impl Members {
                 Err(RaftError::Fatal(fatal)) => return Err(self.node.internal(fatal)),
             }
         }
+    }
+
+    /// Returns the term in which this node leads. A change that relies on this leader's locks carries it, because
+    /// the write would be forwarded to the next leader.
+    pub(super) fn leader_term(&self) -> Result<u64, Error> {
+        let term = self.consensus.raft_status().vote.leader_id.term;
+        self.consensus.require_leadership().map(|()| term)
     }
 
     /// Commits `change`, and fails if apply rejects it.

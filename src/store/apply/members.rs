@@ -74,6 +74,7 @@ pub(super) fn change(
     let exists = |id| has_joined(id) || by_member.contains_key(id);
     let reject = |rejection| Ok(OutcomeResult::Rejected(rejection));
     match change {
+        MemberChange::Remove { term, .. } | MemberChange::SetIntent { term, .. } if *term != entry_term => {}
         MemberChange::Add { id, attributes } => {
             let other = other_member_at(&attributes.peer_urls, *id, membership, &by_member);
             if let Some(id) = exists(id).then_some(*id).or(other) {
@@ -81,12 +82,14 @@ pub(super) fn change(
             }
             by_member.insert(*id, MemberAttributes::clone(attributes));
         }
-        MemberChange::Remove { id } | MemberChange::SetPeerUrls { id, .. } if !exists(id) => {
+        MemberChange::Remove { id, .. } | MemberChange::SetPeerUrls { id, .. } if !exists(id) => {
             return reject(Rejection::MemberNotFound { id: *id });
         }
-        MemberChange::Remove { id } if has_joined(id) => return reject(Rejection::MemberExists { id: *id }),
+        MemberChange::Remove { id, .. } if has_joined(id) => {
+            return reject(Rejection::MemberExists { id: *id });
+        }
         MemberChange::Publish { id, .. } | MemberChange::Unpublish { id } if !has_joined(id) => {}
-        MemberChange::Remove { id } | MemberChange::Unpublish { id } => drop(by_member.remove(id)),
+        MemberChange::Remove { id, .. } | MemberChange::Unpublish { id } => drop(by_member.remove(id)),
         MemberChange::Publish { id, attributes } => {
             let stored = by_member.entry(*id).or_default();
             *stored = published(attributes, stored);
@@ -109,8 +112,8 @@ pub(super) fn change(
                 stored.former_peer_urls.clear();
             }
         }
-        MemberChange::SetIntent { id, votes, term } => {
-            if *term == entry_term && !has_vote(membership, *id) {
+        MemberChange::SetIntent { id, votes, .. } => {
+            if !has_vote(membership, *id) {
                 update_intents(session, |intents| {
                     if *votes {
                         intents.insert(*id);

@@ -58,6 +58,8 @@ pub enum MemberChange {
     Remove {
         /// Member id.
         id: NodeId,
+        /// The term of the leader that removes it. In another term, the change is a no-op.
+        term: u64,
     },
     /// Sets or clears the pending address update by compare-and-swap. It is a no-op if another change came
     /// first.
@@ -147,7 +149,7 @@ impl Encode for MemberChange {
     fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
             Self::Add { id, attributes } => attributes.encode_to(out.tag(1).field(id)),
-            Self::Remove { id } => id.encode_to(out.tag(2)),
+            Self::Remove { id, term } => term.encode_to(out.tag(2).field(id)),
             Self::UpdateAddress { expected, next } => next.encode_to(out.tag(3).field(expected)),
             Self::Publish { id, attributes } => attributes.encode_to(out.tag(4).field(id)),
             Self::SetPeerUrls { id, urls } => {
@@ -167,7 +169,7 @@ impl MemberChange {
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("member change")? {
             1 => Ok(Self::Add { id: r.u64("member")?, attributes: MemberAttributes::decode_from(r)?.into() }),
-            2 => Ok(Self::Remove { id: r.u64("member")? }),
+            2 => Ok(Self::Remove { id: r.u64("member")?, term: r.u64("term")? }),
             3 => Ok(Self::UpdateAddress {
                 expected: r.option("move", AddressUpdate::decode_from)?,
                 next: r.option("move", AddressUpdate::decode_from)?,

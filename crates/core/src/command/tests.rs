@@ -124,7 +124,7 @@ fn member_changes() -> impl Strategy<Value = MemberChange> {
         (any::<u64>(), urls()).prop_map(|(id, urls)| MemberChange::ConfirmPeerUrls { id, urls }),
         (any::<u64>(), attributes)
             .prop_map(|(id, attributes)| MemberChange::Add { id, attributes: Box::new(attributes) }),
-        any::<u64>().prop_map(|id| MemberChange::Remove { id }),
+        any::<(u64, u64)>().prop_map(|(id, term)| MemberChange::Remove { id, term }),
         any::<u64>().prop_map(|id| MemberChange::Unpublish { id }),
         any::<(u64, bool, u64)>().prop_map(|(id, votes, term)| MemberChange::SetIntent { id, votes, term }),
     ]
@@ -382,7 +382,7 @@ fn member_change_encoding_matches_format_spec() {
     let written =
         b"\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a\x01\0\0\0\x01\0\0\0p\0\0\0\0\x01\x01\x01\0\0\0\x01\0\0\0f";
     assert_encoding(MemberChange::Add { id: 7, attributes: Box::new(attributes) }, written);
-    assert_encoding(MemberChange::Remove { id: 7 }, b"\x02\x07\0\0\0\0\0\0\0");
+    assert_encoding(MemberChange::Remove { id: 7, term: 5 }, b"\x02\x07\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0");
     let urls = vec!["p".to_owned()];
     assert_encoding(
         MemberChange::SetPeerUrls { id: 7, urls },

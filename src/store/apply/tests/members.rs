@@ -129,7 +129,8 @@ fn member_is_pending_until_a_node_joins_at_its_address() {
     }
     assert!(replica.stored()[&77].former_peer_urls.is_empty());
     replica.reconfigure(&[&[1]], &[2, 3]);
-    let removals = [2, 77, 4].map(|id| replica.apply(MemberChange::Remove { id }));
+    replica.apply(MemberChange::Remove { id: 4, term: TERM - 1 }).unwrap();
+    let removals = [2, 77, 4].map(|id| replica.apply(MemberChange::Remove { id, term: TERM }));
     assert_eq!(
         removals,
         [Err(Rejection::MemberExists { id: 2 }), Err(Rejection::MemberNotFound { id: 77 }), Ok(())]
