@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use super::hash_verdict::is_quorum;
 use crate::NodeId;
-use crate::members::handshake::{HandshakeResponse, LogProgress, send_handshake};
+use crate::members::peers::handshake::{HandshakeResponse, LogProgress, send_handshake};
 use crate::openraft_network::Transport;
 use crate::openraft_network::inbound::PeerRejection;
 use crate::openraft_network::transport::PeerError;

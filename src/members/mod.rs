@@ -3,38 +3,21 @@
 //! After a cluster is bootstrapped, nodes join as learners and can be promoted, given a new address, replaced
 //! and removed. Each layer depends only on the earlier ones:
 //!
-//! 1. `handshake`, `admin_rpc`, `status`, `progress` and `quorum`: queries between members.
-//! 2. `leader_transfer`, `bootstrap::rejoin`, `voters`, `learners`, `promotion` and `switchover`: the leader's steps.
-//! 3. `changes`: a whole membership change, from whichever node receives the request.
-//! 4. The rest of `bootstrap`, `attributes`, `update_address`, `cert_expiry`, `feature_level`,
-//!    `auto_transfer`, `leader_priority`, `split_brain`, `config_check` and `list`: the features built on those.
+//! 1. `peers`: queries between members.
+//! 2. `leadership`: when a leader gives way, and to which voter.
+//! 3. `changes`: membership changes, from whichever node receives the request.
+//! 4. `bootstrap`: how a node without a cluster creates or joins one.
+//! 5. `fencing`: what a node does about another cluster at the addresses of its peers.
+//!
+//! `config_check` compares the members' settings.
 
-pub(crate) mod admin_rpc;
 pub(crate) mod bootstrap;
 pub mod changes;
 pub mod config_check;
-pub mod handshake;
-pub mod list;
-pub(crate) mod progress;
-pub mod status;
-pub(crate) mod voters;
+pub(crate) mod leadership;
+pub mod peers;
 
-mod attributes;
-mod auto_transfer;
-mod cert_expiry;
-mod client_addrs;
-mod feature_level;
-mod joint_consensus;
-mod keep_connected;
-mod leader_priority;
-mod leader_transfer;
-pub(crate) mod learners;
-mod pending;
-mod promotion;
-mod quorum;
-mod split_brain;
-mod switchover;
-mod update_address;
+mod fencing;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -42,7 +25,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::client_addrs::ClientAddrs;
+use self::peers::client_addrs::ClientAddrs;
 use crate::Vote;
 use crate::consensus::Consensus;
 use crate::context::NodeContext;
@@ -94,19 +77,19 @@ impl Members {
             fenced: tokio::sync::watch::Sender::new(None),
         });
         let weak = || Arc::downgrade(&members);
-        node.runtime.spawn(feature_level::run(weak(), status()));
-        node.runtime.spawn(pending::run(weak(), status()));
-        node.runtime.spawn(attributes::run(weak(), status()));
-        node.runtime.spawn(update_address::run(weak(), status()));
-        node.runtime.spawn(promotion::run(weak(), node.id(), status()));
-        node.runtime.spawn(bootstrap::rejoin::run(weak(), node.transport.clone(), status()));
-        node.runtime.spawn(joint_consensus::run(node.raft.clone(), status()));
-        node.runtime.spawn(keep_connected::run(weak(), node.transport.clone(), status()));
-        node.runtime.spawn(split_brain::run(weak(), node.transport.clone(), status()));
-        node.runtime.spawn(leader_priority::run(weak(), status()));
-        node.runtime.spawn(switchover::run(weak(), node.id(), status()));
+        node.runtime.spawn(changes::feature_level::run(weak(), status()));
+        node.runtime.spawn(changes::pending::run(weak(), status()));
+        node.runtime.spawn(changes::attributes::run(weak(), status()));
+        node.runtime.spawn(changes::update_address::run(weak(), status()));
+        node.runtime.spawn(changes::promotion::run(weak(), node.id(), status()));
+        node.runtime.spawn(changes::rejoin::run(weak(), node.transport.clone(), status()));
+        node.runtime.spawn(changes::joint_consensus::run(node.raft.clone(), status()));
+        node.runtime.spawn(peers::poll::run(weak(), node.transport.clone(), status()));
+        node.runtime.spawn(fencing::run(weak(), node.transport.clone(), status()));
+        node.runtime.spawn(leadership::priority::run(weak(), status()));
+        node.runtime.spawn(changes::switchover::run(weak(), node.id(), status()));
         if node.config.raft.auto_leader_transfer {
-            node.runtime.spawn(auto_transfer::run(weak(), status()));
+            node.runtime.spawn(leadership::gray_failure::run(weak(), status()));
         }
         members
     }

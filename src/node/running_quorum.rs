@@ -12,7 +12,7 @@ use super::StartError;
 use super::tls::NodeTls;
 use crate::NodeId;
 use crate::config::Config;
-use crate::members::handshake::send_handshake;
+use crate::members::peers::handshake::send_handshake;
 use crate::openraft_network::Transport;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_TIMEOUT, PeerError};
 use crate::openraft_network::wire::Encoding;

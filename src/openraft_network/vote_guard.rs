@@ -3,7 +3,7 @@
 //! A voter that has lost its data directory has lost its votes and the entries it acknowledged, so its vote
 //! could elect a leader that lacks acknowledged writes. A node with an empty directory therefore ignores all
 //! Raft messages until it is admitted: either at cluster bootstrap, or by a leader whose leadership a quorum
-//! has just confirmed without it (`members/bootstrap/rejoin.rs`). That leader sends the end of its log.
+//! has just confirmed without it (`members/changes/rejoin.rs`). That leader sends the end of its log.
 //! Everything ever committed with this node's help precedes that position, and the node neither votes nor
 //! campaigns until its own durable log has reached it. Nor does it follow leaders of earlier terms, which it
 //! may have helped to depose.

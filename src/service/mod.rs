@@ -43,7 +43,7 @@ pub use crate::leases::renewals::LeaseRenewed;
 use crate::maintenance::Maintenance;
 use crate::members::Members;
 pub use crate::members::bootstrap::join::{JoinRejected, JoinRequest};
-pub use crate::members::list::ClusterMember;
+pub use crate::members::changes::list::ClusterMember;
 use crate::openraft_network::Inbound;
 use crate::watch::{WatchHub, WatchOptions};
 pub use auth::credentials::Credentials;

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 
 use crate::NodeId;
 use crate::members::Members;
-use crate::members::handshake::HandshakeResponse;
+use crate::members::peers::handshake::HandshakeResponse;
 use crate::openraft_network::transport::ANY_NODE;
 use crate::store::data_dir::ClusterId;
 

@@ -4,4 +4,3 @@
 pub(crate) mod discovery;
 pub(crate) mod join;
 pub(super) mod new_cluster;
-pub(super) mod rejoin;

@@ -20,7 +20,7 @@ use serde_json::Value;
 use crate::admission::stages::CommitTimes;
 use crate::command::{Command, Outcome, OutcomeResult, Proposal};
 use crate::members::bootstrap::join::JoinRequest;
-use crate::members::handshake::{HandshakeRequest, HandshakeResponse};
+use crate::members::peers::handshake::{HandshakeRequest, HandshakeResponse};
 use crate::openraft_network::forward::{
     ForwardError, ForwardRequest, ForwardResponse, LeaderCommit, ManageRequest, ManageResponse,
 };

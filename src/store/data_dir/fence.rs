@@ -1,7 +1,7 @@
 //! The files of both sides of a fence, which keeps the members of a replaced cluster from running.
 //!
 //! A recovered node lists the clusters that it has replaced in `replaced.json`. A member that learns of this
-//! (`members/split_brain.rs`) writes `FENCED`, and does not start again. Lifting the fence renames that file after the
+//! (`members/fencing/mod.rs`) writes `FENCED`, and does not start again. Lifting the fence renames that file after the
 //! new cluster, which can then no longer fence the node.
 
 use std::collections::BTreeSet;

@@ -32,7 +32,7 @@ pub use txn::{Compare, DeleteOp, MAX_TXN_DEPTH, Op, PutOp, Relation, Target, Txn
 /// The highest feature level that this release supports.
 ///
 /// Every command starts with the level that it requires, and the cluster has a level that all its members
-/// support (`members/feature_level.rs`). A command above the cluster's level is never proposed. A node that
+/// support (`members/changes/feature_level.rs`). A command above the cluster's level is never proposed. A node that
 /// still finds an unsupported one in its log stops rather than diverge.
 pub const FEATURE_LEVEL: u8 = 1;
 /// Maximum target of a revision bump: half of the integer range that JSON clients represent exactly, leaving

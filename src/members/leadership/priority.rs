@@ -14,13 +14,13 @@ use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::Members;
-use super::leader_transfer::check_successor;
-use super::progress::target_voters;
-use super::quorum::Voters;
+use super::transfer::check_successor;
 use crate::NodeId;
 use crate::command::Write;
 use crate::consensus::raft_status::RaftStatus;
+use crate::members::Members;
+use crate::members::peers::progress::target_voters;
+use crate::members::peers::quorum::Voters;
 
 /// Interval between health checks. A node that is further behind than this has not caught up.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ impl Preferred {
 }
 
 /// Applies the priorities whenever this node leads, until Raft stops.
-pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
     let mut preferred = BTreeMap::<NodeId, Preferred>::new();
     while let Ok(vote) = raft_status.wait_for(|it| it.state == ServerState::Leader).await.map(|it| it.vote) {
         for node in preferred.values_mut() {

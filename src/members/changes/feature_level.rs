@@ -14,17 +14,17 @@ use futures_util::future::join_all;
 use openraft::ServerState;
 use tokio::sync::watch;
 
-use super::Members;
 use crate::command::Write;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
+use crate::members::Members;
 
 /// Interval between checks of the members' feature levels.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until Raft stops, the node is dropped, or the cluster reaches the highest level that this node
 /// supports.
-pub(super) async fn run(members: Weak<Members>, mut status: watch::Receiver<RaftStatus>) {
+pub(crate) async fn run(members: Weak<Members>, mut status: watch::Receiver<RaftStatus>) {
     while status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {
         let Some(members) = members.upgrade() else { return };
         if members.node.feature_level() >= members.node.config.feature_level {

@@ -13,13 +13,13 @@ use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::Members;
-use super::leader_transfer::check_successor;
-use super::progress::{POLL_INTERVAL, is_switchover, target_voters};
 use super::voters::in_progress;
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
+use crate::members::Members;
+use crate::members::leadership::transfer::check_successor;
+use crate::members::peers::progress::{POLL_INTERVAL, is_switchover, target_voters};
 
 /// How far behind the new voters may be. Writes wait for them from the start of the change.
 const MAX_LAG: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ const MAX_LAG: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Transfers leadership whenever this node leads as a learner, until Raft stops.
-pub(super) async fn run(members: Weak<Members>, id: NodeId, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(crate) async fn run(members: Weak<Members>, id: NodeId, mut raft_status: watch::Receiver<RaftStatus>) {
     let is_demoted = |status: &RaftStatus| {
         status.state == ServerState::Leader
             && status.membership.membership().non_write_voter_ids().any(|it| it == id)

@@ -7,8 +7,6 @@
 //! It gives way only to a successor that does not share the fault, so leadership
 //! cannot flap.
 
-mod slow_disk;
-
 use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
@@ -18,13 +16,13 @@ use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use self::slow_disk::SlowDiskDetector;
-use super::Members;
-use super::handshake::HandshakeResponse;
-use super::quorum::Voters;
+use super::slow_disk::SlowDiskDetector;
 use crate::command::AlarmKind;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
+use crate::members::Members;
+use crate::members::peers::handshake::HandshakeResponse;
+use crate::members::peers::quorum::Voters;
 use crate::raft_types::is_quorum;
 use crate::store::Level;
 use crate::{LogId, Membership, NodeId};
@@ -42,7 +40,7 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(4);
 const COOLDOWN: Duration = Duration::from_secs(10);
 
 /// Monitors this node whenever it leads, until Raft stops.
-pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
     while raft_status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {
         let (vote, started) = (raft_status.borrow().vote, Instant::now());
         let (mut disk, mut retry_at) = (SlowDiskDetector::default(), started);

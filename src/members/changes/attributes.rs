@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::Members;
 use crate::NodeId;
 use crate::command::{MemberAttributes, MemberChange};
 use crate::consensus::raft_status::RaftStatus;
+use crate::members::Members;
 use crate::store::apply::{AttributesByMember, published, stored_attributes};
 use crate::store::data_dir::membership_cache::save_peer_urls;
 
@@ -22,7 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PUBLISH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Keeps the member attributes up to date until Raft stops or the node is dropped.
-pub(super) async fn run(members: Weak<Members>, mut status: watch::Receiver<RaftStatus>) {
+pub(crate) async fn run(members: Weak<Members>, mut status: watch::Receiver<RaftStatus>) {
     let mut cached = BTreeMap::new();
     // This wait completes only when Raft stops.
     while tokio::time::timeout(CHECK_INTERVAL, status.wait_for(|_| false)).await.is_err() {

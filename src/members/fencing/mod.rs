@@ -19,10 +19,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
-use super::Members;
-use super::handshake::{HandshakeResponse, Origin};
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
+use crate::members::Members;
+use crate::members::peers::handshake::{HandshakeResponse, Origin};
 use crate::openraft_network::Transport;
 use crate::openraft_network::http_client::Authentication;
 use crate::openraft_network::peer_status::SplitBrain;

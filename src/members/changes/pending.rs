@@ -10,19 +10,19 @@ use std::time::Duration;
 use openraft::ServerState;
 use tokio::sync::watch;
 
-use super::Members;
 use super::list::ClusterMember;
 use crate::NodeId;
 use crate::consensus::consistency::Consistency;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
+use crate::members::Members;
 use crate::openraft_network::transport::ANY_NODE;
 
 /// Interval between probes of the pending members.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Admits pending members whenever this node leads, until Raft stops or the node is dropped.
-pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
     // The last error logged for each pending member.
     let mut logged = BTreeMap::new();
     while raft_status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {

@@ -10,16 +10,16 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::Members;
 use super::status::STATUS_TIMEOUT;
 use crate::consensus::raft_status::RaftStatus;
+use crate::members::Members;
 use crate::openraft_network::Transport;
 use crate::openraft_network::transport::Purpose;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Calls the members until Raft stops.
-pub(super) async fn run(
+pub(crate) async fn run(
     members: Weak<Members>,
     transport: Transport,
     mut raft_status: watch::Receiver<RaftStatus>,

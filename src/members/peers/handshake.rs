@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-use super::Members;
 use crate::config::JoinAs;
 use crate::deadline::millis;
 use crate::error::Error;
+use crate::members::Members;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIMEOUT, PeerError, Purpose};
 use crate::openraft_network::{JoinError, Transport};
 use crate::store::Level;
@@ -169,7 +169,7 @@ impl Members {
     }
 
     /// Builds this node's handshake response.
-    pub(super) async fn handshake_response(&self, knows_secret: bool) -> Result<HandshakeResponse, Error> {
+    pub(crate) async fn handshake_response(&self, knows_secret: bool) -> Result<HandshakeResponse, Error> {
         let initialized = self.node.is_initialized().await?;
         let cluster_state = self.node.data.cluster_state();
         let network = &self.node.config.network;
@@ -207,14 +207,14 @@ impl Members {
     }
 
     /// Returns the source of this node's cluster, if it has one and the state is readable.
-    pub(super) fn origin(&self) -> Option<Origin> {
+    pub(crate) fn origin(&self) -> Option<Origin> {
         let store = self.node.state_machine.mvcc();
         let cluster_id = cluster_of(&former_archive(&store).ok()??).to_owned();
         Some(Origin { cluster_id, root_id: root_cluster(&store).ok()??, revision: store.revision() })
     }
 
     /// Returns the seconds until this node's peer certificate expires, if it has one that does.
-    pub(super) fn cert_expires_in_seconds(&self) -> Option<i64> {
+    pub(crate) fn cert_expires_in_seconds(&self) -> Option<i64> {
         self.cert_expires_in_seconds.get().map(|seconds| seconds())
     }
 
@@ -234,13 +234,13 @@ impl Members {
     }
 
     /// Performs a handshake with the node at `addr`, which rejects it unless its id is `id`.
-    pub(super) async fn probe(&self, id: NodeId, addr: &str) -> Result<HandshakeResponse, PeerError> {
+    pub(crate) async fn probe(&self, id: NodeId, addr: &str) -> Result<HandshakeResponse, PeerError> {
         send_handshake(&self.node.transport, id, addr, None).await
     }
 
     /// Admits `peer`, which is at `addr` and belongs to no cluster, to `cluster_id`. The caller guarantees
     /// that the log ends at `log_end` (see `vote_guard.rs`).
-    pub(super) async fn grant_join(
+    pub(crate) async fn grant_join(
         &self,
         peer: &HandshakeResponse,
         addr: &str,
@@ -270,7 +270,7 @@ impl Members {
     }
 
     /// Performs a handshake with member `id` at its address in the membership.
-    pub(super) async fn probe_member(&self, id: NodeId) -> Result<HandshakeResponse, PeerError> {
+    pub(crate) async fn probe_member(&self, id: NodeId) -> Result<HandshakeResponse, PeerError> {
         let membership = self.consensus.raft_status().membership;
         let addr = membership.get_node(&id).map(|member| member.addr.clone()).unwrap_or_default();
         self.probe(id, &addr).await
@@ -329,7 +329,7 @@ pub(crate) async fn send_handshake(
 }
 
 /// Converts a failed handshake with a prospective member to the client's error.
-pub(super) fn handshake_error(id: NodeId, error: &PeerError) -> Error {
+pub(crate) fn handshake_error(id: NodeId, error: &PeerError) -> Error {
     if let Some(wrong_port) = error.wrong_port() {
         return wrong_port;
     }

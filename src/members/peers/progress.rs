@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Members;
+use crate::members::Members;
 use crate::openraft_network::forward::ManageResponse;
 use crate::store::apply::stored_intents;
 use crate::{NodeId, StoredMembership};
@@ -39,7 +39,7 @@ impl Members {
     }
 
     /// Returns the nodes that were added as voters and do not vote yet, as of the last applied entry.
-    pub(super) fn awaiting_promotion(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn awaiting_promotion(&self) -> BTreeSet<NodeId> {
         stored_intents(&self.node.state_machine.mvcc()).unwrap_or_else(|error| {
             self.node.state_machine.record_corruption(&error);
             BTreeSet::new()
@@ -53,7 +53,7 @@ pub(crate) fn target_voters(membership: &StoredMembership) -> BTreeSet<NodeId> {
 }
 
 /// Returns whether `membership` is a joint configuration that replaces all voters, as a switchover does.
-pub(super) fn is_switchover(membership: &StoredMembership) -> bool {
+pub(crate) fn is_switchover(membership: &StoredMembership) -> bool {
     matches!(&membership.membership().get_joint_config()[..], [old, new] if old.is_disjoint(new))
 }
 

@@ -15,15 +15,15 @@ use openraft::errors::RaftError;
 use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 
-use super::progress::is_switchover;
 use crate::Raft;
 use crate::consensus::raft_status::RaftStatus;
+use crate::members::peers::progress::is_switchover;
 
 /// How long the initiator of a change has to perform its second step.
 const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Completes interrupted changes until Raft stops.
-pub(super) async fn run(raft: Raft, mut status: watch::Receiver<RaftStatus>) {
+pub(crate) async fn run(raft: Raft, mut status: watch::Receiver<RaftStatus>) {
     loop {
         let Ok((joint, demotes)) = status
             .wait_for(leads_joint)

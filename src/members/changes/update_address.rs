@@ -19,13 +19,13 @@ use openraft::ChangeMembers;
 use openraft::raft::Precondition;
 use tokio::sync::watch;
 
-use super::Members;
-use super::handshake::HandshakeResponse;
 use super::learners::check_member;
 use super::voters::in_progress;
 use crate::command::{AddressUpdate, MemberAttributes, MemberChange, Write, dial_addr};
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
+use crate::members::Members;
+use crate::members::peers::handshake::HandshakeResponse;
 use crate::openraft_network::transport::ANY_NODE;
 use crate::store::apply::stored_address_update;
 use crate::{Member, NodeId};
@@ -34,7 +34,7 @@ use crate::{Member, NodeId};
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Processes address updates until Raft stops or the node is dropped.
-pub(super) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
     let (mut found, mut logged) = (Vec::new(), BTreeMap::new());
     while !matches!(tokio::time::timeout(PROBE_INTERVAL, raft_status.changed()).await, Ok(Err(_))) {
         let Some(members) = members.upgrade() else { return };

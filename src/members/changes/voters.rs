@@ -13,14 +13,14 @@ use futures_util::future::join_all;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, ServerState};
 
-use super::Members;
-use super::admin_rpc::CHANGE_TIMEOUT;
-use super::progress::{POLL_INTERVAL, is_caught_up, is_switchover, target_voters};
-use super::quorum::Availability;
 use crate::auth::Principal;
 use crate::command::{MemberChange, OutcomeResult, Write};
 use crate::consensus::raft_status::{RaftStatus, leader_of};
 use crate::error::Error;
+use crate::members::Members;
+use crate::members::peers::admin_rpc::CHANGE_TIMEOUT;
+use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up, is_switchover, target_voters};
+use crate::members::peers::quorum::Availability;
 use crate::{Member, NodeId, TypeConfig};
 
 type Change = ChangeMembers<NodeId, Member>;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use kvorum_api::Status;
 use serde::Serialize;
 
-use super::Members;
 use crate::NodeId;
+use crate::members::Members;
 use crate::openraft_network::inbound::PeerRejection;
 use crate::openraft_network::transport::{HANDSHAKE_TIMEOUT, PeerError, Purpose};
 

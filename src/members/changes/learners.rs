@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Members;
-use super::handshake::{HandshakeResponse, handshake_error};
-use super::progress::{POLL_INTERVAL, is_caught_up, target_voters};
 use crate::command::{MemberAttributes, MemberChange};
 use crate::error::Error;
+use crate::members::Members;
+use crate::members::peers::handshake::{HandshakeResponse, handshake_error};
+use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up, target_voters};
 use crate::openraft_network::transport::ANY_NODE;
 use crate::{Member, NodeId, StoredMembership};
 
@@ -62,7 +62,7 @@ impl Members {
         if !is_member {
             self.require_current_quorum().await?;
         }
-        // A member that lost its data directory is readmitted by `bootstrap/rejoin.rs` instead.
+        // A member that lost its data directory is readmitted by `rejoin.rs` instead.
         if !is_member && handshake.cluster_id.is_none() {
             self.join_empty_node(&handshake, addr).await?;
         }

@@ -30,7 +30,7 @@ struct CachedAddrs {
 impl ClientAddrs {
     /// Caches a member's client addresses, given its peer address and listeners. Without a gRPC listener,
     /// etcd clients are served by the JSON gateway on the HTTP port.
-    pub(super) fn insert(&self, id: NodeId, addr: &str, http_addr: &str, grpc_addr: Option<String>) {
+    pub(crate) fn insert(&self, id: NodeId, addr: &str, http_addr: &str, grpc_addr: Option<String>) {
         let mut members = self.members.lock();
         let cached = members.entry(id).or_default();
         cached.addr = Some(grpc_addr.unwrap_or_else(|| with_port_of(addr, http_addr)));
@@ -38,7 +38,7 @@ impl ClientAddrs {
     }
 
     /// Caches what a member has reported in its `status`.
-    pub(super) fn record(&self, status: &Status) {
+    pub(crate) fn record(&self, status: &Status) {
         self.insert(status.node_id, &status.addr, &status.http_addr, status.grpc_addr.clone());
         let mut members = self.members.lock();
         let cached = members.entry(status.node_id).or_default();
@@ -46,7 +46,7 @@ impl ClientAddrs {
     }
 
     /// Returns the last reported leader priority of member `id`.
-    pub(super) fn leader_priority(&self, id: NodeId) -> Option<u8> {
+    pub(crate) fn leader_priority(&self, id: NodeId) -> Option<u8> {
         self.members.lock().get(&id)?.leader_priority
     }
 
@@ -56,18 +56,18 @@ impl ClientAddrs {
     }
 
     /// Returns the last reported address for etcd clients of member `id`.
-    pub(super) fn etcd_addr(&self, id: NodeId) -> Option<String> {
+    pub(crate) fn etcd_addr(&self, id: NodeId) -> Option<String> {
         self.members.lock().get(&id).and_then(|cached| cached.addr.clone())
     }
 
     /// Returns the last reported HTTP address of member `id`.
-    pub(super) fn http_addr(&self, id: NodeId) -> Option<String> {
+    pub(crate) fn http_addr(&self, id: NodeId) -> Option<String> {
         self.members.lock().get(&id).and_then(|cached| cached.http_addr.clone())
     }
 
     /// Returns the `members` whose entries need a refresh, and whether any of them has no cached address.
     /// Marks them as queried, and evicts nodes that are no longer members.
-    pub(super) fn due(&self, members: &[NodeId], now: Instant) -> (Vec<NodeId>, bool) {
+    pub(crate) fn due(&self, members: &[NodeId], now: Instant) -> (Vec<NodeId>, bool) {
         let mut cached = self.members.lock();
         cached.retain(|id, _| members.contains(id));
         let (mut due, mut is_new) = (Vec::new(), false);
@@ -88,14 +88,14 @@ impl ClientAddrs {
 
 /// Returns the address that clients use to reach a node listening on `http_addr`. If that is a wildcard
 /// address or shares the peer port, the host comes from the peer address `addr`.
-pub(super) fn client_addr(addr: &str, http_addr: &str) -> String {
+pub(crate) fn client_addr(addr: &str, http_addr: &str) -> String {
     let on_peer_host = with_port_of(addr, http_addr);
     let is_wildcard = ["0.0.0.0:", "[::]:"].into_iter().any(|host| http_addr.starts_with(host));
     if is_wildcard || on_peer_host == addr { on_peer_host } else { http_addr.to_owned() }
 }
 
 /// Returns the host of `addr` combined with the port of `other`.
-pub(super) fn with_port_of(addr: &str, other: &str) -> String {
+pub(crate) fn with_port_of(addr: &str, other: &str) -> String {
     match (addr.rsplit_once(':'), other.rsplit_once(':')) {
         (Some((host, _)), Some((_, port))) => format!("{host}:{port}"),
         _ => other.to_owned(),

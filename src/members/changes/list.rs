@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 
-use super::Members;
-use super::client_addrs::{client_addr, with_port_of};
 use crate::command::MemberAttributes;
+use crate::members::Members;
+use crate::members::peers::client_addrs::{client_addr, with_port_of};
 use crate::{NodeId, StoredMembership};
 
 /// How long a listing waits for members that have no cached address.

@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 
-use super::Members;
 use super::handshake::HandshakeResponse;
 use crate::NodeId;
 use crate::error::Error;
+use crate::members::Members;
 use crate::openraft_network::inbound::PeerRejection;
 
 /// Whether a member could take part in an election now.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Availability {
+pub(crate) enum Availability {
     /// The member responds and may vote.
     Votes(Box<HandshakeResponse>),
     /// The member may not vote until a leader has replicated the log to it.
@@ -27,13 +27,13 @@ pub(super) enum Availability {
 }
 
 /// The handshake responses of other voters that could take part in an election.
-pub(super) type Voters = BTreeMap<NodeId, HandshakeResponse>;
+pub(crate) type Voters = BTreeMap<NodeId, HandshakeResponse>;
 
 /// The members that could not take part in an election now.
 #[derive(Debug, Default)]
-pub(super) struct Unavailable {
-    pub(super) cannot_vote: BTreeSet<NodeId>,
-    pub(super) unreachable: BTreeSet<NodeId>,
+pub(crate) struct Unavailable {
+    pub(crate) cannot_vote: BTreeSet<NodeId>,
+    pub(crate) unreachable: BTreeSet<NodeId>,
 }
 
 impl Unavailable {
@@ -66,7 +66,7 @@ impl Unavailable {
 
 impl Members {
     /// Asks member `id` whether it could vote now.
-    pub(super) async fn availability_of(&self, id: NodeId) -> Availability {
+    pub(crate) async fn availability_of(&self, id: NodeId) -> Availability {
         // Read before the request, so that the response must cover this index.
         let (_, matched) = self.progress_of(id);
         let response = self.probe_member(id).await;
@@ -91,7 +91,7 @@ impl Members {
     }
 
     /// Performs a handshake with each of `voters`.
-    pub(super) async fn survey(&self, voters: impl IntoIterator<Item = NodeId>) -> Voters {
+    pub(crate) async fn survey(&self, voters: impl IntoIterator<Item = NodeId>) -> Voters {
         let probes = voters.into_iter().map(async |id| match self.availability_of(id).await {
             Availability::Votes(response) => Some((id, *response)),
             Availability::CannotVote | Availability::Unreachable => None,
@@ -100,7 +100,7 @@ impl Members {
     }
 
     /// Returns those of `members` that could not take part in an election now.
-    pub(super) async fn unavailable_among(&self, members: &BTreeSet<NodeId>) -> Unavailable {
+    pub(crate) async fn unavailable_among(&self, members: &BTreeSet<NodeId>) -> Unavailable {
         let own_id = self.node.id();
         let others = members.iter().filter(|id| **id != own_id);
         let probes = others.map(|id| async move { (*id, self.availability_of(*id).await) });
@@ -128,7 +128,7 @@ impl Members {
     /// # Errors
     /// [`Error::Conflict`] with `no_quorum` if either quorum needs a voter that may not vote, or, without
     /// `force`, if no quorum of `next` is reachable.
-    pub(super) async fn require_quorums(
+    pub(crate) async fn require_quorums(
         &self,
         next: Option<&BTreeSet<NodeId>>,
         force: bool,

@@ -16,13 +16,13 @@ use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::Members;
-use super::progress::{POLL_INTERVAL, target_voters};
-use super::quorum::Unavailable;
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::members::Members;
+use crate::members::peers::progress::{POLL_INTERVAL, target_voters};
+use crate::members::peers::quorum::Unavailable;
 
 /// Interval between checks of the learners' progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,7 +33,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(400);
 const MAX_READINESS_DELAY: Duration = Duration::from_secs(10);
 
 /// Promotes learners while node `id` leads, and times its own wait while it is one. Runs until Raft stops.
-pub(super) async fn run(members: Weak<Members>, id: NodeId, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(crate) async fn run(members: Weak<Members>, id: NodeId, mut raft_status: watch::Receiver<RaftStatus>) {
     let has_work = |status: &RaftStatus| {
         status
             .membership

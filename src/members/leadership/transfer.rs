@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Members;
-use super::handshake::HandshakeResponse;
-use super::progress::{POLL_INTERVAL, is_caught_up};
-use super::quorum::{Availability, Voters};
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::millis;
 use crate::error::Error;
+use crate::members::Members;
+use crate::members::peers::handshake::HandshakeResponse;
+use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up};
+use crate::members::peers::quorum::{Availability, Voters};
 use crate::openraft_network::connection::ELECTION_RPC_TIMEOUT;
 use crate::openraft_network::forward::ManageRequest;
 
 /// Timeout for the target to become ready, and again for it to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A leader with faster fsyncs than this never gives way for its disk (`auto_transfer/slow_disk.rs`).
+/// A leader with faster fsyncs than this never gives way for its disk (`slow_disk.rs`).
 const SLOW_FSYNC_MS: u64 = 50;
 
 /// Returns whether a certificate with `seconds` of validity left has expired. `None` never expires.
@@ -33,7 +33,7 @@ pub(super) fn has_expired(seconds: Option<i64>) -> bool {
 ///
 /// # Errors
 /// The reason, as a predicate whose subject is the node.
-pub(super) fn check_successor(id: NodeId, voters: &Voters, index: u64) -> Result<&HandshakeResponse, String> {
+pub(crate) fn check_successor(id: NodeId, voters: &Voters, index: u64) -> Result<&HandshakeResponse, String> {
     let node = voters.get(&id).ok_or("is unreachable, cannot vote yet, or has a stalled disk")?;
     let applied = node.log_progress.ok_or("may have corrupt data")?.applied;
     let cut_off =
@@ -83,7 +83,7 @@ impl Members {
 
     /// Transfers leadership at an operator's request, and fails if another node than `to` takes over. The new
     /// leader then disregards priorities for a while.
-    pub(super) async fn transfer_manually(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
+    pub(crate) async fn transfer_manually(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
         let leader = self.transfer_local(to).await?;
         if let Some(to) = to.filter(|to| *to != leader) {
             return Err(Error::Conflict {
@@ -110,7 +110,7 @@ impl Members {
 
     /// Returns the most up-to-date node that may vote, preferring nodes with a valid certificate and disk space.
     /// Health breaks ties, and then priority.
-    pub(super) async fn successor_among(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, Error> {
+    pub(crate) async fn successor_among(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, Error> {
         if voters.is_empty() {
             return Err(Error::Conflict {
                 code: "not_a_voter",

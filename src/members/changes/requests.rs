@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Members;
-use super::handshake::HandshakeResponse;
 use super::learners::check_member;
-use super::progress::POLL_INTERVAL;
 use super::voters::in_progress;
 use crate::NodeId;
 use crate::consensus::wait_to_retry;
 use crate::error::{Error, RETRY_AFTER};
+use crate::members::Members;
+use crate::members::peers::handshake::HandshakeResponse;
+use crate::members::peers::progress::POLL_INTERVAL;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 
 /// How long a status request waits for the leader to report the replication progress.
@@ -120,7 +120,7 @@ impl Members {
     }
 
     /// Executes a management request on the leader, forwarding it if necessary.
-    pub(super) async fn manage(
+    pub(crate) async fn manage(
         &self,
         request: ManageRequest,
         timeout: Duration,

@@ -18,7 +18,7 @@ use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
 use crate::members::Members;
-use crate::members::handshake::{HandshakeResponse, handshake_error};
+use crate::members::peers::handshake::{HandshakeResponse, handshake_error};
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::ForwardError;
 use crate::store::data_dir::LogPosition;
@@ -27,7 +27,7 @@ use crate::store::data_dir::LogPosition;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Readmits members that report belonging to no cluster. Runs until Raft stops or the node is dropped.
-pub(in crate::members) async fn run(
+pub(crate) async fn run(
     members: Weak<Members>,
     transport: Transport,
     mut status: watch::Receiver<RaftStatus>,
@@ -85,11 +85,7 @@ impl Members {
     }
 
     /// Admits `peer` at `addr` to this node's cluster. Its handshake must have shown an empty data directory.
-    pub(in crate::members) async fn join_empty_node(
-        &self,
-        peer: &HandshakeResponse,
-        addr: &str,
-    ) -> Result<(), Error> {
+    pub(super) async fn join_empty_node(&self, peer: &HandshakeResponse, addr: &str) -> Result<(), Error> {
         let not_leader =
             || Error::NotLeader { node: self.node.id(), leader: self.consensus.raft_status().leader_addr() };
         // Confirm leadership after the handshake, so that no earlier incarnation of the node can be part of

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::Members;
-use super::leader_transfer::has_expired;
+use super::transfer::has_expired;
 use crate::NodeId;
+use crate::members::Members;
 use crate::openraft_network::transport::PeerError;
 use crate::raft_types::is_quorum;
 

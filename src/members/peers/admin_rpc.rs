@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::Members;
 use crate::NodeId;
 use crate::error::Error;
+use crate::members::Members;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 use crate::openraft_network::transport::{PeerError, Purpose};
 
 /// How long a membership change may take to commit.
-pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Extra time allowed for forwarding a management request.
 const FORWARD_MARGIN: Duration = Duration::from_secs(10);
 
