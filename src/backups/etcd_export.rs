@@ -73,7 +73,7 @@ impl Backups {
     }
 
     fn etcd_members(&self) -> Vec<etcd::Member> {
-        let members = self.members.known_members().into_iter().map(|member| {
+        let members = self.members.changes.known_members().into_iter().map(|member| {
             let attributes = member.attributes.unwrap_or_else(|| MemberAttributes {
                 name: format!("node-{}", member.id),
                 peer_urls: vec![self.node.peer_url(&member.addr)],

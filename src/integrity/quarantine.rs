@@ -102,7 +102,7 @@ impl Integrity {
         };
         self.node.vote_guard.forbid_leadership(!may_lead);
         if !may_lead && self.consensus.is_leader() {
-            match tokio::time::timeout(STEP_TIMEOUT, self.members.transfer_local(None)).await {
+            match tokio::time::timeout(STEP_TIMEOUT, self.members.leadership.transfer_local(None)).await {
                 Ok(Ok(leader)) => tracing::info!(leader, "transferred leadership"),
                 Ok(Err(error)) => tracing::warn!(
                     code = "leader_transfer_failed",

@@ -146,16 +146,16 @@ impl Bootstrapper<'_> {
                 attributes.peer_urls.join(",")
             ));
         }
-        let (before, discovery) = (self.stable.take(), members.discover().await);
+        let (before, discovery) = (self.stable.take(), members.bootstrap.discover().await);
         if config.etcd.is_none() && !discovery.clustered.is_empty() {
             return self.join(&discovery.clustered).await;
         }
-        if let Some(blocker) = members.auto_bootstrap_blocker(&discovery) {
+        if let Some(blocker) = members.bootstrap.auto_bootstrap_blocker(&discovery) {
             return Err(blocker);
         }
         let rounds = before.filter(|(before, _)| *before == discovery).map_or(0, |(_, rounds)| rounds + 1);
         if rounds >= self.required_rounds && discovery.bootstrap_node() == Some(members.node.id()) {
-            members.bootstrap_from(&discovery).await.map_err(|error| error.to_string())?;
+            members.bootstrap.bootstrap_from(&discovery).await.map_err(|error| error.to_string())?;
         }
         self.stable = Some((discovery, rounds));
         Ok(())
@@ -166,7 +166,7 @@ impl Bootstrapper<'_> {
         let votes = self.members.node.config.network.join_as == JoinAs::Voter;
         let mut rejections = Vec::new();
         for addr in addrs {
-            let Err(rejection) = self.members.request_join(addr, votes).await else {
+            let Err(rejection) = self.members.bootstrap.request_join(addr, votes).await else {
                 self.join_accepted = true;
                 return Ok(());
             };
@@ -207,12 +207,13 @@ async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
     while members.consensus.ready().await.is_err() {
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
-    members.has_served.store(true, Ordering::Relaxed);
-    while members.ready().await.is_err() {
+    members.peers.has_served.store(true, Ordering::Relaxed);
+    while members.changes.ready().await.is_err() {
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
     // A script that waits for these lines may then ask any member for the member list.
-    let is_published = tokio::time::timeout(PUBLISH_TIMEOUT, members.wait_until_published()).await.is_ok();
+    let is_published =
+        tokio::time::timeout(PUBLISH_TIMEOUT, members.changes.wait_until_published()).await.is_ok();
     // Scripts for etcd 3.4 wait for one or both of these lines, then send requests immediately.
     tracing::info!("cluster-version" = ETCD_CLUSTER_VERSION, "enabled capabilities for version");
     let id = format!("{:x}", members.node.id());
@@ -240,7 +241,7 @@ async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
         }
     }
     if !is_published {
-        members.wait_until_published().await;
+        members.changes.wait_until_published().await;
         log_published();
     }
 }
@@ -249,7 +250,7 @@ async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
 /// Bitnami's image waits for it at every restart.
 async fn announce_peer(members: &Members) {
     loop {
-        if let Some(peer) = members.reachable_peer().await
+        if let Some(peer) = members.peers.reachable_peer().await
             && members.consensus.ready().await.is_ok()
         {
             let (local, remote) = (format!("{:x}", members.node.id()), format!("{peer:x}"));
@@ -345,7 +346,7 @@ mod tests {
         };
         assert_eq!(name(), ["a"], "the node knows its own name immediately");
         node.run(async {
-            let published = members.wait_until_published();
+            let published = members.changes.wait_until_published();
             tokio::time::timeout(Duration::from_secs(60), published)
                 .await
                 .expect("the cluster elects a leader");

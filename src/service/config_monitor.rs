@@ -46,7 +46,7 @@ impl Service {
             if *id == self.node.id() {
                 return Ok(self.status());
             }
-            self.members.status_of(*id, &member.addr).await.map_err(|_| *id)
+            self.members.peers.status_of(*id, &member.addr).await.map_err(|_| *id)
         });
         let responses = join_all(requests).await;
         let unreachable: BTreeSet<_> = responses.iter().filter_map(|it| it.as_ref().err().copied()).collect();

@@ -165,7 +165,7 @@ impl Service {
         out.gauge(
             "ready",
             "Whether this node can serve a linearizable read (0 or 1)",
-            u64::from(self.members.not_ready_reason().is_none()),
+            u64::from(self.members.changes.not_ready_reason().is_none()),
         );
         out.gauge(
             "replication_lag_seconds",

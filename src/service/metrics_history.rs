@@ -205,7 +205,7 @@ impl Service {
         let requests = others.map(|(id, member)| async move {
             let request = PeerStatusRequest { samples_after: Some(history.last_step(*id)) };
             // An unresponsive member leaves a gap, which is filled once it responds again.
-            if let Ok((_, response)) = self.members.request_status(*id, &member.addr, &request).await
+            if let Ok((_, response)) = self.members.peers.request_status(*id, &member.addr, &request).await
                 && let Ok(Samples { samples }) = serde_json::from_slice(&response)
             {
                 history.add(samples, unix_ms());
@@ -229,7 +229,7 @@ async fn run(service: Weak<Service>, mut previous: CounterReading) -> Option<()>
             // Round, because the timer and the wall clock may differ slightly.
             step: (now_ms + STEP_MS / 2) / STEP_MS,
             node: service.node.id(),
-            ready: service.members.not_ready_reason().is_none(),
+            ready: service.members.changes.not_ready_reason().is_none(),
             metrics: current.since(&previous),
         };
         service.stats.history.add(service.node.is_member().then_some(sample), now_ms);

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 
-use super::Service;
+use super::{JoinRequest, Service};
 use crate::error::Error;
 use crate::memory_budget::ResponseReservation;
 use crate::openraft_network::Inbound;
@@ -100,7 +100,8 @@ impl Service {
             // The handshake does not require the sender to belong to this node's cluster.
             inbound.check_handshake(headers(&rpc)?)?;
             let handshake = read(inbound, &mut rpc, MAX_HANDSHAKE_BYTES).await?;
-            return self.json(&self.members.handle_handshake(parse(&handshake)?, rpc.knows_secret()).await?);
+            return self
+                .json(&self.members.peers.handle_handshake(parse(&handshake)?, rpc.knows_secret()).await?);
         }
         let sender = check_sender(inbound, &rpc)?;
         if let Some(peer) = sender.node {
@@ -155,7 +156,13 @@ impl Service {
                 // Check again with the latest auth store: the leader trusts this node and does not see the
                 // original sender.
                 check_sender(inbound, &rpc)?;
-                return self.json(&self.members.handle_join(join_request).await);
+                let JoinRequest { id, addr, votes } = join_request;
+                let result = self
+                    .members
+                    .changes
+                    .manage(ManageRequest::Join { id, addr, votes }, self.node.request_timeout())
+                    .await;
+                return self.json(&result.unwrap_or_else(|error| self.failed(error)));
             }
             _ => return Err(Error::NotFound(format!("{path} is not a peer RPC"))),
         };
@@ -169,11 +176,15 @@ impl Service {
         } else if let ManageRequest::SendState { to, past } = request {
             self.maintenance.integrity.send_state(to, past).await.map(|()| ManageResponse::Done)
         } else if let ManageRequest::Init { members } = request {
-            self.members.init(members).await.map(|()| ManageResponse::Done)
+            self.members.bootstrap.init(members).await.map(|()| ManageResponse::Done)
         } else {
-            self.members.manage_local(request, self.node.request_timeout()).await
+            self.members.changes.manage_local(request, self.node.request_timeout()).await
         };
-        result.unwrap_or_else(|error| ManageResponse::Failed(ManageError::from_error(self.node.id(), error)))
+        result.unwrap_or_else(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: Error) -> ManageResponse {
+        ManageResponse::Failed(ManageError::from_error(self.node.id(), error))
     }
 
     fn json(&self, response: &impl Serialize) -> Result<(&'static str, PeerResponse), Error> {

@@ -92,7 +92,7 @@ impl Service {
 
     /// Returns whether this node is a learner, other than one that serves while its promotion waits for a voter.
     pub fn is_learner(&self) -> bool {
-        self.consensus.is_learner() && !self.members.is_promotion_deferred()
+        self.consensus.is_learner() && !self.members.changes.is_promotion_deferred()
     }
 
     /// Returns whether this node knows of a confirmed leader.
@@ -105,7 +105,7 @@ impl Service {
     /// # Errors
     /// [`Error::Unavailable`] with the reason if it is not ready.
     pub async fn ready(&self) -> Result<(), Error> {
-        self.members.ready().await
+        self.members.changes.ready().await
     }
 
     /// Waits until this node's connectivity to the cluster has been at `limit` or worse for some time.
@@ -115,13 +115,13 @@ impl Service {
 
     /// Returns the members' HTTP client URLs known to this node.
     pub fn http_urls(&self) -> Vec<String> {
-        self.members.http_urls()
+        self.members.peers.http_urls()
     }
 
     /// Returns the members' HTTP client URLs, after briefly waiting for those that are still unknown. Use it
     /// for responses that clients cache.
     pub async fn discover_http_urls(&self) -> Vec<String> {
-        self.members.refresh_client_addrs(&self.consensus.raft_status().membership).await;
+        self.members.peers.refresh_client_addrs(&self.consensus.raft_status().membership).await;
         self.http_urls()
     }
 

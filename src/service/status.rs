@@ -62,10 +62,10 @@ impl Service {
             with_auth_hash(store.state_hash(), self.node.state_machine.auth_store().hash());
         let disk = self.node.space.usage();
         let index = |log_id: Option<crate::LogId>| log_id.map(|it| it.index);
-        let not_ready_reason = self.members.not_ready_reason();
+        let not_ready_reason = self.members.changes.not_ready_reason();
         Status {
             node_id: self.node.id(),
-            name: self.members.name_of(self.node.id()),
+            name: self.members.changes.name_of(self.node.id()),
             cluster_name: self.node.config.cluster_name.clone(),
             cluster_id: self.node.cluster_id(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -79,7 +79,7 @@ impl Service {
             term: metrics.current_term,
             leader_id: self.consensus.readiness.leader(),
             leader_priority: self.node.config.raft.leader_priority,
-            priority_blocker: self.members.priority_blocker(),
+            priority_blocker: self.members.leadership.priority_blocker(),
             ready: not_ready_reason.is_none(),
             not_ready_reason,
             cannot_vote: self.node.vote_blocker(),
@@ -132,19 +132,23 @@ impl Service {
     /// Currently never fails; unreachable members are reported in the response.
     pub(super) async fn cluster_status(&self, timeout: Duration) -> Result<ClusterStatus, Error> {
         let status = self.consensus.raft_status();
-        let progress = self.members.known_progress(timeout).await;
+        let progress = self.members.changes.known_progress(timeout).await;
         let voters: std::collections::BTreeSet<_> = status.membership.voter_ids().collect();
         let nodes: Vec<_> =
             status.membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect();
         let requests = nodes.iter().map(|(id, addr)| async move {
-            if *id == self.node.id() { Ok(self.status()) } else { self.members.status_of(*id, addr).await }
+            if *id == self.node.id() {
+                Ok(self.status())
+            } else {
+                self.members.peers.status_of(*id, addr).await
+            }
         });
         let statuses = join_all(requests).await;
         let responded =
             |id: NodeId| nodes.iter().zip(&statuses).any(|((node, _), status)| *node == id && status.is_ok());
         let leader_id = self.consensus.readiness.leader().filter(|leader| responded(*leader));
         let config_check = check_reports(statuses.iter().flatten().map(Report::from), leader_id);
-        let pending_updates = self.members.pending_address_updates();
+        let pending_updates = self.members.changes.pending_address_updates();
         let members = nodes.iter().zip(statuses).map(|((id, addr), status)| {
             let (last_log_index, matched) = &progress;
             let mut matched_index = matched.iter().find(|(node, _)| node == id).and_then(|(_, index)| *index);
@@ -161,13 +165,13 @@ impl Service {
             };
             MemberStatus {
                 id: *id,
-                name: self.members.name_of(*id),
+                name: self.members.changes.name_of(*id),
                 addr: addr.clone(),
-                client_addr: self.members.http_addr(*id, addr),
+                client_addr: self.members.peers.http_addr(*id, addr),
                 pending_addr: pending_updates.iter().find(|it| it.id == *id).map(|it| it.addr.clone()),
                 role: if voters.contains(id) { MemberRole::Voter } else { MemberRole::Learner },
                 leader: leader_id == Some(*id),
-                leader_priority: self.members.priority_of(*id),
+                leader_priority: self.members.peers.priority_of(*id),
                 reachable: status.is_some(),
                 matched_index,
                 lag,
@@ -176,7 +180,8 @@ impl Service {
             }
         });
         let members: Vec<_> = members.collect();
-        let added = self.members.known_members().into_iter().chain(self.members.pending_members());
+        let added =
+            self.members.changes.known_members().into_iter().chain(self.members.changes.pending_members());
         let unpromoted = added.filter(|it| !it.is_learner && !voters.contains(&it.id));
         let mut advice = kvorum_api::advise(&members, leader_id);
         advice.extend(unpromoted.map(|it| Advice::awaiting_promotion(it.id, &it.addr)));

@@ -12,15 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 
+use super::Bootstrap;
 use crate::NodeId;
-use crate::members::Members;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::openraft_network::transport::ANY_NODE;
 use crate::store::data_dir::ClusterId;
 
 /// The result of one round of discovery.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DiscoveryResult {
+pub(crate) struct DiscoveryResult {
     /// The nodes available as initial voters, with their addresses. Includes this node if it is available.
     pub(in crate::members) voters: BTreeMap<NodeId, String>,
     /// The incarnations of all available nodes, so that a restart changes the result.
@@ -82,7 +82,7 @@ struct ListedPeer<'a> {
     addr: &'a str,
 }
 
-impl Members {
+impl Bootstrap {
     /// Probes all nodes in this node's peer list.
     pub(crate) async fn discover(&self) -> DiscoveryResult {
         let mut discovery = DiscoveryResult::default();
@@ -94,7 +94,7 @@ impl Members {
         let probes = self
             .listed_peers()
             .into_iter()
-            .map(|it| async move { (self.probe(ANY_NODE, it.addr).await, it) });
+            .map(|it| async move { (self.peers.probe(ANY_NODE, it.addr).await, it) });
         let (key, is_etcd_mode) = (self.node.config.initial_cluster_key(), self.node.config.etcd.is_some());
         let restored = self.node.config.restored_data();
         for (response, ListedPeer { id, name, addr }) in join_all(probes).await {
@@ -145,7 +145,7 @@ impl Members {
     }
 
     /// Returns why the discovered nodes cannot bootstrap automatically and what to do, or `None` if they can.
-    pub fn auto_bootstrap_blocker(&self, discovery: &DiscoveryResult) -> Option<String> {
+    pub(crate) fn auto_bootstrap_blocker(&self, discovery: &DiscoveryResult) -> Option<String> {
         let DiscoveryResult { unreachable, mismatched, blockers, voters, .. } = discovery;
         if !blockers.is_empty() {
             return Some([&blockers[..], &unreachable[..]].concat().join("; "));
@@ -182,8 +182,8 @@ impl Members {
     }
 
     /// Returns the addresses in the peer list, without this node's where it can be identified.
-    pub(in crate::members) fn listed_addrs(&self) -> Vec<&str> {
-        self.listed_peers().into_iter().map(|it| it.addr).collect()
+    pub(in crate::members) fn listed_addrs(&self) -> Vec<String> {
+        self.listed_peers().into_iter().map(|it| it.addr.to_owned()).collect()
     }
 
     /// Returns the peer list, without this node where it can be identified.
@@ -226,7 +226,7 @@ impl Members {
                 "this node is a member of cluster {cluster} and has lost its data directory; the leader readmits it once a quorum of the other members is running"
             ));
         }
-        let mut own = self.handshake_response(true).await.map_err(|error| error.to_string())?;
+        let mut own = self.peers.handshake_response(true).await.map_err(|error| error.to_string())?;
         if let Some(it) = self.node.data.cluster_state().filter(|it| own.initialized || it.joined) {
             return Err(self.awaiting_leader_message(it.cluster_id));
         }

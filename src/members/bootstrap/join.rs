@@ -1,7 +1,7 @@
-//! Join requests: how a node without a cluster asks to be added, and how members handle that.
+//! Join requests: how a node without a cluster asks to be added.
 //!
 //! The node contacts the members in its `--join` list. They forward the request to the leader, which adds the
-//! node as it does on an operator's request (`learners.rs`). The cluster secret is never sent to the node:
+//! node as it does on an operator's request (`changes/learners.rs`). The cluster secret is never sent to the node:
 //! the operator configures it.
 
 use std::time::Duration;
@@ -9,9 +9,9 @@ use std::time::Duration;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
+use super::Bootstrap;
 use crate::NodeId;
-use crate::members::Members;
-use crate::openraft_network::forward::{ManageError, ManageRequest, ManageResponse};
+use crate::openraft_network::forward::ManageResponse;
 use crate::openraft_network::transport::{ANY_NODE, JOIN_PATH, PeerError, Purpose};
 
 /// How long the cluster may take to add the node.
@@ -55,15 +55,15 @@ pub enum JoinRejected {
     },
 }
 
-impl Members {
+impl Bootstrap {
     /// Asks the node at `addr` to add this node to its cluster as a learner, to be promoted later if `votes`
     /// is set.
     ///
     /// # Errors
     /// See [`JoinRejected`]. If only the response was lost, the node may have been added anyway.
-    pub async fn request_join(&self, addr: &str, votes: bool) -> Result<(), JoinRejected> {
+    pub(crate) async fn request_join(&self, addr: &str, votes: bool) -> Result<(), JoinRejected> {
         let failed = |reason: String| JoinRejected::Failed { addr: addr.to_owned(), reason };
-        let peer = self.probe(ANY_NODE, addr).await.map_err(|error| failed(describe(&error)))?;
+        let peer = self.peers.probe(ANY_NODE, addr).await.map_err(|error| failed(describe(&error)))?;
         let id = peer.node_id;
         let (own_id, own_addr) = (self.node.id(), self.node.addrs.advertise.clone());
         let request = JoinRequest { id: own_id, addr: own_addr.clone(), votes };
@@ -84,15 +84,6 @@ impl Members {
             Err(error) => Err(failed(format!("invalid response: {error}"))),
         }
     }
-
-    /// Handles a join request by having the leader admit the node. Does not wait for it to catch up.
-    pub async fn handle_join(&self, request: JoinRequest) -> ManageResponse {
-        let JoinRequest { id, addr, votes } = request;
-        match self.manage(ManageRequest::Join { id, addr, votes }, self.node.request_timeout()).await {
-            Ok(response) => response,
-            Err(error) => ManageResponse::Failed(ManageError::from_error(self.node.id(), error)),
-        }
-    }
 }
 
 /// Describes `error` without the node's id, because only its address is known.
@@ -110,7 +101,8 @@ mod tests {
     fn unreachable_join_address_is_reported_with_remedy() {
         let node = Node::start(NOWHERE, |_| {});
         let members = &node.replica.members;
-        let failed = node.run(members.request_join(&NOWHERE.to_string(), true)).unwrap_err().to_string();
+        let failed =
+            node.run(members.bootstrap.request_join(&NOWHERE.to_string(), true)).unwrap_err().to_string();
         assert!(failed.contains(&NOWHERE.to_string()) && failed.contains("--join"), "{failed}");
         assert!(!members.node.is_member());
     }

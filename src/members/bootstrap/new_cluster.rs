@@ -16,16 +16,16 @@ use std::collections::BTreeMap;
 
 use openraft::errors::{InitializeError, RaftError};
 
+use super::Bootstrap;
 use super::discovery::DiscoveryResult;
 use crate::error::Error;
-use crate::members::Members;
 use crate::members::changes::learners::check_member;
 use crate::members::peers::handshake::handshake_error;
 use crate::openraft_network::forward::ManageRequest;
 use crate::store::data_dir::{ClusterId, DataDirError};
 use crate::{Member, NodeId};
 
-impl Members {
+impl Bootstrap {
     /// Bootstraps a cluster on an operator's request, from the `given` members or else from this node and its
     /// reachable listed peers.
     ///
@@ -67,7 +67,7 @@ impl Members {
         }
         match bootstrap_node.filter(|id| *id != self.node.id()).and_then(|id| members.get_key_value(&id)) {
             Some((id, addr)) => {
-                self.manage_remote(&ManageRequest::Init { members: given }, *id, addr).await?;
+                self.peers.manage_remote(&ManageRequest::Init { members: given }, *id, addr).await?;
                 if members.contains_key(&self.node.id()) {
                     self.await_first_entry().await;
                 }
@@ -82,7 +82,7 @@ impl Members {
     /// # Errors
     /// [`Error::Invalid`] if a node has become unreachable, and [`Error::Conflict`] if one has joined another
     /// cluster. The call can be retried.
-    pub async fn bootstrap_from(&self, discovery: &DiscoveryResult) -> Result<(), Error> {
+    pub(crate) async fn bootstrap_from(&self, discovery: &DiscoveryResult) -> Result<(), Error> {
         self.bootstrap(discovery.voters.clone(), discovery).await
     }
 
@@ -118,7 +118,7 @@ impl Members {
 
     /// Returns the cluster id of this node's earlier bootstrap attempt, if any.
     fn pending_cluster_id(&self) -> Option<ClusterId> {
-        self.node.data.cluster_state().map(|it| it.cluster_id).or(self.bootstrap_id.get().copied())
+        self.node.data.cluster_state().map(|it| it.cluster_id).or(self.cluster_id.get().copied())
     }
 
     async fn bootstrap(
@@ -127,7 +127,7 @@ impl Members {
         discovery: &DiscoveryResult,
     ) -> Result<(), Error> {
         let own_id = self.node.id();
-        let _change_guard = self.change_lock.lock().await;
+        let _guard = self.lock.lock().await;
         self.ensure_unclaimed().await?;
         // Resume an earlier attempt that was interrupted between the steps below.
         let pending_id = self
@@ -136,7 +136,7 @@ impl Members {
         let members = self.check_initial_members(members.into_iter().collect(), pending_id).await?;
         let cluster_id =
             pending_id.map_or_else(ClusterId::random, Ok).map_err(|error| self.node.internal(error))?;
-        let cluster_id = *self.bootstrap_id.get_or_init(|| cluster_id);
+        let cluster_id = *self.cluster_id.get_or_init(|| cluster_id);
         let restored = self.node.config.restored_data();
         let is_restored = restored.is_some();
         if is_restored && !self.node.data.needs_force_new_cluster() {
@@ -154,15 +154,18 @@ impl Members {
                     if has_cluster { self.already_initialized_error() } else { self.node.internal(error) }
                 })?;
             } else {
-                let peer =
-                    self.probe(*id, &member.addr).await.map_err(|error| handshake_error(*id, &error))?;
+                let peer = self
+                    .peers
+                    .probe(*id, &member.addr)
+                    .await
+                    .map_err(|error| handshake_error(*id, &error))?;
                 if peer.restored.as_deref() != restored {
                     let advice = "restore the same snapshot on all members, or on none";
                     return Err(Error::Invalid(format!(
                         "node {id} has different data from this node; {advice}"
                     )));
                 }
-                self.grant_join(&peer, &member.addr, cluster_id, None).await?;
+                self.peers.grant_join(&peer, &member.addr, cluster_id, None).await?;
             }
         }
         if is_restored {
@@ -186,7 +189,7 @@ impl Members {
     /// initialized even if this times out.
     async fn await_first_entry(&self) {
         let (mut status, mut applied) =
-            (self.consensus.raft_status.clone(), self.node.state_machine.watch_applied());
+            (self.peers.consensus.raft_status.clone(), self.node.state_machine.watch_applied());
         let settled = async {
             let _ = status.wait_for(|status| status.leader.is_some()).await;
             // Wait for the leader's first entry, which follows the membership entry.
@@ -218,11 +221,11 @@ impl Members {
             )));
         }
         if let Some(own) = checked.get(&own_id).filter(|own| own.addr != self.node.addrs.advertise) {
-            self.reject_wrong_port(&own.addr).await?;
+            self.peers.reject_wrong_port(&own.addr).await?;
         }
         for (id, member) in checked.iter().filter(|(id, _)| **id != own_id) {
             let handshake =
-                self.probe(*id, &member.addr).await.map_err(|error| handshake_error(*id, &error))?;
+                self.peers.probe(*id, &member.addr).await.map_err(|error| handshake_error(*id, &error))?;
             let pending_id = pending_id.map(|cluster_id| cluster_id.to_string());
             if handshake.initialized || (handshake.cluster_id.is_some() && handshake.cluster_id != pending_id)
             {

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::Changes;
 use crate::NodeId;
 use crate::command::{MemberAttributes, MemberChange};
 use crate::consensus::raft_status::RaftStatus;
-use crate::members::Members;
 use crate::store::apply::{AttributesByMember, published, stored_attributes};
 use crate::store::data_dir::membership_cache::save_peer_urls;
 
@@ -22,19 +22,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PUBLISH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Keeps the member attributes up to date until Raft stops or the node is dropped.
-pub(crate) async fn run(members: Weak<Members>, mut status: watch::Receiver<RaftStatus>) {
+pub(super) async fn run(changes: Weak<Changes>, mut status: watch::Receiver<RaftStatus>) {
     let mut cached = BTreeMap::new();
     // This wait completes only when Raft stops.
     while tokio::time::timeout(CHECK_INTERVAL, status.wait_for(|_| false)).await.is_err() {
-        let Some(members) = members.upgrade() else { return };
-        members.cache_peer_urls(&mut cached).await;
-        if members.consensus.has_leader() {
-            members.publish_attributes().await;
+        let Some(changes) = changes.upgrade() else { return };
+        changes.cache_peer_urls(&mut cached).await;
+        if changes.consensus.has_leader() {
+            changes.publish_attributes().await;
         }
     }
 }
 
-impl Members {
+impl Changes {
     /// Returns all members' attributes from the local state.
     pub(crate) fn member_attributes(&self) -> AttributesByMember {
         stored_attributes(&self.node.state_machine.mvcc()).unwrap_or_else(|error| {

@@ -14,39 +14,39 @@ use futures_util::future::join_all;
 use openraft::ServerState;
 use tokio::sync::watch;
 
+use super::Changes;
 use crate::command::Write;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
-use crate::members::Members;
 
 /// Interval between checks of the members' feature levels.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until Raft stops, the node is dropped, or the cluster reaches the highest level that this node
 /// supports.
-pub(crate) async fn run(members: Weak<Members>, mut status: watch::Receiver<RaftStatus>) {
+pub(super) async fn run(changes: Weak<Changes>, mut status: watch::Receiver<RaftStatus>) {
     while status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {
-        let Some(members) = members.upgrade() else { return };
-        if members.node.feature_level() >= members.node.config.feature_level {
+        let Some(changes) = changes.upgrade() else { return };
+        if changes.node.feature_level() >= changes.node.config.feature_level {
             return;
         }
         // The lock is held by a node that is joining, which may be of another release.
-        if members.node.config.auto_finalize
-            && let Ok(_join_guard) = members.join_lock.try_lock()
-            && let Err(error) = members.raise_feature_level(false).await
+        if changes.node.config.auto_finalize
+            && let Ok(_membership_guard) = changes.leadership.membership_lock.try_lock()
+            && let Err(error) = changes.raise_feature_level(false).await
         {
             tracing::debug!(%error, "failed to raise the feature level; retrying");
         }
-        drop(members);
+        drop(changes);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-impl Members {
+impl Changes {
     /// Queries all members, and raises the level to the highest that all of them support. Unless an operator
     /// `is_finalizing`, any member can hold it. Returns the cluster's level.
     ///
-    /// No node may join between the query and the commit. The caller holds the join lock to prevent that on this
+    /// No node may join between the query and the commit. The caller holds the membership lock to prevent that on this
     /// leader, and the term in the command covers other leaders.
     ///
     /// # Errors
@@ -59,7 +59,7 @@ impl Members {
         }
         let incomplete = |message| Error::Conflict { code: "upgrade_incomplete", message };
         let others = status.membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.node.id());
-        let probes = join_all(others.map(|id| async move { (id, self.probe_member(id).await) })).await;
+        let probes = join_all(others.map(|id| async move { (id, self.peers.probe_member(id).await) })).await;
         let mut supported = vec![(self.node.config.feature_level, self.node.id())];
         for (id, probe) in probes {
             let member = probe.map_err(|error| {

@@ -23,7 +23,7 @@ use crate::members::peers::progress::is_switchover;
 const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Completes interrupted changes until Raft stops.
-pub(crate) async fn run(raft: Raft, mut status: watch::Receiver<RaftStatus>) {
+pub(super) async fn run(raft: Raft, mut status: watch::Receiver<RaftStatus>) {
     loop {
         let Ok((joint, demotes)) = status
             .wait_for(leads_joint)

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::Changes;
 use crate::command::{MemberAttributes, MemberChange};
 use crate::error::Error;
-use crate::members::Members;
 use crate::members::peers::handshake::{HandshakeResponse, handshake_error};
 use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up, target_voters};
 use crate::openraft_network::transport::ANY_NODE;
@@ -20,7 +20,7 @@ use crate::{Member, NodeId, StoredMembership};
 /// Maximum length of a host name plus port.
 const MAX_ADDR_BYTES: usize = 255 + 6;
 
-impl Members {
+impl Changes {
     /// Validates a request to add a node, to be promoted later if `votes` is set. Returns the node's
     /// handshake response, or `None` if there is nothing to do. Has no side effects.
     ///
@@ -43,7 +43,7 @@ impl Members {
         if !is_member {
             self.require_own_addr().await?;
         }
-        let handshake = self.probe(id, addr).await.map_err(|error| handshake_error(id, &error))?;
+        let handshake = self.peers.probe(id, addr).await.map_err(|error| handshake_error(id, &error))?;
         self.check_new_node(id, addr, &handshake)?;
         Ok(Some(handshake))
     }
@@ -60,7 +60,7 @@ impl Members {
         let Some(handshake) = self.check_join(id, addr, votes).await? else { return Ok(()) };
         let is_member = self.consensus.raft_status().membership.get_node(&id).is_some();
         if !is_member {
-            self.require_current_quorum().await?;
+            self.peers.require_current_quorum().await?;
         }
         // A member that lost its data directory is readmitted by `rejoin.rs` instead.
         if !is_member && handshake.cluster_id.is_none() {
@@ -70,9 +70,11 @@ impl Members {
             |it: &MemberAttributes| it.will_vote == Some(true) && it.peer_addrs().any(|it| it == addr);
         let votes = votes || self.member_attributes().values().any(is_pending_voter);
         // An earlier addition of this ID may have failed after it had recorded the intent.
-        if votes || self.awaiting_promotion().contains(&id) {
+        if votes || self.peers.awaiting_promotion().contains(&id) {
             self.commit_member_change(MemberChange::SetIntent { id, votes, term }).await?;
-            if self.awaiting_promotion().contains(&id) != votes && !self.node.state_machine.has_voter(id) {
+            if self.peers.awaiting_promotion().contains(&id) != votes
+                && !self.node.state_machine.has_voter(id)
+            {
                 return Err(Error::unavailable(format!("the leader changed before node {id} was added")));
             }
         }
@@ -118,6 +120,7 @@ impl Members {
         let Some(listed) = listed.filter(|listed| listed != advertised) else { return Ok(()) };
         // A host name and an IP address may both refer to this node.
         if self
+            .peers
             .probe(ANY_NODE, &listed)
             .await
             .is_ok_and(|it| it.incarnation == self.node.vote_guard.incarnation())
@@ -134,7 +137,7 @@ impl Members {
     /// Checks that this node still leads, and that no other change has canceled the addition of node `id`. A retry
     /// would undo that change, so it takes precedence.
     pub(super) fn require_addition(&self, id: NodeId, votes: bool) -> Result<(), Error> {
-        let has_intent = self.awaiting_promotion().contains(&id);
+        let has_intent = self.peers.awaiting_promotion().contains(&id);
         let membership = self.consensus.raft_status().membership;
         let is_voter = self.node.state_machine.has_voter(id) || target_voters(&membership).contains(&id);
         let is_member = self.node.state_machine.has_member(id) || membership.get_node(&id).is_some();
@@ -151,10 +154,10 @@ impl Members {
         let timeout = self.node.config.raft.learner_catch_up_timeout;
         let deadline = Instant::now() + timeout;
         // This is at or beyond the log end in the node's join grant, which it must reach before it may vote.
-        let (target_index, _) = self.progress_of(id);
+        let (target_index, _) = self.peers.progress_of(id);
         loop {
             self.require_addition(id, votes)?;
-            let (last, matched) = self.progress_of(id);
+            let (last, matched) = self.peers.progress_of(id);
             let has_applied = self.node.state_machine.applied_index().load(Ordering::Acquire) > 0;
             if has_applied && matched >= target_index && is_caught_up(matched, last) {
                 return Ok(());

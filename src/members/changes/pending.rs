@@ -10,29 +10,29 @@ use std::time::Duration;
 use openraft::ServerState;
 use tokio::sync::watch;
 
+use super::Changes;
 use super::list::ClusterMember;
 use crate::NodeId;
 use crate::consensus::consistency::Consistency;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
-use crate::members::Members;
 use crate::openraft_network::transport::ANY_NODE;
 
 /// Interval between probes of the pending members.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Admits pending members whenever this node leads, until Raft stops or the node is dropped.
-pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(super) async fn run(changes: Weak<Changes>, mut raft_status: watch::Receiver<RaftStatus>) {
     // The last error logged for each pending member.
     let mut logged = BTreeMap::new();
     while raft_status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {
         tokio::time::sleep(PROBE_INTERVAL).await;
-        let Some(members) = members.upgrade() else { return };
-        members.add_pending_members(&mut logged).await;
+        let Some(changes) = changes.upgrade() else { return };
+        changes.add_pending_members(&mut logged).await;
     }
 }
 
-impl Members {
+impl Changes {
     /// Admits pending members that are now running. `logged` holds the errors already logged.
     async fn add_pending_members(&self, logged: &mut BTreeMap<NodeId, String>) {
         let all_attributes = self.member_attributes();
@@ -40,7 +40,7 @@ impl Members {
         logged.retain(|id, _| all_attributes.contains_key(id));
         for pending in self.pending_members() {
             // A pending member that is not running yet does not respond.
-            let Ok(peer) = self.probe(ANY_NODE, &pending.addr).await else { continue };
+            let Ok(peer) = self.peers.probe(ANY_NODE, &pending.addr).await else { continue };
             // This is the removed member that is being replaced. It must not get a vote just before it is wiped.
             if peer.has_served && peer.cluster_id == self.node.cluster_id() {
                 continue;
@@ -64,7 +64,7 @@ impl Members {
 
     /// Adds node `id` at `addr` as the `pending` member, unless that was removed or updated during the probe.
     async fn admit(&self, pending: &ClusterMember, id: NodeId, addr: &str) -> Result<(), Error> {
-        let _join_guard = self.join_lock.lock().await;
+        let _membership_guard = self.leadership.membership_lock.lock().await;
         self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
         if self.consensus.is_leader() && self.pending_members().contains(pending) {
             self.join_local(id, addr, !pending.is_learner, self.node.request_timeout()).await?;

@@ -16,11 +16,11 @@ use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::Changes;
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::members::Members;
 use crate::members::peers::progress::{POLL_INTERVAL, target_voters};
 use crate::members::peers::quorum::Unavailable;
 
@@ -33,7 +33,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(400);
 const MAX_READINESS_DELAY: Duration = Duration::from_secs(10);
 
 /// Promotes learners while node `id` leads, and times its own wait while it is one. Runs until Raft stops.
-pub(crate) async fn run(members: Weak<Members>, id: NodeId, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(super) async fn run(changes: Weak<Changes>, id: NodeId, mut raft_status: watch::Receiver<RaftStatus>) {
     let has_work = |status: &RaftStatus| {
         status
             .membership
@@ -45,16 +45,16 @@ pub(crate) async fn run(members: Weak<Members>, id: NodeId, mut raft_status: wat
     let (mut waited, mut logged) = (Duration::ZERO, None);
     while raft_status.wait_for(|status| has_work(status) || !waited.is_zero()).await.is_ok() {
         sleep(CHECK_INTERVAL + if logged.is_some() { RETRY_BACKOFF } else { Duration::ZERO }).await;
-        let Some(members) = members.upgrade() else { return };
-        let voters = target_voters(&members.consensus.raft_status().membership);
-        if !members.has_intent() {
+        let Some(changes) = changes.upgrade() else { return };
+        let voters = target_voters(&changes.consensus.raft_status().membership);
+        if !changes.has_intent() {
             waited = Duration::ZERO;
-        } else if voters.len() > 1 && raises_quorum(&voters) && members.consensus.not_ready_reason().is_none()
+        } else if voters.len() > 1 && raises_quorum(&voters) && changes.consensus.not_ready_reason().is_none()
         {
             waited += CHECK_INTERVAL;
         }
-        members.is_promotion_deferred.store(waited >= MAX_READINESS_DELAY, Ordering::Relaxed);
-        let blocker = members.promote_next().await.err().map(|error| error.to_string());
+        changes.is_promotion_deferred.store(waited >= MAX_READINESS_DELAY, Ordering::Relaxed);
+        let blocker = changes.promote_next().await.err().map(|error| error.to_string());
         if let Some(reason) = blocker.as_ref().filter(|_| blocker != logged) {
             tracing::info!(reason, "learner not promoted yet; retrying");
         }
@@ -67,12 +67,12 @@ fn raises_quorum(voters: &BTreeSet<NodeId>) -> bool {
     !voters.len().is_multiple_of(2)
 }
 
-impl Members {
+impl Changes {
     /// Returns whether this node was added as a voter and does not vote yet.
     fn has_intent(&self) -> bool {
         // Every linearizable read gets here, so a voter does not read the store.
         !self.node.state_machine.has_voter(self.node.id())
-            && self.awaiting_promotion().contains(&self.node.id())
+            && self.peers.awaiting_promotion().contains(&self.node.id())
     }
 
     /// Returns whether this node serves as a learner, because its promotion has been waiting for another voter.
@@ -146,7 +146,7 @@ impl Members {
         // The probe of a dead voter must not hold the lock, which its removal needs. If an operator's change comes in
         // between, the precondition fails.
         self.check_promotion(id, target_voters(&membership)).await?;
-        let _join_guard = self.join_lock.lock().await;
+        let _membership_guard = self.leadership.membership_lock.lock().await;
         if self.consensus.raft_status().membership != membership {
             return Ok(());
         }
@@ -165,9 +165,9 @@ impl Members {
     /// need it.
     async fn check_promotion(&self, id: NodeId, voters: BTreeSet<NodeId>) -> Result<(), Error> {
         if !raises_quorum(&voters) {
-            return self.require_current_quorum().await;
+            return self.peers.require_current_quorum().await;
         }
-        let Unavailable { cannot_vote, unreachable } = self.unavailable_among(&voters).await;
+        let Unavailable { cannot_vote, unreachable } = self.peers.unavailable_among(&voters).await;
         let missing = Vec::from_iter(&cannot_vote | &unreachable);
         if missing.is_empty() {
             return Ok(());

@@ -14,10 +14,10 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
 
+use super::Changes;
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
-use crate::members::Members;
 use crate::members::peers::handshake::{HandshakeResponse, handshake_error};
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::ForwardError;
@@ -27,8 +27,8 @@ use crate::store::data_dir::LogPosition;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Readmits members that report belonging to no cluster. Runs until Raft stops or the node is dropped.
-pub(crate) async fn run(
-    members: Weak<Members>,
+pub(super) async fn run(
+    changes: Weak<Changes>,
     transport: Transport,
     mut status: watch::Receiver<RaftStatus>,
 ) {
@@ -39,11 +39,11 @@ pub(crate) async fn run(
             empty_members = transport.peer_status().uninitialized() => empty_members,
             _ = status.wait_for(|_| false) => return,
         };
-        let Some(members) = members.upgrade() else { return };
-        let membership = members.consensus.raft_status().membership;
-        for id in empty_members.into_iter().filter(|_| members.consensus.is_leader()) {
+        let Some(changes) = changes.upgrade() else { return };
+        let membership = changes.consensus.raft_status().membership;
+        for id in empty_members.into_iter().filter(|_| changes.consensus.is_leader()) {
             let Some(member) = membership.get_node(&id) else { continue };
-            match members.rejoin_if_empty(id, &member.addr).await {
+            match changes.rejoin_if_empty(id, &member.addr).await {
                 Ok(was_empty) => {
                     logged.remove(&id);
                     if was_empty {
@@ -67,15 +67,15 @@ pub(crate) async fn run(
                 }
             }
         }
-        drop(members);
+        drop(changes);
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-impl Members {
+impl Changes {
     /// Readmits member `id` at `addr` if its data directory is empty. Returns whether it was empty.
     async fn rejoin_if_empty(&self, id: NodeId, addr: &str) -> Result<bool, Error> {
-        let peer = self.probe(id, addr).await.map_err(|error| handshake_error(id, &error))?;
+        let peer = self.peers.probe(id, addr).await.map_err(|error| handshake_error(id, &error))?;
         // The report may predate the member's readmission.
         if peer.cluster_id.is_some() {
             return Ok(false);
@@ -105,6 +105,6 @@ impl Members {
             return Err(not_leader());
         };
         let log_end = LogPosition { term: vote.leader_id().term, index: last.index };
-        self.grant_join(peer, addr, cluster_state.cluster_id, Some(log_end)).await
+        self.peers.grant_join(peer, addr, cluster_state.cluster_id, Some(log_end)).await
     }
 }

@@ -3,17 +3,16 @@
 //! The leader executes one change at a time. Other nodes forward the request, and retry on the next leader
 //! after a failover. Each wait has its own timeout, and the error says if the operation continues after it.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::Changes;
 use super::learners::check_member;
 use super::voters::in_progress;
 use crate::NodeId;
 use crate::consensus::wait_to_retry;
 use crate::error::{Error, RETRY_AFTER};
-use crate::members::Members;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::members::peers::progress::POLL_INTERVAL;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
@@ -25,16 +24,7 @@ const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(200);
 /// If a request fails with `NotLeader` after this long, the deposed leader may have started executing it.
 const MAY_HAVE_STARTED_AFTER: Duration = Duration::from_secs(1);
 
-impl Members {
-    /// Adds a learner and waits until it has caught up.
-    ///
-    /// # Errors
-    /// [`Error::CatchUp`] on timeout. The learner remains a member and keeps catching up.
-    pub(crate) async fn add_learner(&self, id: NodeId, addr: String, timeout: Duration) -> Result<(), Error> {
-        check_member(id, &addr)?;
-        self.manage(ManageRequest::AddLearner { id, addr, votes: false }, timeout).await.map(|_| ())
-    }
-
+impl Changes {
     /// Adds the node at `addr` as a learner, waits until it has caught up, and promotes it if `votes` is set.
     /// Returns its id, which is fetched from the node unless `id` is given.
     ///
@@ -64,7 +54,7 @@ impl Members {
     async fn await_new_node(&self, addr: &str, timeout: Duration) -> Result<HandshakeResponse, Error> {
         let deadline = Instant::now() + timeout;
         loop {
-            match self.identify(addr).await {
+            match self.peers.identify(addr).await {
                 Err(Error::Unavailable { .. }) if Instant::now() < deadline => {
                     tokio::time::sleep(HANDSHAKE_BACKOFF).await;
                 }
@@ -75,50 +65,6 @@ impl Members {
         }
     }
 
-    /// Replaces the set of voters with `voters`.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] if the set is empty. Also fails if it names unknown nodes, if no quorum of it is
-    /// reachable and `force` is off, or, even with `force`, if a quorum would need a voter that may not vote.
-    pub(crate) async fn change_membership(
-        &self,
-        voters: BTreeSet<NodeId>,
-        force: bool,
-        timeout: Duration,
-    ) -> Result<(), Error> {
-        if voters.is_empty() {
-            return Err(Error::Invalid(
-                "the set of voters is empty; a cluster needs at least one".to_owned(),
-            ));
-        }
-        self.manage(ManageRequest::ChangeMembership { voters, force }, timeout).await.map(|_| ())
-    }
-
-    /// Promotes a learner that has caught up.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] if the node is already a voter, and [`Error::CatchUp`] if it is too far behind.
-    pub(crate) async fn promote(&self, id: NodeId, timeout: Duration) -> Result<(), Error> {
-        self.manage(ManageRequest::Promote { id }, timeout).await.map(|_| ())
-    }
-
-    /// Removes a voter or learner. A `successor`, which must be a caught-up learner, is promoted in the same
-    /// change.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] if the node is not a member. Also fails if it is the last voter, if no quorum of
-    /// the rest is reachable and `force` is off, if the successor cannot vote yet, or if a quorum would need
-    /// a voter that may not vote.
-    pub(crate) async fn remove_member(
-        &self,
-        id: NodeId,
-        successor: Option<NodeId>,
-        force: bool,
-        timeout: Duration,
-    ) -> Result<(), Error> {
-        self.manage(ManageRequest::RemoveMember { id, successor, force }, timeout).await.map(|_| ())
-    }
-
     /// Executes a management request on the leader, forwarding it if necessary.
     pub(crate) async fn manage(
         &self,
@@ -126,7 +72,7 @@ impl Members {
         timeout: Duration,
     ) -> Result<ManageResponse, Error> {
         let mut deadline = Instant::now() + timeout;
-        let final_deadline = Instant::now() + 2 * self.max_change_duration();
+        let final_deadline = Instant::now() + 2 * self.peers.max_change_duration();
         let mut may_be_done = false;
         let mut status = self.consensus.raft_status.clone();
         loop {
@@ -134,7 +80,7 @@ impl Members {
             let leader = status.borrow_and_update().leader_addr();
             let result = match leader {
                 Some((id, _)) if id == self.node.id() => self.manage_local(request.clone(), timeout).await,
-                Some((id, addr)) => self.manage_remote(&request, id, &addr).await,
+                Some((id, addr)) => self.peers.manage_remote(&request, id, &addr).await,
                 None => Err(Error::unavailable(format!("node {} has no known leader", self.node.id()))),
             };
             let Err(error) = result else { return result };
@@ -172,7 +118,7 @@ impl Members {
     ) -> Result<ManageResponse, Error> {
         self.consensus.require_leadership()?;
         if let ManageRequest::Replication = request {
-            return Ok(self.replication());
+            return Ok(self.peers.replication());
         }
         // A joining node sends this request every second until it is admitted. Check it before taking the
         // lock, so that it does not block operators' changes.
@@ -187,13 +133,13 @@ impl Members {
         };
         // The leader holds this lock briefly for its own work. That is not a conflicting membership change, so
         // the request waits instead of failing.
-        let join_guard = self.join_lock.lock().await;
+        let membership_guard = self.leadership.membership_lock.lock().await;
         self.consensus.require_leadership()?;
         match request {
             ManageRequest::AddLearner { id, addr, votes } => {
                 self.join_local(id, &addr, votes, timeout).await?;
                 // A learner that is slow, or has died, must not hold up other changes, such as its own removal.
-                drop((change_guard, join_guard));
+                drop((change_guard, membership_guard));
                 self.wait_caught_up(id, votes).await?;
                 if votes {
                     self.wait_until_promoted(id, timeout).await?;
@@ -213,12 +159,12 @@ impl Members {
                 self.remove_local(id, successor, force, timeout).await?;
             }
             ManageRequest::TransferLeader { to } => {
-                return Ok(ManageResponse::Leader(self.transfer_manually(to).await?));
+                return Ok(ManageResponse::Leader(self.leadership.transfer_manually(to).await?));
             }
             ManageRequest::FinalizeUpgrade => {
                 return self.raise_feature_level(true).await.map(ManageResponse::FeatureLevel);
             }
-            ManageRequest::Replication => return Ok(self.replication()),
+            ManageRequest::Replication => return Ok(self.peers.replication()),
             ManageRequest::Fingerprint { .. }
             | ManageRequest::SendState { .. }
             | ManageRequest::Init { .. } => {
@@ -226,48 +172,6 @@ impl Members {
             }
         }
         Ok(ManageResponse::Done)
-    }
-
-    /// Transfers leadership to `to`, or to the most up-to-date other voter.
-    ///
-    /// # Errors
-    /// [`Error::Conflict`] if there is no such voter or it is unreachable, [`Error::CatchUp`] if it is too
-    /// far behind, and [`Error::StillRunning`] if it does not take over in time.
-    pub(crate) async fn transfer_leader(
-        &self,
-        to: Option<NodeId>,
-        timeout: Duration,
-    ) -> Result<NodeId, Error> {
-        self.change_leader(ManageRequest::TransferLeader { to }, timeout).await
-    }
-
-    /// Makes the learners `voters` the voters, and the current voters learners. Returns the new leader.
-    pub(crate) async fn switchover(
-        &self,
-        voters: BTreeSet<NodeId>,
-        timeout: Duration,
-    ) -> Result<NodeId, Error> {
-        self.change_leader(ManageRequest::Switchover { voters }, timeout).await
-    }
-
-    async fn change_leader(&self, request: ManageRequest, timeout: Duration) -> Result<NodeId, Error> {
-        let result = self.manage(request, timeout).await?;
-        let ManageResponse::Leader(id) = result else {
-            return Err(self.node.internal(format!("unexpected response {result:?}")));
-        };
-        Ok(id)
-    }
-
-    /// Raises the feature level to the highest that all members support, and returns it.
-    ///
-    /// # Errors
-    /// [`Error::Conflict`] if a member does not respond or has not been upgraded.
-    pub(crate) async fn finalize_upgrade(&self, timeout: Duration) -> Result<u8, Error> {
-        let result = self.manage(ManageRequest::FinalizeUpgrade, timeout).await?;
-        let ManageResponse::FeatureLevel(level) = result else {
-            return Err(self.node.internal(format!("unexpected response {result:?}")));
-        };
-        Ok(level)
     }
 
     /// Returns the leader's last log index and each member's match index, if a leader responds.

@@ -13,11 +13,11 @@ use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::Changes;
 use super::voters::in_progress;
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
-use crate::members::Members;
 use crate::members::leadership::transfer::check_successor;
 use crate::members::peers::progress::{POLL_INTERVAL, is_switchover, target_voters};
 
@@ -27,24 +27,24 @@ const MAX_LAG: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Transfers leadership whenever this node leads as a learner, until Raft stops.
-pub(crate) async fn run(members: Weak<Members>, id: NodeId, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(super) async fn run(changes: Weak<Changes>, id: NodeId, mut raft_status: watch::Receiver<RaftStatus>) {
     let is_demoted = |status: &RaftStatus| {
         status.state == ServerState::Leader
             && status.membership.membership().non_write_voter_ids().any(|it| it == id)
     };
     while raft_status.wait_for(is_demoted).await.is_ok() {
         sleep(RETRY_INTERVAL).await;
-        let Some(members) = members.upgrade() else { return };
-        let _guard = members.join_lock.lock().await;
-        if is_demoted(&members.consensus.raft_status())
-            && let Err(error) = members.transfer_local(None).await
+        let Some(changes) = changes.upgrade() else { return };
+        let _guard = changes.leadership.membership_lock.lock().await;
+        if is_demoted(&changes.consensus.raft_status())
+            && let Err(error) = changes.leadership.transfer_local(None).await
         {
             tracing::warn!(code = "leader_transfer_failed", %error, "failed to transfer leadership; retrying");
         }
     }
 }
 
-impl Members {
+impl Changes {
     /// Performs the remaining steps of a switchover to `voters`, and returns the one that leads.
     pub(super) async fn switchover_local(
         &self,
@@ -68,7 +68,7 @@ impl Members {
         if voters.contains(&self.node.id()) {
             return Ok(self.node.id());
         }
-        self.transfer_local(Some(self.successor_among(voters).await?)).await
+        self.leadership.transfer_local(Some(self.leadership.successor_among(voters).await?)).await
     }
 
     /// Checks that `standby` can take over.
@@ -82,11 +82,11 @@ impl Members {
                 Vec::from_iter(learners)
             )));
         }
-        self.require_current_quorum().await?;
+        self.peers.require_current_quorum().await?;
         let applied = self.node.state_machine.applied_index().load(Ordering::Acquire);
         let deadline = Instant::now() + MAX_LAG;
         loop {
-            let nodes = self.survey(standby.iter().copied()).await;
+            let nodes = self.peers.survey(standby.iter().copied()).await;
             let blocker = standby.iter().find_map(|id| match check_successor(*id, &nodes, applied) {
                 Ok(node) if node.unreachable.contains(&self.node.id()) => {
                     Some(format!("node {id} cannot connect to the leader"))

@@ -19,12 +19,12 @@ use openraft::ChangeMembers;
 use openraft::raft::Precondition;
 use tokio::sync::watch;
 
+use super::Changes;
 use super::learners::check_member;
 use super::voters::in_progress;
 use crate::command::{AddressUpdate, MemberAttributes, MemberChange, Write, dial_addr};
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
-use crate::members::Members;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::openraft_network::transport::ANY_NODE;
 use crate::store::apply::stored_address_update;
@@ -34,26 +34,26 @@ use crate::{Member, NodeId};
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Processes address updates until Raft stops or the node is dropped.
-pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(super) async fn run(changes: Weak<Changes>, mut raft_status: watch::Receiver<RaftStatus>) {
     let (mut found, mut logged) = (Vec::new(), BTreeMap::new());
     while !matches!(tokio::time::timeout(PROBE_INTERVAL, raft_status.changed()).await, Ok(Err(_))) {
-        let Some(members) = members.upgrade() else { return };
-        members.node.transport.set_peer_urls(&members.member_attributes());
-        let updates = members.pending_address_updates();
+        let Some(changes) = changes.upgrade() else { return };
+        changes.node.transport.set_peer_urls(&changes.member_attributes());
+        let updates = changes.pending_address_updates();
         // Refresh the routes first: the probes take time, and other members may have changed.
         found.retain(|found| updates.contains(found));
-        members.update_routes(&found);
-        let verified = join_all(updates.iter().map(|update| members.verify_new_address(update))).await;
+        changes.update_routes(&found);
+        let verified = join_all(updates.iter().map(|update| changes.verify_new_address(update))).await;
         found =
             updates.iter().zip(&verified).filter(|(_, it)| it.is_ok()).map(|(it, _)| it.clone()).collect();
-        members.update_routes(&found);
+        changes.update_routes(&found);
         logged.retain(|node, _| updates.iter().any(|update| update.id == *node));
-        if !members.consensus.is_leader() {
+        if !changes.consensus.is_leader() {
             continue;
         }
         for (update, verified) in updates.iter().zip(verified) {
             let blocker = match verified {
-                Ok(()) => members.complete_address_update(update).await.err().map(|error| error.to_string()),
+                Ok(()) => changes.complete_address_update(update).await.err().map(|error| error.to_string()),
                 Err(blocker) => Some(blocker),
             };
             let AddressUpdate { id: node, addr } = update;
@@ -72,12 +72,12 @@ pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver
                 Some(_) => {}
             }
         }
-        members.clear_address_update().await;
-        members.confirm_peer_urls().await;
+        changes.clear_address_update().await;
+        changes.confirm_peer_urls().await;
     }
 }
 
-impl Members {
+impl Changes {
     /// Returns the last requested update unless it was cleared. It may already be complete.
     fn stored_address_update(&self) -> Option<AddressUpdate> {
         stored_address_update(&self.node.state_machine.mvcc()).unwrap_or_else(|error| {
@@ -114,7 +114,7 @@ impl Members {
             }
             let urls = attributes.peer_urls;
             let dialable = urls.iter().filter(|url| dial_addr(url).is_some());
-            let responses = join_all(dialable.map(|url| self.probe(ANY_NODE, url))).await;
+            let responses = join_all(dialable.map(|url| self.peers.probe(ANY_NODE, url))).await;
             if responses.iter().flatten().any(|peer| peer.node_id == id) {
                 self.update_attributes(MemberChange::ConfirmPeerUrls { id, urls }).await;
             }
@@ -205,13 +205,13 @@ impl Members {
     /// A message with the reason and the remedy.
     async fn verify_new_address(&self, AddressUpdate { id, addr }: &AddressUpdate) -> Result<(), String> {
         // Read before the probe, so that the response must cover this index. Only the leader knows it.
-        let (_, acked_index) = self.progress_of(*id);
+        let (_, acked_index) = self.peers.progress_of(*id);
         // Probe without an id. Otherwise a failure would mark the member unreachable while it still runs at
         // its old address.
-        let at_new = self.probe(ANY_NODE, addr).await;
+        let at_new = self.peers.probe(ANY_NODE, addr).await;
         let at_new = at_new.map_err(|error| format!("no node responds at {addr}: {}", error.reason()))?;
         let old = self.addr_of(*id).unwrap_or_default();
-        let at_old = self.probe(ANY_NODE, &old).await.ok();
+        let at_old = self.peers.probe(ANY_NODE, &old).await.ok();
         address_update_blocker(*id, self.node.cluster_id().as_deref(), &at_new, at_old.as_ref(), acked_index)
             .map_or(Ok(()), |blocker| Err(format!("the node at {addr} {blocker}")))
     }

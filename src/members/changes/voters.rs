@@ -13,11 +13,11 @@ use futures_util::future::join_all;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, ServerState};
 
+use super::Changes;
 use crate::auth::Principal;
 use crate::command::{MemberChange, OutcomeResult, Write};
 use crate::consensus::raft_status::{RaftStatus, leader_of};
 use crate::error::Error;
-use crate::members::Members;
 use crate::members::peers::admin_rpc::CHANGE_TIMEOUT;
 use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up, is_switchover, target_voters};
 use crate::members::peers::quorum::Availability;
@@ -25,7 +25,7 @@ use crate::{Member, NodeId, TypeConfig};
 
 type Change = ChangeMembers<NodeId, Member>;
 
-impl Members {
+impl Changes {
     pub(crate) async fn change_voters_local(
         &self,
         voters: BTreeSet<NodeId>,
@@ -67,7 +67,7 @@ impl Members {
         let mut status = self.consensus.raft_status.clone();
         let index = (*status.wait_for(is_deposed).await.ok()?.membership.log_id())?.index;
         loop {
-            let handshakes = join_all(voters.iter().map(|id| self.probe_member(*id))).await;
+            let handshakes = join_all(voters.iter().map(|id| self.peers.probe_member(*id))).await;
             // If the entry was lost, the new leader completes the joint configuration at a later index.
             let is_committed = handshakes
                 .into_iter()
@@ -92,7 +92,7 @@ impl Members {
                 "unknown nodes {unknown:?}: add them as learners first (POST /add-learner)"
             )));
         }
-        self.require_quorums(Some(voters), force).await?;
+        self.peers.require_quorums(Some(voters), force).await?;
         if !voters.contains(&self.node.id()) {
             self.transfer_before_leaving(voters).await?;
         }
@@ -109,8 +109,8 @@ impl Members {
             // down.
             return Ok(());
         }
-        let successor = self.successor_among(&remaining).await?;
-        self.transfer_local(Some(successor)).await?;
+        let successor = self.leadership.successor_among(&remaining).await?;
+        self.leadership.transfer_local(Some(successor)).await?;
         Err(Error::NotLeader { node: self.node.id(), leader: self.consensus.raft_status().leader_addr() })
     }
 
@@ -133,9 +133,9 @@ impl Members {
     /// Checks that a learner is reachable and has caught up. Otherwise its promotion would make the quorum
     /// depend on more of the other voters.
     async fn require_caught_up(&self, id: NodeId) -> Result<(), Error> {
-        let (last_log_index, matched_index) = self.progress_of(id);
+        let (last_log_index, matched_index) = self.peers.progress_of(id);
         let availability = if is_caught_up(matched_index, last_log_index) {
-            self.availability_of(id).await
+            self.peers.availability_of(id).await
         } else {
             Availability::CannotVote
         };
@@ -154,7 +154,7 @@ impl Members {
             return None;
         }
         let check = async |id| self.require_caught_up(id).await.is_ok().then_some(id);
-        join_all(self.awaiting_promotion().into_iter().map(check)).await.into_iter().flatten().next()
+        join_all(self.peers.awaiting_promotion().into_iter().map(check)).await.into_iter().flatten().next()
     }
 
     /// Removes a member, and promotes `successor` in its place, or else a learner that awaits promotion.
@@ -191,7 +191,7 @@ impl Members {
         }
         // This includes the old voters of an interrupted change that removes the node.
         if !membership.voter_ids().any(|voter| voter == id) {
-            self.require_current_quorum().await?;
+            self.peers.require_current_quorum().await?;
             let learner = BTreeSet::from([id]);
             return self.change(ChangeMembers::RemoveNodes(learner), "removing the learner", timeout).await;
         }

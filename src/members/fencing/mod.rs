@@ -19,9 +19,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
+use super::peers::Peers;
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
-use crate::members::Members;
+use crate::context::NodeContext;
 use crate::members::peers::handshake::{HandshakeResponse, Origin};
 use crate::openraft_network::Transport;
 use crate::openraft_network::http_client::Authentication;
@@ -36,18 +37,14 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const SILENT_PEER_BACKOFF: Duration = Duration::from_secs(4);
 
 /// Checks for other clusters until Raft stops.
-pub(super) async fn run(
-    members: Weak<Members>,
-    transport: Transport,
-    mut raft_status: watch::Receiver<RaftStatus>,
-) {
+async fn run(fencing: Weak<Fencing>, transport: Transport, mut raft_status: watch::Receiver<RaftStatus>) {
     if raft_status.wait_for(|status| status.membership.nodes().next().is_some()).await.is_err() {
         return;
     }
     let checks = async {
-        while let Some(members) = members.upgrade() {
-            let backoff = members.check_for_other_clusters().await;
-            drop(members);
+        while let Some(fencing) = fencing.upgrade() {
+            let backoff = fencing.check_for_other_clusters().await;
+            drop(fencing);
             tokio::time::sleep(MIN_INTERVAL).await;
             let _ = tokio::time::timeout(backoff, transport.peer_status().other_cluster()).await;
         }
@@ -58,14 +55,31 @@ pub(super) async fn run(
     }
 }
 
-impl Members {
+/// Detects other clusters, and fences this node if one has replaced its own.
+pub(crate) struct Fencing {
+    node: Arc<NodeContext>,
+    peers: Arc<Peers>,
+    /// The addresses in this node's peer list.
+    listed: Vec<String>,
+    /// Set to the reason once this node is fenced.
+    pub(super) fenced: watch::Sender<Option<String>>,
+}
+
+impl Fencing {
+    pub(super) fn start(peers: Arc<Peers>, listed: Vec<String>) -> Arc<Self> {
+        let (node, status) = (Arc::clone(&peers.node), peers.consensus.raft_status.clone());
+        let fencing = Arc::new(Self { node, peers, listed, fenced: watch::Sender::new(None) });
+        fencing.node.runtime.spawn(run(Arc::downgrade(&fencing), fencing.node.transport.clone(), status));
+        fencing
+    }
+
     /// Probes each address once and records the result. Returns how long the next check can wait.
     async fn check_for_other_clusters(&self) -> Duration {
         let Some(own) = self.node.cluster_id() else { return Duration::ZERO };
-        let (membership, listed) = (self.consensus.raft_status().membership, self.listed_addrs());
+        let (membership, listed) = (self.peers.consensus.raft_status().membership, &self.listed);
         let others = membership.nodes().filter(|(id, _)| **id != self.node.id());
         let addrs: BTreeSet<_> =
-            others.map(|(_, member)| member.addr.as_str()).chain(listed.clone()).collect();
+            others.map(|(_, member)| member.addr.as_str()).chain(listed.iter().map(String::as_str)).collect();
         let probes = addrs.into_iter().map(async |addr| Some((addr, self.examine(&own, addr).await?)));
         let (ours, mut foreign): (Vec<_>, Vec<_>) = join_all(probes)
             .await
@@ -96,7 +110,7 @@ impl Members {
             Some(_) => authentication == Authentication::Secret,
             None => authentication != Authentication::None || !self.node.config.serves_peers_over_tls(),
         };
-        let membership = CachedMembership::from_membership(&self.consensus.raft_status().membership);
+        let membership = CachedMembership::from_membership(&self.peers.consensus.raft_status().membership);
         if let Some(fence) = fence_by(&peer, addr, (self.node.id(), own), &membership).filter(|_| is_trusted)
         {
             self.fence(fence).await;
@@ -123,7 +137,8 @@ impl Members {
     }
 
     /// Waits until this node is fenced, and returns the reason. The node must then exit.
-    pub async fn fenced(&self) -> String {
+    #[cfg(not(feature = "simulation"))]
+    pub(crate) async fn fenced(&self) -> String {
         let mut fenced = self.fenced.subscribe();
         let reason = fenced.wait_for(Option::is_some).await.expect("`self` owns the sender");
         reason.clone().unwrap_or_default()
@@ -133,7 +148,7 @@ impl Members {
     fn describe(&self, own: &str, addr: &str, peer: &HandshakeResponse) -> SplitBrain {
         let other = peer.cluster_id.as_deref().unwrap_or_default();
         let is_replaced =
-            self.origin().is_some_and(|origin| replaces((own, &origin), (other, peer.origin.as_ref())));
+            self.peers.origin().is_some_and(|origin| replaces((own, &origin), (other, peer.origin.as_ref())));
         let (node, relation) = (self.node.id(), if is_replaced { "that it replaces" } else { "instead" });
         SplitBrain {
             description: format!(

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use super::Leadership;
 use super::transfer::has_expired;
 use crate::NodeId;
-use crate::members::Members;
 use crate::openraft_network::transport::PeerError;
 use crate::raft_types::is_quorum;
 
@@ -26,11 +26,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_VALIDITY_SECONDS: i64 = 60;
 
 /// Checks the certificate periodically until the node is dropped.
-async fn run(members: Weak<Members>) {
+async fn run(leadership: Weak<Leadership>) {
     // The last state that was logged.
     let mut logged = None;
-    while let Some(members) = members.upgrade() {
-        let state = members.check_certificate().await;
+    while let Some(leadership) = leadership.upgrade() {
+        let state = leadership.check_certificate().await;
         if let Some(state) = state.filter(|_| state != logged) {
             tracing::error!(
                 code = "certificate_expired",
@@ -39,16 +39,16 @@ async fn run(members: Weak<Members>) {
             );
         }
         logged = state;
-        drop(members);
+        drop(leadership);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-impl Members {
+impl Leadership {
     /// Starts monitoring this node's peer certificate. `seconds` returns the time until it expires. Only the
     /// first call has an effect.
     pub fn monitor_certificate(self: &Arc<Self>, seconds: impl Fn() -> i64 + Send + Sync + 'static) {
-        if self.cert_expires_in_seconds.set(Box::new(seconds)).is_ok() {
+        if self.peers.cert_expires_in_seconds.set(Box::new(seconds)).is_ok() {
             self.node.runtime.spawn(run(Arc::downgrade(self)));
         }
     }
@@ -56,7 +56,7 @@ impl Members {
     /// Yields leadership if the certificate has expired and other nodes can lead. Returns the action taken,
     /// or `None` if the certificate is valid.
     async fn check_certificate(&self) -> Option<&'static str> {
-        let is_expired = has_expired(self.cert_expires_in_seconds());
+        let is_expired = has_expired(self.peers.cert_expires_in_seconds());
         let successors = if is_expired { self.successors_with_certificates().await } else { None };
         self.node.vote_guard.defer_campaign(successors.is_some());
         let Some(successors) = successors else {
@@ -84,7 +84,7 @@ impl Members {
     async fn successors_with_certificates(&self) -> Option<BTreeSet<NodeId>> {
         let membership = self.consensus.raft_status().membership;
         let others = membership.voter_ids().filter(|id| *id != self.node.id());
-        let probes = others.map(|id| async move { (id, self.probe_member(id).await) });
+        let probes = others.map(|id| async move { (id, self.peers.probe_member(id).await) });
         let (mut valid, mut successors) = (BTreeSet::new(), BTreeSet::new());
         for (id, result) in join_all(probes).await {
             match result {

@@ -16,11 +16,11 @@ use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::Leadership;
 use super::slow_disk::SlowDiskDetector;
 use crate::command::AlarmKind;
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
-use crate::members::Members;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::members::peers::quorum::Voters;
 use crate::raft_types::is_quorum;
@@ -40,33 +40,33 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(4);
 const COOLDOWN: Duration = Duration::from_secs(10);
 
 /// Monitors this node whenever it leads, until Raft stops.
-pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(super) async fn run(leadership: Weak<Leadership>, mut raft_status: watch::Receiver<RaftStatus>) {
     while raft_status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {
         let (vote, started) = (raft_status.borrow().vote, Instant::now());
         let (mut disk, mut retry_at) = (SlowDiskDetector::default(), started);
         loop {
             sleep(SAMPLE_INTERVAL).await;
-            let Some(members) = members.upgrade() else { return };
+            let Some(leadership) = leadership.upgrade() else { return };
             // A leader that has lost its quorum, or is transferring leadership, is replaced anyway.
-            if raft_status.borrow().vote != vote || !members.consensus.has_quorum() {
+            if raft_status.borrow().vote != vote || !leadership.consensus.has_quorum() {
                 break;
             }
-            let faster = members.sample_disk(&mut disk);
+            let faster = leadership.sample_disk(&mut disk);
             if Instant::now() < retry_at {
                 continue;
             }
             let has_transferred = if let Some(faster) = faster {
                 let reason = "its Raft log fsyncs are much slower than those of a quorum";
-                members.give_way(&members.survey(faster).await, reason).await
-            } else if started.elapsed() > NEW_LEADER_GRACE && members.is_quorum_silent() {
-                members.give_way_if_unreachable().await
-            } else if members.is_short_of_space() {
-                members.give_way_for_space().await
+                leadership.give_way(&leadership.peers.survey(faster).await, reason).await
+            } else if started.elapsed() > NEW_LEADER_GRACE && leadership.is_quorum_silent() {
+                leadership.give_way_if_unreachable().await
+            } else if leadership.is_short_of_space() {
+                leadership.give_way_for_space().await
             } else {
                 continue;
             };
             if has_transferred {
-                drop(members);
+                drop(leadership);
                 sleep(COOLDOWN).await;
                 break;
             }
@@ -75,7 +75,7 @@ pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver
     }
 }
 
-impl Members {
+impl Leadership {
     /// Takes a sample. Returns the voters with faster disks if this node's is too slow.
     fn sample_disk(&self, detector: &mut SlowDiskDetector) -> Option<BTreeSet<NodeId>> {
         let index = |log_id: Option<LogId>| log_id.map_or(0, |it| it.index);
@@ -101,7 +101,7 @@ impl Members {
     /// it did.
     async fn give_way_if_unreachable(&self) -> bool {
         let (me, membership) = (self.node.id(), self.consensus.raft_status().membership);
-        let voters = self.survey(membership.voter_ids().filter(|id| *id != me)).await;
+        let voters = self.peers.survey(membership.voter_ids().filter(|id| *id != me)).await;
         let connected = voters.iter().filter(|(_, it)| !it.unreachable.contains(&me)).map(|(id, _)| *id);
         !is_quorum(membership.membership(), &connected.chain([me]).collect())
             && self.give_way(&voters, "a quorum cannot connect to its peer address").await
@@ -117,7 +117,7 @@ impl Members {
     /// Transfers leadership if the voters that have room are a quorum. Returns whether it did.
     async fn give_way_for_space(&self) -> bool {
         let (me, membership) = (self.node.id(), self.consensus.raft_status().membership);
-        let mut voters = self.survey(membership.voter_ids().filter(|id| *id != me)).await;
+        let mut voters = self.peers.survey(membership.voter_ids().filter(|id| *id != me)).await;
         voters.retain(|_, it| !it.low_on_disk);
         self.give_way(&voters, "its disk is nearly full").await
     }

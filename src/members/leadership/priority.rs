@@ -14,11 +14,11 @@ use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::Leadership;
 use super::transfer::check_successor;
 use crate::NodeId;
 use crate::command::Write;
 use crate::consensus::raft_status::RaftStatus;
-use crate::members::Members;
 use crate::members::peers::progress::target_voters;
 use crate::members::peers::quorum::Voters;
 
@@ -69,7 +69,7 @@ impl Preferred {
 }
 
 /// Applies the priorities whenever this node leads, until Raft stops.
-pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver<RaftStatus>) {
+pub(super) async fn run(leadership: Weak<Leadership>, mut raft_status: watch::Receiver<RaftStatus>) {
     let mut preferred = BTreeMap::<NodeId, Preferred>::new();
     while let Ok(vote) = raft_status.wait_for(|it| it.state == ServerState::Leader).await.map(|it| it.vote) {
         for node in preferred.values_mut() {
@@ -78,28 +78,19 @@ pub(crate) async fn run(members: Weak<Members>, mut raft_status: watch::Receiver
         let mut applied = 0;
         loop {
             sleep(CHECK_INTERVAL).await;
-            let Some(members) = members.upgrade() else { return };
-            if raft_status.borrow().vote != vote || !members.consensus.has_quorum() {
-                *members.priority_blocker.lock() = None;
+            let Some(leadership) = leadership.upgrade() else { return };
+            if raft_status.borrow().vote != vote || !leadership.consensus.has_quorum() {
+                *leadership.priority_blocker.lock() = None;
                 break;
             }
-            let blocker = members.apply_priorities(&mut preferred, applied).await;
-            *members.priority_blocker.lock() = blocker;
-            applied = members.node.state_machine.applied_index().load(Ordering::Acquire);
+            let blocker = leadership.apply_priorities(&mut preferred, applied).await;
+            *leadership.priority_blocker.lock() = blocker;
+            applied = leadership.node.state_machine.applied_index().load(Ordering::Acquire);
         }
     }
 }
 
-impl Members {
-    /// Returns the priority that member `id` has last reported to this process.
-    pub(crate) fn priority_of(&self, id: NodeId) -> Option<u8> {
-        if id == self.node.id() {
-            Some(self.node.config.raft.leader_priority)
-        } else {
-            self.client_addrs.leader_priority(id)
-        }
-    }
-
+impl Leadership {
     /// Returns why this node leads although a voter has a higher priority.
     pub(crate) fn priority_blocker(&self) -> Option<String> {
         self.priority_blocker.lock().clone().filter(|_| self.consensus.is_leader())
@@ -115,11 +106,14 @@ impl Members {
         let me = self.node.id();
         let mut others = Vec::from_iter(target_voters(&self.consensus.raft_status().membership));
         others.retain(|id| *id != me);
-        others.sort_by_key(|id| Reverse(self.priority_of(*id)));
-        let higher: Vec<_> =
-            others.iter().copied().filter(|id| self.priority_of(*id) > self.priority_of(me)).collect();
+        others.sort_by_key(|id| Reverse(self.peers.priority_of(*id)));
+        let higher: Vec<_> = others
+            .iter()
+            .copied()
+            .filter(|id| self.peers.priority_of(*id) > self.peers.priority_of(me))
+            .collect();
         let highest = *higher.first()?;
-        let voters = self.survey(others).await;
+        let voters = self.peers.survey(others).await;
         let mut check = |id| {
             preferred
                 .entry(id)
@@ -134,7 +128,7 @@ impl Members {
         }
         let describe =
             |reason: &str| Some(format!("node {highest} has the highest leader priority, but {reason}"));
-        let Ok(_guard) = self.join_lock.try_lock() else {
+        let Ok(_guard) = self.membership_lock.try_lock() else {
             return describe("a membership change is in progress");
         };
         if let Some(left) = self.suspension_left() {

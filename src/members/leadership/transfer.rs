@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::Leadership;
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::millis;
 use crate::error::Error;
-use crate::members::Members;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up};
 use crate::members::peers::quorum::{Availability, Voters};
@@ -51,7 +51,7 @@ pub(crate) fn check_successor(id: NodeId, voters: &Voters, index: u64) -> Result
     }
 }
 
-impl Members {
+impl Leadership {
     /// Transfers leadership to `to`, or to the best successor. Returns the new leader, which may be a third node.
     pub(crate) async fn transfer_local(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
         let own_id = self.node.id();
@@ -101,7 +101,7 @@ impl Members {
             let request = ManageRequest::TransferLeader { to: Some(leader) };
             let _ = tokio::time::timeout(
                 ELECTION_RPC_TIMEOUT,
-                self.manage_remote(&request, leader, &member.addr),
+                self.peers.manage_remote(&request, leader, &member.addr),
             )
             .await;
         }
@@ -117,7 +117,7 @@ impl Members {
                 message: "there is no other voter to transfer leadership to".to_owned(),
             });
         }
-        let reachable = self.survey(voters.iter().copied()).await.into_iter();
+        let reachable = self.peers.survey(voters.iter().copied()).await.into_iter();
         let replication = self.node.metrics().replication.unwrap_or_default();
         let best = reachable.max_by_key(|(id, it)| {
             (
@@ -154,13 +154,14 @@ impl Members {
                     message: format!("node {id} is not a voter; only a voter can lead"),
                 });
             }
-            let successor = self.probe_member(id).await.map_err(|error| Error::Conflict {
+            let successor = self.peers.probe_member(id).await.map_err(|error| Error::Conflict {
                 code: "unreachable_successor",
                 message: format!(
                     "{error}, so it cannot become leader; start it first, or choose another node"
                 ),
             })?;
-            if has_expired(successor.cert_expires_in_seconds) && !has_expired(self.cert_expires_in_seconds())
+            if has_expired(successor.cert_expires_in_seconds)
+                && !has_expired(self.peers.cert_expires_in_seconds())
             {
                 return Err(Error::Conflict {
                     code: "unreachable_successor",
@@ -170,11 +171,11 @@ impl Members {
                     ),
                 });
             }
-            let (last_log_index, matched_index) = self.progress_of(id);
+            let (last_log_index, matched_index) = self.peers.progress_of(id);
             let purged_index = self.node.metrics().purged.map(|log_id| log_id.index);
             // Purged entries would have to be sent as a snapshot.
             let is_close = matched_index >= purged_index && is_caught_up(matched_index, last_log_index);
-            if is_close && matches!(self.availability_of(id).await, Availability::Votes(_)) {
+            if is_close && matches!(self.peers.availability_of(id).await, Availability::Votes(_)) {
                 return Ok(());
             }
             if Instant::now() >= deadline {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use super::Peers;
 use crate::NodeId;
 use crate::error::Error;
-use crate::members::Members;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 use crate::openraft_network::transport::{PeerError, Purpose};
 
@@ -13,7 +13,7 @@ pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Extra time allowed for forwarding a management request.
 const FORWARD_MARGIN: Duration = Duration::from_secs(10);
 
-impl Members {
+impl Peers {
     /// Returns how long the leader may take for a membership change.
     pub(crate) fn max_change_duration(&self) -> Duration {
         self.node.config.raft.learner_catch_up_timeout.max(CHANGE_TIMEOUT)

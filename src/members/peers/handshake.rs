@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 
+use super::Peers;
 use crate::config::JoinAs;
 use crate::deadline::millis;
 use crate::error::Error;
-use crate::members::Members;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIMEOUT, PeerError, Purpose};
 use crate::openraft_network::{JoinError, Transport};
 use crate::store::Level;
@@ -141,7 +141,7 @@ pub struct LogProgress {
     pub leader: Option<NodeId>,
 }
 
-impl Members {
+impl Peers {
     /// Handles a handshake: accepts the join grant in `request`, if any, and returns this node's state.
     /// `knows_secret` is whether the caller presented the cluster secret.
     ///

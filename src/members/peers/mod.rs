@@ -1,9 +1,43 @@
-//! Queries between members.
+//! Queries between members: their identity, health, progress and client addresses.
 
-pub(crate) mod admin_rpc;
-pub(crate) mod client_addrs;
+pub(super) mod admin_rpc;
 pub mod handshake;
-pub(crate) mod poll;
-pub(crate) mod progress;
-pub(crate) mod quorum;
-pub(crate) mod status;
+pub(super) mod progress;
+pub(super) mod quorum;
+
+mod client_addrs;
+mod poll;
+mod status;
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+
+use self::client_addrs::ClientAddrs;
+use crate::consensus::Consensus;
+use crate::context::NodeContext;
+
+/// Queries the other members, and responds to their handshakes.
+pub struct Peers {
+    pub(super) node: Arc<NodeContext>,
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) client_addrs: ClientAddrs,
+    /// Returns the seconds until this node's peer certificate expires. Unset if it has no expiring certificate.
+    pub(super) cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
+    /// Set once this node, which has etcd's flags, has confirmed that it is a member.
+    pub(crate) has_served: AtomicBool,
+}
+
+impl Peers {
+    pub(super) fn start(consensus: &Arc<Consensus>) -> Arc<Self> {
+        let peers = Arc::new(Self {
+            node: Arc::clone(&consensus.node),
+            consensus: Arc::clone(consensus),
+            client_addrs: ClientAddrs::default(),
+            cert_expires_in_seconds: OnceLock::new(),
+            has_served: AtomicBool::new(false),
+        });
+        let transport = peers.node.transport.clone();
+        peers.node.runtime.spawn(poll::run(Arc::downgrade(&peers), transport, consensus.raft_status.clone()));
+        peers
+    }
+}

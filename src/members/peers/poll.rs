@@ -10,17 +10,17 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::watch;
 
+use super::Peers;
 use super::status::STATUS_TIMEOUT;
 use crate::consensus::raft_status::RaftStatus;
-use crate::members::Members;
 use crate::openraft_network::Transport;
 use crate::openraft_network::transport::Purpose;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Calls the members until Raft stops.
-pub(crate) async fn run(
-    members: Weak<Members>,
+pub(super) async fn run(
+    peers: Weak<Peers>,
     transport: Transport,
     mut raft_status: watch::Receiver<RaftStatus>,
 ) {
@@ -45,9 +45,9 @@ pub(crate) async fn run(
             )
         }))
         .await;
-        let Some(members) = members.upgrade() else { return };
+        let Some(peers) = peers.upgrade() else { return };
         for status in responses.iter().flatten().flat_map(|body| serde_json::from_slice(body)) {
-            members.client_addrs.record(&status);
+            peers.client_addrs.record(&status);
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::members::Members;
+use super::Peers;
 use crate::openraft_network::forward::ManageResponse;
 use crate::store::apply::stored_intents;
 use crate::{NodeId, StoredMembership};
@@ -14,7 +14,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// advancing.
 const CAUGHT_UP_LAG: u64 = 1_000;
 
-impl Members {
+impl Peers {
     /// Returns whether this node believes that it is the leader, and has applied its whole log.
     pub(crate) fn is_up_to_date_leader(&self) -> bool {
         let metrics = self.node.metrics();

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 
+use super::Peers;
 use super::handshake::HandshakeResponse;
 use crate::NodeId;
 use crate::error::Error;
-use crate::members::Members;
 use crate::openraft_network::inbound::PeerRejection;
 
 /// Whether a member could take part in an election now.
@@ -64,7 +64,7 @@ impl Unavailable {
     }
 }
 
-impl Members {
+impl Peers {
     /// Asks member `id` whether it could vote now.
     pub(crate) async fn availability_of(&self, id: NodeId) -> Availability {
         // Read before the request, so that the response must cover this index.

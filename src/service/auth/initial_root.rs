@@ -102,7 +102,7 @@ mod tests {
         );
         service.consensus.set_bootstrap_blocker(None);
 
-        node.run(node.replica.members.init(Vec::new())).unwrap();
+        node.run(node.replica.members.bootstrap.init(Vec::new())).unwrap();
         let error = put(&node.anonymous()).unwrap_err();
         assert!(matches!(error, Error::Auth(AuthError::Anonymous)), "{error}");
         let login = Some((ROOT.to_owned(), "first".to_owned()));

@@ -21,6 +21,7 @@ use crate::keyspace::KeyRange;
 use crate::members::changes::learners::check_member;
 use crate::members::changes::list::ClusterMember;
 use crate::members::peers::handshake::HandshakeResponse;
+use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 use crate::service::hot_prefixes::LoadByPrefix;
 use crate::service::metrics::MetricsVisibility;
 use crate::service::metrics_history::HistoryStep;
@@ -41,7 +42,7 @@ impl Caller {
     pub(super) async fn authorize_membership_change(&self) -> Result<ConcurrencyPermit<'_>, Error> {
         // The secret does not depend on the auth store, and must work without a quorum.
         // An up-to-date leader without authentication goes on too, and can then say which voters are missing.
-        let is_open = self.service.members.is_up_to_date_leader() && !self.service.auth_enabled();
+        let is_open = self.service.members.peers.is_up_to_date_leader() && !self.service.auth_enabled();
         if !self.has_secret() && !is_open {
             match self
                 .catch_up_and_authorize(Request::Manage, Consistency::Linearizable, self.deadline())
@@ -55,6 +56,19 @@ impl Caller {
         self.authorize_admin_work(Request::Manage).await
     }
 
+    /// Authorizes `request`, and has the leader execute it.
+    async fn manage(&self, request: ManageRequest) -> Result<ManageResponse, Error> {
+        let _permit = self.authorize_membership_change().await?;
+        self.service.members.changes.manage(request, self.timeout()).await
+    }
+
+    async fn change_leader(&self, request: ManageRequest) -> Result<NodeId, Error> {
+        let ManageResponse::Leader(id) = self.manage(request).await? else {
+            return Err(self.service.node.internal("the leader's response names no successor"));
+        };
+        Ok(id)
+    }
+
     /// Bootstraps a new cluster from `members` or, if that is empty, from this node and its configured
     /// members.
     ///
@@ -63,7 +77,7 @@ impl Caller {
     /// invalid.
     pub async fn init(&self, members: Vec<(NodeId, String)>) -> Result<(), Error> {
         let _permit = self.authorize_admin_work(Request::Manage).await?;
-        self.service.members.init(members).await
+        self.service.members.bootstrap.init(members).await
     }
 
     /// Adds a learner and waits until it has caught up.
@@ -71,8 +85,7 @@ impl Caller {
     /// # Errors
     /// [`Error::CatchUp`] on timeout. The learner remains a member and keeps catching up.
     pub async fn add_learner(&self, id: NodeId, addr: String) -> Result<(), Error> {
-        let _permit = self.authorize_membership_change().await?;
-        self.service.members.add_learner(id, addr, self.timeout()).await
+        self.add_member(Some(id), addr, false).await.map(drop)
     }
 
     /// Adds the node at `addr` as a learner, waits until it has caught up, and promotes it if `votes` is set.
@@ -87,7 +100,7 @@ impl Caller {
         votes: bool,
     ) -> Result<(NodeId, bool), Error> {
         let _permit = self.authorize_membership_change().await?;
-        let id = self.service.members.add_member(id, addr, votes, self.timeout()).await?;
+        let id = self.service.members.changes.add_member(id, addr, votes, self.timeout()).await?;
         // Adding a voter again leaves it one.
         Ok((
             id,
@@ -101,8 +114,7 @@ impl Caller {
     /// Returns an [`Error`] if the set is empty, contains unknown nodes, or has no reachable quorum and
     /// `force` is off. Even `force` cannot make the quorum depend on a voter that is barred from voting.
     pub async fn change_membership(&self, voters: BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
-        let _permit = self.authorize_membership_change().await?;
-        self.service.members.change_membership(voters, force, self.timeout()).await
+        self.manage(ManageRequest::ChangeMembership { voters, force }).await.map(drop)
     }
 
     /// Makes the learners `voters` the voters, and the current voters learners. Returns the new leader. Idempotent.
@@ -110,8 +122,7 @@ impl Caller {
     /// # Errors
     /// [`Error::Invalid`] if they are not all learners, and [`Error::Conflict`] if one is unhealthy or behind.
     pub async fn switchover(&self, voters: BTreeSet<NodeId>) -> Result<NodeId, Error> {
-        let _permit = self.authorize_membership_change().await?;
-        self.service.members.switchover(voters, self.timeout()).await
+        self.change_leader(ManageRequest::Switchover { voters }).await
     }
 
     /// Promotes a caught-up learner to voter.
@@ -119,8 +130,7 @@ impl Caller {
     /// # Errors
     /// Returns an [`Error`] if the node is not a learner or lags too far behind.
     pub async fn promote(&self, id: NodeId) -> Result<(), Error> {
-        let _permit = self.authorize_membership_change().await?;
-        self.service.members.promote(id, self.timeout()).await
+        self.manage(ManageRequest::Promote { id }).await.map(drop)
     }
 
     /// Removes a voter, a learner or a pending member.
@@ -130,8 +140,7 @@ impl Caller {
     /// reachable quorum and `force` is off. Even `force` cannot make the quorum depend on a voter that is
     /// barred from voting.
     pub async fn remove_member(&self, id: NodeId, force: bool) -> Result<(), Error> {
-        let _permit = self.authorize_membership_change().await?;
-        self.service.members.remove_member(id, None, force, self.timeout()).await
+        self.manage(ManageRequest::RemoveMember { id, successor: None, force }).await.map(drop)
     }
 
     /// Removes a member and promotes `successor`, a caught-up learner, in the same membership change.
@@ -139,8 +148,7 @@ impl Caller {
     /// # Errors
     /// See [`Self::remove_member`]. Also fails if the successor cannot be promoted yet.
     pub async fn replace_member(&self, id: NodeId, successor: NodeId, force: bool) -> Result<(), Error> {
-        let _permit = self.authorize_membership_change().await?;
-        self.service.members.remove_member(id, Some(successor), force, self.timeout()).await
+        self.manage(ManageRequest::RemoveMember { id, successor: Some(successor), force }).await.map(drop)
     }
 
     /// Updates the address of member `id`, or cancels a pending update if `addr` is its current address.
@@ -152,11 +160,11 @@ impl Caller {
     /// peer port, or another member's address update is in progress.
     pub async fn update_member(&self, id: NodeId, addr: String) -> Result<Option<String>, Error> {
         let _permit = self.authorize_membership_change().await?;
-        self.service.members.require_current_quorum().await?;
+        self.service.members.peers.require_current_quorum().await?;
         self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
         let (members, update) = (&self.service.members, AddressUpdate { id, addr });
         if let Some(attributes) =
-            members.known_members().into_iter().find(|it| it.id == id).and_then(|it| it.attributes)
+            members.changes.known_members().into_iter().find(|it| it.id == id).and_then(|it| it.attributes)
         {
             let has_addr =
                 |urls: &Vec<String>| urls.iter().any(|url| dial_addr(url).as_ref() == Some(&update.addr));
@@ -166,14 +174,14 @@ impl Caller {
                 .set_peer_urls(id, known.unwrap_or_else(|| vec![self.service.node.peer_url(&update.addr)]))
                 .await;
         }
-        if let Some(change) = members.plan_address_update(&update)? {
+        if let Some(change) = members.changes.plan_address_update(&update)? {
             if matches!(change, MemberChange::UpdateAddress { next: Some(_), .. }) {
-                members.reject_wrong_port(&update.addr).await?;
+                members.peers.reject_wrong_port(&update.addr).await?;
             }
             self.write_attributes(change).await?;
             tracing::info!(node = id, addr = update.addr, "member address update requested");
         }
-        members.await_address_update(&update, self.timeout()).await
+        members.changes.await_address_update(&update, self.timeout()).await
     }
 
     /// Replaces the peer URLs of member `id`, which is pending or has etcd's flags. Peers use the former ones
@@ -184,7 +192,7 @@ impl Caller {
     /// not a peer port, or any error of [`Self::write`].
     pub async fn update_peer_urls(&self, id: NodeId, urls: Vec<String>) -> Result<(), Error> {
         let _permit = self.authorize_membership_change().await?;
-        self.service.members.require_current_quorum().await?;
+        self.service.members.peers.require_current_quorum().await?;
         self.set_peer_urls(id, urls).await.map(drop)
     }
 
@@ -193,15 +201,15 @@ impl Caller {
         check_peer_urls(&urls)?;
         let members = &self.service.members;
         let attributes = MemberAttributes { peer_urls: urls.clone(), ..MemberAttributes::default() };
-        let update = members.update_for_urls(id, &attributes);
+        let update = members.changes.update_for_urls(id, &attributes);
         if let Some(update) = &update {
-            members.reject_wrong_port(&update.addr).await?;
+            members.peers.reject_wrong_port(&update.addr).await?;
         }
         self.write_attributes(MemberChange::SetPeerUrls { id, urls }).await?;
         tracing::info!(node = id, urls = attributes.peer_urls.join(","), "updated member's peer URLs");
-        self.service.node.transport.set_peer_urls(&members.member_attributes());
+        self.service.node.transport.set_peer_urls(&members.changes.member_attributes());
         match update {
-            Some(update) => members.await_address_update(&update, self.timeout()).await,
+            Some(update) => members.changes.await_address_update(&update, self.timeout()).await,
             None => Ok(None),
         }
     }
@@ -211,8 +219,7 @@ impl Caller {
     /// # Errors
     /// Returns an [`Error`] if no voter is eligible or the transfer times out.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
-        let _permit = self.authorize_membership_change().await?;
-        self.service.members.transfer_leader(to, self.timeout()).await
+        self.change_leader(ManageRequest::TransferLeader { to }).await
     }
 
     /// Raises the feature level to the highest that all members support, which ends the possibility of a rollback.
@@ -221,8 +228,10 @@ impl Caller {
     /// # Errors
     /// [`Error::Conflict`] if a member does not respond or has not been upgraded.
     pub async fn finalize_upgrade(&self) -> Result<u8, Error> {
-        let _permit = self.authorize_membership_change().await?;
-        self.service.members.finalize_upgrade(self.timeout()).await
+        let ManageResponse::FeatureLevel(level) = self.manage(ManageRequest::FinalizeUpgrade).await? else {
+            return Err(self.service.node.internal("the leader's response has no feature level"));
+        };
+        Ok(level)
     }
 
     /// Fetches the identity of the node at `addr` with a handshake.
@@ -231,7 +240,7 @@ impl Caller {
     /// Returns an [`Error`] if the node does not respond or cannot become a member.
     pub async fn identify(&self, addr: &str) -> Result<HandshakeResponse, Error> {
         let _permit = self.authorize_admin_work(Request::Manage).await?;
-        self.service.members.identify(addr).await
+        self.service.members.peers.identify(addr).await
     }
 
     /// Builds a snapshot on this node and purges the log entries that it covers.
@@ -360,9 +369,9 @@ impl Caller {
     pub async fn member_list(&self, consistency: Consistency) -> Result<Vec<ClusterMember>, Error> {
         self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
         let membership = self.service.consensus.raft_status().membership;
-        self.service.members.refresh_client_addrs(&membership).await;
-        let mut members = self.service.members.known_members();
-        members.extend(self.service.members.pending_members());
+        self.service.members.peers.refresh_client_addrs(&membership).await;
+        let mut members = self.service.members.changes.known_members();
+        members.extend(self.service.members.changes.pending_members());
         members.sort_by_key(|member| member.id);
         Ok(members)
     }
@@ -382,6 +391,7 @@ impl Caller {
         let unstarted = self
             .service
             .members
+            .changes
             .member_attributes()
             .values()
             .filter(|attributes| attributes.will_vote.is_some())
@@ -399,8 +409,8 @@ impl Caller {
             );
             return Err(Error::Conflict { code: "node_id_in_use", message });
         }
-        self.service.members.require_own_addr().await?;
-        self.service.members.require_current_quorum().await?;
+        self.service.members.changes.require_own_addr().await?;
+        self.service.members.peers.require_current_quorum().await?;
         let attributes =
             MemberAttributes { peer_urls, will_vote: Some(votes), ..MemberAttributes::default() };
         self.write_attributes(MemberChange::Add { id, attributes: attributes.clone().into() }).await?;

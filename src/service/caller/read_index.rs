@@ -31,7 +31,7 @@ impl Caller {
         )?;
         match consistency {
             // `etcdctl endpoint health` is such a read.
-            Consistency::Linearizable => self.service.members.wait_for_promotion(deadline).await,
+            Consistency::Linearizable => self.service.members.changes.wait_for_promotion(deadline).await,
             Consistency::Local => Ok(()),
         }
     }
