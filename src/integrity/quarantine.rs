@@ -16,6 +16,7 @@ use std::time::Duration;
 use super::Integrity;
 use crate::backups::revision_times::unix_ms;
 use crate::error::StorageError;
+use crate::members::leadership::policy::Reason;
 use crate::store::data_dir::DataDir;
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::recovery::marker::{RepairMarker, Stage};
@@ -101,16 +102,9 @@ impl Integrity {
             self.consensus.readiness.leader().is_none()
         };
         self.node.vote_guard.forbid_leadership(!may_lead);
-        if !may_lead && self.consensus.is_leader() {
-            match tokio::time::timeout(STEP_TIMEOUT, self.members.leadership.transfer_local(None)).await {
-                Ok(Ok(leader)) => tracing::info!(leader, "transferred leadership"),
-                Ok(Err(error)) => tracing::warn!(
-                    code = "leader_transfer_failed",
-                    %error,
-                    "failed to transfer leadership"
-                ),
-                Err(_) => tracing::warn!(code = "leader_transfer_failed", "leadership transfer timed out"),
-            }
+        let resignation = self.members.leadership.resign(Reason::Resignation);
+        if !may_lead && tokio::time::timeout(STEP_TIMEOUT, resignation).await.is_err() {
+            tracing::warn!(code = "leader_transfer_failed", "leadership transfer timed out");
         }
         // Back off: the node may be needed for serving, and each attempt reads and sends a whole state.
         if !health.peer_check_is_due(

@@ -14,7 +14,7 @@
 pub(crate) mod bootstrap;
 pub mod changes;
 pub mod config_check;
-pub mod leadership;
+pub(crate) mod leadership;
 pub mod peers;
 
 mod fencing;
@@ -29,15 +29,14 @@ pub struct Members {
     pub(crate) node: Arc<NodeContext>,
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) peers: Arc<peers::Peers>,
-    /// Transfers leadership.
-    pub leadership: Arc<leadership::Leadership>,
+    pub(crate) leadership: Arc<leadership::Leadership>,
     pub(crate) changes: Arc<changes::Changes>,
     pub(crate) bootstrap: bootstrap::Bootstrap,
     pub(crate) fencing: Arc<fencing::Fencing>,
 }
 
 impl Members {
-    /// Starts the membership tasks. They exit when Raft stops, and hold only weak references while idle.
+    /// Starts the membership tasks. They exit when Raft stops or the node is dropped, and hold only weak references while idle.
     pub(crate) fn start(consensus: &Arc<Consensus>) -> Arc<Self> {
         let peers = peers::Peers::start(consensus);
         let leadership = leadership::Leadership::start(&peers);
@@ -46,5 +45,10 @@ impl Members {
         let fencing = fencing::Fencing::start(Arc::clone(&peers), bootstrap.listed_addrs());
         let (node, consensus) = (Arc::clone(&consensus.node), Arc::clone(consensus));
         Arc::new(Self { node, consensus, peers, leadership, changes, bootstrap, fencing })
+    }
+
+    /// Begins a shutdown: transfers leadership if this node leads and another voter can take over.
+    pub async fn resign(&self) {
+        self.leadership.resign(leadership::policy::Reason::Resignation).await;
     }
 }

@@ -144,7 +144,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         service.register_cert_expiry(days);
     }
     if let Some(seconds) = tls.peer_cert_seconds_remaining() {
-        service.members.leadership.monitor_certificate(seconds);
+        service.members.peers.cert_expires_in_seconds.get_or_init(|| Box::new(seconds));
     }
     let tls_metrics = tls.clone();
     service.register_metrics(move |out| {
@@ -269,7 +269,7 @@ impl Node {
             tokio::time::Instant::now() + service.node.config.serving.shutdown_timeout / 4 * 3;
         let was_leader = service.is_leader();
         // Transfer while this node still responds: the successor may need its vote.
-        if tokio::time::timeout(RESIGN_TIMEOUT, service.members.leadership.resign()).await.is_err() {
+        if tokio::time::timeout(RESIGN_TIMEOUT, service.members.resign()).await.is_err() {
             tracing::info!("leadership transfer timed out; stopping anyway");
         }
         // Drain while appends still arrive: without them, the outcome of pending writes is never learned.

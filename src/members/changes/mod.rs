@@ -56,7 +56,6 @@ impl Changes {
         node.runtime.spawn(promotion::run(weak(), node.id(), status()));
         node.runtime.spawn(rejoin::run(weak(), node.transport.clone(), status()));
         node.runtime.spawn(joint_consensus::run(node.raft.clone(), status()));
-        node.runtime.spawn(switchover::run(weak(), node.id(), status()));
         changes
     }
 }

@@ -102,15 +102,13 @@ impl Changes {
     /// Transfers leadership to a remaining voter and returns [`Error::NotLeader`], so that the caller retries
     /// the change on the new leader.
     async fn transfer_before_leaving(&self, voters: &BTreeSet<NodeId>) -> Result<(), Error> {
-        let remaining: BTreeSet<_> =
-            self.consensus.raft_status().membership.voter_ids().filter(|id| voters.contains(id)).collect();
+        let remaining = &self.leadership.other_voters() & voters;
         if remaining.is_empty() {
             // No current voter remains. Joint consensus lets this leader finish the change and then step
             // down.
             return Ok(());
         }
-        let successor = self.leadership.successor_among(&remaining).await?;
-        self.leadership.transfer_local(Some(successor)).await?;
+        self.leadership.transfer(remaining).await?;
         Err(Error::NotLeader { node: self.node.id(), leader: self.consensus.raft_status().leader_addr() })
     }
 

@@ -17,15 +17,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::Leadership;
+use super::policy::Reason;
 use super::slow_disk::SlowDiskDetector;
 use crate::command::AlarmKind;
 use crate::consensus::raft_status::RaftStatus;
-use crate::error::Error;
-use crate::members::peers::handshake::HandshakeResponse;
-use crate::members::peers::quorum::Voters;
 use crate::raft_types::is_quorum;
 use crate::store::Level;
-use crate::{LogId, Membership, NodeId};
+use crate::{LogId, NodeId};
 
 /// Interval at which the leader checks itself.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
@@ -55,20 +53,29 @@ pub(super) async fn run(leadership: Weak<Leadership>, mut raft_status: watch::Re
             if Instant::now() < retry_at {
                 continue;
             }
-            let has_transferred = if let Some(faster) = faster {
-                let reason = "its Raft log fsyncs are much slower than those of a quorum";
-                leadership.give_way(&leadership.peers.survey(faster).await, reason).await
+            let (fault, reason) = if faster.is_some() {
+                (Reason::SlowDisk, "its Raft log fsyncs are much slower than those of a quorum")
             } else if started.elapsed() > NEW_LEADER_GRACE && leadership.is_quorum_silent() {
-                leadership.give_way_if_unreachable().await
+                (Reason::BlockedPort, "a quorum cannot connect to its peer address")
             } else if leadership.is_short_of_space() {
-                leadership.give_way_for_space().await
+                (Reason::LowDisk, "its disk is nearly full")
             } else {
                 continue;
             };
-            if has_transferred {
-                drop(leadership);
-                sleep(COOLDOWN).await;
-                break;
+            if let Ok(to) =
+                leadership.choose(fault, faster.unwrap_or_else(|| leadership.other_voters())).await
+            {
+                tracing::warn!(
+                    code = "gray_failure",
+                    to,
+                    reason,
+                    "transferring leadership away from this node"
+                );
+                if leadership.give_way(to).await {
+                    drop(leadership);
+                    sleep(COOLDOWN).await;
+                    break;
+                }
             }
             retry_at = Instant::now() + RETRY_BACKOFF;
         }
@@ -97,97 +104,10 @@ impl Leadership {
         !is_quorum(self.consensus.raft_status.borrow().membership.membership(), &callers)
     }
 
-    /// Transfers leadership if the other voters confirm that no quorum can connect to this node. Returns whether
-    /// it did.
-    async fn give_way_if_unreachable(&self) -> bool {
-        let (me, membership) = (self.node.id(), self.consensus.raft_status().membership);
-        let voters = self.peers.survey(membership.voter_ids().filter(|id| *id != me)).await;
-        let connected = voters.iter().filter(|(_, it)| !it.unreachable.contains(&me)).map(|(id, _)| *id);
-        !is_quorum(membership.membership(), &connected.chain([me]).collect())
-            && self.give_way(&voters, "a quorum cannot connect to its peer address").await
-    }
-
     /// Returns whether this node's disk is nearly full, while the cluster keeps accepting writes.
     fn is_short_of_space(&self) -> bool {
         let is_filled_by_others = |disk: &LowDisk| !disk.is_mostly_own() && Level::from(*disk) <= Level::Low;
         self.node.space.low_disks().iter().any(is_filled_by_others)
             && self.node.state_machine.mvcc().alarm_of(AlarmKind::NoSpace).is_none()
-    }
-
-    /// Transfers leadership if the voters that have room are a quorum. Returns whether it did.
-    async fn give_way_for_space(&self) -> bool {
-        let (me, membership) = (self.node.id(), self.consensus.raft_status().membership);
-        let mut voters = self.peers.survey(membership.voter_ids().filter(|id| *id != me)).await;
-        voters.retain(|_, it| !it.low_on_disk);
-        self.give_way(&voters, "its disk is nearly full").await
-    }
-
-    /// Transfers leadership to the best of `voters`, and logs `reason`. Returns false if none can take over.
-    async fn give_way(&self, voters: &Voters, reason: &str) -> bool {
-        let membership = self.consensus.raft_status().membership;
-        let candidates = successors(membership.membership(), voters);
-        let Ok(to) = self.successor_among(&candidates).await else { return false };
-        tracing::warn!(code = "gray_failure", to, reason, "transferring leadership away from this node");
-        match self.transfer_local(Some(to)).await {
-            // A node with such a fault may never learn whether the transfer has succeeded. If it has not, Raft
-            // campaigns again.
-            Ok(_) | Err(Error::StillRunning(_)) => true,
-            Err(error) => {
-                tracing::warn!(
-                    code = "leader_transfer_failed",
-                    to,
-                    %error,
-                    "failed to transfer leadership; retrying"
-                );
-                false
-            }
-        }
-    }
-}
-
-/// Returns those of `voters` that have intact data and are connected to a quorum of them. The current leader
-/// does not count, because it may be unable to vote.
-fn successors(membership: &Membership, voters: &Voters) -> BTreeSet<NodeId> {
-    let can_lead = |(id, own): &(&NodeId, &HandshakeResponse)| {
-        let is_connected = |(peer, theirs): &(&NodeId, &HandshakeResponse)| {
-            !own.unreachable.contains(peer) && !theirs.unreachable.contains(id)
-        };
-        let connected = voters.iter().filter(is_connected).map(|(peer, _)| *peer).collect();
-        own.log_progress.is_some() && is_quorum(membership, &connected)
-    };
-    voters.iter().filter(can_lead).map(|(id, _)| *id).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use serde_json::json;
-
-    use super::*;
-    use crate::Member;
-
-    /// Returns the successors of node 1 among the voters 1 to 5. Each of `voters` is an id, whether its data is
-    /// intact, and the peers that it cannot reach.
-    fn successors_among(voters: &[(NodeId, bool, &[NodeId])]) -> Vec<NodeId> {
-        let nodes: BTreeMap<_, _> = (1..=5).map(|id| (id, Member::default())).collect();
-        let membership = Membership::new(vec![(1..=5).collect()], nodes).unwrap();
-        let voters = voters.iter().map(|(id, is_intact, unreachable)| {
-            let progress = is_intact.then(|| json!({"log_end": 9, "applied": 9, "members": 0}));
-            let response = json!({
-                "node_id": id, "initialized": true, "feature_level": 1, "incarnation": "",
-                "log_progress": progress, "unreachable": unreachable,
-            });
-            (*id, serde_json::from_value(response).unwrap())
-        });
-        successors(&membership, &voters.collect()).into_iter().collect()
-    }
-
-    #[test]
-    fn successor_has_intact_data_and_a_quorum_without_the_leader() {
-        assert_eq!(successors_among(&[(2, true, &[1]), (3, false, &[1]), (4, true, &[5])]), [2, 4]);
-        assert!(successors_among(&[(2, true, &[]), (3, true, &[])]).is_empty());
-        // A link counts only if it works in both directions.
-        assert_eq!(successors_among(&[(2, true, &[3]), (3, true, &[]), (4, true, &[])]), [4]);
     }
 }

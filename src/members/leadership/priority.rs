@@ -6,24 +6,17 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::ServerState;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::Leadership;
-use super::transfer::check_successor;
-use crate::NodeId;
+use super::policy::Reason;
+use super::{CHECK_INTERVAL, Leadership};
 use crate::command::Write;
-use crate::consensus::raft_status::RaftStatus;
 use crate::members::peers::progress::target_voters;
-use crate::members::peers::quorum::Voters;
+use crate::{NodeId, Vote};
 
-/// Interval between health checks. A node that is further behind than this has not caught up.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive checks that a node must pass.
 const REQUIRED_CHECKS: u32 = 10;
 const MIN_BACKOFF: Duration = Duration::from_secs(20);
@@ -68,26 +61,14 @@ impl Preferred {
     }
 }
 
-/// Applies the priorities whenever this node leads, until Raft stops.
-pub(super) async fn run(leadership: Weak<Leadership>, mut raft_status: watch::Receiver<RaftStatus>) {
-    let mut preferred = BTreeMap::<NodeId, Preferred>::new();
-    while let Ok(vote) = raft_status.wait_for(|it| it.state == ServerState::Leader).await.map(|it| it.vote) {
-        for node in preferred.values_mut() {
-            node.passed_checks = 0;
-        }
-        let mut applied = 0;
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            let Some(leadership) = leadership.upgrade() else { return };
-            if raft_status.borrow().vote != vote || !leadership.consensus.has_quorum() {
-                *leadership.priority_blocker.lock() = None;
-                break;
-            }
-            let blocker = leadership.apply_priorities(&mut preferred, applied).await;
-            *leadership.priority_blocker.lock() = blocker;
-            applied = leadership.node.state_machine.applied_index().load(Ordering::Acquire);
-        }
-    }
+/// What this node remembers between checks.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// The vote under which it has led at the last check.
+    vote: Option<Vote>,
+    /// Its applied index then. A node that has not reached it has not caught up.
+    applied: u64,
+    preferred: BTreeMap<NodeId, Preferred>,
 }
 
 impl Leadership {
@@ -96,13 +77,19 @@ impl Leadership {
         self.priority_blocker.lock().clone().filter(|_| self.consensus.is_leader())
     }
 
-    /// Checks the voters of higher priority, which must have reached the index `applied`, and transfers to the best
-    /// that may take over. If there is none, returns the reason.
-    async fn apply_priorities(
-        &self,
-        preferred: &mut BTreeMap<NodeId, Preferred>,
-        applied: u64,
-    ) -> Option<String> {
+    /// Checks the voters of higher priority if this node leads, and transfers to the best that may take over.
+    pub(super) async fn check_priorities(&self, history: &mut History) {
+        let vote = self.consensus.has_quorum().then(|| self.consensus.raft_status().vote);
+        if std::mem::replace(&mut history.vote, vote) != vote {
+            history.preferred.values_mut().for_each(|node| node.passed_checks = 0);
+        }
+        let blocker = if vote.is_some() { self.apply_priorities(history).await } else { None };
+        *self.priority_blocker.lock() = blocker;
+        history.applied = self.node.state_machine.applied_index().load(Ordering::Acquire);
+    }
+
+    /// Returns the reason if there is a voter of higher priority, and none may take over.
+    async fn apply_priorities(&self, History { applied, preferred, .. }: &mut History) -> Option<String> {
         let me = self.node.id();
         let mut others = Vec::from_iter(target_voters(&self.consensus.raft_status().membership));
         others.retain(|id| *id != me);
@@ -113,16 +100,14 @@ impl Leadership {
             .filter(|id| self.peers.priority_of(*id) > self.peers.priority_of(me))
             .collect();
         let highest = *higher.first()?;
-        let voters = self.peers.survey(others).await;
+        let view = self.view(others).await;
         let mut check = |id| {
-            preferred
-                .entry(id)
-                .or_default()
-                .record_check(self.check_preferred(id, &voters, applied), Instant::now())
+            let health = view.check(id, Reason::Priority(*applied)).map(|node| node.incarnation.clone());
+            preferred.entry(id).or_default().record_check(health, Instant::now())
         };
         let results: Vec<_> = higher.into_iter().map(|id| (id, check(id))).collect();
-        let is_idle = applied == self.node.state_machine.applied_index().load(Ordering::Acquire);
-        if is_idle && voters.get(&highest).is_some_and(|node| self.has_slower_disk(node)) {
+        let is_idle = *applied == self.node.state_machine.applied_index().load(Ordering::Acquire);
+        if is_idle && view.peers.get(&highest).is_some_and(|node| view.has_slower_disk(node)) {
             // Only another fsync can show that its disk has recovered.
             let _ = self.consensus.commit_internal(Write::LeaseRenew { ids: Vec::new() }).await;
         }
@@ -142,27 +127,13 @@ impl Leadership {
         };
         preferred.entry(to).or_default().record_attempt(Instant::now());
         tracing::info!(to, "transferring leadership to a node of higher priority");
-        if let Err(error) = self.transfer_local(Some(to)).await {
-            tracing::warn!(code = "leader_transfer_failed", to, %error, "failed to transfer leadership; retrying");
-        }
+        self.give_way(to).await;
         None
     }
 
     fn suspension_left(&self) -> Option<Duration> {
         let (at, vote) = (*self.chosen_manually.lock())?;
         SUSPENSION.checked_sub(at.elapsed()).filter(|_| vote == self.consensus.raft_status().vote)
-    }
-
-    /// Like [`check_successor`], but also compares node `id` with this one. Returns its incarnation.
-    fn check_preferred(&self, id: NodeId, voters: &Voters, applied: u64) -> Result<String, String> {
-        let node = check_successor(id, voters, applied)?;
-        if self.has_slower_disk(node) {
-            return Err(format!("has a slow disk: its last fsync took {} ms", node.fsync_ms));
-        }
-        if node.unreachable.contains(&self.node.id()) {
-            return Err("cannot connect to the leader".to_owned());
-        }
-        Ok(node.incarnation.clone())
     }
 }
 

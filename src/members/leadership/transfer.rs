@@ -1,4 +1,4 @@
-//! Leadership transfer, on request or before this node is removed or shut down.
+//! The mechanics of a leadership transfer.
 //!
 //! Openraft stops serving immediately and has the target campaign, so the target must be able to win the
 //! election. If no other node takes over, this one campaigns again, provided that the vote guard allows it.
@@ -9,69 +9,100 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Leadership;
+use super::policy::{Reason, View};
 use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::millis;
 use crate::error::Error;
-use crate::members::peers::handshake::HandshakeResponse;
 use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up};
-use crate::members::peers::quorum::{Availability, Voters};
 use crate::openraft_network::connection::ELECTION_RPC_TIMEOUT;
 use crate::openraft_network::forward::ManageRequest;
 
 /// Timeout for the target to become ready, and again for it to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A leader with faster fsyncs than this never gives way for its disk (`slow_disk.rs`).
-const SLOW_FSYNC_MS: u64 = 50;
 
-/// Returns whether a certificate with `seconds` of validity left has expired. `None` never expires.
-pub(super) fn has_expired(seconds: Option<i64>) -> bool {
-    seconds.is_some_and(|seconds| seconds < 0)
-}
-
-/// Checks that node `id` could lead the other `voters`, and has applied the log up to `index`.
-///
-/// # Errors
-/// The reason, as a predicate whose subject is the node.
-pub(crate) fn check_successor(id: NodeId, voters: &Voters, index: u64) -> Result<&HandshakeResponse, String> {
-    let node = voters.get(&id).ok_or("is unreachable, cannot vote yet, or has a stalled disk")?;
-    let applied = node.log_progress.ok_or("may have corrupt data")?.applied;
-    let cut_off =
-        voters.iter().find(|(peer, it)| node.unreachable.contains(peer) || it.unreachable.contains(&id));
-    if let Some((peer, _)) = cut_off {
-        Err(format!("is not connected to node {peer} in both directions"))
-    } else if has_expired(node.cert_expires_in_seconds) {
-        Err("has an expired certificate".to_owned())
-    } else if node.low_on_disk {
-        Err("is low on disk space".to_owned())
-    } else if applied < index {
-        Err(format!("has not caught up (it has applied entry {applied} of {index})"))
-    } else {
-        Ok(node)
-    }
+/// Returns the error for a transfer or a switchover that has no fit target.
+pub(crate) fn unfit(message: String) -> Error {
+    Error::Conflict { code: "unreachable_successor", message }
 }
 
 impl Leadership {
-    /// Transfers leadership to `to`, or to the best successor. Returns the new leader, which may be a third node.
-    pub(crate) async fn transfer_local(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
+    /// Returns the voters other than this node.
+    pub(crate) fn other_voters(&self) -> BTreeSet<NodeId> {
+        self.consensus.raft_status().membership.voter_ids().filter(|id| *id != self.node.id()).collect()
+    }
+
+    /// Queries the `candidates`, and returns what the policy needs to know.
+    pub(crate) async fn view(&self, candidates: impl IntoIterator<Item = NodeId>) -> View {
+        let peers = self.peers.survey(candidates).await;
+        View {
+            id: self.node.id(),
+            membership: self.consensus.raft_status().membership.membership().clone(),
+            fsync_ms: millis(self.node.log.fsync_latency()),
+            cert_expires_in_seconds: self.peers.cert_expires_in_seconds(),
+            matched: peers.keys().filter_map(|id| Some((*id, self.peers.progress_of(*id).1?))).collect(),
+            peers,
+        }
+    }
+
+    /// Returns the best of `candidates` that may take over for `reason`.
+    pub(super) async fn choose(&self, reason: Reason, candidates: BTreeSet<NodeId>) -> Result<NodeId, Error> {
+        if candidates.is_empty() {
+            let message = "there is no other voter to transfer leadership to".to_owned();
+            return Err(Error::Conflict { code: "not_a_voter", message });
+        }
+        let best = self.view(candidates).await.choose(reason);
+        best.map_err(|why| unfit(format!("no successor can take over: {why}")))
+    }
+
+    /// Transfers leadership to the best of `candidates`. Returns the new leader, which may be a third node.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if none may take over, [`Error::CatchUp`] if the best is too far behind, and
+    /// [`Error::StillRunning`] if it does not take over in time.
+    pub(crate) async fn transfer(&self, candidates: BTreeSet<NodeId>) -> Result<NodeId, Error> {
+        self.transfer_to(self.choose(Reason::Resignation, candidates).await?).await
+    }
+
+    /// Transfers leadership for `reason`, if this node leads and another voter may take over. The result is only
+    /// logged.
+    pub(crate) async fn resign(&self, reason: Reason) {
+        if self.consensus.is_leader() && !self.other_voters().is_empty() {
+            match self.choose(reason, self.other_voters()).await {
+                Ok(to) => _ = self.give_way(to).await,
+                Err(error) => tracing::warn!(code = "leader_transfer_failed", %error, "found no successor"),
+            }
+        }
+    }
+
+    /// Transfers leadership to `to`, and logs the result. Returns whether the transfer was started: a faulty node may
+    /// never learn whether it has succeeded.
+    pub(super) async fn give_way(&self, to: NodeId) -> bool {
+        let result = self.transfer_to(to).await;
+        match &result {
+            Ok(leader) => tracing::info!(leader, "transferred leadership"),
+            Err(error) => {
+                tracing::warn!(code = "leader_transfer_failed", to, %error, "failed to transfer leadership");
+            }
+        }
+        matches!(result, Ok(_) | Err(Error::StillRunning(_)))
+    }
+
+    async fn transfer_to(&self, to: NodeId) -> Result<NodeId, Error> {
         let own_id = self.node.id();
-        let membership = self.consensus.raft_status().membership;
-        let others: BTreeSet<_> = membership.voter_ids().filter(|id| *id != own_id).collect();
-        let to = match to {
-            Some(to) if to == own_id => return Ok(own_id),
-            Some(to) => to,
-            None => self.successor_among(&others).await?,
-        };
+        // Without the lock, so that a target that is behind does not hold up a stop.
         self.wait_until_ready_to_lead(to).await?;
+        let guard = self.transfer_lock.lock().await;
+        self.consensus.require_leadership()?;
         // After one election timeout, Openraft would take leadership back from a target with a slow disk.
         let pause = self.node.vote_guard.pause_campaigning();
         let triggered = self.node.raft.trigger().transfer_leader(to).await;
-        triggered.map_err(|fatal| Error::Internal { node: own_id, reason: fatal.to_string() })?;
+        triggered.map_err(|fatal| self.node.internal(fatal))?;
         let mut status = self.consensus.raft_status.clone();
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         let is_replaced = |status: &RaftStatus| status.leader.is_some_and(|leader| leader != own_id);
         let _ = tokio::time::timeout(ELECTION_RPC_TIMEOUT, status.wait_for(is_replaced)).await;
-        drop(pause);
+        drop((pause, guard));
         match tokio::time::timeout_at(deadline, status.wait_for(is_replaced)).await {
             Ok(Ok(status)) => Ok(status.leader.unwrap_or(to)),
             Ok(Err(_)) => Err(Error::Internal { node: own_id, reason: "Raft has stopped".to_owned() }),
@@ -84,14 +115,15 @@ impl Leadership {
     /// Transfers leadership at an operator's request, and fails if another node than `to` takes over. The new
     /// leader then disregards priorities for a while.
     pub(crate) async fn transfer_manually(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
-        let leader = self.transfer_local(to).await?;
+        let leader = match to {
+            Some(to) if to == self.node.id() => to,
+            Some(to) => self.transfer_to(to).await?,
+            None => self.transfer(self.other_voters()).await?,
+        };
         if let Some(to) = to.filter(|to| *to != leader) {
-            return Err(Error::Conflict {
-                code: "unreachable_successor",
-                message: format!(
-                    "node {leader} won the election instead of node {to}; check node {to}, and try again"
-                ),
-            });
+            return Err(unfit(format!(
+                "node {leader} won the election instead of node {to}; check node {to}, and try again"
+            )));
         }
         let status = self.consensus.raft_status();
         if leader == self.node.id() {
@@ -99,46 +131,10 @@ impl Leadership {
         } else if let Some(member) = status.membership.get_node(&leader) {
             // The new leader takes the branch above. The transfer has succeeded even if it does not respond.
             let request = ManageRequest::TransferLeader { to: Some(leader) };
-            let _ = tokio::time::timeout(
-                ELECTION_RPC_TIMEOUT,
-                self.peers.manage_remote(&request, leader, &member.addr),
-            )
-            .await;
+            let request = self.peers.manage_remote(&request, leader, &member.addr);
+            let _ = tokio::time::timeout(ELECTION_RPC_TIMEOUT, request).await;
         }
         Ok(leader)
-    }
-
-    /// Returns the most up-to-date node that may vote, preferring nodes with a valid certificate and disk space.
-    /// Health breaks ties, and then priority.
-    pub(crate) async fn successor_among(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, Error> {
-        if voters.is_empty() {
-            return Err(Error::Conflict {
-                code: "not_a_voter",
-                message: "there is no other voter to transfer leadership to".to_owned(),
-            });
-        }
-        let reachable = self.peers.survey(voters.iter().copied()).await.into_iter();
-        let replication = self.node.metrics().replication.unwrap_or_default();
-        let best = reachable.max_by_key(|(id, it)| {
-            (
-                !has_expired(it.cert_expires_in_seconds),
-                !it.low_on_disk,
-                replication.get(id).copied().flatten(),
-                it.log_progress.is_some() && !self.has_slower_disk(it),
-                it.leader_priority,
-            )
-        });
-        best.map(|(id, _)| id).ok_or_else(|| Error::Conflict {
-            code: "unreachable_successor",
-            message: format!(
-                "no successor can take over: none of the voters {voters:?} is reachable and able to vote"
-            ),
-        })
-    }
-
-    /// Returns whether the last fsync of `node` was slow, also compared with this node's.
-    pub(super) fn has_slower_disk(&self, node: &HandshakeResponse) -> bool {
-        node.fsync_ms > SLOW_FSYNC_MS.max(millis(self.node.log.fsync_latency()) * 3 / 2)
     }
 
     /// Waits until voter `id` is reachable, may vote and has nearly caught up. Writes are blocked during a
@@ -147,60 +143,29 @@ impl Leadership {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         loop {
             self.consensus.require_leadership()?;
-            let membership = self.consensus.raft_status().membership;
-            if !membership.voter_ids().any(|voter| voter == id) {
-                return Err(Error::Conflict {
-                    code: "not_a_voter",
-                    message: format!("node {id} is not a voter; only a voter can lead"),
-                });
+            if !self.other_voters().contains(&id) {
+                let message = format!("node {id} is not a voter; only a voter can lead");
+                return Err(Error::Conflict { code: "not_a_voter", message });
             }
-            let successor = self.peers.probe_member(id).await.map_err(|error| Error::Conflict {
-                code: "unreachable_successor",
-                message: format!(
-                    "{error}, so it cannot become leader; start it first, or choose another node"
-                ),
-            })?;
-            if has_expired(successor.cert_expires_in_seconds)
-                && !has_expired(self.peers.cert_expires_in_seconds())
-            {
-                return Err(Error::Conflict {
-                    code: "unreachable_successor",
-                    message: format!(
-                        "the certificate of node {id} has expired, so it cannot become leader; renew it \
-                         first, or choose another node"
-                    ),
-                });
-            }
+            let reject =
+                |why| unfit(format!("{why}, so it cannot become leader; fix that, or choose another node"));
+            let view = self.view([id]).await;
             let (last_log_index, matched_index) = self.peers.progress_of(id);
-            let purged_index = self.node.metrics().purged.map(|log_id| log_id.index);
-            // Purged entries would have to be sent as a snapshot.
-            let is_close = matched_index >= purged_index && is_caught_up(matched_index, last_log_index);
-            if is_close && matches!(self.peers.availability_of(id).await, Availability::Votes(_)) {
-                return Ok(());
+            if view.peers.contains_key(&id) {
+                view.check(id, Reason::Resignation).map_err(|why| reject(format!("node {id} {why}")))?;
+                // Purged entries would have to be sent as a snapshot.
+                let purged_index = self.node.metrics().purged.map(|log_id| log_id.index);
+                if matched_index >= purged_index && is_caught_up(matched_index, last_log_index) {
+                    return Ok(());
+                }
+            } else if let Err(error) = self.peers.probe_member(id).await {
+                return Err(reject(error.to_string()));
             }
             if Instant::now() >= deadline {
-                return Err(Error::CatchUp {
-                    message: format!(
-                        "node {id} is too far behind to become leader; wait until it has caught up, or \
-                         choose another node"
-                    ),
-                    matched_index,
-                    last_log_index,
-                });
+                let message = format!("node {id} is too far behind to lead; wait, or choose another node");
+                return Err(Error::CatchUp { message, matched_index, last_log_index });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Transfers leadership before a shutdown, if this node is the leader and another voter can take over. A
-    /// failure is only logged.
-    pub async fn resign(&self) {
-        if !self.consensus.is_leader() {
-            return;
-        }
-        match self.transfer_local(None).await {
-            Ok(id) => tracing::info!(leader = id, "transferred leadership"),
-            Err(error) => tracing::info!(%error, "stopping without transferring leadership"),
         }
     }
 }

@@ -22,7 +22,7 @@ pub struct Peers {
     pub(super) consensus: Arc<Consensus>,
     pub(super) client_addrs: ClientAddrs,
     /// Returns the seconds until this node's peer certificate expires. Unset if it has no expiring certificate.
-    pub(super) cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
+    pub(crate) cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set once this node, which has etcd's flags, has confirmed that it is a member.
     pub(crate) has_served: AtomicBool,
 }

@@ -264,7 +264,7 @@ impl Cluster {
         let Some((scope, _)) = self.service(id) else { return };
         trace::record(|| format!("{id} stops"));
         let stopping = scope.handle().spawn(async move {
-            let _ = tokio::time::timeout(Duration::from_secs(3), core.members.leadership.resign()).await;
+            let _ = tokio::time::timeout(Duration::from_secs(3), core.members.resign()).await;
             core.inbound.close();
             core.service.cancel_watches().await;
             let _ = core.raft.shutdown().await;
