@@ -167,7 +167,7 @@ pub(super) struct RemoveMemberResponse {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Transfer {
-    /// The voter to transfer leadership to; defaults to the most up-to-date one.
+    /// The voter to transfer leadership to; defaults to the healthy one of the highest priority.
     #[serde(default)]
     to: Option<NodeId>,
 }

@@ -287,7 +287,7 @@ pub enum ManageRequest {
     },
     /// Transfer leadership.
     TransferLeader {
-        /// The target; the most up-to-date voter if absent.
+        /// The target; the leader chooses one if absent.
         to: Option<NodeId>,
     },
     /// Raise the feature level to the highest that all members support.

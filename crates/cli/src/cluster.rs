@@ -54,7 +54,7 @@ stays in effect until the node responds at the new one. Updating to the old addr
 );
 const REMOVE_HELP: &str = help!("  kvorum member remove 4\n  kvorum member remove 4 --force");
 pub(crate) const LEADER_HELP: &str = help!(
-    "  kvorum leader transfer      to the most up-to-date voter
+    "  kvorum leader transfer      to the healthy voter of the highest priority
   kvorum leader transfer 2
 
 The new leader disregards `leader_priority` for 10 minutes."
@@ -172,7 +172,7 @@ pub enum LeaderAction {
     /// Transfer leadership to another voter
     #[command(after_help = TRANSFER_HELP)]
     Transfer {
-        /// The new leader's ID [default: the most up-to-date voter]
+        /// The new leader's ID [default: the healthy voter of the highest priority]
         id: Option<u64>,
         #[command(flatten)]
         client: ClientArgs,

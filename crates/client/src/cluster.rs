@@ -102,7 +102,7 @@ impl Client {
         self.execute(&request).await?.json().map(|done: TransferBody| done.leader_id)
     }
 
-    /// Transfers leadership to `to`, or else to the most up-to-date member, and returns the new leader.
+    /// Transfers leadership to `to`, or else to the healthy voter of the highest priority, and returns the new leader.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<u64, Error> {
         let body = to.map_or_else(|| json!({}), |to| json!({ "to": to }));
         let request = management_request(Method::POST, "/v1/leader/transfer").json(&body);

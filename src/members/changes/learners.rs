@@ -116,7 +116,7 @@ impl Changes {
     /// [`Error::Conflict`], with instructions for updating the address.
     pub(crate) async fn require_own_addr(&self) -> Result<(), Error> {
         let (id, advertised) = (self.node.id(), &self.node.addrs.advertise);
-        let listed = self.consensus.raft_status().membership.get_node(&id).map(|member| member.addr.clone());
+        let listed = self.peers.addr_of(id);
         let Some(listed) = listed.filter(|listed| listed != advertised) else { return Ok(()) };
         // A host name and an IP address may both refer to this node.
         if self

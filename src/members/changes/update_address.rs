@@ -88,12 +88,13 @@ impl Changes {
 
     /// Returns the stored update if its member still has the old address.
     fn pending_address_update(&self) -> Option<AddressUpdate> {
-        self.stored_address_update().filter(|it| self.addr_of(it.id).is_some_and(|addr| addr != it.addr))
+        self.stored_address_update()
+            .filter(|it| self.peers.addr_of(it.id).is_some_and(|addr| addr != it.addr))
     }
 
     /// Returns the update of member `id` if none of its `attributes`' peer URLs has its address.
     pub(crate) fn update_for_urls(&self, id: NodeId, attributes: &MemberAttributes) -> Option<AddressUpdate> {
-        let current = self.addr_of(id)?;
+        let current = self.peers.addr_of(id)?;
         let addr =
             attributes.peer_addrs().next().filter(|_| attributes.peer_addrs().all(|it| it != current))?;
         Some(AddressUpdate { id, addr })
@@ -119,10 +120,6 @@ impl Changes {
                 self.update_attributes(MemberChange::ConfirmPeerUrls { id, urls }).await;
             }
         }
-    }
-
-    fn addr_of(&self, id: NodeId) -> Option<String> {
-        self.consensus.raft_status.borrow().membership.get_node(&id).map(|member| member.addr.clone())
     }
 
     /// Returns the change that requests `wanted`, or that cancels the pending update if `wanted` is the
@@ -158,7 +155,7 @@ impl Changes {
     }
 
     fn update_in_progress_error(&self, AddressUpdate { id, addr }: &AddressUpdate) -> Error {
-        let old = self.addr_of(*id).unwrap_or_default();
+        let old = self.peers.addr_of(*id).unwrap_or_default();
         let message = format!(
             "member {id} ({id:x} in etcdctl) has a pending address update to {addr}, and only one update can be pending; start it there, or cancel the update by setting its address back to {old}"
         );
@@ -178,7 +175,7 @@ impl Changes {
         match self.pending_address_update() {
             _ if self.pending_address_updates().contains(wanted) => {}
             Some(pending) if pending.id == wanted.id => return Err(in_progress()),
-            _ if self.addr_of(wanted.id).as_ref() == Some(&wanted.addr) => return Ok(None),
+            _ if self.peers.addr_of(wanted.id).as_ref() == Some(&wanted.addr) => return Ok(None),
             pending => {
                 return Err(
                     pending.map_or_else(in_progress, |pending| self.update_in_progress_error(&pending))
@@ -210,7 +207,7 @@ impl Changes {
         // its old address.
         let at_new = self.peers.probe(ANY_NODE, addr).await;
         let at_new = at_new.map_err(|error| format!("no node responds at {addr}: {}", error.reason()))?;
-        let old = self.addr_of(*id).unwrap_or_default();
+        let old = self.peers.addr_of(*id).unwrap_or_default();
         let at_old = self.peers.probe(ANY_NODE, &old).await.ok();
         address_update_blocker(*id, self.node.cluster_id().as_deref(), &at_new, at_old.as_ref(), acked_index)
             .map_or(Ok(()), |blocker| Err(format!("the node at {addr} {blocker}")))

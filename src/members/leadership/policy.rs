@@ -42,6 +42,8 @@ pub(crate) struct View {
     pub(super) cert_expires_in_seconds: Option<i64>,
     /// The candidates that respond and may vote.
     pub(super) peers: Voters,
+    /// Those of them that would refuse to lead, because their data is corrupt.
+    pub(super) quarantined: BTreeSet<NodeId>,
     /// The match index of each follower.
     pub(super) matched: BTreeMap<NodeId, u64>,
 }
@@ -52,22 +54,18 @@ pub(super) fn is_valid_for(remaining: Option<i64>, seconds: i64) -> bool {
 }
 
 impl View {
-    /// Returns the best candidate that may take over for `reason`.
+    /// Returns the best candidate that may take over for `reason`. All whose logs reach `index` count as equally up to date,
+    /// because under load, thrifty replication keeps one follower behind on purpose.
     ///
     /// # Errors
     /// Why none may.
-    pub(super) fn choose(&self, reason: Reason) -> Result<NodeId, String> {
+    pub(super) fn choose(&self, reason: Reason, index: Option<u64>) -> Result<NodeId, String> {
         let fit = self.peers.iter().filter(|(id, _)| self.check(**id, reason).is_ok());
         let best = fit.max_by_key(|(id, it)| {
             let matched = self.matched.get(id).copied();
+            let lasts = (is_valid_for(it.cert_expires_in_seconds, 0), !it.low_on_disk);
             let is_healthy = it.log_progress.is_some() && !self.has_slower_disk(it);
-            (
-                is_valid_for(it.cert_expires_in_seconds, 0),
-                !it.low_on_disk,
-                matched,
-                is_healthy,
-                it.leader_priority,
-            )
+            (lasts, matched.min(index), is_healthy, it.leader_priority, matched)
         });
         best.map(|(id, _)| *id).ok_or_else(|| {
             let unfit = self
@@ -85,6 +83,7 @@ impl View {
     pub(crate) fn check(&self, id: NodeId, reason: Reason) -> Result<&HandshakeResponse, String> {
         let require = |holds: bool, otherwise: &str| if holds { Ok(()) } else { Err(otherwise.to_owned()) };
         let node = self.peers.get(&id).ok_or("is unreachable, cannot vote yet, or has a stalled disk")?;
+        require(!self.quarantined.contains(&id), "is quarantined")?;
         let is_optional = matches!(reason, Reason::Switchover(_) | Reason::Priority(_));
         let is_no_worse = !is_optional && !is_valid_for(self.cert_expires_in_seconds, 0);
         require(is_valid_for(node.cert_expires_in_seconds, 0) || is_no_worse, "has an expired certificate")?;

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::Leadership;
@@ -14,12 +15,14 @@ use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::millis;
 use crate::error::Error;
-use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up};
+use crate::members::peers::progress::{CAUGHT_UP_LAG, POLL_INTERVAL, is_caught_up};
 use crate::openraft_network::connection::ELECTION_RPC_TIMEOUT;
 use crate::openraft_network::forward::ManageRequest;
 
 /// Timeout for the target to become ready, and again for it to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a better successor may take to catch up, while a worse one has.
+const CATCH_UP_GRACE: Duration = Duration::from_millis(300);
 
 /// Returns the error for a transfer or a switchover that has no fit target.
 pub(crate) fn unfit(message: String) -> Error {
@@ -35,12 +38,18 @@ impl Leadership {
     /// Queries the `candidates`, and returns what the policy needs to know.
     pub(crate) async fn view(&self, candidates: impl IntoIterator<Item = NodeId>) -> View {
         let peers = self.peers.survey(candidates).await;
+        // If no node is intact, a corrupt one may be the last copy, which does not refuse.
+        let mut suspects: Vec<_> = peers.keys().copied().collect();
+        let is_any_intact = self.node.is_healthy() || peers.values().any(|it| it.log_progress.is_some());
+        suspects.retain(|id| is_any_intact && peers.get(id).is_some_and(|it| it.log_progress.is_none()));
+        let quarantined = suspects.into_iter().map(async |id| self.peers.is_corrupt(id).await.then_some(id));
         View {
+            quarantined: join_all(quarantined).await.into_iter().flatten().collect(),
             id: self.node.id(),
             membership: self.consensus.raft_status().membership.membership().clone(),
             fsync_ms: millis(self.node.log.fsync_latency()),
             cert_expires_in_seconds: self.peers.cert_expires_in_seconds(),
-            matched: peers.keys().filter_map(|id| Some((*id, self.peers.progress_of(*id).1?))).collect(),
+            matched: self.peers.matched(),
             peers,
         }
     }
@@ -51,8 +60,18 @@ impl Leadership {
             let message = "there is no other voter to transfer leadership to".to_owned();
             return Err(Error::Conflict { code: "not_a_voter", message });
         }
-        let best = self.view(candidates).await.choose(reason);
-        best.map_err(|why| unfit(format!("no successor can take over: {why}")))
+        let (end, deadline) = (self.node.metrics().last_log_index, Instant::now() + CATCH_UP_GRACE);
+        let mut view = self.view(candidates).await;
+        loop {
+            // A follower that steadily lags reaches any fixed index, but would not be ready to lead.
+            let recent = self.node.metrics().last_log_index.map(|last| last.saturating_sub(CAUGHT_UP_LAG));
+            let best = view.choose(reason, end.max(recent));
+            if best == view.choose(reason, None) || Instant::now() >= deadline {
+                return best.map_err(|why| unfit(format!("no successor can take over: {why}")));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            view.matched = self.peers.matched();
+        }
     }
 
     /// Transfers leadership to the best of `candidates`. Returns the new leader, which may be a third node.

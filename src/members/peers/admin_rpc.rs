@@ -6,7 +6,7 @@ use super::Peers;
 use crate::NodeId;
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
-use crate::openraft_network::transport::{PeerError, Purpose};
+use crate::openraft_network::transport::{HANDSHAKE_TIMEOUT, PeerError, Purpose};
 
 /// How long a membership change may take to commit.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -17,6 +17,14 @@ impl Peers {
     /// Returns how long the leader may take for a membership change.
     pub(crate) fn max_change_duration(&self) -> Duration {
         self.node.config.raft.learner_catch_up_timeout.max(CHANGE_TIMEOUT)
+    }
+
+    /// Returns whether member `id` confirms that its data is corrupt. Its handshake does not tell that from a hash
+    /// mismatch that is still undecided.
+    pub(crate) async fn is_corrupt(&self, id: NodeId) -> bool {
+        let (request, addr) = (ManageRequest::Fingerprint { at: None }, self.addr_of(id).unwrap_or_default());
+        let response = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.manage_remote(&request, id, &addr)).await;
+        matches!(response, Ok(Ok(ManageResponse::Fingerprint(it))) if !it.is_healthy)
     }
 
     /// Sends a management request to node `target`, which must be the leader unless the request is

@@ -271,9 +271,12 @@ impl Peers {
 
     /// Performs a handshake with member `id` at its address in the membership.
     pub(crate) async fn probe_member(&self, id: NodeId) -> Result<HandshakeResponse, PeerError> {
-        let membership = self.consensus.raft_status().membership;
-        let addr = membership.get_node(&id).map(|member| member.addr.clone()).unwrap_or_default();
-        self.probe(id, &addr).await
+        self.probe(id, &self.addr_of(id).unwrap_or_default()).await
+    }
+
+    /// Returns the address of member `id` in the membership.
+    pub(crate) fn addr_of(&self, id: NodeId) -> Option<String> {
+        self.consensus.raft_status.borrow().membership.get_node(&id).map(|member| member.addr.clone())
     }
 
     /// Checks a peer address at which no node needs to be running yet.

@@ -1,6 +1,6 @@
 //! Replication progress of members as the leader sees it, and the learners that await promotion.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Peers;
@@ -12,7 +12,7 @@ use crate::{NodeId, StoredMembership};
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A learner within this many entries counts as caught up, because a busy leader's last index keeps
 /// advancing.
-const CAUGHT_UP_LAG: u64 = 1_000;
+pub(crate) const CAUGHT_UP_LAG: u64 = 1_000;
 
 impl Peers {
     /// Returns whether this node believes that it is the leader, and has applied its whole log.
@@ -24,9 +24,13 @@ impl Peers {
 
     /// Returns the leader's last log index and the match index of node `id`.
     pub(crate) fn progress_of(&self, id: NodeId) -> (Option<u64>, Option<u64>) {
-        let metrics = self.node.metrics();
-        let matched = metrics.replication.as_ref().and_then(|all| all.get(&id).copied().flatten());
-        (metrics.last_log_index, matched.map(|log_id| log_id.index))
+        (self.node.metrics().last_log_index, self.matched().remove(&id))
+    }
+
+    /// Returns the match index of each member that has responded to this leader.
+    pub(crate) fn matched(&self) -> BTreeMap<NodeId, u64> {
+        let all = self.node.metrics().replication.unwrap_or_default();
+        all.into_iter().filter_map(|(id, log_id)| Some((id, log_id?.index))).collect()
     }
 
     pub(crate) fn replication(&self) -> ManageResponse {

@@ -120,8 +120,33 @@ fn policy_agrees_with_the_predicates_on_every_combination_of_flags() {
                     let is_valid = !has_expired(it.cert_expires_in_seconds);
                     (is_valid, !it.low_on_disk, view.matched[&it.node_id], is_healthy, it.leader_priority)
                 });
-                assert_eq!(view.choose(reason).ok(), best.map(|it| it.node_id), "{reason:?}, {view:?}");
+                assert_eq!(
+                    view.choose(reason, Some(INDEX)).ok(),
+                    best.map(|it| it.node_id),
+                    "{reason:?}, {view:?}"
+                );
             }
         }
     }
+}
+
+#[test]
+fn priority_decides_among_the_voters_that_have_caught_up() {
+    let mut view = healthy(3);
+    peer(&mut view, 2).leader_priority = 1;
+    view.matched.insert(3, INDEX + 1);
+    assert_eq!(view.choose(Reason::Resignation, Some(INDEX)), Ok(2));
+    view.matched.insert(2, INDEX - 1);
+    assert_eq!(view.choose(Reason::Resignation, Some(INDEX)), Ok(3));
+}
+
+#[test]
+fn stop_takes_a_voter_whose_data_is_in_doubt_but_never_a_quarantined_one() {
+    let mut view = healthy(3);
+    (peer(&mut view, 2).log_progress, peer(&mut view, 3).log_progress) = (None, None);
+    view.matched.insert(2, 1);
+    view.quarantined.insert(3);
+    assert_eq!(view.choose(Reason::Resignation, Some(INDEX)), Ok(2));
+    view.peers.remove(&2);
+    assert_eq!(view.choose(Reason::Resignation, Some(INDEX)), Err("node 3 is quarantined".to_owned()));
 }
