@@ -1,58 +1,32 @@
-//! Runs the [`ConfigCheck`] periodically, for the log and the metrics.
+//! Runs the configuration check after each poll of the peers, for the log and the metrics.
 //!
 //! Every node runs its own check, because the misconfigured node may be the leader. The status APIs do not
 //! use the stored result: they query the members on each request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use super::Service;
+use super::status::Round;
 use crate::NodeId;
 use crate::config::UNSET;
-use crate::consensus::raft_status::RaftStatus;
-use crate::members::config_check::{ARCHIVE_URL, Report, check_reports, describe};
+use crate::members::config_check::{ARCHIVE_URL, describe};
+use crate::members::peers::status::Statuses;
 use crate::metrics::MetricSet;
-use kvorum_api::{ConfigCheck, SettingValue};
-
-/// Interval between checks while the membership and the leader are unchanged.
-const INTERVAL: Duration = Duration::from_secs(5);
-/// The delay before each check, which limits their rate during elections.
-const DELAY: Duration = Duration::from_millis(500);
-
-/// The outcome of querying all members once.
-pub(super) struct Round {
-    pub(super) check: ConfigCheck,
-    /// The leader, if it is confirmed and has responded.
-    pub(super) leader: Option<NodeId>,
-    /// The members that did not respond.
-    unreachable: BTreeSet<NodeId>,
-}
+use crate::openraft_network::transport::Purpose;
+use kvorum_api::SettingValue;
 
 impl Service {
-    /// Starts comparing the members' settings in the background, until Raft stops.
+    /// Starts comparing the members' settings in the background, until the node is dropped.
     pub fn monitor_config(self: &Arc<Self>) {
-        self.node.runtime.spawn(run(Arc::downgrade(self), self.consensus.raft_status.clone()));
+        self.node.runtime.spawn(run(Arc::downgrade(self), self.members.peers.statuses.subscribe()));
     }
 
     /// Queries all members and compares their settings.
     pub(super) async fn check_config(&self) -> Round {
-        let membership = self.consensus.raft_status().membership;
-        let members = membership.nodes().filter(|_| self.node.is_member());
-        let requests = members.map(|(id, member)| async move {
-            if *id == self.node.id() {
-                return Ok(self.status());
-            }
-            self.members.peers.status_of(*id, &member.addr).await.map_err(|_| *id)
-        });
-        let responses = join_all(requests).await;
-        let unreachable: BTreeSet<_> = responses.iter().filter_map(|it| it.as_ref().err().copied()).collect();
-        let leader = self.consensus.readiness.leader().filter(|leader| !unreachable.contains(leader));
-        let check = check_reports(responses.iter().flatten().map(Report::from), leader);
-        Round { check, leader, unreachable }
+        self.compare(&mut self.members.peers.fetch_statuses(Purpose::Forward).await)
     }
 
     /// Adds the result of the last check to the metrics. Unless `shows_target`, labels omit the archive's
@@ -84,18 +58,13 @@ impl Service {
     }
 }
 
-async fn run(service: Weak<Service>, mut raft_status: watch::Receiver<RaftStatus>) {
+async fn run(service: Weak<Service>, mut polls: watch::Receiver<Statuses>) {
     let mut logged = Logged::default();
-    loop {
-        tokio::time::sleep(DELAY).await;
+    while polls.changed().await.is_ok() {
         let Some(service) = service.upgrade() else { return };
-        let round = service.check_config().await;
+        let round = service.compare(&mut polls.borrow().clone());
         logged.update(&round).iter().for_each(Event::log);
         *service.config_check.lock() = round.check;
-        drop(service);
-        if matches!(tokio::time::timeout(INTERVAL, raft_status.changed()).await, Ok(Err(_))) {
-            return;
-        }
     }
 }
 
@@ -201,7 +170,7 @@ impl Logged {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::Mismatch;
+    use kvorum_api::{ConfigCheck, Mismatch};
 
     /// Builds a round in which nodes 1, 2, … have these quotas; `-` is a node that does not respond.
     fn round(quotas: &str) -> Round {

@@ -20,6 +20,7 @@ use super::Service;
 use crate::NodeId;
 use crate::backups::revision_times::unix_ms;
 use crate::metrics::Buckets;
+use crate::openraft_network::transport::Purpose;
 use kvorum_api::Status;
 
 /// The length of a step, in milliseconds.
@@ -202,10 +203,11 @@ impl Service {
     async fn fetch_samples(&self) {
         let (membership, history) = (self.consensus.raft_status().membership, &self.stats.history);
         let others = membership.nodes().filter(|(id, _)| *id != &self.node.id() && self.node.is_member());
-        let requests = others.map(|(id, member)| async move {
+        let requests = others.map(|(id, _)| async move {
             let request = PeerStatusRequest { samples_after: Some(history.last_step(*id)) };
             // An unresponsive member leaves a gap, which is filled once it responds again.
-            if let Ok((_, response)) = self.members.peers.request_status(*id, &member.addr, &request).await
+            if let Ok((_, response)) =
+                self.members.peers.request_status(Purpose::Forward, *id, &request).await
                 && let Ok(Samples { samples }) = serde_json::from_slice(&response)
             {
                 history.add(samples, unix_ms());

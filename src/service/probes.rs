@@ -121,7 +121,7 @@ impl Service {
     /// Returns the members' HTTP client URLs, after briefly waiting for those that are still unknown. Use it
     /// for responses that clients cache.
     pub async fn discover_http_urls(&self) -> Vec<String> {
-        self.members.peers.refresh_client_addrs(&self.consensus.raft_status().membership).await;
+        self.members.peers.discover_client_addrs().await;
         self.http_urls()
     }
 

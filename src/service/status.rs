@@ -1,9 +1,9 @@
 //! Node and cluster status.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use kvorum_api::{Advice, ClusterStatus, MemberRole, MemberStatus, NodeRole};
+use kvorum_api::{Advice, ClusterStatus, ConfigCheck, MemberRole, MemberStatus, NodeRole};
 use openraft::ServerState;
 use openraft::metrics::RaftMetrics;
 
@@ -11,7 +11,9 @@ use super::Service;
 use crate::command::Alarm;
 use crate::error::Error;
 use crate::members::config_check::{Report, check_reports};
+use crate::members::peers::status::Statuses;
 use crate::metrics::resident_bytes;
+use crate::openraft_network::transport::Purpose;
 use crate::store::apply::with_auth_hash;
 use crate::{NodeId, TypeConfig};
 use kvorum_api::{RaisedAlarm, Status};
@@ -36,6 +38,15 @@ pub struct StateHash {
     pub revision: i64,
     /// The compact revision; zero if nothing has been compacted.
     pub compacted: i64,
+}
+
+/// The outcome of querying all members once.
+pub(super) struct Round {
+    pub(super) check: ConfigCheck,
+    /// The leader, if it is confirmed and has responded.
+    pub(super) leader: Option<NodeId>,
+    /// The members that did not respond.
+    pub(super) unreachable: BTreeSet<NodeId>,
 }
 
 /// Converts an alarm to its API representation.
@@ -126,30 +137,34 @@ impl Service {
         }
     }
 
+    /// Adds this node's status to those of its peers if it is a member, and compares their settings.
+    pub(super) fn compare(&self, statuses: &mut Statuses) -> Round {
+        statuses
+            .extend(self.members.peers.addr_of(self.node.id()).map(|_| (self.node.id(), Ok(self.status()))));
+        let unreachable: BTreeSet<_> =
+            statuses.iter().filter(|(_, it)| it.is_err()).map(|(id, _)| *id).collect();
+        let leader = self
+            .consensus
+            .readiness
+            .leader()
+            .filter(|leader| statuses.get(leader).is_some_and(Result::is_ok));
+        let reports = statuses.values().flatten().filter(|_| self.node.is_member()).map(Report::from);
+        Round { check: check_reports(reports, leader), leader, unreachable }
+    }
+
     /// Queries every member for its status.
     ///
     /// # Errors
     /// Currently never fails; unreachable members are reported in the response.
     pub(super) async fn cluster_status(&self, timeout: Duration) -> Result<ClusterStatus, Error> {
-        let status = self.consensus.raft_status();
         let progress = self.members.changes.known_progress(timeout).await;
-        let voters: std::collections::BTreeSet<_> = status.membership.voter_ids().collect();
-        let nodes: Vec<_> =
-            status.membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect();
-        let requests = nodes.iter().map(|(id, addr)| async move {
-            if *id == self.node.id() {
-                Ok(self.status())
-            } else {
-                self.members.peers.status_of(*id, addr).await
-            }
-        });
-        let statuses = join_all(requests).await;
-        let responded =
-            |id: NodeId| nodes.iter().zip(&statuses).any(|((node, _), status)| *node == id && status.is_ok());
-        let leader_id = self.consensus.readiness.leader().filter(|leader| responded(*leader));
-        let config_check = check_reports(statuses.iter().flatten().map(Report::from), leader_id);
+        let membership = self.consensus.raft_status().membership;
+        let voters: BTreeSet<_> = membership.voter_ids().collect();
+        let mut statuses = self.members.peers.fetch_statuses(Purpose::Forward).await;
+        let Round { check: config_check, leader: leader_id, .. } = self.compare(&mut statuses);
         let pending_updates = self.members.changes.pending_address_updates();
-        let members = nodes.iter().zip(statuses).map(|((id, addr), status)| {
+        let nodes = membership.nodes().filter_map(|(id, it)| Some((id, &it.addr, statuses.remove(id)?)));
+        let members = nodes.map(|(id, addr, status)| {
             let (last_log_index, matched) = &progress;
             let mut matched_index = matched.iter().find(|(node, _)| node == id).and_then(|(_, index)| *index);
             // The leader may not have noticed yet that the member has lost entries.
@@ -159,10 +174,7 @@ impl Service {
             let lag = last_log_index.zip(matched_index).map(|(last, matched)| last.saturating_sub(matched));
             // Operators wait for a lag of 0 before they stop the next node.
             let lag = lag.filter(|lag| *lag > 0 || !status.as_ref().is_ok_and(|it| it.cannot_vote.is_some()));
-            let (status, error) = match status {
-                Ok(status) => (Some(status), None),
-                Err(error) => (None, Some(error)),
-            };
+            let (error, status) = (status.as_ref().err().cloned(), status.ok());
             MemberStatus {
                 id: *id,
                 name: self.members.changes.name_of(*id),

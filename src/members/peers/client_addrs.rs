@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 use crate::NodeId;
 
-/// How long a cached address stays valid.
-const CACHE_TTL: Duration = Duration::from_secs(5);
+/// Minimum interval between a listing's queries for the address of one member.
+const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The client addresses reported by each member.
 #[derive(Debug, Default)]
@@ -65,24 +65,18 @@ impl ClientAddrs {
         self.members.lock().get(&id).and_then(|cached| cached.http_addr.clone())
     }
 
-    /// Returns the `members` whose entries need a refresh, and whether any of them has no cached address.
-    /// Marks them as queried, and evicts nodes that are no longer members.
-    pub(crate) fn due(&self, members: &[NodeId], now: Instant) -> (Vec<NodeId>, bool) {
-        let mut cached = self.members.lock();
+    /// Returns whether any of `members` has no cached address and was not queried recently. Marks those as queried,
+    /// and evicts nodes that are no longer members.
+    pub(super) fn is_due(&self, members: &[NodeId], now: Instant) -> bool {
+        let (mut cached, mut is_due) = (self.members.lock(), false);
         cached.retain(|id, _| members.contains(id));
-        let (mut due, mut is_new) = (Vec::new(), false);
         for id in members {
             let cached = cached.entry(*id).or_default();
-            if cached
-                .last_queried
-                .is_none_or(|last_queried| now.saturating_duration_since(last_queried) >= CACHE_TTL)
-            {
-                cached.last_queried = Some(now);
-                is_new |= cached.addr.is_none();
-                due.push(*id);
+            if cached.addr.is_none() && cached.last_queried.is_none_or(|at| now >= at + QUERY_INTERVAL) {
+                (cached.last_queried, is_due) = (Some(now), true);
             }
         }
-        (due, is_new)
+        is_due
     }
 }
 
@@ -107,17 +101,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cached_addresses_are_refreshed_after_ttl() {
+    fn only_unknown_addresses_are_queried_and_not_too_often() {
         let addrs = ClientAddrs::default();
         let start = Instant::now();
-        assert_eq!(addrs.due(&[1, 2], start), (vec![1, 2], true));
-        assert_eq!(addrs.due(&[1, 2], start), (vec![], false));
-        assert_eq!(addrs.due(&[1, 2, 3], start), (vec![3], true));
-        assert_eq!(addrs.due(&[1, 2, 3], start + CACHE_TTL), (vec![1, 2, 3], true));
+        assert!(addrs.is_due(&[1, 2], start));
+        assert!(!addrs.is_due(&[1, 2], start));
+        assert!(addrs.is_due(&[1, 2, 3], start));
+        assert!(addrs.is_due(&[1, 2, 3], start + QUERY_INTERVAL));
         for cached in addrs.members.lock().values_mut() {
             cached.addr = Some("10.0.0.1:2379".to_owned());
         }
-        assert_eq!(addrs.due(&[1, 3], start + 2 * CACHE_TTL), (vec![1, 3], false));
+        assert!(!addrs.is_due(&[1, 3], start + 2 * QUERY_INTERVAL));
         assert_eq!(addrs.etcd_addr(2), None, "node 2 is no longer a member");
         assert_eq!(addrs.etcd_addr(3).as_deref(), Some("10.0.0.1:2379"));
     }

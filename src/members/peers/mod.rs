@@ -4,10 +4,10 @@ pub(super) mod admin_rpc;
 pub mod handshake;
 pub(super) mod progress;
 pub(super) mod quorum;
+pub(crate) mod status;
 
 mod client_addrs;
 mod poll;
-mod status;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -21,6 +21,8 @@ pub struct Peers {
     pub(super) node: Arc<NodeContext>,
     pub(super) consensus: Arc<Consensus>,
     pub(super) client_addrs: ClientAddrs,
+    /// The result of the latest poll.
+    pub(crate) statuses: tokio::sync::watch::Sender<status::Statuses>,
     /// Returns the seconds until this node's peer certificate expires. Unset if it has no expiring certificate.
     pub(crate) cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set once this node, which has etcd's flags, has confirmed that it is a member.
@@ -34,10 +36,10 @@ impl Peers {
             consensus: Arc::clone(consensus),
             client_addrs: ClientAddrs::default(),
             cert_expires_in_seconds: OnceLock::new(),
+            statuses: tokio::sync::watch::Sender::default(),
             has_served: AtomicBool::new(false),
         });
-        let transport = peers.node.transport.clone();
-        peers.node.runtime.spawn(poll::run(Arc::downgrade(&peers), transport, consensus.raft_status.clone()));
+        peers.node.runtime.spawn(poll::run(Arc::downgrade(&peers), consensus.raft_status.clone()));
         peers
     }
 }

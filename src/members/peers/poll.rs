@@ -1,53 +1,30 @@
-//! Periodically calls every other member.
+//! Periodically fetches the status of every other member.
 //!
-//! Followers rarely contact each other. These calls keep a connection open for the next election, measure the
-//! round trip, notice when a peer becomes unreachable or recovers, and fetch its leader priority.
+//! The statuses provide the members' client addresses, leader priorities and settings. Followers rarely contact each
+//! other, so these calls also keep a connection open for the next election, measure the round trip, and notice when a
+//! peer becomes unreachable or recovers.
 
 use std::sync::Weak;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use serde_json::json;
 use tokio::sync::watch;
 
 use super::Peers;
-use super::status::STATUS_TIMEOUT;
 use crate::consensus::raft_status::RaftStatus;
-use crate::openraft_network::Transport;
 use crate::openraft_network::transport::Purpose;
 
+/// Interval between polls. None follows a leader change, because a new leader needs the connections for its heartbeats.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Calls the members until Raft stops.
-pub(super) async fn run(
-    peers: Weak<Peers>,
-    transport: Transport,
-    mut raft_status: watch::Receiver<RaftStatus>,
-) {
+/// Polls the members until Raft stops.
+pub(super) async fn run(peers: Weak<Peers>, mut raft_status: watch::Receiver<RaftStatus>) {
     // This wait completes only when Raft stops.
     while tokio::time::timeout(INTERVAL, raft_status.wait_for(|_| false)).await.is_err() {
-        let membership = raft_status.borrow().membership.clone();
-        for peer in transport.peer_status().unreachable() {
-            if membership.get_node(&peer).is_none() {
-                transport.peer_status().forget(peer);
-            }
-        }
-        let (others, request) = (membership.nodes().filter(|(id, _)| **id != transport.node_id()), json!({}));
-        // The transport records and logs the results.
-        let responses = join_all(others.map(|(id, member)| {
-            transport.call_json(
-                Purpose::Heartbeat,
-                *id,
-                &member.addr,
-                "/peer-status",
-                &request,
-                STATUS_TIMEOUT,
-            )
-        }))
-        .await;
         let Some(peers) = peers.upgrade() else { return };
-        for status in responses.iter().flatten().flat_map(|body| serde_json::from_slice(body)) {
-            peers.client_addrs.record(&status);
+        let status = peers.node.transport.peer_status();
+        for removed in status.unreachable().into_iter().filter(|id| peers.addr_of(*id).is_none()) {
+            status.forget(removed);
         }
+        peers.statuses.send_replace(peers.fetch_statuses(Purpose::Heartbeat).await);
     }
 }

@@ -1,39 +1,46 @@
 //! Node status, which each node reports about itself to clients and peers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use kvorum_api::Status;
 use serde::Serialize;
 
 use super::Peers;
 use super::client_addrs::{client_addr, with_port_of};
+use crate::NodeId;
 use crate::openraft_network::inbound::PeerRejection;
 use crate::openraft_network::transport::{HANDSHAKE_TIMEOUT, PeerError, Purpose};
-use crate::{NodeId, StoredMembership};
 
-/// Timeout of a peer status request, which may need a new connection like a handshake.
-pub(super) const STATUS_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 /// How long a listing waits for members that have no cached address.
 const FIRST_REFRESH_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// The status of each member, or why it has not responded.
+pub(crate) type Statuses = BTreeMap<NodeId, Result<Status, String>>;
+
 impl Peers {
-    /// Fetches another member's status, and caches its client addresses.
-    pub(crate) async fn status_of(&self, id: NodeId, addr: &str) -> Result<Status, String> {
-        self.request_status(id, addr, &serde_json::json!({})).await.map(|(status, _)| status)
+    /// Fetches the statuses of all other members, on the connections for `purpose`.
+    pub(crate) async fn fetch_statuses(&self, purpose: Purpose) -> Statuses {
+        let (membership, request) = (self.consensus.raft_status().membership, serde_json::json!({}));
+        let others: Vec<_> =
+            membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.node.id()).collect();
+        let fetch =
+            async |id| (id, self.request_status(purpose, id, &request).await.map(|(status, _)| status));
+        join_all(others.into_iter().map(fetch)).await.into_iter().collect()
     }
 
-    /// Fetches another member's status with a custom `request` body. Also returns the raw response.
+    /// Fetches another member's status with a `request` body, and caches its client addresses. Also returns the raw response.
     pub(crate) async fn request_status(
         &self,
+        purpose: Purpose,
         id: NodeId,
-        addr: &str,
         request: &(impl Serialize + Sync),
     ) -> Result<(Status, Bytes), String> {
-        let transport = &self.node.transport;
-        let rpc = transport.call_json(Purpose::Forward, id, addr, "/peer-status", request, STATUS_TIMEOUT);
+        let (transport, addr) = (&self.node.transport, self.addr_of(id).unwrap_or_default());
+        let rpc = transport.call_json(purpose, id, &addr, "/peer-status", request, HANDSHAKE_TIMEOUT);
         let body = rpc.await.map_err(|error| match error.code() {
             Some(PeerRejection::CORRUPT_LOG) => error.reason(),
             // The code that reports this error already names the member and its address.
@@ -60,43 +67,26 @@ impl Peers {
     /// Returns the members' HTTP URLs without blocking. A member with no cached address is queried in the
     /// background.
     pub fn http_urls(self: &Arc<Self>) -> Vec<String> {
-        let raft_status = self.consensus.raft_status();
-        let mut is_new = false;
-        let urls = raft_status.membership.nodes().map(|(id, member)| {
-            is_new |= self.client_addrs.http_addr(*id).is_none();
-            self.node.client_url(&self.http_addr(*id, &member.addr))
-        });
-        let urls: Vec<_> = urls.collect();
-        if is_new {
-            let peers = Arc::clone(self);
-            self.node.runtime.spawn(async move { peers.refresh_client_addrs(&raft_status.membership).await });
+        let membership = self.consensus.raft_status().membership;
+        if membership.nodes().any(|(id, _)| self.client_addrs.http_addr(*id).is_none()) {
+            drop(self.discover_client_addrs());
         }
-        urls
+        membership.nodes().map(|(id, it)| self.node.client_url(&self.http_addr(*id, &it.addr))).collect()
     }
 
-    /// Refreshes stale client addresses in the background. Waits briefly if a member has no cached address.
-    pub(crate) async fn refresh_client_addrs(self: &Arc<Self>, membership: &StoredMembership) {
-        let addrs = &self.client_addrs;
-        let own = &self.node.addrs;
-        addrs.insert(self.node.id(), &own.advertise, &own.http.to_string(), own.advertised_grpc());
-        let ids: Vec<_> = membership.nodes().map(|(id, _)| *id).collect();
-        let (due, is_new) = addrs.due(&ids, Instant::now());
-        let due: Vec<_> = due
-            .into_iter()
-            .filter(|id| *id != self.node.id())
-            .filter_map(|id| Some((id, membership.get_node(&id)?.addr.clone())))
-            .collect();
-        if due.is_empty() {
-            return;
-        }
-        let peers = Arc::clone(self);
-        let refresh = self.node.runtime.spawn(async move {
-            // `status_of` updates the cache.
-            join_all(due.iter().map(|(id, addr)| peers.status_of(*id, addr))).await;
-        });
-        if is_new {
-            let _ = tokio::time::timeout(FIRST_REFRESH_TIMEOUT, refresh).await;
-        }
+    /// Queries the members in the background if one has no cached address. The future waits briefly for that.
+    pub(crate) fn discover_client_addrs(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {
+        let ids: Vec<_> = self.consensus.raft_status().membership.nodes().map(|(id, _)| *id).collect();
+        let (own, peers) = (&self.node.addrs, Arc::clone(self));
+        self.client_addrs.insert(
+            self.node.id(),
+            &own.advertise,
+            &own.http.to_string(),
+            own.advertised_grpc(),
+        );
+        let fetch = async move { drop(peers.fetch_statuses(Purpose::Forward).await) };
+        let task = self.client_addrs.is_due(&ids, Instant::now()).then(|| self.node.runtime.spawn(fetch));
+        async { drop(tokio::time::timeout(FIRST_REFRESH_TIMEOUT, OptionFuture::from(task)).await) }
     }
 
     /// Returns the priority that member `id` has last reported to this process.

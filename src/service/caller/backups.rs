@@ -12,7 +12,7 @@ use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::service::config_monitor::Round;
+use crate::service::status::Round;
 use kvorum_api::BackupStatus;
 
 /// Permit to take one backup.

@@ -368,8 +368,7 @@ impl Caller {
     /// [`Error::Unavailable`] or [`Error::ReadTimeout`] if no leader confirms the read in time.
     pub async fn member_list(&self, consistency: Consistency) -> Result<Vec<ClusterMember>, Error> {
         self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
-        let membership = self.service.consensus.raft_status().membership;
-        self.service.members.peers.refresh_client_addrs(&membership).await;
+        self.service.members.peers.discover_client_addrs().await;
         let mut members = self.service.members.changes.known_members();
         members.extend(self.service.members.changes.pending_members());
         members.sort_by_key(|member| member.id);
