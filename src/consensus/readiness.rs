@@ -38,7 +38,7 @@ use crate::tasks::Handle;
 use crate::{NodeId, Raft, Vote};
 
 /// Timeout of one probe. A node whose reads take longer is not considered ready.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between probes while the node is ready.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between probes while the node is not ready.
@@ -159,18 +159,14 @@ impl Readiness {
         Err(Error::unavailable(reason))
     }
 
-    /// Triggers a probe and returns its result, which concurrent callers share. A probe already in flight is
+    /// Triggers a probe that concurrent callers share, and returns whether it has ended in time. A probe already in flight is
     /// not used, because it may have started before the event the caller is interested in.
-    pub(super) async fn probe_now(&self) -> ReadinessState {
+    pub(crate) async fn probe_now(&self) -> bool {
         let requested_at = Instant::now();
         let mut reports = self.reports.clone();
         self.probe_requested.notify_one();
         let next = reports.wait_for(|report| report.started_at >= requested_at);
-        match tokio::time::timeout(3 * PROBE_TIMEOUT, next).await {
-            Ok(Ok(report)) => report.state.clone(),
-            Ok(Err(_)) => ReadinessState::NoLeader("the node is stopping".to_owned()),
-            Err(_) => ReadinessState::NoLeader("the leader is changing".to_owned()),
-        }
+        matches!(tokio::time::timeout(3 * PROBE_TIMEOUT, next).await, Ok(Ok(_)))
     }
 }
 

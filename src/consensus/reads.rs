@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use super::Consensus;
 use super::consistency::Consistency;
 use super::read_index::Reader;
-use super::readiness::{Connectivity, PROBE_TIMEOUT};
+use super::readiness::Connectivity;
 use crate::LogId;
 use crate::admission::stages::{Stage, StageTimer};
 use crate::deadline::Deadline;
@@ -100,59 +100,14 @@ impl Consensus {
     /// Returns the error for a read that missed its deadline, with the cause if this node is known not to be
     /// ready.
     fn read_timeout_error(&self, deadline: Deadline) -> Error {
-        match self.stalled_disk_reason().or_else(|| self.readiness.not_ready_reason()) {
-            Some(reason) => Error::unavailable(reason),
-            None => Error::ReadTimeout(deadline.timeout),
-        }
+        self.probe_failure().map_or(Error::ReadTimeout(deadline.timeout), Error::unavailable)
     }
 
-    /// Checks that the node is ready, meaning that it could serve a linearizable read now.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`], with the reason, if it is not ready.
-    pub async fn ready(&self) -> Result<(), Error> {
-        if let Some(reason) = self.local_not_ready_reason() {
-            return Err(Error::unavailable(reason));
-        }
-        let not_ready = self.readiness.probe_now().await.not_ready_reason(self.node.id());
-        if let Some(reason) = self.stalled_disk_reason().or(not_ready).or_else(|| self.node.vote_blocker()) {
-            return Err(Error::unavailable(reason));
-        }
-        if self.node.awaits_root() {
-            return Err(Error::unavailable(
-                "authentication is being enabled, which requires all initial members",
-            ));
-        }
-        // The quorum may have been lost since its last acknowledgement.
-        let read = self.wait_for(Consistency::Linearizable, Deadline::after(PROBE_TIMEOUT));
-        read.await.map_err(|error| Error::unavailable(format!("no confirmed leader: {error}")))
-    }
-
-    /// Returns why the node is not ready, from cached state and without contacting any peer.
-    pub(crate) fn not_ready_reason(&self) -> Option<String> {
-        self.local_not_ready_reason()
-            .or_else(|| self.readiness.not_ready_reason())
-            .or_else(|| self.node.vote_blocker())
-    }
-
-    /// Returns a reason for not being ready that lies with this node.
-    fn local_not_ready_reason(&self) -> Option<String> {
-        self.node
-            .divergence()
-            .or_else(|| self.node.health.quarantine_reason())
-            .or_else(|| self.bootstrap_blocker())
-            .or_else(|| {
-                let split_brain = self.node.transport.peer_status().split_brain();
-                split_brain.filter(|it| it.makes_unready).map(|it| it.description)
-            })
-            .or_else(|| self.stalled_disk_reason())
-    }
-
-    /// Blames the disk if it has stalled and the latest probe failed. The probe fails once peers
+    /// Returns why the latest readiness probe failed, and blames the disk if it has stalled. The probe fails once peers
     /// commit an entry that this node cannot apply; until then, the node still serves reads.
-    fn stalled_disk_reason(&self) -> Option<String> {
-        let seconds = self.node.stalled_fsync_seconds()?;
-        self.readiness.not_ready_reason()?;
+    pub(crate) fn probe_failure(&self) -> Option<String> {
+        let reason = self.readiness.not_ready_reason()?;
+        let Some(seconds) = self.node.stalled_fsync_seconds() else { return Some(reason) };
         Some(format!(
             "the disk of node {} has stalled: an fsync of the Raft log has been running for {seconds} s; check the disk",
             self.node.id()

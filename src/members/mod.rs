@@ -8,7 +8,7 @@
 //! 4. `bootstrap`: how a node without a cluster creates or joins one.
 //! 5. `fencing`: what a node does about another cluster at the addresses of its peers.
 //!
-//! `config_check` compares the members' settings.
+//! `state` combines what they know into the node's state, and `config_check` compares the members' settings.
 
 #[cfg_attr(feature = "simulation", expect(dead_code, reason = "only a real node has a peer list"))]
 pub(crate) mod bootstrap;
@@ -16,10 +16,12 @@ pub mod changes;
 pub mod config_check;
 pub(crate) mod leadership;
 pub mod peers;
+pub(crate) mod state;
 
 mod fencing;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::consensus::Consensus;
 use crate::context::NodeContext;
@@ -33,6 +35,7 @@ pub struct Members {
     pub(crate) changes: Arc<changes::Changes>,
     pub(crate) bootstrap: bootstrap::Bootstrap,
     pub(crate) fencing: Arc<fencing::Fencing>,
+    is_stopping: AtomicBool,
 }
 
 impl Members {
@@ -44,11 +47,13 @@ impl Members {
         let bootstrap = bootstrap::Bootstrap::new(Arc::clone(&peers));
         let fencing = fencing::Fencing::start(Arc::clone(&peers), bootstrap.listed_addrs());
         let (node, consensus) = (Arc::clone(&consensus.node), Arc::clone(consensus));
-        Arc::new(Self { node, consensus, peers, leadership, changes, bootstrap, fencing })
+        let is_stopping = AtomicBool::new(false);
+        Arc::new(Self { node, consensus, peers, leadership, changes, bootstrap, fencing, is_stopping })
     }
 
-    /// Begins a shutdown: transfers leadership if this node leads and another voter can take over.
+    /// Begins a shutdown: makes the node unready, and transfers leadership if this node leads and another voter can take over.
     pub async fn resign(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
         self.leadership.resign(leadership::policy::Reason::Resignation).await;
     }
 }

@@ -18,6 +18,7 @@ use crate::consensus::Consensus;
 use crate::context::with_port;
 use crate::members::Members;
 use crate::members::bootstrap::discovery::DiscoveryResult;
+use crate::members::state::NodeState;
 
 /// Interval between discovery rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
@@ -202,13 +203,17 @@ fn init_command(members: &Members) -> String {
     args.join(" ")
 }
 
+async fn is_confirmed_member(members: &Members) -> bool {
+    matches!(members.confirmed_state().await, NodeState::Ready | NodeState::AwaitingPromotion)
+}
+
 /// Logs etcd's readiness lines as soon as clients can be served.
 async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
-    while members.consensus.ready().await.is_err() {
+    while !is_confirmed_member(members).await {
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
     members.peers.has_served.store(true, Ordering::Relaxed);
-    while members.changes.ready().await.is_err() {
+    while members.ready().await.is_err() {
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
     // A script that waits for these lines may then ask any member for the member list.
@@ -251,7 +256,7 @@ async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
 async fn announce_peer(members: &Members) {
     loop {
         if let Some(peer) = members.peers.reachable_peer().await
-            && members.consensus.ready().await.is_ok()
+            && is_confirmed_member(members).await
         {
             let (local, remote) = (format!("{:x}", members.node.id()), format!("{peer:x}"));
             tracing::info!(

@@ -29,7 +29,7 @@ pub(super) async fn run(members: Arc<Members>, auto_bootstrap: bool) {
     )
     .await;
     loop {
-        let not_ready = members.changes.ready().await.err().map(|error| error.to_string());
+        let not_ready = members.ready().await.err().map(|error| error.to_string());
         // This call goes through the Raft task, so a hung Raft stops the notifications.
         if members.node.is_initialized().await.is_ok() {
             sd_notify::notify(Notification::Ready(not_ready.as_deref().unwrap_or("serving")));
@@ -43,7 +43,7 @@ pub(super) async fn run(members: Arc<Members>, auto_bootstrap: bool) {
 async fn wait_until_serving(members: &Members, auto_bootstrap: bool) {
     loop {
         let has_cluster = auto_bootstrap || members.node.is_initialized().await.unwrap_or(false);
-        if !has_cluster || members.changes.ready().await.is_ok() {
+        if !has_cluster || members.ready().await.is_ok() {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

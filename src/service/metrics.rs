@@ -12,6 +12,7 @@ use crate::admission::client_info::Client;
 use crate::auth::Principal;
 use crate::deadline::Deadline;
 use crate::keyspace::{KeyRange, RangeRequest};
+use crate::members::state::NodeState;
 use crate::metrics::MetricSet;
 use crate::mvcc::{ResponseBudget, ScanBudget, Store};
 use crate::openraft_network::metrics::PeerMetrics;
@@ -165,7 +166,7 @@ impl Service {
         out.gauge(
             "ready",
             "Whether this node can serve a linearizable read (0 or 1)",
-            u64::from(self.members.changes.not_ready_reason().is_none()),
+            u64::from(self.members.state() == NodeState::Ready),
         );
         out.gauge(
             "replication_lag_seconds",

@@ -19,6 +19,7 @@ use utoipa::ToSchema;
 use super::Service;
 use crate::NodeId;
 use crate::backups::revision_times::unix_ms;
+use crate::members::state::NodeState;
 use crate::metrics::Buckets;
 use crate::openraft_network::transport::Purpose;
 use kvorum_api::Status;
@@ -231,7 +232,7 @@ async fn run(service: Weak<Service>, mut previous: CounterReading) -> Option<()>
             // Round, because the timer and the wall clock may differ slightly.
             step: (now_ms + STEP_MS / 2) / STEP_MS,
             node: service.node.id(),
-            ready: service.members.changes.not_ready_reason().is_none(),
+            ready: service.members.state() == NodeState::Ready,
             metrics: current.since(&previous),
         };
         service.stats.history.add(service.node.is_member().then_some(sample), now_ms);

@@ -105,7 +105,7 @@ impl Service {
     /// # Errors
     /// [`Error::Unavailable`] with the reason if it is not ready.
     pub async fn ready(&self) -> Result<(), Error> {
-        self.members.changes.ready().await
+        self.members.ready().await
     }
 
     /// Waits until this node's connectivity to the cluster has been at `limit` or worse for some time.

@@ -12,6 +12,7 @@ use crate::command::Alarm;
 use crate::error::Error;
 use crate::members::config_check::{Report, check_reports};
 use crate::members::peers::status::Statuses;
+use crate::members::state::NodeState;
 use crate::metrics::resident_bytes;
 use crate::openraft_network::transport::Purpose;
 use crate::store::apply::with_auth_hash;
@@ -73,7 +74,7 @@ impl Service {
             with_auth_hash(store.state_hash(), self.node.state_machine.auth_store().hash());
         let disk = self.node.space.usage();
         let index = |log_id: Option<crate::LogId>| log_id.map(|it| it.index);
-        let not_ready_reason = self.members.changes.not_ready_reason();
+        let unready = Some(self.members.state()).filter(|state| *state != NodeState::Ready);
         Status {
             node_id: self.node.id(),
             name: self.members.changes.name_of(self.node.id()),
@@ -91,8 +92,8 @@ impl Service {
             leader_id: self.consensus.readiness.leader(),
             leader_priority: self.node.config.raft.leader_priority,
             priority_blocker: self.members.leadership.priority_blocker(),
-            ready: not_ready_reason.is_none(),
-            not_ready_reason,
+            ready: unready.is_none(),
+            not_ready_reason: unready.map(|state| state.to_string()),
             cannot_vote: self.node.vote_blocker(),
             stalled_fsync_seconds: self.node.stalled_fsync_seconds(),
             blocked_peers: self.node.transport.peer_status().blocked(),

@@ -2,9 +2,6 @@
 //!
 //! The intent to vote is replicated state (`store/apply/members.rs`). It survives the loss of the leader, of the
 //! operator's request and of the learner's data directory.
-//!
-//! In etcd, such a member votes by the time it serves a read. A rolling replacement then stops the next member, which
-//! would lose quorum if this one were still a learner. It is therefore not ready until it votes.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -47,10 +44,10 @@ pub(super) async fn run(changes: Weak<Changes>, id: NodeId, mut raft_status: wat
         sleep(CHECK_INTERVAL + if logged.is_some() { RETRY_BACKOFF } else { Duration::ZERO }).await;
         let Some(changes) = changes.upgrade() else { return };
         let voters = target_voters(&changes.consensus.raft_status().membership);
+        let has_caught_up = changes.consensus.probe_failure().is_none() && changes.node.is_healthy();
         if !changes.has_intent() {
             waited = Duration::ZERO;
-        } else if voters.len() > 1 && raises_quorum(&voters) && changes.consensus.not_ready_reason().is_none()
-        {
+        } else if voters.len() > 1 && raises_quorum(&voters) && has_caught_up {
             waited += CHECK_INTERVAL;
         }
         changes.is_promotion_deferred.store(waited >= MAX_READINESS_DELAY, Ordering::Relaxed);
@@ -80,10 +77,12 @@ impl Changes {
         self.is_promotion_deferred.load(Ordering::Relaxed)
     }
 
-    /// Returns why this node must not pass a health check, although it may be able to serve.
-    fn promotion_wait(&self) -> Option<String> {
-        (self.has_intent() && !self.is_promotion_deferred())
-            .then(|| "this member is waiting for its promotion to voter".to_owned())
+    /// Returns whether this node must not pass a health check yet, although it may be able to serve.
+    ///
+    /// In etcd, a member that was added as a voter votes by the time it serves a read. A rolling replacement then stops
+    /// the next member, which would lose quorum if this one were still a learner.
+    pub(crate) fn awaits_promotion(&self) -> bool {
+        self.has_intent() && !self.is_promotion_deferred()
     }
 
     /// Waits until this node votes or its promotion is deferred, if it was added as a voter.
@@ -91,27 +90,13 @@ impl Changes {
     /// # Errors
     /// [`Error::ReadTimeout`] at the deadline.
     pub(crate) async fn wait_for_promotion(&self, deadline: Deadline) -> Result<(), Error> {
-        while self.promotion_wait().is_some() {
+        while self.awaits_promotion() {
             if deadline.has_passed() {
                 return Err(Error::ReadTimeout(deadline.timeout));
             }
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
-    }
-
-    /// Checks that this node can serve a linearizable read, and is not about to be promoted.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] with the reason.
-    pub(crate) async fn ready(&self) -> Result<(), Error> {
-        self.consensus.ready().await?;
-        self.promotion_wait().map_or(Ok(()), |reason| Err(Error::unavailable(reason)))
-    }
-
-    /// Returns why this node is not ready, from the latest probe.
-    pub(crate) fn not_ready_reason(&self) -> Option<String> {
-        self.consensus.not_ready_reason().or_else(|| self.promotion_wait())
     }
 
     /// Waits on the leader until learner `id`, which has caught up, votes.

@@ -433,7 +433,7 @@ async fn flaky_thin_link(cluster: Rc<Cluster>, leader: NodeId, learner: NodeId) 
 /// Checks `node` as `/ready` does.
 async fn ready(cluster: &Cluster, node: NodeId) -> io::Result<()> {
     let core = cluster.core(node).ok_or_else(|| io::Error::other("the node is down"))?;
-    call(cluster, node, async move |_| core.consensus.ready().await).await
+    call(cluster, node, async move |_| core.members.ready().await).await
 }
 
 fn leader(cluster: &Cluster) -> io::Result<NodeId> {
