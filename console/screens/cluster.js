@@ -60,6 +60,8 @@ addTexts('state.', {
   leads: ['leader', '领导者'],
   follows: ['follower', '跟随者'],
   learns: ['learner', '学习者'],
+  voter: ['voter', '投票节点'],
+  standby: ['standby', '备用节点'],
   unready: ['not ready', '未就绪'],
   down: ['down', '已停机'],
   unknown: ['unknown', '未知'],
@@ -175,12 +177,15 @@ function topology(members, isLost) {
 
 const COLUMNS = { id: 'name', state: '', lag: 'number', disk: '', memory: 'number', data: 'number', hash: '', version: '' };
 
-function cellsOf(member, addr, isLost, showsPriority) {
+function cellsOf(member, addr, isLost, showsPriority, issues) {
   const { id, name, role, lag, status, error, leader_priority: priority } = member;
   const state = stateOf(member, isLost);
   const below = (label) => h('small', label);
   const node = [h('strong', id, name && ` · ${name}`), below(addr), showsPriority && priority != null && below(t('node.priority', { priority }))];
-  const begin = (label) => [node, [badge(ICONS[state], t(`state.${state}`)), below(label)]];
+  const isJoining = issues.some(({ key, values }) => key === 'awaiting_promotion' && values.id === id);
+  const kind = t(`state.${role === 'voter' ? role : isJoining ? 'learns' : 'standby'}`);
+  const title = state === 'learns' ? kind : t(`state.${state}`);
+  const begin = (label) => [node, [badge(ICONS[state], title), !['leads', 'follows', 'learns'].includes(state) && below(kind), below(label)]];
   if (state === 'down' || !status) return [...begin(error), ...Array(6).fill('–')];
   const { disk_free_bytes: free, disk_total_bytes: total, cert_expires_in_days: days, state_hash: hash } = status;
   return [
@@ -274,7 +279,7 @@ export function show(route, { root, title, signal }) {
     update(issueList, issues.map(issueItem));
     const columns = Object.entries(COLUMNS).map(([name, kind]) => [t(`node.${name}`), kind]);
     const showsPriority = new Set(members.flatMap((member) => member.leader_priority ?? [])).size > 1;
-    const rows = members.map((member) => ({ key: member.id, cells: cellsOf(member, clientAddr(member, members), isLost, showsPriority) }));
+    const rows = members.map((member) => ({ key: member.id, cells: cellsOf(member, clientAddr(member, members), isLost, showsPriority, issues) }));
     update(list, panel(t('node.all'), table(t('node.all'), columns, rows)));
   }
 

@@ -117,5 +117,7 @@ test('cluster screen shows unequal priorities, why the preferred node does not l
   await waitForText(page, 'leader priority 5', 'leader priority 1', /Leader priority: .*node 2/);
   await cluster.requestOk('DELETE', '/v1/members/2');
   await cluster.requestOk('POST', '/v1/members', { id: 2, addr: cluster.addr(2) });
-  await waitForText(page, /learner[^]*0 sec behind/);
-}));
+  await waitForText(page, /standby[^]*0 sec behind/);
+  await cluster.kill(2);
+  await waitForText(page, /down\s*standby/);
+}, { expectedErrors: /ERR_CONNECTION_(REFUSED|RESET)/ }));

@@ -208,7 +208,8 @@ sudo -u kvorum kvorum recover --data-dir /var/lib/kvorum   # or wherever its dat
             if self.leader.is_none() {
                 return report("unreachable", Severity::Warning, &text, &[]);
             }
-            let next = self.members.iter().map(|other| other.id).max()?.saturating_add(1);
+            let lost = self.members.iter().filter(|it| it.status.is_none() && it.id <= member.id).count();
+            let next = self.members.iter().map(|other| other.id).max()?.saturating_add(lost as u64);
             let remove = member.name.as_deref().map(|name| format!(" --remove {}", word(name, "OLD-NAME")));
             let replace = format!(
                 "# if it is permanently lost, start a new node (without `kvorum setup`: empty, with --id {next}):
@@ -217,12 +218,8 @@ kvorum member replace {} NEW-HOST:{port} {{cluster}}",
                 remove.unwrap_or_default(),
                 member.id
             );
-            return report(
-                "unreachable",
-                Severity::Warning,
-                &text,
-                &[&self.start("on its machine"), &replace],
-            );
+            let start = self.start("on its machine");
+            return report("unreachable", Severity::Warning, &text, &[&start, &replace]);
         };
         if let (Some(reason), MemberRole::Voter) = (&status.cannot_vote, member.role) {
             return report("cannot_vote", Severity::Warning, &format!("cannot vote yet: {reason}"), &[]);

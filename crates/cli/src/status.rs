@@ -13,8 +13,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use kvorum_client::{
-    Advice, Alarm, Client, ConfigCheck, Error, Member, MemberRole, Members, NodeRole, NodeStatus,
-    SecurityWarning,
+    Advice, Alarm, Client, ConfigCheck, Error, Member, MemberRole, Members, NodeStatus, SecurityWarning,
 };
 use serde::Serialize;
 
@@ -31,7 +30,8 @@ pub(crate) const HELP: &str = help!(
 The lines below the table say how many more nodes can fail, and how to fix each
 problem. The leader is marked with *. LAG is the number of log entries by which a node
 trails the leader, and BEHIND, shown if there are learners, the same in seconds. PRIORITY
-is shown if the nodes differ in `leader_priority`.
+is shown if the nodes differ in `leader_priority`. A standby is a learner that is not
+to be promoted.
 
 Nodes at the same revision must have the same HASH, which is shown
 only to users who may read all keys. CERTIFICATE is the remaining validity of a node's
@@ -368,14 +368,8 @@ async fn from_endpoints(client: &Client) -> Overview {
                 Node { client_addr: addr.clone(), ..from_status(status) }
             }
             Err(error) => {
-                let role = "unknown".to_owned();
-                Node {
-                    addr: addr.clone(),
-                    client_addr: addr.clone(),
-                    role,
-                    error: Some(error.to_string()),
-                    ..Node::default()
-                }
+                let (role, error) = ("unknown".to_owned(), Some(error.to_string()));
+                Node { addr: addr.clone(), client_addr: addr.clone(), role, error, ..Node::default() }
             }
         };
         overview.nodes.push(node);
@@ -412,27 +406,15 @@ fn as_member(endpoint: &str, status: NodeStatus) -> Member {
 }
 
 fn from_status(status: NodeStatus) -> Node {
-    let role = match status.role {
-        NodeRole::Leader => "leader",
-        NodeRole::Follower => "follower",
-        NodeRole::Candidate => "candidate",
-        NodeRole::Learner => "learner",
-        NodeRole::Uninitialized => "uninitialized",
-        NodeRole::Stopping => "stopping",
-        NodeRole::Unknown => "unknown",
-    };
     Node {
         id: Some(status.node_id),
         name: status.name,
         addr: status.addr,
-        client_addr: String::new(),
-        role: role.to_owned(),
-        leader: false,
+        role: serde_json::json!(status.role).as_str().unwrap_or_default().to_owned(),
         leader_priority: Some(status.leader_priority),
         reachable: true,
         term: Some(status.term),
         applied_index: status.applied_index,
-        lag: None,
         lag_seconds: Some(status.lag_seconds),
         data_bytes: Some(status.data_bytes),
         revision: Some(status.revision),
@@ -452,9 +434,8 @@ fn from_status(status: NodeStatus) -> Node {
         last_repair_ms: status.last_repair_ms,
         split_brain: status.split_brain,
         security_warnings: status.security_warnings,
-        error: None,
-        membership: None,
         follows: status.leader_id,
+        ..Node::default()
     }
 }
 
@@ -474,18 +455,18 @@ pub(crate) fn add_names(header: &mut Vec<&str>, rows: &mut [Vec<String>], names:
 }
 
 fn row(overview: &Overview, node: &Node) -> Vec<String> {
-    let is_blocked = overview.advice.iter().any(|it| it.code == "peer_port_blocked" && it.node_id == node.id);
+    let has = |code| overview.advice.iter().any(|it| it.code == code && it.node_id == node.id);
     // A node considers itself leader until it hears otherwise, even without a quorum.
     let role = match node.role.as_str() {
         _ if node.leader => "leader *",
-        _ if !node.reachable && !is_blocked => "down",
         "leader" => "voter",
+        "learner" if node.membership == Some(MemberRole::Learner) && !has("awaiting_promotion") => "standby",
         role => role,
     };
     vec![
         or_dash(node.id),
         node.client_addr.clone(),
-        role.to_owned(),
+        if node.reachable || has("peer_port_blocked") { role.to_owned() } else { format!("{role}, down") },
         or_dash(node.term),
         or_dash(node.applied_index),
         or_dash(node.lag),

@@ -54,8 +54,20 @@ async fn table_marks_leader_and_explains_unreachable_node() {
     let lines: Vec<_> =
         captured.out().lines().map(|line| line.split_whitespace().collect::<Vec<_>>()).collect();
     assert_eq!(lines[1][..8], ["1", "a:1", "leader", "*", "3", "9", "0", "1.5"]);
-    assert_eq!(lines[2][..6], ["2", "b:1", "down", "-", "-", "-"]);
+    assert_eq!(lines[2][..6], ["2", "b:1", "voter,", "down", "-", "-"]);
     assert_eq!(lines[3].join(" "), "node 2 at b:1 is unreachable: connection refused");
+}
+
+#[tokio::test]
+async fn lost_nodes_keep_their_roles_and_get_different_replacement_ids() {
+    let mut body = three(3);
+    for id in [4, 5] {
+        let lost = json!({ "id": id, "addr": format!("s{id}:1"), "role": "learner", "leader": false, "reachable": false });
+        body["members"].as_array_mut().unwrap().push(lost);
+    }
+    let out = rendered(&body).await;
+    assert_eq!(out.matches("standby, down").count(), 2, "{out}");
+    assert!(out.contains("--id 6") && out.contains("--id 7"), "{out}");
 }
 
 #[tokio::test]
