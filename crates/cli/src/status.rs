@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use kvorum_client::{
     Advice, Alarm, Client, ConfigCheck, Error, Member, MemberRole, Members, NodeStatus, SecurityWarning,
 };
@@ -44,6 +45,8 @@ continuous backup has stopped or cannot run on some node, or settings differ bet
 /// Nodes learn of a new leader at different times. Poll up to this many times for them to agree.
 const MAX_SETTLE_POLLS: usize = 6;
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long to wait for another node, once one without a leader has responded.
+const OTHER_NODES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments of `status`.
 #[derive(Debug, Args)]
@@ -117,6 +120,9 @@ struct Overview {
     nodes: Vec<Node>,
     #[serde(skip)]
     advice: Vec<Advice>,
+    /// The endpoint that has reported the membership.
+    #[serde(skip)]
+    endpoint: String,
     #[serde(flatten)]
     config_check: ConfigCheck,
 }
@@ -154,7 +160,7 @@ impl Overview {
 
 async fn fetch_overview(client: &Client) -> Result<Overview, Error> {
     match members(client).await {
-        Ok(members) if !members.members.is_empty() => Ok(from_members(members)),
+        Ok((members, at)) if !members.members.is_empty() => Ok(from_members(members, at)),
         Ok(_) => Ok(from_endpoints(client).await),
         Err(error @ Error::Transport { .. }) => Err(error),
         Err(error) => {
@@ -185,7 +191,8 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
                 break;
             }
             tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
-            let Ok(later) = fetch_overview(&client).await else { break };
+            let node = client.only(&overview.endpoint).unwrap_or_else(|_| client.clone());
+            let Ok(later) = fetch_overview(&node).await else { break };
             overview = later;
         }
     };
@@ -209,7 +216,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         for warning in security_warnings.filter(|warning| warning.code == "auth_disabled") {
             warning.command = format!("{} {cluster_option}", warning.command);
         }
-        let node = args.repeated.with_option("endpoints", &connection.last_endpoint(&client)).text();
+        let node = args.repeated.with_option("endpoints", &connection.as_written(&overview.endpoint)).text();
         print_table(&overview, io)?;
         print_advice(&overview, &cluster, &node, io)?;
     }
@@ -308,20 +315,33 @@ pub(crate) fn format_security_warnings<'a>(
     lines.collect()
 }
 
-/// Returns the membership as seen by a node that has a leader, or else by the first node that responds. A
-/// partitioned node cannot report on the others.
-async fn members(client: &Client) -> Result<Members, Error> {
-    let first = client.members().await?;
-    if first.leader_id.is_some() || first.members.is_empty() {
-        return Ok(first);
+/// Returns the membership as seen by a node that has a leader, or else by the first node that responds, and that
+/// node's endpoint. A partitioned node cannot report on the others.
+async fn members(client: &Client) -> Result<(Members, &str), Error> {
+    let first = async { client.members().await.map(|members| Some((members, client.preferred_endpoint()))) };
+    // The client tries the endpoints in turn, so those of a silent region would use up its timeout.
+    let hedges = client.endpoints().filter(|it| *it != client.preferred_endpoint()).map(async |endpoint| {
+        tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+        let members = client.only(endpoint)?.members().await.ok();
+        Ok(members.filter(|it| !it.members.is_empty()).map(|members| (members, endpoint)))
+    });
+    let mut responses: FuturesUnordered<_> = hedges.map(Either::Right).chain([Either::Left(first)]).collect();
+    let mut best = loop {
+        if let Some(seen) = responses.next().await.expect("the first request yields a result")? {
+            break seen;
+        }
+    };
+    let deadline = tokio::time::Instant::now() + OTHER_NODES_TIMEOUT;
+    while best.0.leader_id.is_none()
+        && let Ok(Some(response)) = tokio::time::timeout_at(deadline, responses.next()).await
+    {
+        let is_better = |seen: &(Members, _)| seen.0.leader_id.is_some() || best.0.members.is_empty();
+        best = response.ok().flatten().filter(is_better).unwrap_or(best);
     }
-    let others = client.endpoints().filter(|endpoint| *endpoint != client.preferred_endpoint());
-    let requests = others.map(|endpoint| async { client.only(endpoint)?.members().await });
-    let better = join_all(requests).await.into_iter().flatten().find(|members| members.leader_id.is_some());
-    Ok(better.unwrap_or(first))
+    Ok(best)
 }
 
-fn from_members(members: Members) -> Overview {
+fn from_members(members: Members, endpoint: &str) -> Overview {
     let statuses = members.members.iter().filter_map(|member| member.status.as_ref());
     let alarms = statuses.flat_map(|status| status.alarms.iter().cloned()).collect();
     let nodes = members.members.into_iter().map(from_member).collect();
@@ -331,6 +351,7 @@ fn from_members(members: Members) -> Overview {
         alarms,
         nodes,
         advice: members.advice,
+        endpoint: endpoint.to_owned(),
         config_check: members.config_check,
     }
 }

@@ -237,11 +237,10 @@ impl ConnectionArgs {
         Ok(ClusterAccess { tls: tls_options(&context), endpoints: context.endpoints, token })
     }
 
-    /// Returns the endpoint that last responded to `client`, as the user wrote it.
-    pub(crate) fn last_endpoint(&self, client: &Client) -> String {
-        let preferred = client.preferred_endpoint();
+    /// Returns `endpoint` as the user wrote it.
+    pub(crate) fn as_written(&self, endpoint: &str) -> String {
         let mut written = self.effective().0.endpoints.into_iter();
-        written.find(|it| it.rsplit("://").next() == Some(preferred)).unwrap_or_else(|| preferred.to_owned())
+        written.find(|it| it.rsplit("://").next() == Some(endpoint)).unwrap_or_else(|| endpoint.to_owned())
     }
 
     /// Returns an option and value that select this cluster from any terminal and after any login: the saved
@@ -253,7 +252,7 @@ impl ConnectionArgs {
                 "endpoints",
                 Some(self.effective().0.endpoints.join(","))
                     .filter(|all| !all.is_empty())
-                    .unwrap_or_else(|| self.last_endpoint(client)),
+                    .unwrap_or_else(|| self.as_written(client.preferred_endpoint())),
             ),
         }
     }

@@ -71,6 +71,20 @@ async fn lost_nodes_keep_their_roles_and_get_different_replacement_ids() {
 }
 
 #[tokio::test]
+async fn silent_endpoints_do_not_hold_up_the_advice_on_the_quorum() {
+    let silent = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let survivor = MockServer::start(|_| reply(&members(None))).await;
+    let silent_addrs = silent.each_ref().map(|it| it.local_addr().unwrap().to_string()).join(",");
+    let endpoints = format!("{silent_addrs},{}", survivor.addr());
+    let mut captured = Captured::default();
+    // With this timeout, the test would not end if the command waited for them.
+    let command = crate::testing::parse(&["status", "--endpoints", &endpoints, "--timeout", "1h"]).unwrap();
+    assert_eq!(crate::run_with(command, clap::Command::default, &mut captured.io()).await, Exit::Unavailable);
+    let backup = format!("--consistency local --endpoints {}", survivor.addr());
+    assert!(captured.out().contains(&backup), "{}", captured.out());
+}
+
+#[tokio::test]
 async fn voter_that_cannot_vote_is_reported_and_not_counted() {
     let mut body = members(None);
     let mut refilled = status(2, "follower");
