@@ -25,7 +25,7 @@ use crate::mvcc::{ReadError, ScanBudget, Store};
 use crate::openraft_network::{Transport, VoteGuard};
 use crate::raft_types::with_raft_state;
 use crate::store::data_dir::{DataDir, LogPosition};
-use crate::store::{DiskSpace, RocksLogStore, StateMachineStore};
+use crate::store::{BackendQuota, DiskSpace, RocksLogStore, StateMachineStore};
 use crate::tasks::Handle;
 use crate::{NodeId, Raft, TypeConfig};
 
@@ -61,6 +61,7 @@ pub(crate) struct NodeContext {
     pub(crate) data: Arc<DataDir>,
     /// Tracks free space on the data directory's disk.
     pub(crate) space: Arc<DiskSpace>,
+    pub(crate) backend_quota: Arc<BackendQuota>,
     /// Decides whether this node may vote.
     pub(crate) vote_guard: VoteGuard,
     /// The peer transport.

@@ -323,7 +323,7 @@ pub(crate) struct LogEntry {
     pub(crate) has_more_keys: bool,
     /// Whether the line records a request on a stream that is still open, rather than its end.
     pub(crate) is_open: bool,
-    /// The requested change to users or roles, without secrets.
+    /// The requested change to users, roles or voters, without secrets.
     pub(crate) change: Option<String>,
     /// The stable code of the request's error, if it is known to have failed.
     pub(crate) error: Option<&'static str>,

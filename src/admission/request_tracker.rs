@@ -292,6 +292,11 @@ impl TrackedRequest {
         }
     }
 
+    /// Records the requested `change`, which the route does not name.
+    pub fn record_change(&self, change: String) {
+        self.state.lock().line.change = Some(truncate(change.into()).into_owned());
+    }
+
     /// Logs a request made on a stream immediately, since the stream can last for days. Other requests are
     /// logged when they finish.
     pub fn log_stream_request(

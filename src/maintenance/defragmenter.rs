@@ -45,7 +45,8 @@ pub(super) async fn run(maintenance: Weak<Maintenance>, mut receiver: mpsc::Rece
         let count =
             tokio::time::timeout(POLL_INTERVAL, receiver.recv_many(&mut requests, MAX_REQUESTS)).await;
         let Some(maintenance) = maintenance.upgrade().filter(|_| count != Ok(0)) else { return };
-        let is_short = maintenance.node.space.level().min(maintenance.backend_quota.level()) < Level::Ample;
+        let is_short =
+            maintenance.node.space.level().min(maintenance.node.backend_quota.level()) < Level::Ample;
         let effort = if is_short || !requests.is_empty() { Effort::Thorough } else { Effort::Routine };
         let due = (maintenance.node.state_machine.mvcc().reclaimed_revision(), effort);
         let start = if due.0 != last.0 || due.1 > last.1 { earliest } else { latest };

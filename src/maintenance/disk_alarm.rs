@@ -141,7 +141,7 @@ impl AbsenceTracker {
 impl Maintenance {
     /// Measures free disk space and, if there is a quota, the size of the state.
     async fn check_space(&self) {
-        let (space, backend_quota) = (Arc::clone(&self.node.space), Arc::clone(&self.backend_quota));
+        let (space, backend_quota) = (Arc::clone(&self.node.space), Arc::clone(&self.node.backend_quota));
         let state_machine = self.node.state_machine.clone();
         let counted_up_to = self.has_small_quota().then_some(SMALL_QUOTA);
         // Counting scans the whole state, and a nearly full disk is checked far too often for that.
@@ -165,14 +165,14 @@ impl Maintenance {
     }
 
     fn has_small_quota(&self) -> bool {
-        self.backend_quota.read().is_some_and(|(_, limit)| limit < SMALL_QUOTA)
+        self.node.backend_quota.read().is_some_and(|(_, limit)| limit < SMALL_QUOTA)
     }
 
     /// Returns the time until the next check: the earliest that the alarm could become necessary.
     fn space_check_interval(&self) -> Duration {
         let headroom = |disk: &DiskSpace| disk.usage().free.checked_sub(disk.reserve());
         let disk_headroom = self.node.space.disks().filter_map(headroom).min();
-        let quota_headroom = self.backend_quota.read().and_then(|(used, limit)| limit.checked_sub(used));
+        let quota_headroom = self.node.backend_quota.read().and_then(|(used, limit)| limit.checked_sub(used));
         let quota_headroom = quota_headroom.filter(|_| !self.has_small_quota());
         check_interval_for(disk_headroom, MIN_CHECK_INTERVAL)
             .min(check_interval_for(quota_headroom, MIN_QUOTA_CHECK_INTERVAL))
@@ -244,7 +244,8 @@ impl Maintenance {
 
     /// Raises or disarms this node's alarm according to free space and the quota.
     async fn update_own_alarm(&self) -> Result<(), Error> {
-        let (member, space, backend_quota) = (self.node.id(), self.node.space.fullest(), &self.backend_quota);
+        let (member, space, backend_quota) =
+            (self.node.id(), self.node.space.fullest(), &self.node.backend_quota);
         let is_raised = self.node.state_machine.mvcc().alarms().contains(&low_disk(member));
         // A node with corrupt data keeps its whole log, however long the repair takes.
         let own_level =

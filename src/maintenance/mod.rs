@@ -23,15 +23,12 @@ use crate::consensus::Consensus;
 use crate::context::NodeContext;
 use crate::members::Members;
 use crate::metrics::Counter;
-use crate::store::BackendQuota;
 use crate::watch::WatchHub;
 
 /// This node's maintenance tasks.
 pub(crate) struct Maintenance {
     node: Arc<NodeContext>,
     consensus: Arc<Consensus>,
-    /// The backend quota.
-    pub(crate) backend_quota: Arc<BackendQuota>,
     retention: Retention,
     defragment_requests: mpsc::Sender<defragmenter::Request>,
     /// The archiver's progress, beyond which the log is retained.
@@ -51,7 +48,6 @@ impl Maintenance {
         let maintenance = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
-            backend_quota: Arc::new(BackendQuota::new(node.config.storage.quota_bytes)),
             retention: Retention::new(&node.config, &node.space),
             defragment_requests,
             archiver: Arc::clone(&backups.archiver),

@@ -35,7 +35,7 @@ use crate::store::data_dir::{ClusterId, DataDir, DataDirError};
 use crate::store::recovery::force_new_cluster::adopt_state;
 use crate::store::recovery::health::StorageHealth;
 use crate::store::recovery::marker::RepairMarker;
-use crate::store::{DiskSpace, FatalHook, LogOptions, RocksLogStore, StateMachineStore};
+use crate::store::{BackendQuota, DiskSpace, FatalHook, LogOptions, RocksLogStore, StateMachineStore};
 use crate::tasks::Handle;
 use crate::{Member, Raft};
 
@@ -224,6 +224,7 @@ pub async fn start_replica(
         state_machine: state_machine.clone(),
         data: Arc::clone(&data),
         space,
+        backend_quota: Arc::new(BackendQuota::new(config.storage.quota_bytes)),
         vote_guard: vote_guard.clone(),
         transport: transport.clone(),
         runtime: runtime.clone(),

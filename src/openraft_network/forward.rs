@@ -403,7 +403,7 @@ pub enum ManageError {
 
 /// The codes that an [`Error::Conflict`] may carry, so that a decoded code maps back to the documented static
 /// one.
-const CONFLICT_CODES: [&str; 11] = [
+const CONFLICT_CODES: [&str; 12] = [
     "address_update_in_progress",
     "member_address_mismatch",
     "already_initialized",
@@ -415,6 +415,7 @@ const CONFLICT_CODES: [&str; 11] = [
     "wrong_port",
     "not_a_voter",
     "upgrade_incomplete",
+    "leader_transfer_failed",
 ];
 
 impl ManageError {

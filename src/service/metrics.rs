@@ -92,7 +92,7 @@ impl Service {
     /// Returns the metrics that only the etcd API exposes.
     pub fn etcd_metrics(&self) -> EtcdMetrics {
         let (store, space, quota) =
-            (self.node.state_machine.mvcc(), &self.node.space, self.maintenance.backend_quota.read());
+            (self.node.state_machine.mvcc(), &self.node.space, self.node.backend_quota.read());
         let used_bytes = quota.map_or_else(|| store.kept_bytes(None), |(used, _)| used);
         // Unflushed data is in use, but not on disk yet.
         let total_bytes = store.disk_bytes().max(used_bytes);
@@ -312,7 +312,7 @@ impl Service {
             "Purges by this leader of log entries that a learner or the archive still needed",
             self.maintenance.retention_exceeded.get(),
         );
-        if let Some((used, limit)) = self.maintenance.backend_quota.read() {
+        if let Some((used, limit)) = self.node.backend_quota.read() {
             let help = "State size in bytes above which writes that add data are rejected";
             out.gauge("state_quota_bytes", help, limit);
             out.gauge("state_quota_used_bytes", "Bytes of the state that count against its quota", used);

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::bootstrap::{nodes_with_join_list, wait_until_ready};
 use crate::cli::Cli;
+use crate::replace::wait_for_log;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
@@ -65,16 +66,20 @@ async fn demoted_voter_stays_a_learner_after_a_wipe_until_the_switch_back() {
 async fn only_a_voter_that_is_out_of_space_stops_writes() {
     let mut cluster = nodes_with_join_list(Builder::new(), 2).await;
     cluster.node(2).options_mut().quota_bytes = Some(ByteSize(1 << 20));
+    cluster.node(1).options_mut().access_log = Some("-".into());
     let cli = start(&mut cluster).await;
-    for key in ["a", "b", "c"] {
-        cluster.put(1, key, &"v".repeat(500_000)).await.ok();
-    }
     for (voter, expected) in [("2", 507), ("1", 200)] {
         cli.ok(&["member", "switchover", voter]).await;
         eventually("the alarm follows the role of node 2", async || {
-            let response = cluster.put_once(1, "a", "v").await;
+            let response = cluster.put_once(1, "a", &"v".repeat(500_000)).await;
             if response.status == expected { Ok(()) } else { Err(response.text()) }
         })
         .await;
     }
+
+    let switchover =
+        cluster.http.post(cluster.addr(1), "/v1/members/switchover", &json!({ "voters": [2] })).await;
+    let (message, _) = switchover.error(409, "unreachable_successor");
+    assert!(message.contains("over its quota"), "{message}");
+    wait_for_log(&cluster, 1, r#""change":"set the voters to [2]""#).await;
 }

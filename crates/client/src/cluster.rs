@@ -95,7 +95,8 @@ impl Client {
     /// Makes the learners `voters` the voters, and the current voters learners. Returns the new leader. Idempotent.
     ///
     /// # Errors
-    /// `Api` with code `unreachable_successor` if one of them is unhealthy or behind.
+    /// `Api` with code `unreachable_successor` if one of them is unhealthy or behind, and `leader_transfer_failed` if
+    /// they are the voters, but none is known to lead yet.
     pub async fn switchover(&self, voters: &[u64]) -> Result<u64, Error> {
         let request =
             management_request(Method::POST, "/v1/members/switchover").json(&json!({ "voters": voters }));

@@ -46,7 +46,15 @@ impl Changes {
         if voters.contains(&self.node.id()) {
             return Ok(self.node.id());
         }
-        self.leadership.transfer(voters.clone()).await
+        let transfer = self.leadership.transfer(voters.clone()).await;
+        let Err(error) = &transfer else { return transfer };
+        // The new voters may be electing a leader already.
+        sleep(MAX_LAG).await;
+        let message = format!(
+            "the voters are now {voters:?}, but none of them is known to lead yet ({error}); the cluster keeps trying, see `kvorum status`"
+        );
+        let elected = self.consensus.raft_status().leader.filter(|leader| voters.contains(leader));
+        elected.ok_or(Error::Conflict { code: "leader_transfer_failed", message })
     }
 
     /// Checks that `standby` can take over.

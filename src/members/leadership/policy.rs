@@ -88,7 +88,8 @@ impl View {
         let is_no_worse = !is_optional && !is_valid_for(self.cert_expires_in_seconds, 0);
         require(is_valid_for(node.cert_expires_in_seconds, 0) || is_no_worse, "has an expired certificate")?;
         require(node.log_progress.is_some() || reason == Reason::Resignation, "may have corrupt data")?;
-        require(!node.low_on_disk || !(is_optional || reason == Reason::LowDisk), "is low on disk space")?;
+        let needs_room = is_optional || reason == Reason::LowDisk;
+        require(!(needs_room && node.low_on_disk), "is low on disk space, or over its quota")?;
         let connected = self.select(|peer| {
             let is_cut_off = node.unreachable.contains(&peer.node_id) || peer.unreachable.contains(&id);
             !(is_cut_off || (peer.low_on_disk && reason == Reason::LowDisk))

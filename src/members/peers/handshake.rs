@@ -75,7 +75,7 @@ pub struct HandshakeResponse {
     /// Whether its disk has stalled, so that it could not persist a vote.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_stalled: bool,
-    /// Whether its free space is below the reserve on either disk.
+    /// Whether its free space is below the reserve on either disk, or it is a learner that is over its quota.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub low_on_disk: bool,
     /// The latency of the latest fsync of its Raft log, in milliseconds.
@@ -186,7 +186,8 @@ impl Peers {
             cert_expires_in_seconds: self.cert_expires_in_seconds(),
             cannot_vote: cluster_state.is_none() || self.node.vote_guard.may_vote().is_err(),
             disk_stalled: self.node.log.is_stalled(),
-            low_on_disk: self.node.space.fullest().level() <= Level::Low,
+            low_on_disk: self.node.space.fullest().level() <= Level::Low
+                || (self.consensus.is_learner() && self.node.backend_quota.level() <= Level::Low),
             fsync_ms: millis(self.node.log.fsync_latency()),
             leader_priority: self.node.config.raft.leader_priority,
             unreachable: self.node.transport.peer_status().unreachable(),

@@ -58,6 +58,12 @@ impl Caller {
 
     /// Authorizes `request`, and has the leader execute it.
     async fn manage(&self, request: ManageRequest) -> Result<ManageResponse, Error> {
+        if let ManageRequest::Switchover { voters } | ManageRequest::ChangeMembership { voters, .. } =
+            &request
+            && let Some(tracked) = &self.tracked
+        {
+            tracked.record_change(format!("set the voters to {:?}", Vec::from_iter(voters)));
+        }
         let _permit = self.authorize_membership_change().await?;
         self.service.members.changes.manage(request, self.timeout()).await
     }

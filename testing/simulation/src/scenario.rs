@@ -665,10 +665,9 @@ impl Scenario {
             Fault::Switchover => {
                 let (cluster, standby) = (Rc::clone(cluster), self.standby());
                 spawn_local(async move {
-                    while call(&cluster, leader, |caller| switch_over(caller, standby.clone(), FAULT_TIME))
-                        .await
-                        .is_err()
-                    {
+                    let request = |caller| switch_over(caller, standby.clone(), FAULT_TIME);
+                    while let Err(error) = call(&cluster, leader, request).await {
+                        trace::record(|| format!("the switchover failed: {error}"));
                         sleep(OUTAGE).await;
                     }
                 });

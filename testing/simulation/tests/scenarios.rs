@@ -474,6 +474,19 @@ fn switchover_completes_after_a_crash_at_any_step() {
 }
 
 #[test]
+fn switchover_reports_the_new_voters_although_its_transfer_fails() {
+    let mut scenario = two_regions(&json!("switchover"));
+    let elected = run(&scenario, 1)["last_election_ms"].as_u64().expect("it is a number");
+    // The transfer takes two round trips before the election.
+    scenario["power_loss"] = json!([[4, 5, 6], elected - 140]);
+    let mut program = Command::new(env!("CARGO_BIN_EXE_kvorum-simulation"));
+    let output = program.args(["--scenario", &scenario.to_string(), "--seed", "1", "--show"]).output();
+    let trace = String::from_utf8(output.expect("the simulator starts").stderr).expect("the trace is text");
+    let error = trace.lines().find(|line| line.contains("the switchover failed"));
+    assert!(error.is_some_and(|error| error.contains("the voters are now {4, 5, 6}")), "{error:?}");
+}
+
+#[test]
 fn interrupted_switchover_completes_without_the_operator() {
     let mut scenario = two_regions(&json!({"abandoned_switchover": 140}));
     assert_observed(&scenario, &switched_over());
