@@ -178,7 +178,7 @@ impl Service {
         } else if let ManageRequest::Init { members } = request {
             self.members.bootstrap.init(members).await.map(|()| ManageResponse::Done)
         } else {
-            self.members.changes.manage_local(request, self.node.request_timeout()).await
+            self.members.changes.manage_local(request).await
         };
         result.unwrap_or_else(|error| self.failed(error))
     }

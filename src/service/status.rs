@@ -1,7 +1,6 @@
 //! Node and cluster status.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use kvorum_api::{Advice, ClusterStatus, ConfigCheck, MemberRole, MemberStatus, NodeRole};
 use openraft::ServerState;
@@ -9,7 +8,6 @@ use openraft::metrics::RaftMetrics;
 
 use super::Service;
 use crate::command::Alarm;
-use crate::error::Error;
 use crate::members::config_check::{Report, check_reports};
 use crate::members::peers::status::Statuses;
 use crate::members::state::NodeState;
@@ -154,11 +152,8 @@ impl Service {
     }
 
     /// Queries every member for its status.
-    ///
-    /// # Errors
-    /// Currently never fails; unreachable members are reported in the response.
-    pub(super) async fn cluster_status(&self, timeout: Duration) -> Result<ClusterStatus, Error> {
-        let progress = self.members.changes.known_progress(timeout).await;
+    pub(super) async fn cluster_status(&self) -> ClusterStatus {
+        let progress = self.members.changes.known_progress().await;
         let membership = self.consensus.raft_status().membership;
         let voters: BTreeSet<_> = membership.voter_ids().collect();
         let mut statuses = self.members.peers.fetch_statuses(Purpose::Forward).await;
@@ -198,6 +193,6 @@ impl Service {
         let unpromoted = added.filter(|it| !it.is_learner && !voters.contains(&it.id));
         let mut advice = kvorum_api::advise(&members, leader_id);
         advice.extend(unpromoted.map(|it| Advice::awaiting_promotion(it.id, &it.addr)));
-        Ok(ClusterStatus { advice, cluster_id: self.node.cluster_id(), leader_id, members, config_check })
+        ClusterStatus { advice, cluster_id: self.node.cluster_id(), leader_id, members, config_check }
     }
 }

@@ -5,7 +5,6 @@
 //! (`promotion.rs`).
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -15,7 +14,7 @@ use crate::error::Error;
 use crate::members::peers::handshake::{HandshakeResponse, handshake_error};
 use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up, target_voters};
 use crate::openraft_network::transport::ANY_NODE;
-use crate::{Member, NodeId, StoredMembership};
+use crate::{Member, NodeId, Raft, StoredMembership};
 
 /// Maximum length of a host name plus port.
 const MAX_ADDR_BYTES: usize = 255 + 6;
@@ -49,13 +48,7 @@ impl Changes {
     }
 
     /// Adds a node as a learner unless it is already a member. Does not wait for it to catch up.
-    pub(super) async fn join_local(
-        &self,
-        id: NodeId,
-        addr: &str,
-        votes: bool,
-        timeout: Duration,
-    ) -> Result<(), Error> {
+    pub(super) async fn join_local(&self, id: NodeId, addr: &str, votes: bool) -> Result<(), Error> {
         let term = self.leader_term()?;
         let Some(handshake) = self.check_join(id, addr, votes).await? else { return Ok(()) };
         let is_member = self.consensus.raft_status().membership.get_node(&id).is_some();
@@ -81,11 +74,9 @@ impl Changes {
         if is_member {
             return Ok(());
         }
-        let adding = || {
-            let (raft, addr) = (self.node.raft.clone(), addr.to_owned());
-            async move { raft.add_learner(id, Member { addr }, false).await }
-        };
-        self.commit_change(adding, "adding the learner", timeout).await
+        let member = Member { addr: addr.to_owned() };
+        let adding = move |raft: Raft| async move { raft.add_learner(id, member, false).await };
+        self.commit_change(adding, "adding the learner").await
     }
 
     /// Checks from its handshake response that a node can join this cluster.

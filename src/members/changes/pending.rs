@@ -46,18 +46,9 @@ impl Changes {
                 continue;
             }
             let (id, addr) = (pending.id, self.node.transport.selected_addr(&pending.addr));
-            match self.admit(&pending, peer.node_id, &addr).await {
-                Ok(()) => {}
-                Err(error) => {
-                    let message = error.to_string();
-                    if logged.get(&id) != Some(&message) {
-                        tracing::warn!(
-                            code = "member_admission_failed",
-                            addr, error = %message, "failed to admit pending member"
-                        );
-                        logged.insert(id, message);
-                    }
-                }
+            let Err(error) = self.admit(&pending, peer.node_id, &addr).await else { continue };
+            if logged.insert(id, error.to_string()) != Some(error.to_string()) {
+                tracing::warn!(code = "member_admission_failed", addr, %error, "failed to admit pending member");
             }
         }
     }
@@ -67,7 +58,7 @@ impl Changes {
         let _membership_guard = self.leadership.membership_lock.lock().await;
         self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
         if self.consensus.is_leader() && self.pending_members().contains(pending) {
-            self.join_local(id, addr, !pending.is_learner, self.node.request_timeout()).await?;
+            self.join_local(id, addr, !pending.is_learner).await?;
             tracing::info!(node = id, addr, "pending member joined");
         }
         Ok(())

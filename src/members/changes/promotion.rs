@@ -8,7 +8,6 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -102,9 +101,9 @@ impl Changes {
     /// Waits on the leader until learner `id`, which has caught up, votes.
     ///
     /// # Errors
-    /// [`Error::Conflict`] with `no_quorum` if it waits for a voter, and [`Error::StillRunning`] after `timeout`.
-    pub(super) async fn wait_until_promoted(&self, id: NodeId, timeout: Duration) -> Result<(), Error> {
-        let started = Instant::now();
+    /// [`Error::Conflict`] with `no_quorum` if it waits for a voter, and [`Error::StillRunning`] on timeout.
+    pub(super) async fn wait_until_promoted(&self, id: NodeId) -> Result<(), Error> {
+        let (started, timeout) = (Instant::now(), self.node.request_timeout());
         while !self.node.state_machine.has_voter(id) {
             self.require_addition(id, true)?;
             let voters = target_voters(&self.consensus.raft_status().membership);
@@ -135,13 +134,7 @@ impl Changes {
         if self.consensus.raft_status().membership != membership {
             return Ok(());
         }
-        let change = || {
-            let (raft, change) = (self.node.raft.clone(), ChangeMembers::AddVoterIds(BTreeSet::from([id])));
-            let unchanged =
-                Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() };
-            async move { raft.change_membership_if(change, false, [unchanged]).await }
-        };
-        self.commit_change(change, "promoting the learner", self.node.request_timeout()).await?;
+        self.change_if(&membership, ChangeMembers::AddVoterIds([id].into()), "promoting the learner").await?;
         tracing::info!(node = id, "promoted a learner that has caught up");
         Ok(())
     }

@@ -79,7 +79,7 @@ impl Changes {
             let started = Instant::now();
             let leader = status.borrow_and_update().leader_addr();
             let result = match leader {
-                Some((id, _)) if id == self.node.id() => self.manage_local(request.clone(), timeout).await,
+                Some((id, _)) if id == self.node.id() => self.manage_local(request.clone()).await,
                 Some((id, addr)) => self.peers.manage_remote(&request, id, &addr).await,
                 None => Err(Error::unavailable(format!("node {} has no known leader", self.node.id()))),
             };
@@ -111,11 +111,7 @@ impl Changes {
     }
 
     /// Executes a management request on this node, which must be the leader.
-    pub(crate) async fn manage_local(
-        &self,
-        request: ManageRequest,
-        timeout: Duration,
-    ) -> Result<ManageResponse, Error> {
+    pub(crate) async fn manage_local(&self, request: ManageRequest) -> Result<ManageResponse, Error> {
         self.consensus.require_leadership()?;
         if let ManageRequest::Replication = request {
             return Ok(self.peers.replication());
@@ -137,26 +133,24 @@ impl Changes {
         self.consensus.require_leadership()?;
         match request {
             ManageRequest::AddLearner { id, addr, votes } => {
-                self.join_local(id, &addr, votes, timeout).await?;
+                self.join_local(id, &addr, votes).await?;
                 // A learner that is slow, or has died, must not hold up other changes, such as its own removal.
                 drop((change_guard, membership_guard));
                 self.wait_caught_up(id, votes).await?;
                 if votes {
-                    self.wait_until_promoted(id, timeout).await?;
+                    self.wait_until_promoted(id).await?;
                 }
             }
-            ManageRequest::Join { id, addr, votes } => {
-                self.join_local(id, &addr, votes, timeout).await?;
-            }
+            ManageRequest::Join { id, addr, votes } => self.join_local(id, &addr, votes).await?,
             ManageRequest::ChangeMembership { voters, force } => {
-                self.change_voters_local(voters, force, timeout).await?;
+                self.change_voters_local(voters, force).await?;
             }
             ManageRequest::Switchover { voters } => {
-                return self.switchover_local(&voters, timeout).await.map(ManageResponse::Leader);
+                return self.switchover_local(&voters).await.map(ManageResponse::Leader);
             }
-            ManageRequest::Promote { id } => self.promote_local(id, timeout).await?,
+            ManageRequest::Promote { id } => self.promote_local(id).await?,
             ManageRequest::RemoveMember { id, successor, force } => {
-                self.remove_local(id, successor, force, timeout).await?;
+                self.remove_local(id, successor, force).await?;
             }
             ManageRequest::TransferLeader { to } => {
                 return Ok(ManageResponse::Leader(self.leadership.transfer_manually(to).await?));
@@ -164,8 +158,8 @@ impl Changes {
             ManageRequest::FinalizeUpgrade => {
                 return self.raise_feature_level(true).await.map(ManageResponse::FeatureLevel);
             }
-            ManageRequest::Replication => return Ok(self.peers.replication()),
-            ManageRequest::Fingerprint { .. }
+            ManageRequest::Replication
+            | ManageRequest::Fingerprint { .. }
             | ManageRequest::SendState { .. }
             | ManageRequest::Init { .. } => {
                 return Err(Error::Invalid("this request is not a membership change".to_owned()));
@@ -175,16 +169,12 @@ impl Changes {
     }
 
     /// Returns the leader's last log index and each member's match index, if a leader responds.
-    pub(crate) async fn known_progress(
-        &self,
-        timeout: Duration,
-    ) -> (Option<u64>, Vec<(NodeId, Option<u64>)>) {
+    pub(crate) async fn known_progress(&self) -> (Option<u64>, Vec<(NodeId, Option<u64>)>) {
         if self.consensus.raft_status().leader.is_none() {
             return (None, Vec::new());
         }
-        let result =
-            tokio::time::timeout(PROGRESS_TIMEOUT, self.manage(ManageRequest::Replication, timeout)).await;
-        match result {
+        let request = self.manage(ManageRequest::Replication, PROGRESS_TIMEOUT);
+        match tokio::time::timeout(PROGRESS_TIMEOUT, request).await {
             Ok(Ok(ManageResponse::Replication { last_log_index, matched })) => (last_log_index, matched),
             Ok(_) | Err(_) => (None, Vec::new()),
         }

@@ -13,22 +13,18 @@ use tokio::time::{Instant, sleep};
 
 use super::Changes;
 use super::voters::in_progress;
-use crate::NodeId;
 use crate::error::Error;
 use crate::members::leadership::policy::Reason;
 use crate::members::leadership::transfer::unfit;
 use crate::members::peers::progress::{POLL_INTERVAL, is_switchover, target_voters};
+use crate::{NodeId, Raft};
 
 /// How far behind the new voters may be. Writes wait for them from the start of the change.
 const MAX_LAG: Duration = Duration::from_secs(2);
 
 impl Changes {
     /// Performs the remaining steps of a switchover to `voters`, and returns the one that leads.
-    pub(super) async fn switchover_local(
-        &self,
-        voters: &BTreeSet<NodeId>,
-        timeout: Duration,
-    ) -> Result<NodeId, Error> {
+    pub(super) async fn switchover_local(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, Error> {
         let membership = self.consensus.raft_status().membership;
         if membership.membership().get_joint_config().len() > 1 {
             if !is_switchover(&membership) || target_voters(&membership) != *voters {
@@ -38,11 +34,9 @@ impl Changes {
             self.prepare_switchover(voters).await?;
         }
         // If nothing is left to change, this still confirms that the membership is current and committed.
-        let propose = || {
-            let (raft, change) = (self.node.raft.clone(), ChangeMembers::ReplaceAllVoters(voters.clone()));
-            async move { raft.change_membership(change, true).await }
-        };
-        self.commit_change(propose, "the switchover", timeout).await?;
+        let change = ChangeMembers::ReplaceAllVoters(voters.clone());
+        let propose = |raft: Raft| async move { raft.change_membership(change, true).await };
+        self.commit_change(propose, "the switchover").await?;
         if voters.contains(&self.node.id()) {
             return Ok(self.node.id());
         }

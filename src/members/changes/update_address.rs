@@ -16,13 +16,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::ChangeMembers;
-use openraft::raft::Precondition;
 use tokio::sync::watch;
 
 use super::Changes;
 use super::learners::check_member;
 use super::voters::in_progress;
-use crate::command::{AddressUpdate, MemberAttributes, MemberChange, Write, dial_addr};
+use crate::command::{AddressUpdate, MemberAttributes, MemberChange, dial_addr};
 use crate::consensus::raft_status::RaftStatus;
 use crate::error::Error;
 use crate::members::peers::handshake::HandshakeResponse;
@@ -230,26 +229,16 @@ impl Changes {
             return Err(in_progress());
         }
         // Without the precondition, `SetNodes` would re-add a member that was removed since the check above.
-        let unchanged = || Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() };
-        let change = || {
-            let nodes = BTreeMap::from([(found.id, Member { addr: found.addr.clone() })]);
-            let (raft, unchanged) = (self.node.raft.clone(), unchanged());
-            async move { raft.change_membership_if(ChangeMembers::SetNodes(nodes), false, [unchanged]).await }
-        };
-        self.commit_change(change, "updating the member's address", self.node.request_timeout()).await
+        let nodes = BTreeMap::from([(found.id, Member { addr: found.addr.clone() })]);
+        self.change_if(&membership, ChangeMembers::SetNodes(nodes), "updating the member's address").await
     }
 
     /// Clears a completed update on the leader. Otherwise it would become pending again if its member
     /// rejoined at another address.
     async fn clear_address_update(&self) {
-        let Some(completed) = self.stored_address_update() else {
-            return;
-        };
-        let change = MemberChange::UpdateAddress { expected: Some(completed.clone()), next: None };
-        if self.pending_address_update() != Some(completed)
-            && let Err(error) = self.consensus.commit_internal(Write::Member(change)).await
-        {
-            tracing::debug!(%error, "failed to clear a completed address update; retrying");
+        let expected = self.stored_address_update();
+        if expected.is_some() && self.pending_address_update() != expected {
+            self.update_attributes(MemberChange::UpdateAddress { expected, next: None }).await;
         }
     }
 }

@@ -6,11 +6,10 @@
 use tokio::time::Instant;
 
 use std::collections::BTreeSet;
-use std::future::Future;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 
 use super::Changes;
@@ -21,7 +20,7 @@ use crate::error::Error;
 use crate::members::peers::admin_rpc::CHANGE_TIMEOUT;
 use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up, is_switchover, target_voters};
 use crate::members::peers::quorum::Availability;
-use crate::{Member, NodeId, TypeConfig};
+use crate::{Member, NodeId, Raft, StoredMembership, TypeConfig};
 
 type Change = ChangeMembers<NodeId, Member>;
 
@@ -30,10 +29,9 @@ impl Changes {
         &self,
         voters: BTreeSet<NodeId>,
         force: bool,
-        timeout: Duration,
     ) -> Result<(), Error> {
         let change = ChangeMembers::ReplaceAllVoters(voters.clone());
-        self.change_voters(change, &voters, force, "changing the membership", timeout).await
+        self.change_voters(change, &voters, force, "changing the membership").await
     }
 
     /// Validates and commits `change`, which results in `voters`.
@@ -43,12 +41,11 @@ impl Changes {
         voters: &BTreeSet<NodeId>,
         force: bool,
         what: &str,
-        timeout: Duration,
     ) -> Result<(), Error> {
         self.prepare_voter_change(voters, force).await?;
         tokio::select! {
             biased;
-            result = self.change(change, what, timeout) => result,
+            result = self.change(change, what) => result,
             Some(()) = self.confirm_own_removal(voters) => Ok(()),
         }
     }
@@ -112,7 +109,7 @@ impl Changes {
         Err(Error::NotLeader { node: self.node.id(), leader: self.consensus.raft_status().leader_addr() })
     }
 
-    pub(crate) async fn promote_local(&self, id: NodeId, timeout: Duration) -> Result<(), Error> {
+    pub(crate) async fn promote_local(&self, id: NodeId) -> Result<(), Error> {
         let membership = self.consensus.raft_status().membership;
         let mut voters = target_voters(&membership);
         if voters.contains(&id) {
@@ -125,7 +122,7 @@ impl Changes {
         voters.insert(id);
         // Add only this voter: an interrupted change may have completed since the membership was read.
         let change = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-        self.change_voters(change, &voters, false, "promoting the learner", timeout).await
+        self.change_voters(change, &voters, false, "promoting the learner").await
     }
 
     /// Checks that a learner is reachable and has caught up. Otherwise its promotion would make the quorum
@@ -167,7 +164,6 @@ impl Changes {
         id: NodeId,
         successor: Option<NodeId>,
         force: bool,
-        timeout: Duration,
     ) -> Result<(), Error> {
         let membership = self.consensus.raft_status().membership;
         if membership.get_node(&id).is_none() {
@@ -191,7 +187,7 @@ impl Changes {
         if !membership.voter_ids().any(|voter| voter == id) {
             self.peers.require_current_quorum().await?;
             let learner = BTreeSet::from([id]);
-            return self.change(ChangeMembers::RemoveNodes(learner), "removing the learner", timeout).await;
+            return self.change(ChangeMembers::RemoveNodes(learner), "removing the learner").await;
         }
         let mut voters = target_voters(&membership);
         let successor = match successor {
@@ -212,21 +208,33 @@ impl Changes {
         let adding = ChangeMembers::AddVoterIds(successor.into_iter().collect());
         let removing = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
         let change = ChangeMembers::Batch(vec![adding, removing]);
-        self.change_voters(change, &voters, force, "removing the voter", timeout).await
+        self.change_voters(change, &voters, force, "removing the voter").await
     }
 
-    async fn change(&self, change: Change, what: &str, timeout: Duration) -> Result<(), Error> {
+    async fn change(&self, change: Change, what: &str) -> Result<(), Error> {
         // Any change would also complete an interrupted switchover, and remove the old voters. Only the
         // repetition of a change that replaces all voters may mean that.
         let membership = self.consensus.raft_status().membership;
         if is_switchover(&membership) && change != Change::ReplaceAllVoters(target_voters(&membership)) {
             return Err(in_progress());
         }
-        let propose = || {
-            let (raft, change) = (self.node.raft.clone(), change.clone());
-            async move { raft.change_membership(change, false).await }
-        };
-        self.commit_change(propose, what, timeout).await
+        self.commit_change(|raft| async move { raft.change_membership(change, false).await }, what).await
+    }
+
+    /// Commits `change` unless another one has replaced the membership `base`.
+    pub(super) async fn change_if(
+        &self,
+        base: &StoredMembership,
+        change: Change,
+        what: &str,
+    ) -> Result<(), Error> {
+        let last_membership_log_id = *base.log_id();
+        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
+        self.commit_change(
+            |raft| async move { raft.change_membership_if(change, false, [unchanged]).await },
+            what,
+        )
+        .await
     }
 
     /// Proposes `change` and waits until it is committed. The change continues if the caller is dropped,
@@ -234,18 +242,17 @@ impl Changes {
     ///
     /// A leader cannot change the membership until it has committed an entry of its own term, and with it its
     /// predecessor's entries. This takes a moment after an election, including after `init`, so the change is
-    /// retried until `timeout`.
+    /// retried until the request timeout.
     pub(crate) async fn commit_change<T, F>(
         &self,
-        change: impl Fn() -> F,
+        change: impl FnOnce(Raft) -> F + Clone,
         what: &str,
-        timeout: Duration,
     ) -> Result<(), Error>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>> + Send + 'static,
     {
-        let retry_until = Instant::now() + timeout;
+        let retry_until = Instant::now() + self.node.request_timeout();
         // Openraft logs an error for each attempt that is too early.
         let is_new_leader = || {
             let metrics = self.node.metrics();
@@ -257,7 +264,7 @@ impl Changes {
         }
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
-            let task = self.node.runtime.spawn(change());
+            let task = self.node.runtime.spawn(change.clone()(self.node.raft.clone()));
             let Ok(joined) = tokio::time::timeout_at(deadline, task).await else {
                 return Err(Error::StillRunning(format!(
                     "{what} did not commit within {CHANGE_TIMEOUT:?}; it is still running and may yet commit, see GET /v1/members"

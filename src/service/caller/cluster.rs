@@ -266,7 +266,7 @@ impl Caller {
     pub async fn members(&self) -> Result<ClusterStatus, Error> {
         let principal = self.authorize(Request::ClusterInfo).await?;
         let _permit = self.admit(RequestClass::Administration, &principal)?;
-        let mut cluster = self.service.cluster_status(self.timeout()).await?;
+        let mut cluster = self.service.cluster_status().await;
         for status in cluster.members.iter_mut().filter_map(|member| member.status.as_mut()) {
             self.redact_hash(&principal, status);
         }
