@@ -87,7 +87,7 @@ export async function fill(cluster, delayMs = 0) {
   }
   for (const [name, values] of Object.entries(CONTENDERS)) {
     for (const one of values) {
-      const lease = await cluster.lease(120);
+      const lease = await cluster.lease(600);
       await cluster.put(`${name}/${lease.toString(16)}`, one, `?lease=${lease}`);
     }
   }
