@@ -298,19 +298,20 @@ impl ChunkSender {
     /// Sends data with no latency after the previous chunk. Returns false if the connection is broken.
     async fn send_in_same_packet(&mut self, mut data: Bytes) -> bool {
         let ends = [self.route.from, self.route.to];
-        let Some(bandwidth) =
+        // The link may be healed in the middle of a large message.
+        while let Some(bandwidth) =
             with_net(|net| ends.iter().filter_map(|end| net.bandwidth.get(end)).min().copied())
-        else {
-            return self.chunks.send(Chunk::Data(data, self.last)).await.is_ok();
-        };
-        while !data.is_empty() {
+        {
             let chunk = data.split_to(data.len().min(THROTTLED_CHUNK_BYTES).min(bandwidth as usize / 10));
             self.last += Duration::from_secs_f64(chunk.len() as f64 / bandwidth as f64);
             if self.chunks.send(Chunk::Data(chunk, self.last)).await.is_err() {
                 return false;
             }
+            if data.is_empty() {
+                return true;
+            }
         }
-        true
+        self.chunks.send(Chunk::Data(data, self.last)).await.is_ok()
     }
 
     async fn end(mut self) {
