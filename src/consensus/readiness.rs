@@ -159,8 +159,8 @@ impl Readiness {
         Err(Error::unavailable(reason))
     }
 
-    /// Triggers a probe that concurrent callers share, and returns whether it has ended in time. A probe already in flight is
-    /// not used, because it may have started before the event the caller is interested in.
+    /// Triggers a probe that concurrent callers share, and returns whether it has ended in time. A probe
+    /// already in flight is not used, because it may have started before the event the caller is interested in.
     pub(crate) async fn probe_now(&self) -> bool {
         let requested_at = Instant::now();
         let mut reports = self.reports.clone();

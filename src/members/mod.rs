@@ -1,6 +1,6 @@
 //! Cluster membership: bootstrap, membership changes and leadership transfer.
 //!
-//! Each folder has one type, which depends only on the earlier ones:
+//! Each directory has one type, which depends only on the earlier ones:
 //!
 //! 1. `peers`: queries between members.
 //! 2. `leadership`: when a leader gives way, and to which voter.

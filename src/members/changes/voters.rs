@@ -1,7 +1,7 @@
 //! Changes to the set of voters. Runs on the leader.
 //!
 //! Each change is validated before it is proposed: the nodes that it names exist and respond, and a quorum of
-//! the voters can vote (`quorum.rs`). A leader that is being removed transfers leadership first.
+//! the voters can vote (`peers/quorum.rs`). A leader that is being removed transfers leadership first.
 
 use tokio::time::Instant;
 
