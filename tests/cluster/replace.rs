@@ -123,7 +123,13 @@ async fn promotion_waits_for_a_voter_only_if_it_would_raise_the_quorum() {
     std::fs::remove_dir_all(cluster.node(4).data_dir()).unwrap();
     cluster.node(4).start().await;
     eventually("the learner has caught up, and is not ready", async || {
-        let response = cluster.http.call("GET", cluster.addr(4), "/ready", &[], "").await.text();
+        let response = cluster.http.get(cluster.addr(4), "/ready").await;
+        if response.status == 200 {
+            // A stalled machine has missed the ten seconds for which that lasts.
+            cluster.node(4).kill();
+            cluster.node(4).start().await;
+        }
+        let response = response.text();
         if response.contains("waiting for its promotion") { Ok(()) } else { Err(response) }
     })
     .await;
