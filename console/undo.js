@@ -65,6 +65,7 @@ addTexts('undo.', {
   done: ['{count} {n|change was|changes were} undone.', '已撤销 {count} 项变更。'],
   left: [' Skipped because another client modified them: {n}.', '{n} 个键已被其他客户端修改，已跳过。'],
   bare: [' Keys whose lease has expired are restored without a lease, and never expire: {n}.', '{n} 个键的租约已过期，恢复后不带租约，永不过期。'],
+  singly: [' This is not atomic: Kubernetes needs a revision for each key.', '此操作不是原子的：Kubernetes 要求每个键单独占用一个修订版本。'],
   on: ['Enable writes', '开启写入'],
   off: [' to undo this here, or run:', ' 以在此撤销，或运行：'],
   never: ['This console is read-only. To undo here, start the nodes with --console full. Or run:', '控制台为只读。以 --console full 启动节点即可在此撤销，或运行：'],
@@ -72,6 +73,8 @@ addTexts('undo.', {
 });
 
 const compareLink = (prefix, query) => link('history', '', `prefix=${prefix}&${new URLSearchParams(query)}`);
+// Kubernetes' informers can miss all but one object of a revision.
+const isKubernetes = ({ key }) => key.key?.startsWith('/registry/');
 const counted = (key, n) => t(key, { n, count: count(n) });
 const errorLine = (label) => h('p.error', { role: 'alert' }, label);
 
@@ -312,7 +315,7 @@ async function write(plan) {
   if (isWriting) return;
   isWriting = true;
   const all = plan.rows.length;
-  let [done, limit] = [0, MAX_KEYS];
+  let [done, limit] = [0, plan.rows.some(isKubernetes) ? 1 : MAX_KEYS];
   try {
     while (plan.rows.length) {
       // Recreate leased keys one at a time: lock waiters that shared a create revision would all be first in the queue.
@@ -348,7 +351,7 @@ function describeAuthors(rows) {
 
 // Asks for confirmation, then reverts the keys. Returns whether anything may have changed.
 async function undo(rows, plan, range) {
-  const counts = { deletes: ({ old }) => !old, locks: isLeased, bare: ({ isExpired }) => isExpired };
+  const counts = { deletes: ({ old }) => !old, locks: isLeased, bare: ({ isExpired }) => isExpired, singly: isKubernetes };
   const detail = [t('undo.sure', range), Object.entries(counts).map(([name, is]) =>
     rows.some(is) && t(`undo.${name}`, { n: rows.filter(is).length })), ' ', describeAuthors(rows)];
   if (!(await confirmDialog(counted('undo.do', rows.length), detail, t('undo.verb')))) return false;

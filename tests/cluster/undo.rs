@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use kvorum_client::{Client, WatchMessage, WatchOptions};
 use serde_json::{Value, json};
 
 use crate::cli::Cli;
@@ -326,4 +327,42 @@ async fn printed_undo_command_works_after_a_failover() {
     cluster.node(1).kill();
     cluster.leader().await;
     assert!(operator.ok(&line, &cluster).await.contains("restored 2 keys"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bulk_commands_change_one_key_per_revision_on_a_store_that_serves_kubernetes() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let operator = Operator::new();
+    let client = Client::builder().endpoints([cluster.addr(1)]).build().unwrap();
+    let mut watch = client.watch(WatchOptions::default());
+    assert!(matches!(watch.message().await, Ok(WatchMessage::Created { .. })));
+    let mut expect = async |command: &str, keys_per_revision: &[usize]| {
+        let printed = operator.ok(command, &cluster).await;
+        assert_eq!(printed.contains("not atomic"), keys_per_revision.len() > 1, "{command}: {printed}");
+        for keys in keys_per_revision {
+            let events = loop {
+                if let WatchMessage::Change { events, .. } = watch.message().await.unwrap() {
+                    break events;
+                }
+            };
+            assert_eq!(events.len(), *keys, "{command}");
+        }
+        printed.lines().find_map(|line| Some(format!("{} --yes", line.strip_prefix("to undo: ")?)))
+    };
+    let import = |prefix| format!(r#"printf '{{"key":"{prefix}%s","value":"v"}}\n' a b c | kvorum import"#);
+
+    expect(&import("/k8s/"), &[3]).await;
+    let undo = expect("kvorum del --prefix /k8s/ --one-per-revision", &[1; 3]).await.unwrap();
+    expect(&undo, &[3]).await;
+    for sign in ["compact_rev_key", "/registry/namespaces/default"] {
+        expect(&format!("kvorum put {sign} v"), &[1]).await;
+        expect(&import("/k8s/"), &[1; 3]).await;
+        let undo = expect("kvorum del --prefix /k8s/", &[1; 3]).await.unwrap();
+        expect(&undo, &[1; 3]).await;
+        expect(&format!("kvorum del {sign}"), &[1]).await;
+    }
+    // Only the keys that are to be written reveal Kubernetes here.
+    expect(&import("/registry/"), &[1; 3]).await;
+    let undo = expect("kvorum del --prefix / --one-per-revision=false", &[6]).await.unwrap();
+    expect(&undo, &[1; 6]).await;
 }

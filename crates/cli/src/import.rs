@@ -19,6 +19,7 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, help};
 use crate::failure::Failure;
+use crate::one_per_revision::{self, OnePerRevision, is_kubernetes_key};
 use crate::output::{Io, Object, pluralize};
 use json_lines::LineSource;
 
@@ -68,6 +69,8 @@ pub struct ImportArgs {
     #[arg(long, value_name = "N", default_value_t = 1, hide_default_value = true, value_parser = clap::value_parser!(u64).range(1..))]
     from_line: u64,
     #[command(flatten)]
+    one_per_revision: OnePerRevision,
+    #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
 
@@ -107,13 +110,13 @@ struct ImportProgress {
 pub(crate) async fn import(args: ImportArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
     if let Some(path) = &args.etcd_snapshot {
-        return snapshot::import(&client, path, args.bump_revision, io).await;
+        return snapshot::import(&client, path, args.bump_revision, args.one_per_revision, io).await;
     }
     let path = args.file.filter(|path| *path != *"-");
     let file =
         path.map(|path| File::open(&path).map_err(|error| Failure::cannot_read(&path, error))).transpose()?;
     let mut source = LineSource::new(file, args.from_line);
-    let imported = run(&client, &mut source, args.from_line - 1, io).await?;
+    let imported = run(&client, &mut source, args.from_line - 1, args.one_per_revision, io).await?;
     let done = Object::new(json!({ "imported": imported.keys, "revision": imported.revision }));
     io.done(&summary(&imported), &done.some("leased", (imported.leased > 0).then_some(imported.leased)))
 }
@@ -130,9 +133,11 @@ async fn run<S: Source>(
     client: &Client,
     source: &mut S,
     skipped: u64,
+    one_per_revision: OnePerRevision,
     io: &mut Io<'_>,
 ) -> Result<ImportProgress, Failure> {
     let mut imported = ImportProgress { line: skipped, ..ImportProgress::default() };
+    let mut is_one_per_revision = one_per_revision.resolve(client, false).await?;
     io.stage_on_terminal("importing");
     let mut batch = Batch::default();
     // Skipped lines must not count towards the rate.
@@ -146,6 +151,12 @@ async fn run<S: Source>(
                         break Err(failure);
                     }
                     io.detail(&progress(imported.keys, from.zip(source.fraction_read()), started.elapsed()));
+                }
+                if !is_one_per_revision && is_kubernetes_key(&record.key) {
+                    is_one_per_revision = one_per_revision.resolve(client, true).await?;
+                }
+                if is_one_per_revision && batch.max_keys.replace(1) != Some(1) && !io.is_json() {
+                    io.notice(one_per_revision::NOTICE);
                 }
                 batch.push(record);
             }
@@ -202,7 +213,8 @@ struct Batch {
     /// A transaction cannot put a key twice.
     keys: HashSet<Bytes>,
     bytes: usize,
-    /// The number of keys per transaction, if the cluster's `max_txn_ops` does not allow a whole batch.
+    /// The number of keys per transaction, if `--one-per-revision` or the cluster's `max_txn_ops` does not allow
+    /// a whole batch.
     max_keys: Option<usize>,
 }
 

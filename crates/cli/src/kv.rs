@@ -18,6 +18,7 @@ use crate::args::{
 };
 use crate::failure::{Exit, Failure};
 use crate::history::ReusableOptions;
+use crate::one_per_revision::{self, OnePerRevision, is_kubernetes_key};
 use crate::output::{Io, Object, cell, escape, is_text, item_json};
 use crate::scan;
 
@@ -130,6 +131,8 @@ pub struct DelArgs {
     /// full disk, but nothing can be undone
     #[arg(long, requires = "chunked")]
     compact: bool,
+    #[command(flatten)]
+    one_per_revision: OnePerRevision,
     /// Skip the confirmation for an empty prefix, which deletes every key
     #[arg(long, short)]
     yes: bool,
@@ -253,8 +256,19 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     if args.prefix && key.is_empty() && !args.yes {
         confirm_deleting_everything(&args.client, &client, io)?;
     }
-    let done = if args.chunked {
-        delete_in_chunks(&client, &key, args.compact).await
+    let one_per_revision =
+        args.prefix && args.one_per_revision.resolve(&client, is_kubernetes_key(&key)).await?;
+    if one_per_revision && args.idempotency_key.is_some() {
+        return Err(Failure::usage("--idempotency-key needs one write, but each key gets its own revision")
+            .hint("omit it, or add --one-per-revision=false unless Kubernetes watches these keys"));
+    }
+    if one_per_revision && !io.is_json() {
+        io.notice(one_per_revision::NOTICE);
+    }
+    let max_keys = if one_per_revision { 1 } else { usize::MAX };
+    let mut chunks = Chunks { max_keys, compacts: args.compact, first_revision: None };
+    let done = if args.chunked || one_per_revision {
+        delete_in_chunks(&client, &key, &mut chunks).await
     } else if args.prefix {
         delete_range(&client, Range::Prefix(key.clone()), args.idempotency_key).await
     } else {
@@ -262,7 +276,11 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let options = DeleteOptions { condition, idempotency_key: args.idempotency_key };
         client.delete_with(&key, options).await
     };
-    let Deleted { revision, deleted } = done.map_err(Failure::from_write_error)?;
+    let Deleted { revision, deleted } =
+        done.map_err(Failure::from_write_error).map_err(|failure| match chunks.first_revision {
+            Some(first) => failure.with_context(&format!("some keys were deleted, from revision {first} on")),
+            None => failure,
+        })?;
     let name = if args.prefix { "prefix" } else { "key" };
     let text = format!("deleted {deleted} (revision {revision})");
     let json = Object::new(json!({ "revision": revision, "deleted": deleted })).bytes(name, &key);
@@ -277,9 +295,12 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         io.notice(&format!("hint: {PREFIX_HINT}"));
     }
     if deleted > 1 && !args.chunked {
-        args.repeated
-            .with_cluster(&args.client.connection, &client)
-            .print_undo_hint(&key, revision, false, io)
+        args.repeated.with_cluster(&args.client.connection, &client).print_undo_hint(
+            &key,
+            chunks.first_revision.unwrap_or(revision)..=revision,
+            false,
+            io,
+        )
     } else {
         Ok(())
     }
@@ -307,14 +328,27 @@ pub(crate) fn confirm_deleting_everything(
     }
 }
 
-/// Deletes the keys that have `prefix`, one page at a time. With `compacts`, frees their disk space as it goes.
-async fn delete_in_chunks(client: &Client, prefix: &Bytes, compacts: bool) -> Result<Deleted, Error> {
+/// A deletion that takes several revisions.
+struct Chunks {
+    /// Maximum number of keys per revision. A chunk is never larger than a page.
+    max_keys: usize,
+    /// Whether to free the keys' disk space on the way.
+    compacts: bool,
+    first_revision: Option<i64>,
+}
+
+/// Deletes the keys that have `prefix`, one chunk at a time.
+async fn delete_in_chunks(client: &Client, prefix: &Bytes, chunks: &mut Chunks) -> Result<Deleted, Error> {
     let (mut total, mut attempts) = (Deleted { revision: 0, deleted: 0 }, 0);
     loop {
         let before = total.deleted;
-        let result = delete_pages(client, prefix, &mut total, compacts).await;
+        let result = delete_pages(client, prefix, &mut total, chunks).await;
         attempts = if total.deleted > before { 0 } else { attempts + 1 };
-        if !compacts
+        // A compaction has overtaken the scan, as kube-apiserver's does every five minutes.
+        if attempts == 0 && result.as_ref().is_err_and(|error| error.code() == "compacted") {
+            continue;
+        }
+        if !chunks.compacts
             || result.as_ref().is_err_and(|error| !lacks_space(error) || attempts > MAX_SPACE_ATTEMPTS)
         {
             return result.map(|()| total);
@@ -337,13 +371,13 @@ fn lacks_space(error: &Error) -> bool {
     matches!(error.code(), "insufficient_space" | "no_space")
 }
 
-/// Deletes the keys that have `prefix` now, and adds them to `total`. With `stops_early`, it leaves the last of the
-/// disk space to a compaction, once it has deleted any.
+/// Deletes the keys that have `prefix` now, and adds them to `total`. If a compaction follows, it leaves the last of
+/// the disk space to that, once it has deleted any.
 async fn delete_pages(
     client: &Client,
     prefix: &Bytes,
     total: &mut Deleted,
-    stops_early: bool,
+    Chunks { max_keys, compacts, first_revision }: &mut Chunks,
 ) -> Result<(), Error> {
     let range = Range::Prefix(prefix.clone());
     let (mut scan, before) =
@@ -352,15 +386,16 @@ async fn delete_pages(
         let page = scan.next_page().await?;
         total.revision = total.revision.max(scan.revision().unwrap_or_default());
         let Some(page) = page else { return Ok(()) };
-        let mut chunks = vec![page.as_slice()];
+        let mut chunks: Vec<_> = page.chunks(*max_keys).rev().collect();
         while let Some(chunk) = chunks.pop() {
             let Some((first, last)) = chunk.first().zip(chunk.last()) else { continue };
             let (start, end) = (Some(first.key.clone()), Some([last.key.as_ref(), &[0]].concat().into()));
             match delete_range(client, Range::Between { start, end }, None).await {
                 Ok(Deleted { revision, deleted }) => {
-                    *total = Deleted { revision, deleted: total.deleted + deleted }
+                    *first_revision = first_revision.or((deleted > 0).then_some(revision));
+                    *total = Deleted { revision, deleted: total.deleted + deleted };
                 }
-                Err(error) if stops_early && lacks_space(&error) && total.deleted > before => {
+                Err(error) if *compacts && lacks_space(&error) && total.deleted > before => {
                     return Err(error);
                 }
                 // Even one page can be too much.

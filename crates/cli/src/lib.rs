@@ -29,6 +29,7 @@ mod login_logout;
 mod ls;
 mod man;
 mod migrate;
+mod one_per_revision;
 mod output;
 mod prompt;
 mod quota;

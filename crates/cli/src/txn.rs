@@ -98,7 +98,12 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let (deleted, has_put) = count_writes(&response.results);
     if deleted > 1 {
         let options = args.repeated.with_cluster(&args.client.connection, &client);
-        options.print_undo_hint(common_prefix(&sent).unwrap_or_default(), response.revision, has_put, io)?;
+        options.print_undo_hint(
+            common_prefix(&sent).unwrap_or_default(),
+            response.revision..=response.revision,
+            has_put,
+            io,
+        )?;
     }
     if response.succeeded { Ok(()) } else { Err(Failure::Quiet(Exit::ConditionFailed)) }
 }

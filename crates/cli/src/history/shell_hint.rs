@@ -2,6 +2,8 @@
 //!
 //! Each command names its cluster, because revisions and member IDs are also valid in other clusters.
 
+use std::ops::RangeInclusive;
+
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use kvorum_client::Client;
@@ -83,24 +85,33 @@ impl ReusableOptions {
         self.0.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
     }
 
-    /// Prints to stderr the command that undoes exactly `revision`. All keys that the revision changed start
-    /// with `prefix`; `has_put` says whether it may have created some.
+    /// Prints to stderr the command that undoes exactly `revisions`. All keys that they changed start
+    /// with `prefix`; `has_put` says whether they may have created some.
     pub(crate) fn print_undo_hint(
         &self,
         prefix: &[u8],
-        revision: i64,
+        revisions: RangeInclusive<i64>,
         has_put: bool,
         io: &mut Io<'_>,
     ) -> Result<(), Failure> {
         // A shorter prefix is equivalent for a single revision, so cut it before any character that cannot be
         // pasted.
         let text = prefix.utf8_chunks().next().map(|chunk| chunk.valid()).unwrap_or_default();
-        let prefix = text.split(char::is_control).next().unwrap_or_default();
+        let pasted = text.split(char::is_control).next().unwrap_or_default();
+        if pasted.len() < prefix.len() && revisions.start() < revisions.end() {
+            return Ok(());
+        }
         let range =
-            ["--since", &(revision - 1).to_string(), "--until", &revision.to_string()].map(String::from);
+            ["--since", &(revisions.start() - 1).to_string(), "--until", &revisions.end().to_string()]
+                .map(String::from);
         let delete_created = has_put.then(|| "--delete-created".to_owned());
-        let line = undo_command(prefix, range.into_iter().chain(delete_created).chain(self.0.clone()));
+        let line = undo_command(pasted, range.into_iter().chain(delete_created).chain(self.0.clone()));
         io.out.flush()?;
+        if revisions.start() < revisions.end() && !io.is_json() {
+            io.notice(
+                "the next command also reverts what others changed under the prefix in these revisions",
+            );
+        }
         io.notice(&if io.is_json() {
             json!({ "undo": line }).to_string()
         } else {

@@ -23,6 +23,7 @@ use super::undo_writer::{UNCERTAIN, Writer, WrittenBatch, uncertain};
 use super::{ArchiveArgs, StoredState, changes};
 use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
+use crate::one_per_revision::{self, OnePerRevision, is_kubernetes_key};
 use crate::output::{Io, Object, Streams, pluralize};
 use crate::signals::StopSignals;
 use crate::time_spec::{PointInTime, parse_point_in_time};
@@ -82,6 +83,8 @@ pub struct UndoArgs {
     /// Write without asking for confirmation
     #[arg(long, short)]
     yes: bool,
+    #[command(flatten)]
+    one_per_revision: OnePerRevision,
     #[command(flatten)]
     archive: ArchiveArgs,
     #[command(flatten)]
@@ -185,7 +188,7 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     }
     let draft = (!args.dry_run).then(|| Draft::new(&io.environment, &name, spec.now.revision()));
     let mut draft = draft.transpose()?;
-    let (printer, skipped) = preview(&spec, saved.as_mut(), draft.as_mut(), io).await?;
+    let (printer, skipped, has_kubernetes_key) = preview(&spec, saved.as_mut(), draft.as_mut(), io).await?;
     let count = printer.count();
     let mut authors = Authors::default();
     // An archive's revisions may be those of another cluster.
@@ -200,10 +203,18 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     authors.text().filter(|_| !io.is_json()).map_or(Ok(()), |text| io.line(&text))?;
     let (_, cluster) = args.client.connection.cluster_option(&spec.client);
     let mut writer = Writer::new(&spec);
+    writer.one_per_revision =
+        count > 1 && args.one_per_revision.resolve(&spec.client, has_kubernetes_key).await?;
+    if writer.one_per_revision {
+        draft.as_ref().map_or(Ok(()), Draft::ensure_resumable)?;
+        if !io.is_json() {
+            io.line(one_per_revision::NOTICE)?;
+        }
+    }
     match draft {
         Some(_) if count == 0 => saved.map_or(Ok(()), Plan::remove)?,
         Some(draft) if args.yes || confirm(io, count, &spec.past, &cluster)? => {
-            let is_batched = draft.needs_multiple_txns();
+            let is_batched = draft.needs_multiple_txns() || writer.one_per_revision;
             let mut plan = draft.save()?;
             // A resumed undo has already warned in its preview, and an in-memory plan cannot be resumed.
             writer.stops_if_uncertain = saved.is_none() && plan.path.is_some();
@@ -229,34 +240,25 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     }
     printer.end(io, json_summary(&writer, &skipped, args.dry_run).with("authors", authors.json()))?;
     if !io.is_json() && count > 0 {
-        io.line(&text_summary(&writer))?;
-        io.out.flush()?;
-        if writer.without_lease > 0 {
-            let lost = writer.without_lease;
-            io.notice(&format!(
-                "warning: {lost} of the keys had an expired lease and were restored without it"
-            ));
-        }
-        if writer.is_uncertain() {
-            io.notice(&format!("warning: {UNCERTAIN}"));
-        }
+        print_summary(&writer, io)?;
     }
     if printer.removed > 1 {
         let options = args.repeated.with_cluster(&args.client.connection, &spec.client);
-        for batch in &writer.batches {
-            options.print_undo_hint(&spec.keys.key, batch.revision, true, io)?;
+        for revisions in writer.revisions() {
+            options.print_undo_hint(&spec.keys.key, revisions, true, io)?;
         }
     }
     if writer.conflicts.count == 0 { Ok(()) } else { Err(conflict_failure(&writer.conflicts)) }
 }
 
-/// Prints the planned changes and the skipped keys, and adds the changes to `draft`.
+/// Prints the planned changes and the skipped keys, and adds the changes to `draft`. Also returns whether
+/// one of them is to a key of Kubernetes.
 async fn preview(
     spec: &UndoSpec,
     saved: Option<&mut Plan>,
     mut draft: Option<&mut Draft>,
     io: &mut Io<'_>,
-) -> Result<(Printer, Skipped), Failure> {
+) -> Result<(Printer, Skipped, bool), Failure> {
     let has_end = spec.until.is_some() || saved.is_some();
     // Fail on an unreadable state before printing anything.
     let mut planner = spec.open(saved).await?;
@@ -265,7 +267,9 @@ async fn preview(
         printer.max_listed = MAX_PREVIEWED_KEYS;
     }
     Printer::begin(io, &spec.now, &spec.past)?;
+    let mut has_kubernetes_key = false;
     while let Some(batch) = planner.next().await? {
+        has_kubernetes_key |= batch.selected.iter().any(|it| is_kubernetes_key(&it.key));
         printer.print(io, &batch.selected)?;
         Printer::print_leased(io, &batch.leased)?;
         if let Some(draft) = &mut draft {
@@ -307,7 +311,7 @@ async fn preview(
             io.notice(&format!("warning: {UNCERTAIN}"));
         }
     }
-    Ok((printer, skipped))
+    Ok((printer, skipped, has_kubernetes_key))
 }
 
 /// Asks the user to confirm the writes.
@@ -330,19 +334,19 @@ async fn write(
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     io.stage_on_terminal("restoring");
-    let mut last_added = (0, 0);
+    let (mut last_added, mut done) = ((0, 0), 0_u64);
     while let Some((rank, difference)) = plan.next()? {
         if !writer.fits(&difference) {
             writer.write().await?;
             plan.record_progress(last_added, writer.no_deletions_until())?;
-            io.detail(&format!("{} of {count} keys", writer.written()));
+            io.detail(&format!("{done} of {count} keys"));
             // Check only between writes, so that the outcome of each write is known.
             if stop.next().now_or_never().is_some() {
                 return Err(Failure::failed("interrupted", "interrupted"));
             }
         }
         writer.add(difference).await?;
-        last_added = rank;
+        (last_added, done) = (rank, done + 1);
     }
     writer.write().await
 }
@@ -388,12 +392,33 @@ fn with_resume_hint(
     failure.with_context(&format!("skipped because of concurrent writes: {}", writer.conflicts))
 }
 
+/// Prints what was written, with any warnings.
+fn print_summary(writer: &Writer<'_>, io: &mut Io<'_>) -> Result<(), Failure> {
+    io.line(&text_summary(writer))?;
+    io.out.flush()?;
+    if let lost @ 1.. = writer.without_lease {
+        io.notice(&format!("warning: {lost} of the keys had an expired lease and were restored without it"));
+    }
+    if writer.is_uncertain() {
+        io.notice(&format!("warning: {UNCERTAIN}"));
+    }
+    Ok(())
+}
+
 /// Returns a text summary of the written keys.
 fn text_summary(writer: &Writer<'_>) -> String {
     let keys = |keys| pluralize(keys, "key");
     match writer.batches.as_slice() {
         [] => "nothing was changed".to_owned(),
         [batch] => format!("restored {} at revision {}", keys(batch.keys), batch.revision),
+        [first, .., last] if writer.one_per_revision => {
+            format!(
+                "restored {} at revisions {} to {}",
+                keys(writer.written()),
+                first.revision,
+                last.revision
+            )
+        }
         batches => {
             let mut lines = vec![format!("restored {} in batches:", keys(writer.written()))];
             let line = |batch: &WrittenBatch| format!("  revision {}: {}", batch.revision, keys(batch.keys));
@@ -411,6 +436,7 @@ fn json_summary(writer: &Writer<'_>, skipped: &Skipped, dry_run: bool) -> Object
         json!({ "written": writer.written(), "without_lease": writer.without_lease, "dry_run": dry_run }),
     )
     .with("batches", batches.collect::<Vec<_>>())
+    .with("one_per_revision", writer.one_per_revision)
     .with("conflicts", writer.conflicts.json())
     .with("newer", skipped.newer.json())
     .with("leased", skipped.leased.json())

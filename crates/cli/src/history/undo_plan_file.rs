@@ -93,6 +93,15 @@ impl Draft {
         self.size.exceeds_transaction()
     }
 
+    /// Fails if the plan cannot be saved.
+    pub(super) fn ensure_resumable(&self) -> Result<(), Failure> {
+        if self.path.is_some() {
+            return Ok(());
+        }
+        let message = "this undo needs several transactions, but there is no writable directory for its plan";
+        Err(Failure::failed("output", message).with_context("nothing was changed").hint(DIRECTORY_HINT))
+    }
+
     /// Adds a change.
     ///
     /// # Errors
@@ -100,12 +109,8 @@ impl Draft {
     /// transaction is atomic without a saved plan.
     pub(super) fn add(&mut self, difference: &Difference) -> Result<(), Failure> {
         self.size.add(difference);
-        if self.path.is_none() && self.needs_multiple_txns() {
-            let message =
-                "this undo needs several transactions, but there is no writable directory for its plan";
-            return Err(Failure::failed("output", message)
-                .with_context("nothing was changed")
-                .hint(DIRECTORY_HINT));
+        if self.needs_multiple_txns() {
+            self.ensure_resumable()?;
         }
         let from = difference.from.clone().map(|item| item_json(&Item { value: None, ..item }));
         let body = serde_json::to_vec(&(from, difference.to.as_ref().map(item_json)));

@@ -10,6 +10,7 @@
 //! waiters that shared a create revision would all be first in the queue.
 
 use std::mem;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use kvorum_client::{
@@ -99,6 +100,8 @@ pub(super) struct Writer<'a> {
     deletions: Deletions<'a>,
     /// Fails before the first write if a compaction may hide deletions since the preview.
     pub(super) stops_if_uncertain: bool,
+    /// Gives each key its own revision.
+    pub(super) one_per_revision: bool,
     pub(super) batches: Vec<WrittenBatch>,
     /// Keys that were concurrently written, or whose lease expired during the undo.
     pub(super) conflicts: KeySample,
@@ -114,6 +117,7 @@ impl<'a> Writer<'a> {
             size: TxnSize::default(),
             deletions: Deletions::new(&spec.client, &spec.keys.key, spec.now.revision()),
             stops_if_uncertain: false,
+            one_per_revision: false,
             batches: Vec::new(),
             conflicts: KeySample::default(),
             without_lease: 0,
@@ -123,6 +127,13 @@ impl<'a> Writer<'a> {
     /// Returns the number of keys restored.
     pub(super) fn written(&self) -> u64 {
         self.batches.iter().map(|batch| batch.keys).sum()
+    }
+
+    /// Returns the revisions that were written, as one range if each has one key.
+    pub(super) fn revisions(&self) -> impl Iterator<Item = RangeInclusive<i64>> {
+        // With a revision for each key, other clients' writes would leave too many ranges to list.
+        let runs = self.batches.chunk_by(|_, _| self.one_per_revision);
+        runs.filter_map(|run| Some(run.first()?.revision..=run.last()?.revision))
     }
 
     /// Returns whether a compaction may have hidden the deletion of a key that was then restored.
@@ -139,6 +150,7 @@ impl<'a> Writer<'a> {
     pub(super) fn fits(&self, difference: &Difference) -> bool {
         let mut size = self.size;
         size.add(difference);
+        size.is_exclusive |= self.one_per_revision;
         !size.exceeds_transaction()
     }
 

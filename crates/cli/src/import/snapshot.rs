@@ -18,6 +18,7 @@ use serde_json::json;
 use super::{Record, Source, auth, run, summary};
 use crate::failure::Failure;
 use crate::lock::is_lock_key;
+use crate::one_per_revision::OnePerRevision;
 use crate::output::{Io, Object, pluralize};
 
 /// Default revision bump past the snapshot's: more than etcd can have written since the snapshot.
@@ -30,6 +31,7 @@ pub(super) async fn import(
     client: &Client,
     path: &Path,
     bump: Option<i64>,
+    one_per_revision: OnePerRevision,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     let read_error = |error: ReadError| Failure::cannot_read(path, error);
@@ -46,7 +48,7 @@ pub(super) async fn import(
     }
     let mut source =
         SnapshotSource { keys: reader.keys(), live, ttls, number: 0, expired: 0, locks: 0, path };
-    let mut imported = run(client, &mut source, 0, io).await?;
+    let mut imported = run(client, &mut source, 0, one_per_revision, io).await?;
     imported.revision = imported.revision.or(bumped);
     let (expired, locks) = (source.expired, source.locks);
     let auth_summary = auth::import_auth(client, &reader, io).await?;

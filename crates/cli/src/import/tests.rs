@@ -65,7 +65,7 @@ fn revisions(request: &Request, revision: i64) -> Option<Step> {
 
 async fn import(node: &MockServer, input: &str, more: &[&str]) -> (Exit, Captured) {
     let mut captured = Captured { input: Cursor::new(input.as_bytes().to_vec()), ..Captured::default() };
-    let line: Vec<_> = ["import"].iter().chain(more).copied().collect();
+    let line: Vec<_> = ["import", "--one-per-revision=false"].iter().chain(more).copied().collect();
     let exit = captured.run(node, &line).await;
     (exit, captured)
 }

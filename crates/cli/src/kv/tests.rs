@@ -27,6 +27,9 @@ async fn run(step: Step, line: &[&str]) -> (Exit, Captured, MockServer) {
     (exit, captured, node)
 }
 
+/// Skips the reads that detect Kubernetes, which `tests/cluster/undo.rs` covers.
+const NO_DETECTION: &str = "--one-per-revision=false";
+
 #[tokio::test]
 async fn chunked_del_deletes_each_page_and_halves_one_that_is_too_large() {
     let page = |keys: &[&str], cursor: Option<&str>| {
@@ -45,7 +48,7 @@ async fn chunked_del_deletes_each_page_and_halves_one_that_is_too_large() {
     let steps =
         [page(&["p1", "p2"], Some("c")), too_large, deleted(6), deleted(7), page(&["p3"], None), deleted(8)];
     let (node, mut captured) = (MockServer::steps(steps).await, Captured::default());
-    assert_eq!(captured.run(&node, &["del", "--prefix", "--chunked", "p"]).await, Exit::Done);
+    assert_eq!(captured.run(&node, &["del", NO_DETECTION, "--prefix", "--chunked", "p"]).await, Exit::Done);
     assert_eq!(captured.out(), "deleted 3 (revision 8)\n");
     let bodies = node.requests().into_iter().filter_map(|request| serde_json::from_slice(&request.body).ok());
     let ranges: Vec<_> = bodies.map(|body: serde_json::Value| body["then"][0]["delete"].clone()).collect();
@@ -70,7 +73,10 @@ async fn chunked_del_compacts_when_space_runs_out_and_at_the_end() {
     let first = [page("p1", Some("c")), deleted(6), page("p2", None), Step::error(507, "insufficient_space")];
     let steps = first.into_iter().chain([compacted(), page("p2", None), deleted(7), compacted()]);
     let (node, mut captured) = (MockServer::steps(steps).await, Captured::default());
-    assert_eq!(captured.run(&node, &["del", "--prefix", "--chunked", "--compact", "p"]).await, Exit::Done);
+    assert_eq!(
+        captured.run(&node, &["del", NO_DETECTION, "--prefix", "--chunked", "--compact", "p"]).await,
+        Exit::Done
+    );
     assert_eq!(captured.out(), "deleted 2 (revision 7)\n");
     let bodies = node.requests().into_iter().filter_map(|request| serde_json::from_slice(&request.body).ok());
     let revisions: Vec<_> = bodies.filter_map(|body: serde_json::Value| body["revision"].as_i64()).collect();
@@ -209,10 +215,10 @@ async fn del_prefix_is_one_txn() {
             r#"{"revision":8,"succeeded":true,"results":[{"delete":{"revision":8,"deleted":3}}]}"#,
         )
     };
-    let (exit, captured, node) = run(response(), &["del", "--prefix", "tmp/"]).await;
+    let (exit, captured, node) = run(response(), &["del", NO_DETECTION, "--prefix", "tmp/"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "deleted 3 (revision 8)\n"));
     assert_eq!(node.requests()[0].body, br#"{"then":[{"delete":{"prefix":"tmp/"}}]}"#);
-    let (_, captured, _) = run(response(), &["del", "tmp/", "--prefix", "-o", "json"]).await;
+    let (_, captured, _) = run(response(), &["del", NO_DETECTION, "tmp/", "--prefix", "-o", "json"]).await;
     let shown: serde_json::Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!(shown, json!({ "prefix": "tmp/", "revision": 8, "deleted": 3 }));
 }
@@ -234,7 +240,17 @@ async fn del_prints_undo_command_without_secrets() {
         let results = json!([{ "delete": { "revision": 8, "deleted": deleted } }]);
         Step::reply(200, json!({ "revision": 8, "succeeded": true, "results": results }).to_string())
     };
-    let line = ["del", "--prefix", "it's\n", "--user", "bob:hush", "--cluster-secret", "hush", "--json"];
+    let line = [
+        "del",
+        NO_DETECTION,
+        "--prefix",
+        "it's\n",
+        "--user",
+        "bob:hush",
+        "--cluster-secret",
+        "hush",
+        "--json",
+    ];
     let (_, captured, node) = run(response(2), &line).await;
     let undo =
         format!(r"kvorum undo 'it'\''s' --prefix --since 7 --until 8 --endpoints {} --user bob", node.addr());
@@ -268,7 +284,10 @@ async fn del_of_all_keys_needs_confirmation() {
         let response = json!({ "revision": 8, "succeeded": true, "results": [] });
         let node = MockServer::steps([Step::reply(200, response.to_string())]).await;
         let mut captured = Captured { typed: typed.to_vec(), ..Captured::default() };
-        assert_eq!(captured.run(&node, &[&["del", "--prefix", ""], options].concat()).await, exit);
+        assert_eq!(
+            captured.run(&node, &[&["del", NO_DETECTION, "--prefix", ""], options].concat()).await,
+            exit
+        );
         assert_eq!(node.requests().len(), usize::from(exit == Exit::Done), "{options:?} {typed:?}");
         assert_eq!(captured.err().contains("--yes"), exit == Exit::Usage, "{}", captured.err());
     }

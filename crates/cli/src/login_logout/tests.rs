@@ -284,7 +284,7 @@ async fn bench_uses_saved_cluster_only_if_named() {
 #[tokio::test]
 async fn undo_hint_names_saved_cluster_or_all_endpoints() {
     let response = json!({ "node_id": 1, "version": "0", "addr": "a:1", "role": "leader", "term": 1,
-                         "revision": 8, "succeeded": true,
+                         "revision": 8, "succeeded": true, "items": [],
                          "results": [{ "delete": { "revision": 8, "deleted": 2 } }] });
     let node = MockServer::steps([Step::reply(200, response.to_string())]).await;
     let (home, addr) = (Home(tempfile::tempdir().unwrap()), node.addr());
