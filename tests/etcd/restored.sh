@@ -211,6 +211,24 @@ start 1 --force-new-cluster
 expect_state "$LATE_STATE" 1
 stop_all
 
+say '-- etcd refuses the directory, and leaves it usable'
+status=0
+timeout "$DEADLINE" "$(etcd_path 3.5 etcd)" --data-dir "$(data 1)" --listen-peer-urls "$(peer 1)" \
+    --listen-client-urls "http://127.0.0.1:$BASE" --advertise-client-urls "http://127.0.0.1:$BASE" \
+    2>"$(data 1).log" || status=$?
+((status == 1)) || fail "etcd exited with $status"
+expect_log 1 'not a directory'
+start 1
+expect_state "$LATE_STATE" 1
+stop_all
+
+say "-- but not under Bitnami's entry script, which would then delete it"
+restore "$TOOL" "$LATE" 1
+ETCD_DAEMON_USER=etcd start 1 --force-new-cluster
+expect_state "$LATE_STATE" 1
+stop_all
+[[ ! -e $(data 1)/member/snap ]] || fail 'etcd is locked out'
+
 if [[ $("$NEWER_TOOL" snapshot restore --help) == *--bump-revision* ]]; then
     say '-- a revision bump is preserved'
     restore "$NEWER_TOOL" "$LATE" 0 --initial-cluster "n0=$(peer 0)" --bump-revision 1000 --mark-compacted

@@ -24,7 +24,7 @@ use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs};
 use kvorum::exit::{exit_immediately, exit_with_signal, reset_signal};
 use kvorum::node::StartError;
 use kvorum::node::sd_notify::{self, Notification};
-use kvorum::store::data_dir::DataDirError;
+use kvorum::store::data_dir::{DataDirError, lock_out_etcd};
 use kvorum::store::exit_on_failure;
 use kvorum::{Node, start_node};
 use kvorum_cli::{ClusterAccess, usage};
@@ -278,7 +278,10 @@ fn run(config: &Config) -> ExitCode {
             }
         };
         match started {
-            Ok(Ok(node)) => wait_and_stop(node, config, signals).await,
+            Ok(Ok(node)) => {
+                protect_data_dir(config);
+                wait_and_stop(node, config, signals).await
+            }
             Ok(Err(error @ StartError::RestartForRepair(_))) => {
                 tracing::warn!(
                     code = "storage_corrupt",
@@ -301,6 +304,17 @@ fn run(config: &Config) -> ExitCode {
             Err(error) => fail(FAILED, &error),
         }
     })
+}
+
+/// Locks etcd out of the data directory of a node with etcd's flags, in case an upgrade brings etcd back.
+fn protect_data_dir(config: &Config) {
+    // The entry script of Bitnami's image sets this variable, and deletes the data if etcd refuses to start.
+    if config.etcd.is_some()
+        && std::env::var_os("ETCD_DAEMON_USER").is_none()
+        && let Err(error) = lock_out_etcd(&config.data_dir)
+    {
+        tracing::warn!(code = "metadata_write_failed", %error, "failed to lock etcd out of the data directory");
+    }
 }
 
 /// The signals that request a shutdown.

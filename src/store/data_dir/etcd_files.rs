@@ -1,4 +1,5 @@
-//! Restored files in etcd's data directory, which become those of a node in its `member/kvorum`.
+//! The files in etcd's data directory: restored ones, which become those of a node in its `member/kvorum`, and the
+//! one that keeps etcd from starting there.
 //!
 //! The files that `etcdutl snapshot restore` leaves are never modified, only moved, so after a crash their
 //! place shows how far the import got.
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 use super::atomic_write::create_root;
 use super::identity::{Identity, write_identity};
 use super::lock::lock;
-use super::{DataDir, DataDirError, sync_dir};
+use super::{DataDir, DataDirError, sync_dir, write_atomically};
 use crate::NodeId;
 use crate::config::{ETCD_IMPORTED_DIR, ETCD_MEMBER_DIR, ETCD_RESTORED_DIR, etcd_data_dir};
 use crate::error::StorageError;
@@ -32,6 +33,24 @@ pub fn move_restored_into(root: &Path) -> Result<(), DataDirError> {
     // It is harmless if it stays.
     let _ = fs::remove_file(dir.join("LOCK"));
     Ok(())
+}
+
+/// Makes etcd refuse the data directory of the node in `root`, where it would otherwise bootstrap an empty cluster.
+/// Durable on return, and idempotent.
+///
+/// # Errors
+/// [`StorageError`] on I/O errors.
+pub fn lock_out_etcd(root: &Path) -> Result<(), StorageError> {
+    let member = etcd_data_dir(root).join(ETCD_MEMBER_DIR);
+    if member.join("snap").is_file() {
+        return Ok(());
+    }
+    fs::create_dir_all(&member).map_err(|error| StorageError::file("creating", &member, &error))?;
+    // etcd may have left it empty.
+    let _ = fs::remove_dir(member.join("snap"));
+    let text =
+        "This data directory is Kvorum's. This file keeps etcd from starting an empty cluster in it.\n";
+    write_atomically(&member, "snap", text.as_bytes())
 }
 
 impl DataDir {

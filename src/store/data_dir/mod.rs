@@ -55,7 +55,7 @@ use parking_lot::Mutex;
 pub use self::atomic_write::{create_dir, missing_dirs, remove_dir, reserve, sync_dir, write_atomically};
 use self::atomic_write::{create_root, create_subdirs, ensure_no_unrelated_files};
 pub use self::cluster_state::claim_restored;
-pub use self::etcd_files::move_restored_into;
+pub use self::etcd_files::{lock_out_etcd, move_restored_into};
 pub use self::fence::{Fence, ReplacedCluster};
 pub use self::identity::{ClusterId, ClusterState, LogPosition, force_new_cluster_at_start};
 use self::identity::{Identity, read_identity, write_identity};
