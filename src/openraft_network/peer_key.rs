@@ -32,6 +32,11 @@ pub(super) fn token(key: &str, from: NodeId, (to, incarnation): (NodeId, &str)) 
     STANDARD.encode(mac.finalize().into_bytes())
 }
 
+/// Returns a MAC of `statement`. It has a key of its own, because a peer can obtain a token for any incarnation.
+pub(crate) fn proof(key: &str, statement: &str) -> String {
+    token(&format!("proof {key}"), 0, (0, statement))
+}
+
 /// Whether `presented` makes node `from` a member at this node and its run.
 pub(super) fn verify(key: &str, presented: &str, from: NodeId, receiver: (NodeId, &str)) -> bool {
     token(key, from, receiver).as_bytes().ct_eq(presented.as_bytes()).into()

@@ -279,7 +279,7 @@ impl Transport {
     }
 
     /// Returns the key set by [`Self::set_fallback_key`].
-    pub(super) fn fallback_key(&self) -> Option<&str> {
+    pub(crate) fn fallback_key(&self) -> Option<&str> {
         self.inner.fallback_key.get().map(String::as_str)
     }
 

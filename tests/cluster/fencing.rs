@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::cli::Cli;
 use crate::rollback::{roll_back, take_copy};
-use crate::split_brain::wait_for;
+use crate::split_brain::{restore, wait_for};
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::node::{copy_dir, free_addr};
 use crate::tls::Certificates;
@@ -81,7 +81,7 @@ async fn recovered_copy_at_another_address_fences_nobody() {
         cluster.node(id).options_mut().join = Some(vec![elsewhere.clone()]);
         cluster.node(id).start().await;
     }
-    wait_for(&cluster, 3, false, true).await;
+    wait_for(&cluster, 3, true, true).await;
     assert_not_fenced(&cluster).await;
 }
 
@@ -167,5 +167,61 @@ async fn old_copy_of_a_sole_voter_does_not_fence_later_members() {
     assert!(String::from_utf8_lossy(&refused.stderr).contains("still has a quorum"), "{refused:?}");
     cli.ok(&args).await;
     cluster.node(3).start().await;
+    assert_not_fenced(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejoined_member_fences_while_the_recovered_node_is_down() {
+    let mut cluster = Builder::new().bootstrap(3).await;
+    // The first user creates the peer key.
+    Cli::new(&cluster).ok(&["user", "add", "bob", "--no-password"]).await;
+    cluster.put(3, "k", "v").await.ok();
+    cluster.converge().await;
+    for id in [1, 2] {
+        cluster.node(id).terminate().await;
+    }
+    recover(&mut cluster, 3, &[]).await;
+    fs::remove_dir_all(cluster.node(2).data_dir()).unwrap();
+    for id in [2, 3] {
+        cluster.node(id).start().await;
+    }
+    cluster.leader_among(&[3]).await;
+    cluster.add_learner(3, 2).await.ok();
+    cluster.converge().await;
+    cluster.node(3).kill();
+    assert_fenced(&mut cluster, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovered_voter_without_the_peer_key_fences_nobody() {
+    let mut cluster = Builder::new().bootstrap(3).await;
+    cluster.converge().await;
+    cluster.node(3).terminate().await;
+    let leader = cluster.leader().await;
+    Cli::new(&cluster).ok(&["user", "add", "bob", "--no-password"]).await;
+    cluster.put(leader, "k", "v").await.ok();
+    cluster.converge().await;
+    recover(&mut cluster, 3, &[]).await;
+    cluster.node(3).start().await;
+    assert_not_fenced(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_of_a_recovered_cluster_fences_nobody() {
+    let mut cluster = Builder::new().bootstrap(3).await;
+    cluster.converge().await;
+    for id in [1, 2] {
+        cluster.node(id).kill();
+    }
+    recover(&mut cluster, 3, &[]).await;
+    cluster.node(3).start().await;
+    let file = cluster.node(3).data_dir().with_extension("backup");
+    cluster.leader().await;
+    Cli::new(&cluster).ok(&["backup", "create", file.to_str().unwrap()]).await;
+    cluster.node(3).kill();
+    restore(&mut cluster, 3, file.to_str().unwrap()).await;
+    for id in [1, 2] {
+        cluster.node(id).start().await;
+    }
     assert_not_fenced(&cluster).await;
 }

@@ -24,7 +24,7 @@ async fn cluster_with_backup() -> (TestCluster, String) {
 }
 
 /// Replaces the data of the stopped node `id` with the backup `file`, and starts it.
-async fn restore(cluster: &mut TestCluster, id: NodeId, file: &str) {
+pub(crate) async fn restore(cluster: &mut TestCluster, id: NodeId, file: &str) {
     let data = cluster.nodes[&id].data_dir();
     fs::remove_dir_all(&data).unwrap();
     let restore = ["restore", "--from", file, "--id", &id.to_string(), "--data-dir", data.to_str().unwrap()];

@@ -359,7 +359,7 @@ fn new_leader_starts_no_archive_on_unmounted_disk() {
 #[test]
 fn restored_cluster_records_predecessor() {
     let (temp, node) = (tempfile::tempdir().unwrap(), single_node());
-    set_former_archive(&node.replica.state_machine.mvcc(), "00000000000000ab").unwrap();
+    set_former_archive(&node.replica.state_machine.mvcc(), "00000000000000ab", None).unwrap();
     let mut manual = ManualArchiver::new(&node, temp.path(), &node);
     write(&node, "a");
     manual.step_until_bases(1);

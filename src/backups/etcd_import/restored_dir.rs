@@ -51,7 +51,7 @@ fn take_over(config: &Config) -> Result<(), Box<dyn Error>> {
     create_dir(&store_dir)?;
     let summary = build(&database, &store_dir, None, ChecksumPolicy::Optional, true, &ENGINE_OPTIONS)?;
     let store = Store::open(&store_dir, &ENGINE_OPTIONS)?;
-    set_former_archive(&store, "")?;
+    set_former_archive(&store, "", None)?;
     store.close()?;
     complete_state(&data.state())?;
     sync_dir(data.root())?;

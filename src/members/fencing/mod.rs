@@ -7,16 +7,17 @@
 //! Both clusters report the split brain. If they descend from the same data, the later one becomes unready, so a
 //! restore cannot take a running cluster out of service.
 //!
-//! A recovery does: a node that finds one of its voters recovered into a new cluster is **fenced**. It exits, and
-//! does not start again (`store/data_dir/fence.rs`). It believes only the response to a request of its own, at that
-//! voter's address and authenticated like any peer, so neither a copy elsewhere nor a client can fence it. It does not
-//! pass the news on.
+//! A recovery does, and never gives way to the cluster that it has replaced. A node that learns from one of its members
+//! that a voter was recovered into a new cluster is **fenced**. It exits, and does not start again
+//! (`store/data_dir/fence.rs`). It believes only the response to a request of its own, at that member's address and
+//! authenticated like any peer, so neither a copy elsewhere nor a client can fence it. It does not pass the news on.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use subtle::ConstantTimeEq as _;
 use tokio::sync::watch;
 
 use super::peers::Peers;
@@ -106,9 +107,19 @@ impl Fencing {
         let (response, authentication) = self.node.transport.identify(addr).await?;
         let peer: HandshakeResponse = serde_json::from_slice(&response).ok()?;
         // While a secret or TLS is being introduced, the transport also accepts peers without.
-        let is_trusted = match self.node.secret() {
-            Some(_) => authentication == Authentication::Secret,
-            None => authentication != Authentication::None || !self.node.config.serves_peers_over_tls(),
+        let is_trusted = if self.node.secret().is_some() {
+            authentication == Authentication::Secret
+        } else {
+            let proof = peer.replaced_proof.as_deref().unwrap_or_default().as_bytes();
+            let is_proven = |key: &str| peer.proof_with(key).as_bytes().ct_eq(proof).into();
+            (authentication != Authentication::None || !self.node.config.serves_peers_over_tls())
+                && self
+                    .node
+                    .state_machine
+                    .auth_store()
+                    .peer_key()
+                    .or_else(|| self.node.transport.fallback_key())
+                    .is_none_or(is_proven)
         };
         let membership = CachedMembership::from_membership(&self.peers.consensus.raft_status().membership);
         if let Some(fence) = fence_by(&peer, addr, (self.node.id(), own), &membership).filter(|_| is_trusted)
@@ -155,7 +166,9 @@ impl Fencing {
                 "split brain: node {node} belongs to cluster {own}, but its peer at {addr} serves the cluster {other} \
                  {relation}; stop the nodes of the unwanted cluster, and restart them with empty data directories"
             ),
-            makes_unready: is_replaced && !self.node.config.network.allow_split_brain,
+            makes_unready: is_replaced
+                && self.peers.replaced().iter().all(|it| it.cluster_id != other)
+                && !self.node.config.network.allow_split_brain,
         }
     }
 }
@@ -178,8 +191,8 @@ fn fence_by(
     let cluster_id = peer.cluster_id.clone().filter(|other| other != own)?;
     let replaced = peer.replaced.iter().find(|it| it.cluster_id == own)?;
     let is_at_own_addr = membership.addrs.get(&peer.node_id).is_some_and(|known| known == addr);
-    // The peer was a voter as far as it knew, but the later of the two memberships decides.
-    let was_voter = membership.is_voter(peer.node_id) || replaced.membership_index > membership.index;
+    // The survivor was a voter as far as it knew, but the later of the two memberships decides.
+    let was_voter = membership.is_voter(replaced.survivor) || replaced.membership_index > membership.index;
     // `recover` has made sure that no quorum is running, but only among the members that it knew.
     let was_checked = replaced.members.contains(&node);
     (is_at_own_addr && ((was_voter && was_checked) || replaced.is_explicit)).then(|| Fence {
@@ -196,23 +209,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_recovered_voter_at_its_own_address_fences() {
+    fn only_a_member_at_its_own_address_fences_for_a_recovered_voter() {
         let addrs = (1..=4).map(|id| (id, format!("kv{id}:1"))).collect();
         let membership = CachedMembership { voters: vec![BTreeSet::from([1, 2, 3])], addrs, index: 10 };
-        for (case, node_id, addr, cluster_id, (replaced, index, is_explicit), fences) in [
-            ("a voter", 3, "kv3:1", "b", ("a", 10, false), true),
-            ("a copy at another member's address", 3, "kv2:1", "b", ("a", 10, true), false),
-            ("a copy at a listed address", 3, "kv9:1", "b", ("a", 10, true), false),
-            ("a removed voter", 5, "kv5:1", "b", ("a", 5, true), false),
-            ("a node recovered from another cluster", 3, "kv3:1", "b", ("c", 10, true), false),
-            ("a node that has joined again", 3, "kv3:1", "a", ("a", 10, true), false),
-            ("a voter that has missed its demotion", 4, "kv4:1", "b", ("a", 9, false), false),
-            ("a voter whose promotion this node has missed", 4, "kv4:1", "b", ("a", 11, false), true),
-            ("a learner with --fence", 4, "kv4:1", "b", ("a", 10, true), true),
+        for (case, (node_id, survivor), addr, cluster_id, (replaced, index, is_explicit), fences) in [
+            ("a voter", (3, 3), "kv3:1", "b", ("a", 10, false), true),
+            ("a copy at another member's address", (3, 3), "kv2:1", "b", ("a", 10, true), false),
+            ("a copy at a listed address", (3, 3), "kv9:1", "b", ("a", 10, true), false),
+            ("a removed voter", (5, 5), "kv5:1", "b", ("a", 5, true), false),
+            ("a node recovered from another cluster", (3, 3), "kv3:1", "b", ("c", 10, true), false),
+            ("a node that has joined again", (3, 3), "kv3:1", "a", ("a", 10, true), false),
+            ("a voter that has missed its demotion", (4, 4), "kv4:1", "b", ("a", 9, false), false),
+            ("a voter whose promotion this node has missed", (4, 4), "kv4:1", "b", ("a", 11, false), true),
+            ("a learner with --fence", (4, 4), "kv4:1", "b", ("a", 10, true), true),
+            ("a learner that has joined a recovered voter", (4, 3), "kv4:1", "b", ("a", 10, false), true),
+            ("a voter that has joined a recovered learner", (3, 4), "kv3:1", "b", ("a", 10, false), false),
+            ("a new member at an old address", (5, 3), "kv2:1", "b", ("a", 10, true), false),
         ] {
             let peer = json!({
                 "node_id": node_id, "cluster_id": cluster_id, "initialized": true, "feature_level": 1, "incarnation": "",
-                "replaced": [{ "cluster_id": replaced, "members": [1], "membership_index": index, "is_explicit": is_explicit }],
+                "replaced": [{ "cluster_id": replaced, "survivor": survivor, "members": [1], "membership_index": index, "is_explicit": is_explicit }],
             });
             let fence = fence_by(&serde_json::from_value(peer).unwrap(), addr, (1, "a"), &membership);
             assert_eq!(fence.is_some(), fences, "{case}");

@@ -12,11 +12,13 @@ use crate::config::JoinAs;
 use crate::deadline::millis;
 use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIMEOUT, PeerError, Purpose};
-use crate::openraft_network::{JoinError, Transport};
+use crate::openraft_network::{JoinError, Transport, peer_key};
 use crate::store::Level;
 use crate::store::data_dir::membership_cache::CachedMembership;
-use crate::store::data_dir::{ClusterId, LogPosition, ReplacedCluster};
-use crate::store::recovery::force_new_cluster::{cluster_of, former_archive, root_cluster};
+use crate::store::data_dir::{ClusterId, LogPosition};
+use crate::store::recovery::force_new_cluster::{
+    ReplacedCluster, cluster_of, former_archive, replaced_clusters, root_cluster,
+};
 use crate::{LogId, NodeId};
 
 /// The request of a handshake.
@@ -112,9 +114,23 @@ pub struct HandshakeResponse {
     /// Where its cluster's data came from. Absent unless that was restored or recovered from a Kvorum cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
-    /// The clusters that it was recovered from, and whose members it fences.
+    /// The clusters that its own has replaced through recoveries.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<ReplacedCluster>,
+    /// Proves that the list comes from a holder of the peer key. Absent without a list or a key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_proof: Option<String>,
+}
+
+impl HandshakeResponse {
+    /// Computes [`Self::replaced_proof`] with the peer key `key`.
+    pub(crate) fn proof_with(&self, key: &str) -> String {
+        peer_key::proof(
+            key,
+            &serde_json::to_string(&(self.node_id, &self.cluster_id, &self.replaced))
+                .expect("it serializes to JSON"),
+        )
+    }
 }
 
 /// The source of a restored or recovered cluster.
@@ -174,7 +190,7 @@ impl Peers {
         let cluster_state = self.node.data.cluster_state();
         let network = &self.node.config.network;
         let would_vote = network.join_as == JoinAs::Voter || network.join.is_empty();
-        Ok(HandshakeResponse {
+        let mut response = HandshakeResponse {
             node_id: self.node.id(),
             cluster_id: cluster_state.map(|it| it.cluster_id.to_string()),
             initialized,
@@ -203,8 +219,19 @@ impl Peers {
             bootstrap_addr: (!initialized && would_vote).then(|| self.node.addrs.advertise.clone()),
             bootstrap_started: !initialized && cluster_state.is_some_and(|it| !it.joined),
             origin: self.origin(),
-            replaced: self.node.data.replaced_clusters().to_vec(),
-        })
+            replaced: self.replaced(),
+            replaced_proof: None,
+        };
+        if !response.replaced.is_empty() {
+            response.replaced_proof =
+                self.node.state_machine.auth_store().peer_key().map(|key| response.proof_with(key));
+        }
+        Ok(response)
+    }
+
+    /// Returns the clusters that this node's has replaced, if the state is readable.
+    pub(crate) fn replaced(&self) -> Vec<ReplacedCluster> {
+        replaced_clusters(&self.node.state_machine.mvcc()).unwrap_or_default()
     }
 
     /// Returns the source of this node's cluster, if it has one and the state is readable.

@@ -4,7 +4,6 @@
 //! DATA/LOCK              held by the running process
 //! DATA/IDENTITY          format version, node id, cluster id (JSON)
 //! DATA/IDENTITY.old      identity before a recovery or a forced new cluster; marks that one happened
-//! DATA/replaced.json     the clusters that this node was recovered from, and whose members it fences
 //! DATA/FENCED            present if the node's cluster was replaced; `FENCED.lifted-ID` once that is lifted
 //! DATA/BALLAST           optional: reserved space, released to start on a full disk
 //! DATA/secret            the cluster secret, if an operator has put it here
@@ -56,7 +55,7 @@ pub use self::atomic_write::{create_dir, missing_dirs, remove_dir, reserve, sync
 use self::atomic_write::{create_root, create_subdirs, ensure_no_unrelated_files};
 pub use self::cluster_state::claim_restored;
 pub use self::etcd_files::{lock_out_etcd, move_restored_into};
-pub use self::fence::{Fence, ReplacedCluster};
+pub use self::fence::Fence;
 pub use self::identity::{ClusterId, ClusterState, LogPosition, force_new_cluster_at_start};
 use self::identity::{Identity, read_identity, write_identity};
 pub use self::lock::LockedDir;
@@ -247,7 +246,6 @@ pub struct DataDir {
     force_new_cluster: bool,
     /// Whether a recovery was in progress when the directory was opened.
     recovery_in_progress: bool,
-    replaced_clusters: Vec<ReplacedCluster>,
     /// The lock is released when the file is closed.
     _lock: File,
 }
@@ -340,7 +338,6 @@ impl DataDir {
             caught_up_to: Mutex::new(None),
             force_new_cluster: identity.force_new_cluster,
             recovery_in_progress: identity.recovery_in_progress,
-            replaced_clusters: fence::read_replaced(root),
             _lock: lock,
         })
     }

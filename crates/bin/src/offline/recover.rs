@@ -20,10 +20,12 @@ use kvorum::config::locate_data_dir;
 use kvorum::error::StorageError;
 use kvorum::store::apply::load_auth_store;
 use kvorum::store::data_dir::{
-    ClusterState, DataDir, DataDirError, LogPosition, ReplacedCluster, claim_restored,
-    force_new_cluster_at_start, sync_dir, write_atomically,
+    ClusterState, DataDir, DataDirError, LogPosition, claim_restored, force_new_cluster_at_start, sync_dir,
+    write_atomically,
 };
-use kvorum::store::recovery::force_new_cluster::{bump_revision, remove_log, set_former_archive};
+use kvorum::store::recovery::force_new_cluster::{
+    ReplacedCluster, bump_revision, remove_log, set_former_archive,
+};
 use kvorum::store::recovery::inspect::{DataDirReport, Readability, finish_log};
 use kvorum::store::recovery::marker::{RepairMarker, Stage};
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
@@ -50,8 +52,8 @@ directory is read in full, which can take a while. With --yes, the most up-to-da
 only member of a new cluster; copy it first. The others are left unchanged, and are only used to
 repair a corrupt state or log. The command refuses while a quorum of the old cluster responds.
 
-Once a recovered voter runs at its old address, the other members exit when they reach it, and do
-not start again; see `kvorum unfence`.
+After the recovery of a voter, the other members exit when they reach a member of the new cluster
+at its old ID and address, and do not start again; see `kvorum unfence`.
 
 Exit codes:
   0  success
@@ -501,17 +503,16 @@ impl SurvivingNode {
         source.map(|source| source.stage(&self.data, beyond, &ENGINE_OPTIONS)).transpose()
     }
 
-    /// Returns the node's cluster, if the node is to fence its other members: it was a voter, or `is_explicit`.
-    fn replaced_cluster(&self, is_explicit: bool) -> Option<ReplacedCluster> {
-        let (membership, cluster_id) = (self.report.membership(), self.cluster_state.cluster_id.to_string());
-        let fences = is_explicit || membership.is_voter(self.data.node_id());
-        let members = membership.addrs.into_keys().collect();
-        fences.then_some(ReplacedCluster {
-            cluster_id,
-            members,
+    /// Returns the record of the node's cluster, whose members are fenced if the node was a voter, or `is_explicit`.
+    fn replaced_cluster(&self, is_explicit: bool) -> ReplacedCluster {
+        let (membership, survivor) = (self.report.membership(), self.data.node_id());
+        ReplacedCluster {
+            cluster_id: self.cluster_state.cluster_id.to_string(),
+            survivor,
+            members: membership.addrs.keys().copied().filter(|_| membership.is_voter(survivor)).collect(),
             membership_index: membership.index,
             is_explicit,
-        })
+        }
     }
 
     /// Returns warnings about the former members.
@@ -522,9 +523,10 @@ impl SurvivingNode {
         if others.is_empty() {
             return Vec::new();
         }
-        let fencing = match self.replaced_cluster(fence) {
-            Some(_) => "they are fenced only once they reach this node at its old address",
-            None => "this node was no voter and does not fence them without --fence",
+        let fencing = if fence || self.report.membership().is_voter(mine) {
+            "they are fenced only once they reach a member of the new cluster at its old address"
+        } else {
+            "this node was no voter and does not fence them without --fence"
         };
         vec![
             format!(
@@ -564,10 +566,14 @@ impl SurvivingNode {
         let verified = staged.map(|_| store.mvcc().verify_hash_chain()).transpose()?;
         let bumped = bump_revision(&store.mvcc(), unseen_revision(revision))?;
         let auth_enabled = load_auth_store(&store.mvcc())?.is_enabled();
-        set_former_archive(&store.mvcc(), &self.cluster_state.cluster_id.to_string())?;
+        set_former_archive(
+            &store.mvcc(),
+            &self.cluster_state.cluster_id.to_string(),
+            Some(self.replaced_cluster(fence)),
+        )?;
         store.flush()?;
         drop(store);
-        data.record_replacement(self.replaced_cluster(fence))?;
+        data.drop_fence()?;
         // From here on, the node can finish the recovery at its next start.
         force_new_cluster_at_start(data.root(), data.node_id())?;
         remove_log(data)?;

@@ -165,7 +165,7 @@ impl Restored {
         };
         let (auth_enabled, alarms) = (load_auth_store(&store)?.is_enabled(), store.alarms());
         // Always overwrite it: the source may record a predecessor of its own.
-        set_former_archive(&store, origin.cluster_id().unwrap_or_default())?;
+        set_former_archive(&store, origin.cluster_id().unwrap_or_default(), None)?;
         store.close()?;
         complete_state(state)?;
         let mut warnings = origin.warnings();
