@@ -1,4 +1,5 @@
-//! Blocks local reads and watches on a node that is empty or catching up after losing its data.
+//! Blocks local reads and watches on a node that is empty or catching up after losing its data, and local reads
+//! on one that may not have applied again what it had before a crash.
 
 use std::time::Duration;
 
@@ -10,8 +11,35 @@ use crate::error::Error;
 
 /// How long a request waits on a node that already has the log and only needs to apply it.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long after its start a node waits for a leader to resolve the tail of its log. It is shorter than
+/// the default request timeout.
+const TAIL_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Consensus {
+    /// Waits until the entries with which this node started are applied or truncated. It may have acknowledged them
+    /// without having recorded their commit. Without a leader, it gives up a few seconds after the start.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the deadline passes first, or if they are still unresolved then under a leader.
+    pub(super) async fn wait_tail_resolved(&self, deadline: Deadline) -> Result<(), Error> {
+        let (node, (tail, started)) = (&self.node, self.startup_tail);
+        // An entry that replaces the tail is from a later leader, and so has a higher log id.
+        let is_resolved = || node.state_machine.applied_log_id() >= tail;
+        if is_resolved() {
+            return Ok(());
+        }
+        let until = started + TAIL_TIMEOUT;
+        let mut applied = node.state_machine.watch_applied();
+        let _ = timeout_at(until.min(deadline.at), applied.wait_for(|_| is_resolved())).await;
+        if is_resolved() || (Instant::now() >= until && self.readiness.leader().is_none()) {
+            return Ok(());
+        }
+        Err(Error::unavailable(format!(
+            "node {} has restarted, and has not applied the end of its log yet; retry, or use another node",
+            node.id()
+        )))
+    }
+
     /// Checks that the local state may be served without contacting the leader.
     ///
     /// `/init` and `/add-learner` return as soon as a member has the log, so a request sent right afterwards

@@ -90,6 +90,8 @@ pub struct Consensus {
     blocker: Mutex<Option<String>>,
     /// When each member last sent a readiness probe to this node as its leader.
     probed_at: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The end of the log when this node started, and that time.
+    startup_tail: (Option<crate::LogId>, Instant),
 }
 
 impl Consensus {
@@ -164,6 +166,7 @@ impl Consensus {
             counters,
             blocker,
             probed_at: Mutex::default(),
+            startup_tail: (log.end(), Instant::now()),
         })
     }
 

@@ -36,7 +36,8 @@ impl Consensus {
             Consistency::Local => {
                 self.counters.reads_local.increment();
                 self.wait_caught_up(deadline).await?;
-                self.readiness.ensure_not_removed()
+                self.readiness.ensure_not_removed()?;
+                self.wait_tail_resolved(deadline).await
             }
             Consistency::Linearizable => {
                 self.counters.reads_linearizable.increment();

@@ -31,14 +31,18 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between attempts to trigger a snapshot.
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Triggers snapshots and log purges until the node is dropped.
+/// Triggers snapshots and log purges, and records the commit index of an idle log, until the node is dropped.
 pub(super) async fn run(maintenance: Weak<Maintenance>) {
     let (mut stale_bytes, mut measured_at) = (0, Instant::now());
     // The index of the last requested purge.
     let mut last_purge_request = 0;
+    #[cfg(not(feature = "simulation"))]
+    let mut recorded_commit = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(maintenance) = maintenance.upgrade() else { return };
+        #[cfg(not(feature = "simulation"))]
+        maintenance.node.log.record_idle_commit(&mut recorded_commit).await;
         if maintenance.needs_log_for_repair() {
             continue;
         }

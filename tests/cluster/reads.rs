@@ -5,6 +5,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use crate::support::cluster::Builder;
+use crate::support::eventually;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_follower_forwards_writes_and_serves_linearizable_reads() {
@@ -131,4 +132,39 @@ async fn long_reads_time_out_without_blocking_short_reads() {
         }
     };
     tokio::join!(long, short);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn local_read_after_a_crash_waits_for_the_tail_of_the_log() {
+    let mut cluster = Builder::new().default_election_timeouts().bootstrap(2).await;
+    for value in ["old", "new"] {
+        cluster.put(1, "k", value).await.ok();
+    }
+    for id in [1, 2] {
+        cluster.node(id).kill();
+    }
+    // As after a power loss, the commit of the last entry is not recorded.
+    std::fs::remove_file(cluster.node(1).data_dir().join("log/synced")).unwrap();
+    let started = std::time::Instant::now();
+    cluster.node(1).start().await;
+    let value = cluster.get(1, "k", "local").await.unwrap();
+    assert!(value == "new" || started.elapsed().as_secs() >= 4, "it has not waited for a quorum");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn local_read_after_an_idle_crash_has_the_last_write_without_a_quorum() {
+    let mut cluster = Builder::new().bootstrap(2).await;
+    cluster.put(1, "k", "v").await.ok();
+    let (index, file) =
+        (cluster.status(1).await.applied_index, cluster.node(1).data_dir().join("log/synced"));
+    eventually("the commit index is recorded", async || {
+        let recorded = std::fs::read(&file).unwrap()[12..].first_chunk().copied().map(u64::from_le_bytes);
+        if recorded >= index { Ok(()) } else { Err(format!("{recorded:?}")) }
+    })
+    .await;
+    for id in [1, 2] {
+        cluster.node(id).kill();
+    }
+    cluster.node(1).start().await;
+    assert_eq!(cluster.get(1, "k", "local").await.as_deref(), Some("v"));
 }

@@ -19,7 +19,7 @@ use super::codec::{
     read_stored_vote,
 };
 #[cfg(not(feature = "simulation"))]
-use super::sync_watermark::{SyncWatermark, read_watermark};
+use super::sync_watermark::{SyncWatermark, read_commit_index, read_watermark};
 #[cfg(not(feature = "simulation"))]
 use super::wal_verify::{Flushed, Visit, record_first_wal, verify_wal, visit_puts};
 use crate::codec::DecodeError;
@@ -71,6 +71,8 @@ pub(in crate::store) struct LogDb {
     /// The sync watermark; `None` in read-only mode.
     #[cfg(not(feature = "simulation"))]
     synced: Option<SyncWatermark>,
+    /// The commit index that followed the watermark when the database was opened, or zero.
+    commit_index: u64,
     /// Kept for access to the statistics.
     #[cfg(test)]
     options: Options,
@@ -180,6 +182,7 @@ fn visit_tables(dir: &Path, begin: u64, visit: Visit<'_>) -> Result<Flushed, Sto
     let log = LogDb {
         db,
         synced: None,
+        commit_index: 0,
         #[cfg(test)]
         options: Options::default(),
     };
@@ -243,13 +246,15 @@ impl LogDb {
             feature = "simulation",
             expect(unused_mut, reason = "the simulation has no sync watermark")
         )]
-        let mut log = Self::open_with(write_buffer_bytes, |options, families| {
+        let mut log = Self::open_with(dir, write_buffer_bytes, |options, dir, families| {
             DB::open_cf_descriptors(options, dir, families)
         })?;
         #[cfg(not(feature = "simulation"))]
         {
             record_first_wal(dir)?;
             log.synced = Some(SyncWatermark::open(dir)?);
+            // An index that followed a corrupt watermark must not become valid.
+            log.set_commit_index(log.commit_index)?;
             log.advance_watermark()?;
         }
         Ok(log)
@@ -262,14 +267,15 @@ impl LogDb {
     pub(in crate::store) fn open_read_only(dir: &Path) -> Result<Self, StorageError> {
         #[cfg(not(feature = "simulation"))]
         verify(dir)?;
-        Self::open_with(MIB, |options, families| {
+        Self::open_with(dir, MIB, |options, dir, families| {
             DB::open_cf_descriptors_read_only(options, dir, families, false)
         })
     }
 
     fn open_with(
+        dir: &Path,
         write_buffer_bytes: usize,
-        open: impl FnOnce(&Options, [ColumnFamilyDescriptor; 2]) -> Result<DB, rocksdb::Error>,
+        open: impl FnOnce(&Options, &Path, [ColumnFamilyDescriptor; 2]) -> Result<DB, rocksdb::Error>,
     ) -> Result<Self, StorageError> {
         let families = [
             ColumnFamilyDescriptor::new(LOGS, logs_options(write_buffer_bytes)),
@@ -279,11 +285,15 @@ impl LogDb {
         let mut options = database_options(write_buffer_bytes);
         #[cfg(test)]
         options.enable_statistics();
-        let db = open(&options, families).map_err(failed("opening the log"))?;
+        let db = open(&options, dir, families).map_err(failed("opening the log"))?;
         Ok(Self {
             db,
             #[cfg(not(feature = "simulation"))]
             synced: None,
+            #[cfg(not(feature = "simulation"))]
+            commit_index: read_commit_index(dir)?,
+            #[cfg(feature = "simulation")]
+            commit_index: 0,
             #[cfg(test)]
             options,
         })
@@ -293,6 +303,12 @@ impl LogDb {
     #[cfg(not(feature = "simulation"))]
     fn advance_watermark(&self) -> Result<(), StorageError> {
         self.synced.as_ref().map_or(Ok(()), |watermark| watermark.advance(self.db.latest_sequence_number()))
+    }
+
+    /// Records that the durable entry at `index` is committed, without an fsync.
+    #[cfg(not(feature = "simulation"))]
+    pub(in crate::store) fn set_commit_index(&self, index: u64) -> Result<(), StorageError> {
+        self.synced.as_ref().map_or(Ok(()), |watermark| watermark.set_commit_index(index))
     }
 
     /// Fsyncs the sync watermark at shutdown.
@@ -361,6 +377,12 @@ impl LogDb {
             let committed = committed.map(|id| id.to_string()).unwrap_or_default();
             return Err(inconsistent(format!("the log ends at {end}, but {committed} is committed")));
         }
+        let mut entries = Vec::new();
+        let [known, end] = [committed.max(purged), last].map(|id| id.map_or(0, |id| id.index()));
+        if known < self.commit_index && self.commit_index <= end {
+            self.read(self.commit_index, self.commit_index + 1, 0, &mut entries)?;
+        }
+        let committed = entries.first().map(|entry| entry.log_id).or(committed);
         Ok(Extent { vote, committed, purged, first, last })
     }
 

@@ -177,6 +177,21 @@ impl RocksLogStore {
         self.shared.tail.lock().committed
     }
 
+    /// Records the commit index if the whole log is committed, so that a restart applies all of it. Does nothing if
+    /// that is already `recorded`. It needs no fsync, so a power loss may drop it.
+    #[cfg(not(feature = "simulation"))]
+    pub(crate) async fn record_idle_commit(&self, recorded: &mut Option<LogId>) {
+        let (committed, shared) = (self.committed(), Arc::clone(&self.shared));
+        if let Some(id) = committed.filter(|_| committed > *recorded && committed == *shared.durable.borrow())
+        {
+            let written =
+                crate::tasks::spawn_blocking(move || shared.with_db(|db| db.set_commit_index(id.index)))
+                    .await;
+            // The writer reports a failing disk.
+            *recorded = committed.filter(|_| matches!(written, Ok(Ok(()))));
+        }
+    }
+
     /// Returns the last purged log id, if any.
     pub fn purged(&self) -> Option<LogId> {
         self.shared.tail.lock().purged

@@ -8,6 +8,9 @@
 //! any process exit. After a power loss it may be a few seconds old, so it may understate what is durable but
 //! never overstates it.
 //!
+//! An idle node appends its commit index to the watermark, because no batch will carry that, and a batch of its own
+//! would need an fsync. Sharing the file ensures that a verified log has the entry that was meant.
+//!
 //! A second file of the same format names the first WAL file since the log was opened. RocksDB only records a lower
 //! bound for it, which could not tell whether that file has been deleted.
 
@@ -20,17 +23,27 @@ use crate::error::StorageError;
 use crate::store::data_dir::write_atomically;
 
 /// Name of the file in the log directory. It holds a RocksDB sequence number and its CRC-32C, both
-/// little-endian.
+/// little-endian, and then the commit index in the same form.
 const FILE_NAME: &str = "synced";
 /// Name of the file that holds the number of the first WAL file.
 const FIRST_WAL: &str = "first-wal";
+/// Size of a number with its checksum.
+const RECORD_BYTES: usize = 12;
 
 /// Reads the watermark in the log directory `dir`. Returns `None` if it is corrupt or missing.
 ///
 /// # Errors
 /// [`StorageError`] if the file cannot be read.
 pub(in crate::store) fn read_watermark(dir: &Path) -> Result<Option<u64>, StorageError> {
-    read_number(&dir.join(FILE_NAME))
+    Ok(read_numbers(&dir.join(FILE_NAME))?.first().copied())
+}
+
+/// Reads the commit index that follows the watermark in `dir`. Returns zero if either is corrupt or missing.
+///
+/// # Errors
+/// [`StorageError`] if the file cannot be read.
+pub(in crate::store) fn read_commit_index(dir: &Path) -> Result<u64, StorageError> {
+    Ok(read_numbers(&dir.join(FILE_NAME))?.get(1).copied().unwrap_or(0))
 }
 
 /// Reads the number of the first WAL file since the log in `dir` was last opened. Returns `None` if it is corrupt or
@@ -39,7 +52,7 @@ pub(in crate::store) fn read_watermark(dir: &Path) -> Result<Option<u64>, Storag
 /// # Errors
 /// [`StorageError`] if the file cannot be read.
 pub(in crate::store) fn read_first_wal(dir: &Path) -> Result<Option<u64>, StorageError> {
-    read_number(&dir.join(FIRST_WAL))
+    Ok(read_numbers(&dir.join(FIRST_WAL))?.first().copied())
 }
 
 /// Records the `number` of the first WAL file, before anything is written to it. Durable on return.
@@ -50,14 +63,16 @@ pub(in crate::store) fn write_first_wal(dir: &Path, number: u64) -> Result<(), S
     write_atomically(dir, FIRST_WAL, &encode(number.to_le_bytes()))
 }
 
-fn read_number(path: &Path) -> Result<Option<u64>, StorageError> {
+/// Returns the numbers in a file, up to the first that is corrupt.
+fn read_numbers(path: &Path) -> Result<Vec<u64>, StorageError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(StorageError::file("reading", path, &error)),
     };
-    let sequence = bytes.first_chunk::<8>().filter(|sequence| bytes == encode(**sequence));
-    if sequence.is_none() {
+    let decode = |record: &[u8]| record.first_chunk().copied().filter(|number| record == encode(*number));
+    let numbers: Vec<_> = bytes.chunks(RECORD_BYTES).map_while(decode).map(u64::from_le_bytes).collect();
+    if numbers.is_empty() {
         let path = path.display();
         tracing::warn!(
             code = "metadata_unreadable",
@@ -65,11 +80,11 @@ fn read_number(path: &Path) -> Result<Option<u64>, StorageError> {
             "Raft log sync watermark is corrupt; rewriting it"
         );
     }
-    Ok(sequence.map(|sequence| u64::from_le_bytes(*sequence)))
+    Ok(numbers)
 }
 
-fn encode(sequence: [u8; 8]) -> [u8; 12] {
-    let mut encode = [0; 12];
+fn encode(sequence: [u8; 8]) -> [u8; RECORD_BYTES] {
+    let mut encode = [0; RECORD_BYTES];
     let (number, sum) = encode.split_at_mut(8);
     number.copy_from_slice(&sequence);
     sum.copy_from_slice(&crc32c::crc32c(&sequence).to_le_bytes());
@@ -96,6 +111,15 @@ impl SyncWatermark {
     /// [`StorageError`] on I/O errors.
     pub(in crate::store) fn advance(&self, sequence: u64) -> Result<(), StorageError> {
         let written = self.0.write_all_at(&encode(sequence.to_le_bytes()), 0);
+        written.map_err(|error| StorageError::file("writing", FILE_NAME, &error))
+    }
+
+    /// Records that the durable entry at `index` is committed.
+    ///
+    /// # Errors
+    /// [`StorageError`] on I/O errors.
+    pub(in crate::store) fn set_commit_index(&self, index: u64) -> Result<(), StorageError> {
+        let written = self.0.write_all_at(&encode(index.to_le_bytes()), RECORD_BYTES as u64);
         written.map_err(|error| StorageError::file("writing", FILE_NAME, &error))
     }
 
