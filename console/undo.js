@@ -115,7 +115,12 @@ async function showDeletions(box, signal, found = [], before = 0) {
     // Skip expired keys and old sessions' locks, which would drown out other deletions.
     const [checks, cache] = [[], {}];
     const named = page.changes.flatMap(({ revision, keys }) => keys.map((key) => ({ ...key, revision: revision - 1, keys_only: true })));
-    for await (const [, [read]] of inBatches(named, (one) => [{ get: one }], { reads: true, signal })) checks.push(hasExpiredLease(read.get.items[0], cache, signal));
+    try {
+      for await (const [, [read]] of inBatches(named, (one) => [{ get: one }], { reads: true, signal })) checks.push(hasExpiredLease(read.get.items[0], cache, signal));
+    } catch (error) {
+      // A deletion may be in the revision gap of a recovery.
+      if (error.code !== 'compacted') throw error;
+    }
     const expired = await Promise.all(checks);
     found.push(...page.changes.filter(({ keys, count: n }) => expired.splice(0, keys.length).filter(Boolean).length < n));
     before = page.next;

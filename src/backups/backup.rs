@@ -122,7 +122,8 @@ pub(super) fn backup_header(
     created_ms: u64,
 ) -> Result<Header, StorageError> {
     let (revision, state_hash) = with_auth_hash(store.state_hash(), load_auth_store(store)?.hash());
-    let (compacted, release) = (store.compacted_revision(), env!("CARGO_PKG_VERSION").to_owned());
+    // Revisions from before a recovery are restored from the former cluster's backups, which have no gap.
+    let (compacted, release) = (store.contiguous_since(), env!("CARGO_PKG_VERSION").to_owned());
     Ok(Header { cluster_id, node_id, revision, compacted, state_hash, created_ms, release })
 }
 

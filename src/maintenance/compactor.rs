@@ -110,8 +110,6 @@ impl RevisionSampler {
             self.samples.pop_front();
         }
         let old = self.samples.front().copied().filter(is_old)?;
-        // Revisions skipped by a bump do not matter: a bump compacts everything before it, and every later
-        // revision is a write.
         let due = old.revision.min(revision.saturating_sub(self.retention.revisions));
         (due > compacted.max(OLDEST_REVISION)).then_some(due)
     }
@@ -123,7 +121,9 @@ impl Maintenance {
         let store = self.node.state_machine.mvcc();
         let (revision, compacted) = (store.revision(), store.compacted_revision());
         // Read the clock after the revision, so that no revision appears older than it is.
-        sampler.record(revision, compacted, Instant::now())
+        let due = sampler.record(revision, compacted, Instant::now());
+        // The revisions that a recovery has skipped do not count as retained ones.
+        due.filter(|due| store.gap_end(*due).is_none())
     }
 
     /// Compacts to `revision` if a quorum confirms that this node is the leader.

@@ -15,6 +15,11 @@ pub trait History: Send + Sync + 'static {
     /// Returns the compact revision, or zero if nothing has been compacted.
     fn compacted(&self) -> i64;
 
+    /// See [`Store::gap_end`](crate::mvcc::Store::gap_end).
+    fn gap_end(&self, _revision: i64) -> Option<i64> {
+        None
+    }
+
     /// Returns the event cache, which announces a revision only once [`Self::events`] can read it.
     fn recent(&self) -> &RecentEvents;
 
@@ -48,6 +53,10 @@ impl History for StateMachineStore {
 
     fn compacted(&self) -> i64 {
         self.mvcc().compacted_revision()
+    }
+
+    fn gap_end(&self, revision: i64) -> Option<i64> {
+        self.mvcc().gap_end(revision)
     }
 
     fn recent(&self) -> &RecentEvents {

@@ -374,8 +374,10 @@ impl Hub {
         if progress {
             self.schedule_progress(&mut registry, &watcher, self.now_ms());
         }
-        if from.is_some_and(|from| from < compacted) {
-            self.cancel_compacted(&mut registry, &watcher, compacted);
+        // The client's state is that of the revision before its start, which a recovery may have lost.
+        let oldest = compacted.max(self.history.gap_end(next - 1).unwrap_or(0));
+        if from.is_some_and(|from| from < oldest) {
+            self.cancel_compacted(&mut registry, &watcher, oldest);
             return Ok(watcher);
         }
         // Dispatch delivers one revision at a time. A start revision that is already committed is served by

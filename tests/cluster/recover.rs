@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use kvorum::NodeId;
+use kvorum_client::{Client, WatchMessage, WatchOptions};
 use serde_json::Value;
 
 use crate::cli::Cli;
@@ -167,4 +168,46 @@ async fn recover_refuses_while_a_quorum_is_running_unless_forced() {
     cluster.node(2).start().await;
     let (succeeded, output) = recover(&three, &["--yes", &config]).await;
     assert!(succeeded, "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recover_keeps_the_history_up_to_the_last_committed_revision() {
+    let mut cluster = Builder::new().bootstrap(2).await;
+    for value in ["good", "mistake", "uncommitted"] {
+        cluster.put(1, "k", value).await.ok();
+    }
+    let [one, _] = [1, 2].map(|id| stop(&mut cluster, id));
+    // Without this file, the survivor does not know that revision 4 was committed.
+    std::fs::remove_file(one.join("log/synced")).unwrap();
+    let cli = Cli::new(&cluster);
+    cli.ok(&["recover", "--yes", "--data-dir", one.to_str().unwrap()]).await;
+    // Unless an entry without a revision has followed, and recorded that.
+    let committed: i64 = std::fs::read_to_string(one.join("committed-revision")).unwrap().parse().unwrap();
+    assert!((3..=4).contains(&committed), "{committed}");
+    cluster.node(1).start().await;
+    cluster.leader().await;
+    cluster.add_node(3).await;
+    cluster.add_learner(1, 3).await.ok();
+    let bumped = cluster.converge().await.revision;
+    cli.ok(&["undo", "k", "--since", "2", "--yes"]).await;
+    assert_eq!(cluster.get(3, "k", "linearizable").await.as_deref(), Some("good"));
+
+    let get = async |path: String| cluster.http.get(cluster.addr(3), &path).await;
+    get(format!("/v1/kv/k?revision={committed}")).await.ok();
+    get(format!("/v1/kv/k?revision={}", committed + 1)).await.error(410, "compacted");
+    let changes = get("/v1/changes".to_owned()).await.ok().json();
+    assert_eq!(changes["changes"].as_array().unwrap().len(), 4, "{changes}");
+    let client = Client::builder().endpoints([cluster.addr(3)]).build().unwrap();
+    let watch = |from| client.watch(WatchOptions { from_revision: Some(from), ..WatchOptions::default() });
+    assert_eq!(watch(committed + 2).message().await.unwrap_err().code(), "compacted");
+    for from in [2, committed + 1, bumped] {
+        let (mut watch, mut seen) = (watch(from), Vec::new());
+        while seen.last() != Some(&(bumped + 1)) {
+            if let WatchMessage::Change { revision, .. } = watch.message().await.unwrap() {
+                seen.push(revision);
+            }
+        }
+        assert_eq!(seen, (from..=4).chain([bumped + 1]).collect::<Vec<_>>());
+    }
+    cli.ok(&["compact", "1000"]).await;
 }

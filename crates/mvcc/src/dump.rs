@@ -43,12 +43,15 @@ pub struct Dump<'a> {
 }
 
 impl Store {
-    /// Opens a dump of the store's current state.
+    /// Opens a dump of the store's current state. It omits the history before a revision gap, which etcd's format
+    /// cannot express.
     ///
     /// # Errors
     /// [`StorageError`] if the storage fails.
     pub fn dump(&self) -> Result<Dump<'_>, StorageError> {
-        Ok(Dump { view: View::new(&self.shared)? })
+        let (since, mut view) = (self.contiguous_since(), View::new(&self.shared)?);
+        view.head.compacted = view.head.compacted.max(since);
+        Ok(Dump { view })
     }
 }
 

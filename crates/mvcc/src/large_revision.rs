@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::engine::Cursor;
 use crate::history::{self, ChangeRun};
 use crate::large_values::Entries as _;
-use crate::schema::{self, CHANGES, StoredChange, check_readable, corrupt_change};
+use crate::schema::{self, CHANGES, StoredChange, check_retained, corrupt_change};
 use crate::view::View;
 use crate::{Change, ChangeKind, Event, PinnedView, ReadError, RevisionEvents};
 
@@ -65,7 +65,7 @@ impl LargeRevision {
     /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if `from` is not readable.
     pub fn first_from(pinned: &PinnedView, from: i64) -> Result<Option<Self>, ReadError> {
         pinned.with(|view| {
-            check_readable(&view.head, from)?;
+            check_retained(&view.head, from)?;
             let mut changes = changes_from(view, from, 0)?;
             let (mut revision, mut pages, mut open, mut has_puts) =
                 (None, Vec::new(), None::<OpenPage>, false);

@@ -102,7 +102,8 @@ impl ChangesQuery {
             // Check permissions first. Otherwise response timing would reveal which hidden keys have the
             // prefix.
             let is_wanted = is_visible(&key) && (kind == ChangeKind::Delete || !self.deletions);
-            if is_wanted && key.starts_with(&self.prefix) {
+            // Only a revision bump has an empty key.
+            if is_wanted && !key.is_empty() && key.starts_with(&self.prefix) {
                 if page.items.last().is_none_or(|last| last.revision != main) {
                     bytes += key.len();
                     page.items.push(ChangedKeys {

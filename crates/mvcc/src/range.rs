@@ -11,7 +11,7 @@ use kvorum_core::keyspace::{KeyRange, RangeRequest, RangeResult, Sort, SortBy};
 use kvorum_core::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 
 use crate::large_values::{Entries, read_value};
-use crate::schema::{RecordCodec as _, StoredValue, check_readable, corrupt_record};
+use crate::schema::{RecordCodec as _, StoredValue, corrupt_record};
 use crate::view::{Bounds, View};
 use crate::{KeyValue, ReadError, Record, ScanBudget, Store};
 
@@ -441,7 +441,7 @@ impl Store {
         }
         let mut view = View::new(&self.shared)?;
         if let Some(at) = request.at {
-            check_readable(&view.head, at)?;
+            view.shared.check_readable(&view.head, at)?;
         }
         let result = read_range(&mut view, request, response_budget, scan_budget)?;
         Ok((view.head.revision, result))
@@ -459,7 +459,7 @@ impl Store {
         let view = View::new(&self.shared)?;
         ranges.iter().try_for_each(|(keys, at)| {
             scan_budget.begin_range(keys)?;
-            let at = at.filter(|at| check_readable(&view.head, *at).is_ok());
+            let at = at.filter(|at| view.shared.check_readable(&view.head, *at).is_ok());
             Source::walk(&view, keys, at, false, scan_budget, &mut |_| Ok(ControlFlow::Continue(())))
         })
     }
@@ -506,7 +506,7 @@ pub(super) fn read_txn(
         responses.push(match op {
             Op::Range(request) => {
                 if let Some(at) = request.at {
-                    check_readable(&view.head, at)?;
+                    view.shared.check_readable(&view.head, at)?;
                 }
                 scan_budget.begin_range(&request.keys)?;
                 let found = read(view, request)?;

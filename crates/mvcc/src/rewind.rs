@@ -21,7 +21,7 @@ use crate::engine::Batch;
 use crate::lease::store_attachment;
 use crate::schema::{
     self, CHANGES, CURRENT, HEAD_KEY, HISTORY, Head, IDEMPOTENCY, LEASE_KEYS, LEASES, META, RecordCodec as _,
-    StoredChange, StoredValue, VALUES, check_readable, corrupt_change, corrupt_record,
+    StoredChange, StoredValue, VALUES, corrupt_change, corrupt_record,
 };
 use crate::{Change, ChangeKind, Lease, ReadError, Record, Store, history};
 
@@ -82,7 +82,7 @@ impl Store {
     /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if the revision is not readable.
     pub fn keys_changed_since(&self, revision: i64) -> Result<u64, ReadError> {
         let shared = &*self.shared;
-        check_readable(&shared.head(), revision)?;
+        shared.check_readable(&shared.head(), revision)?;
         let mut changes = shared.db.cursor(shared.family(CHANGES), shared.head().changes_after(revision));
         changes.first()?;
         let mut keys = 0;

@@ -592,7 +592,20 @@ impl<'a> Fields<'a> {
     }
 }
 
-pub(super) fn check_readable(head: &Head, at: i64) -> Result<(), ReadError> {
+/// Metadata key of the revision gaps; initially absent.
+pub(super) const REVISION_GAPS_KEY: &[u8] = b"revision_gaps";
+
+/// Encodes the start and the exclusive end of each gap, little-endian.
+pub(super) fn encode_gaps(gaps: &[std::ops::Range<i64>]) -> Vec<u8> {
+    gaps.iter().flat_map(|gap| [gap.start, gap.end]).flat_map(i64::to_le_bytes).collect()
+}
+
+pub(super) fn decode_gaps(stored: &[u8]) -> Vec<std::ops::Range<i64>> {
+    let (gaps, _) = stored.as_chunks().0.as_chunks();
+    gaps.iter().map(|[start, end]| i64::from_le_bytes(*start)..i64::from_le_bytes(*end)).collect()
+}
+
+pub(super) fn check_retained(head: &Head, at: i64) -> Result<(), ReadError> {
     if at > head.revision {
         return Err(ReadError::FutureRevision { requested: at, current: head.revision });
     }

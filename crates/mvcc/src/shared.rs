@@ -1,6 +1,7 @@
 //! The state that all handles, views and write sessions of a store share.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, Ordering};
 
@@ -9,6 +10,7 @@ use bytes::Bytes;
 use kvorum_core::error::StorageError;
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::ReadError;
 use crate::alarm::Alarms;
 use crate::compaction::Reclaimer;
 use crate::count_cache::CountCache;
@@ -26,6 +28,8 @@ pub(super) struct Shared {
     pub(super) counts: CountCache,
     /// The head of the last batch known to be visible.
     pub(super) head: ArcSwap<Head>,
+    /// The [revision gaps](crate::Store::bump_with_gap), in order.
+    pub(super) revision_gaps: ArcSwap<Vec<Range<i64>>>,
     /// The revision of the last batch whose commit has started.
     pub(super) committing: AtomicI64,
     /// The active alarms as of the last visible batch.
@@ -45,6 +49,17 @@ pub(super) struct Shared {
 }
 
 impl Shared {
+    /// See [`Store::gap_end`](crate::Store::gap_end).
+    pub(super) fn gap_end(&self, revision: i64) -> Option<i64> {
+        self.revision_gaps.load().iter().rev().find(|gap| gap.contains(&revision)).map(|gap| gap.end)
+    }
+
+    /// Checks that the state at revision `at` can be read while the store is at `head`.
+    pub(super) fn check_readable(&self, head: &Head, at: i64) -> Result<(), ReadError> {
+        crate::schema::check_retained(head, at)?;
+        self.gap_end(at).map_or(Ok(()), |oldest| Err(ReadError::Compacted { requested: at, oldest }))
+    }
+
     pub(super) fn family(&self, name: &str) -> ColumnFamily<'_> {
         self.db.family(name)
     }

@@ -70,9 +70,13 @@ impl Store {
         let quotas = quota::stored(&db)?;
         let feature_level = feature_level::load(&db)?;
         let copied_bytes = AtomicU64::new(delete_limit::stored_copied_bytes(&db)?);
+        let gaps = schema::decode_gaps(
+            db.get(db.family(schema::META), schema::REVISION_GAPS_KEY)?.as_deref().unwrap_or_default(),
+        );
         Ok(Self {
             shared: Arc::new(Shared {
                 reclaimer,
+                revision_gaps: ArcSwap::from_pointee(gaps),
                 db,
                 record_cache,
                 counts: CountCache::default(),
@@ -231,6 +235,38 @@ impl Store {
     /// Returns a count that grows for as long as a large deletion makes progress.
     pub fn deletion_progress(&self) -> u64 {
         self.shared.deletion_progress.load(Ordering::Relaxed)
+    }
+
+    /// Bumps the revision to `revision`, and leaves a gap after `committed`. The caller must have exclusive use of the
+    /// store.
+    ///
+    /// Clients may have seen the revisions of a gap with other contents before a recovery.
+    /// Reading at one of its revisions fails as if that were compacted, while earlier ones stay readable. The changes
+    /// in a gap, which come from the uncommitted tail of the log, are still delivered to a watcher that passes through.
+    ///
+    /// # Errors
+    /// [`StorageError`] if the storage fails.
+    pub fn bump_with_gap(&self, committed: i64, revision: i64) -> Result<(), StorageError> {
+        let mut session = self.begin();
+        if committed < self.shared.head().oldest() {
+            session.bump_revision(revision)?;
+        } else if session.skip_to(revision)? {
+            let mut gaps = self.shared.revision_gaps.load().to_vec();
+            gaps.push(committed + 1..revision);
+            session.batch.put(session.families.meta, schema::REVISION_GAPS_KEY, &schema::encode_gaps(&gaps));
+            self.shared.revision_gaps.store(gaps.into());
+        }
+        session.commit().map(drop)
+    }
+
+    /// Returns the first revision after the gap that contains `revision`, or `None` if none does.
+    pub fn gap_end(&self, revision: i64) -> Option<i64> {
+        self.shared.gap_end(revision)
+    }
+
+    /// Returns the revision from which on the history has no gap and is not compacted, or 0 if all of it is so.
+    pub fn contiguous_since(&self) -> i64 {
+        self.compacted_revision().max(self.shared.revision_gaps.load().last().map_or(0, |gap| gap.end))
     }
 }
 

@@ -20,7 +20,7 @@ use crate::history::{self, ChangeRecords, ChangeRun, LaterChange};
 use crate::large_values::{Entries, LazyRecord, read_record, read_value};
 use crate::schema::{
     self, CHANGES, CURRENT, HEAD_KEY, HISTORY, Head, META, RecordCodec as _, StoredChange, StoredValue,
-    check_readable, corrupt_change, corrupt_record,
+    corrupt_change, corrupt_record,
 };
 use crate::shared::Shared;
 use crate::{
@@ -72,10 +72,10 @@ impl Store {
     fn get_at(&self, key: &[u8], at: i64) -> Result<Lookup, ReadError> {
         let shared = &*self.shared;
         let head = shared.head();
-        check_readable(&head, at)?;
+        shared.check_readable(&head, at)?;
         let record = history::record_at(shared, key, at);
         // A concurrent compaction may have removed part of the chain, or the value.
-        check_readable(&shared.head(), at)?;
+        shared.check_readable(&shared.head(), at)?;
         Ok(Lookup { revision: head.revision, record: record? })
     }
 
@@ -87,7 +87,7 @@ impl Store {
     pub fn range(&self, query: &RangeQuery, scan_budget: &ScanBudget<'_>) -> Result<Page, ReadError> {
         let view = View::new(&self.shared)?;
         let at = query.at.unwrap_or(view.head.revision);
-        check_readable(&view.head, at)?;
+        view.shared.check_readable(&view.head, at)?;
         let mut page = Page { revision: view.head.revision, at, items: Vec::new(), more: false, count: None };
         if query.count_only {
             page.count = Some(view.count(&Bounds::from_query(query), at, scan_budget)?);
@@ -139,7 +139,7 @@ impl Store {
     pub fn hash_at(&self, revision: i64) -> Result<u64, ReadError> {
         let shared = &*self.shared;
         let head = shared.head();
-        check_readable(&head, revision)?;
+        shared.check_readable(&head, revision)?;
         if revision == head.revision {
             return Ok(head.hash);
         }
@@ -154,7 +154,7 @@ impl Store {
             .transpose()
             .map_err(corrupt_change)?
             .filter(|change| change.main == revision);
-        check_readable(&shared.head(), revision)?;
+        shared.check_readable(&shared.head(), revision)?;
         last.map(|change| change.hash).ok_or_else(|| {
             ReadError::Storage(StorageError::Database {
                 action: "reading a state hash",

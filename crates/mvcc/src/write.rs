@@ -29,7 +29,7 @@ use crate::large_values::LazyRecord;
 use crate::lease::LeaseDelta;
 use crate::quota::QuotaDelta;
 use crate::range::{Source, Visitor};
-use crate::schema::{self, ChangeKind, HEAD_KEY, Head, check_readable};
+use crate::schema::{self, ChangeKind, HEAD_KEY, Head};
 use crate::shared::{Shared, WriteGuard};
 use crate::view::{Bounds, View};
 use crate::{LeaseChange, ReadError, Record, RevisionEvents, ScanBudget};
@@ -239,10 +239,12 @@ impl<'a> WriteSession<'a> {
         if revision > current {
             return Err(ReadError::FutureRevision { requested: revision, current });
         }
-        if revision < 0 || (revision <= compacted && compacted > 0) {
+        // The compacted revision must have a change, so a compaction in a gap extends to its end.
+        let gap_end = self.shared.gap_end(revision).filter(|end| *end >= compacted);
+        if gap_end.is_none() && (revision < 0 || (revision <= compacted && compacted > 0)) {
             return Err(ReadError::Compacted { requested: revision, oldest: self.log.head.oldest() });
         }
-        self.log.head.compacted = revision;
+        self.log.head.compacted = gap_end.unwrap_or(revision);
         // This also makes the batch non-empty, so that `commit` writes it.
         self.batch.put(self.families.meta, HEAD_KEY, &self.log.head.encode());
         Ok(())
@@ -256,13 +258,21 @@ impl<'a> WriteSession<'a> {
     ///
     /// [`Change::is_bump`]: crate::Change::is_bump
     pub fn bump_revision(&mut self, revision: i64) -> Result<bool, StorageError> {
+        let is_bumped = self.skip_to(revision)?;
+        if is_bumped {
+            self.log.head.compacted = revision;
+        }
+        Ok(is_bumped)
+    }
+
+    /// Like [`Self::bump_revision`], without the compaction.
+    pub(super) fn skip_to(&mut self, revision: i64) -> Result<bool, StorageError> {
         if revision <= self.log.head.revision {
             return Ok(false);
         }
         let mut events = self.committed.revisions.take();
         self.log.head.revision = revision - 1;
         self.change(ChangeKind::Delete, &Bytes::new(), None, None)?;
-        self.log.head.compacted = revision;
         if let Some(revisions) = &mut events {
             revisions.push(RevisionEvents::new(revision, Vec::new()));
         }
@@ -273,7 +283,7 @@ impl<'a> WriteSession<'a> {
     /// # Errors
     /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if `at` is not readable.
     pub(super) fn check_readable(&self, at: i64) -> Result<(), ReadError> {
-        check_readable(&self.log.head, at)
+        self.shared.check_readable(&self.log.head, at)
     }
 
     /// Starts collecting events, with previous records, for [`Committed::revisions`]. They stay in memory

@@ -4,6 +4,7 @@
 //! DATA/LOCK              held by the running process
 //! DATA/IDENTITY          format version, node id, cluster id (JSON)
 //! DATA/IDENTITY.old      identity before a recovery or a forced new cluster; marks that one happened
+//! DATA/committed-revision  where the revision gap of the last recovery begins
 //! DATA/FENCED            present if the node's cluster was replaced; `FENCED.lifted-ID` once that is lifted
 //! DATA/BALLAST           optional: reserved space, released to start on a full disk
 //! DATA/secret            the cluster secret, if an operator has put it here

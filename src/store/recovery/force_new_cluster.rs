@@ -220,15 +220,13 @@ pub fn complete_state(state: &Path) -> Result<(), StorageError> {
 }
 
 /// Prepares a restored store for clients that have seen later revisions: bumps it to `revision`,
-/// which no client can know, and compacts all earlier ones. Resets every lease that has not ended to its full
-/// TTL, because no client could renew it meanwhile. Returns the new revision.
+/// which no client can know. Keeps the history up to the revision `committed`, which is none of it for zero. Resets
+/// every lease that has not ended to its full TTL, because no client could renew it meanwhile. Returns the new revision.
 ///
 /// # Errors
 /// [`StorageError`] if storage fails.
-pub fn bump_revision(store: &Store, revision: i64) -> Result<i64, StorageError> {
-    let mut session = store.begin();
-    session.bump_revision(revision)?;
-    session.commit()?;
+pub fn bump_revision(store: &Store, committed: i64, revision: i64) -> Result<i64, StorageError> {
+    store.bump_with_gap(committed, revision)?;
     let (clock, mut after) = (store.lease_clock()?, i64::MIN);
     loop {
         let leases = store.leases(after, LEASES_PER_BATCH)?;

@@ -362,11 +362,9 @@ pub async fn finish_log(
     has_log: bool,
     options: &EngineOptions,
 ) -> Result<StateMachineStore, StorageError> {
-    let inflight = MemoryBudget::new(usize::MAX);
-    let failed = |reason: String| StorageError::Database { action: "applying the rest of the log", reason };
     if !has_log {
         let (_, durable_log) = watch::channel(None);
-        let mut store = StateMachineStore::open(data, options, durable_log, inflight)?;
+        let mut store = StateMachineStore::open(data, options, durable_log, MemoryBudget::new(usize::MAX))?;
         // Install a pending snapshot, as Openraft does in the case below.
         let newest = store.get_current_snapshot().await.map_err(|error| failed(error.to_string()))?;
         if let Some(newest) = newest.filter(|newest| newest.meta.last_log_id > store.applied_log_id()) {
@@ -375,11 +373,35 @@ pub async fn finish_log(
         }
         return Ok(store);
     }
+    replay_log(data, RocksLogStore::end, options).await
+}
+
+/// Applies the entries of the intact log in `data` that are known to be committed, as a start would, and returns the
+/// resulting revision.
+///
+/// # Errors
+/// [`StorageError`] if storage fails.
+pub async fn committed_revision(data: &DataDir, options: &EngineOptions) -> Result<i64, StorageError> {
+    let store = replay_log(data, RocksLogStore::committed, options).await?;
+    store.flush()?;
+    Ok(store.mvcc().revision())
+}
+
+fn failed(reason: String) -> StorageError {
+    StorageError::Database { action: "applying the rest of the log", reason }
+}
+
+/// Declares the log committed up to the entry that `end` selects, and applies it that far.
+async fn replay_log(
+    data: &DataDir,
+    end: fn(&RocksLogStore) -> Option<LogId>,
+    options: &EngineOptions,
+) -> Result<StateMachineStore, StorageError> {
     // No fatal hook is needed: closing the log reports a failed write, and nothing relies on it before that.
     let fatal: FatalHook = Arc::new(|_| {});
     let mut log = RocksLogStore::open(&data.log(), LogOptions::default(), fatal)?;
-    let mut store = StateMachineStore::open(data, options, log.durable(), inflight)?;
-    let end = log.end();
+    let mut store = StateMachineStore::open(data, options, log.durable(), MemoryBudget::new(usize::MAX))?;
+    let end = end(&log);
     log.save_committed(end).await.map_err(|error| failed(error.to_string()))?;
     let mut starting = StorageHelper::<TypeConfig, _, _>::new(&mut log, &mut store).with_id(data.node_id());
     let started = Box::pin(starting.get_initial_state()).await;

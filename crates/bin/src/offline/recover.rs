@@ -26,12 +26,13 @@ use kvorum::store::data_dir::{
 use kvorum::store::recovery::force_new_cluster::{
     ReplacedCluster, bump_revision, remove_log, set_former_archive,
 };
-use kvorum::store::recovery::inspect::{DataDirReport, Readability, finish_log};
+use kvorum::store::recovery::inspect::{DataDirReport, Readability, committed_revision, finish_log};
 use kvorum::store::recovery::marker::{RepairMarker, Stage};
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
 use kvorum::{Entry, NodeId};
 use kvorum_cli::{Format, OutputArgs, pluralize};
 use serde_json::{Value, json};
+use tokio::runtime::Runtime;
 
 use super::ENGINE_OPTIONS;
 use super::data_loss::{Risk, assess_risk};
@@ -539,6 +540,27 @@ impl SurvivingNode {
         ]
     }
 
+    /// Returns the last revision that the node knew to be committed, or an earlier one if its files are damaged.
+    fn committed_revision(&self, runtime: &Runtime, has_staged: bool) -> Result<i64, StorageError> {
+        /// Keeps the result for a rerun, because a recovery declares the whole log committed.
+        const FILE: &str = "committed-revision";
+        let Self { data, report, .. } = self;
+        if data.is_recovery_incomplete() {
+            return Ok(fs::read_to_string(data.root().join(FILE))
+                .ok()
+                .and_then(|text| text.parse().ok())
+                .unwrap_or(0));
+        }
+        // Opening the state would delete a staged one.
+        let revision =
+            if !has_staged && report.log == Readability::Intact && report.state == Readability::Intact {
+                runtime.block_on(committed_revision(data, &ENGINE_OPTIONS))?
+            } else {
+                report.revision
+            };
+        write_atomically(data.root(), FILE, revision.to_string().as_bytes()).map(|()| revision)
+    }
+
     /// Makes this node the only member of a new cluster. It is safe to interrupt at any point and rerun.
     fn recover(
         &self,
@@ -547,10 +569,11 @@ impl SurvivingNode {
         fence: bool,
     ) -> Result<Recovered, Failure> {
         let data = &self.data;
-        data.begin_recovery()?;
-        staged.map_or(Ok(()), |staged| staged.install(data))?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Failure::new("storage", error))?;
+        let committed = self.committed_revision(&runtime, staged.is_some())?;
+        data.begin_recovery()?;
+        staged.map_or(Ok(()), |staged| staged.install(data))?;
         let store =
             runtime.block_on(finish_log(data, self.report.log == Readability::Intact, &ENGINE_OPTIONS))?;
         // The log is deleted below, so this is the last chance to stop without losing anything.
@@ -564,7 +587,7 @@ impl SurvivingNode {
         }
         let revision = store.mvcc().revision();
         let verified = staged.map(|_| store.mvcc().verify_hash_chain()).transpose()?;
-        let bumped = bump_revision(&store.mvcc(), unseen_revision(revision))?;
+        let bumped = bump_revision(&store.mvcc(), committed.min(revision), unseen_revision(revision))?;
         let auth_enabled = load_auth_store(&store.mvcc())?.is_enabled();
         set_former_archive(
             &store.mvcc(),

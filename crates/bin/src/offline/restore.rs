@@ -161,7 +161,7 @@ impl Restored {
         let bumped = if args.source.keep_revisions {
             revision
         } else {
-            bump_revision(&store, unseen_revision(origin.newest()))?
+            bump_revision(&store, 0, unseen_revision(origin.newest()))?
         };
         let (auth_enabled, alarms) = (load_auth_store(&store)?.is_enabled(), store.alarms());
         // Always overwrite it: the source may record a predecessor of its own.

@@ -16,7 +16,6 @@ use kvorum_core::keyspace::{KeyRange, RangeRequest, RangeResult};
 
 use crate::large_values::LazyRecord;
 use crate::range::{ITEM_BYTES, ScanItem, Source, read_range, read_txn, size};
-use crate::schema::check_readable;
 use crate::view::View;
 use crate::{KeyValue, PinnedView, ReadError, Record, ResponseBudget, ScanBudget, history};
 
@@ -64,7 +63,7 @@ impl PinnedView {
     ) -> Result<(i64, RangeResult, Option<RangeTail>), ReadError> {
         let mut reader = Reader { pinned: self, paging, response_budget, scan_budget, page_bytes: 0 };
         self.with(|view| {
-            check_readable(&view.head, request.at.unwrap_or(view.head.revision))?;
+            view.shared.check_readable(&view.head, request.at.unwrap_or(view.head.revision))?;
             let (head, tail) = reader.read(view, request)?;
             Ok((view.head.revision, head, tail))
         })

@@ -10,7 +10,6 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
 
-use crate::schema::check_readable;
 use crate::view::{Bounds, View};
 use crate::{Page, RangeQuery, ReadError, ScanBudget, Store};
 
@@ -51,7 +50,7 @@ impl Store {
     ) -> Result<SalvagedRange, ReadError> {
         let view = View::new(&self.shared)?;
         let at = query.at.unwrap_or(view.head.revision);
-        check_readable(&view.head, at)?;
+        view.shared.check_readable(&view.head, at)?;
         let mut page = Page { revision: view.head.revision, at, items: Vec::new(), more: false, count: None };
         let corruption = match view.fill(query, scan_budget, &mut page) {
             Err(ReadError::Storage(error)) if error.is_corruption() => error,

@@ -77,3 +77,38 @@ fn batch_reports_events_before_and_after_bump() {
     let record = store.get(b"a", None).unwrap().record.unwrap();
     assert_eq!((record.create_revision, record.mod_revision, record.version), (2, 51, 2));
 }
+
+#[test]
+fn revision_gaps_are_unreadable_and_leave_the_other_history() {
+    let (dir, store) = fresh();
+    let committed = put(&store, "k", "committed");
+    put(&store, "k", "uncommitted");
+    store.bump_with_gap(committed, 100).unwrap();
+    store.bump_with_gap(put(&store, "k", "recovered"), 200).unwrap();
+    drop(store);
+    let store = open(dir.path());
+    for (at, expected) in [(2, "committed"), (100, "uncommitted"), (101, "recovered"), (200, "recovered")] {
+        assert_eq!(value(&store, "k", Some(at)).unwrap(), expected);
+    }
+    for (at, end) in [(3, 100), (99, 100), (102, 200), (199, 200)] {
+        assert!(
+            matches!(store.get(b"k", Some(at)), Err(ReadError::Compacted { oldest, .. }) if oldest == end),
+            "{at}"
+        );
+    }
+    let events = store.events(3, 10, usize::MAX, None).unwrap();
+    let events: Vec<_> = events.iter().map(|events| (events.revision, events.events.len())).collect();
+    assert_eq!(events, [(3, 1), (100, 0), (101, 1), (200, 0)]);
+    assert_eq!(store.verify_hash_chain().unwrap(), 5);
+    assert_eq!(store.dump().unwrap().compacted(), 200);
+
+    for (revision, succeeds, compacted) in
+        [(50, true, 100), (60, true, 100), (101, true, 101), (70, false, 101)]
+    {
+        let mut session = store.begin();
+        assert_eq!(session.compact(revision).is_ok(), succeeds, "{revision}");
+        session.commit().unwrap();
+        assert_eq!(store.compacted_revision(), compacted);
+        store.verify_hash_chain().unwrap();
+    }
+}
