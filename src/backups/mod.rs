@@ -26,6 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use self::archiver::progress::Progress;
 use self::catalog_cache::CatalogCache;
 use self::revision_times::RevisionTimes;
+pub use self::revision_times::last_revision_time;
 use crate::admission::overload::OverloadReporter;
 use crate::consensus::Consensus;
 use crate::context::NodeContext;

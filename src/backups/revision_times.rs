@@ -198,6 +198,11 @@ impl Samples {
     }
 }
 
+/// Returns the last sample that the member of `cluster` in the data directory `dir` has saved, if any.
+pub fn last_revision_time(dir: &Path, cluster: ClusterId) -> Option<Mark> {
+    RevisionTimes::open(dir).all(cluster).pop()
+}
+
 /// Samples the revision until `state` returns `None`. `state` returns the cluster id, if any, and the local
 /// revision. It is called for each sample, so that the sleeping task keeps nothing open.
 pub(super) async fn run(

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::cli::Cli;
 use crate::rollback::{make_node_1_leader, roll_back, take_copy};
 use crate::support::cluster::{Builder, TestCluster};
+use crate::support::eventually;
 use crate::support::node::copy_dir;
 
 /// Returns the output of `recover` for `directories`, and checks that its JSON output agrees.
@@ -210,4 +211,28 @@ async fn recover_keeps_the_history_up_to_the_last_committed_revision() {
         assert_eq!(seen, (from..=4).chain([bumped + 1]).collect::<Vec<_>>());
     }
     cli.ok(&["compact", "1000"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recover_reports_the_last_write_and_an_archive_that_is_ahead() {
+    let archive = tempfile::tempdir().unwrap();
+    let builder =
+        Builder::new().options(|options| options.archive_url = Some(archive.path().display().to_string()));
+    let mut cluster = builder.bootstrap(1).await;
+    cluster.add_node(2).await;
+    cluster.add_learner(1, 2).await.ok();
+    let times = cluster.node(2).data_dir().join("revision-times");
+    eventually("a time is recorded", async || times.metadata().map_err(|error| error.to_string())).await;
+    let standby = stop(&mut cluster, 2);
+    write(&cluster, 1).await;
+    let cli = Cli::new(&cluster);
+    let report = async |dir: &PathBuf, expected: &str| {
+        let mut command = cli.command(&["recover", "--data-dir", dir.to_str().unwrap()]);
+        let output = command.env("KVORUM_ARCHIVE_URL", archive.path()).output().await.unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        if text.contains(expected) { Ok(()) } else { Err(text) }
+    };
+    report(&standby, "last recorded write: revision 1 at 20").await.unwrap();
+    eventually("the archive is ahead", async || report(&standby, "with revision 6 of 20").await).await;
+    report(&stop(&mut cluster, 1), "has no later entries").await.unwrap();
 }

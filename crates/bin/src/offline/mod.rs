@@ -36,6 +36,7 @@ mod revision_bump;
 mod select_cluster;
 mod source;
 mod staging_dir;
+mod staleness;
 #[cfg(test)]
 mod tests;
 mod unfence;

@@ -11,26 +11,30 @@ use kvorum::store::recovery::inspect::DataDirReport;
 
 use super::report::Failure;
 
-/// Returns the reason not to recover `data`, if a quorum of its cluster responds. The credentials come from the
-/// configuration `file` and the environment, as the node's do.
-pub(super) fn objection(
-    data: &Arc<DataDir>,
-    report: &DataDirReport,
-    file: Option<&Path>,
-) -> Result<Option<Failure>, Failure> {
-    let invalid = |error: &dyn std::fmt::Display| {
-        Failure::new("invalid_input", format!("cannot contact the other members: {error}"))
-            .hint("correct --config and the KVORUM_ variables, or add --force to skip this check")
-    };
+fn invalid(error: &dyn std::fmt::Display) -> Failure {
+    Failure::new("invalid_input", format!("cannot contact the other members: {error}"))
+        .hint("correct --config and the KVORUM_ variables, or add --force to skip this check")
+}
+
+/// Loads the configuration of the node in `data` from `file` and the environment, as the node does.
+pub(super) fn node_config(data: &DataDir, file: Option<&Path>) -> Result<Config, Failure> {
     let matches = ServeArgs::augment_args(clap::Command::new("kvorum")).try_get_matches_from(["kvorum"]);
     let mut args =
         matches.and_then(|it| ServeArgs::from_arg_matches(&it)).map_err(|error| invalid(&error))?;
     args.config = file.map(Path::to_owned).or(args.config);
     (args.options.id, args.options.data_dir) = (Some(data.node_id()), Some(data.root().to_owned()));
-    let config = Config::load(args).map_err(|error| invalid(&error))?;
+    Config::load(args).map_err(|error| invalid(&error))
+}
+
+/// Returns the reason not to recover `data`, if a quorum of its cluster responds to the credentials in `config`.
+pub(super) fn objection(
+    data: &Arc<DataDir>,
+    report: &DataDirReport,
+    config: &Config,
+) -> Result<Option<Failure>, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| invalid(&error))?;
-    let found = runtime.block_on(running_quorum(&config, data, report.membership()));
+    let found = runtime.block_on(running_quorum(config, data, report.membership()));
     // Do not wait for a name lookup that hangs.
     runtime.shutdown_background();
     let Some(RunningQuorum { voters, is_certain }) = found.map_err(|error| invalid(&error))? else {

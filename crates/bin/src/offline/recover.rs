@@ -36,10 +36,11 @@ use tokio::runtime::Runtime;
 
 use super::ENGINE_OPTIONS;
 use super::data_loss::{Risk, assess_risk};
-use super::quorum_check::objection;
+use super::quorum_check::{node_config, objection};
 use super::report::{Failure, Report};
 use super::restore::next_steps;
 use super::revision_bump::{revision_warnings, unseen_revision};
+use super::staleness::{compare_archive, last_write};
 
 /// Text at the end of the command's help.
 pub(crate) const HELP: &str = "Examples:
@@ -72,7 +73,7 @@ pub(crate) struct RecoverArgs {
     /// Create the new cluster; without this, nothing is changed
     #[arg(long)]
     yes: bool,
-    /// The node's configuration file, whose secret and certificates are used to contact the other members
+    /// The node's configuration file, with which the other members and the archive are contacted
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Recover even if a quorum of the old cluster is running
@@ -136,7 +137,15 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     let interrupted = all.iter().find(|node| node.data.is_recovery_incomplete());
     // An interrupted recovery has passed this check, and its node cannot start until it completes.
     let is_checked = !args.force && interrupted.is_none();
-    let objection = is_checked.then(|| objection(&chosen.data, &chosen.report, args.config.as_deref()));
+    let config = node_config(&chosen.data, args.config.as_deref());
+    let (archive_ahead, archive_line) = config
+        .iter()
+        .find_map(|config| config.archive.as_ref())
+        .map(|archive| {
+            compare_archive(archive, chosen.cluster_state.cluster_id, end.map_or(0, |end| end.index))
+        })
+        .unzip();
+    let objection = is_checked.then(|| objection(&chosen.data, &chosen.report, &config?));
     let objection = objection.transpose()?.flatten();
 
     let dir = chosen.data.root().display().to_string();
@@ -149,7 +158,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         None => format!("Selected {dir}, which has the most up-to-date log."),
     });
     lines.extend(source.as_ref().map(|source| describe_source(source, &others)));
-    lines.extend(chosen.warnings(risk, beyond.last()));
+    lines.extend(chosen.warnings(risk, beyond.last()).into_iter().chain(archive_line));
     // Skip this advice if a recovery has begun or --yes was given: the nodes can no longer start as they
     // were.
     if has_quorum && interrupted.is_none() && !args.yes {
@@ -159,6 +168,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         "data_dirs": all.iter().map(SurvivingNode::json).collect::<Vec<_>>(),
         "chosen": dir,
         "may_lack_writes": risk.is_some(),
+        "archive_ahead": archive_ahead.flatten(),
         "has_quorum": has_quorum,
         "quorum_running": objection.is_some(),
         "is_interrupted": interrupted.is_some(),
@@ -209,6 +219,9 @@ fn execute(
     let warnings = revision_warnings(bumped);
     lines.extend(warnings.iter().map(|warning| format!("note: {warning}")));
     lines.push("clients that held locks must restart".to_owned());
+    if auth_enabled {
+        lines.push("recent changes to users and roles may be lost; check `kvorum user list`".to_owned());
+    }
     lines.extend(chosen.former_member_warnings(fence));
     lines.extend(next_steps(
         chosen.data.root(),
@@ -616,6 +629,7 @@ impl SurvivingNode {
             if votes { format!("{id} at {addr}") } else { format!("{id} at {addr} (learner)") }
         });
         lines.push(format!("  members: {}", members.collect::<Vec<_>>().join(", ")));
+        lines.extend(last_write(data.root(), cluster));
         if report.log == Readability::Missing {
             lines.push("  its log is missing: only the applied state is available".to_owned());
         }
