@@ -337,6 +337,15 @@ impl AdmissionController {
         written.map_err(|limited| self.rate_error(RequestClass::Writes, requester, &limited))
     }
 
+    /// Returns whether a caller other than `caller` has a request that may be waiting for apply.
+    pub(crate) fn has_other_waiters(&self, caller: FlowKey) -> bool {
+        let ConcurrencyLimiter { reads, writes, administration, .. } = &self.concurrency;
+        [reads, writes, administration].into_iter().any(|usage| {
+            let is_active = usage.callers.get(caller, Arc::default).load(Ordering::Relaxed) > 0;
+            usage.active_callers.load(Ordering::Relaxed) > usize::from(is_active)
+        })
+    }
+
     /// Returns whether a limit of written bytes applies to `requester`.
     pub(crate) fn has_byte_limit(&self, requester: Requester<'_>) -> bool {
         self.rate_limiter.byte_buckets(requester).next().is_some()

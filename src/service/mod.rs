@@ -44,6 +44,7 @@ use crate::maintenance::Maintenance;
 use crate::members::Members;
 pub use crate::members::bootstrap::join::{JoinRejected, JoinRequest};
 pub use crate::members::changes::list::ClusterMember;
+use crate::memory_budget::PerFlow;
 use crate::openraft_network::Inbound;
 use crate::watch::{WatchHub, WatchOptions};
 pub use auth::credentials::Credentials;
@@ -78,7 +79,7 @@ pub struct Service {
     authenticator: PasswordAuthenticator,
     /// Admission control for client requests.
     pub admission: Arc<AdmissionController>,
-    apply_windows: caller::apply_time::ApplyWindows,
+    apply_accounts: PerFlow<caller::apply_time::ApplyAccount>,
     stats: Stats,
     /// The result of the last periodic comparison of the members' settings.
     config_check: Mutex<ConfigCheck>,
@@ -126,7 +127,7 @@ impl Service {
             watch,
             authenticator,
             admission,
-            apply_windows: caller::apply_time::ApplyWindows::default(),
+            apply_accounts: PerFlow::default(),
             stats,
             config_check: Mutex::default(),
         });

@@ -338,6 +338,21 @@ impl SharedNode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn root_overtakes_the_scans_of_the_only_other_user() {
+    let node = SharedNode::start().await;
+    let mut ops = vec![node.quiet.scan("small/"); 8];
+    ops.push(json!({ "put": { "key": node.quiet.key("k"), "value": "" } }));
+    let put = async || node.cluster.put(1, "k", "v").await.ok().json()["revision"].as_i64().unwrap();
+    let before = put().await;
+    let requests = node.quiet.flood(SLOTS, "POST", "/v1/txn", &json!({ "then": ops }).to_string());
+    node.await_gauge(r#"requests_in_flight{class="writes"}"#, |pending| pending >= SLOTS / 2).await;
+    assert!(put().await - before <= SLOTS as i64, "the put has waited for the whole burst");
+    for response in requests.join_all().await {
+        response.ok();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn quiet_user_is_served_beside_each_kind_of_noisy_user() {
     let node = SharedNode::start().await;
     node.scans("deleter", 500).await;

@@ -447,23 +447,6 @@ impl Store {
         Ok((view.head.revision, result))
     }
 
-    /// Visits the keys of `ranges`, each at its revision or the current one, only to charge them to `scan_budget`.
-    ///
-    /// # Errors
-    /// [`ReadError::Stopped`] if `scan_budget` stops the scan, and [`ReadError::Storage`] if the storage fails.
-    pub fn trial_scan(
-        &self,
-        ranges: &[(KeyRange, Option<i64>)],
-        scan_budget: &ScanBudget<'_>,
-    ) -> Result<(), ReadError> {
-        let view = View::new(&self.shared)?;
-        ranges.iter().try_for_each(|(keys, at)| {
-            scan_budget.begin_range(keys)?;
-            let at = at.filter(|at| view.shared.check_readable(&view.head, *at).is_ok());
-            Source::walk(&view, keys, at, false, scan_budget, &mut |_| Ok(ControlFlow::Continue(())))
-        })
-    }
-
     /// Runs a read-only transaction at a single revision. If `response_budget` runs out, the affected ranges
     /// are marked as truncated.
     ///

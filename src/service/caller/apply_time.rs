@@ -1,233 +1,240 @@
 //! Shares the time of the state machine between callers.
 //!
 //! Every replica applies one command at a time and cannot preempt it, and a small transaction may scan or delete a
-//! million keys. In a shared cluster, a trial scan therefore estimates the time of such a transaction. It is proposed
-//! only when its caller's transactions in flight add up to no more than [`WINDOW_US`], or it is the only one.
+//! million keys. Its cost is known only afterwards, so two rules apply to such writes:
+//!
+//! - A caller has a *window* of them in flight, which keeps apply busy but the log short. Each counts as long as the
+//!   caller's last ones took, and at least [`MIN_READ_US`] per read, because the next may be unlike those.
+//! - The time that one took while another caller waited becomes *debt*, which delays the caller's next ones.
+//!
+//! Renewals and operations on a single key are subject to neither.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::Bytes;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use super::{Caller, MAX_READ_TIMEOUT};
-use crate::auth::{AuthStore, ROOT};
 use crate::command::{Command, Op, Target, Txn, Write};
 use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::{Error, RETRY_AFTER};
 use crate::keyspace::KeyRange;
-use crate::memory_budget::{AtomicFlowKey, FlowKey, PerFlow};
-use crate::mvcc::{ScanBudget, Store};
 use crate::overload_limit::LimitKind;
-use crate::service::Service;
 
-/// The estimated apply time that one caller may have in flight on a node, in microseconds.
-const WINDOW_US: usize = 100_000;
-/// The least that a range counts, in microseconds, because writes in flight may fill it.
-const MIN_RANGE_US: usize = 400;
-/// Roughly what apply scans and loads in a microsecond.
-const KEYS_PER_US: usize = 4;
-const BYTES_PER_US: usize = 1 << 10;
-/// Number of keys of a revoked lease that take the whole window.
-const LEASE_KEYS_PER_WINDOW: usize = 2_000;
-/// A transaction needs no estimate if it reads only this many single keys, with values of this many bytes.
-const MAX_POINT_READS: usize = 16;
-const MAX_POINT_BYTES: usize = 256 << 10;
-/// Number of polling intervals after which the trial stops, and the transaction takes the whole window.
-const MAX_TRIAL_INTERVALS: u64 = 4;
+/// The apply time that one caller may have in flight on a node, in microseconds.
+const WINDOW_US: u32 = 100_000;
+/// Number of reads that a range or a lease revocation counts as.
+const READS_PER_RANGE: u32 = 16;
+/// The least that a read counts, so that at most 64 ranges are in flight.
+const MIN_READ_US: u32 = WINDOW_US / (64 * READS_PER_RANGE);
+/// What a read counts until the caller's first one is measured.
+const INITIAL_READ_US: u32 = 8 * MIN_READ_US;
+/// Number of reads that an operation on a single key may need: it compares, gets and replaces the value.
+const SINGLE_KEY_READS: u32 = 3;
+/// Maximum debt. A stall of the machine is measured as apply time too.
+const MAX_DEBT: Duration = Duration::from_secs(1);
+/// Less debt than this delays nothing, so that short writes do not wait for timers.
+const TOLERATED_DEBT: Duration = Duration::from_millis(20);
 /// Time after which an abandoned write is taken to be committed, if it ever will be.
 const COMMIT_TIME: Duration = Duration::from_millis(250);
 
-/// The windows of all callers.
-#[derive(Default)]
-pub(in crate::service) struct ApplyWindows {
-    windows: PerFlow<Semaphore>,
-    /// Held by the first of the writes that wait for a window.
-    queues: PerFlow<Mutex<()>>,
-    /// Who has written through this node so far.
-    writers: AtomicFlowKey,
+/// One caller's window and debt.
+pub(in crate::service) struct ApplyAccount {
+    window: Arc<Semaphore>,
+    /// Held by the first of the writes that wait.
+    queue: tokio::sync::Mutex<()>,
+    /// What the next read counts, in microseconds.
+    read_us: Mutex<u32>,
+    /// When the debt will be paid.
+    paid_at: Mutex<Instant>,
 }
 
-impl ApplyWindows {
-    /// Returns whether two users besides `root` have access to keys, or without users two addresses have written.
-    fn is_shared(&self, auth_store: &AuthStore) -> bool {
-        if !auth_store.is_enabled() {
-            return self.writers.get() == FlowKey::SEVERAL;
+impl Default for ApplyAccount {
+    fn default() -> Self {
+        Self {
+            window: Arc::new(Semaphore::new(WINDOW_US as usize)),
+            queue: tokio::sync::Mutex::default(),
+            read_us: Mutex::new(INITIAL_READ_US),
+            paid_at: Mutex::new(Instant::now()),
         }
-        let grants_keys =
-            |role: &String| role == ROOT || auth_store.role(role).is_ok_and(|it| !it.permissions.is_empty());
-        auth_store
-            .users()
-            .filter(|(name, user)| *name != ROOT && user.roles.iter().any(grants_keys))
-            .nth(1)
-            .is_some()
+    }
+}
+
+impl ApplyAccount {
+    /// Waits until a write of so many `reads` may be proposed.
+    async fn acquire(&self, reads: u32) -> Option<OwnedSemaphorePermit> {
+        let _first = self.queue.lock().await;
+        // Two always fit, so that one is replicated while the other is applied.
+        let weight = reads.saturating_mul(*self.read_us.lock()).min(WINDOW_US / 2);
+        let permit = Arc::clone(&self.window).acquire_many_owned(weight).await.ok();
+        let paid_at = *self.paid_at.lock();
+        if paid_at > Instant::now() + TOLERATED_DEBT {
+            tokio::time::sleep_until(paid_at).await;
+        }
+        permit
+    }
+
+    /// Records the time that a write of so many `reads` took to apply.
+    fn charge(&self, reads: u32, took: Duration, has_delayed_others: bool) {
+        let (took, mut read_us) = (took.min(MAX_DEBT), self.read_us.lock());
+        *read_us = (took.as_micros() as u32 / reads).max(*read_us / 2).max(MIN_READ_US);
+        if has_delayed_others {
+            let (now, mut paid_at) = (Instant::now(), self.paid_at.lock());
+            *paid_at = (now.max(*paid_at) + took).min(now + MAX_DEBT);
+        }
     }
 }
 
 /// A write's part of its caller's window.
 pub(super) struct ApplyPermit<'a> {
-    service: &'a Service,
-    permit: Option<OwnedSemaphorePermit>,
+    caller: &'a Caller,
+    /// Charges the measured time, and releases the part.
+    settle: Option<Box<dyn FnOnce() + Send + Sync>>,
 }
 
 impl ApplyPermit<'_> {
     /// Releases the permit of a write that is known to be applied or rejected.
     pub(super) fn release(mut self) {
-        self.permit = None;
+        if let Some(settle) = self.settle.take() {
+            settle();
+        }
     }
 }
 
 impl Drop for ApplyPermit<'_> {
     fn drop(&mut self) {
         // A proposed write completes even if its client is gone.
-        if let Some(permit) = self.permit.take() {
-            let (consensus, deadline) = (Arc::clone(&self.service.consensus), self.service.node.deadline());
-            self.service.node.runtime.spawn(async move {
+        if let Some(settle) = self.settle.take() {
+            let service = &self.caller.service;
+            let (consensus, deadline) = (Arc::clone(&service.consensus), service.node.deadline());
+            service.node.runtime.spawn(async move {
                 tokio::time::sleep(COMMIT_TIME).await;
                 let _ = consensus.wait_for(Consistency::Linearizable, deadline).await;
-                drop(permit);
+                settle();
             });
         }
     }
 }
 
-/// What a write may access. Both branches of a transaction count, since a write in flight may change the choice.
-#[derive(Default)]
-struct Footprint {
-    /// The keys that are read, each with its revision unless that is the current one.
-    reads: Vec<(KeyRange, Option<i64>)>,
-    /// The single keys whose values are loaded.
-    values: Vec<Bytes>,
-    puts: usize,
-    /// Whether a put writes the key's old value again.
-    keeps_values: bool,
-    revoked_lease: Option<i64>,
+/// Counts the reads of `txn`, in its larger branch, whose cost does not show in its size.
+fn count_reads(txn: &Txn) -> u32 {
+    let reads = |keys: &KeyRange, loads_value: bool| {
+        if matches!(keys, KeyRange::One(_)) { loads_value.into() } else { READS_PER_RANGE }
+    };
+    let op_reads = |op: &Op| match op {
+        Op::Range(range) => reads(&range.keys, true),
+        Op::Delete(delete) => reads(&delete.keys, delete.want_previous),
+        Op::Put(put) => (put.value.is_none() || put.want_previous).into(),
+        Op::Txn(nested) => count_reads(nested),
+    };
+    let compares = txn.compares.iter().map(|it| reads(&it.keys, matches!(it.target, Target::Value(_))));
+    compares.sum::<u32>()
+        + u32::max(txn.success.iter().map(op_reads).sum(), txn.failure.iter().map(op_reads).sum())
 }
 
-impl Footprint {
-    fn add(&mut self, txn: &Txn) {
-        for compare in &txn.compares {
-            self.add_read(&compare.keys, None, matches!(compare.target, Target::Value(_)));
-        }
-        for op in txn.success.iter().chain(&txn.failure) {
-            match op {
-                Op::Range(range) => self.add_read(&range.keys, range.at, true),
-                Op::Delete(delete) => self.add_read(&delete.keys, None, delete.want_previous),
-                Op::Put(put) if put.value.is_some() => self.puts += 1,
-                Op::Put(put) => {
-                    self.keeps_values = true;
-                    self.add_read(&KeyRange::One(put.key.clone()), None, true);
-                }
-                Op::Txn(nested) => self.add(nested),
-            }
-        }
+/// Returns whether `is_wanted` holds for any operation of `write`, however deeply nested.
+pub(super) fn has_op(write: &Write, is_wanted: fn(&Op) -> bool) -> bool {
+    fn search(txn: &Txn, is_wanted: fn(&Op) -> bool) -> bool {
+        let found =
+            |op: &Op| if let Op::Txn(nested) = op { search(nested, is_wanted) } else { is_wanted(op) };
+        txn.success.iter().chain(&txn.failure).any(found)
     }
-
-    fn add_read(&mut self, keys: &KeyRange, at: Option<i64>, loads_value: bool) {
-        self.reads.push((keys.clone(), at));
-        if let (KeyRange::One(key), true) = (keys, loads_value) {
-            self.values.push(key.clone());
-        }
-    }
-
-    fn ranges(&self) -> usize {
-        self.reads.iter().filter(|read| !matches!(read, (KeyRange::One(_), None))).count()
-    }
-
-    fn value_bytes(&self, store: &Store) -> usize {
-        self.values.iter().flat_map(|key| store.value_len(key)).flatten().sum()
-    }
-
-    /// Returns whether it needs no estimate. A compare-and-swap does not even need a lookup.
-    fn is_small(&self, store: &Store) -> bool {
-        self.revoked_lease.is_none()
-            && self.reads.len() <= MAX_POINT_READS
-            && self.ranges() == 0
-            && ((self.values.len() <= 1 && !self.keeps_values) || self.value_bytes(store) <= MAX_POINT_BYTES)
-    }
-
-    /// Estimates the apply time in microseconds. Scans are timed, because tombstones cannot be counted.
-    fn estimate(&self, store: &Store) -> usize {
-        if let Some(lease) = self.revoked_lease {
-            let keys = store.lease_keys(lease, None, LEASE_KEYS_PER_WINDOW).map_or(0, |keys| keys.len());
-            return keys * WINDOW_US / LEASE_KEYS_PER_WINDOW;
-        }
-        let base =
-            self.ranges() * (MIN_RANGE_US + self.puts / KEYS_PER_US) + self.value_bytes(store) / BYTES_PER_US;
-        let started = Instant::now();
-        let spent = || base + started.elapsed().as_micros() as usize;
-        let may_continue = |intervals| intervals < MAX_TRIAL_INTERVALS && spent() < WINDOW_US;
-        store.trial_scan(&self.reads, &ScanBudget::polled(&may_continue)).map_or(WINDOW_US, |()| spent())
-    }
+    matches!(write, Write::Txn(txn) if search(txn, is_wanted))
 }
 
 impl Caller {
-    /// Waits until `command` fits in the caller's window. Returns `None` if it need not.
+    /// Waits until `command` fits in the caller's window, and its debt is paid. Returns `None` if it need not.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] if the request times out first.
+    /// [`Error::Overloaded`] if the client's deadline passes first.
     pub(super) async fn acquire_apply_time(
         &self,
         command: &Command,
     ) -> Result<Option<ApplyPermit<'_>>, Error> {
-        let service @ Service { node, apply_windows, admission, .. } = &*self.service;
-        apply_windows.writers.include(self.flow_key());
-        let is_shared = || apply_windows.is_shared(&node.state_machine.auth_store());
-        let (mut footprint, has_byte_limit) =
-            (Footprint::default(), admission.has_byte_limit(self.requester(&command.principal)));
-        if let Write::LeaseRevoke { id } = command.write {
-            footprint.revoked_lease = is_shared().then_some(id);
-        } else if let Write::Txn(txn) = &command.write
-            && (has_byte_limit || is_shared())
-        {
-            footprint.add(txn);
+        let (node, admission, flow_key) = (&self.service.node, &self.service.admission, self.flow_key());
+        let reads = if let Write::Txn(txn) = &command.write {
+            count_reads(txn)
         } else {
-            return Ok(None);
-        }
+            READS_PER_RANGE * u32::from(matches!(command.write, Write::LeaseRevoke { .. }))
+        };
         // A kept value counts against that limit with its current size, which a write in flight may change. Only one
         // such put at a time can therefore be undercharged.
-        let is_exclusive = has_byte_limit && footprint.keeps_values;
-        if !is_exclusive && footprint.is_small(&node.state_machine.mvcc()) {
+        let is_exclusive = has_op(&command.write, |op| matches!(op, Op::Put(put) if put.value.is_none()))
+            && admission.has_byte_limit(self.requester(&command.principal));
+        if reads <= SINGLE_KEY_READS && !is_exclusive {
             return Ok(None);
         }
         // Nobody retries the cleanup after an abandoned lock.
-        let deadline = if self.is_exempt { Deadline::after(MAX_READ_TIMEOUT) } else { self.deadline() };
-        let acquire = Box::pin(self.wait_for_window(Arc::new(footprint), is_exclusive, deadline));
-        if let Ok(permit @ Some(_)) = tokio::time::timeout_at(deadline.at, acquire).await {
-            return Ok(Some(ApplyPermit { service, permit }));
-        }
-        let reason =
-            format!("node {} has too many writes from this caller that scan or delete many keys", node.id());
-        Err(admission.overload.reject_with(
-            LimitKind::FairShare,
-            Some(RequestClass::Writes),
-            reason,
-            RETRY_AFTER,
-        ))
+        let deadline = if self.is_exempt {
+            Deadline::after(MAX_READ_TIMEOUT)
+        } else {
+            self.read_deadline(self.deadline())
+        };
+        let account = self.service.apply_accounts.get(flow_key, Arc::default);
+        let acquire = Box::pin(async {
+            if is_exclusive {
+                Arc::clone(&account.window).acquire_many_owned(WINDOW_US).await.ok()
+            } else {
+                account.acquire(reads).await
+            }
+        });
+        let Ok(Some(permit)) = tokio::time::timeout_at(deadline.at, acquire).await else {
+            let reason = format!(
+                "node {} has too many writes from this caller that scan or delete many keys",
+                node.id()
+            );
+            return Err(admission.overload.reject_with(
+                LimitKind::FairShare,
+                Some(RequestClass::Writes),
+                reason,
+                RETRY_AFTER,
+            ));
+        };
+        let (measurement, admission) =
+            (node.state_machine.apply_timer().measure(&command.encode()), Arc::clone(admission));
+        let settle = move || {
+            if let Some(took) = *measurement.lock() {
+                account.charge(reads, took, admission.has_other_waiters(flow_key));
+            }
+            drop(permit);
+        };
+        Ok(Some(ApplyPermit { caller: self, settle: Some(Box::new(settle)) }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    /// Returns how many writes with one range may be proposed at once.
+    fn admitted(account: &ApplyAccount) -> usize {
+        let acquire = || tokio::task::unconstrained(account.acquire(READS_PER_RANGE)).now_or_never();
+        let permits: Vec<_> = std::iter::from_fn(acquire).collect();
+        permits.len()
     }
 
-    async fn wait_for_window(
-        &self,
-        footprint: Arc<Footprint>,
-        is_exclusive: bool,
-        deadline: Deadline,
-    ) -> Option<OwnedSemaphorePermit> {
-        let (caller, ApplyWindows { windows, queues, .. }) = (self.flow_key(), &self.service.apply_windows);
-        let (window, queue) =
-            (windows.get(caller, || Arc::new(Semaphore::new(WINDOW_US))), queues.get(caller, Arc::default));
-        let estimate = || {
-            let footprint = Arc::clone(&footprint);
-            self.service.node.scan(caller, deadline, move |store, _| {
-                Ok(if is_exclusive { WINDOW_US } else { footprint.estimate(store).min(WINDOW_US) } as u32)
-            })
-        };
-        if let Ok(permit) = Arc::clone(&window).try_acquire_many_owned(estimate().await.ok()?) {
-            return Some(permit);
+    #[tokio::test]
+    async fn window_follows_the_measured_time_and_recovers_from_a_stall() {
+        let account = ApplyAccount::default();
+        assert_eq!(admitted(&account), 8);
+        for (millis, times, expected) in [(0, 3, 64), (10, 1, 10), (60_000, 1, 2), (0, 10, 64)] {
+            (0..times).for_each(|_| account.charge(READS_PER_RANGE, Duration::from_millis(millis), false));
+            assert_eq!(admitted(&account), expected, "{millis} ms");
         }
-        // The keys may change during the wait, so the estimate is made again at its end.
-        let _first = queue.lock().await;
-        window.acquire_many_owned(estimate().await.ok()?).await.ok()
+    }
+
+    #[tokio::test]
+    async fn debt_is_capped_and_delays_the_next_write() {
+        let (account, started) = (ApplyAccount::default(), Instant::now());
+        (0..10).for_each(|_| account.charge(READS_PER_RANGE, Duration::from_secs(60), true));
+        assert!(*account.paid_at.lock() <= Instant::now() + MAX_DEBT);
+        assert!(account.acquire(READS_PER_RANGE).await.is_some());
+        assert!(started.elapsed() + TOLERATED_DEBT >= MAX_DEBT);
     }
 }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::StateMachineStore;
+use super::apply_timer::ApplyTimer;
 use crate::auth::AuthStore;
 use crate::command::Outcomes;
 use crate::error::StorageError;
@@ -51,6 +52,7 @@ pub(super) struct Applier {
     /// The node's memory budget, to which write responses are charged.
     inflight: Arc<MemoryBudget>,
     slow: Mutex<SlowWarning>,
+    timer: ApplyTimer,
     /// Set once the `ApplyTwice` mutant has nothing left to apply twice.
     has_applied: AtomicBool,
 }
@@ -64,7 +66,15 @@ impl Applier {
     ) -> Self {
         let replayed_to = durable_log.borrow().map_or(0, |end| end.index);
         let (slow, has_applied) = (Mutex::new(SlowWarning::above(SLOW_APPLY)), AtomicBool::new(applied == 0));
-        Self { log: OnceLock::new(), durable_log, replayed_to, inflight, slow, has_applied }
+        Self {
+            log: OnceLock::new(),
+            durable_log,
+            replayed_to,
+            inflight,
+            slow,
+            timer: ApplyTimer::default(),
+            has_applied,
+        }
     }
 
     /// Waits until `log_id` is durable in this node's own log.
@@ -106,6 +116,11 @@ impl StateMachineStore {
     /// Sets the log from which to load the proposals of committed entries. Call it once, before Raft starts.
     pub(crate) fn set_log(&self, log: LogReader) {
         let _ = self.shared.applier.log.set(log);
+    }
+
+    /// Returns the timer of applied commands.
+    pub(crate) fn apply_timer(&self) -> &ApplyTimer {
+        &self.shared.applier.timer
     }
 
     /// Applies all `entries`, batching those that are immediately available.
@@ -194,7 +209,9 @@ impl StateMachineStore {
             // A response beyond the memory budget would be discarded, so it is not built.
             let max_bytes =
                 self.shared.applier.inflight.capacity().clamp(UNCOUNTED_RESPONSE_BYTES, MAX_RESPONSE_BYTES);
+            let mut record_time = self.apply_timer().start(&commands);
             pending.batch.apply(&entry, &commands, responder.as_ref().map(|_| max_bytes), |outcome| {
+                record_time();
                 // Charge the memory budget only now, so that it cannot affect the stored state.
                 outcomes.push(outcome.reserve_in(&self.shared.applier.inflight));
             })?;

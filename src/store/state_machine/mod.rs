@@ -14,6 +14,7 @@
 //! `raft.rs`.
 
 pub(super) mod applier;
+mod apply_timer;
 mod degraded;
 mod hash_points;
 mod open;
