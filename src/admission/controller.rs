@@ -211,9 +211,9 @@ impl AdmissionController {
             ),
             waiting: FairShareBudget::with_reserve(limits.max_inflight_requests),
             memory: shares.clone(),
-            // Fit at least one message together with its compressed form.
+            // Fit at least one message together with its compressed form, and the input that is read ahead.
             streamed: FairShareBudget::with_reserve(
-                (memory.max() / STREAMED_BUDGET_DIVISOR).max(2 * MAX_STREAMED_BYTES),
+                (memory.max() / STREAMED_BUDGET_DIVISOR).max(4 * MAX_STREAMED_BYTES),
             ),
             json_lines: FairShareBudget::with_reserve(memory.max() / STREAMED_BUDGET_DIVISOR),
             waiting_bodies: FairShareBudget::with_reserve(MAX_WAITING_BODIES),

@@ -29,6 +29,7 @@ use super::lock_waiters::{WaitHandle, WaitState};
 use super::metered_body::Metered;
 use super::metrics::{BLOCKING_METHODS, GrpcMetrics, OTHER, code_name};
 use super::prepaid_body::Prepayment;
+use super::read_ahead::read_ahead;
 use super::request_body::{AuthGate, RequestBytes, StreamMeter, UploadMeter};
 use super::request_context::RequestContext;
 use super::request_message::{MessageLimits, inflate, read_message};
@@ -174,17 +175,13 @@ impl Interceptor {
         let (head, body) = request.into_parts();
         let Some(bytes) = bytes else {
             let (admission, preauth_permit) = (self.admission(), upload.preauth_permit().cloned());
-            let meter = |body| {
-                Body::new(StreamMeter::new(
-                    body,
-                    RequestBytes::new(&admission.streamed.share_of(caller), &admission.overload),
-                ))
-            };
+            let account = || RequestBytes::new(&admission.streamed.share_of(caller), &admission.overload);
+            let meter = |body| Body::new(StreamMeter::new(body, account()));
             let body = Body::new(Metered { body: gate.guard(body, false), meter: upload });
             let body = meter(self.metrics().count_received(name, body));
             let body =
                 if is_gzip { meter(inflate(body, MAX_STREAMED_BYTES, gate, preauth_permit)) } else { body };
-            return self.shared.services.call(Request::from_parts(head, body));
+            return self.shared.services.call(Request::from_parts(head, read_ahead(body, account())));
         };
         let (shared, prepayment) =
             (Arc::clone(&self.shared), self.prepayment(caller, bytes, upload.preauth_permit().is_some()));

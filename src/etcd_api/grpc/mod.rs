@@ -11,6 +11,7 @@ pub(super) mod metered_body;
 pub(super) mod metrics;
 pub(super) mod preauth_eviction;
 pub(super) mod prepaid_body;
+mod read_ahead;
 pub(super) mod request_body;
 pub(super) mod request_context;
 mod request_message;

@@ -27,6 +27,10 @@ impl Context {
         Self { service, runtime }
     }
 
+    pub(super) fn admission(&self) -> &crate::admission::controller::AdmissionController {
+        &self.service.admission
+    }
+
     /// Returns the settings from etcd's flags, if the node was started with them.
     pub(super) fn etcd_flags(&self) -> Option<&EtcdNode> {
         self.service.node.config.etcd.as_ref()

@@ -17,12 +17,15 @@ use super::context::{Reply, Services};
 use super::{Context, require_leader, with_reservation};
 use crate::error::Error;
 use crate::etcd_api::grpc::interceptor::requires_leader;
+use crate::etcd_api::grpc::request_body::RequestBytes;
 use crate::service::{Caller, Consistency, LeaseRenewed};
 
 /// Maximum number of keep-alives from one stream in a batch.
 const MAX_RENEWAL_BATCH: usize = 1_024;
 /// Maximum batches in flight per stream: the next one is read while the first is being committed.
 const MAX_INFLIGHT_BATCHES: usize = 2;
+/// Approximate memory of a keep-alive from its arrival until its response is encoded.
+const RENEWAL_BYTES: usize = 64;
 /// How long `LeaseLeases` waits for a quorum: well below `etcdctl`'s timeout of 5 s.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -107,9 +110,15 @@ fn renewals(
     context: &Context,
     caller: &Caller,
     requests: Vec<Result<pb::LeaseKeepAliveRequest, Status>>,
-) -> impl Future<Output = Vec<Result<pb::LeaseKeepAliveResponse, Status>>> + Send + use<> {
+) -> impl Future<Output = impl Iterator<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send + use<>>
++ Send
++ use<> {
     let header = context.current_header();
     let caller = caller.clone();
+    let admission = context.admission();
+    let charge = RequestBytes::new(&admission.streamed.share_of(caller.flow_key()), &admission.overload);
+    let requests =
+        charge.grow_to(requests.len() * RENEWAL_BYTES).map_or_else(|status| vec![Err(status)], |()| requests);
     async move {
         let mut ids = Vec::with_capacity(requests.len());
         let mut stream_error = None;
@@ -124,6 +133,9 @@ fn renewals(
             let LeaseRenewed { revision: _, ttl } = renewed?;
             Ok(pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })
         });
-        responses.chain(stream_error).collect()
+        let responses: Vec<_> = responses.chain(stream_error).collect();
+        responses.into_iter().inspect(move |_| {
+            let _ = &charge;
+        })
     }
 }
