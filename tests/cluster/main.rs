@@ -64,6 +64,8 @@ mod membership;
 #[cfg(test)]
 mod migrate;
 #[cfg(test)]
+mod ordinary_loads;
+#[cfg(test)]
 mod partition;
 #[cfg(test)]
 mod peers;

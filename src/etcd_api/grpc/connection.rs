@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tonic::Status;
 
 use crate::admission::overload::OverloadReporter;
@@ -35,7 +35,10 @@ pub(in crate::etcd_api) struct Connection(Arc<Shared>);
 struct Shared {
     close: Notify,
     long_running: Arc<TrySemaphore>,
-    /// Unary responses that are ready but not yet sent.
+    /// Its own permits for a backlogged stream of renewals, and for any other.
+    renewal_backlog: Arc<Semaphore>,
+    other_backlog: Arc<Semaphore>,
+    /// Unary responses that are ready but not yet sent, and streams that wait for a permit.
     responses: ClientProgress,
 }
 
@@ -44,6 +47,8 @@ impl Default for Shared {
         Self {
             close: Notify::new(),
             long_running: TrySemaphore::new(MAX_LONG_RUNNING),
+            renewal_backlog: Arc::new(Semaphore::new(1)),
+            other_backlog: Arc::new(Semaphore::new(1)),
             responses: ClientProgress::default(),
         }
     }
@@ -67,9 +72,14 @@ impl Connection {
         stall_guard
     }
 
-    /// Closes the connection, because its client does not read.
-    pub(super) fn close(&self) {
-        self.0.close.notify_one();
+    /// Returns the connection's own permit for a backlogged stream.
+    pub(super) fn backlog_permit(&self, renews_leases: bool) -> Arc<Semaphore> {
+        Arc::clone(if renews_leases { &self.0.renewal_backlog } else { &self.0.other_backlog })
+    }
+
+    /// Records that the client has read something.
+    pub(super) fn record_progress(&self) {
+        self.0.responses.steps.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Waits until the connection should be closed.
@@ -120,7 +130,7 @@ impl PendingResponse {
     /// one means that it has read the previous chunk.
     pub(in crate::etcd_api) fn progress(&mut self) {
         if self.was_polled {
-            self.connection.0.responses.steps.fetch_add(1, Ordering::Relaxed);
+            self.connection.record_progress();
         }
         self.was_polled = true;
     }
@@ -128,7 +138,7 @@ impl PendingResponse {
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
-        self.connection.0.responses.steps.fetch_add(1, Ordering::Relaxed);
+        self.connection.record_progress();
         self.connection.0.responses.pending.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -51,6 +51,9 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 /// The stream that is a single read, and so counts against its user's in-flight limits.
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
+/// The stream that does not wait behind other backlogged ones.
+const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+
 /// The gRPC probe, which may use the spare permits.
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 
@@ -393,7 +396,7 @@ impl Service<Request<Body>> for Interceptor {
         let deadline = deadline(request.headers());
         let termination = is_streaming
             .then(|| termination(self.shared.closed.subscribe(), deadline, preauth_permit.clone()));
-        let (name, is_gateway) = (in_flight.name, self.is_gateway);
+        let name = in_flight.name;
         let shared = is_streaming.then(|| Arc::clone(&self.shared));
         let mut future = self.dispatch(request, name, caller, upload.unwrap_or_default(), bytes.as_ref());
         if preauth_permit.is_some() {
@@ -424,8 +427,10 @@ impl Service<Request<Body>> for Interceptor {
                 }
                 let body =
                     if let Some(shared) = &shared { shared.metrics.count_sent(name, body) } else { body };
-                let backlog = shared.and_then(|it| {
-                    Some(StreamBacklog::new(&it.admission, caller, connection.clone()?, is_gateway))
+                // A large read is charged to the memory budget instead, and times out if it waits.
+                let backlog = shared.filter(|_| !is_probe && counted.budget().is_none()).and_then(|it| {
+                    let permits = it.admission.backlogged_streams.share_of(caller);
+                    Some(StreamBacklog::new(permits, connection.clone()?, name == LEASE_KEEP_ALIVE))
                 });
                 let pending_response =
                     connection.as_ref().filter(|_| !is_streaming).map(Connection::track_response);
@@ -507,6 +512,9 @@ impl HttpBody for ObservedBody {
             self.in_flight.code = Some(status.code());
             // Cannot fail: the message is plain text, and there is no metadata.
             return Poll::Ready(Some(trailers(&status)));
+        }
+        if let Some(backlog) = &mut self.backlog {
+            ready!(backlog.poll_permit(context));
         }
         let frame = Pin::new(&mut self.body).poll_frame(context);
         if let Some(backlog) = &mut self.backlog {

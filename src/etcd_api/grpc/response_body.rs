@@ -1,7 +1,7 @@
 //! Response bodies, charged to the memory budget until they have been sent.
 //!
 //! Small responses are not counted, since the overhead would outweigh the benefit. Neither are the messages
-//! of streams, because a large one is encoded only as the client reads it.
+//! of streams, which need a permit for each chunk instead (`stream_backlog.rs`).
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -101,9 +101,7 @@ where
         let is_large =
             |frame: &Frame<Bytes>| frame.data_ref().is_some_and(|data| data.len() > UNCOUNTED_RESPONSE_BYTES);
         let data = match frame {
-            Some(Ok(frame)) if is_large(&frame) && self.bytes.is_some() => {
-                frame.into_data().unwrap_or_default()
-            }
+            Some(Ok(frame)) if is_large(&frame) => frame.into_data().unwrap_or_default(),
             frame => return Poll::Ready(frame),
         };
         if !self.is_counted
@@ -181,7 +179,7 @@ mod tests {
         short.frame().await.unwrap().unwrap();
         assert_eq!(budget.reserved(), 0);
         let mut stream = MeteredResponse::new(body(), "", None, ResponseReservation::default(), None);
-        assert_eq!(stream.frame().await.unwrap().unwrap().into_data().unwrap().len(), 3 * CHUNK_BYTES + 1);
+        assert_eq!(stream.frame().await.unwrap().unwrap().into_data().unwrap().len(), CHUNK_BYTES);
     }
 
     #[tokio::test]

@@ -1,82 +1,115 @@
 //! Limits the streams whose clients do not keep up with their responses.
 //!
-//! Such a stream fills its HTTP/2 buffers in both directions, and takes about fifteen times the memory of an idle one.
-//! The buffers cannot be inspected, so a stream counts as backlogged until it is polled and has nothing to send.
+//! Such a stream fills its HTTP/2 send buffer. That cannot be inspected, so a stream counts as backlogged until it is
+//! polled and has nothing to send. It needs a permit for that time. Without one it produces nothing, so its watchers
+//! fall behind and catch up later.
+//!
+//! Each connection has a permit of its own, so that a client which has stopped cannot block another of the same
+//! caller. It has a second one for lease renewals, which must not wait behind watches.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::task::{Context, Poll, ready};
 
-use tokio::sync::oneshot;
+use futures_util::future::BoxFuture;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::either::Either;
 
 use super::connection::Connection;
-use crate::admission::controller::AdmissionController;
-use crate::admission::overload::OverloadReporter;
-use crate::memory_budget::{FlowKey, Reservation};
-use crate::overload_limit::LimitKind;
+use crate::memory_budget::{MemoryBudget, Reservation};
 
-/// How long a stream may be backlogged without a permit, as when one event goes to very many streams.
-const GRACE: Duration = Duration::from_secs(1);
-/// The same behind the JSON gateway, where a line may first wait two seconds for memory.
-const GATEWAY_GRACE: Duration = Duration::from_secs(3);
-/// The grace period starts again whenever the client has read this much.
-const PROGRESS_BYTES: usize = 64 << 10;
+/// A stream that has sent this much queues for its permit again, so that all take turns.
+const TURN_BYTES: usize = 256 << 10;
 
-/// Holds one of its caller's permits while a stream is backlogged, or closes the connection if it gets none.
+/// The permit of a connection, or one of its caller's.
+type Permit = Either<OwnedSemaphorePermit, Reservation>;
+
+/// Holds a permit while a stream is backlogged.
 pub(super) struct StreamBacklog {
-    permit: Reservation,
-    /// Dropping it cancels the task that waits for a permit, or holds one that came late.
-    waiter: Option<oneshot::Sender<()>>,
-    /// Bytes sent since that task was started.
-    sent: usize,
-    grace: Duration,
     connection: Connection,
-    overload: OverloadReporter,
+    own: Arc<Semaphore>,
+    shared: Arc<MemoryBudget>,
+    /// The permit, and the bytes sent with it.
+    permit: Option<(Permit, usize)>,
+    waiting: Option<BoxFuture<'static, Permit>>,
 }
 
 impl StreamBacklog {
-    /// Starts to track a stream of `caller`. The client's flow-control window may not admit even its first byte.
-    pub(super) fn new(
-        admission: &AdmissionController,
-        caller: FlowKey,
-        connection: Connection,
-        is_gateway: bool,
-    ) -> Self {
-        let grace = if is_gateway { GATEWAY_GRACE } else { GRACE };
-        let permit = admission.backlogged_streams.share_of(caller).reserve();
-        let mut backlog =
-            Self { permit, waiter: None, sent: 0, grace, connection, overload: admission.overload.clone() };
-        backlog.record_sent(0);
-        backlog
+    /// Starts to track a stream whose caller has the permits `shared`.
+    pub(super) fn new(shared: Arc<MemoryBudget>, connection: Connection, renews_leases: bool) -> Self {
+        Self {
+            own: connection.backlog_permit(renews_leases),
+            connection,
+            shared,
+            permit: None,
+            waiting: None,
+        }
+    }
+
+    /// Waits until the stream may produce its next frame.
+    pub(super) fn poll_permit(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.permit.take_if(|(_, sent)| *sent >= TURN_BYTES);
+        if self.permit.is_none() && self.waiting.is_none() {
+            self.permit = Arc::clone(&self.own).try_acquire_owned().ok().map(|own| (Either::Left(own), 0));
+        }
+        if self.permit.is_none() {
+            let waiting = self.waiting.get_or_insert_with(|| {
+                let (own, shared, connection) =
+                    (Arc::clone(&self.own), Arc::clone(&self.shared), self.connection.clone());
+                Box::pin(async move {
+                    // This closes the connection if its client reads nothing at all.
+                    let _pending = connection.track_response();
+                    tokio::select! {
+                        biased;
+                        Ok(own) = own.acquire_owned() => Either::Left(own),
+                        shared = shared.acquire_for_body(1) => Either::Right(shared),
+                    }
+                })
+            });
+            self.permit = Some((ready!(waiting.as_mut().poll(context)), 0));
+            self.waiting = None;
+        }
+        Poll::Ready(())
     }
 
     /// Records that the stream has nothing to send.
     pub(super) fn record_idle(&mut self) {
-        self.permit.shrink_to(0);
-        self.waiter = None;
+        self.permit = None;
     }
 
     /// Records that `bytes` were passed to the connection, and may wait there for the client.
     pub(super) fn record_sent(&mut self, bytes: usize) {
-        self.sent = self.sent.saturating_add(bytes);
-        self.waiter.take_if(|_| self.sent >= PROGRESS_BYTES);
-        if self.permit.bytes() == 0 && self.waiter.is_none() && !self.permit.grow(1) {
-            let (waiter, mut caught_up) = oneshot::channel();
-            (self.waiter, self.sent) = (Some(waiter), 0);
-            let grace = self.grace;
-            let (share, connection, overload) =
-                (Arc::clone(self.permit.budget()), self.connection.clone(), self.overload.clone());
-            tokio::spawn(async move {
-                let mut permit = share.reserve();
-                if tokio::time::timeout(grace, &mut caught_up).await.is_ok() {
-                    return;
-                }
-                if !permit.grow(1) {
-                    // A status would queue behind the unread responses.
-                    overload.record(LimitKind::Streams, None);
-                    connection.close();
-                }
-                let _ = caught_up.await;
-            });
+        self.connection.record_progress();
+        if let Some((_, sent)) = &mut self.permit {
+            *sent += bytes;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    fn may_send(stream: &mut StreamBacklog) -> bool {
+        poll_fn(|context| stream.poll_permit(context)).now_or_never().is_some()
+    }
+
+    #[tokio::test]
+    async fn backlogged_streams_take_turns_and_block_neither_renewals_nor_other_connections() {
+        let (shared, slow) = (MemoryBudget::new(1), Connection::default());
+        let open = |connection: &Connection, renews| {
+            StreamBacklog::new(Arc::clone(&shared), connection.clone(), renews)
+        };
+        let mut watches = [false; 3].map(|renews| open(&slow, renews));
+        assert_eq!(watches.each_mut().map(may_send), [true, true, false]);
+        assert!(may_send(&mut open(&slow, true)) && may_send(&mut open(&Connection::default(), false)));
+        watches[0].record_sent(TURN_BYTES);
+        assert_eq!(watches.each_mut().map(may_send), [false, true, true]);
+        // While one waits, a client that reads nothing is stalled.
+        tokio::time::timeout(Duration::from_secs(60), slow.stalled(Duration::from_millis(1))).await.unwrap();
     }
 }

@@ -296,7 +296,7 @@ async fn health_check_is_served_when_its_caller_has_no_streams_left() {
 }
 
 #[tokio::test]
-async fn too_many_unread_streams_close_their_connection() {
+async fn too_many_unread_streams_close_only_their_own_connection() {
     // This allows one backlogged stream.
     let fixture = with_max_streams(16);
     let (requests, received) = tokio::sync::mpsc::channel(1);
@@ -310,8 +310,15 @@ async fn too_many_unread_streams_close_their_connection() {
     let mut stalled = WatchClient::new(endpoint.initial_stream_window_size(1).connect().await.unwrap());
     let mut idle = stalled.watch(stream::pending()).await.unwrap().into_inner();
     let flood = || stream::repeat(WatchRequest::default());
-    let _unread = (stalled.watch(flood()).await.unwrap(), stalled.watch(flood()).await.unwrap());
-    timeout(TIMEOUT, idle.message()).await.unwrap().expect_err("the connection is closed");
+    let _unread = (
+        stalled.watch(flood()).await.unwrap(),
+        stalled.watch(flood()).await.unwrap(),
+        stalled.watch(flood()).await.unwrap(),
+    );
+    timeout(2 * crate::admission::slow_client::STALL_TIMEOUT + TIMEOUT, idle.message())
+        .await
+        .unwrap()
+        .expect_err("the connection is closed");
 
     requests.send(WatchRequest::default()).await.unwrap();
     assert!(responses.message().await.unwrap().unwrap().created);
