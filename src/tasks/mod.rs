@@ -13,6 +13,15 @@ pub(crate) use crate::simulation::{Handle, nearest, rest, spawn, spawn_blocking,
 #[cfg(not(feature = "simulation"))]
 pub(crate) use real::{Handle, Runtime, nearest, rest, spawn, spawn_blocking, spawn_waiting};
 
+/// Runs blocking work. If it is large and the runtime is multi-threaded, moves the thread's other tasks away
+/// first.
+pub(crate) fn run_blocking<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
+    use tokio::runtime::{Handle, RuntimeFlavor};
+    let can_move = is_large
+        && Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if can_move { tokio::task::block_in_place(work) } else { work() }
+}
+
 #[cfg(not(feature = "simulation"))]
 mod real {
     use std::future::Future;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -31,6 +31,9 @@ use crate::tasks::{self, Handle};
 const DISPATCH_REVISIONS: usize = 128;
 /// Number of deliveries after which dispatch yields to other tasks.
 const DELIVERIES_PER_SLICE: usize = 8_192;
+/// Number of watchers from which one revision may take over a millisecond. With fewer, moving to another thread would
+/// cost more than the work.
+const MANY_WATCHERS: usize = 4_096;
 /// How long dispatch pauses for each session that one revision has gone to, and at most. Sending a message costs
 /// about 20 µs, and another event in it little. So the revisions that follow share messages, and a popular key leaves
 /// most of a core to the writes. A revision that follows none closely is never delayed.
@@ -61,8 +64,8 @@ impl WatchHub {
     pub fn start(history: impl History, options: WatchOptions, runtime: &Handle) -> Self {
         let hub = Arc::new(Hub::new(Arc::new(history), options));
         let tasks = vec![
-            runtime.spawn(run_dispatch(Arc::clone(&hub))),
-            runtime.spawn(catch_up::run(Arc::clone(&hub))),
+            runtime.spawn(offloaded(Arc::clone(&hub), run_dispatch(Arc::clone(&hub)))),
+            runtime.spawn(offloaded(Arc::clone(&hub), catch_up::run(Arc::clone(&hub)))),
         ];
         Self { hub, tasks: Arc::new(Mutex::new(tasks)) }
     }
@@ -121,6 +124,7 @@ pub(super) struct Hub {
     /// Permits for reading a page of a large revision, which takes a thread.
     pub(super) page_reads: Arc<FairPool>,
     pub(super) budgets: Budgets,
+    has_many_watchers: AtomicBool,
     closed: watch::Sender<bool>,
     started: Instant,
 }
@@ -232,19 +236,21 @@ impl Registry {
 
     /// Responds to the progress requests of sessions whose watchers can all resume after the dispatch cursor.
     pub(super) fn respond_to_progress_requests(&mut self) {
-        if self.progress_requests.is_empty() {
-            return;
+        for session in self.progress_requests.keys().copied().collect::<Vec<_>>() {
+            self.respond_to_progress_request(session);
         }
-        let mut progress_requests = std::mem::take(&mut self.progress_requests);
-        progress_requests.retain(|session, (queue, wanted)| {
-            let is_caught_up =
-                self.cursor >= *wanted && !self.has_unsynced(*session) && !self.has_ahead(*session);
-            if is_caught_up {
-                queue.push_session_progress(self.cursor);
-            }
-            !is_caught_up
-        });
-        self.progress_requests = progress_requests;
+    }
+
+    /// Does so for one session, so that a client's request does not visit those of all others.
+    fn respond_to_progress_request(&mut self, session: u64) {
+        if let Some((queue, wanted)) = self.progress_requests.get(&session)
+            && self.cursor >= *wanted
+            && !self.has_unsynced(session)
+            && !self.has_ahead(session)
+        {
+            queue.push_session_progress(self.cursor);
+            self.progress_requests.remove(&session);
+        }
     }
 }
 
@@ -306,6 +312,7 @@ impl Hub {
             backlog_ready: Notify::new(),
             read_size: ReadSize::new(),
             page_reads: FairPool::new(MAX_PAGE_READS),
+            has_many_watchers: AtomicBool::new(false),
             closed: watch::Sender::new(false),
             started: Instant::now(),
         }
@@ -334,7 +341,7 @@ impl Hub {
         }
         registry.sessions.remove(&queue.number);
         self.counters.sessions.store(registry.sessions.len(), Ordering::Relaxed);
-        self.toggle_event_cache(&registry, before);
+        self.record_watcher_count(&registry, before);
         queue.abandon(&self.counters);
     }
 
@@ -351,7 +358,7 @@ impl Hub {
         if let Some(session) = registry.sessions.get_mut(&queue.number) {
             session.watchers += 1;
         }
-        self.toggle_event_cache(&registry, before);
+        self.record_watcher_count(&registry, before);
         self.fast_forward_if_idle(&mut registry);
         // Read after enabling the event cache, and under the lock: dispatch must not pass a revision between
         // this read and the watcher's insertion.
@@ -396,9 +403,9 @@ impl Hub {
         let before = registry.watchers;
         let was_active = registry.remove(watcher);
         if was_active {
-            self.toggle_event_cache(&registry, before);
+            self.record_watcher_count(&registry, before);
             watcher.queue.canceled(Arc::clone(watcher), self.history.revision(), CancelReason::ByClient);
-            registry.respond_to_progress_requests();
+            registry.respond_to_progress_request(watcher.queue.number);
         }
         was_active
     }
@@ -411,22 +418,23 @@ impl Hub {
         let revision = self.history.revision();
         self.fast_forward_if_idle(&mut registry);
         registry.progress_requests.insert(queue.number, (Arc::clone(queue), revision));
-        registry.respond_to_progress_requests();
+        registry.respond_to_progress_request(queue.number);
     }
 
     /// Cancels a watcher whose next revision has been compacted.
     pub(super) fn cancel_compacted(&self, registry: &mut Registry, watcher: &Arc<Watcher>, compacted: i64) {
         let before = registry.watchers;
         if registry.remove(watcher) {
-            self.toggle_event_cache(registry, before);
+            self.record_watcher_count(registry, before);
             count(&self.counters.compacted, 1);
             let reason = CancelReason::Compacted { compacted };
             watcher.queue.canceled(Arc::clone(watcher), self.history.revision(), reason);
         }
     }
 
-    /// Enables the event cache only while there are watchers.
-    fn toggle_event_cache(&self, registry: &Registry, before: usize) {
+    /// Records a change in the number of watchers. The event cache is enabled only while there are any.
+    fn record_watcher_count(&self, registry: &Registry, before: usize) {
+        self.has_many_watchers.store(registry.watchers >= MANY_WATCHERS, Ordering::Relaxed);
         let is_watched = registry.watchers > 0;
         if is_watched != (before > 0) {
             self.history.recent().set_enabled(is_watched);
@@ -630,6 +638,15 @@ pub(super) async fn read_history(
         });
     }
     Ok(read)
+}
+
+/// Runs `task`, but outside the runtime's workers while there are many watchers, so that it cannot block Raft (I10).
+async fn offloaded(hub: Arc<Hub>, task: impl Future<Output = ()>) {
+    let mut task = std::pin::pin!(task);
+    std::future::poll_fn(|context| {
+        tasks::run_blocking(hub.has_many_watchers.load(Ordering::Relaxed), || task.as_mut().poll(context))
+    })
+    .await;
 }
 
 /// Dispatches new revisions until the hub is closed.

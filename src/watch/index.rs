@@ -128,8 +128,11 @@ impl Index {
         let lookup = self.lookups.get().wrapping_add(1);
         self.lookups.set(lookup);
         let mut matched = Vec::new();
-        for event in &events.events {
-            let kind = Kinds::from_kind(event.kind);
+        for kind in [ChangeKind::Put, ChangeKind::Delete] {
+            let mut keys: Vec<_> =
+                events.events.iter().filter(|it| it.kind == kind).map(|it| &it.key).collect();
+            keys.sort_unstable();
+            let kind = Kinds::from_kind(kind);
             let mut mark = |group: &'a Group| {
                 if group.matched_in.replace(lookup) == lookup {
                     group.kinds.set(group.kinds.get().with(kind));
@@ -138,10 +141,8 @@ impl Index {
                     matched.push(group);
                 }
             };
-            if let Some(group) = self.keys.get(&event.key) {
-                mark(group);
-            }
-            self.ranges.containing(&event.key, mark);
+            keys.iter().filter_map(|key| self.keys.get(*key)).for_each(&mut mark);
+            self.ranges.containing(&keys, mark);
         }
         for group in matched {
             let kinds = group.kinds.get();

@@ -125,19 +125,18 @@ fn remove<T>(link: Link<T>, bounds: &Bounds) -> Link<T> {
     Some(node)
 }
 
-fn visit<'a, T>(node: Option<&'a Node<T>>, key: &[u8], found: &mut impl FnMut(&'a T)) {
-    let Some(node) = node else { return };
-    let ends_before = |end: Option<&Bytes>| end.is_some_and(|end| end.as_ref() <= key);
-    if ends_before(node.max_end.as_ref()) {
+fn visit<'a, T>(node: Option<&'a Node<T>>, keys: &[&Bytes], found: &mut impl FnMut(&'a T)) {
+    let (Some(node), Some(first)) = (node, keys.first()) else { return };
+    let is_before = |key: &Bytes, end: Option<&Bytes>| end.is_none_or(|end| key < end);
+    if !is_before(first, node.max_end.as_ref()) {
         return;
     }
-    visit(node.left.as_deref(), key, found);
-    if node.bounds.0.as_ref() <= key {
-        if !ends_before(node.bounds.1.as_ref()) {
-            found(&node.value);
-        }
-        visit(node.right.as_deref(), key, found);
+    visit(node.left.as_deref(), keys, found);
+    let (_, keys) = keys.split_at(keys.partition_point(|key| **key < node.bounds.0));
+    if keys.first().is_some_and(|first| is_before(first, node.bounds.1.as_ref())) {
+        found(&node.value);
     }
+    visit(node.right.as_deref(), keys, found);
 }
 
 fn visit_all<'a, T>(node: Option<&'a Node<T>>, found: &mut impl FnMut(&'a T)) {
@@ -175,9 +174,9 @@ impl<T> Intervals<T> {
         self.root = remove(self.root.take(), bounds);
     }
 
-    /// Calls `found` with the value of each range that contains `key`.
-    pub(super) fn containing<'a>(&'a self, key: &[u8], mut found: impl FnMut(&'a T)) {
-        visit(self.root.as_deref(), key, &mut found);
+    /// Calls `found` once with the value of each range that contains any of the sorted `keys`.
+    pub(super) fn containing<'a>(&'a self, keys: &[&Bytes], mut found: impl FnMut(&'a T)) {
+        visit(self.root.as_deref(), keys, &mut found);
     }
 
     /// Calls `found` with every value.
@@ -206,7 +205,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lookup_finds_all_ranges_containing_key(
+        fn lookup_finds_each_range_containing_a_key_once(
             steps in proptest::collection::vec((any::<bool>(), bounds()), 0..60),
             wanted in proptest::collection::vec(key(), 8),
         ) {
@@ -223,14 +222,15 @@ mod tests {
             for range in &kept {
                 prop_assert!(intervals.get_mut(range).is_some());
             }
-            for key in wanted {
-                let mut found = BTreeSet::new();
-                intervals.containing(&key, |range| {
-                    found.insert(range.clone());
-                });
-                let contains = |(start, end): &Bounds| *start <= key && end.as_ref().is_none_or(|end| key < *end);
-                let expected: BTreeSet<_> = kept.iter().filter(|range| contains(range)).cloned().collect();
-                prop_assert_eq!(found, expected);
+            for count in 0..wanted.len() {
+                let (mut keys, mut found): (Vec<_>, _) = (wanted.iter().take(count).collect(), Vec::new());
+                keys.sort();
+                intervals.containing(&keys, |range| found.push(range));
+                found.sort();
+                let contains = |(start, end): &&Bounds| {
+                    keys.iter().any(|key| start <= *key && end.as_ref().is_none_or(|end| *key < end))
+                };
+                prop_assert_eq!(found, kept.iter().filter(contains).collect::<Vec<_>>());
             }
         }
     }
@@ -246,7 +246,8 @@ mod tests {
         let depth = depth(intervals.root.as_deref());
         assert!(depth < 80, "{depth}");
         let mut found = Vec::new();
-        intervals.containing(&7_777_u32.to_be_bytes(), |number| found.push(*number));
+        intervals
+            .containing(&[&Bytes::copy_from_slice(&7_777_u32.to_be_bytes())], |number| found.push(*number));
         assert_eq!(found, [7_777]);
     }
 }

@@ -24,6 +24,7 @@ use crate::store::applied_state::Applied;
 use crate::store::apply::MAX_RESPONSE_BYTES;
 use crate::store::entry_batch::{EntryBatch, compacts, decode_commands};
 use crate::store::slow_warning::SlowWarning;
+use crate::tasks::run_blocking;
 use crate::{LogId, TypeConfig};
 
 /// Maximum entries per write batch: large enough to amortize the commit, and small enough not to delay the
@@ -280,15 +281,6 @@ pub(in crate::store) fn is_large(batch: &[EntryResponder<TypeConfig>]) -> bool {
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     };
     payload_bytes(batch) >= LARGE_BATCH_BYTES || batch.iter().map(writes).sum::<usize>() >= LARGE_BATCH_WRITES
-}
-
-/// Runs blocking work. If it is large and the runtime is multi-threaded, moves the thread's other tasks away
-/// first.
-pub(super) fn run_blocking<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
-    use tokio::runtime::{Handle, RuntimeFlavor};
-    let can_move = is_large
-        && Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if can_move { tokio::task::block_in_place(work) } else { work() }
 }
 
 fn payload_bytes<'a>(entries: impl IntoIterator<Item = &'a EntryResponder<TypeConfig>>) -> usize {

@@ -8,8 +8,8 @@ use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 
 use super::StateMachineStore;
-use super::applier::run_blocking;
 use crate::store::snapshot::SnapshotDir;
+use crate::tasks::run_blocking;
 use crate::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
 impl RaftStateMachine<TypeConfig> for StateMachineStore {
