@@ -15,6 +15,7 @@ mod lessor;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -22,7 +23,7 @@ use self::lessor::{Leader, SpaceFor};
 use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
 use crate::admission::overload::OverloadReporter;
 use crate::admission::stages::StageTimer;
-use crate::auth::Principal;
+use crate::auth::{Principal, Request};
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use crate::consensus::Consensus;
 use crate::consensus::read_index::Reader;
@@ -37,6 +38,8 @@ use crate::store::LeaseTable;
 
 /// How long a no-op renewal waits for a read index before it falls back to the Raft log.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(100);
+/// Maximum number of lease keys that one check looks up, on a thread that serves other clients too.
+pub(crate) const MAX_LEASE_KEY_LOOKUPS: usize = 256;
 /// How long renewals go straight to the Raft log after that timeout. On a long link or a node that is
 /// behind, each would wait in vain. It is short, because a busy node on a LAN can time out too, and the log serves far fewer renewals.
 const READ_INDEX_BACKOFF: Duration = Duration::from_secs(1);
@@ -97,7 +100,9 @@ impl Leases {
         principal: Principal,
         caller: FlowKey,
     ) -> Result<LeaseRenewed, Error> {
-        if let Some(renewed) = self.renew_by_read_index(&[id]).await.and_then(|mut renewed| renewed.pop()) {
+        if let Some(renewed) =
+            self.renew_by_read_index(&[id], &principal).await.and_then(|mut renewed| renewed.pop())
+        {
             return Ok(renewed);
         }
         self.expedite_if_late(&[id]);
@@ -112,7 +117,7 @@ impl Leases {
         principal: Principal,
         caller: FlowKey,
     ) -> Vec<Result<LeaseRenewed, Error>> {
-        if let Some(renewed) = self.renew_by_read_index(ids).await {
+        if let Some(renewed) = self.renew_by_read_index(ids, &principal).await {
             return renewed.into_iter().map(Ok).collect();
         }
         self.expedite_if_late(ids);
@@ -131,7 +136,7 @@ impl Leases {
 
     /// Serves renewals of `ids` by read index. Returns `None` unless all of them are no-ops in the latest
     /// state.
-    async fn renew_by_read_index(&self, ids: &[i64]) -> Option<Vec<LeaseRenewed>> {
+    async fn renew_by_read_index(&self, ids: &[i64], principal: &Principal) -> Option<Vec<LeaseRenewed>> {
         let fresh = |id: &i64| self.node.state_machine.leases().fresh(*id);
         if ids.is_empty()
             || !ids.iter().all(|id| fresh(id).is_some())
@@ -148,6 +153,15 @@ impl Leases {
             if deadline.has_passed() {
                 *self.read_index_timed_out.lock() = Some(Instant::now());
             }
+            return None;
+        }
+        // Apply does not see these renewals, so leave it those whose keys cannot all be checked here.
+        let (state_machine, mut lookups) = (&self.node.state_machine, MAX_LEASE_KEY_LOOKUPS);
+        let mut attached =
+            |lease, from: &Bytes| state_machine.mvcc().nearby_lease_key(lease, from, &mut lookups);
+        if state_machine.auth_store().authorize(principal, Request::Renew(ids), &mut attached).ok()?.is_some()
+            || lookups == 0
+        {
             return None;
         }
         // Read the revision first, so that the leases are known to have been alive at it.

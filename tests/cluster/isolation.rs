@@ -366,3 +366,21 @@ async fn quiet_user_is_served_beside_each_kind_of_noisy_user() {
     node.overwrites().await;
     node.busy_connections().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_key_behind_many_tombstones_is_protected() {
+    let SharedNode { cluster, quiet, .. } = SharedNode::start().await;
+    let as_root = async |path, body| cluster.http.post(cluster.addr(1), path, &body).await.ok();
+    as_root("/v1/leases", json!({ "id": 7, "ttl": 600 })).await;
+    let keys = (0..200).map(|n| format!("gone/{n}")).chain(["secret".to_owned()]);
+    let puts: Vec<_> = keys.map(|key| json!({ "put": { "key": key, "value": "", "lease": 7 } })).collect();
+    as_root("/v1/txn", json!({ "then": puts })).await;
+    as_root("/v1/txn", json!({ "then": [{ "delete": { "prefix": "gone/" } }] })).await;
+    for (method, path) in
+        [("GET", "/v1/leases/7?keys=true"), ("POST", "/v1/leases/7/keep-alive"), ("DELETE", "/v1/leases/7")]
+    {
+        // A lease that has just been renewed is renewed again without a log entry.
+        as_root("/v1/leases/7/keep-alive", json!({})).await;
+        quiet.call(method, path, String::new()).await.error(403, "permission_denied");
+    }
+}

@@ -8,6 +8,8 @@
 //! A gap stays empty for the whole session, because the session is the only writer and has not committed. Once
 //! the gaps take too much memory, they are all forgotten. Finding that many again uses up the command's scan budget, so
 //! it cannot repeat that more than a few hundred times.
+//!
+//! The gaps in the lease attachments outlive the session, because every renewal by a restricted user scans those.
 
 use std::cell::{Cell, RefCell};
 
@@ -54,6 +56,18 @@ impl Gaps {
             bytes + GAP_OVERHEAD_BYTES + keys.start().len() + keys.end().map_or(0, |end| end.len())
         });
         ranges.add(keys);
+    }
+
+    /// Returns the gaps that remain for the next session, once this one has committed the entries `added`.
+    pub(super) fn without<'a>(mut self, added: impl IntoIterator<Item = &'a Bytes>) -> Self {
+        for key in added {
+            if self.ranges.get_mut().remove(key) {
+                *self.bytes.get_mut() += GAP_OVERHEAD_BYTES + 2 * key.len();
+            }
+        }
+        self.trim();
+        self.moves.set(0);
+        self
     }
 
     /// Forgets all gaps if they take too much memory.

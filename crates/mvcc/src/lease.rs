@@ -11,7 +11,7 @@ use kvorum_core::codec::DecodeError;
 use kvorum_core::error::StorageError;
 
 use crate::engine::{Batch, ColumnFamily, Scan};
-use crate::gaps::GapCursor;
+use crate::gaps::{GapCursor, MAX_SKIPPED};
 use crate::schema::{self, ATTACHMENT_PREFIX_BYTES, LEASE_CLOCK_KEY, LEASE_KEYS, LEASES, META};
 use crate::shared::Shared;
 use crate::{Lease, LeaseChange, Store, WriteSession};
@@ -63,6 +63,24 @@ impl Store {
         Ok(self.lease_keys_from(id, Bound::Included(from), 1)?.pop())
     }
 
+    /// Like [`Self::first_lease_key`], in bounded time. Takes one from `lookups_left`. If none is left, or many tombstones
+    /// precede the key, it gives up: it returns `None`, and leaves zero there.
+    pub fn nearby_lease_key(
+        &self,
+        id: i64,
+        from: &[u8],
+        lookups_left: &mut usize,
+    ) -> Result<Option<Bytes>, StorageError> {
+        if *lookups_left == 0 {
+            return Ok(None);
+        }
+        let scan = Scan { max_skipped: Some(MAX_SKIPPED), ..attachments(id, Bound::Included(from)) };
+        let mut cursor = self.shared.db.cursor(self.shared.family(LEASE_KEYS), scan);
+        cursor.first()?;
+        *lookups_left = if cursor.is_interrupted() { 0 } else { *lookups_left - 1 };
+        Ok(cursor.key().and_then(|stored| stored.get(ATTACHMENT_PREFIX_BYTES..)).map(Bytes::copy_from_slice))
+    }
+
     fn lease_keys_from(&self, id: i64, from: Bound<&[u8]>, limit: usize) -> Result<Vec<Bytes>, StorageError> {
         let cursor = GapCursor::open(&*self.shared, LEASE_KEYS, attachments(id, from), None, |_| false)?;
         read_attachments(cursor, limit)
@@ -80,7 +98,7 @@ pub(super) struct LeaseDelta {
     /// The modified leases; `None` if removed.
     changed: BTreeMap<i64, Option<Lease>>,
     /// The index keys of the lease attachments that were added.
-    attached: BTreeSet<Bytes>,
+    pub(super) attached: BTreeSet<Bytes>,
     /// The index keys of those that were removed, even if they were added again.
     detached: BTreeSet<Bytes>,
     /// For each lease that accepts no new keys, the key up to which none remain; `None` once the lease is removed.

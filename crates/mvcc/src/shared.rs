@@ -15,6 +15,7 @@ use crate::alarm::Alarms;
 use crate::compaction::Reclaimer;
 use crate::count_cache::CountCache;
 use crate::engine::{Batch, ColumnFamily, Cursor, Db, Pinned, Scan};
+use crate::gaps::Gaps;
 use crate::large_values::Entries;
 use crate::quota::Quotas;
 use crate::record_cache::RecordCache;
@@ -115,6 +116,8 @@ pub(super) struct WriterHints {
     /// For each lease whose keys are being deleted in chunks, the key up to which none remain. Lets scans
     /// skip the tombstones.
     pub(super) swept: BTreeMap<i64, Bytes>,
+    /// The gaps in the lease attachments. A session takes them, and returns them only if it commits.
+    pub(super) lease_key_gaps: Gaps,
     /// For each prefix, a key before which no idempotency entry remains, as of the last visible batch. Lets scans
     /// skip the tombstones.
     pub(super) idempotency_fronts: BTreeMap<Bytes, Bytes>,

@@ -126,7 +126,8 @@ pub(super) struct Families<'a> {
 
 impl<'a> WriteSession<'a> {
     pub(super) fn new(shared: &'a Shared) -> Self {
-        let hints = shared.write_lock.lock();
+        let (mut hints, mut overlay) = (shared.write_lock.lock(), Overlay::new(shared));
+        overlay.gaps.lease_keys = std::mem::take(&mut hints.lease_key_gaps);
         Self {
             shared,
             families: Families {
@@ -141,7 +142,7 @@ impl<'a> WriteSession<'a> {
             },
             batch: Batch::with_capacity(hints.batch_capacity),
             log: ChangeLog::new(shared),
-            overlay: Overlay::new(shared),
+            overlay,
             idempotency: IdempotencyDelta::new(hints.idempotency_fronts.clone()),
             leases: LeaseDelta::default(),
             quotas: QuotaDelta::new(shared),
@@ -342,7 +343,9 @@ impl<'a> WriteSession<'a> {
     /// [`StorageError::Poisoned`].
     pub fn commit(mut self) -> Result<Committed, StorageError> {
         self.quotas.add_to(&mut self.batch, self.families.meta);
+        let lease_key_gaps = std::mem::take(&mut self.overlay.gaps.lease_keys).without(&self.leases.attached);
         if self.is_untouched() {
+            self.hints.lease_key_gaps = lease_key_gaps;
             return Ok(Committed { op_counts: self.committed.op_counts, ..Committed::default() });
         }
         self.log.staging.finish(&mut self.batch)?;
@@ -364,6 +367,7 @@ impl<'a> WriteSession<'a> {
             self.shared.feature_level.store(level, Ordering::Release);
         }
         self.shared.copied_bytes.store(self.meta.copied_bytes, Ordering::Release);
+        self.hints.lease_key_gaps = lease_key_gaps;
         self.leases.merge_swept_into(&mut self.hints.swept);
         self.hints.idempotency_fronts = self.idempotency.fronts;
         Ok(self.committed)

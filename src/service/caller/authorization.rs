@@ -26,6 +26,7 @@ use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
+use crate::leases::MAX_LEASE_KEY_LOOKUPS;
 use crate::service::probes::no_leader;
 
 use super::Caller;
@@ -197,6 +198,9 @@ impl Caller {
 
     /// Authorizes `request` against this node's current auth store, and returns the principal.
     ///
+    /// **It may overlook keys of a lease**, because its time is bounded (I10). Apply checks all of them for a write or a
+    /// renewal, and a read must check those that it returns.
+    ///
     /// # Errors
     /// [`Error::Auth`] or [`Error::PermissionDenied`] if it is denied; elsewhere, the documentation names only the
     /// former. [`Error::Unauthorized`] if it needs the cluster secret, which is the only protection for management,
@@ -213,13 +217,16 @@ impl Caller {
         if !auth_store.is_enabled() {
             return self.check_secret(request, &auth_store).map(|()| principal);
         }
-        let mut attached = |lease, from: &Bytes| state_machine.mvcc().first_lease_key(lease, from);
-        match auth_store.authorize(&principal, request, &mut attached) {
+        let attached = || {
+            let mut lookups = MAX_LEASE_KEY_LOOKUPS;
+            move |lease, from: &Bytes| state_machine.mvcc().nearby_lease_key(lease, from, &mut lookups)
+        };
+        match auth_store.authorize(&principal, request, &mut attached()) {
             Ok(None) => Ok(principal),
             Ok(Some(error)) => {
                 let denial = if let (AuthError::Denied, Principal::User { name, at: _ }) = (error, &principal)
                 {
-                    auth_store.explain_denial(name, request, &mut attached)
+                    auth_store.explain_denial(name, request, &mut attached())
                 } else {
                     None
                 };

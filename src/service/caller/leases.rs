@@ -241,15 +241,21 @@ impl Caller {
             return Ok(LeaseStatus { revision, id, ttl: -1, granted_ttl: 0, keys, reservation });
         };
         let (keys, reservation) = if keys {
+            let (principal, state_machine) =
+                (self.authorize_until(deadline, request).await?, service.node.state_machine.clone());
             let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
-                attached_keys(store, id, response_budget, budget)
+                let (keys, auth_store) =
+                    (attached_keys(store, id, response_budget, budget)?, state_machine.auth_store_arc());
+                // The checks so far may have overlooked keys, and others may have been attached since.
+                let denial = keys
+                    .iter()
+                    .find_map(|key| auth_store.authorize_read(&principal, &KeyRange::One(key.clone())));
+                Ok(denial.map_or(Ok(keys), Err))
             };
             let deadline = self.read_deadline(deadline);
-            let read =
-                self.until_revoked(request, self.read_with_budget(deadline, false, usize::MAX, read)).await;
-            // Authorize again: keys that the caller may not read could have been attached meanwhile.
-            self.authorize_until(deadline, request).await?;
-            read?
+            let (keys, reservation) =
+                self.until_revoked(request, self.read_with_budget(deadline, false, usize::MAX, read)).await?;
+            (keys?, reservation)
         } else {
             Default::default()
         };
@@ -265,7 +271,13 @@ impl Caller {
         self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
         let principal = self.authorize(Request::ClusterInfo).await?;
         let node = &self.service.node;
-        let (auth_store, ids) = (node.state_machine.auth_store_arc(), node.state_machine.leases().ids());
+        let (auth_store, state_machine) = (node.state_machine.auth_store_arc(), node.state_machine.clone());
+        // There may be a million.
+        let ids = node
+            .scan(self.flow_key(), self.read_deadline(self.deadline()), move |_, _| {
+                Ok(state_machine.leases().ids())
+            })
+            .await?;
         if auth_store.authorize_read(&principal, &KeyRange::all()).is_some() {
             // A few disk reads per lease cost as much as a range scan.
             let _permit = self.admit(RequestClass::Ranges, &principal)?;

@@ -58,6 +58,16 @@ impl KeySet {
         self.0.insert(start, end);
     }
 
+    /// Removes one key, which splits its range. Returns whether the set contained it.
+    pub fn remove(&mut self, key: &Bytes) -> bool {
+        let found = self.0.range::<Bytes, _>(..=key).next_back().filter(|_| self.contains(key));
+        let Some((start, end)) = found.map(|(start, end)| (start.clone(), end.clone())) else { return false };
+        self.0.remove(&start);
+        self.insert(start, Some(key.clone()));
+        self.insert([key.as_ref(), &[0]].concat().into(), end);
+        true
+    }
+
     /// Returns whether the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         let before = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();

@@ -262,3 +262,40 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn tombstones_of_a_lease_are_crossed_once_by_apply_and_never_by_a_bounded_lookup() {
+    let (_dir, store) = super::fresh();
+    let put = |numbers: std::ops::Range<usize>, lease| {
+        let mut session = store.begin();
+        for number in numbers {
+            session.put(key(number), Bytes::new(), lease).unwrap();
+        }
+        session.commit().unwrap();
+    };
+    let keys = || {
+        let session = store.begin();
+        let keys = session.lease_keys(LEASE, usize::MAX).unwrap();
+        session.commit().unwrap();
+        keys
+    };
+    put(0..300, LEASE);
+    put(0..299, 0);
+    assert_eq!(keys(), [key(299)]);
+
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut perf = PerfContext::default();
+    perf.reset();
+    let mut lookups_left = 9;
+    assert_eq!((store.nearby_lease_key(LEASE, b"", &mut lookups_left).unwrap(), lookups_left), (None, 0));
+    put(150..151, LEASE);
+    assert_eq!(keys(), [key(150), key(299)]);
+    assert!(perf.metric(PerfMetric::InternalDeleteSkippedCount) < 100);
+
+    // A session that is discarded leaves no gap behind.
+    let mut session = store.begin();
+    session.put(key(150), Bytes::new(), 0).unwrap();
+    assert_eq!(session.lease_keys(LEASE, usize::MAX).unwrap(), [key(299)]);
+    drop(session);
+    assert_eq!(keys(), [key(150), key(299)]);
+}
