@@ -337,6 +337,11 @@ impl AdmissionController {
         written.map_err(|limited| self.rate_error(RequestClass::Writes, requester, &limited))
     }
 
+    /// Like [`Self::admit_bytes`], for bytes that are already written.
+    pub(crate) fn charge_bytes(&self, requester: Requester<'_>, bytes: impl FnOnce() -> usize) {
+        self.rate_limiter.charge_bytes(requester, bytes, Instant::now());
+    }
+
     /// Returns whether a caller other than `caller` has a request that may be waiting for apply.
     pub(crate) fn has_other_waiters(&self, caller: FlowKey) -> bool {
         let ConcurrencyLimiter { reads, writes, administration, .. } = &self.concurrency;

@@ -109,18 +109,24 @@ impl RateLimiter {
         bytes: impl FnOnce() -> usize,
         now: Instant,
     ) -> Result<(), RateLimited<'_>> {
-        let (now_ns, bytes) = (now.duration_since(self.since).as_nanos() as u64, LazyCell::new(bytes));
+        let now_ns = now.duration_since(self.since).as_nanos() as u64;
         for (limit, _, bucket) in self.byte_buckets(requester) {
             if let Some(debt_ns) = bucket.load(Ordering::Relaxed).checked_sub(now_ns + SECOND_NS) {
                 return Err(RateLimited { limit, wait: Duration::from_nanos(debt_ns + 1) });
             }
         }
+        self.charge_bytes(requester, bytes, now);
+        Ok(())
+    }
+
+    /// Takes `bytes()` from every bucket of written bytes that applies, even an empty one.
+    pub(super) fn charge_bytes(&self, requester: Requester<'_>, bytes: impl FnOnce() -> usize, now: Instant) {
+        let (now_ns, bytes) = (now.duration_since(self.since).as_nanos() as u64, LazyCell::new(bytes));
         for (_, rate, bucket) in self.byte_buckets(requester) {
             let cost_ns = (*bytes as u64).saturating_mul(SECOND_NS) / rate;
             bucket.fetch_max(now_ns, Ordering::Relaxed);
             bucket.fetch_add(cost_ns, Ordering::Relaxed);
         }
-        Ok(())
     }
 }
 

@@ -245,9 +245,11 @@ fn request_kind(request: Request<'_>) -> &'static str {
         Write::LeaseRevoke { .. } => "lease revoke",
         Write::LeaseRenew { .. } | Write::LeaseTick { .. } => "lease renewal",
         Write::Auth(_) | Write::Login { .. } => "auth",
-        Write::Alarm { .. } | Write::FeatureLevel { .. } | Write::Quota(_) | Write::Member(_) => {
-            "administration"
-        }
+        Write::Alarm { .. }
+        | Write::FeatureLevel { .. }
+        | Write::Quota(_)
+        | Write::Member(_)
+        | Write::ExpireIdempotency => "administration",
     }
 }
 

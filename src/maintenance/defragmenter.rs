@@ -37,8 +37,8 @@ pub(super) type Request = oneshot::Sender<Result<(), Error>>;
 
 /// Defragments whenever it is due or requested, until the node is dropped.
 pub(super) async fn run(maintenance: Weak<Maintenance>, mut receiver: mpsc::Receiver<Request>) {
-    // The reclaimed revision at the last defragmentation, and that one's effort.
-    let mut last = (0, Effort::Routine);
+    // The reclaimed revision at the last defragmentation, that one's effort, and the most idempotency records since.
+    let mut last = (0, Effort::Routine, 0);
     let (mut earliest, mut latest) = (Instant::now(), Instant::now() + MAX_INTERVAL);
     loop {
         let mut requests = Vec::new();
@@ -48,8 +48,14 @@ pub(super) async fn run(maintenance: Weak<Maintenance>, mut receiver: mpsc::Rece
         let is_short =
             maintenance.node.space.level().min(maintenance.node.backend_quota.level()) < Level::Ample;
         let effort = if is_short || !requests.is_empty() { Effort::Thorough } else { Effort::Routine };
-        let due = (maintenance.node.state_machine.mvcc().reclaimed_revision(), effort);
-        let start = if due.0 != last.0 || due.1 > last.1 { earliest } else { latest };
+        let due = (
+            maintenance.node.state_machine.mvcc().reclaimed_revision(),
+            effort,
+            maintenance.idempotency_records(),
+        );
+        last.2 = last.2.max(due.2);
+        let has_expired_records = is_short && due.2 < last.2 / 2;
+        let start = if due.0 != last.0 || due.1 > last.1 || has_expired_records { earliest } else { latest };
         if requests.is_empty() && (Instant::now() < start || maintenance.needs_log_for_repair()) {
             continue;
         }

@@ -1,13 +1,15 @@
 //! Background maintenance, which keeps a node's data small and intact.
 //!
 //! `disk_alarm` monitors free space, `snapshots` limits the log's length, `compactor` compacts old revisions,
-//! `defragmenter` frees their space, `quota` computes quota usage, and `integrity` detects and repairs corruption.
+//! `defragmenter` frees their space, `quota` computes quota usage, `idempotency` expires stored responses, and
+//! `integrity` detects and repairs corruption.
 
 pub(crate) mod snapshots;
 
 mod compactor;
 mod defragmenter;
 mod disk_alarm;
+mod idempotency;
 mod quota;
 mod retention;
 
@@ -60,6 +62,11 @@ impl Maintenance {
         node.runtime.spawn(snapshots::run(weak()));
         node.runtime.spawn(defragmenter::run(weak(), requests));
         node.runtime.spawn(quota::run(weak(), consensus.raft_status.clone()));
+        node.runtime.spawn(idempotency::run(
+            weak(),
+            node.config.serving.idempotency_ttl,
+            consensus.raft_status.clone(),
+        ));
         if let Some(history_retention) = node.config.storage.history_retention {
             let marks = node.data.cluster_state().map(|state| backups.revision_times.all(state.cluster_id));
             node.runtime.spawn(compactor::run(

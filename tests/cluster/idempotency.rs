@@ -115,3 +115,31 @@ async fn rust_client_hides_failover_without_duplicate_writes() {
     cluster.node(leader).start().await;
     assert_eq!(cluster.converge().await.revision, before + written.into_inner());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nospace_from_stored_responses_clears_when_they_expire() {
+    let builder = Builder::new().options(|options| {
+        options.quota_bytes = Some(kvorum::config::ByteSize(16 << 20));
+        options.idempotency_ttl_ms = Some(kvorum::config::Millis(15_000));
+    });
+    let cluster = builder.bootstrap(1).await;
+    let value: Vec<_> = (0..).flat_map(crate::support::load::noise).take(60_000).collect();
+    cluster.http.put(cluster.addr(1), "k", value).await.ok();
+    let txn = r#"{"then":[{"get":{"key":"k"}},{"delete":{"key":"none"}}]}"#;
+    for round in 0.. {
+        let requests = (0..50).map(async |n| {
+            let key = format!("{round}-{n}");
+            cluster.http.call("POST", cluster.addr(1), "/v1/txn", &[("idempotency-key", &key)], txn).await
+        });
+        futures_util::future::join_all(requests).await;
+        if cluster.put(1, "other", "v").await.status == 507 {
+            break;
+        }
+        assert!(round < 1_000, "the quota is never reached");
+    }
+    crate::support::eventually("puts succeed again", async || {
+        let response = cluster.put(1, "other", "v").await;
+        if response.status == 200 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+}

@@ -153,7 +153,11 @@ impl SharedNode {
                 options.max_inflight_requests = Some(SLOTS as u64);
                 options.max_inflight_bytes = Some(ByteSize(MEMORY as u64));
                 options.max_page_bytes = Some(ByteSize(1 << 20));
-                options.rate_limit = Some(vec!["user=writer,bytes_per_second=100".parse().unwrap()]);
+                options.rate_limit = Some(
+                    ["writer", "repeater"]
+                        .map(|user| format!("user={user},bytes_per_second=100").parse().unwrap())
+                        .into(),
+                );
             });
         let cluster = builder.bootstrap(1).await;
         change_auth(&cluster, "user/add", &json!({ "name": "root", "password": "p" })).await;
@@ -317,6 +321,19 @@ impl SharedNode {
         user.call("DELETE", "/v1/kv/writer/k", String::new()).await.ok();
     }
 
+    async fn stored_responses(&self) {
+        let user = add_user(&self.cluster, "repeater").await;
+        self.cluster.put(1, &user.key("k"), &"v".repeat(60_000)).await.ok();
+        let txn = json!({ "then": [{ "get": { "key": user.key("k") } }, { "delete": { "key": user.key("none") } }] });
+        for (key, status) in [("first", 200), ("second", 429)] {
+            let headers = [("authorization", user.token.as_str()), ("idempotency-key", key)];
+            assert_eq!(
+                user.http.call("POST", &user.addr, "/v1/txn", &headers, txn.to_string()).await.status,
+                status
+            );
+        }
+    }
+
     async fn busy_connections(&self) {
         let (user, mut watches) = (add_user(&self.cluster, "connector").await, Vec::new());
         while let Some(watch) = user.start("GET /v1/watch?prefix=connector/", "").await {
@@ -364,6 +381,7 @@ async fn quiet_user_is_served_beside_each_kind_of_noisy_user() {
     node.watchers_with_long_keys().await;
     node.slow_reader().await;
     node.overwrites().await;
+    node.stored_responses().await;
     node.busy_connections().await;
 }
 

@@ -151,7 +151,11 @@ impl Defragmentation {
             Step::Begin => {
                 let is_due = match self.effort {
                     Effort::Routine => reclaimer.obsolete_bytes() >= key_bytes.max(MIN_GARBAGE_BYTES),
-                    Effort::Thorough => db.disk_bytes() + reclaimer.obsolete_bytes() >= MIN_GARBAGE_BYTES,
+                    // Expired responses count against the quota until their memtable is flushed.
+                    Effort::Thorough => {
+                        db.disk_bytes() + reclaimer.obsolete_bytes() >= MIN_GARBAGE_BYTES
+                            || db.memtable_bytes(db.family(schema::IDEMPOTENCY)) >= MIN_ROUTINE_BYTES / 2
+                    }
                 };
                 next.extend(is_due.then_some(Step::Flush));
             }

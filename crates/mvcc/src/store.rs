@@ -188,8 +188,7 @@ impl Store {
     pub fn kept_bytes(&self, counted_up_to: Option<u64>) -> u64 {
         let db = &self.shared.db;
         let Some(max) = counted_up_to else { return db.estimated_live_bytes() };
-        // Exclude idempotency keys. Only further writes expire them, so they could keep an alarm active
-        // forever.
+        // Exclude idempotency keys, which an operator cannot delete, and which expire by themselves.
         db.exact_bytes(max, schema::IDEMPOTENCY).unwrap_or_else(|| db.estimated_live_bytes().max(max))
     }
 

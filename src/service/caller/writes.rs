@@ -7,8 +7,9 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Caller;
+use super::apply_time::has_op;
 use crate::NodeId;
-use crate::admission::controller::WriteLoad;
+use crate::admission::controller::{AdmissionController, Requester, WriteLoad};
 use crate::admission::stages::StageTimer;
 use crate::auth::{AuthError, Principal, Request};
 use crate::command::{
@@ -24,6 +25,7 @@ use crate::service::Service;
 use crate::service::probes::no_leader;
 use crate::service::validate::{check_deleted_key, check_key, check_value};
 use crate::store::Level;
+use crate::store::apply::MAX_CACHED_BYTES;
 
 /// Maximum length of an idempotency key.
 const MAX_IDEMPOTENCY_KEY_BYTES: usize = 256;
@@ -52,6 +54,35 @@ fn txn_bytes(txn: &Txn, store: &Store) -> usize {
         Op::Delete(_) | Op::Range(_) => 0,
     };
     usize::max(txn.success.iter().map(op_bytes).sum(), txn.failure.iter().map(op_bytes).sum())
+}
+
+/// Returns whether the response to `command` may have keys or values, and is stored for a retry.
+fn may_store_items(command: &Command) -> bool {
+    let returns_items = |op: &Op| match op {
+        Op::Range(_) | Op::Txn(_) => true,
+        Op::Put(put) => put.want_previous,
+        Op::Delete(delete) => delete.want_previous,
+    };
+    command.idempotency.is_some() && has_op(&command.write, returns_items)
+}
+
+/// Charges a stored response to the limits on written bytes when dropped, so that a client cannot avoid that by
+/// disconnecting.
+struct StoredResponse<'a> {
+    admission: &'a AdmissionController,
+    requester: Requester<'a>,
+    bytes: usize,
+}
+
+impl Drop for StoredResponse<'_> {
+    fn drop(&mut self) {
+        self.admission.charge_bytes(self.requester, || self.bytes);
+    }
+}
+
+/// Returns the bytes of keys and values in the response of a write.
+fn item_bytes(outcome: &Outcome) -> usize {
+    if let OutcomeResult::Txn(txn) = &outcome.result { txn.item_bytes(0) } else { 0 }
 }
 
 impl Caller {
@@ -140,9 +171,7 @@ impl Caller {
         let mut timer = self.service.stats.slow.time(Request::Write(&command), self.client_addr);
         timer.principal = Some(principal);
         let result = self.write_authorized(&command, &timer.stages).await;
-        timer.finish(&result, |outcome| {
-            if let OutcomeResult::Txn(txn) = &outcome.result { txn.item_bytes(0) } else { 0 }
-        });
+        timer.finish(&result, item_bytes);
         if let (Some(tracked), Ok(outcome)) = (&self.tracked, &result) {
             tracked.record_revision(outcome.revision);
         }
@@ -164,8 +193,13 @@ impl Caller {
         let rejected = |error: &Error| self.service.stats.record_rejected_write(error);
         let _permit = admitted.inspect_err(rejected)?;
         let apply_time = self.acquire_apply_time(command).await.inspect_err(rejected)?;
+        let mut stored = may_store_items(command).then(|| StoredResponse {
+            admission,
+            requester,
+            bytes: MAX_CACHED_BYTES,
+        });
         let result = async {
-            if class == RequestClass::Writes && command.write.may_add() {
+            if class == RequestClass::Writes && (command.write.may_add() || stored.is_some()) {
                 let bytes = || written_bytes(&command.write, &node.state_machine.mvcc());
                 admission.admit_bytes(requester, bytes).inspect_err(rejected)?;
             }
@@ -173,8 +207,13 @@ impl Caller {
             self.service.timed_write(self.flow_key(), command, self.deadline(), timer).await
         }
         .await;
-        if let Some(permit) = apply_time.filter(|_| !matches!(result, Err(Error::Unknown { .. }))) {
-            permit.release();
+        if !matches!(result, Err(Error::Unknown { .. })) {
+            if let Some(stored) = &mut stored {
+                stored.bytes = result.as_ref().map_or(0, item_bytes).min(MAX_CACHED_BYTES);
+            }
+            if let Some(permit) = apply_time {
+                permit.release();
+            }
         }
         match result {
             // This node had not yet applied the entry that enabled authentication.

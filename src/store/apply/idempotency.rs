@@ -14,7 +14,7 @@ use bytes::{BufMut, Bytes};
 use super::{AuthBatch, Context, alarm_rejection, corrupt, execute, rejected};
 use crate::auth::Principal;
 use crate::codec::{DecodeError, Reader, put_bytes, read_versioned, versioned};
-use crate::command::{Command, Idempotency, Outcome, OutcomeResult, Rejection};
+use crate::command::{AlarmKind, Command, Idempotency, Outcome, OutcomeResult, Rejection};
 use crate::error::StorageError;
 use crate::mutants::Mutant;
 use crate::mvcc::{ResponseBudget, Store, WriteSession};
@@ -35,8 +35,12 @@ pub(super) const MAX_RECORDS: u64 = 1 << 20;
 /// Maximum number of expired records that one command clears, so that a burst of expiries never slows a
 /// single write. It exceeds the one record that a command may add, so the cleanup catches up.
 pub(super) const CLEARED_PER_COMMAND: usize = 8;
+/// Maximum number of records that one command of the leader expires: a few milliseconds of work.
+pub const EXPIRED_PER_COMMAND: u64 = 1_000;
 /// Maximum encoded size of a cached outcome.
-const MAX_CACHED_BYTES: usize = 64 << 10;
+pub const MAX_CACHED_BYTES: usize = 64 << 10;
+/// The same under `NOSPACE`, which does not reject deletions.
+const MAX_CACHED_BYTES_WITHOUT_SPACE: usize = 1 << 10;
 /// Response budget for an outcome that is only built to be cached. An item takes less than four times its
 /// encoded size from the budget, so this limit only matters if many items were read and sorted to produce a
 /// short response.
@@ -58,7 +62,7 @@ pub(super) fn execute_idempotent(
     let mut table = IdempotencyTable::load(session)?;
     // The replicated clock is monotonic, regardless of the proposer's clock.
     table.clock = table.clock.max(idempotency.proposed_at_ms);
-    table.clear_expired(session)?;
+    table.clear_expired(session, CLEARED_PER_COMMAND)?;
     let lifetime = idempotency.expires_at_ms.saturating_sub(idempotency.proposed_at_ms);
     let expires_at = table.clock.saturating_add(lifetime);
 
@@ -131,8 +135,9 @@ pub(super) fn execute_idempotent(
         table.save(session);
         return Ok(outcome);
     }
-    let is_small =
-        !budget.used_more_than(CACHED_RESPONSE_BUDGET) && outcome.encode().len() <= MAX_CACHED_BYTES;
+    let max_cached =
+        session.alarm_of(AlarmKind::NoSpace).map_or(MAX_CACHED_BYTES, |_| MAX_CACHED_BYTES_WITHOUT_SPACE);
+    let is_small = !budget.used_more_than(CACHED_RESPONSE_BUDGET) && outcome.encode().len() <= max_cached;
     let cached_outcome = if is_small {
         outcome.clone()
     } else {
@@ -145,6 +150,23 @@ pub(super) fn execute_idempotent(
     table.count += 1;
     table.save(session);
     Ok(outcome)
+}
+
+/// Advances the clock to `now`, and removes up to [`EXPIRED_PER_COMMAND`] expired records.
+pub(super) fn expire(session: &mut WriteSession<'_>, now: u64) -> Result<OutcomeResult, StorageError> {
+    let IdempotencyTable { clock, count } = IdempotencyTable::load(session)?;
+    let mut table = IdempotencyTable { clock: clock.max(now), count };
+    table.clear_expired(session, EXPIRED_PER_COMMAND as usize)?;
+    table.save(session);
+    Ok(OutcomeResult::Deleted { count: count - table.count })
+}
+
+/// Returns the number of idempotency records, including expired ones.
+///
+/// # Errors
+/// [`StorageError`] if it cannot be read or decoded.
+pub fn idempotency_records(store: &Store) -> Result<u64, StorageError> {
+    Ok(IdempotencyTable::decode(store.idempotency(CLOCK)?)?.count)
 }
 
 /// Returns the idempotency key `key` prefixed with its owner, as the table stores it.
@@ -268,8 +290,8 @@ impl IdempotencyTable {
         session.idempotency_put(Bytes::from_static(CLOCK), out.into());
     }
 
-    fn clear_expired(&mut self, session: &mut WriteSession<'_>) -> Result<(), StorageError> {
-        for _ in 0..CLEARED_PER_COMMAND {
+    fn clear_expired(&mut self, session: &mut WriteSession<'_>, max: usize) -> Result<(), StorageError> {
+        for _ in 0..max {
             match first_to_expire(session)? {
                 Some(first) if first.expires_at <= self.clock => self.evict(session, first)?,
                 Some(_) | None => break,

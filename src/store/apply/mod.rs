@@ -19,6 +19,7 @@ pub use self::auth::{
     AuthBatch, Login, auth_store_in_dump, load_auth_store, save_auth_store, with_auth_hash,
 };
 use self::idempotency::execute_idempotent;
+pub use self::idempotency::{EXPIRED_PER_COMMAND, MAX_CACHED_BYTES, idempotency_records};
 pub(super) use self::idempotency::{has_cached_outcome, idempotency_clock};
 pub use self::leases::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, granted};
 use self::leases::{grant, renew, revoke, tick};
@@ -151,7 +152,7 @@ pub fn apply(
         return Ok(rejected(session, Rejection::Auth(denial)));
     }
     session.set_author(author(command));
-    match &command.idempotency {
+    match command.idempotency.as_ref().filter(|_| command.write != Write::ExpireIdempotency) {
         None => match alarm_rejection(session, &command.write) {
             Some(rejection) => Ok(rejected(session, rejection)),
             None => execute(
@@ -278,6 +279,9 @@ fn execute(
             } else {
                 OutcomeResult::Rejected(Rejection::Auth(AuthError::WrongPassword))
             }
+        }
+        Write::ExpireIdempotency => {
+            idempotency::expire(session, command.idempotency.as_ref().map_or(0, |it| it.proposed_at_ms))?
         }
         Write::Quota(change) => quotas::change(session, change)?,
         Write::Member(change) => members::change(session, change, context)?,

@@ -154,6 +154,9 @@ pub enum Write {
     Quota(QuotaChange),
     /// Changes a member's attributes or address.
     Member(MemberChange),
+    /// Removes a batch of expired idempotency records. Its command has an empty idempotency key, in which the leader
+    /// sets the time.
+    ExpireIdempotency,
 }
 
 /// Properties of a kind of write. Apart from encoding and apply, all code that distinguishes kinds of writes
@@ -235,6 +238,7 @@ impl Write {
             | Self::FeatureLevel { .. }
             | Self::Login { .. }
             | Self::Quota(QuotaChange::Count { .. })
+            | Self::ExpireIdempotency
             | Self::Member(_) => (Internal, Effect::None, Administration),
         };
         WriteTraits { subject, effect, class, level: FIRST_FEATURE_LEVEL }
@@ -363,6 +367,7 @@ impl Encode for Write {
             }
             Self::Quota(change) => out.tag(14).field(change),
             Self::Member(change) => out.tag(15).field(change),
+            Self::ExpireIdempotency => out.tag(16),
         };
     }
 }
@@ -572,6 +577,7 @@ impl Proposal {
             },
             14 => Write::Quota(QuotaChange::decode_from(&mut r)?),
             15 => Write::Member(MemberChange::decode_from(&mut r)?),
+            16 => Write::ExpireIdempotency,
             tag => return Err(DecodeError::UnknownTag { field: "write", tag }),
         };
         r.finish()?;

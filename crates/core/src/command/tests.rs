@@ -149,6 +149,7 @@ fn commands() -> impl Strategy<Value = Command> {
         1 => (alarm_kinds(), any::<u64>(), any::<bool>())
             .prop_map(|(kind, member, raised)| Write::Alarm { kind, member, raised }),
         1 => any::<(u64, u8)>().prop_map(|(term, level)| Write::FeatureLevel { term, level }),
+        1 => Just(Write::ExpireIdempotency),
         1 => any::<i64>().prop_map(|revision| Write::BumpRevision { revision }),
         1 => ".{0,9}".prop_map(|name| Write::Auth(AuthChange::DeleteUser { name })),
         1 => (".{0,9}", bytes(), any::<(u64, u64)>()).prop_map(|(name, token, (at, time_ms))| Write::Login { name, token, at, time_ms }),
@@ -286,7 +287,7 @@ proptest! {
         let proposal = Command { space_limit: None, ..Command::new(command.write) }.encode();
         // The tag follows the level, the principal and two absent options.
         let level = match proposal.as_bytes()[4] {
-            1..=15 => 1,
+            1..=16 => 1,
             // A release at a lower level would reject a new kind of write that newer members apply.
             _ => 2,
         };
