@@ -303,6 +303,9 @@ impl NodeContext {
                 reason: format!("a node running a different release rejected the command: {reason}"),
             },
             Rejection::LeaseNotFound { id } => Error::LeaseNotFound { id },
+            Rejection::TooManyLeases { .. } => {
+                Error::Conflict { code: "too_many_leases", message: rejection.to_string() }
+            }
             Rejection::LeaseExists { id } => Error::LeaseExists { id },
             Rejection::MemberNotFound { .. } => Error::NotFound(rejection.to_string()),
             Rejection::MemberExists { .. } => {

@@ -35,7 +35,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
         management::transfer_leader, management::build_snapshot, backup::backup,
         backup::archive_status,
         auth::can, auth::rules, alarms::list, alarms::disarm,
-        quotas::list, quotas::get, quotas::set, quotas::remove,
+        quotas::list, quotas::get, quotas::set, quotas::remove, quotas::set_lease_limit,
         status::health, status::ready, status::version, status::status, status::metrics, stats::load,
         status::metrics_text,
         stats::metrics_history, stats::slow_requests,

@@ -120,6 +120,7 @@ impl RouteTable {
         table.on_tail(Method::GET, "/v1/quotas/{prefix}", quotas::get);
         table.on_tail(Method::PUT, "/v1/quotas/{prefix}", quotas::set);
         table.on_tail(Method::DELETE, "/v1/quotas/{prefix}", quotas::remove);
+        table.on(Method::PUT, "/v1/lease-limit", quotas::set_lease_limit);
         table.on(Method::DELETE, "/v1/members/{id}", management::remove_member);
         table.on(Method::POST, "/v1/members/{id}/promote", management::promote);
         table.on(Method::PATCH, "/v1/members/{id}", management::update_member);

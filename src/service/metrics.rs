@@ -369,6 +369,11 @@ impl Service {
         out.counter("txns", "Transaction requests received by this node", requests.txns.get());
         requests.slow.collect_metrics(out);
         out.gauge("leases", "Live leases", self.node.state_machine.leases().len());
+        out.gauge(
+            "lease_limit",
+            "Maximum number of leases",
+            self.node.state_machine.mvcc().lease_limit().unwrap_or(0),
+        );
         out.gauge("alarms", "Active alarms", self.node.known_alarms().len());
         out.counter("lease_renewals", "Leases renewed through this node", self.leases.renewed.get());
         out.counter(

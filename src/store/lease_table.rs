@@ -46,6 +46,7 @@ struct Entry {
     expires_at: u64,
     ttl: i64,
     ending: bool,
+    owner: u64,
 }
 
 #[derive(Debug)]
@@ -220,13 +221,13 @@ impl Inner {
     }
 
     fn get(&self, id: i64) -> Option<Lease> {
-        let Entry { expires_at, ttl, ending } = *self.leases.get(&id)?;
-        Some(Lease { id, ttl, expires_at, ending })
+        let Entry { expires_at, ttl, ending, owner } = *self.leases.get(&id)?;
+        Some(Lease { id, ttl, expires_at, ending, owner })
     }
 
     fn set(&mut self, lease: Lease) {
-        let Lease { id, ttl, expires_at, ending } = lease;
-        let replaced = self.leases.insert(id, Entry { expires_at, ttl, ending });
+        let Lease { id, ttl, expires_at, ending, owner } = lease;
+        let replaced = self.leases.insert(id, Entry { expires_at, ttl, ending, owner });
         if let Some(before) = replaced {
             self.unindex(id, before);
         }
@@ -258,7 +259,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn lease(id: i64, ttl: i64, expires_at: u64) -> Lease {
-        Lease { id, ttl, expires_at, ending: false }
+        Lease { id, ttl, expires_at, ending: false, owner: 0 }
     }
 
     fn with(changes: &[LeaseChange]) -> LeaseTable {
@@ -340,7 +341,7 @@ mod tests {
     fn changes() -> impl Strategy<Value = Vec<LeaseChange>> {
         let change = prop_oneof![
             4 => (0_i64..8, 0_u64..6, any::<bool>()).prop_map(|(id, expires_at, ending)| {
-                LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending })
+                LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending, owner: 0 })
             }),
             2 => (0_i64..8).prop_map(LeaseChange::Removed),
             1 => (0_u64..9).prop_map(LeaseChange::Clock),

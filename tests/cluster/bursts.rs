@@ -70,3 +70,19 @@ async fn ten_thousand_leases_are_granted_and_renewed_on_one_connection() {
         tokio::time::timeout(WAIT_TIMEOUT, renew_all(&mut channel, &addr)).await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_limit_rejects_grants_except_those_of_a_migration() {
+    let cluster =
+        Builder::new().options(|it| it.grpc_addr = Some("127.0.0.1:0".to_owned())).bootstrap(2).await;
+    crate::cli::Cli::new(&cluster).ok(&["quota", "leases", "1"]).await;
+    let addr = cluster.status(cluster.other_than(cluster.leader().await)).await.grpc_addr.unwrap();
+    let mut leases =
+        LeaseClient::new(Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy());
+    let grant = |id| tonic::Request::new(pb::LeaseGrantRequest { id, ttl: TTL });
+    leases.lease_grant(grant(1)).await.unwrap();
+    assert_eq!(leases.lease_grant(grant(2)).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
+    let mut migrated = grant(2);
+    migrated.metadata_mut().insert("x-kvorum-migration", "true".parse().unwrap());
+    leases.lease_grant(migrated).await.unwrap();
+}

@@ -1,4 +1,4 @@
-//! `quota`: limits the total size of the keys under a prefix.
+//! `quota`: limits the total size of the keys under a prefix, and the number of leases.
 
 use std::ffi::OsString;
 
@@ -27,6 +27,7 @@ not enforced until then. The trailing slash matters: /team-a is also a prefix of
 /team-ab."
 );
 const LIST_HELP: &str = help!("  kvorum quota list\n  kvorum quota list -o json");
+const LEASES_HELP: &str = help!("  kvorum quota leases 2000000");
 const DELETE_HELP: &str = help!("  kvorum quota delete /team-a/");
 
 /// Subcommands of `quota`.
@@ -57,12 +58,24 @@ pub enum QuotaAction {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Limit the number of leases, which is one million by default
+    #[command(after_help = LEASES_HELP)]
+    Leases {
+        /// The limit for the cluster; a user without the root role may hold half of it
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+        limit: u64,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
 }
 
 impl QuotaAction {
     pub(crate) fn client(&self) -> &ClientArgs {
         match self {
-            Self::Set { client, .. } | Self::List { client } | Self::Delete { client, .. } => client,
+            Self::Set { client, .. }
+            | Self::List { client }
+            | Self::Delete { client, .. }
+            | Self::Leases { client, .. } => client,
         }
     }
 }
@@ -72,6 +85,10 @@ pub(crate) async fn quota(action: QuotaAction, io: &mut Io<'_>) -> Result<(), Fa
         QuotaAction::Set { prefix, limit, client } => {
             let quota = client.client()?.set_quota(bytes(prefix), limit).await?;
             io.done(&describe(&quota), &quota_json(&quota))
+        }
+        QuotaAction::Leases { limit, client } => {
+            client.client()?.set_lease_limit(limit).await?;
+            io.done(&format!("the cluster may have {limit} leases"), &json!({ "limit": limit }))
         }
         QuotaAction::List { client } => {
             let quotas = client.client()?.quotas().await?;

@@ -73,6 +73,12 @@ impl Client {
         Ok(self.execute(&request).await?.json::<SetQuotaBody>()?.quota.into())
     }
 
+    /// Sets the maximum number of leases in the cluster, which must be positive. Existing leases are kept.
+    pub async fn set_lease_limit(&self, limit: u64) -> Result<(), Error> {
+        let request = ApiRequest::keyed(Method::PUT, "/v1/lease-limit").json(&json!({ "limit": limit }));
+        self.execute(&request.with_scope(AuthScope::Management)).await.map(drop)
+    }
+
     /// Removes the quota on exactly `prefix`, and returns whether there was one.
     pub async fn remove_quota(&self, prefix: impl AsRef<[u8]>) -> Result<bool, Error> {
         let request = ApiRequest::keyed(Method::DELETE, path(prefix.as_ref())?);

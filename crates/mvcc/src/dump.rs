@@ -184,7 +184,7 @@ impl Dump<'_> {
         let shared = self.view.shared;
         let clock = self.view.db.get(shared.family(META), LEASE_CLOCK_KEY)?;
         let clock = clock
-            .map_or(Ok(0), |value| schema::decode_lease_clock(&value))
+            .map_or(Ok(0), |value| schema::decode_u64(&value))
             .map_err(|source| StorageError::Corrupt { what: "the lease clock", source })?;
         let mut cursor = self.view.db.cursor(shared.family(LEASES), ALL);
         cursor.first()?;

@@ -8,11 +8,15 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use kvorum_core::codec::DecodeError;
+use kvorum_core::command::Rejection;
 use kvorum_core::error::StorageError;
 
 use crate::engine::{Batch, ColumnFamily, Scan};
 use crate::gaps::{GapCursor, MAX_SKIPPED};
-use crate::schema::{self, ATTACHMENT_PREFIX_BYTES, LEASE_CLOCK_KEY, LEASE_KEYS, LEASES, META};
+use crate::lease_limit::{LIMIT_KEY, LeaseCounts, stored_limit};
+use crate::schema::{
+    self, ATTACHMENT_PREFIX_BYTES, LEASE_CLOCK_KEY, LEASE_KEYS, LEASES, META, corrupt_lease,
+};
 use crate::shared::Shared;
 use crate::{Lease, LeaseChange, Store, WriteSession};
 
@@ -20,11 +24,16 @@ impl Lease {
     /// Returns a stand-in for the lease `id`, which has expired or was revoked, for restored keys that are
     /// still attached to it. It cannot be renewed, and the leader deletes its keys at once.
     pub fn ended(id: i64) -> Self {
-        Self { id, ttl: 1, expires_at: 0, ending: true }
+        Self { id, ttl: 1, expires_at: 0, ending: true, owner: 0 }
     }
 }
 
 impl Store {
+    /// Returns the maximum number of leases.
+    pub fn lease_limit(&self) -> Result<u64, StorageError> {
+        stored_limit(&self.shared)
+    }
+
     /// Returns the lease `id`, even if it is `ending`.
     pub fn lease(&self, id: i64) -> Result<Option<Lease>, StorageError> {
         stored_lease(&self.shared, id)
@@ -105,6 +114,9 @@ pub(super) struct LeaseDelta {
     pub(super) swept: BTreeMap<i64, Option<Bytes>>,
     /// The new lease clock, if it was advanced.
     clock: Option<u64>,
+    /// The new lease limit, if it was set.
+    pub(super) limit: Option<u64>,
+    pub(super) counts: LeaseCounts,
 }
 
 impl LeaseDelta {
@@ -120,6 +132,26 @@ impl LeaseDelta {
 }
 
 impl WriteSession<'_> {
+    /// Sets the maximum number of leases. Those that exist are kept.
+    pub fn set_lease_limit(&mut self, limit: u64) {
+        self.batch.put(self.families.meta, LIMIT_KEY, &limit.to_le_bytes());
+        self.leases.limit = Some(limit);
+    }
+
+    /// Stores a new lease. Returns a rejection instead if the store has reached the limit, or the owner half of it.
+    pub fn add_lease(&mut self, lease: Lease) -> Result<Option<Rejection>, StorageError> {
+        let limit = self.leases.limit.map_or_else(|| stored_limit(self.shared), Ok)?;
+        let committed = self.hints.lease_counts.take().map_or_else(|| LeaseCounts::load(self.shared), Ok)?;
+        let committed = self.hints.lease_counts.insert(committed);
+        let count = |owner| (committed.get(owner) + self.leases.counts.get(owner)).unsigned_abs();
+        if count(0) >= limit || (lease.owner != 0 && count(lease.owner) >= limit.div_ceil(2)) {
+            return Ok(Some(Rejection::TooManyLeases { limit }));
+        }
+        self.leases.counts.add(lease.owner, 1);
+        self.set_lease(lease);
+        Ok(None)
+    }
+
     /// Returns the lease `id` as of this session, even if it is `ending`.
     pub fn lease(&self, id: i64) -> Result<Option<Lease>, StorageError> {
         match self.leases.changed.get(&id) {
@@ -128,7 +160,7 @@ impl WriteSession<'_> {
         }
     }
 
-    /// Stores a lease under its id.
+    /// Stores a lease under its id. Only a restore may create one this way, before any is [added](Self::add_lease).
     pub fn set_lease(&mut self, lease: Lease) {
         self.batch.put(self.families.leases, &schema::lease_key(lease.id), &lease.encode());
         self.leases.changed.insert(lease.id, Some(lease));
@@ -136,7 +168,8 @@ impl WriteSession<'_> {
     }
 
     /// Removes a lease without deleting its attached keys.
-    pub fn remove_lease(&mut self, id: i64) {
+    pub fn remove_lease(&mut self, Lease { id, owner, .. }: Lease) {
+        self.leases.counts.add(owner, -1);
         self.batch.delete(self.families.leases, &schema::lease_key(id));
         self.leases.changed.insert(id, None);
         self.leases.swept.insert(id, None);
@@ -252,7 +285,7 @@ fn stored_lease(shared: &Shared, id: i64) -> Result<Option<Lease>, StorageError>
 fn stored_clock(shared: &Shared) -> Result<u64, StorageError> {
     let found = shared.db.get(shared.family(META), LEASE_CLOCK_KEY)?;
     found
-        .map_or(Ok(0), |value| schema::decode_lease_clock(&value))
+        .map_or(Ok(0), |value| schema::decode_u64(&value))
         .map_err(|source| StorageError::Corrupt { what: "the lease clock", source })
 }
 
@@ -289,8 +322,4 @@ fn read_attachments(
         }
     }
     Ok(keys)
-}
-
-fn corrupt_lease(source: DecodeError) -> StorageError {
-    StorageError::Corrupt { what: "a lease", source }
 }

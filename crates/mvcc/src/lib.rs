@@ -54,6 +54,7 @@ mod history;
 mod large_revision;
 mod large_values;
 mod lease;
+mod lease_limit;
 mod list_changes;
 mod list_versions;
 mod pinned_view;
@@ -276,6 +277,8 @@ pub struct Lease {
     /// Whether it has expired or been revoked and still has keys to delete. It can no longer be renewed or
     /// have keys attached.
     pub ending: bool,
+    /// A hash of the user against whose share of the lease limit it counts; zero for none.
+    pub owner: u64,
 }
 
 /// A change to a lease or to the lease clock.

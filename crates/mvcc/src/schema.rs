@@ -486,13 +486,15 @@ const LEASE_VERSION: u8 = 1;
 
 impl Lease {
     /// Encodes the lease without its id, which is the key.
-    pub(super) fn encode(&self) -> [u8; 18] {
-        let mut out = [0; 18];
-        let mut rest = out.as_mut_slice();
-        rest.put_u8(LEASE_VERSION);
-        rest.put_i64_le(self.ttl);
-        rest.put_u64_le(self.expires_at);
-        rest.put_u8(u8::from(self.ending));
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(size_of::<Self>());
+        out.put_u8(LEASE_VERSION);
+        out.put_i64_le(self.ttl);
+        out.put_u64_le(self.expires_at);
+        out.put_u8(u8::from(self.ending));
+        if self.owner != 0 {
+            out.put_u64_le(self.owner);
+        }
         out
     }
 
@@ -512,17 +514,18 @@ impl Lease {
             [1] => true,
             [tag] => return Err(DecodeError::UnknownTag { field: "ending", tag }),
         };
+        let owner = if fields.0.is_empty() { 0 } else { u64::from_le_bytes(fields.array("owner")?) };
         fields.finish()?;
-        Ok(Self { id, ttl, expires_at, ending })
+        Ok(Self { id, ttl, expires_at, ending, owner })
     }
 }
 
-/// Decodes the stored lease clock.
-pub(super) fn decode_lease_clock(value: &[u8]) -> Result<u64, DecodeError> {
+/// Decodes the stored lease clock or lease limit.
+pub(super) fn decode_u64(value: &[u8]) -> Result<u64, DecodeError> {
     let mut fields = Fields(value);
-    let clock = u64::from_le_bytes(fields.array("lease clock")?);
+    let number = u64::from_le_bytes(fields.array("number")?);
     fields.finish()?;
-    Ok(clock)
+    Ok(number)
 }
 
 const ALARMS_VERSION: u8 = 1;
@@ -618,6 +621,10 @@ pub(super) fn check_retained(head: &Head, at: i64) -> Result<(), ReadError> {
 
 pub(super) fn corrupt_record(source: DecodeError) -> StorageError {
     StorageError::Corrupt { what: "a key's record", source }
+}
+
+pub(super) fn corrupt_lease(source: DecodeError) -> StorageError {
+    StorageError::Corrupt { what: "a lease", source }
 }
 
 pub(super) fn corrupt_change(source: DecodeError) -> StorageError {
@@ -740,7 +747,7 @@ mod tests {
             b in any::<i64>(),
         ) {
             let (id, ttl, expires_at, ending) = a;
-            let lease = Lease { id, ttl, expires_at, ending };
+            let lease = Lease { id, ttl, expires_at, ending, owner: 0 };
             prop_assert_eq!(Lease::decode(&lease_key(id), &lease.encode()), Ok(lease));
             prop_assert_eq!(lease_key(id).cmp(&lease_key(b)), id.cmp(&b));
         }
@@ -756,7 +763,7 @@ mod tests {
         #[test]
         fn decoding_arbitrary_bytes_never_panics(input in any::<Vec<u8>>(), key in any::<Vec<u8>>()) {
             let _ = Lease::decode(&key, &input);
-            let _ = decode_lease_clock(&input);
+            let _ = decode_u64(&input);
             let _ = Alarms::decode(&input);
             let _ = Record::decode(&input);
             let _ = (decode_author(&input), record_author(&input));

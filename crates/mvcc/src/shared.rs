@@ -17,6 +17,7 @@ use crate::count_cache::CountCache;
 use crate::engine::{Batch, ColumnFamily, Cursor, Db, Pinned, Scan};
 use crate::gaps::Gaps;
 use crate::large_values::Entries;
+use crate::lease_limit::LeaseCounts;
 use crate::quota::Quotas;
 use crate::record_cache::RecordCache;
 use crate::schema::Head;
@@ -116,6 +117,8 @@ pub(super) struct WriterHints {
     /// For each lease whose keys are being deleted in chunks, the key up to which none remain. Lets scans
     /// skip the tombstones.
     pub(super) swept: BTreeMap<i64, Bytes>,
+    /// The number of committed leases, once they have been counted.
+    pub(super) lease_counts: Option<LeaseCounts>,
     /// The gaps in the lease attachments. A session takes them, and returns them only if it commits.
     pub(super) lease_key_gaps: Gaps,
     /// For each prefix, a key before which no idempotency entry remains, as of the last visible batch. Lets scans

@@ -368,6 +368,9 @@ impl<'a> WriteSession<'a> {
         }
         self.shared.copied_bytes.store(self.meta.copied_bytes, Ordering::Release);
         self.hints.lease_key_gaps = lease_key_gaps;
+        if let Some(counts) = &mut self.hints.lease_counts {
+            counts.merge(&self.leases.counts);
+        }
         self.leases.merge_swept_into(&mut self.hints.swept);
         self.hints.idempotency_fronts = self.idempotency.fronts;
         Ok(self.committed)

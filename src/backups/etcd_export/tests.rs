@@ -126,7 +126,7 @@ fn compacted_writes_keep_their_shared_revision() {
 #[test]
 fn leases_are_exported_with_remaining_ttl() {
     let (_dir, store) = store();
-    let lease = |id, expires_at, ending| Lease { id, ttl: 60, expires_at, ending };
+    let lease = |id, expires_at, ending| Lease { id, ttl: 60, expires_at, ending, owner: 0 };
     let mut session = store.begin();
     session.set_lease_clock(10_000);
     for lease in [lease(4, 40_500, false), lease(5, 5_000, true), lease(-6, 50_000, false)] {

@@ -36,7 +36,16 @@ impl Lease for Services {
         // Without an id, each attempt generates a new one and so proposes a different command.
         let caller =
             if id == 0 { self.context.caller(&request) } else { self.context.idempotent_caller(&request)? };
-        let granted = caller.lease_grant(id, ttl).await?;
+        let granted = match caller.lease_grant(id, ttl).await {
+            // `kvorum migrate` copies however many leases etcd has.
+            Err(Error::Conflict { code: "too_many_leases", .. })
+                if request.metadata().contains_key("x-kvorum-migration") =>
+            {
+                self.context.caller(&request).make_room_for_leases().await?;
+                caller.lease_grant(id, ttl).await?
+            }
+            granted => granted?,
+        };
         Ok(Response::new(pb::LeaseGrantResponse {
             header: Some(self.context.header(granted.revision)),
             id: granted.id,

@@ -39,7 +39,8 @@ impl FakeNode {
         let node = Self::default();
         node.log_term.store(term, Ordering::SeqCst);
         node.has_quorum.store(true, Ordering::SeqCst);
-        let lease = |(id, expires_at)| LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending: false });
+        let lease =
+            |(id, expires_at)| LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending: false, owner: 0 });
         node.leases.apply(&leases.into_iter().map(lease).collect::<Vec<_>>());
         Arc::new(node)
     }
@@ -156,7 +157,7 @@ fn lease_expires_after_its_ttl_and_not_before() {
         // The idle time before the grant does not count.
         let started = Instant::now();
         let expires_at = 1_000 + GRACE_PERIOD_MS;
-        node.leases.apply(&[LeaseChange::Set(Lease { id: 7, ttl: 1, expires_at, ending: false })]);
+        node.leases.apply(&[LeaseChange::Set(Lease { id: 7, ttl: 1, expires_at, ending: false, owner: 0 })]);
         until(|| node.has_no_leases()).await;
         assert!(started.elapsed() >= Duration::from_millis(expires_at), "took {:?}", started.elapsed());
         assert!(node.leases.clock() >= expires_at);
@@ -243,7 +244,7 @@ fn revoked_lease_is_included_in_ticks_until_removed() {
         let node = FakeNode::new(1, [(1, 60_000)]);
         let lessor = start(&node, ServerState::Leader, 1);
         tokio::time::sleep(Duration::from_millis(50)).await;
-        let ending = Lease { id: 2, ttl: 2, expires_at: 90_000, ending: true };
+        let ending = Lease { id: 2, ttl: 2, expires_at: 90_000, ending: true, owner: 0 };
         node.leases.apply(&[LeaseChange::Set(ending)]);
         until(|| node.leases.get(2).is_none()).await;
         assert_eq!(node.leases.len(), 1);

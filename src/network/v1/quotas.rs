@@ -1,4 +1,4 @@
-//! `/v1/quotas`: storage quotas per key prefix.
+//! `/v1/quotas`: storage quotas per key prefix, and `/v1/lease-limit`.
 
 use actix_web::HttpResponse;
 use bytes::Bytes;
@@ -190,4 +190,40 @@ pub(in crate::network) async fn remove(ctx: HttpRequestContext) -> Result<HttpRe
     let _permit = ctx.admit().await?;
     let (revision, existed) = ctx.idempotent_caller()?.remove_quota(prefix).await?;
     Ok(HttpResponse::Ok().json(RemoveQuotaResponse { revision, deleted: u64::from(existed) }))
+}
+
+/// The lease limit.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(in crate::network) struct LeaseLimit {
+    /// Maximum number of leases.
+    #[schema(value_type = u64, minimum = 1, example = 2_000_000)]
+    limit: std::num::NonZeroU64,
+}
+
+/// Set the lease limit.
+///
+/// A grant is rejected with 409 once the cluster has this many leases, or its user half as many without having the
+/// `root` role. Existing leases are kept. The default is one million.
+#[utoipa::path(
+    put,
+    path = "/v1/lease-limit",
+    operation_id = "set_lease_limit",
+    tag = "management",
+    request_body(content = LeaseLimit, example = json!({"limit": 2_000_000})),
+    params(RetryHeaders),
+    responses(
+        (status = 200, description = "the new limit", body = LeaseLimit, content_type = "application/json"),
+        (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
+    ),
+)]
+pub(in crate::network) async fn set_lease_limit(
+    mut ctx: HttpRequestContext,
+) -> Result<HttpResponse, HttpError> {
+    ctx.caller().may_manage().await?;
+    ctx.query(&[])?;
+    let mut permit = ctx.admit().await?;
+    let body: LeaseLimit = ctx.json(&mut permit, r#"{"limit":2000000}"#).await?;
+    ctx.idempotent_caller()?.set_lease_limit(body.limit.get()).await?;
+    Ok(HttpResponse::Ok().json(body))
 }

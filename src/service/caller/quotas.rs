@@ -1,4 +1,4 @@
-//! Prefix quota API: set, remove and query.
+//! Quota API: prefix quotas and the lease limit.
 
 use bytes::Bytes;
 
@@ -77,6 +77,28 @@ impl Caller {
         let visible = quotas.iter().filter(|(prefix, _)| is_visible(prefix));
         let visible = visible.map(|(prefix, quota)| (prefix.clone(), quota.clone())).collect();
         Ok((self.service.node.revision(), visible))
+    }
+
+    /// Sets the maximum number of leases, and returns the store revision.
+    ///
+    /// # Errors
+    /// See [`Self::write`].
+    pub async fn set_lease_limit(&self, limit: u64) -> Result<i64, Error> {
+        self.may_manage().await?;
+        let outcome = self.write(Command::new(Write::Quota(QuotaChange::Leases { limit }))).await?;
+        tracing::info!(limit, "lease limit set");
+        Ok(outcome.revision)
+    }
+
+    /// Sets the lease limit to twice the number of leases, and enough for all grants in flight.
+    ///
+    /// # Errors
+    /// See [`Self::write`].
+    pub async fn make_room_for_leases(&self) -> Result<i64, Error> {
+        self.set_lease_limit(
+            (2 * self.service.node.state_machine.leases().len() + self.limits().max_inflight_requests) as u64,
+        )
+        .await
     }
 
     fn local_quota(&self, prefix: &Bytes) -> Result<Quota, Error> {

@@ -129,7 +129,11 @@ pub(super) fn execute_idempotent(
     )?;
     if matches!(
         outcome.result,
-        OutcomeResult::Rejected(Rejection::QuotaExceeded { .. } | Rejection::InsufficientSpace { .. })
+        OutcomeResult::Rejected(
+            Rejection::QuotaExceeded { .. }
+                | Rejection::InsufficientSpace { .. }
+                | Rejection::TooManyLeases { .. }
+        )
     ) {
         // Not cached, as with alarms, so that the write can be retried once there is space.
         table.save(session);

@@ -1,6 +1,7 @@
 //! Applies lease commands: grant, renew, revoke, and lease clock ticks.
 
 use bytes::Bytes;
+use twox_hash::XxHash3_64;
 
 use crate::auth::{AuthStore, Principal, Request};
 use crate::command::{AlarmKind, OutcomeResult, Rejection};
@@ -26,12 +27,22 @@ pub(super) fn grant(
     session: &mut WriteSession<'_>,
     id: i64,
     ttl: i64,
+    auth_store: &AuthStore,
+    principal: &Principal,
 ) -> Result<OutcomeResult, StorageError> {
     if session.lease(id)?.is_some() {
         return Ok(OutcomeResult::Rejected(Rejection::LeaseExists { id }));
     }
-    let lease = granted(id, ttl, session.lease_clock()?);
-    session.set_lease(lease);
+    let owner = match principal {
+        Principal::User { name, at: _ } if auth_store.user(name).is_ok_and(|user| !user.is_root()) => {
+            XxHash3_64::oneshot(name.as_bytes())
+        }
+        Principal::User { .. } | Principal::Operator | Principal::Anonymous => 0,
+    };
+    let lease = Lease { owner, ..granted(id, ttl, session.lease_clock()?) };
+    if let Some(rejection) = session.add_lease(lease)? {
+        return Ok(OutcomeResult::Rejected(rejection));
+    }
     session.op_counts().grants += 1;
     Ok(OutcomeResult::LeaseGranted { id, ttl: lease.ttl })
 }
@@ -39,7 +50,7 @@ pub(super) fn grant(
 /// Returns a new lease with a TTL of `ttl` seconds, granted at lease clock `clock`.
 pub fn granted(id: i64, ttl: i64, clock: u64) -> Lease {
     let ttl = ttl.max(MIN_LEASE_TTL);
-    Lease { id, ttl, expires_at: expiry(clock, ttl), ending: false }
+    Lease { id, ttl, expires_at: expiry(clock, ttl), ending: false, owner: 0 }
 }
 
 pub(super) fn revoke(
@@ -108,7 +119,7 @@ impl Revoker {
         self.budget = self.budget.saturating_sub(plan.size);
         session.delete_lease_keys(plan)?;
         if is_complete {
-            session.remove_lease(lease.id);
+            session.remove_lease(lease);
             return Ok(Revocation::Complete);
         }
         if !lease.ending {

@@ -240,7 +240,7 @@ fn execute(
             }
         }
         Write::Compact { revision } => compact(session, *revision)?,
-        Write::LeaseGrant { id, ttl } => grant(session, *id, *ttl)?,
+        Write::LeaseGrant { id, ttl } => grant(session, *id, *ttl, &auth.auth_store, &command.principal)?,
         Write::LeaseRevoke { id } => revoke(session, *id, removed)?,
         Write::LeaseRenew { ids } => renew(session, ids, &auth.auth_store, &command.principal)?,
         Write::LeaseTick { term, clock, expired } => {

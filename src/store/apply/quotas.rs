@@ -23,6 +23,10 @@ pub(super) fn change(
         QuotaChange::Remove { prefix } => {
             Ok(OutcomeResult::Deleted { count: u64::from(session.remove_quota(prefix)) })
         }
+        QuotaChange::Leases { limit } => {
+            session.set_lease_limit(*limit);
+            Ok(OutcomeResult::Nothing)
+        }
         QuotaChange::Count { prefix, from } => {
             // A deposed leader may have proposed the same step.
             if session.quota(prefix).is_some_and(|quota| quota.next.as_ref() == Some(from)) {

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{read_versioned, versioned};
 use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, OLDEST_REVISION, RangeQuery, ReadError, ScanBudget, Store};
+use crate::mvcc::{EngineOptions, Lease, OLDEST_REVISION, RangeQuery, ReadError, ScanBudget, Store};
 use crate::store::applied_state::Applied;
 use crate::store::apply;
 use crate::store::data_dir::{DataDir, DataDirError, sync_dir};
@@ -234,7 +234,7 @@ pub fn bump_revision(store: &Store, committed: i64, revision: i64) -> Result<i64
         after = last.id;
         let mut session = store.begin();
         for lease in leases.iter().filter(|lease| !lease.ending) {
-            session.set_lease(apply::granted(lease.id, lease.ttl, clock));
+            session.set_lease(Lease { owner: lease.owner, ..apply::granted(lease.id, lease.ttl, clock) });
         }
         session.commit()?;
     }

@@ -67,6 +67,7 @@ fn commands() -> impl Strategy<Value = Command> {
 fn quota_changes() -> impl Strategy<Value = QuotaChange> {
     prop_oneof![
         3 => (key(), 0..200_u64).prop_map(|(prefix, limit)| QuotaChange::Set { prefix, limit }),
+        1 => (1..4_u64).prop_map(|limit| QuotaChange::Leases { limit }),
         1 => key().prop_map(|prefix| QuotaChange::Remove { prefix }),
         1 => key().prop_map(|prefix| QuotaChange::Count { from: prefix.clone(), prefix }),
     ]

@@ -65,7 +65,7 @@ const KEY_ROUTES: [&str; 17] = [
 ];
 
 /// Routes that need the `root` role.
-const ROOT_ROUTES: [&str; 19] = [
+const ROOT_ROUTES: [&str; 20] = [
     "POST /init",
     "POST /add-learner",
     "POST /change-membership",
@@ -81,6 +81,7 @@ const ROOT_ROUTES: [&str; 19] = [
     "DELETE /v1/alarms",
     "PUT /v1/quotas/{prefix}",
     "DELETE /v1/quotas/{prefix}",
+    "PUT /v1/lease-limit",
     "POST /v1/compact",
     "POST /v1/bump-revision",
     // Or the monitoring role, with read permission on all keys.
@@ -96,6 +97,7 @@ fn body(route_name: &str) -> Value {
         "POST /v1/txn" => json!({"then": [{"get": {"key": "a"}}]}),
         "POST /v1/batch" => json!({"operations": []}),
         "POST /v1/leases" => json!({"ttl": 60}),
+        "PUT /v1/lease-limit" => json!({"limit": 1 << 20}),
         "PUT /v1/quotas/{prefix}" => json!({"limit_bytes": 1 << 30}),
         "POST /v1/compact" | "POST /v1/bump-revision" => json!({"revision": 1}),
         "POST /init" => json!([]),

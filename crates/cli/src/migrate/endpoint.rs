@@ -88,6 +88,8 @@ fn is_auth_error(status: &Status) -> bool {
 
 impl Interceptor for AuthToken {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        // Kvorum then raises its lease limit as needed.
+        request.metadata_mut().insert("x-kvorum-migration", AsciiMetadataValue::from_static("true"));
         if let Some(token) = &self.0 {
             request.metadata_mut().insert("token", token.clone());
         }

@@ -113,7 +113,8 @@ pub struct User {
 }
 
 impl User {
-    fn is_root(&self) -> bool {
+    /// Returns whether the user has the `root` role.
+    pub fn is_root(&self) -> bool {
         self.roles.contains(ROOT)
     }
 

@@ -230,9 +230,9 @@ impl Write {
             Self::Compact { .. } | Self::BumpRevision { .. } => (Store, Effect::Compacts, Administration),
             Self::Alarm { kind: AlarmKind::NoSpace | AlarmKind::Corrupt, .. }
             | Self::Auth(_)
-            | Self::Quota(QuotaChange::Set { .. } | QuotaChange::Remove { .. }) => {
-                (Store, Effect::None, Administration)
-            }
+            | Self::Quota(
+                QuotaChange::Set { .. } | QuotaChange::Remove { .. } | QuotaChange::Leases { .. },
+            ) => (Store, Effect::None, Administration),
             Self::Alarm { kind: AlarmKind::LowDisk | AlarmKind::QuorumLowDisk, .. }
             | Self::LeaseTick { .. }
             | Self::FeatureLevel { .. }

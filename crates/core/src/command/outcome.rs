@@ -48,6 +48,14 @@ pub enum Rejection {
         /// Lease id.
         id: i64,
     },
+    /// The cluster has reached its lease limit, or the user half of it.
+    #[error(
+        "too many leases: the cluster may have {limit}, and a user without the root role half as many; revoke some, or raise the limit with `kvorum quota leases`"
+    )]
+    TooManyLeases {
+        /// The cluster's limit.
+        limit: u64,
+    },
     /// A put asked to keep the value or lease of a key that does not exist.
     #[error("the key whose value or lease should be kept does not exist")]
     KeyNotFound,
@@ -377,6 +385,7 @@ impl Encode for Rejection {
             }
             Self::MemberNotFound { id } => out.tag(27).field(id),
             Self::MemberExists { id } => out.tag(28).field(id),
+            Self::TooManyLeases { limit } => out.tag(29).field(limit),
         };
     }
 }
@@ -414,6 +423,7 @@ fn read_rejection(r: &mut Reader, tag: u8) -> Result<Rejection, DecodeError> {
         },
         27 => Rejection::MemberNotFound { id: r.u64("member")? },
         28 => Rejection::MemberExists { id: r.u64("member")? },
+        29 => Rejection::TooManyLeases { limit: r.u64("lease limit")? },
         tag => return Err(DecodeError::UnknownTag { field: "outcome", tag }),
     })
 }

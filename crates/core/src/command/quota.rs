@@ -1,4 +1,4 @@
-//! Changes to prefix quotas, which limit the total size of all keys with a prefix.
+//! Changes to prefix quotas, which limit the total size of all keys with a prefix, and to the lease limit.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::json_bytes;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 
-/// A change to a prefix quota.
+/// A change to a prefix quota or to the lease limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum QuotaChange {
@@ -33,6 +33,11 @@ pub enum QuotaChange {
         #[serde(with = "json_bytes")]
         from: Bytes,
     },
+    /// Sets the lease limit.
+    Leases {
+        /// Maximum number of leases.
+        limit: u64,
+    },
 }
 
 impl Encode for QuotaChange {
@@ -41,6 +46,7 @@ impl Encode for QuotaChange {
             Self::Set { prefix, limit } => out.tag(1).field(prefix).field(limit),
             Self::Remove { prefix } => out.tag(2).field(prefix),
             Self::Count { prefix, from } => out.tag(3).field(prefix).field(from),
+            Self::Leases { limit } => out.tag(4).field(limit),
         };
     }
 }
@@ -52,6 +58,7 @@ impl QuotaChange {
             1 => Ok(Self::Set { prefix: r.bytes("prefix")?, limit: r.u64("limit")? }),
             2 => Ok(Self::Remove { prefix: r.bytes("prefix")? }),
             3 => Ok(Self::Count { prefix: r.bytes("prefix")?, from: r.bytes("first key")? }),
+            4 => Ok(Self::Leases { limit: r.u64("limit")? }),
             tag => Err(DecodeError::UnknownTag { field: "quota change", tag }),
         }
     }

@@ -98,6 +98,7 @@ fn alarm_kinds() -> impl Strategy<Value = AlarmKind> {
 fn quota_changes() -> impl Strategy<Value = QuotaChange> {
     prop_oneof![
         (bytes(), any::<u64>()).prop_map(|(prefix, limit)| QuotaChange::Set { prefix, limit }),
+        any::<u64>().prop_map(|limit| QuotaChange::Leases { limit }),
         bytes().prop_map(|prefix| QuotaChange::Remove { prefix }),
         (bytes(), bytes()).prop_map(|(prefix, from)| QuotaChange::Count { prefix, from }),
     ]
@@ -236,6 +237,7 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
         Just(Rejection::StaleStamp),
         ".*".prop_map(Rejection::Undecodable),
         any::<i64>().prop_map(|id| Rejection::LeaseNotFound { id }),
+        any::<u64>().prop_map(|limit| Rejection::TooManyLeases { limit }),
         any::<i64>().prop_map(|id| Rejection::LeaseExists { id }),
         any::<u64>().prop_map(|id| Rejection::MemberNotFound { id }),
         any::<u64>().prop_map(|id| Rejection::MemberExists { id }),

@@ -29,9 +29,6 @@ pub fn from_error(error: &Error) -> Status {
         }
         Error::Auth(auth_error) => return from_auth_error(*auth_error, error),
         Error::PermissionDenied(_) => return from_auth_error(AuthError::Denied, error),
-        Error::ConditionFailed { .. } | Error::Conflict { .. } => {
-            return kvorum_status(Code::FailedPrecondition, error);
-        }
         Error::LeaseNotFound { .. } => (Code::NotFound, "etcdserver: requested lease not found"),
         Error::LeaseExists { .. } => (Code::FailedPrecondition, "etcdserver: lease already exists"),
         Error::LeaseTtlTooLarge { .. } => (Code::OutOfRange, "etcdserver: too large lease TTL"),
@@ -48,8 +45,12 @@ pub fn from_error(error: &Error) -> Status {
         | Error::RewriteTooLarge { .. }
         | Error::InsufficientSpace { .. }
         | Error::ResponseTooLarge { .. }
-        | Error::QuotaExceeded { .. } => {
+        | Error::QuotaExceeded { .. }
+        | Error::Conflict { code: "too_many_leases", .. } => {
             return kvorum_status(Code::ResourceExhausted, error);
+        }
+        Error::ConditionFailed { .. } | Error::Conflict { .. } => {
+            return kvorum_status(Code::FailedPrecondition, error);
         }
         Error::NoSpace { .. } => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
         Error::CorruptAlarm { .. } => (Code::DataLoss, "etcdserver: corrupt cluster"),

@@ -13,7 +13,7 @@ const REVOKED_LEASE: i64 = 2;
 fn grant(store: &Store) {
     let mut session = store.begin();
     for id in [LIVE_LEASE, REVOKED_LEASE] {
-        session.set_lease(Lease { id, ttl: 60, expires_at: 60_000, ending: false });
+        session.set_lease(Lease { id, ttl: 60, expires_at: 60_000, ending: false, owner: 0 });
     }
     session.commit().unwrap();
 }
@@ -25,7 +25,7 @@ fn revoke(store: &Store, model: &mut Model) {
         session.delete(key.clone()).unwrap();
         model.delete(&key);
     }
-    session.remove_lease(REVOKED_LEASE);
+    session.remove_lease(Lease::ended(REVOKED_LEASE));
     session.commit().unwrap();
 }
 

@@ -187,3 +187,30 @@ fn long_name_of_an_author_is_truncated() {
     let command = Command::new(Write::Auth(AuthChange::Disable)).with_principal(by(&name));
     assert_eq!(super::super::author(&command), Some(Author::User(&name[..254])));
 }
+
+#[test]
+fn lease_limit_holds_in_a_batch_and_after_a_restart_and_gives_a_user_half() {
+    let mut machine = with_auth();
+    let command = |user, write| Command::new(write).with_principal(by(user)).encode();
+    let limit = |limit| command("root", Write::Quota(crate::command::QuotaChange::Leases { limit }));
+    let grant = |user, id| command(user, Write::LeaseGrant { id, ttl: 60 });
+    let run = |machine: &Machine, proposals: &[Proposal]| -> Vec<_> {
+        let is_over =
+            |it: &Outcome| matches!(it.result, OutcomeResult::Rejected(Rejection::TooManyLeases { .. }));
+        machine.batch(proposals).iter().map(is_over).collect()
+    };
+    assert_eq!(machine.mvcc().lease_limit().unwrap(), 1_000_000);
+    assert_eq!(
+        run(&machine, &[limit(4), grant("bob", 1), grant("bob", 2), grant("bob", 3)]),
+        [false, false, false, true]
+    );
+    assert_eq!(run(&machine, &[grant("bob", 3), grant("eve", 3)]), [true, false]);
+    machine.restart();
+    let revoke = command("root", Write::LeaseRevoke { id: 1 });
+    assert_eq!(run(&machine, &[revoke, grant("bob", 1), grant("bob", 4)]), [false, false, true]);
+    assert_eq!(run(&machine, &[grant("root", 4), grant("root", 5), limit(8)]), [false, true, false]);
+    assert_eq!(
+        run(&machine, &[5, 6, 7, 8, 9].map(|id| grant("root", id))),
+        [false, false, false, false, true]
+    );
+}
