@@ -9,6 +9,7 @@
 //! The leader merges appends where it can (`coalescing.rs`), for which the follower reports whether it has watchers.
 //! The follower sends its response to an empty append together with the next one.
 
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -30,10 +31,11 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::log_loss_detector::Tracker;
 use super::metrics::PeerCounters;
 use super::transport::{PeerBody, PeerError, PeerResponseBody, Purpose, Transport};
+use super::validate::check_append_response;
 use super::wire::{
     AppendRejection, Encoding, FollowerFrame, FrameDecoder, StreamResponse, encode_frame, keep_alive_frame,
 };
-use crate::{NodeId, TypeConfig};
+use crate::{LogId, NodeId, TypeConfig};
 
 /// How long a peer may leave appends unacknowledged. Well above a slow disk's latency spike, since a timeout
 /// means retransmitting.
@@ -196,7 +198,8 @@ impl Drop for CloseOnDrop {
 /// The appends of one exchange that await their responses.
 #[derive(Default)]
 struct Inflight {
-    count: u64,
+    /// The previous and the last log id of each, oldest first.
+    sent: VecDeque<(Option<LogId>, Option<LogId>)>,
     /// Whether the requests have ended, so that the follower owes the end of its responses.
     has_ended: bool,
     /// Since when the follower has owed a response and sent nothing.
@@ -211,9 +214,9 @@ impl Inflight {
         request: &AppendEntriesRequest<TypeConfig>,
         track: impl FnOnce() -> Tracker,
     ) {
-        self.count += 1;
         self.silent_since.get_or_insert_with(Instant::now);
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        self.sent.push_back((request.prev_log_id, last));
         self.tracker.get_or_insert_with(track).record_sent(last);
     }
 
@@ -225,10 +228,10 @@ impl Inflight {
 
     /// Records the response to the oldest append, and fails if Openraft must not see it.
     fn record_response(&mut self, response: &StreamResponse) -> Result<(), NetworkError<TypeConfig>> {
-        let Some(tracker) = self.tracker.as_mut().filter(|_| self.count > 0) else {
+        let Some((tracker, sent)) = self.tracker.as_mut().zip(self.sent.pop_front()) else {
             return Err(NetworkError::from_string("the follower sent a response without a request"));
         };
-        self.count -= 1;
+        check_append_response(response, sent).map_err(|invalid| NetworkError::new(&invalid))?;
         match response {
             Ok(matched) => {
                 tracker.record_acknowledged(*matched);
@@ -274,10 +277,10 @@ impl ResponseStream {
                     return Some(self.cut_off());
                 }
                 Ok(Some(FollowerFrame::Response(response))) => {
-                    if let Ok(Some(matched)) = &response {
+                    let recorded = self.inflight.lock().record_response(&response);
+                    if let (Ok(()), Ok(Some(matched))) = (&recorded, &response) {
                         coalescer.thrifty.record_acknowledged(self.target, matched.index);
                     }
-                    let recorded = self.inflight.lock().record_response(&response);
                     return Some(match recorded {
                         Ok(()) => (Ok(response.map_err(Into::into)), self),
                         Err(error) => self.fail(RPCError::Network(error)),
@@ -303,7 +306,7 @@ impl ResponseStream {
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, RPCError<TypeConfig>> {
         {
             let mut inflight = self.inflight.lock();
-            inflight.silent_since = (inflight.count > 0 || inflight.has_ended).then(Instant::now);
+            inflight.silent_since = (!inflight.sent.is_empty() || inflight.has_ended).then(Instant::now);
         }
         loop {
             let silent_since = self.inflight.lock().silent_since;
@@ -366,9 +369,9 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::Vote;
     use crate::store::data_dir::DataDir;
     use crate::store::log::codec::LeaderId;
-    use crate::{LogId, Vote};
 
     fn transport() -> Transport {
         let dir = tempfile::tempdir().unwrap();
@@ -408,12 +411,12 @@ mod tests {
     /// Returns the results of an exchange of one append, between a leader that no longer replicates from below
     /// index 100 and a follower at index `matched` that never ends its response.
     async fn results(matched: u64) -> stream::BoxStream<'static, RpcResult> {
+        let matched = Some(LogId::new(LeaderId::new(1, 1), matched));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             let (mut socket, _) = listener.accept().await.unwrap();
             let _ = socket.read(&mut [0; 4_096]).await.unwrap();
-            let matched = Some(LogId::new(LeaderId::new(1, 1), matched));
             let response = FollowerFrame::Response(Ok(matched));
             let frame = encode_frame(&response, Encoding::Binary);
             let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", frame.len() + 1);
@@ -424,7 +427,9 @@ mod tests {
         });
         let transport = transport();
         transport.set_replication_cutoff(100);
-        open(transport, 2, addr, stream::iter([request()])).await.unwrap()
+        open(transport, 2, addr, stream::iter([AppendEntriesRequest { prev_log_id: matched, ..request() }]))
+            .await
+            .unwrap()
     }
 
     #[tokio::test]

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::append_stream::{self, RpcResult, STALL, to_rpc_error};
 use super::snapshot_sender::{self, SnapshotRate};
 use super::transport::{PeerError, Purpose, Transport};
+use super::validate::{check_append_response, check_term, check_vote_response};
 use super::wire::{AppendRejection, AppendResponse, Message};
 use crate::store::snapshot::SnapshotDir;
 use crate::tasks;
@@ -142,6 +143,17 @@ impl Peer {
         self.call(Purpose::Heartbeat, action, path, request, timeout).await
     }
 
+    async fn request_vote(
+        &self,
+        path: &str,
+        request: &VoteRequest<TypeConfig>,
+        option: &RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let response = self.call_for_election(RPCTypes::Vote, path, request, option).await?;
+        check_vote_response(&response).map_err(|invalid| NetworkError::new(&invalid))?;
+        Ok(response)
+    }
+
     /// Sends one append and records its response, also if Openraft no longer waits for it.
     async fn append(&self, rpc: AppendEntriesRequest<TypeConfig>) -> RpcResult {
         let mut tracker = self.transport.peer_status().followers.track(self.target, rpc.vote);
@@ -150,11 +162,9 @@ impl Peer {
         let response =
             self.call(self.append_purpose, RPCTypes::AppendEntries, "/append", &rpc, STALL).await?;
         if let AppendResponse::Rejected(rejection) = response {
+            check_append_response(&Err(rejection.clone()), (rpc.prev_log_id, last))
+                .map_err(|invalid| NetworkError::new(&invalid))?;
             match rejection {
-                AppendRejection::Conflict { log_id, .. } if Some(log_id) != rpc.prev_log_id => {
-                    let reason = "the follower reported a conflict at an entry that the append did not name";
-                    return Err(RPCError::Network(NetworkError::from_string(reason)));
-                }
                 AppendRejection::Conflict { log_id, .. } => {
                     tracker.record_conflict(log_id).map_err(|stale| NetworkError::new(&stale))?;
                     *self.unreported_conflict.lock() = Some(log_id);
@@ -273,7 +283,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call_for_election(RPCTypes::Vote, "/vote", &rpc, &option).await
+        self.request_vote("/vote", &rpc, &option).await
     }
 
     async fn pre_vote(
@@ -287,7 +297,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 "this node has not given up on its leader",
             )));
         }
-        self.call_for_election(RPCTypes::Vote, "/pre-vote", &rpc, &option).await
+        self.request_vote("/pre-vote", &rpc, &option).await
     }
 
     async fn full_snapshot(
@@ -312,6 +322,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 error
             }
             Ok(response) => {
+                check_term(&response.vote)
+                    .map_err(|invalid| StreamingError::Network(NetworkError::new(&invalid)))?;
                 tracker
                     .check_vote(&response.vote)
                     .map_err(|own| StreamingError::Network(NetworkError::new(&own)))?;

@@ -24,7 +24,9 @@ use super::metrics::PeerCounters;
 use super::peer_key;
 use super::snapshot_receiver::{ReceiveError, Received, receive};
 use super::transport::Transport;
-use super::validate::{InvalidMessage, check_append, check_snapshot, check_transfer, check_vote};
+use super::validate::{
+    InvalidMessage, check_append, check_snapshot, check_transfer, check_vote, limit_commit,
+};
 use super::vote_guard::VoteGuard;
 use super::wire::{AppendResponse, Encoding, FrameDecoder, Message, WireError};
 use crate::raft_types::{can_share_log, with_raft_state};
@@ -388,7 +390,7 @@ impl Inbound {
         body: Bytes,
     ) -> Result<Bytes, PeerRejection> {
         self.check_initialized(sender)?;
-        let request = AppendEntriesRequest::decode(encoding, body)?;
+        let request = limit_commit(AppendEntriesRequest::decode(encoding, body)?);
         self.check_append(sender, &request)?;
         let (is_empty, vote, prev) = (request.entries.is_empty(), request.vote, request.prev_log_id);
         let raft = self.inner.raft.clone();
@@ -693,7 +695,7 @@ impl Inbound {
         sender: Sender,
         decoder: &mut FrameDecoder,
     ) -> Result<Option<AppendEntriesRequest<TypeConfig>>, PeerRejection> {
-        let request: Option<AppendEntriesRequest<TypeConfig>> = decoder.next_frame()?;
+        let request = decoder.next_frame()?.map(limit_commit);
         if let Some(request) = &request {
             self.check_append(sender, request)?;
         }

@@ -4,13 +4,16 @@
 //! crash the node. Any client that can reach a node can send such a message, so the invariants are checked
 //! here first. This does not make forged messages harmless; only the cluster secret does.
 
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 
+use super::wire::{AppendRejection, StreamResponse};
 use crate::{LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// The highest accepted term. Terms increase by one, so no cluster gets near it; accepting `u64::MAX` would
 /// leave no term for the next election.
 const MAX_TERM: u64 = u64::MAX - (1 << 32);
+/// The highest accepted log index. A million entries a second would take 146,000 years to reach it.
+const MAX_INDEX: u64 = 1 << 62;
 
 /// The invariant that a message violates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -18,6 +21,12 @@ pub enum InvalidMessage {
     /// The term is too high to result from elections.
     #[error("the sender's term is implausibly high")]
     TermTooHigh,
+    /// A log index is too high to result from appends.
+    #[error("a log index is implausibly high")]
+    IndexTooHigh,
+    /// A response is about another entry than its append.
+    #[error("the follower's response names an entry that the append did not")]
+    NotSent,
     /// Only an elected leader may append or send a snapshot.
     #[error("the sender is not an elected leader")]
     NotLeader,
@@ -38,11 +47,15 @@ pub enum InvalidMessage {
 fn check_not_newer(vote: &Vote, log_id: Option<&LogId>) -> Result<(), InvalidMessage> {
     match log_id {
         Some(log_id) if log_id.committed_leader_id() > vote.leader_id() => Err(InvalidMessage::NewerThanVote),
-        Some(_) | None => Ok(()),
+        Some(_) | None => check_index(log_id),
     }
 }
 
-fn check_term(vote: &Vote) -> Result<(), InvalidMessage> {
+fn check_index(log_id: Option<&LogId>) -> Result<(), InvalidMessage> {
+    if log_id.is_none_or(|it| it.index <= MAX_INDEX) { Ok(()) } else { Err(InvalidMessage::IndexTooHigh) }
+}
+
+pub(super) fn check_term(vote: &Vote) -> Result<(), InvalidMessage> {
     if vote.leader_id().term <= MAX_TERM { Ok(()) } else { Err(InvalidMessage::TermTooHigh) }
 }
 
@@ -68,6 +81,40 @@ pub(super) fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> Result
     Ok(())
 }
 
+/// Limits a commit index from an earlier term to the end of the append, as in Figure 2 of the Raft paper. The leader
+/// only repeats what it was told, and Openraft requires the entry to be in its log.
+pub(super) fn limit_commit(
+    mut request: AppendEntriesRequest<TypeConfig>,
+) -> AppendEntriesRequest<TypeConfig> {
+    let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+    if let Some(commit) = request.leader_commit
+        && commit.leader_id != request.vote.leader_id
+        && last.is_none_or(|last| last.index <= commit.index)
+    {
+        request.leader_commit = last.filter(|last| *last <= commit);
+    }
+    request
+}
+
+/// Checks the response to an append that follows `prev` and ends at `last`.
+pub(super) fn check_append_response(
+    response: &StreamResponse,
+    (prev, last): (Option<LogId>, Option<LogId>),
+) -> Result<(), InvalidMessage> {
+    match response {
+        Ok(matched) if *matched == last => Ok(()),
+        Err(AppendRejection::Conflict { log_id, .. }) if Some(*log_id) == prev => Ok(()),
+        Err(AppendRejection::HigherVote(vote)) => check_term(vote),
+        Ok(_) | Err(AppendRejection::Conflict { .. }) => Err(InvalidMessage::NotSent),
+    }
+}
+
+/// Checks the bounds of a voter's response.
+pub(super) fn check_vote_response(response: &VoteResponse<TypeConfig>) -> Result<(), InvalidMessage> {
+    check_term(&response.vote)?;
+    check_index(response.last_log_id.as_ref())
+}
+
 /// Checks that a candidate's log is not newer than its vote.
 pub(super) fn check_vote(request: &VoteRequest<TypeConfig>) -> Result<(), InvalidMessage> {
     check_term(&request.vote)?;
@@ -89,6 +136,7 @@ pub(super) fn check_snapshot(
     check_from_leader(vote)?;
     let Some(covered) = meta.last_log_id else { return Err(InvalidMessage::EmptySnapshot) };
     check_not_newer(vote, Some(&covered))?;
+    check_index(meta.last_membership.log_id().as_ref())?;
     match committed {
         Some(committed) if covered > committed && covered.index <= committed.index => {
             Err(InvalidMessage::ContradictsCommitted)
@@ -135,7 +183,7 @@ mod tests {
             (Some(log_id(1, 5)), vec![log_id(1, 7)]),
             (Some(log_id(1, 5)), vec![log_id(1, 6), log_id(1, 6)]),
             (Some(log_id(2, 5)), vec![log_id(1, 6)]),
-            (Some(log_id(1, u64::MAX)), vec![log_id(1, 0)]),
+            (Some(log_id(1, MAX_INDEX)), vec![log_id(1, 0)]),
         ] {
             assert_eq!(check_append(&append(prev, &ids)), Err(InvalidMessage::NotConsecutive), "{ids:?}");
         }
@@ -165,6 +213,40 @@ mod tests {
             check_vote(&VoteRequest::new(Vote::new(3, 2), Some(log_id(9, 9)))),
             Err(InvalidMessage::NewerThanVote)
         );
+    }
+
+    #[test]
+    fn index_above_the_bound_is_rejected() {
+        let (vote, high) = (Vote::new_committed(3, 1), Some(log_id(3, MAX_INDEX + 1)));
+        for checked in [
+            check_append(&append(high, &[])),
+            check_vote(&VoteRequest::new(vote, high)),
+            check_vote_response(&VoteResponse::new(vote, high, false)),
+            check_transfer(&TransferLeaderRequest::new(vote, 2, high)),
+            check_snapshot(&vote, &SnapshotMeta { last_log_id: high, ..SnapshotMeta::default() }, None),
+        ] {
+            assert_eq!(checked, Err(InvalidMessage::IndexTooHigh));
+        }
+    }
+
+    #[test]
+    fn only_a_commit_index_of_the_current_term_may_exceed_the_append() {
+        for (commit, limited) in
+            [(log_id(2, 4), log_id(2, 4)), (log_id(2, 9), log_id(2, 5)), (log_id(3, 9), log_id(3, 9))]
+        {
+            let request =
+                AppendEntriesRequest { leader_commit: Some(commit), ..append(Some(log_id(2, 5)), &[]) };
+            assert_eq!(limit_commit(request).leader_commit, Some(limited));
+        }
+    }
+
+    #[test]
+    fn append_response_must_name_what_was_sent() {
+        let check =
+            |response| check_append_response(&response, (Some(log_id(3, 5)), Some(log_id(3, 7)))).is_ok();
+        let conflict = |index| Err(AppendRejection::Conflict { log_id: log_id(3, index), hint: None });
+        assert_eq!([6, 7].map(|index| check(Ok(Some(log_id(3, index))))), [false, true]);
+        assert_eq!([5, 6].map(conflict).map(check), [true, false]);
     }
 
     #[test]
