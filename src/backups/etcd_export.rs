@@ -18,7 +18,7 @@ use crate::LogId;
 use crate::command::{Alarm, AlarmKind, MemberAttributes};
 use crate::error::{Error, StorageError};
 use crate::keyspace::KeyValue;
-use crate::mvcc::{Dump, DumpedChange, Lease, ReadError};
+use crate::mvcc::{Dump, DumpedChange, Lease};
 use crate::store::apply::auth_store_in_dump;
 
 mod sorter;
@@ -49,8 +49,6 @@ pub struct EtcdSnapshot {
 
 #[derive(Debug, thiserror::Error)]
 enum ExportError {
-    #[error(transparent)]
-    Read(#[from] ReadError),
     #[error(transparent)]
     Storage(#[from] StorageError),
     #[error(transparent)]
@@ -202,27 +200,23 @@ fn write(
     })?;
     // A snapshot is ordered by revision, but the store is ordered by key.
     let mut sorter = Sorter::new(scratch, SORT_BUFFER_BYTES);
-    dump.base(|item| {
+    dump.versions(|item| {
         check()?;
         Ok::<_, ExportError>(sorter.push(item)?)
     })?;
-    // Sub-revisions of compacted writes are no longer known, and do not matter, so renumber them.
-    let mut last = etcd::Revision { main: 0, sub: 0 };
-    sorter.finish(|item| {
-        check()?;
-        let main = item.record.mod_revision;
-        last = etcd::Revision { main, sub: if last.main == main { last.sub + 1 } else { 0 } };
-        Ok::<_, ExportError>(writer.push(last, &put(item))?)
-    })?;
-    dump.changes(|change| {
-        check()?;
-        let DumpedChange { main, sub, key, record } = change;
-        let event = match record {
-            Some(record) => put(KeyValue { key, record }),
-            None => etcd::Event::Delete { key },
-        };
-        Ok::<_, ExportError>(writer.push(etcd::Revision { main, sub: i64::from(sub) }, &event)?)
-    })?;
+    let mut next = sorter.finish()?;
+    dump.changes(
+        || Ok(next()?),
+        |change| {
+            check()?;
+            let DumpedChange { main, sub, key, record } = change;
+            let event = match record {
+                Some(record) => put(KeyValue { key, record }),
+                None => etcd::Event::Delete { key },
+            };
+            Ok::<_, ExportError>(writer.push(etcd::Revision { main, sub: i64::from(sub) }, &event)?)
+        },
+    )?;
     check()?;
     Ok(writer.finish()?)
 }

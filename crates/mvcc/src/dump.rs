@@ -1,9 +1,8 @@
 //! A consistent dump of the whole store, for backups and copies.
 //!
-//! A dump is read in three parts, each in one pass with bounded memory: the records at the compacted
-//! revision, the changes since, and the leases. Concurrent writes and compactions are not visible to it.
-
-use std::ops::ControlFlow;
+//! A change holds the record that it replaced, not the one that it wrote, and looking that up is a random read. A dump
+//! therefore scans all versions, has its caller sort them by revision, and joins them with the changes. Concurrent writes
+//! and compactions are not visible to it.
 
 use bytes::Bytes;
 use kvorum_core::command::Alarm;
@@ -11,17 +10,27 @@ use kvorum_core::error::StorageError;
 
 use crate::alarm::Alarms;
 use crate::engine::Scan;
-use crate::history::{ChangeRecords, ChangeRun};
 use crate::large_values::read_record;
-use crate::schema::{self, ALARMS_KEY, CHANGES, LEASE_CLOCK_KEY, LEASES, META, StoredChange, corrupt_change};
-use crate::view::{Bounds, View};
-use crate::{Change, ChangeKind, KeyValue, Lease, ReadError, Record, ScanBudget, Store};
+use crate::schema::{
+    self, ALARMS_KEY, CHANGES, CURRENT, LEASE_CLOCK_KEY, LEASES, META, RecordCodec as _, StoredChange,
+    corrupt_change, corrupt_record,
+};
+use crate::view::View;
+use crate::{Change, ChangeKind, Lease, Record, Store};
 
-/// Number of changes buffered at a time. A change's resulting record is usually held by a later change in the
-/// same buffer.
-const CHANGE_BUFFER_LEN: usize = 1_000;
 /// Dumps bypass the block cache, because they read everything once.
 const ALL: Scan = Scan { start: None, end: None, bypass_cache: true, max_skipped: None };
+
+/// One version of a key. Versions sort by revision, and then by key.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DumpedVersion {
+    /// The revision that wrote it.
+    pub revision: i64,
+    /// The key.
+    pub key: Bytes,
+    /// The record as it is stored, without a large value.
+    pub stored: Bytes,
+}
 
 /// A change and its resulting record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,86 +80,89 @@ impl Dump<'_> {
         self.view.head.compacted
     }
 
-    /// Visits the records at the compacted revision, in key order.
+    /// Visits every version that is readable at some revision, in no useful order.
     ///
     /// # Errors
-    /// An error from `visit`, or a [`ReadError`] if the storage fails.
-    pub fn base<E: From<ReadError>>(
+    /// An error from `visit`, or a [`StorageError`] if the storage fails.
+    pub fn versions<E: From<StorageError>>(
         &self,
-        mut visit: impl FnMut(KeyValue) -> Result<(), E>,
+        mut visit: impl FnMut(DumpedVersion) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.compacted() == 0 {
-            return Ok(());
-        }
-        let everything = Bounds { start: Bytes::new(), end: None, bypass_cache: true };
-        let mut failed = None;
-        self.view.walk(&everything, self.compacted(), &ScanBudget::unlimited(), |key, stored| {
-            let record = read_record(&self.view, key, stored)?;
-            Ok(match visit(KeyValue { key: Bytes::copy_from_slice(key), record }) {
-                Ok(()) => ControlFlow::Continue(()),
-                Err(error) => {
-                    failed = Some(error);
-                    ControlFlow::Break(())
-                }
+        let View { shared, db, head, .. } = &self.view;
+        let mut visit = |key: &[u8], stored: &[u8]| {
+            let revision = Record::decode(stored).map_err(corrupt_record)?.0.mod_revision;
+            visit(DumpedVersion {
+                revision,
+                key: Bytes::copy_from_slice(key),
+                stored: Bytes::copy_from_slice(stored),
             })
-        })?;
-        failed.map_or(Ok(()), Err)
+        };
+        let mut current = db.cursor(shared.family(CURRENT), ALL);
+        current.first()?;
+        while let Some((key, stored)) = current.entry() {
+            visit(key, stored)?;
+            current.step()?;
+        }
+        let mut changes = db.cursor(shared.family(CHANGES), head.changes_after(head.oldest()));
+        changes.first()?;
+        while let Some((_, stored)) = changes.entry() {
+            let change = StoredChange::decode(stored).map_err(corrupt_change)?;
+            change.replaced.map_or(Ok(()), |replaced| visit(change.key, replaced))?;
+            changes.step()?;
+        }
+        Ok(())
     }
 
-    /// Visits the changes after the compacted revision, in order.
+    /// Visits, in order, a put for each record at the compacted revision, and then the changes since. `next` yields
+    /// the sorted [versions](Self::versions). Only those of one revision are in memory at a time.
     ///
     /// # Errors
-    /// An error from `visit`, or a [`StorageError`] if the storage fails or a change is missing.
+    /// An error from `next` or `visit`, or a [`StorageError`] if the storage fails or a change is missing.
     pub fn changes<E: From<StorageError>>(
         &self,
+        mut next: impl FnMut() -> Result<Option<DumpedVersion>, E>,
         mut visit: impl FnMut(DumpedChange) -> Result<(), E>,
     ) -> Result<(), E> {
-        let shared = self.view.shared;
-        let mut changes = self
-            .view
-            .db
-            .cursor(shared.family(CHANGES), self.view.head.changes_after(self.view.head.oldest()));
-        let mut reached = self.view.head.oldest();
+        let view @ View { shared, db, head, .. } = &self.view;
+        let (mut reached, mut ahead, mut last) = (head.oldest(), next()?, (0, 0));
+        while let Some(DumpedVersion { revision: main, key, stored }) =
+            ahead.take_if(|it| it.revision <= reached)
+        {
+            // The sub revisions of compacted changes are no longer known, and do not matter.
+            last = (main, if last.0 == main { last.1 + 1 } else { 0 });
+            visit(DumpedChange { main, sub: last.1, record: Some(read_record(view, &key, &stored)?), key })?;
+            ahead = next()?;
+        }
+        let (mut changes, mut written) =
+            (db.cursor(shared.family(CHANGES), head.changes_after(reached)), Vec::new());
         changes.first()?;
-        loop {
-            let mut run = ChangeRun::default();
-            while let Some((key, value)) = changes.entry()
-                && run.len() < CHANGE_BUFFER_LEN
-            {
-                let stored = StoredChange::decode(value).map_err(corrupt_change)?;
-                let change = Change::from_stored(key, &stored).map_err(corrupt_change)?;
-                if change.main != reached && change.main != reached + 1 {
-                    break;
+        while let Some((position, stored)) = changes.entry() {
+            let Change { main, sub, kind, key, .. } =
+                Change::decode(position, stored).map_err(corrupt_change)?;
+            if main == reached + 1 {
+                reached = main;
+                written.clear();
+                while let Some(version) = ahead.take_if(|it| it.revision == main) {
+                    written.push(version);
+                    ahead = next()?;
                 }
-                reached = change.main;
-                run.push(change, &stored);
-                changes.step()?;
-            }
-            if run.len() == 0 {
+            } else if main != reached {
                 break;
             }
-            for change_records in run.into_records() {
-                visit(self.resolve(change_records)?)?;
-            }
+            let record = (kind == ChangeKind::Put).then(|| {
+                let version =
+                    written.binary_search_by(|it| it.key.cmp(&key)).ok().and_then(|at| written.get(at));
+                let missing = || missing_data(format!("no record is stored for a change at revision {main}"));
+                read_record(view, &key, &version.ok_or_else(missing)?.stored)
+            });
+            visit(DumpedChange { main, sub, key, record: record.transpose()? })?;
+            changes.step()?;
         }
         if reached == self.revision() {
             return Ok(());
         }
         // A dump without that revision would look like a different history.
         Err(missing_data(format!("no change is stored for revision {}", reached + 1)).into())
-    }
-
-    fn resolve(&self, change_records: ChangeRecords) -> Result<DumpedChange, StorageError> {
-        let record = change_records.after(&self.view)?;
-        let Change { main, sub, kind, key, .. } = change_records.change;
-        let is_consistent = match &record {
-            Some(record) => record.mod_revision == main,
-            None => kind == ChangeKind::Delete,
-        };
-        if !is_consistent {
-            return Err(missing_data(format!("no record is stored for a change at revision {main}")));
-        }
-        Ok(DumpedChange { main, sub, key, record })
     }
 
     /// Returns the blob stored under `name` by [`WriteSession::set_meta`](super::WriteSession::set_meta).

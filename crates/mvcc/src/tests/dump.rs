@@ -1,6 +1,6 @@
 //! Compares dumps with ordinary reads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
@@ -8,7 +8,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::{ALL_KEYS, RangeQuery, fresh, put};
-use crate::{Dump, DumpedChange, Lease, OLDEST_REVISION, ReadError, Record, ScanBudget, Store};
+use crate::{Dump, DumpedChange, DumpedVersion, Lease, OLDEST_REVISION, Record, ScanBudget, Store};
 
 type State = BTreeMap<Bytes, Record>;
 
@@ -17,24 +17,32 @@ fn state_at(store: &Store, at: i64) -> State {
     page.items.into_iter().map(|item| (item.key, item.record)).collect()
 }
 
+pub(super) fn versions(dump: &Dump<'_>) -> BTreeSet<DumpedVersion> {
+    let mut versions = BTreeSet::new();
+    let visited: Result<(), StorageError> = dump.versions(|version| {
+        assert!(versions.insert(version));
+        Ok(())
+    });
+    visited.map(|()| versions).unwrap()
+}
+
 /// Returns the state at the compacted revision and at each later one.
 fn states(dump: &Dump<'_>) -> BTreeMap<i64, State> {
-    let mut state = State::new();
-    let visited: Result<(), ReadError> = dump.base(|item| {
-        state.insert(item.key, item.record);
-        Ok(())
-    });
-    visited.unwrap();
-    let mut states = BTreeMap::from([(dump.compacted().max(OLDEST_REVISION), state.clone())]);
-    let visited: Result<(), StorageError> = dump.changes(|change| {
-        let DumpedChange { main, key, record, .. } = change;
-        match record {
-            Some(record) => state.insert(key, record),
-            None => state.remove(&key),
-        };
-        states.insert(main, state.clone());
-        Ok(())
-    });
+    let (mut state, mut versions) = (State::new(), versions(dump));
+    let oldest = dump.compacted().max(OLDEST_REVISION);
+    let mut states = BTreeMap::from([(oldest, State::new())]);
+    let visited: Result<(), StorageError> = dump.changes(
+        || Ok(versions.pop_first()),
+        |change| {
+            let DumpedChange { main, key, record, .. } = change;
+            match record {
+                Some(record) => state.insert(key, record),
+                None => state.remove(&key),
+            };
+            states.insert(main.max(oldest), state.clone());
+            Ok(())
+        },
+    );
     visited.unwrap();
     states
 }
