@@ -71,16 +71,19 @@ async fn messages_for_other_cluster_or_node_are_rejected_without_effect() {
     assert_eq!(raft_state(&cluster.converge().await), raft_state(&before));
 }
 
-/// Far more heartbeats are sent in this time than the test allows new connections.
+/// While the machine stalls, heartbeats overlap and each takes a connection. Otherwise, none needs a new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_reuse_connections() {
     let cluster = Builder::new().with_links().bootstrap(3).await;
     let term = cluster.converge().await.term;
-    let before = cluster.links.connections();
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let opened = cluster.links.connections() - before;
+    crate::support::eventually("an idle cluster opens no connections", async || {
+        let before = cluster.links.connections();
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let opened = cluster.links.connections() - before;
+        if opened == 0 { Ok(()) } else { Err(format!("it opened {opened}")) }
+    })
+    .await;
     assert_eq!(cluster.converge().await.term, term, "the cluster was not stable");
-    assert!(opened < 10, "an idle cluster opened {opened} connections");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
