@@ -553,7 +553,7 @@ impl SurvivingNode {
         ]
     }
 
-    /// Returns the last revision that the node knew to be committed, or an earlier one if its files are damaged.
+    /// Returns the last revision that the node knew to be committed, or an earlier one if its files are corrupt.
     fn committed_revision(&self, runtime: &Runtime, has_staged: bool) -> Result<i64, StorageError> {
         /// Keeps the result for a rerun, because a recovery declares the whole log committed.
         const FILE: &str = "committed-revision";
