@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kvorum_core::error::StorageError;
 use kvorum_core::metrics::Counter;
@@ -28,20 +28,26 @@ use crate::schema::{
 };
 use crate::{Change, Record, history};
 
-/// Number of changes scanned per batch.
-const CHANGES_PER_BATCH: usize = 2_000;
+/// Number of changes scanned per batch. Apply waits behind each batch in RocksDB's write queue.
+const CHANGES_PER_BATCH: usize = 100;
 /// Size from which a batch ends early, because its keys are long.
 const BATCH_BYTES: usize = 1 << 20;
 /// Number of batches after which the changes themselves are deleted as one range. Each range tombstone slows
 /// later scans a little.
-const BATCHES_PER_RANGE: usize = 50;
+const BATCHES_PER_RANGE: usize = 1_000;
+/// A pause lasts this many times as long as the batch before it. RocksDB spends as much again on the tombstones.
+const PAUSE_FACTOR: u32 = 4;
+/// Maximum pause. A batch that would cause a longer one has mostly waited.
+const MAX_PAUSE: Duration = Duration::from_millis(8);
+/// A store without a change for this long has no writers to pause for.
+const IDLE_TIME: Duration = Duration::from_millis(100);
 /// Less garbage than this is not worth a flush. It is small in tests, so that their data can be.
 pub(super) const MIN_GARBAGE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 1 << 20 };
 
 /// Minimum interval between flushes. Without it, a client that compacts constantly would keep RocksDB
 /// rewriting all files.
 #[cfg(not(feature = "simulation"))]
-const MIN_FLUSH_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
+const MIN_FLUSH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A background task of the store in a simulation, which has no threads.
 #[cfg(feature = "simulation")]
@@ -64,6 +70,8 @@ struct Progress {
     has_removed: AtomicBool,
     /// Number of old versions and tombstones deleted.
     versions: Counter,
+    /// Number of changes that clients have made.
+    written: Counter,
     /// Size of the large values that were deleted or replaced, and that RocksDB may still take for live. Locked
     /// during those writes, so that a deleted value is never written again.
     obsolete_bytes: Mutex<u64>,
@@ -88,6 +96,7 @@ impl Reclaimer {
             changed: Condvar::new(),
             has_removed: AtomicBool::new(false),
             versions: Counter::default(),
+            written: Counter::default(),
             obsolete_bytes: Mutex::new(obsolete_bytes),
         });
         #[cfg(not(feature = "simulation"))]
@@ -114,6 +123,11 @@ impl Reclaimer {
             state.target = compacted;
             self.progress.changed.notify_all();
         }
+    }
+
+    /// Counts a new change, with which reclamation must keep up.
+    pub(super) fn record_change(&self) {
+        self.progress.written.increment();
     }
 
     /// Returns the number of old versions and tombstones deleted.
@@ -215,7 +229,7 @@ impl Progress {
     /// Runs reclamation as a polling task, because the simulation has no threads.
     #[cfg(feature = "simulation")]
     fn start(self: &Arc<Self>, db: std::sync::Weak<Db>) {
-        const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
+        const POLL_INTERVAL: Duration = Duration::from_millis(200);
         let this = Arc::clone(self);
         let spawn = SPAWN.get().expect("the simulation sets `SPAWN` before it opens a store");
         spawn(Box::pin(async move {
@@ -275,11 +289,12 @@ impl Progress {
         let mut from = Vec::new();
         let (mut batches, done) = (0, self.state.lock().done);
         let mut stored_key = Vec::new();
+        let (mut pacer, written) = (Pacer::default(), self.written.get());
         loop {
             if self.is_stopping() {
                 return Ok(false);
             }
-            let mut batch = Batch::new();
+            let (mut batch, started) = (Batch::new(), Instant::now());
             let (mut seen, mut value_bytes) = (0, 0);
             // Include the compacted revision: the records that it replaced served only earlier reads. Its
             // changes stay, for watches that start there.
@@ -337,6 +352,33 @@ impl Progress {
             if is_last {
                 return Ok(true);
             }
+            if !cfg!(feature = "simulation") {
+                std::thread::sleep(pacer.pause(seen, self.written.get() - written, started, Instant::now()));
+            }
+        }
+    }
+}
+
+/// Leaves time to writers during one reclamation, as long as it stays twice as fast as they are.
+#[derive(Default)]
+struct Pacer {
+    reclaimed: u64,
+    written: u64,
+    last_written_at: Option<Instant>,
+}
+
+impl Pacer {
+    /// Returns the pause after a batch of `changes`. Clients have made `written` changes since the first batch.
+    fn pause(&mut self, changes: usize, written: u64, started: Instant, now: Instant) -> Duration {
+        self.reclaimed += changes as u64;
+        if std::mem::replace(&mut self.written, written) < written {
+            self.last_written_at = Some(now);
+        }
+        let has_writers = self.last_written_at.is_some_and(|at| now - at < IDLE_TIME);
+        if has_writers && self.reclaimed > 2 * written {
+            MAX_PAUSE.min((now - started) * PAUSE_FACTOR)
+        } else {
+            Duration::ZERO
         }
     }
 }
@@ -360,4 +402,27 @@ fn remove_changes(db: &Db, end: &[u8]) -> Result<(), StorageError> {
 pub(super) fn initial_obsolete_bytes(db: &Db) -> Result<u64, StorageError> {
     let has_tombstones = db.sst_files(VALUES)?.iter().any(|file| file.tombstones > 0);
     Ok(if has_tombstones { 2 * db.sst_bytes(db.family(VALUES)) + MIN_GARBAGE_BYTES } else { 0 })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reclamation_pauses_only_for_writers_that_it_outruns() {
+        let (mut pacer, mut now) = (Pacer::default(), Instant::now());
+        for (case, batch_ms, written, pause_ms) in [
+            ("no writers", 1, 0, 0),
+            ("a write", 1, 1, 4),
+            ("between writes", 1, 1, 4),
+            ("a stall", 5_000, 2, 8),
+            ("saturated", 1, 299, 0),
+            ("ahead again", 1, 299, 4),
+            ("idle again", 100, 299, 0),
+        ] {
+            let started = now;
+            now += Duration::from_millis(batch_ms);
+            assert_eq!(pacer.pause(100, written, started, now).as_millis(), pause_ms, "{case}");
+        }
+    }
 }

@@ -95,6 +95,9 @@ impl WriteSession<'_> {
     ) -> Result<(), StorageError> {
         let (revision, sub) = self.log.next_position();
         self.record_event(revision, kind, key, previous, record)?;
+        if let Some(reclaimer) = &self.shared.reclaimer {
+            reclaimer.record_change();
+        }
         // A record written by the same command was never visible. The change stores it inline, because its
         // value key is about to be reused or deleted.
         let is_same_command = previous.is_some_and(|previous| previous.header().mod_revision == revision);
