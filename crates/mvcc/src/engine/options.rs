@@ -181,7 +181,8 @@ impl Tuning {
             Workload::Queue => {
                 table.set_block_size(16 * KIB);
                 // Files written in key order do not overlap, so most are trivially moved down and later
-                // dropped without being rewritten.
+                // dropped without being rewritten. That needs the same compression on all levels.
+                options.set_compression_per_level(&[DBCompressionType::Lz4]);
                 options.set_compaction_pri(CompactionPri::OldestSmallestSeqFirst);
                 compact_tombstones(&mut options);
             }
