@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 
 use crate::reader::{ReadError, Reader};
 use crate::record::{Event, Member};
@@ -174,8 +174,10 @@ fn next_record(log: &mut impl Read) -> Option<Record> {
 fn compute_digest(reader: &Reader) -> Result<(i64, u64), ReadError> {
     // Items are hashed separately and summed, so that their order does not matter.
     let hash = |kind: &str, bytes: &[u8]| {
-        let digest: [u8; 32] = Sha256::new_with_prefix(kind).chain_update(bytes).finalize().into();
-        digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+        let mut digest = Context::new(&SHA256);
+        digest.update(kind.as_bytes());
+        digest.update(bytes);
+        digest.finish().as_ref().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
     };
     let (revision, auth) = (reader.revision()?, reader.auth()?);
     let compacted = reader.info().compact_revision.unwrap_or_default();

@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 use prost::Message;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 
 use crate::page::{BUCKET_FLAG, FREELIST, Header, Meta, PAGE_SIZE};
 use crate::record::{
@@ -244,17 +244,17 @@ impl Writer {
 
 /// Computes the SHA-256 of the first `bytes` bytes of `file`.
 pub(crate) fn sha256_of(file: &File, bytes: u64) -> io::Result<[u8; 32]> {
-    let mut hash = Sha256::new();
+    let mut hash = Context::new(&SHA256);
     let mut block = vec![0; 1 << 20];
     let mut at = 0;
     while at < bytes {
         let length = block.len().min(usize::try_from(bytes - at).unwrap_or(usize::MAX));
         let part = block.get_mut(..length).expect("length is at most the block size");
         file.read_exact_at(part, at)?;
-        hash.update(&*part);
+        hash.update(part);
         at += length as u64;
     }
-    Ok(hash.finalize().into())
+    Ok(hash.finish().as_ref().try_into().expect("a SHA-256 digest has 32 bytes"))
 }
 
 fn invalid(what: &'static str, reason: impl Into<String>) -> WriteError {
