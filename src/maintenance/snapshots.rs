@@ -34,8 +34,8 @@ const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Triggers snapshots and log purges, and records the commit index of an idle log, until the node is dropped.
 pub(super) async fn run(maintenance: Weak<Maintenance>) {
     let (mut stale_bytes, mut measured_at) = (0, Instant::now());
-    // The index of the last requested purge.
-    let mut last_purge_request = 0;
+    // The indexes of the last requested purge, and of the last whose files are deleted.
+    let (mut last_purge_request, mut dropped) = (0, 0);
     #[cfg(not(feature = "simulation"))]
     let mut recorded_commit = None;
     loop {
@@ -43,6 +43,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
         let Some(maintenance) = maintenance.upgrade() else { return };
         #[cfg(not(feature = "simulation"))]
         maintenance.node.log.record_idle_commit(&mut recorded_commit).await;
+        maintenance.node.log.drop_purged_files(&mut dropped).await;
         if maintenance.needs_log_for_repair() {
             continue;
         }

@@ -192,6 +192,19 @@ impl RocksLogStore {
         }
     }
 
+    /// Deletes the files of the purged entries, unless they end at `dropped`. Each file can take as long as many fsyncs,
+    /// so the writer must not do this.
+    pub(crate) async fn drop_purged_files(&self, dropped: &mut u64) {
+        let (upto, shared) = (self.shared.durably_purged.load(Ordering::Acquire), Arc::clone(&self.shared));
+        if std::mem::replace(dropped, upto) < upto
+            && let Ok(Err(error)) =
+                crate::tasks::spawn_blocking(move || shared.with_db(|db| db.drop_files(upto))).await
+            && self.shared.check().is_ok()
+        {
+            tracing::warn!(code = "cleanup_failed", %error, "failed to delete purged log files; will retry at the next purge");
+        }
+    }
+
     /// Returns the last purged log id, if any.
     pub fn purged(&self) -> Option<LogId> {
         self.shared.tail.lock().purged

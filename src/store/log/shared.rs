@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -50,6 +50,8 @@ pub(in crate::store) struct Shared {
     pub(in crate::store) tail: Mutex<Tail>,
     /// The last durable log id.
     pub(in crate::store) durable: watch::Sender<Option<LogId>>,
+    /// The index up to which a purge has been fsynced, so that its files may be deleted.
+    pub(super) durably_purged: AtomicU64,
     pub(in crate::store) counters: Counters,
     pub(super) timeline: Arc<Timeline>,
     pub(super) corruption: CorruptionTracker,
@@ -94,6 +96,7 @@ impl Shared {
                 removals: 0,
             }),
             durable: watch::Sender::new(last),
+            durably_purged: AtomicU64::new(0),
             counters: Counters::default(),
             timeline: Arc::default(),
             corruption: CorruptionTracker::new(),

@@ -7,6 +7,7 @@
 use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -196,8 +197,6 @@ struct Writer<P> {
     committed: Option<LogId>,
     /// The purged log id that was last written.
     purged: Option<LogId>,
-    /// Index up to which purged files have been deleted.
-    dropped: u64,
     slow: SlowWarning,
 }
 
@@ -207,7 +206,7 @@ impl<P: Probe> Writer<P> {
             let tail = shared.tail.lock();
             (tail.committed, tail.purged)
         };
-        Self { shared, probe, committed, purged, dropped: 0, slow: SlowWarning::above(SLOW_SYNC) }
+        Self { shared, probe, committed, purged, slow: SlowWarning::above(SLOW_SYNC) }
     }
 
     #[cfg(not(feature = "simulation"))]
@@ -389,17 +388,7 @@ impl<P: Probe> Writer<P> {
         }
         self.committed = self.committed.max(effects.committed);
         self.purged = effects.purged.or(self.purged);
-        self.drop_purged_files(db)
-    }
-
-    /// Deletes purged files. Called once all writes, including the purge, are fsynced.
-    fn drop_purged_files(&mut self, db: &LogDb) -> Result<(), StorageError> {
-        if let Some(purged) = self.purged
-            && purged.index() > self.dropped
-        {
-            db.drop_files(purged.index())?;
-            self.dropped = purged.index();
-        }
+        self.shared.durably_purged.store(self.purged.map_or(0, |id| id.index()), Ordering::Release);
         Ok(())
     }
 

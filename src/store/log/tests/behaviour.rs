@@ -402,11 +402,14 @@ async fn purge_reclaims_sst_files() {
         };
         append_and_wait(&store, (first..first + 20).map(entry).collect()).await;
     }
-    assert!(tables() > written / 2);
+    store.purge(log_id(1, 4_500)).await.unwrap();
+    store.save_vote(&Vote::new(4_500, 1)).await.unwrap();
+    assert!(tables() > written / 2, "the writer has deleted files, for which all writes wait");
     // Flushes and compactions run in the background, and files are deleted after an fsync.
     for round in 0..400 {
         store.purge(log_id(1, 5_000 + 300 * round)).await.unwrap();
         store.save_vote(&Vote::new(5_000 + round, 1)).await.unwrap();
+        store.drop_purged_files(&mut 0).await;
         if tables() < written / 8 {
             return;
         }
