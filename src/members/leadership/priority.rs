@@ -17,8 +17,8 @@ use crate::command::Write;
 use crate::members::peers::progress::target_voters;
 use crate::{NodeId, Vote};
 
-/// Number of consecutive checks that a node must pass.
-const REQUIRED_CHECKS: u32 = 10;
+/// How long a node must pass every check. Checks are not counted, because each takes seconds while another voter hangs.
+const MIN_HEALTHY_TIME: Duration = Duration::from_secs(10);
 const MIN_BACKOFF: Duration = Duration::from_secs(20);
 const MAX_BACKOFF: Duration = MIN_BACKOFF.saturating_mul(64);
 /// Time without an attempt after which the backoff starts over.
@@ -31,7 +31,8 @@ const SUSPENSION: Duration = Duration::from_secs(600);
 struct Preferred {
     /// The incarnation that has passed the checks.
     incarnation: String,
-    passed_checks: u32,
+    /// The time of the first of those checks.
+    healthy_since: Option<Instant>,
     /// The time of the last transfer to it, and the backoff since then.
     last_attempt: Option<(Instant, Duration)>,
 }
@@ -40,15 +41,15 @@ impl Preferred {
     /// Records the result of a check, which is the incarnation of a healthy node. Returns why the node may not take
     /// over at `now`.
     fn record_check(&mut self, health: Result<String, String>, now: Instant) -> Result<(), String> {
-        let passed_checks = std::mem::take(&mut self.passed_checks);
+        let since = self.healthy_since.take();
         // A node in a crash loop can restart between two checks.
         let has_restarted = std::mem::replace(&mut self.incarnation, health?) != self.incarnation;
-        self.passed_checks = if has_restarted { 1 } else { passed_checks.saturating_add(1) };
+        let since = *self.healthy_since.insert(since.filter(|_| !has_restarted).unwrap_or(now));
         let wait = self.last_attempt.map_or(0, |(at, backoff)| (at + backoff - now).as_secs());
         if wait > 0 {
             Err(format!("failed to take over or to stay the leader; the next attempt is in {wait} s"))
-        } else if self.passed_checks < REQUIRED_CHECKS {
-            Err(format!("must first stay healthy for {:?}", CHECK_INTERVAL * REQUIRED_CHECKS))
+        } else if now - since + CHECK_INTERVAL < MIN_HEALTHY_TIME {
+            Err(format!("must first stay healthy for {MIN_HEALTHY_TIME:?}"))
         } else {
             Ok(())
         }
@@ -81,7 +82,7 @@ impl Leadership {
     pub(super) async fn check_priorities(&self, history: &mut History) {
         let vote = self.consensus.has_quorum().then(|| self.consensus.raft_status().vote);
         if std::mem::replace(&mut history.vote, vote) != vote {
-            history.preferred.values_mut().for_each(|node| node.passed_checks = 0);
+            history.preferred.values_mut().for_each(|node| node.healthy_since = None);
         }
         let blocker = if vote.is_some() { self.apply_priorities(history).await } else { None };
         *self.priority_blocker.lock() = blocker;
@@ -160,10 +161,18 @@ mod tests {
 
     #[test]
     fn node_that_restarts_between_checks_is_never_chosen() {
-        let mut node = Preferred::default();
-        assert!(
-            (0..100).all(|second| node.record_check(Ok((second / 9).to_string()), Instant::now()).is_err())
-        );
+        let (mut node, start) = (Preferred::default(), Instant::now());
+        assert!((0..100).all(|second| {
+            node.record_check(Ok((second / 9).to_string()), start + second * CHECK_INTERVAL).is_err()
+        }));
+    }
+
+    #[test]
+    fn slow_checks_do_not_prolong_the_wait() {
+        let (mut node, start) = (Preferred::default(), Instant::now());
+        let is_chosen =
+            |second: &u32| node.record_check(Ok(String::new()), start + *second * CHECK_INTERVAL).is_ok();
+        assert_eq!((0..100).step_by(3).find(is_chosen), Some(9));
     }
 
     #[test]
