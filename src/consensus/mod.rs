@@ -95,6 +95,13 @@ pub struct Consensus {
 }
 
 impl Consensus {
+    /// Returns the counters of deferred commits and of deferred appends, which outlive the node.
+    #[cfg(feature = "simulation")]
+    pub fn deferrals(&self) -> [Arc<crate::metrics::Counter>; 2] {
+        let coalescer = &self.node.transport.peer_status().coalescer;
+        [&coalescer.deferred_commits, &coalescer.deferred_appends].map(Arc::clone)
+    }
+
     /// Starts the consensus tasks of `node`. Responses from the leader count against the memory budget of
     /// `admission`.
     pub(crate) fn start(

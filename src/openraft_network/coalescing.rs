@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::thrifty::Thrifty;
+use crate::metrics::Counter;
 use crate::{NodeId, TypeConfig};
 
 /// How long a commit waits for the next append.
@@ -35,6 +36,10 @@ pub struct Coalescer {
     followers: Arc<Mutex<BTreeMap<NodeId, Follower>>>,
     /// Decides the same for appends with entries.
     pub thrifty: Thrifty,
+    /// Appends without entries that were deferred.
+    pub deferred_commits: Arc<Counter>,
+    /// Appends with entries that were deferred.
+    pub deferred_appends: Arc<Counter>,
 }
 
 #[derive(Debug, Default)]
@@ -102,7 +107,13 @@ impl<S: Stream<Item = Append> + Unpin> Appends<S> {
     async fn next(&mut self) -> Option<Append> {
         let mut append = self.requests.next().await?;
         let ready_at = Instant::now();
+        let mut counted = None;
         while let Some(deadline) = self.deadline(&append, ready_at) {
+            let (Coalescer { deferred_commits, deferred_appends, .. }, is_commit) =
+                (&self.coalescer, append.entries.is_empty());
+            if counted.replace(is_commit) != Some(is_commit) {
+                (if is_commit { deferred_commits } else { deferred_appends }).increment();
+            }
             tokio::select! {
                 biased;
                 () = self.flush.notified() => {}

@@ -190,6 +190,17 @@ impl Service {
     }
 
     fn collect_peer_metrics(&self, out: &mut MetricSet) {
+        let coalescer = &self.node.transport.peer_status().coalescer;
+        out.counter(
+            "deferred_commits",
+            "Commit notifications that waited for the next append",
+            coalescer.deferred_commits.get(),
+        );
+        out.counter(
+            "deferred_appends",
+            "Appends that thrifty replication delayed",
+            coalescer.deferred_appends.get(),
+        );
         let peers = self.node.transport.collect_metrics();
         let label = |id: &NodeId| vec![("peer", id.to_string())];
         let counts =
