@@ -38,11 +38,19 @@ pub enum Mutant {
     UnverifiedTransfer,
     /// A node that has lost the tail of its log keeps voting.
     VoteAfterLoss,
+    /// The count of a range omits the keys beyond its limit.
+    ShortCount,
+    /// A range at a past revision returns the current records.
+    IgnoreRevision,
+    /// A read at the compacted revision itself is rejected.
+    EarlyCompaction,
+    /// A revocation deletes each of the lease's keys at a revision of its own.
+    SplitRevocation,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 17] = [
         Self::AcknowledgeUnsynced,
         Self::ReadWithoutIndex,
         Self::LeaderRestore,
@@ -56,6 +64,10 @@ impl Mutant {
         Self::ArchiveGap,
         Self::UnverifiedTransfer,
         Self::VoteAfterLoss,
+        Self::ShortCount,
+        Self::IgnoreRevision,
+        Self::EarlyCompaction,
+        Self::SplitRevocation,
     ];
 
     /// Returns the mutant's name in `KVORUM_MUTANT`.
@@ -74,6 +86,10 @@ impl Mutant {
             Self::ArchiveGap => "archive-gap",
             Self::UnverifiedTransfer => "unverified-transfer",
             Self::VoteAfterLoss => "vote-after-loss",
+            Self::ShortCount => "short-count",
+            Self::IgnoreRevision => "ignore-revision",
+            Self::EarlyCompaction => "early-compaction",
+            Self::SplitRevocation => "split-revocation",
         }
     }
 

@@ -9,6 +9,7 @@ use kvorum_core::command::{Compare, Op, OpOutcome, Relation, Target, Txn, TxnOut
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::{KeyRange, RangeRequest, RangeResult, Sort, SortBy};
 use kvorum_core::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
+use kvorum_core::mutants::Mutant;
 
 use crate::large_values::{Entries, read_value};
 use crate::schema::{RecordCodec as _, StoredValue, corrupt_record};
@@ -86,7 +87,7 @@ impl Source for View<'_> {
         scan_budget: &ScanBudget<'_>,
         visit: Visitor<'_>,
     ) -> Result<(), ReadError> {
-        let at = at.unwrap_or(self.head.revision);
+        let at = at.filter(|_| !Mutant::IgnoreRevision.is_active()).unwrap_or(self.head.revision);
         View::walk(self, &Bounds::from_range(keys, count_only), at, scan_budget, |key, stored| {
             let (header, value) = Record::decode(stored).map_err(corrupt_record)?;
             visit(&ScanItem { key, header, value, author: &[], entries: self })
@@ -99,6 +100,9 @@ impl Source for View<'_> {
         at: Option<i64>,
         scan_budget: &ScanBudget<'_>,
     ) -> Result<u64, ReadError> {
+        if Mutant::ShortCount.is_active() {
+            return Ok(0);
+        }
         View::count(self, &Bounds::from_range(keys, true), at.unwrap_or(self.head.revision), scan_budget)
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
+use kvorum_core::mutants::Mutant;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::ReadError;
@@ -59,6 +60,9 @@ impl Shared {
     /// Checks that the state at revision `at` can be read while the store is at `head`.
     pub(super) fn check_readable(&self, head: &Head, at: i64) -> Result<(), ReadError> {
         crate::schema::check_retained(head, at)?;
+        if Mutant::EarlyCompaction.is_active() && at == head.compacted && at < head.revision {
+            return Err(ReadError::Compacted { requested: at, oldest: at + 1 });
+        }
         self.gap_end(at).map_or(Ok(()), |oldest| Err(ReadError::Compacted { requested: at, oldest }))
     }
 

@@ -6,6 +6,7 @@ use twox_hash::XxHash3_64;
 use crate::auth::{AuthStore, Principal, Request};
 use crate::command::{AlarmKind, OutcomeResult, Rejection};
 use crate::error::StorageError;
+use crate::mutants::Mutant;
 use crate::mvcc::{DeleteLimit, Lease, WriteSession};
 use crate::store::lease_table::expiry;
 
@@ -58,10 +59,14 @@ pub(super) fn revoke(
     id: i64,
     max: DeleteLimit,
 ) -> Result<OutcomeResult, StorageError> {
-    let Some(lease) = session.lease(id)? else {
+    let Some(mut lease) = session.lease(id)? else {
         return Ok(OutcomeResult::Rejected(Rejection::LeaseNotFound { id }));
     };
-    let revocation = Revoker::new(max).revoke(session, lease)?;
+    let mut revoker = Revoker::new(max);
+    if Mutant::SplitRevocation.is_active() {
+        (revoker.budget.keys, lease.ending) = (1, true);
+    }
+    let revocation = revoker.revoke(session, lease)?;
     if revocation == Revocation::Deferred && !lease.ending {
         return Ok(OutcomeResult::Rejected(Rejection::InsufficientSpace {
             available_bytes: max.disk_bytes,
