@@ -131,6 +131,8 @@ struct Totals {
     acknowledged: u64,
     unknown: u64,
     failed: u64,
+    deferred_commits: u64,
+    deferred_appends: u64,
 }
 
 #[expect(clippy::print_stdout, reason = "run results are the program's output")]
@@ -161,7 +163,7 @@ fn run_many(args: &Args, seeds: u64) -> ExitCode {
     let totals = totals.into_inner().expect("no thread panics");
     let elapsed = started.elapsed();
     println!(
-        "{} seeds from {} in {:.1} s: {} s simulated, {} steps, {} operations acknowledged, {} failed, {} unknown; {} seeds with problems",
+        "{} seeds from {} in {:.1} s: {} s simulated, {} steps, {} operations acknowledged, {} failed, {} unknown, {} commits and {} appends deferred; {} seeds with problems",
         totals.runs,
         args.from,
         elapsed.as_secs_f64(),
@@ -170,6 +172,8 @@ fn run_many(args: &Args, seeds: u64) -> ExitCode {
         totals.acknowledged,
         totals.failed,
         totals.unknown,
+        totals.deferred_commits,
+        totals.deferred_appends,
         totals.failing
     );
     if totals.failing == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -186,6 +190,8 @@ fn record_result(totals: &mut Totals, seed: u64, canary: Option<&str>, result: R
             totals.acknowledged += report.acknowledged;
             totals.unknown += report.unknown;
             totals.failed += report.failed;
+            totals.deferred_commits += report.deferred_commits;
+            totals.deferred_appends += report.deferred_appends;
             let more = report.problems.len().saturating_sub(1);
             report.problems.first().map(|first| format!("{first} (and {more} more)"))
         }

@@ -11,13 +11,16 @@ use kvorum::NodeId;
 use kvorum::auth::{AuthChange, AuthError, Permission, PermissionType};
 use kvorum::command::{self, Command, Op, OpOutcome, OutcomeResult, PutOp, Relation, Target, TxnOutcome};
 use kvorum::error::Error;
-use kvorum::keyspace::{KeyRange, KeyValue, RangeRequest};
+use kvorum::keyspace::{KeyRange, KeyValue, RangeRequest, Sort, SortBy};
 use kvorum::service::{Caller, Consistency, Credentials, Service};
-use kvorum::watch::{WatchEvent, WatchMessage, WatchRequest};
-use kvorum_torture::history::{ClientApi, ClientRequest, Compare, Outcome, Record, Step, StepResult};
+use kvorum::watch::{CancelReason, WatchEvent, WatchMessage, WatchRequest};
+use kvorum_torture::history::{
+    ClientApi, ClientRequest, Compare, Event, Nanos, Outcome, Page, Range, Record, Reply, Rpc, Step,
+    StepResult, WatchLogEntry,
+};
 use kvorum_torture::rng::SeededRng;
 use kvorum_torture::workload::{
-    AdminTransport, AuthChangeOutcome, ClientTransport, Endpoint, GrantedLease, RbacChange, Renewal,
+    AdminTransport, AuthChangeOutcome, BriefWatch, ClientTransport, Endpoint, RbacChange,
 };
 
 use tokio::sync::mpsc;
@@ -175,6 +178,7 @@ impl DirectClient {
                         base_write(&caller, key, value.as_deref(), key_copy).await
                     }
                     ClientRequest::BaseRead { key } => base_read(&caller, key).await,
+                    ClientRequest::Rpc(rpc) => execute_rpc(&caller, rpc).await.map(Outcome::Replied),
                 }
             })
             .await;
@@ -199,7 +203,7 @@ impl DirectClient {
 impl ClientTransport for DirectClient {
     fn choose_api(&mut self, request: &ClientRequest, _rng: &mut SeededRng) -> ClientApi {
         match request {
-            ClientRequest::Txn { .. } => ClientApi::Grpc,
+            ClientRequest::Txn { .. } | ClientRequest::Rpc(_) => ClientApi::Grpc,
             ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => ClientApi::Base,
         }
     }
@@ -213,8 +217,9 @@ impl ClientTransport for DirectClient {
     ) -> Outcome {
         let node = endpoint.node;
         let shape = RequestShape::random(rng);
+        let may_retry = !request.is_read_only() && !matches!(request, ClientRequest::Rpc(_));
         let idempotency_key =
-            (!request.is_read_only() && rng.chance(20)).then(|| Bytes::from(format!("{:016x}", rng.next())));
+            (may_retry && rng.chance(20)).then(|| Bytes::from(format!("{:016x}", rng.next())));
         let attempts = if idempotency_key.is_some() { MAX_ATTEMPTS } else { 1 };
         let mut outcome = self.attempt(node, request, shape, idempotency_key.clone(), rng).await;
         for _ in 1..attempts {
@@ -234,22 +239,6 @@ impl ClientTransport for DirectClient {
         outcome
     }
 
-    async fn grant(&mut self, endpoint: &Endpoint, ttl: i64, rng: &mut SeededRng) -> Option<GrantedLease> {
-        let granting = move |caller: Caller| async move { caller.lease_grant(0, ttl).await };
-        let delivery = self.send(endpoint.node, rng, granting).await;
-        let Delivery::Response(Ok(granted)) = delivery else { return None };
-        trace::record(|| format!("a client at {}: {granted:?}", endpoint.node));
-        Some(GrantedLease { id: granted.id, ttl: seconds(granted.ttl)? })
-    }
-
-    async fn keep_alive(&mut self, endpoint: &Endpoint, id: i64, rng: &mut SeededRng) -> Renewal {
-        let renewing = move |caller: Caller| async move { caller.lease_keep_alive(id).await };
-        let delivery = self.send(endpoint.node, rng, renewing).await;
-        let Delivery::Response(Ok(renewed)) = delivery else { return Renewal::Unknown };
-        trace::record(|| format!("a client at {}: lease {id}: {renewed:?}", endpoint.node));
-        seconds(renewed.ttl).map_or(Renewal::NotFound, Renewal::Renewed)
-    }
-
     /// The lock service is part of the gRPC frontend, which is not simulated.
     async fn acquire(&mut self, _endpoint: &Endpoint, _name: &str, _lease: i64) -> Option<String> {
         None
@@ -260,14 +249,14 @@ impl ClientTransport for DirectClient {
     async fn watch(
         &mut self,
         endpoint: &Endpoint,
-        prefix: &str,
-        time: Duration,
+        watch: BriefWatch<'_>,
         rng: &mut SeededRng,
-        on_value: &mut (dyn FnMut(String) + Send),
-    ) {
-        let credentials = self.credentials(endpoint.node, rng).await;
-        let Some((scope, service)) = self.cluster.service(endpoint.node) else { return };
-        let request = WatchRequest::new(KeyRange::prefix(prefix.to_owned()));
+    ) -> Vec<WatchLogEntry> {
+        let BriefWatch { prefix, from_revision, time, clock } = watch;
+        let (credentials, mut entries) = (self.credentials(endpoint.node, rng).await, Vec::new());
+        let Some((scope, service)) = self.cluster.service(endpoint.node) else { return entries };
+        let from = Some(from_revision).filter(|from| *from > 0);
+        let request = WatchRequest { from, ..WatchRequest::new(KeyRange::prefix(prefix.to_owned())) };
         let (sender, mut receiver) = mpsc::channel(4);
         let watching = scope.handle().spawn(async move {
             let mut watches = service.caller(credentials).watches();
@@ -276,29 +265,16 @@ impl ClientTransport for DirectClient {
             }
         });
         let _ = tokio::time::timeout(time, async {
-            while let Some(message) = receiver.recv().await {
+            while !entries.last().is_some_and(WatchLogEntry::is_final)
+                && let Some(message) = receiver.recv().await
+            {
                 trace::record(|| format!("a watcher of {prefix}: {message:?}"));
-                match message {
-                    WatchMessage::Events { events, .. } => {
-                        let records = events.iter().filter_map(WatchEvent::record);
-                        records.for_each(|found| on_value(record(found).value));
-                    }
-                    WatchMessage::LargeRevision { .. }
-                    | WatchMessage::Canceled { .. }
-                    | WatchMessage::Closed => return,
-                    WatchMessage::Created { .. } | WatchMessage::Progress { .. } => {}
-                }
+                entries.push(log_entry(clock.now(), message));
             }
         })
         .await;
         watching.abort();
-    }
-
-    async fn revoke(&mut self, endpoint: &Endpoint, id: i64, rng: &mut SeededRng) {
-        let revoking = move |caller: Caller| async move { caller.lease_revoke(id).await.is_ok() };
-        if let Delivery::Response(is_revoked) = self.send(endpoint.node, rng, revoking).await {
-            trace::record(|| format!("a client at {}: lease {id} revoked: {is_revoked}", endpoint.node));
-        }
+        entries
     }
 }
 
@@ -349,8 +325,72 @@ fn access_change(change: &RbacChange) -> AuthChange {
     }
 }
 
-fn seconds(number: i64) -> Option<Duration> {
-    u64::try_from(number).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs)
+/// Converts a message to the history's representation.
+pub(crate) fn log_entry(at: Nanos, message: WatchMessage) -> WatchLogEntry {
+    let event = |event: &WatchEvent| Event {
+        key: String::from_utf8_lossy(event.key()).into_owned(),
+        mod_revision: event.revision(),
+        record: event.record().map(record),
+        previous: None,
+    };
+    match message {
+        WatchMessage::Created { revision, .. } => WatchLogEntry::Created { at, revision },
+        WatchMessage::Events { revision, events, .. } => {
+            WatchLogEntry::Events { at, revision, events: events.iter().map(event).collect() }
+        }
+        WatchMessage::Progress { revision, .. } => WatchLogEntry::Progress { at, revision },
+        WatchMessage::Canceled { reason: CancelReason::Compacted { compacted }, .. } => {
+            WatchLogEntry::Compacted { at, compact_revision: compacted }
+        }
+        WatchMessage::Canceled { .. } | WatchMessage::Closed => {
+            WatchLogEntry::Lost { at, reason: "closed by the node".to_owned() }
+        }
+        WatchMessage::LargeRevision { .. } => unreachable!("the workload writes no large revision"),
+    }
+}
+
+async fn execute_rpc(caller: &Caller, rpc: &Rpc) -> Result<Reply, Error> {
+    let result = match *rpc {
+        Rpc::Range(ref range) => read_page(caller, range).await.map(Reply::Page),
+        Rpc::Compact(revision) => caller.compact(revision, false).await.map(Reply::Applied),
+        Rpc::Grant(ttl) => caller.lease_grant(0, ttl).await.map(|it| Reply::from_lease(it.id, it.ttl)),
+        Rpc::Renew(id) => caller.lease_keep_alive(id).await.map(|it| Reply::from_lease(id, it.ttl)),
+        Rpc::Revoke(id) => caller.lease_revoke(id).await.map(Reply::Applied),
+    };
+    match result {
+        Err(Error::Compacted { .. }) => Ok(Reply::Compacted),
+        Err(Error::FutureRevision { .. }) => Ok(Reply::FutureRevision),
+        Err(Error::LeaseNotFound { .. }) => Ok(Reply::LeaseNotFound),
+        result => result,
+    }
+}
+
+async fn read_page(caller: &Caller, range: &Range) -> Result<Page, Error> {
+    let start = range.start.clone().into();
+    let keys = match range.end.clone() {
+        Some(end) => KeyRange::Between { start, end: end.into() },
+        None => KeyRange::One(start),
+    };
+    let request = RangeRequest {
+        at: range.revision,
+        limit: range.limit.map(|limit| limit as u64),
+        sort: range.descending.then_some(Sort { by: SortBy::Key, descending: true, first_only: false }),
+        keys_only: range.keys_only,
+        count_only: range.count_only,
+        ..RangeRequest::new(keys)
+    };
+    let consistency = if range.local { Consistency::Local } else { Consistency::Linearizable };
+    let (revision, found) = if range.streamed {
+        let (revision, found, tail) =
+            caller.stream_range(request, |_, key, value| key + value, consistency).await?;
+        assert!(tail.is_none(), "the workload reads no large range");
+        (revision, found)
+    } else {
+        caller.read(request, consistency).await?
+    };
+    let items =
+        found.items.iter().map(|it| (String::from_utf8_lossy(&it.key).into_owned(), record(&it.record)));
+    Ok(Page { revision, items: items.collect(), count: found.count as usize, more: found.more })
 }
 
 fn error_outcome(error: &Error) -> Outcome {
@@ -397,6 +437,7 @@ fn compare(compare: &Compare) -> command::Compare {
     let (key, target) = match compare {
         Compare::ModRevision { key, revision } => (key, Target::ModRevision(*revision)),
         Compare::CreateRevision { key, revision } => (key, Target::CreateRevision(*revision)),
+        Compare::Version { key, version } => (key, Target::Version(*version)),
         Compare::Value { key, value } => (key, Target::Value(Bytes::copy_from_slice(value.as_bytes()))),
     };
     command::Compare { keys: single_key(key), target, relation: Relation::Equal }

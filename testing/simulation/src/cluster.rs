@@ -13,12 +13,15 @@ use kvorum::NodeId;
 use kvorum::command::FEATURE_LEVEL;
 use kvorum::config::{Config, PeerEncoding};
 use kvorum::error::Error;
+use kvorum::metrics::Counter;
 use kvorum::node::replica::{Addrs, Replica, start_replica};
 use kvorum::openraft_network::PeerHttpClient;
 use kvorum::service::{Caller, Credentials, Service};
 use kvorum::simulation::Scope;
 use kvorum::store::FatalHook;
 use kvorum::store::data_dir::DataDir;
+use kvorum_torture::history::Operation;
+use kvorum_torture::record::Clock;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use rocksdb::disk::Crash;
 use tokio::task::{JoinHandle, yield_now};
@@ -64,6 +67,12 @@ pub(crate) struct Cluster {
     /// Held during a membership change or a wipe.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
     pub(crate) requests: Requests,
+    /// The clock of the history.
+    pub(crate) clock: Clock,
+    /// The compactions that no client of the workload has sent.
+    pub(crate) compactions: RefCell<Vec<Operation>>,
+    /// Each incarnation's counters of deferred commits and of deferred appends.
+    pub(crate) deferrals: RefCell<Vec<[Arc<Counter>; 2]>>,
     /// Invariant violations seen so far.
     problems: RefCell<Vec<String>>,
 }
@@ -81,8 +90,20 @@ impl Cluster {
             upgraded: RefCell::default(),
             membership_lock: tokio::sync::Mutex::default(),
             requests: Requests::default(),
+            clock: Clock::new(),
+            compactions: RefCell::default(),
+            deferrals: RefCell::default(),
             problems: RefCell::default(),
         })
+    }
+
+    /// Records a compaction that is about to be sent to `node`.
+    pub(crate) fn announce_compaction(&self, node: NodeId, revision: i64) {
+        self.compactions.borrow_mut().push(Operation::unobserved_compaction(
+            node,
+            self.clock.now(),
+            revision,
+        ));
     }
 
     pub(crate) fn report_problem(&self, message: String) {
@@ -188,6 +209,7 @@ impl Cluster {
                     has_secret: self.has_secret,
                 };
                 net::join(id, scope.handle(), services);
+                self.deferrals.borrow_mut().push(core.consensus.deferrals());
                 let incarnation = Incarnation { scope, core: Arc::new(core) };
                 if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
                     slot.incarnation = Some(incarnation);

@@ -178,6 +178,9 @@ impl Nemesis {
     async fn run_admin_op(&mut self, fault: Fault, node: NodeId) {
         let Some((scope, service)) = self.cluster.service(node) else { return };
         let seen = self.watcher.seen();
+        if fault == Fault::Compact {
+            self.cluster.announce_compaction(node, seen);
+        }
         let nodes = self.cluster.all();
         let (other, removes) = (*self.rng.pick(&nodes), self.rng.chance(50));
         let switches_over = fault == Fault::Membership && self.rng.chance(25);

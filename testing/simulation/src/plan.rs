@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kvorum_torture::rng::SeededRng;
-use kvorum_torture::workload::Weights;
+use kvorum_torture::workload::{Readers, Weights};
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
@@ -100,6 +100,10 @@ pub(crate) struct Plan {
     pub(crate) clients: usize,
     /// Number of clients that take locks.
     pub(crate) lockers: usize,
+    /// Number of clients that behave like kube-apiserver, and the interval between their compactions.
+    pub(crate) api_servers: (u64, Duration),
+    /// The nodes that get watchers and linearizable reads.
+    pub(crate) readers: Readers,
     /// Workload mix of the other clients.
     pub(crate) weights: Weights,
     /// Number of registers in use at a time.
@@ -200,6 +204,11 @@ impl Plan {
             uses_defaults: false,
             short_log: false,
             priorities: (0..7).filter(|_| has_priorities).map(|_| options.below(4) as u8).collect(),
+            api_servers: (
+                *options.pick(&[0, 1, 2, 2]),
+                Duration::from_millis(*options.pick(&[200, 1_000, 3_000])),
+            ),
+            readers: Readers::random(&mut options),
             faults,
             rng,
         }

@@ -14,9 +14,10 @@ use kvorum::mvcc::{ResponseBudget, ScanBudget};
 use kvorum::simulation::Scope;
 use kvorum_torture::check::check;
 use kvorum_torture::history::{History, NodeState, Outcome};
-use kvorum_torture::record::Clock;
+use kvorum_torture::rng::SeededRng;
 use kvorum_torture::workload::{
-    ClientWorkload, Endpoint, Phase, Recorded, Shared, run_rbac_workload, wrongful_denials,
+    ApiServerOptions, ClientWorkload, Endpoint, Phase, Readers, Recorded, Shared, run_rbac_workload,
+    wrongful_denials,
 };
 use openraft::async_runtime::watch::WatchReceiver as _;
 use serde::{Deserialize, Serialize};
@@ -58,6 +59,8 @@ pub(crate) struct Report {
     pub(crate) acknowledged: u64,
     pub(crate) unknown: u64,
     pub(crate) failed: u64,
+    pub(crate) deferred_commits: u64,
+    pub(crate) deferred_appends: u64,
     pub(crate) revision: i64,
     pub(crate) problems: Vec<String>,
 }
@@ -151,6 +154,7 @@ fn set_up(plan: &mut Plan, root: &Path) -> Rc<Cluster> {
 
 async fn simulate(plan: &mut Plan, cluster: &Rc<Cluster>) -> Report {
     let watcher = Watcher::new(Rc::clone(cluster), plan.rng.fork());
+    watcher.readers.set(plan.readers);
     let (mut recorded, mut final_states) = (Recorded::default(), Vec::new());
     if plan.has_secret {
         net::model_pools(3);
@@ -180,6 +184,7 @@ async fn simulate(plan: &mut Plan, cluster: &Rc<Cluster>) -> Report {
         cluster.report_problem("cluster bootstrap failed".to_owned());
     }
     recorded.watches.push(watcher.log());
+    recorded.operations.extend(cluster.compactions.take());
     let mut problems = cluster.take_problems();
     problems.append(&mut recorded.violations);
     problems.extend(wrongful_denials(&recorded.operations));
@@ -191,10 +196,10 @@ async fn simulate(plan: &mut Plan, cluster: &Rc<Cluster>) -> Report {
     if panics > 0 {
         problems.push(format!("{panics} panics occurred"));
     }
-    summarize(plan.seed, &history, problems)
+    summarize(plan.seed, cluster, &history, problems)
 }
 
-fn summarize(seed: u64, history: &History, problems: Vec<String>) -> Report {
+fn summarize(seed: u64, cluster: &Cluster, history: &History, problems: Vec<String>) -> Report {
     let (hash, steps) = trace::summary();
     let count = |wanted: fn(&Outcome) -> bool| {
         history.operations.iter().filter(|operation| wanted(&operation.outcome)).count() as u64
@@ -208,6 +213,8 @@ fn summarize(seed: u64, history: &History, problems: Vec<String>) -> Report {
         acknowledged: count(|outcome| !matches!(outcome, Outcome::Unknown { .. } | Outcome::Failed { .. })),
         unknown: count(|outcome| matches!(outcome, Outcome::Unknown { .. })),
         failed: count(|outcome| matches!(outcome, Outcome::Failed { .. })),
+        deferred_commits: cluster.deferrals.borrow().iter().map(|[commits, _]| commits.get()).sum(),
+        deferred_appends: cluster.deferrals.borrow().iter().map(|[_, appends]| appends.get()).sum(),
         revision: history.final_states.first().map_or(0, |state| state.revision),
         problems,
     }
@@ -239,7 +246,9 @@ async fn nemesis_task(plan: &mut Plan, cluster: &Rc<Cluster>, watcher: &Rc<Watch
         cluster.all().into_iter().map(|node| Endpoint { node, http: String::new(), grpc: String::new() });
     let (_endpoints, endpoints_rx) = tokio::sync::watch::channel(endpoints.collect::<Arc<[_]>>());
     let (phase, phase_rx) = tokio::sync::watch::channel(Phase::Work);
-    let shared = Arc::new(Shared::new(Clock::new(), plan.request_timeout, endpoints_rx, phase_rx));
+    let mut shared = Shared::new(cluster.clock, plan.request_timeout, endpoints_rx, phase_rx);
+    (shared.watched_revisions, shared.readers) = (vec![Arc::clone(&watcher.seen)], plan.readers);
+    let shared = Arc::new(shared);
     let think_time = Duration::from_millis(plan.think_ms);
     let workload =
         Rc::new(ClientWorkload::new(Arc::clone(&shared), plan.registers, plan.weights.clone(), think_time));
@@ -257,6 +266,14 @@ async fn nemesis_task(plan: &mut Plan, cluster: &Rc<Cluster>, watcher: &Rc<Watch
                 workload.run_client(rng, wire).await
             }
         }));
+    }
+    let (api_servers, compaction_interval) = plan.api_servers;
+    for number in 1..=api_servers {
+        let (workload, rng) = (Rc::clone(&workload), SeededRng::new(plan.seed ^ (number << 62)));
+        let wire = DirectClient::new(Rc::clone(cluster), User::Operator);
+        let options = ApiServerOptions { compaction_interval, has_large_objects: false };
+        clients
+            .push(tokio::task::spawn_local(async move { workload.run_api_server(rng, wire, options).await }));
     }
     if plan.auth_enabled {
         let guests = (0..GUESTS).map(|_| DirectClient::new(Rc::clone(cluster), User::Guest)).collect();
@@ -282,6 +299,8 @@ async fn nemesis_task(plan: &mut Plan, cluster: &Rc<Cluster>, watcher: &Rc<Watch
     }
     // The nemeses return immediately if the plan has no faults.
     sleep(until.saturating_sub(Duration::from_nanos(system::now()))).await;
+    // Its preferred nodes may stay cut off.
+    watcher.readers.set(Readers::ALL);
     tokio::join!(liveness::run(cluster, watcher, plan.rng.fork()), async {
         sleep(COOLDOWN).await;
         phase.send_replace(Phase::Halt);

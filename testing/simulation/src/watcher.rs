@@ -2,18 +2,21 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use kvorum::keyspace::KeyRange;
-use kvorum::watch::{CancelReason, WatchEvent, WatchMessage, WatchRequest};
-use kvorum_torture::history::{ClientApi, Event, WatchLog, WatchLogEntry};
+use kvorum::watch::{WatchEvent, WatchMessage, WatchRequest};
+use kvorum_torture::history::{ClientApi, WatchLog, WatchLogEntry};
 use kvorum_torture::rng::SeededRng;
+use kvorum_torture::workload::Readers;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::clients::record;
+use crate::clients::log_entry;
 use crate::cluster::Cluster;
-use crate::{system, trace};
+use crate::trace;
 
 /// The watcher and the log of what it received.
 pub(crate) struct Watcher {
@@ -21,7 +24,9 @@ pub(crate) struct Watcher {
     rng: RefCell<SeededRng>,
     pub(crate) entries: RefCell<Vec<WatchLogEntry>>,
     /// The last revision received in full.
-    seen: RefCell<i64>,
+    pub(crate) seen: Arc<AtomicI64>,
+    /// The nodes that it prefers.
+    pub(crate) readers: Cell<Readers>,
     /// The last resume point. Like etcd's clients, the watcher accepts one that moves backwards.
     resume_point: Cell<i64>,
 }
@@ -32,14 +37,15 @@ impl Watcher {
             cluster,
             rng: RefCell::new(rng),
             entries: RefCell::default(),
-            seen: RefCell::new(1),
+            seen: Arc::new(AtomicI64::new(1)),
+            readers: Cell::new(Readers::ALL),
             resume_point: Cell::new(1),
         })
     }
 
     /// Returns the last revision received in full.
     pub(crate) fn seen(&self) -> i64 {
-        *self.seen.borrow()
+        self.seen.load(Ordering::Relaxed)
     }
 
     /// Returns everything received so far.
@@ -56,7 +62,7 @@ impl Watcher {
         loop {
             // A removed member receives no events.
             let nodes = self.cluster.serving();
-            let node = if nodes.is_empty() { None } else { Some(*self.rng.borrow_mut().pick(&nodes)) };
+            let node = self.readers.get().for_watch(&nodes, &mut self.rng.borrow_mut()).copied();
             if let Some(node) = node {
                 self.follow(node).await;
             }
@@ -69,7 +75,7 @@ impl Watcher {
     async fn follow(&self, node: kvorum::NodeId) {
         let Some((scope, service)) = self.cluster.service(node) else { return };
         let from = self.resume_point.get() + 1;
-        self.push_entry(WatchLogEntry::Opened { at: system::now(), node, from_revision: from });
+        self.push_entry(WatchLogEntry::Opened { at: self.cluster.clock.now(), node, from_revision: from });
         let (sender, mut receiver) = mpsc::channel(4);
         let mut watches = service.caller(self.cluster.operator()).watches();
         let reading = scope.handle().spawn(async move {
@@ -101,51 +107,24 @@ impl Watcher {
         .await;
         reading.abort();
         self.push_entry(WatchLogEntry::Lost {
-            at: system::now(),
+            at: self.cluster.clock.now(),
             reason: "the watcher switched to another node".to_owned(),
         });
     }
 
     /// Records a message. Returns whether the stream is still open.
     fn handle_message(&self, message: WatchMessage) -> bool {
-        let at = system::now();
         trace::record(|| format!("watcher: {message:?}"));
-        match message {
-            WatchMessage::Created { revision, .. } => {
-                self.push_entry(WatchLogEntry::Created { at, revision });
-                true
-            }
-            WatchMessage::Events { revision, events, .. } => {
-                let last = events.last().map_or(0, WatchEvent::revision);
-                let event = |event: &WatchEvent| Event {
-                    key: String::from_utf8_lossy(event.key()).into_owned(),
-                    mod_revision: event.revision(),
-                    record: event.record().map(record),
-                    previous: None,
-                };
-                self.push_entry(WatchLogEntry::Events {
-                    at,
-                    revision,
-                    events: events.iter().map(event).collect(),
-                });
-                self.resume_point.set(revision);
-                *self.seen.borrow_mut() = last;
-                true
-            }
-            WatchMessage::Progress { revision, .. } => {
-                self.push_entry(WatchLogEntry::Progress { at, revision });
-                self.resume_point.set(revision);
-                true
-            }
-            WatchMessage::Canceled { reason, .. } => {
-                if let CancelReason::Compacted { compacted } = reason {
-                    self.push_entry(WatchLogEntry::Compacted { at, compact_revision: compacted });
-                }
-                false
-            }
-            WatchMessage::LargeRevision { .. } => unreachable!("the workload writes no large revision"),
-            WatchMessage::Closed => false,
+        if let WatchMessage::Events { revision, .. } | WatchMessage::Progress { revision, .. } = &message {
+            self.resume_point.set(*revision);
         }
+        if let WatchMessage::Events { events, .. } = &message {
+            self.seen.store(events.last().map_or(0, WatchEvent::revision), Ordering::Relaxed);
+        }
+        let entry = log_entry(self.cluster.clock.now(), message);
+        let is_open = !entry.is_final();
+        self.push_entry(entry);
+        is_open
     }
 
     /// Waits until the watcher has received `revision`. Returns false on timeout.

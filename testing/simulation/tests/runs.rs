@@ -61,3 +61,27 @@ fn mutant_unchecked_txn_permissions_is_detected() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.code() == Some(1) && stdout.contains("had been revoked"), "{stdout}");
 }
+
+#[test]
+fn mutants_of_ranges_compaction_and_revocation_are_detected_by_their_checker_alone() {
+    for (mutant, kind) in [
+        ("short-count", "range/count"),
+        ("ignore-revision", "range/"),
+        ("early-compaction", "compaction/premature"),
+        ("split-revocation", "lease/"),
+    ] {
+        let problems = (1..=12).map(|seed| {
+            let mut program = Command::new(env!("CARGO_BIN_EXE_kvorum-simulation"));
+            let output = program.env("KVORUM_MUTANT", mutant).args(["--seed", &seed.to_string()]).output();
+            let mut report: serde_json::Value =
+                serde_json::from_slice(&output.expect("the simulator starts").stdout)
+                    .expect("a run prints a report");
+            serde_json::from_value::<Vec<String>>(report["problems"].take()).expect("problems are strings")
+        });
+        let problems: Vec<_> = problems.filter(|problems| !problems.is_empty()).take(2).flatten().collect();
+        assert!(
+            !problems.is_empty() && problems.iter().all(|it| it.starts_with(kind)),
+            "{mutant}: {problems:?}"
+        );
+    }
+}

@@ -47,6 +47,15 @@ pub struct Operation {
     pub outcome: Outcome,
 }
 
+impl Operation {
+    /// Creates a compaction that is sent to `node` from `start` on, and whose response nobody records.
+    pub fn unobserved_compaction(node: NodeId, start: Nanos, revision: i64) -> Self {
+        let request = ClientRequest::Rpc(Rpc::Compact(revision));
+        let outcome = Outcome::Unknown { reason: "the response is not recorded".to_owned() };
+        Self { client: u32::MAX, node, api: ClientApi::Http, start, end: start, request, outcome }
+    }
+}
+
 /// A client request. All keys and values are text, and every value written to a register is unique within the
 /// run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +85,102 @@ pub enum ClientRequest {
         /// The key.
         key: String,
     },
+    /// A request on a range, the history or a lease.
+    Rpc(Rpc),
+}
+
+/// A request that names no single key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Rpc {
+    /// Reads a range.
+    Range(Range),
+    /// Compacts the history before this revision.
+    Compact(i64),
+    /// Grants a lease with this TTL in seconds.
+    Grant(i64),
+    /// Renews this lease.
+    Renew(i64),
+    /// Revokes this lease.
+    Revoke(i64),
+}
+
+impl Rpc {
+    /// Returns the revision that it reads at or compacts.
+    pub fn revision(&self) -> Option<i64> {
+        match self {
+            Self::Range(range) => range.revision,
+            Self::Compact(revision) => Some(*revision),
+            Self::Grant(_) | Self::Renew(_) | Self::Revoke(_) => None,
+        }
+    }
+}
+
+/// A read of the keys from `start` up to, but excluding, `end`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent options of the request")]
+pub struct Range {
+    /// The first key.
+    pub start: String,
+    /// The exclusive end, or `None` to read `start` alone.
+    pub end: Option<String>,
+    /// The revision to read at, if not the current one.
+    pub revision: Option<i64>,
+    /// The maximum number of items, which is not 0.
+    pub limit: Option<usize>,
+    /// Whether the highest key comes first.
+    pub descending: bool,
+    /// Whether values are omitted.
+    pub keys_only: bool,
+    /// Whether all items are omitted.
+    pub count_only: bool,
+    /// Whether it is a local (serializable) read.
+    pub local: bool,
+    /// Whether it is sent as `RangeStream`.
+    pub streamed: bool,
+}
+
+/// The result of a [`Range`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    /// The store's revision, also for a read at a past one.
+    pub revision: i64,
+    /// The keys and their records, in the order received.
+    pub items: Vec<(String, Record)>,
+    /// The number of keys in the range, regardless of the limit.
+    pub count: usize,
+    /// Whether the limit has excluded items.
+    pub more: bool,
+}
+
+/// The response to an [`Rpc`]. It includes the errors that say something about the store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reply {
+    /// A range was read.
+    Page(Page),
+    /// A compaction or revocation was executed, and left the store at this revision.
+    Applied(i64),
+    /// A lease was granted or renewed.
+    Lease {
+        /// Its ID.
+        id: i64,
+        /// Its TTL in seconds.
+        ttl: u64,
+    },
+    /// The revision is compacted.
+    Compacted,
+    /// The revision does not exist yet.
+    FutureRevision,
+    /// The lease does not exist.
+    LeaseNotFound,
+}
+
+impl Reply {
+    /// Returns the response to a grant or a renewal, which reports a missing lease with a TTL of 0 or less.
+    pub fn from_lease(id: i64, ttl: i64) -> Self {
+        if ttl > 0 { Self::Lease { id, ttl: ttl.unsigned_abs() } } else { Self::LeaseNotFound }
+    }
 }
 
 impl ClientRequest {
@@ -99,7 +204,7 @@ impl ClientRequest {
         }
     }
 
-    /// Returns the steps of both branches. Base API requests have none.
+    /// Returns the steps of both branches. Only a transaction has any.
     pub fn steps(&self) -> impl Iterator<Item = &Step> {
         let branches =
             if let Self::Txn { then, otherwise, .. } = self { Some([then, otherwise]) } else { None };
@@ -108,7 +213,16 @@ impl ClientRequest {
 
     /// Returns whether the request is read-only.
     pub fn is_read_only(&self) -> bool {
-        !matches!(self, Self::BaseWrite { .. }) && self.steps().all(|step| matches!(step, Step::Get { .. }))
+        match self {
+            Self::Txn { .. } => self.steps().all(|step| matches!(step, Step::Get { .. })),
+            Self::BaseRead { .. } | Self::Rpc(Rpc::Range(_)) => true,
+            Self::BaseWrite { .. } | Self::Rpc(_) => false,
+        }
+    }
+
+    /// Returns whether the request is a local (serializable) read.
+    pub fn is_local(&self) -> bool {
+        matches!(self, Self::Txn { local: true, .. } | Self::Rpc(Rpc::Range(Range { local: true, .. })))
     }
 }
 
@@ -130,6 +244,13 @@ pub enum Compare {
         /// The expected revision.
         revision: i64,
     },
+    /// Compares the key's version, which is 0 if it is absent.
+    Version {
+        /// The key.
+        key: String,
+        /// The expected version.
+        version: i64,
+    },
     /// Compares the key's value; never holds for an absent key.
     Value {
         /// The key.
@@ -142,8 +263,10 @@ pub enum Compare {
 impl Compare {
     /// Returns the compared key.
     pub fn key(&self) -> &str {
-        let (Self::ModRevision { key, .. } | Self::CreateRevision { key, .. } | Self::Value { key, .. }) =
-            self;
+        let (Self::ModRevision { key, .. }
+        | Self::CreateRevision { key, .. }
+        | Self::Version { key, .. }
+        | Self::Value { key, .. }) = self;
         key
     }
 }
@@ -226,6 +349,8 @@ pub enum Outcome {
         /// The value.
         value: String,
     },
+    /// An [`Rpc`] was answered.
+    Replied(Reply),
     /// The request was not and will not be executed.
     Failed {
         /// The error that the client received.
@@ -248,8 +373,18 @@ impl Outcome {
     pub fn reason(&self) -> Option<&String> {
         match self {
             Self::Failed { reason } | Self::Unknown { reason } => Some(reason),
-            Self::Done { .. } | Self::BaseWritten | Self::BaseFound { .. } => None,
+            Self::Done { .. } | Self::BaseWritten | Self::BaseFound { .. } | Self::Replied(_) => None,
         }
+    }
+
+    /// Returns the store's revision, if the response has it.
+    pub fn revision(&self) -> Option<i64> {
+        let (Self::Done { revision, .. }
+        | Self::Replied(Reply::Applied(revision) | Reply::Page(Page { revision, .. }))) = self
+        else {
+            return None;
+        };
+        Some(*revision)
     }
 
     /// Returns whether it is unknown if the request was executed.
@@ -355,6 +490,13 @@ pub enum WatchLogEntry {
         /// The error received.
         reason: String,
     },
+}
+
+impl WatchLogEntry {
+    /// Returns whether it ends its stream.
+    pub fn is_final(&self) -> bool {
+        matches!(self, Self::Compacted { .. } | Self::Lost { .. })
+    }
 }
 
 /// Options of a watch that only the gRPC API has.
@@ -463,6 +605,21 @@ pub struct History {
     pub restored: Vec<RestoredState>,
 }
 
+impl History {
+    /// Returns each [`Rpc`] that may have been executed, with its index, its operation and its response, if any.
+    pub fn rpcs(&self) -> impl Iterator<Item = (usize, &Operation, &Rpc, Option<&Reply>)> {
+        self.operations.iter().enumerate().filter_map(|(index, operation)| {
+            match (&operation.request, &operation.outcome) {
+                (ClientRequest::Rpc(rpc), Outcome::Replied(reply)) => {
+                    Some((index, operation, rpc, Some(reply)))
+                }
+                (ClientRequest::Rpc(rpc), Outcome::Unknown { .. }) => Some((index, operation, rpc, None)),
+                _ => None,
+            }
+        })
+    }
+}
+
 /// Key prefixes by workload. A checker recognizes its workload's keys by the prefix alone.
 pub mod keys {
     /// Registers with unique values: put, get, compare-and-set, delete.
@@ -482,7 +639,9 @@ pub mod keys {
     /// Keys of etcd's lock service, one per client under the lock's name. The service writes and deletes
     /// them, so no recorded request accounts for them.
     pub const MUTEX: &str = "mutex/";
+    /// Objects that are listed, watched and updated as by Kubernetes.
+    pub const REGISTRY: &str = "registry/";
 
-    /// All prefixes. Guest keys are covered by `REGISTER`.
+    /// The prefixes that a user other than root needs. Guest keys are covered by `REGISTER`.
     pub const ALL: [&str; 7] = [REGISTER, BASE, LIST, COUNTER, BANK, LOCK, MUTEX];
 }

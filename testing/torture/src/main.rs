@@ -76,7 +76,7 @@ const BITROT_RUNS: u64 = 6;
 
 /// The server's mutants, each with the faults that expose it. Running all faults would expose them too, but
 /// more slowly.
-const MUTANTS: [(&str, &str); 12] = [
+const MUTANTS: [(&str, &str); 16] = [
     ("acknowledge-unsynced", "power-loss,kill-leader"),
     ("read-without-index", "pause,partition,isolate-leader,one-way,slow-link"),
     ("leader-restore", "power-loss,kill"),
@@ -87,6 +87,10 @@ const MUTANTS: [(&str, &str); 12] = [
     ("deposed-lessor", "pause-leader,isolate-leader,one-way-leader"),
     ("unchecked-txn", "revoke-permission"),
     ("archive-gap", "kill-leader,isolate-leader,transfer"),
+    ("short-count", "compact"),
+    ("ignore-revision", "compact"),
+    ("early-compaction", "compact"),
+    ("split-revocation", "compact"),
     ("unverified-transfer", BITROT),
     ("vote-after-loss", BITROT),
 ];

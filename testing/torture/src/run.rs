@@ -3,6 +3,7 @@
 //! The history, fault timeline, report and node logs remain in the run's directory. A run whose cluster does
 //! not converge fails regardless of the clients' responses, because there is no complete history to check.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::record::Clock;
 use crate::report::{self, Check, Problem, RunMetadata, Spread, Verdict};
 use crate::restores::{RestoreResult, Restorer};
 use crate::timeline::{FaultKind, FaultRecord};
-use crate::workload::{Clients, Options, Recorded};
+use crate::workload::{Clients, Options, Readers, Recorded};
 
 /// Time allowed for the cluster to converge at the end.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -64,6 +65,8 @@ struct RunRecord {
     violations: Vec<Problem>,
     /// True if the final state comes from `kvorum recover`, so that no watcher saw the last revisions.
     is_recovered: bool,
+    /// See [`Recorded::counts`].
+    counts: BTreeMap<String, u64>,
 }
 
 /// The part of a run that random faults and bit rot share: the cluster, the clients and the verdict.
@@ -105,7 +108,8 @@ impl Runner {
     ) -> Result<RunResult> {
         let Self { mut cluster, fault_records, mut violations, is_recovered, .. } = self;
         violations.extend(cluster.problems.drain(..).map(|text| problem("nodes", text)));
-        violations.extend(recorded.violations.iter().map(|text| problem("leases", text.clone())));
+        violations.extend(recorded.violations.iter().map(|text| problem("responses", text.clone())));
+        let counts = recorded.counts.clone();
         let mut history = recorded.into_history(states);
         for attempt in restores {
             match attempt {
@@ -115,7 +119,7 @@ impl Runner {
         }
         let dir = &cluster.settings.dir;
         history.save(dir)?;
-        let record = RunRecord { run, fault_records, violations, is_recovered };
+        let record = RunRecord { run, fault_records, violations, is_recovered, counts };
         write(&dir.join("story.json"), &serde_json::to_vec_pretty(&record)?)?;
         conclude(dir, record, history).await
     }
@@ -130,7 +134,9 @@ pub async fn run(config: &RunConfig<'_>) -> Result<RunResult> {
     let mut rng = SeededRng::new(config.metadata.seed);
     let (mut fault_rng, client_rng, mut restore_rng) = (rng.fork(), rng.fork(), rng.fork());
     let (clients, think_time) = (config.options.clients, Duration::from_millis(config.options.pause));
-    let options = Options { clients, think_time, auth_enabled: config.auth_enabled, ..Options::default() };
+    let readers = Readers::random(&mut rng);
+    let options =
+        Options { clients, think_time, readers, auth_enabled: config.auth_enabled, ..Options::default() };
     let (mut runner, mut clients) =
         Runner::start(settings(config, Instant::now())?, options, client_rng).await?;
     let Runner { cluster, restorer, clock, violations, .. } = &mut runner;
@@ -253,7 +259,7 @@ pub(crate) fn problem(check: &str, text: String) -> Problem {
 }
 
 async fn conclude(dir: &Path, record: RunRecord, history: History) -> Result<RunResult> {
-    let RunRecord { run, fault_records, violations, is_recovered } = record;
+    let RunRecord { run, fault_records, violations, is_recovered, counts } = record;
     let check = if is_recovered { check::check_final_states } else { check::check };
     // Checking is slow, but the nodes have stopped, so nothing waits for it.
     let task = tokio::task::spawn_blocking(move || {
@@ -261,7 +267,8 @@ async fn conclude(dir: &Path, record: RunRecord, history: History) -> Result<Run
         let found = if history.final_states.is_empty() { check::Verdict::default() } else { check(&history) };
         (history, found)
     });
-    let (history, found) = task.await.context("the checkers failed")?;
+    let (history, mut found) = task.await.context("the checkers failed")?;
+    found.counts.extend(counts);
     let verdict = merge_verdict(violations, found);
     let page = dir.join("report.html");
     write(&page, report::page(&run, &history, &fault_records, &verdict).as_bytes())?;

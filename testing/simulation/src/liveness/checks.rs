@@ -177,6 +177,7 @@ impl Checks<'_> {
             if !self.watcher.wait_for_revision(revision).await {
                 return Err(format!("the watcher of all keys has not received revision {revision}"));
             }
+            self.cluster.announce_compaction(node, revision);
             self.send(node, "a compaction", async move |it| it.compact(revision, true).await).await?;
             let read =
                 async move |it: Caller| Ok(it.get(b"key", Some(revision - 1), Linearizable).await.map(drop));

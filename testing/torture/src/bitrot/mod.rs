@@ -94,6 +94,7 @@ fn options() -> Options {
     Options {
         clients: 3,
         lockers: 0,
+        api_servers: 0,
         complete_watchers: 2,
         casual_watchers: 0,
         weights: Weights { registers: 60, base_api: 10, lists: 15, counters: 5, bank: 10 },

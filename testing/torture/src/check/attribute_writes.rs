@@ -325,7 +325,7 @@ fn as_put<'h>(key_change: &KeyChange<'h>) -> Option<(&'h str, &'h str)> {
 }
 
 /// Returns whether all changes are deletions of keys attached to the same lease.
-fn is_lease_expiry(key_changes: &[KeyChange<'_>]) -> bool {
+pub(super) fn is_lease_expiry(key_changes: &[KeyChange<'_>]) -> bool {
     let lease_of = |key_change: &KeyChange<'_>| key_change.before.map_or(0, |before| before.lease);
     let lease = key_changes.first().map_or(0, lease_of);
     lease != 0

@@ -96,9 +96,10 @@ impl<'h> Lists<'h> {
             Outcome::Done { succeeded: true, .. } => [AppendStatus::Committed, AppendStatus::Aborted],
             Outcome::Done { succeeded: false, .. } => [AppendStatus::Aborted, AppendStatus::Committed],
             Outcome::Unknown { .. } => [AppendStatus::Unknown, AppendStatus::Unknown],
-            Outcome::Failed { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } => {
-                [AppendStatus::Aborted; 2]
-            }
+            Outcome::Failed { .. }
+            | Outcome::BaseWritten
+            | Outcome::BaseFound { .. }
+            | Outcome::Replied(_) => [AppendStatus::Aborted; 2],
         };
         for (steps, status) in [then, otherwise].into_iter().zip(statuses) {
             for step in steps {
@@ -152,7 +153,7 @@ impl<'h> Lists<'h> {
                 Some("")
             }
             Compare::ModRevision { revision, .. } => self.by_key.get(key)?.values.get(revision).copied(),
-            Compare::CreateRevision { .. } => None,
+            Compare::CreateRevision { .. } | Compare::Version { .. } => None,
             Compare::Value { value, .. } => Some(value),
         })
     }

@@ -121,7 +121,9 @@ fn base_write(index: usize, operation: &Operation) -> Option<(&str, BaseWrite<'_
     let end = match operation.outcome {
         Outcome::BaseWritten => Some(operation.end),
         Outcome::Unknown { .. } => None,
-        Outcome::Failed { .. } | Outcome::Done { .. } | Outcome::BaseFound { .. } => return None,
+        Outcome::Failed { .. } | Outcome::Done { .. } | Outcome::BaseFound { .. } | Outcome::Replied(_) => {
+            return None;
+        }
     };
     Some((key, BaseWrite { value: value.as_deref(), start: operation.start, end, index }))
 }

@@ -12,11 +12,14 @@
 mod append;
 mod attribute_writes;
 mod bank;
+mod compaction;
 mod elements;
 mod final_state;
 mod graph;
+mod lease;
 mod linearizability;
 mod lock;
+mod range;
 mod realtime_bounds;
 mod reference_order;
 mod register;
@@ -49,7 +52,10 @@ pub fn check(history: &History) -> Verdict {
     verdict.count("history.operations", history.operations.len() as u64);
     let order = EventOrder::from_history(history, &mut verdict);
     order.check(history, &mut verdict);
-    revision::check(history, &order, &mut verdict);
+    let floors = revision::check(history, &order, &mut verdict);
+    range::check(history, &order, &floors, &mut verdict);
+    compaction::check(history, &floors, &mut verdict);
+    lease::check(history, &order, &mut verdict);
     register::check(history, &mut verdict);
     append::check(history, &mut verdict);
     bank::check(history, &order, &mut verdict);

@@ -6,7 +6,8 @@
 //!
 //! Client requests and responses play no part here.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included};
 
 use super::Verdict;
 use crate::history::{Event, History, NodeState, Record};
@@ -32,7 +33,7 @@ pub(super) struct EventOrder<'h> {
     /// Each revision, with the position of its first key change.
     revisions: Vec<(i64, usize)>,
     /// Positions of each key's changes.
-    chains: HashMap<&'h str, Vec<u32>>,
+    chains: BTreeMap<&'h str, Vec<u32>>,
 }
 
 impl<'h> EventOrder<'h> {
@@ -156,6 +157,12 @@ impl<'h> EventOrder<'h> {
         keys.filter_map(|key| Some((*key, self.record(key, revision)?))).collect()
     }
 
+    /// Returns the keys from `start` up to `end`, or else `start` alone, with their records as of `revision`.
+    pub(super) fn range(&self, start: &str, end: Option<&str>, revision: i64) -> Vec<(&'h str, &'h Record)> {
+        let keys = self.chains.range::<str, _>((Included(start), end.map_or(Included(start), Excluded)));
+        keys.filter_map(|(key, _)| Some((*key, self.record(key, revision)?))).collect()
+    }
+
     /// Checks the order for internal consistency, and against the nodes' final states.
     pub(super) fn check(&self, history: &History, verdict: &mut Verdict) {
         verdict.count("truth.revisions", self.revisions.len() as u64);
@@ -202,10 +209,7 @@ impl<'h> EventOrder<'h> {
                 });
             }
         }
-        let mut missing: Vec<&&str> =
-            self.chains.keys().filter(|key| !state.records.contains_key(**key)).collect();
-        missing.sort_unstable();
-        for key in missing {
+        for key in self.chains.keys().filter(|key| !state.records.contains_key(**key)) {
             if let Some(record) = self.record(key, last) {
                 verdict.problem((CHECK, "final-state"), Some(key), &[], || {
                     format!("node {} has lost {key}, expected {record:?} from the events", state.node)

@@ -86,6 +86,7 @@ impl<'h> Registers<'h> {
             let blank = Item { start, end, operation: index, requires: None, excludes: None, becomes: None };
             match &operation.request {
                 ClientRequest::Txn { .. } => registers.add_transaction(operation, &blank),
+                ClientRequest::Rpc(_) => {}
                 ClientRequest::BaseWrite { key, .. } | ClientRequest::BaseRead { key } => {
                     if let Some(register) = registers.register(key) {
                         register.add_base_request(operation, blank);
@@ -225,8 +226,8 @@ impl<'h> Register<'h> {
                 let value = *self.values.get(revision)?;
                 Some(self.state(value))
             }
-            // Many values share one create revision.
-            Compare::CreateRevision { .. } => None,
+            // Many values share one create revision or version.
+            Compare::CreateRevision { .. } | Compare::Version { .. } => None,
             Compare::Value { value, .. } => Some(self.state(value)),
         }
     }

@@ -13,17 +13,17 @@ use super::reference_order::{EventOrder, KeyChange};
 use super::txn_response::{CHECK, TxnResponse};
 use crate::history::{ClientRequest, History, Operation, Outcome, Record, Step};
 
-/// Checks all operations.
-pub(super) fn check(history: &History, order: &EventOrder<'_>, verdict: &mut Verdict) {
+/// Checks all transactions and base API requests. Returns the floor of every operation.
+pub(super) fn check(history: &History, order: &EventOrder<'_>, verdict: &mut Verdict) -> Vec<Floor> {
     let last = order.last_revision();
     let mut owners = Owners::claimed(history, order, verdict);
-    let txn_floors = floors(history, last, |index, _| response_revision(history, index));
+    let txn_floors = floors(history, last, |index, _| history.operations.get(index)?.outcome.revision());
     owners.attribute_puts(&txn_floors);
     let ceilings = owners.ceilings();
     let all_floors = floors(history, last, |index, floor| {
         let operation = history.operations.get(index)?;
         match &operation.outcome {
-            Outcome::Done { .. } => response_revision(history, index),
+            Outcome::Done { .. } | Outcome::Replied(_) => operation.outcome.revision(),
             Outcome::BaseWritten => {
                 owners.inferred_revision(index).or_else(|| deleted_at(order, operation, floor, &ceilings))
             }
@@ -37,11 +37,7 @@ pub(super) fn check(history: &History, order: &EventOrder<'_>, verdict: &mut Ver
     for (index, (operation, floor)) in history.operations.iter().zip(&all_floors).enumerate() {
         checker.check_operation(index, operation, *floor, verdict);
     }
-}
-
-/// Returns the revision in a transaction's response.
-fn response_revision(history: &History, index: usize) -> Option<i64> {
-    history.operations.get(index).and_then(TxnResponse::from_operation).map(|response| response.revision)
+    all_floors
 }
 
 /// Returns the first revision at which a base API read can have found `value`.
@@ -130,13 +126,17 @@ impl OperationChecker<'_, '_> {
                     });
                 }
             }
+            (ClientRequest::Rpc(_), Outcome::Replied(_)) => {}
             (_, Outcome::Failed { .. }) => verdict.count("revision.failed", 1),
             (_, Outcome::Unknown { .. }) => {
                 let took_effect = self.owners.inferred_revision(index).is_some();
                 verdict.count("revision.unknown", 1);
                 verdict.count("revision.unknown_that_happened", u64::from(took_effect));
             }
-            (_, Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. }) => {
+            (
+                _,
+                Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } | Outcome::Replied(_),
+            ) => {
                 verdict.problem((CHECK, "malformed"), None, &[index], || {
                     "the outcome does not match the request type".to_owned()
                 });

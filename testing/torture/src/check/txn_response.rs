@@ -178,7 +178,7 @@ pub(super) fn possible_effects(request: &ClientRequest) -> Vec<(&str, Effect<'_>
     match request {
         ClientRequest::BaseWrite { key, value: Some(value) } => vec![(key, Effect::Put(value, 0))],
         ClientRequest::BaseWrite { key, value: None } => vec![(key, Effect::Delete)],
-        ClientRequest::Txn { .. } | ClientRequest::BaseRead { .. } => {
+        ClientRequest::Txn { .. } | ClientRequest::BaseRead { .. } | ClientRequest::Rpc(_) => {
             request.steps().filter_map(effect).collect()
         }
     }
@@ -192,6 +192,7 @@ pub(super) fn holds(compare: &Compare, order: &EventOrder<'_>, revision: i64) ->
         Compare::CreateRevision { revision, .. } => {
             record.map_or(0, |record| record.create_revision) == *revision
         }
+        Compare::Version { version, .. } => record.map_or(0, |record| record.version) == *version,
         Compare::Value { value, .. } => record.is_some_and(|record| record.value == *value),
     }
 }
@@ -216,7 +217,7 @@ pub(super) fn explains(operation: &Operation, order: &EventOrder<'_>, revision: 
             (if held { then } else { otherwise }).iter().filter_map(effect).collect()
         }
         ClientRequest::BaseWrite { .. } => possible_effects(&operation.request),
-        ClientRequest::BaseRead { .. } => return false,
+        ClientRequest::BaseRead { .. } | ClientRequest::Rpc(_) => return false,
     };
     let mut unexplained = key_changes.len();
     for (key, effect) in effects {

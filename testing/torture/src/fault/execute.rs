@@ -207,7 +207,7 @@ impl ActiveFault {
                 self.post(cluster, *through, "/v1/leader/transfer", to);
             }
             Action::Snapshot(rank) => self.post(cluster, *rank, "/v1/snapshot", String::new()),
-            Action::Compact(rank) => self.compact(cluster, *rank, shared.safe_revision()),
+            Action::Compact(rank) => self.compact(cluster, *rank, shared),
             Action::Replace { rank, single_step, linger } => {
                 let mode =
                     if *single_step { ReplaceMode::SingleStep } else { ReplaceMode::PromoteThenRemove };
@@ -269,12 +269,13 @@ impl ActiveFault {
         }
     }
 
-    fn compact(&mut self, cluster: &Cluster, rank: Rank, safe_revision: Option<i64>) {
-        let Some(revision) = safe_revision else {
+    fn compact(&mut self, cluster: &Cluster, rank: Rank, shared: &Shared) {
+        let Some((node, revision)) = self.id(rank).zip(shared.safe_revision()) else {
             self.notes.push("nothing to compact".to_owned());
             return;
         };
         self.notes.push(format!("up to revision {revision}"));
+        shared.announce_compaction(node, revision);
         self.post(cluster, rank, "/v1/compact", json!({ "revision": revision }).to_string());
     }
 

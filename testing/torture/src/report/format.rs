@@ -1,6 +1,6 @@
 //! Short descriptions of requests and responses, optionally restricted to one key.
 
-use crate::history::{ClientRequest, Compare, Operation, Outcome, Record, Step, StepResult};
+use crate::history::{ClientRequest, Compare, Operation, Outcome, Record, Reply, Step, StepResult};
 
 /// Maximum length of a value that is shown in full.
 const MAX_VALUE_CHARS: usize = 28;
@@ -57,6 +57,7 @@ pub(super) fn describe_request(request: &ClientRequest, only: Option<&str>) -> S
         }
         ClientRequest::BaseWrite { key, value: None } => with_key(key, only, "delete"),
         ClientRequest::BaseRead { key } => with_key(key, only, "read"),
+        ClientRequest::Rpc(rpc) => format!("{rpc:?}"),
     }
 }
 
@@ -67,6 +68,7 @@ fn condition(compare: &Compare, only: Option<&str>) -> Option<String> {
         }
         Compare::ModRevision { key, revision } => (key, format!("mod={revision}")),
         Compare::CreateRevision { key, revision } => (key, format!("create={revision}")),
+        Compare::Version { key, version } => (key, format!("version={version}")),
         Compare::Value { key, value } => (key, format!("value={}", truncate_value(value))),
     };
     is_selected(key, only).then(|| with_key(key, only, &text))
@@ -91,7 +93,9 @@ pub(super) fn describe_response(operation: &Operation, only: Option<&str>) -> St
             let steps: &[Step] = match &operation.request {
                 ClientRequest::Txn { then, .. } if *succeeded => then,
                 ClientRequest::Txn { otherwise, .. } => otherwise,
-                ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => &[],
+                ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } | ClientRequest::Rpc(_) => {
+                    &[]
+                }
             };
             let parts = steps.iter().zip(results).filter(|(step, _)| is_selected(step.key(), only));
             let parts = parts.map(|(step, result)| with_key(step.key(), only, &result_text(result)));
@@ -102,6 +106,10 @@ pub(super) fn describe_response(operation: &Operation, only: Option<&str>) -> St
         Outcome::BaseWritten => "ok".to_owned(),
         Outcome::BaseFound { value } if value.is_empty() => "absent".to_owned(),
         Outcome::BaseFound { value } => truncate_value(value),
+        Outcome::Replied(Reply::Page(page)) => {
+            format!("@{} {} of {} keys", page.revision, page.items.len(), page.count)
+        }
+        Outcome::Replied(reply) => format!("{reply:?}"),
         Outcome::Failed { reason } => format!("failed: {reason}"),
         Outcome::Unknown { reason } => format!("unknown: {reason}"),
     }

@@ -35,7 +35,7 @@ pub(super) fn with_operations(problem: &Problem, history: &History) -> Value {
 /// Returns an operation's full description, and labels restricted to the key `only`.
 fn operation_json(index: usize, operation: &Operation, only: Option<&str>) -> Value {
     let outcome = match operation.outcome {
-        Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } => "ok",
+        Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } | Outcome::Replied(_) => "ok",
         Outcome::Failed { .. } => "failed",
         Outcome::Unknown { .. } => "unknown",
     };

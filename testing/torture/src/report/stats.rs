@@ -50,6 +50,7 @@ impl Workload {
                 .next()
                 .unwrap_or_default(),
             ClientRequest::BaseWrite { key, .. } | ClientRequest::BaseRead { key } => key,
+            ClientRequest::Rpc(_) => "",
         };
         let known = [
             (keys::REGISTER, Self::Registers),
@@ -73,7 +74,10 @@ fn is_acknowledged_write(operation: &Operation) -> bool {
             results.iter().any(|result| matches!(result, StepResult::Put | StepResult::Deleted(_)))
         }
         Outcome::BaseWritten => true,
-        Outcome::BaseFound { .. } | Outcome::Failed { .. } | Outcome::Unknown { .. } => false,
+        Outcome::BaseFound { .. }
+        | Outcome::Replied(_)
+        | Outcome::Failed { .. }
+        | Outcome::Unknown { .. } => false,
     }
 }
 
@@ -91,7 +95,9 @@ struct OutcomeCounts {
 impl OutcomeCounts {
     fn count(&mut self, outcome: &Outcome) {
         match outcome {
-            Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } => self.ok += 1,
+            Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } | Outcome::Replied(_) => {
+                self.ok += 1;
+            }
             Outcome::Failed { .. } => self.failed += 1,
             Outcome::Unknown { .. } => self.unknown += 1,
         }

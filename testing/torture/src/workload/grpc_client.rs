@@ -11,6 +11,8 @@ use kvorum_harness::dial::{CONNECT_TIMEOUT, Dialer, Protocol};
 use kvorum_harness::rng::SeededRng;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::kv_client::KvClient;
+use pb::lease_client::LeaseClient;
+use pb::range_request::SortOrder;
 use pb::request_op::Request;
 use pb::response_op::Response;
 use tokio::time::timeout;
@@ -20,7 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::outcome;
 use super::users::AuthInterceptor;
-use crate::history::{ClientRequest, Compare, Outcome, Record, Step, StepResult};
+use crate::history::{ClientRequest, Compare, Outcome, Page, Range, Record, Reply, Rpc, Step, StepResult};
 
 /// Idle time before an HTTP/2 keep-alive ping is sent.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -83,11 +85,21 @@ pub(super) async fn call(
     encoding: Encoding,
     time_limit: Duration,
 ) -> Outcome {
-    let ClientRequest::Txn { compares, then, otherwise, local } = request else {
-        return Outcome::Failed { reason: "not sent: the base API has no gRPC equivalent".to_owned() };
-    };
-    let mut kv = KvClient::new(channel);
     let response = async {
+        let (compares, then, otherwise, local) = match request {
+            ClientRequest::Txn { compares, then, otherwise, local } => (compares, then, otherwise, local),
+            ClientRequest::Rpc(rpc) => {
+                return Ok(Box::pin(call_rpc(channel, rpc))
+                    .await
+                    .or_else(error_reply)?
+                    .map(Outcome::Replied));
+            }
+            ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => {
+                let reason = "not sent: the base API has no gRPC equivalent".to_owned();
+                return Ok(Some(Outcome::Failed { reason }));
+            }
+        };
+        let mut kv = KvClient::new(channel);
         if encoding == Encoding::Plain
             && compares.is_empty()
             && otherwise.is_empty()
@@ -114,6 +126,71 @@ pub(super) async fn call(
         Ok(Err(status)) => outcome::status(request, &status),
         Err(_) => outcome::unknown(format!("no response within {time_limit:?}")),
     }
+}
+
+/// Returns `None` for a malformed response.
+async fn call_rpc(channel: AuthChannel, rpc: &Rpc) -> Result<Option<Reply>, Status> {
+    let applied = |header: Option<pb::ResponseHeader>| Some(Reply::Applied(header?.revision));
+    let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));
+    Ok(match *rpc {
+        Rpc::Range(ref range) => read_range(kv, range).await?.map(Reply::Page),
+        Rpc::Compact(revision) => applied(
+            kv.compact(pb::CompactionRequest { revision, physical: false }).await?.into_inner().header,
+        ),
+        Rpc::Grant(ttl) => {
+            let granted = leases.lease_grant(pb::LeaseGrantRequest { id: 0, ttl }).await?.into_inner();
+            Some(Reply::from_lease(granted.id, granted.ttl))
+        }
+        Rpc::Renew(id) => {
+            let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+            let renewed = leases.lease_keep_alive(requests).await?.into_inner().message().await?;
+            let renewed = renewed.ok_or_else(|| Status::unknown("the stream ended without a response"))?;
+            (renewed.id == id).then(|| Reply::from_lease(id, renewed.ttl))
+        }
+        Rpc::Revoke(id) => {
+            applied(leases.lease_revoke(pb::LeaseRevokeRequest { id }).await?.into_inner().header)
+        }
+    })
+}
+
+fn error_reply(status: Status) -> Result<Option<Reply>, Status> {
+    Ok(Some(match status.message() {
+        "etcdserver: mvcc: required revision has been compacted" => Reply::Compacted,
+        "etcdserver: mvcc: required revision is a future revision" => Reply::FutureRevision,
+        "etcdserver: requested lease not found" => Reply::LeaseNotFound,
+        _ => return Err(status),
+    }))
+}
+
+async fn read_range(mut kv: KvClient<AuthChannel>, read: &Range) -> Result<Option<Page>, Status> {
+    let request = pb::RangeRequest {
+        range_end: bytes(read.end.as_deref().unwrap_or_default()),
+        revision: read.revision.unwrap_or(0),
+        limit: read.limit.unwrap_or(0) as i64,
+        sort_order: (if read.descending { SortOrder::Descend } else { SortOrder::None }).into(),
+        keys_only: read.keys_only,
+        count_only: read.count_only,
+        ..range(&read.start, read.local)
+    };
+    let mut response = pb::RangeResponse::default();
+    if read.streamed {
+        let mut messages = kv.range_stream(request).await?.into_inner();
+        while let Some(message) = messages.message().await? {
+            let next = message.range_response.unwrap_or_default();
+            response = pb::RangeResponse { kvs: [response.kvs, next.kvs].concat(), ..next };
+        }
+    } else {
+        response = kv.range(request).await?.into_inner();
+    }
+    let pb::RangeResponse { header, kvs, more, count } = response;
+    let items: Option<_> =
+        kvs.iter().map(|kv| String::from_utf8(kv.key.to_vec()).ok().zip(record(kv))).collect();
+    Ok(header.zip(items).map(|(header, items)| Page {
+        revision: header.revision,
+        items,
+        count: count as usize,
+        more,
+    }))
 }
 
 /// Unwraps the response of a nested transaction, keeping the outer header.
@@ -168,6 +245,7 @@ fn condition(compare: &Compare) -> pb::Compare {
         Compare::CreateRevision { key, revision } => {
             (key, CompareTarget::Create, TargetUnion::CreateRevision(*revision))
         }
+        Compare::Version { key, version } => (key, CompareTarget::Version, TargetUnion::Version(*version)),
         Compare::Value { key, value } => (key, CompareTarget::Value, TargetUnion::Value(bytes(value))),
     };
     pb::Compare {

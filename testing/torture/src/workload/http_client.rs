@@ -9,7 +9,7 @@ use kvorum_harness::http::{HttpRequest, HttpResponse};
 use serde_json::{Value, json};
 
 use super::outcome;
-use crate::history::{ClientRequest, Compare, Outcome, Record, Step, StepResult};
+use crate::history::{ClientRequest, Compare, Outcome, Record, Reply, Rpc, Step, StepResult};
 
 /// The route a request was sent to, which determines the response format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +20,7 @@ pub(super) enum Route {
     Txn,
     BaseWrite,
     BaseRead,
+    Lease,
 }
 
 /// Builds the HTTP request for `request`. With `plain`, prefers the dedicated route to a transaction.
@@ -40,10 +41,35 @@ pub(super) fn request(request: &ClientRequest, plain: bool) -> (Route, HttpReque
             };
             (Route::BaseWrite, HttpRequest::new(Method::POST, "/write").with_body(body.to_string()))
         }
+        ClientRequest::Rpc(rpc) => (Route::Lease, lease_request(rpc)),
         ClientRequest::BaseRead { key } => {
             let read = HttpRequest::new(Method::POST, "/read?consistency=linearizable");
             (Route::BaseRead, read.with_body(json!(key).to_string()))
         }
+    }
+}
+
+fn lease_request(rpc: &Rpc) -> HttpRequest {
+    match rpc {
+        Rpc::Grant(ttl) => {
+            HttpRequest::new(Method::POST, "/v1/leases").with_body(json!({ "ttl": ttl }).to_string())
+        }
+        Rpc::Renew(id) => HttpRequest::new(Method::POST, format!("/v1/leases/{id}/keep-alive")),
+        Rpc::Revoke(id) => HttpRequest::new(Method::DELETE, format!("/v1/leases/{id}")),
+        Rpc::Range(_) | Rpc::Compact(_) => unreachable!("these are only sent over gRPC"),
+    }
+}
+
+fn lease_reply(request: &ClientRequest, response: &HttpResponse) -> Option<Reply> {
+    let body = response.json();
+    match (request, response.status) {
+        (ClientRequest::Rpc(Rpc::Grant(_)), 201) => {
+            Some(Reply::from_lease(number(&body, "id")?, number(&body, "ttl")?))
+        }
+        (ClientRequest::Rpc(Rpc::Renew(id)), 200) => Some(Reply::from_lease(*id, number(&body, "ttl")?)),
+        (ClientRequest::Rpc(Rpc::Revoke(_)), 200) => number(&body, "revision").map(Reply::Applied),
+        (_, 404) if response.code()? == "lease_not_found" => Some(Reply::LeaseNotFound),
+        _ => None,
     }
 }
 
@@ -90,6 +116,7 @@ fn txn(
         let (target, field, operand) = match compare {
             Compare::ModRevision { revision, .. } => ("mod_revision", "number", json!(revision)),
             Compare::CreateRevision { revision, .. } => ("create_revision", "number", json!(revision)),
+            Compare::Version { version, .. } => ("version", "number", json!(version)),
             Compare::Value { value, .. } => ("value", "value", json!(value)),
         };
         json!({ "key": compare.key(), "target": target, "relation": "=", field: operand })
@@ -118,6 +145,7 @@ pub(super) fn outcome(request: &ClientRequest, route: Route, response: &HttpResp
         Route::Put => put(response),
         Route::Delete => delete_outcome(response),
         Route::Txn => txn_outcome(request, response),
+        Route::Lease => lease_reply(request, response).map(Outcome::Replied),
         Route::BaseWrite => {
             (response.status == 200 && response.json() == json!("Ok")).then_some(Outcome::BaseWritten)
         }

@@ -6,23 +6,14 @@
 use tokio::time::Instant;
 
 use super::Recorded;
-use super::session::Session;
-use super::transport::{ClientTransport, GrantedLease, Renewal};
+use super::session::{GrantedLease, Renewal, Session};
+use super::transport::ClientTransport;
 use crate::history::{ClientRequest, Compare, LockHold, Outcome, Step, StepResult, keys};
 
 /// Number of distinct locks; small, so that they are contended.
 const LOCK_COUNT: usize = 4;
 
-/// Returns the violation, if any, of a lease being reported as expired now. Only this client could have
-/// revoked it, and it has not.
-fn check_early_expiry(lease: i64, safe_until: Instant) -> Option<String> {
-    let early = safe_until.saturating_duration_since(Instant::now());
-    (!early.is_zero()).then(|| {
-        format!("lease {lease} was reported as expired {early:?} before its earliest possible expiry")
-    })
-}
-
-/// Runs a client that only takes locks. Returns its lock holds and any leases that expired early.
+/// Runs a client that only takes locks. Returns its lock holds.
 pub(super) async fn work(session: &mut Session<impl ClientTransport>) -> Recorded {
     let mut recorded = Recorded::default();
     while session.shared.is_running() {
@@ -82,17 +73,15 @@ async fn contend(
             Outcome::Done { .. }
             | Outcome::Failed { .. }
             | Outcome::BaseWritten
-            | Outcome::BaseFound { .. } => {}
+            | Outcome::BaseFound { .. }
+            | Outcome::Replied(_) => {}
         }
         session.sleep(20, 200).await;
         if safe_until.saturating_duration_since(Instant::now()) < lease.ttl / 2 {
             let sent = Instant::now();
             match session.keep_alive(lease.id).await {
                 Renewal::Renewed(ttl) => safe_until = safe_until.max(sent + ttl),
-                Renewal::NotFound => {
-                    recorded.violations.extend(check_early_expiry(lease.id, safe_until));
-                    return;
-                }
+                Renewal::NotFound => return,
                 Renewal::Unknown => {}
             }
         }
@@ -157,7 +146,6 @@ async fn hold(
             Ok(Renewal::Renewed(ttl)) => held.safe_until = held.safe_until.max(sent + ttl),
             Ok(Renewal::NotFound) => {
                 lost = Some(Instant::now());
-                recorded.violations.extend(check_early_expiry(held.lease, held.safe_until));
                 break;
             }
             Ok(Renewal::Unknown) | Err(_) => {}

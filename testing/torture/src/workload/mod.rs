@@ -5,15 +5,18 @@
 //! was correct.
 
 mod cold_data;
+mod deferrals;
 pub mod external;
 mod grpc_client;
 mod http_client;
 mod key_rotation;
+mod kubernetes;
 mod locks;
 mod network;
 mod outcome;
 mod permissions;
 pub mod probes;
+mod readers;
 mod registers;
 mod session;
 mod tasks;
@@ -34,13 +37,15 @@ use tokio::task::JoinHandle;
 pub use self::cold_data::write_cold_data;
 pub(crate) use self::grpc_client::prefix_range;
 pub(crate) use self::http_client::parse_record;
+pub use self::kubernetes::ApiServerOptions;
 use self::network::Network;
 pub use self::permissions::{
     AdminTransport, AuthChangeOutcome, RbacChange, run_rbac_workload, wrongful_denials,
 };
+pub use self::readers::Readers;
 pub use self::session::{Phase, Shared};
 pub use self::tasks::ClientWorkload;
-pub use self::transport::{ClientTransport, GrantedLease, Renewal};
+pub use self::transport::{BriefWatch, ClientTransport};
 pub use self::users::User;
 pub use crate::cluster::Endpoint;
 use crate::history::{ClientApi, History, LockHold, NodeState, Operation, WatchLog, WatchLogEntry};
@@ -74,10 +79,14 @@ pub struct Options {
     pub clients: usize,
     /// Number of clients that take locks.
     pub lockers: usize,
+    /// Number of clients that behave like kube-apiserver.
+    pub api_servers: usize,
     /// Number of watchers of all keys.
     pub complete_watchers: usize,
     /// Number of short-lived watchers.
     pub casual_watchers: usize,
+    /// The nodes that get watchers and linearizable reads.
+    pub readers: Readers,
     /// The workload mix.
     pub weights: Weights,
     /// Number of registers in use at a time.
@@ -99,8 +108,10 @@ impl Default for Options {
         Self {
             clients: 24,
             lockers: 4,
+            api_servers: 3,
             complete_watchers: 3,
             casual_watchers: 4,
+            readers: Readers::ALL,
             weights: Weights::default(),
             registers: 12,
             think_time: Duration::from_millis(12),
@@ -123,9 +134,10 @@ pub struct Recorded {
     pub lock_holds: Vec<LockHold>,
     /// The sum of all accounts of the bank, if there is one.
     pub bank_total: Option<i64>,
-    /// Descriptions of violations that no checker covers, such as a lease that expired early or a malformed
-    /// response. Each is a problem.
+    /// Descriptions of violations that no checker covers, such as a malformed response. Each is a problem.
     pub violations: Vec<String>,
+    /// Coverage counters for the report, named like those of a checker.
+    pub counts: BTreeMap<String, u64>,
 }
 
 impl Recorded {
@@ -136,11 +148,12 @@ impl Recorded {
         self.lock_holds.append(&mut other.lock_holds);
         self.bank_total = self.bank_total.or(other.bank_total);
         self.violations.append(&mut other.violations);
+        self.counts.append(&mut other.counts);
     }
 
-    /// Converts the records to a history for the checkers, dropping [`Self::violations`].
+    /// Converts the records to a history for the checkers, without the violations and counters.
     pub fn into_history(self, final_states: Vec<NodeState>) -> History {
-        let Self { operations, watches, lock_holds, bank_total, violations: _ } = self;
+        let Self { operations, watches, lock_holds, bank_total, .. } = self;
         History { operations, watches, lock_holds, bank_total, final_states, restored: Vec::new() }
     }
 }
@@ -162,13 +175,13 @@ impl Clients {
     ///
     /// Must be called within a Tokio runtime.
     pub fn start(endpoints: Vec<Endpoint>, options: &Options, clock: Clock, mut rng: SeededRng) -> Self {
-        let nodes: Vec<_> = endpoints.iter().map(|endpoint| endpoint.node).collect();
         let (endpoints, endpoints_rx) = tokio::sync::watch::channel(Arc::from(endpoints));
         let (phase, phase_rx) = tokio::sync::watch::channel(Phase::Work);
         let seen = (0..options.complete_watchers).map(|_| Arc::new(AtomicI64::new(1))).collect();
         let (auth_enabled, dialer) = (options.auth_enabled, options.dialer.clone());
         let shared = Shared {
             watched_revisions: seen,
+            readers: options.readers,
             auth_enabled,
             dialer,
             ..Shared::new(clock, options.request_timeout, endpoints_rx, phase_rx)
@@ -183,12 +196,20 @@ impl Clients {
         let workload = Arc::new(workload);
 
         let mut watchers = Vec::new();
-        for (number, (node, seen)) in nodes.iter().cycle().zip(&shared.watched_revisions).enumerate() {
+        for (number, seen) in shared.watched_revisions.iter().enumerate() {
             let api = if number % 2 == 0 { ClientApi::Grpc } else { ClientApi::Http };
-            let watcher = watch::watch_all(Arc::clone(&shared), rng.fork(), api, *node, Arc::clone(seen));
+            let watcher = watch::watch_all(Arc::clone(&shared), rng.fork(), api, Arc::clone(seen));
             watchers.push(tokio::spawn(watcher));
         }
-        let mut workers = Vec::new();
+        let mut workers = vec![tokio::spawn(deferrals::count(Arc::clone(&shared)))];
+        let compaction_interval = Duration::from_secs(*rng.pick(&[1, 5, 20]));
+        for number in 0..options.api_servers {
+            let (workload, transport) =
+                (Arc::clone(&workload), Network::for_user(Arc::clone(&shared), User::Root));
+            let (rng, options) =
+                (rng.fork(), ApiServerOptions { compaction_interval, has_large_objects: number == 0 });
+            workers.push(tokio::spawn(async move { workload.run_api_server(rng, transport, options).await }));
+        }
         for number in 0..options.clients + options.lockers {
             let (workload, transport) = (Arc::clone(&workload), Network::new(Arc::clone(&shared)));
             let (rng, takes_locks) = (rng.fork(), number >= options.clients);
@@ -264,6 +285,7 @@ impl Clients {
             let log = watcher.await.expect("a watcher does not panic");
             self.recorded.watches.push(log);
         }
+        self.recorded.operations.append(&mut self.shared.compactions.lock().expect("no client panics"));
         let unexpected = unexpected_responses(&self.recorded);
         self.recorded.violations.extend(unexpected);
         let denied = wrongful_denials(&self.recorded.operations);

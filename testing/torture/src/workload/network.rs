@@ -3,17 +3,13 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
-use std::time::Duration;
 
-use hyper::Method;
 use kvorum_etcd_proto::v3lockpb::lock_client::LockClient;
 use kvorum_etcd_proto::v3lockpb::{LockRequest, UnlockRequest};
 use kvorum_etcd_proto::{authpb, etcdserverpb as pb};
 use kvorum_harness::http::{self, HttpConnection, HttpRequest, SendError};
 use kvorum_harness::rng::SeededRng;
 use pb::auth_client::AuthClient;
-use pb::lease_client::LeaseClient;
-use serde_json::{Value, json};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::service::interceptor::InterceptedService;
@@ -23,11 +19,11 @@ use super::grpc_client::{AuthChannel, Encoding};
 use super::http_client::{self, Route};
 use super::permissions::{AdminTransport, AuthChangeOutcome, RbacChange};
 use super::session::{Session, Shared};
-use super::transport::{ClientTransport, GrantedLease, Renewal};
+use super::transport::{BriefWatch, ClientTransport};
 use super::users::{AuthInterceptor, User};
 use super::watch::{self, WatchSpec};
 use super::{Endpoint, grpc_client, outcome};
-use crate::history::{ClientApi, ClientRequest, Outcome};
+use crate::history::{ClientApi, ClientRequest, Outcome, Rpc, WatchLogEntry};
 
 /// Default of [`Network::retry_percent`].
 const RETRY_PERCENT: usize = 10;
@@ -83,7 +79,7 @@ impl Network {
     ) -> Outcome {
         let plain = rng.chance(65);
         let (route, mut http) = http_client::request(request, plain);
-        let is_retried = !request.is_read_only() && rng.chance(self.retry_percent);
+        let is_retried = !request.is_read_only() && route != Route::Lease && rng.chance(self.retry_percent);
         if is_retried {
             let idempotency_key = format!("{:016x}-{}", rng.next(), self.shared.new_value());
             http = http.with_header("idempotency-key", idempotency_key);
@@ -159,7 +155,7 @@ impl Network {
         token.or_else(|| self.user.map(User::authorization))
     }
 
-    async fn send_http(
+    pub(super) async fn send_http(
         &mut self,
         endpoint: &Endpoint,
         request: HttpRequest,
@@ -181,15 +177,16 @@ impl Network {
     }
 }
 
-fn seconds(number: i64) -> Option<Duration> {
-    u64::try_from(number).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs)
-}
-
 impl ClientTransport for Network {
     fn choose_api(&mut self, request: &ClientRequest, rng: &mut SeededRng) -> ClientApi {
         match request {
-            ClientRequest::Txn { .. } if self.shared.external.is_none() && rng.chance(50) => ClientApi::Http,
-            ClientRequest::Txn { .. } => ClientApi::Grpc,
+            ClientRequest::Txn { .. }
+            | ClientRequest::Rpc(Rpc::Grant(_) | Rpc::Renew(_) | Rpc::Revoke(_))
+                if self.shared.external.is_none() && rng.chance(50) =>
+            {
+                ClientApi::Http
+            }
+            ClientRequest::Txn { .. } | ClientRequest::Rpc(_) => ClientApi::Grpc,
             ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => ClientApi::Base,
         }
     }
@@ -210,61 +207,6 @@ impl ClientTransport for Network {
         outcome
     }
 
-    async fn grant(&mut self, endpoint: &Endpoint, ttl: i64, rng: &mut SeededRng) -> Option<GrantedLease> {
-        if rng.chance(50) {
-            let body = json!({ "ttl": ttl }).to_string();
-            let request = HttpRequest::new(Method::POST, "/v1/leases").with_body(body);
-            let response =
-                self.send_http(endpoint, request).await.ok().filter(|response| response.status == 201)?;
-            let body = response.json();
-            let number = |name| body.get(name).and_then(Value::as_i64);
-            return Some(GrantedLease { id: number("id")?, ttl: seconds(number("ttl")?)? });
-        }
-        let mut lease = LeaseClient::new(self.channel(endpoint).ok()?);
-        let granted = lease.lease_grant(pb::LeaseGrantRequest { id: 0, ttl });
-        let granted = timeout(self.shared.request_timeout, granted).await.ok()?.ok()?.into_inner();
-        Some(GrantedLease { id: granted.id, ttl: seconds(granted.ttl)? })
-    }
-
-    async fn keep_alive(&mut self, endpoint: &Endpoint, id: i64, rng: &mut SeededRng) -> Renewal {
-        if rng.chance(50) {
-            let request = HttpRequest::new(Method::POST, format!("/v1/leases/{id}/keep-alive"));
-            let Ok(response) = self.send_http(endpoint, request).await else { return Renewal::Unknown };
-            return match response.status {
-                200 => {
-                    let ttl = response.json().get("ttl").and_then(Value::as_i64).and_then(seconds);
-                    ttl.map_or(Renewal::Unknown, Renewal::Renewed)
-                }
-                404 if response.code().as_deref() == Some("lease_not_found") => Renewal::NotFound,
-                _ => Renewal::Unknown,
-            };
-        }
-        let Ok(channel) = self.channel(endpoint) else { return Renewal::Unknown };
-        let mut lease = LeaseClient::new(channel);
-        let rpc = async {
-            let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-            lease.lease_keep_alive(requests).await?.into_inner().message().await
-        };
-        let result: Result<Result<_, Status>, _> = timeout(self.shared.request_timeout, rpc).await;
-        match result {
-            Ok(Ok(Some(response))) if response.id == id => {
-                seconds(response.ttl).map_or(Renewal::NotFound, Renewal::Renewed)
-            }
-            _ => Renewal::Unknown,
-        }
-    }
-
-    async fn revoke(&mut self, endpoint: &Endpoint, id: i64, rng: &mut SeededRng) {
-        if rng.chance(50) {
-            let request = HttpRequest::new(Method::DELETE, format!("/v1/leases/{id}"));
-            let _ = self.send_http(endpoint, request).await;
-        } else if let Ok(channel) = self.channel(endpoint) {
-            let mut lease = LeaseClient::new(channel);
-            let revoked = lease.lease_revoke(pb::LeaseRevokeRequest { id });
-            let _ = timeout(self.shared.request_timeout, revoked).await;
-        }
-    }
-
     async fn acquire(&mut self, endpoint: &Endpoint, name: &str, lease: i64) -> Option<String> {
         let mut locks = LockClient::new(self.channel(endpoint).ok()?);
         let rpc = locks.lock(LockRequest { name: name.to_owned().into(), lease });
@@ -275,15 +217,14 @@ impl ClientTransport for Network {
     async fn watch(
         &mut self,
         endpoint: &Endpoint,
-        prefix: &str,
-        time: Duration,
+        watch: BriefWatch<'_>,
         rng: &mut SeededRng,
-        on_value: &mut (dyn FnMut(String) + Send),
-    ) {
-        let api = if rng.chance(50) { ClientApi::Http } else { ClientApi::Grpc };
+    ) -> Vec<WatchLogEntry> {
+        let BriefWatch { prefix, from_revision, time, .. } = watch;
+        let api = if from_revision == 0 && rng.chance(50) { ClientApi::Http } else { ClientApi::Grpc };
         let (prefix, dialer) = (prefix.to_owned(), self.shared.dialer.clone());
-        let spec = WatchSpec { prefix, user: self.user, dialer, ..WatchSpec::default() };
-        watch::watch_briefly(api, endpoint, &spec, (time, self.shared.request_timeout), on_value).await;
+        let spec = WatchSpec { prefix, from_revision, user: self.user, dialer, ..WatchSpec::default() };
+        watch::watch_briefly(api, endpoint, &spec, time, &self.shared).await
     }
 
     async fn release(&mut self, endpoint: &Endpoint, key: &str) {

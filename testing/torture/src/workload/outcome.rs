@@ -172,7 +172,7 @@ mod tests {
         match outcome {
             Outcome::Failed { .. } => true,
             Outcome::Unknown { .. } => false,
-            Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } => {
+            Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } | Outcome::Replied(_) => {
                 panic!("an error became {outcome:?}")
             }
         }

@@ -18,7 +18,9 @@ use tokio::time::Instant;
 use super::session::{Session, Shared};
 use super::transport::ClientTransport;
 use super::{Endpoint, Recorded};
-use crate::history::{ClientRequest, Compare, Nanos, Operation, Outcome, Step, StepResult, keys};
+use crate::history::{
+    ClientRequest, Compare, Nanos, Operation, Outcome, Step, StepResult, WatchLogEntry, keys,
+};
 
 /// Keys per round. Kept small, so that guests and admin contend.
 const KEYS: usize = 2;
@@ -143,7 +145,10 @@ async fn run_guest(
         let prefix = prefix_rx.borrow().clone();
         if let Some(prefix) = prefix.as_ref().filter(|_| session.rng.chance(WATCH_PERCENT)) {
             let time = session.rng.millis(200, 2_500);
-            watched.append(&mut session.watch(prefix, time).await);
+            for entry in session.watch(prefix, 0, time).await.entries {
+                let WatchLogEntry::Events { at, events, .. } = entry else { continue };
+                watched.extend(events.into_iter().filter_map(|event| Some((at, event.record?.value))));
+            }
         } else if let Some(prefix) = prefix {
             let request = choose(&mut session, &prefix);
             session.call(request).await;

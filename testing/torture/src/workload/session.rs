@@ -3,8 +3,8 @@
 //! After an unknown outcome it continues under a new client ID, because the request may still be in flight
 //! and a client has at most one outstanding request.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kvorum_harness::dial::Dialer;
@@ -14,10 +14,13 @@ use tokio::time::{Instant, sleep};
 
 use super::external::Exemptions;
 use super::permissions::{AdminTransport, AuthChangeOutcome, RbacChange};
-use super::transport::{ClientTransport, GrantedLease, Renewal};
+use super::readers::Readers;
+use super::transport::{BriefWatch, ClientTransport};
 use super::users::User;
 use super::{Endpoint, outcome};
-use crate::history::{ClientRequest, Nanos, NodeId, Operation, Outcome};
+use crate::history::{
+    ClientApi, ClientRequest, NodeId, Operation, Outcome, Reply, Rpc, WatchLog, WatchLogEntry,
+};
 use crate::record::Clock;
 
 /// Percentage of clients that never avoid an unresponsive node.
@@ -41,6 +44,26 @@ pub enum Phase {
     },
 }
 
+/// The outcome of a keep-alive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Renewal {
+    /// The lease was renewed with this TTL.
+    Renewed(Duration),
+    /// The lease does not exist.
+    NotFound,
+    /// The outcome is unknown.
+    Unknown,
+}
+
+/// A granted lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct GrantedLease {
+    /// The lease ID.
+    pub(super) id: i64,
+    /// The granted TTL.
+    pub(super) ttl: Duration,
+}
+
 /// State shared by all clients of a run.
 #[derive(Debug)]
 pub struct Shared {
@@ -51,7 +74,11 @@ pub struct Shared {
     /// The highest revision observed by any client.
     pub(super) max_revision: AtomicI64,
     /// For each full-keyspace watcher, the revision up to which it has received every event.
-    pub(super) watched_revisions: Vec<Arc<AtomicI64>>,
+    pub watched_revisions: Vec<Arc<AtomicI64>>,
+    /// The nodes that get watchers and linearizable reads.
+    pub readers: Readers,
+    /// The compactions of faults and probes.
+    pub(super) compactions: Mutex<Vec<Operation>>,
     pub(super) next_client: AtomicU32,
     pub(super) next_value: AtomicU64,
     pub(super) auth_enabled: bool,
@@ -77,6 +104,8 @@ impl Shared {
             phase,
             max_revision: AtomicI64::new(0),
             watched_revisions: Vec::new(),
+            readers: Readers::ALL,
+            compactions: Mutex::default(),
             next_client: AtomicU32::new(0),
             next_value: AtomicU64::new(0),
             auth_enabled: false,
@@ -91,6 +120,12 @@ impl Shared {
         let watched = self.watched_revisions.iter().map(|watched| watched.load(Ordering::Relaxed)).min();
         Some(watched.unwrap_or_else(|| self.max_revision.load(Ordering::Relaxed)))
             .filter(|revision| *revision > 1)
+    }
+
+    /// Records a compaction that is about to be sent outside any session.
+    pub(crate) fn announce_compaction(&self, node: NodeId, revision: i64) {
+        let operation = Operation::unobserved_compaction(node, self.clock.now(), revision);
+        self.compactions.lock().expect("no client panics").push(operation);
     }
 
     /// Returns `user` if authentication is enabled.
@@ -116,6 +151,11 @@ impl Shared {
     pub(super) fn random_endpoint(&self, rng: &mut SeededRng) -> Option<Endpoint> {
         let endpoints = self.endpoints.borrow();
         if endpoints.is_empty() { None } else { Some(rng.pick(&endpoints).clone()) }
+    }
+
+    /// Picks a node for a watch, if there is one.
+    pub(super) fn watch_endpoint(&self, rng: &mut SeededRng) -> Option<Endpoint> {
+        self.readers.for_watch(&self.endpoints.borrow(), rng).cloned()
     }
 
     /// Backs off after a failed request.
@@ -169,7 +209,7 @@ impl<W: ClientTransport> Session<W> {
 
     /// Sends a request to a random node over any API that supports it, and records the outcome.
     pub(super) async fn call(&mut self, request: ClientRequest) -> Outcome {
-        let Some(endpoint) = self.choose_node() else {
+        let Some(endpoint) = self.choose_node(&request) else {
             self.shared.sleep(Duration::from_millis(100)).await;
             return Outcome::Failed { reason: "not sent: no node available".to_owned() };
         };
@@ -184,11 +224,10 @@ impl<W: ClientTransport> Session<W> {
         let end = self.shared.clock.now();
         let (client, node) = (self.client, endpoint.node);
         self.operations.push(Operation { client, node, api, start, end, request, outcome: outcome.clone() });
+        self.shared.max_revision.fetch_max(outcome.revision().unwrap_or(0), Ordering::Relaxed);
         match &outcome {
-            Outcome::Done { revision, .. } => {
-                self.shared.max_revision.fetch_max(*revision, Ordering::Relaxed);
+            Outcome::Done { .. } | Outcome::BaseWritten | Outcome::BaseFound { .. } | Outcome::Replied(_) => {
             }
-            Outcome::BaseWritten | Outcome::BaseFound { .. } => {}
             // Back off, or fast rejections would flood the history.
             Outcome::Failed { reason } => {
                 if reason.starts_with(outcome::NOT_SENT) {
@@ -205,33 +244,41 @@ impl<W: ClientTransport> Session<W> {
         outcome
     }
 
-    /// Requests a lease from a random node. Returns `None` unless the grant was acknowledged.
+    /// Sends `rpc` like [`Self::call`], and returns its response, if any.
+    pub(super) async fn rpc(&mut self, rpc: Rpc) -> Option<Reply> {
+        let Outcome::Replied(reply) = self.call(ClientRequest::Rpc(rpc)).await else { return None };
+        Some(reply)
+    }
+
+    /// Requests a lease of `ttl` seconds. Returns `None` unless the grant was acknowledged.
     pub(super) async fn grant(&mut self, ttl: i64) -> Option<GrantedLease> {
-        let endpoint = self.shared.random_endpoint(&mut self.rng)?;
-        self.transport.grant(&endpoint, ttl, &mut self.rng).await
+        let Reply::Lease { id, ttl } = self.rpc(Rpc::Grant(ttl)).await? else { return None };
+        Some(GrantedLease { id, ttl: Duration::from_secs(ttl) })
     }
 
-    /// Renews a lease through a random node.
+    /// Renews a lease.
     pub(super) async fn keep_alive(&mut self, id: i64) -> Renewal {
-        let Some(endpoint) = self.shared.random_endpoint(&mut self.rng) else { return Renewal::Unknown };
-        self.transport.keep_alive(&endpoint, id, &mut self.rng).await
-    }
-
-    /// Revokes a lease through a random node, ignoring the outcome.
-    pub(super) async fn revoke(&mut self, id: i64) {
-        if let Some(endpoint) = self.shared.random_endpoint(&mut self.rng) {
-            self.transport.revoke(&endpoint, id, &mut self.rng).await;
+        match self.rpc(Rpc::Renew(id)).await {
+            Some(Reply::Lease { ttl, .. }) => Renewal::Renewed(Duration::from_secs(ttl)),
+            Some(Reply::LeaseNotFound) => Renewal::NotFound,
+            _ => Renewal::Unknown,
         }
     }
 
-    /// Watches a prefix on a random node for `time`. Returns the received values with timestamps.
-    pub(super) async fn watch(&mut self, prefix: &str, time: Duration) -> Vec<(Nanos, String)> {
-        let mut values = Vec::new();
-        let Some(endpoint) = self.shared.random_endpoint(&mut self.rng) else { return values };
-        let clock = self.shared.clock;
-        let mut on_value = |value| values.push((clock.now(), value));
-        self.transport.watch(&endpoint, prefix, time, &mut self.rng, &mut on_value).await;
-        values
+    /// Revokes a lease. If the request is lost, the lease expires anyway.
+    pub(super) async fn revoke(&mut self, id: i64) {
+        self.rpc(Rpc::Revoke(id)).await;
+    }
+
+    /// Watches a prefix on one node for `time`. A `from_revision` of 0 means future events only.
+    pub(super) async fn watch(&mut self, prefix: &str, from_revision: i64, time: Duration) -> WatchLog {
+        let (mut entries, clock) = (Vec::new(), self.shared.clock);
+        if let Some(endpoint) = self.shared.watch_endpoint(&mut self.rng) {
+            entries.push(WatchLogEntry::Opened { at: clock.now(), node: endpoint.node, from_revision });
+            let watch = BriefWatch { prefix, from_revision, time, clock };
+            entries.extend(self.transport.watch(&endpoint, watch, &mut self.rng).await);
+        }
+        WatchLog::new(self.shared.new_client_id(), ClientApi::Grpc, prefix.to_owned(), entries)
     }
 
     /// Sends an auth change to a random node.
@@ -264,8 +311,10 @@ impl<W: ClientTransport> Session<W> {
 
     /// Picks a random node, usually avoiding one that was just unresponsive: requests without a response
     /// verify nothing.
-    fn choose_node(&mut self) -> Option<Endpoint> {
-        let endpoint = self.shared.random_endpoint(&mut self.rng)?;
+    fn choose_node(&mut self, request: &ClientRequest) -> Option<Endpoint> {
+        let readers =
+            if request.is_read_only() && !request.is_local() { self.shared.readers } else { Readers::ALL };
+        let endpoint = readers.for_read(&self.shared.endpoints.borrow(), &mut self.rng)?.clone();
         let (node, until) = self.avoided.unwrap_or_else(|| (endpoint.node, Instant::now()));
         if !self.is_sticky && endpoint.node == node && Instant::now() < until && self.rng.chance(90) {
             return self.shared.random_endpoint(&mut self.rng);

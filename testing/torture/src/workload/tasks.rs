@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kvorum_harness::rng::SeededRng;
 
+use super::kubernetes::{self, ApiServerOptions};
 use super::locks;
 use super::registers::{ObservedValues, Registers};
 use super::session::{Session, Shared};
@@ -53,6 +54,18 @@ impl ClientWorkload {
             }
         }
         Recorded { operations: session.into_operations(), ..Recorded::default() }
+    }
+
+    /// Runs one client that behaves like kube-apiserver. It compacts, so it must be root.
+    pub async fn run_api_server(
+        &self,
+        rng: SeededRng,
+        transport: impl ClientTransport,
+        options: ApiServerOptions,
+    ) -> Recorded {
+        let mut session = Session::new(Arc::clone(&self.shared), rng, transport);
+        let watches = kubernetes::work(&mut session, options).await;
+        Recorded { operations: session.into_operations(), watches, ..Recorded::default() }
     }
 
     /// Runs one client that takes locks.

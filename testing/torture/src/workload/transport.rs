@@ -8,26 +8,20 @@ use std::time::Duration;
 use kvorum_harness::rng::SeededRng;
 
 use super::Endpoint;
-use crate::history::{ClientApi, ClientRequest, Outcome};
+use crate::history::{ClientApi, ClientRequest, Outcome, WatchLogEntry};
+use crate::record::Clock;
 
-/// The outcome of a keep-alive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Renewal {
-    /// The lease was renewed with this TTL.
-    Renewed(Duration),
-    /// The lease does not exist.
-    NotFound,
-    /// The outcome is unknown.
-    Unknown,
-}
-
-/// A granted lease.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GrantedLease {
-    /// The lease ID.
-    pub id: i64,
-    /// The granted TTL.
-    pub ttl: Duration,
+/// A watch on one node, which is not resumed.
+#[derive(Debug, Clone, Copy)]
+pub struct BriefWatch<'a> {
+    /// The watched prefix.
+    pub prefix: &'a str,
+    /// The start revision; 0 means future events only.
+    pub from_revision: i64,
+    /// How long it lasts at most.
+    pub time: Duration,
+    /// The clock for its timestamps.
+    pub clock: Clock,
 }
 
 /// One client's transport to all nodes. Each request takes effect at most once and returns within a bounded
@@ -50,28 +44,17 @@ pub trait ClientTransport {
         rng: &mut SeededRng,
     ) -> Outcome;
 
-    /// Requests a lease of `ttl` seconds. Returns `None` unless the grant was acknowledged.
-    async fn grant(&mut self, endpoint: &Endpoint, ttl: i64, rng: &mut SeededRng) -> Option<GrantedLease>;
-
-    /// Renews a lease.
-    async fn keep_alive(&mut self, endpoint: &Endpoint, id: i64, rng: &mut SeededRng) -> Renewal;
-
-    /// Revokes a lease. If the request is lost, the lease expires anyway.
-    async fn revoke(&mut self, endpoint: &Endpoint, id: i64, rng: &mut SeededRng);
-
     /// Acquires the lock `name` from etcd's lock service and returns the ownership key. Returns `None` unless
     /// the lock was definitely acquired, or if the service is unavailable on this transport.
     async fn acquire(&mut self, endpoint: &Endpoint, name: &str, lease: i64) -> Option<String>;
 
-    /// Watches `prefix` from the current revision for at most `time`, passing each value to `on_value`.
+    /// Runs a watch, and returns what it has received.
     async fn watch(
         &mut self,
         endpoint: &Endpoint,
-        prefix: &str,
-        time: Duration,
+        watch: BriefWatch<'_>,
         rng: &mut SeededRng,
-        on_value: &mut (dyn FnMut(String) + Send),
-    );
+    ) -> Vec<WatchLogEntry>;
 
     /// Releases the lock owned by `key`, ignoring the outcome.
     async fn release(&mut self, endpoint: &Endpoint, key: &str);

@@ -8,6 +8,7 @@ mod mutations;
 mod mutators;
 mod orders;
 mod restores;
+mod rpcs;
 mod simulated;
 mod watches;
 

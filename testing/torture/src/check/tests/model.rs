@@ -43,6 +43,9 @@ impl Model {
             Compare::CreateRevision { key, revision } => {
                 self.record(key).map_or(0, |record| record.create_revision) == *revision
             }
+            Compare::Version { key, version } => {
+                self.record(key).map_or(0, |record| record.version) == *version
+            }
             Compare::Value { key, value } => self.record(key).is_some_and(|record| record.value == *value),
         }
     }
@@ -92,6 +95,7 @@ impl Model {
             }
             ClientRequest::BaseWrite { key, value: Some(value) } => (true, vec![put(key, value)]),
             ClientRequest::BaseWrite { key, value: None } => (true, vec![delete(key)]),
+            ClientRequest::Rpc(_) => unreachable!("tests spell out these responses"),
             ClientRequest::BaseRead { key } => {
                 let value = self.record(key).map_or_else(String::new, |record| record.value.clone());
                 return Outcome::BaseFound { value };
@@ -104,7 +108,9 @@ impl Model {
         }
         match request {
             ClientRequest::Txn { .. } => Outcome::Done { revision: self.revision, succeeded, results },
-            ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => Outcome::BaseWritten,
+            ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } | ClientRequest::Rpc(_) => {
+                Outcome::BaseWritten
+            }
         }
     }
 
@@ -205,7 +211,7 @@ impl HistoryBuilder {
     pub(super) fn record(&mut self, span: (Nanos, Nanos), request: ClientRequest, outcome: Outcome) -> usize {
         let index = self.history.operations.len();
         let api = match request {
-            ClientRequest::Txn { .. } => ClientApi::Grpc,
+            ClientRequest::Txn { .. } | ClientRequest::Rpc(_) => ClientApi::Grpc,
             ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => ClientApi::Base,
         };
         self.history.operations.push(Operation {

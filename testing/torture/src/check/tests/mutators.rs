@@ -36,6 +36,7 @@ fn results(operation: &mut Operation) -> Option<(&mut i64, &mut Vec<StepResult>)
         Outcome::Done { revision, results, .. } => Some((revision, results)),
         Outcome::BaseWritten
         | Outcome::BaseFound { .. }
+        | Outcome::Replied(_)
         | Outcome::Failed { .. }
         | Outcome::Unknown { .. } => None,
     }
@@ -70,6 +71,7 @@ pub(super) fn stale_read(history: &mut History, rng: &mut SeededRng) -> Option<(
             Outcome::Done { revision, .. } => Some(*revision),
             Outcome::BaseWritten
             | Outcome::BaseFound { .. }
+            | Outcome::Replied(_)
             | Outcome::Failed { .. }
             | Outcome::Unknown { .. } => None,
         });
@@ -260,7 +262,7 @@ pub(super) fn failed_write(history: &mut History, rng: &mut SeededRng) -> Option
         ClientRequest::Txn { then, .. } => {
             then.iter().any(|step| matches!(step, Step::Put { key, .. } if key.starts_with("reg/") || key.starts_with("list/")))
         }
-        ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => true,
+        ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } | ClientRequest::Rpc(_) => true,
     }
     };
     let index = pick(rng, choices.into_iter().filter(sets).collect())?;

@@ -129,9 +129,10 @@ impl Simulation {
                 let keys: Vec<&str> = then.iter().map(Step::key).collect();
                 model.run_local(&keys, revision)
             }
-            ClientRequest::Txn { .. } | ClientRequest::BaseWrite { .. } | ClientRequest::BaseRead { .. } => {
-                model.run(&request, now)
-            }
+            ClientRequest::Txn { .. }
+            | ClientRequest::BaseWrite { .. }
+            | ClientRequest::BaseRead { .. }
+            | ClientRequest::Rpc(_) => model.run(&request, now),
         };
         if let ClientRequest::Txn { then, .. } = &request
             && let Outcome::Done { succeeded: true, .. } = &outcome
@@ -302,6 +303,11 @@ impl Simulation {
             let watcher = watcher as u32;
             self.builder.history.watches.push(WatchLog::new(watcher, api, prefix.to_owned(), entries));
         }
+        self.builder.history.operations.push(crate::history::Operation::unobserved_compaction(
+            1,
+            0,
+            self.builder.model.revision + 1,
+        ));
         self.builder.history.final_states = (1..=3).map(|node| self.builder.model.node_state(node)).collect();
         self.builder.history
     }
@@ -385,5 +391,5 @@ fn long_history_exercises_every_checker() {
         assert!(verdict.counted(counter) > 1000 || counter == "finals.registers", "{counter}\n{verdict}");
     }
     assert_eq!(verdict.counted("wgl.skipped_hard_keys"), 0, "{verdict}");
-    assert_eq!(verdict.counted("history.operations"), 200_001);
+    assert_eq!(verdict.counted("history.operations"), 200_002);
 }

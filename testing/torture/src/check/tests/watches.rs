@@ -44,6 +44,7 @@ fn created(revision: i64) -> WatchLogEntry {
 
 fn with_watcher(prefix: &str, entries: Vec<WatchLogEntry>) -> History {
     let mut history = valid_history();
+    history.operations.push(crate::history::Operation::unobserved_compaction(1, 0, 5));
     history.watches.push(WatchLog::new(9, ClientApi::Grpc, prefix.to_owned(), entries));
     history
 }
@@ -108,6 +109,7 @@ fn watch_violations_are_detected() {
         ("watch/compacted", "", vec![opened(5), compacted(5)]),
         ("watch/compacted", "", vec![opened(2), message(&[2], ""), compacted(3)]),
         ("watch/compacted", "", vec![opened(2), compacted(17)]),
+        ("compaction/premature", "", vec![opened(2), compacted(6)]),
         ("watch/monotonic", "", vec![opened(2), with_header(15, &[2], ""), message(&[3], "")]),
         ("watch/monotonic", "", vec![opened(2), message(&[2], ""), progress(3), message(&[3], "")]),
         ("watch/monotonic", "", vec![opened(0), created(3), message(&[3], "")]),

@@ -131,6 +131,7 @@ async fn compact(context: &ProbeContext, revision: i64, timeout: Duration) -> Re
     let mut nodes = context.nodes.iter().cycle();
     loop {
         let Some(node) = nodes.next() else { return Ok(()) };
+        context.shared.announce_compaction(node.node, revision);
         let body = json!({ "revision": revision }).to_string();
         let root = context.shared.user(User::Root).map(User::authorization);
         let request = HttpRequest::new(Method::POST, "/v1/compact").with_body(body).with_authorization(root);

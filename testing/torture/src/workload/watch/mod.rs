@@ -19,7 +19,7 @@ use self::stream::{Stream, WatchMessage};
 use super::Endpoint;
 use super::session::{Phase, Shared};
 use super::users::User;
-use crate::history::{ClientApi, NodeId, WatchLog, WatchLogEntry, WatchOptions, keys};
+use crate::history::{ClientApi, Nanos, WatchLog, WatchLogEntry, WatchOptions, keys};
 
 /// Interval between progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,11 +64,10 @@ pub(super) async fn watch_all(
     shared: Arc<Shared>,
     rng: SeededRng,
     api: ClientApi,
-    first: NodeId,
     watched_revision: Arc<AtomicI64>,
 ) -> WatchLog {
     let watcher = Watcher::new(shared, rng, api, String::new(), Some(2));
-    Watcher { watched_revision: Some(watched_revision), ..watcher }.run(Some(first)).await
+    Watcher { watched_revision: Some(watched_revision), ..watcher }.run().await
 }
 
 /// The nodes that a watcher uses.
@@ -96,7 +95,7 @@ pub(super) async fn until_end(
         Placement::Pinned(endpoint) => watcher.pinned_endpoint = Some(endpoint),
         Placement::Moving(time_on_node) => watcher.time_on_node = Some(time_on_node),
     }
-    watcher.run(None).await
+    watcher.run().await
 }
 
 /// Runs short-lived watchers on random prefixes until the workload stops.
@@ -114,7 +113,7 @@ pub(super) async fn watch_short_lived(shared: Arc<Shared>, mut rng: SeededRng) -
         };
         let end = Instant::now() + rng.millis(300, 9_000);
         let watcher = Watcher::new(Arc::clone(&shared), rng.fork(), api, prefix, next_revision);
-        logs.push(Watcher { end: Some(end), ..watcher }.run(None).await);
+        logs.push(Watcher { end: Some(end), ..watcher }.run().await);
         shared.sleep(rng.millis(50, 1_000)).await;
     }
     logs
@@ -130,27 +129,36 @@ pub(super) async fn watch_pinned(
     end: Instant,
 ) -> WatchLog {
     let watcher = Watcher::new(shared, rng, api, prefix, Some(from_revision));
-    Watcher { end: Some(end), pinned_endpoint: Some(endpoint), ..watcher }.run(None).await
+    Watcher { end: Some(end), pinned_endpoint: Some(endpoint), ..watcher }.run().await
 }
 
-/// Watches one node until the stream closes or `time` elapses, passing each value to `on_value`.
+/// Watches one node until the stream closes or `time` elapses, and returns what it has received.
 pub(super) async fn watch_briefly(
     api: ClientApi,
     endpoint: &Endpoint,
-    options: &WatchSpec,
-    (time, open_timeout): (Duration, Duration),
-    on_value: &mut (dyn FnMut(String) + Send),
-) {
-    let end = Instant::now() + time;
-    let Ok(mut stream) = stream::open(api, endpoint, options, open_timeout).await else { return };
-    while let Ok(message) = timeout_at(end, stream.next()).await {
-        match message {
-            WatchMessage::Events(_, events) => {
-                events.into_iter().filter_map(|event| event.record).for_each(|record| on_value(record.value));
-            }
-            WatchMessage::Created(_) | WatchMessage::Progress(_) => {}
-            WatchMessage::Compacted(_) | WatchMessage::Closed(_) => return,
-        }
+    spec: &WatchSpec,
+    time: Duration,
+    shared: &Shared,
+) -> Vec<WatchLogEntry> {
+    let (end, mut entries) = (Instant::now() + time, Vec::new());
+    let Ok(mut stream) = stream::open(api, endpoint, spec, shared.request_timeout).await else {
+        return entries;
+    };
+    while !entries.last().is_some_and(WatchLogEntry::is_final)
+        && let Ok(message) = timeout_at(end, stream.next()).await
+    {
+        entries.push(log_entry(shared.clock.now(), message));
+    }
+    entries
+}
+
+fn log_entry(at: Nanos, message: WatchMessage) -> WatchLogEntry {
+    match message {
+        WatchMessage::Created(revision) => WatchLogEntry::Created { at, revision },
+        WatchMessage::Events(revision, events) => WatchLogEntry::Events { at, revision, events },
+        WatchMessage::Progress(revision) => WatchLogEntry::Progress { at, revision },
+        WatchMessage::Compacted(compact_revision) => WatchLogEntry::Compacted { at, compact_revision },
+        WatchMessage::Closed(reason) => WatchLogEntry::Lost { at, reason },
     }
 }
 
@@ -204,10 +212,10 @@ impl Watcher {
         self.watched_revision.is_some()
     }
 
-    /// Watches until done, starting on node `first` if given.
-    async fn run(mut self, mut first: Option<NodeId>) -> WatchLog {
+    /// Watches until done.
+    async fn run(mut self) -> WatchLog {
         while !self.is_done() {
-            let Some(endpoint) = self.choose_node(first.take()) else {
+            let Some(endpoint) = self.choose_node() else {
                 tokio::time::sleep(REOPEN_BACKOFF).await;
                 continue;
             };
@@ -242,14 +250,8 @@ impl Watcher {
         self.log.entries.push(WatchLogEntry::Lost { at: self.shared.clock.now(), reason: reason.to_owned() });
     }
 
-    fn choose_node(&mut self, first: Option<NodeId>) -> Option<Endpoint> {
-        if self.pinned_endpoint.is_some() {
-            return self.pinned_endpoint.clone();
-        }
-        let wanted = first.and_then(|node| {
-            self.shared.endpoints.borrow().iter().find(|endpoint| endpoint.node == node).cloned()
-        });
-        wanted.or_else(|| self.shared.random_endpoint(&mut self.rng))
+    fn choose_node(&mut self) -> Option<Endpoint> {
+        self.pinned_endpoint.clone().or_else(|| self.shared.watch_endpoint(&mut self.rng))
     }
 
     fn is_done(&self) -> bool {
@@ -331,35 +333,22 @@ impl Watcher {
 
     /// Records a message. Returns `false` if the stream has terminated.
     fn record(&mut self, message: WatchMessage) -> bool {
-        let at = self.shared.clock.now();
-        let is_open = matches!(
-            message,
-            WatchMessage::Created(_) | WatchMessage::Events(..) | WatchMessage::Progress(_)
-        );
+        let is_created = matches!(message, WatchMessage::Created(_));
         match message {
-            WatchMessage::Created(revision) => {
-                // Without an explicit start revision, this says where the stream starts.
-                self.next_revision.get_or_insert(revision + 1);
-                self.log.entries.push(WatchLogEntry::Created { at, revision });
-                return true;
+            // Without an explicit start revision, this says where the stream starts.
+            WatchMessage::Created(revision) => self.next_revision = self.next_revision.or(Some(revision + 1)),
+            WatchMessage::Events(revision, _) | WatchMessage::Progress(revision) => {
+                (self.has_resume_point, self.next_revision) = (true, Some(revision + 1));
             }
-            WatchMessage::Events(revision, events) => {
-                self.has_resume_point = true;
-                self.next_revision = Some(revision + 1);
-                self.log.entries.push(WatchLogEntry::Events { at, revision, events });
-            }
-            WatchMessage::Progress(revision) => {
-                self.has_resume_point = true;
-                self.next_revision = Some(revision + 1);
-                self.log.entries.push(WatchLogEntry::Progress { at, revision });
-            }
-            WatchMessage::Compacted(compact_revision) => {
-                self.next_revision = self.next_revision.max(Some(compact_revision));
-                self.log.entries.push(WatchLogEntry::Compacted { at, compact_revision });
-            }
-            WatchMessage::Closed(reason) => self.log.entries.push(WatchLogEntry::Lost { at, reason }),
+            WatchMessage::Compacted(oldest) => self.next_revision = self.next_revision.max(Some(oldest)),
+            WatchMessage::Closed(_) => {}
         }
-        if let (Some(watched_revision), Some(next_revision)) = (&self.watched_revision, self.next_revision) {
+        let entry = log_entry(self.shared.clock.now(), message);
+        let is_open = !entry.is_final();
+        self.log.entries.push(entry);
+        if let (Some(watched_revision), Some(next_revision)) = (&self.watched_revision, self.next_revision)
+            && !is_created
+        {
             watched_revision.fetch_max(next_revision - 1, Ordering::Relaxed);
             self.shared.max_revision.fetch_max(next_revision - 1, Ordering::Relaxed);
         }
