@@ -51,7 +51,7 @@ pub mod store {
 /// The messages between peers.
 #[path = "../../../src/openraft_network"]
 pub mod openraft_network {
-    use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+    use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
 
     pub mod forward;
     mod validate;
@@ -62,6 +62,29 @@ pub mod openraft_network {
     /// Validates an append request as a node does before passing it to Raft.
     pub fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> bool {
         validate::check_append(request).is_ok()
+    }
+
+    /// Limits an append's commit index as a node does before validating it.
+    pub fn limit_commit(request: AppendEntriesRequest<TypeConfig>) -> AppendEntriesRequest<TypeConfig> {
+        validate::limit_commit(request)
+    }
+
+    /// Validates the response to an append with these previous and last log ids.
+    pub fn check_append_response(
+        response: &wire::StreamResponse,
+        sent: (Option<LogId>, Option<LogId>),
+    ) -> bool {
+        validate::check_append_response(response, sent).is_ok()
+    }
+
+    /// Validates a voter's response.
+    pub fn check_vote_response(response: &VoteResponse<TypeConfig>) -> bool {
+        validate::check_vote_response(response).is_ok()
+    }
+
+    /// Validates the vote in the response to a snapshot.
+    pub fn check_term(vote: &Vote) -> bool {
+        validate::check_term(vote).is_ok()
     }
 
     /// Validates a vote request as a node does before passing it to Raft.

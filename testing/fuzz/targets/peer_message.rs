@@ -7,14 +7,19 @@ use kvorum_fuzz::codec::{Encode, Reader};
 use kvorum_fuzz::openraft_network::forward::{
     ForwardRequest, ForwardResponse, ManageRequest, ManageResponse,
 };
-use kvorum_fuzz::openraft_network::wire::{AppendResponse, Encoding, FollowerFrame, Message, SnapshotFrame};
-use kvorum_fuzz::openraft_network::{check_append, check_snapshot, check_transfer, check_vote};
+use kvorum_fuzz::openraft_network::wire::{
+    AppendRejection, AppendResponse, Encoding, FollowerFrame, Message, SnapshotFrame, StreamResponse,
+};
+use kvorum_fuzz::openraft_network::{
+    check_append, check_append_response, check_snapshot, check_term, check_transfer, check_vote,
+    check_vote_response, limit_commit,
+};
 use kvorum_fuzz::store::log::codec::{read_entry, read_membership, read_stored_membership};
 use kvorum_fuzz::{LogId, TypeConfig};
 use libfuzzer_sys::fuzz_target;
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 
 fuzz_target!(|data: &[u8]| {
@@ -25,19 +30,30 @@ fuzz_target!(|data: &[u8]| {
         0 => {
             let _ = message::<VoteRequest<TypeConfig>>(encoding, input).map(|request| check_vote(&request));
         }
-        1 => drop(message::<VoteResponse<TypeConfig>>(encoding, input)),
+        1 => _ = message::<VoteResponse<TypeConfig>>(encoding, input).map(|it| check_vote_response(&it)),
         2 => {
-            let append = message::<AppendEntriesRequest<TypeConfig>>(encoding, input);
-            let _ = append.map(|request| check_append(&request));
+            if let Some(request) = message::<AppendEntriesRequest<TypeConfig>>(encoding, input) {
+                let (was_valid, commit) = (check_append(&request), request.leader_commit);
+                let limited = limit_commit(request);
+                assert!(limited.leader_commit <= commit && (check_append(&limited) || !was_valid));
+            }
         }
-        3 => drop(message::<AppendResponse>(encoding, input)),
-        4 => drop(message::<FollowerFrame>(encoding, input)),
+        3 => {
+            if let Some(AppendResponse::Rejected(it)) = message(encoding, input) {
+                append_response(Err(it));
+            }
+        }
+        4 => {
+            if let Some(FollowerFrame::Response(it)) = message(encoding, input) {
+                append_response(it);
+            }
+        }
         5 => {
             let transfer = message::<TransferLeaderRequest<TypeConfig>>(encoding, input);
             let _ = transfer.map(|request| check_transfer(&request));
         }
         6 => drop(message::<TransferLeaderResponse<TypeConfig>>(encoding, input)),
-        7 => drop(message::<SnapshotResponse<TypeConfig>>(encoding, input)),
+        7 => _ = message::<SnapshotResponse<TypeConfig>>(encoding, input).map(|it| check_term(&it.vote)),
         8 => {
             if let Some(SnapshotFrame::Begin { vote, meta, .. }) = message(encoding, input) {
                 let committed: Option<LogId> = meta.last_membership.log_id().as_ref().copied();
@@ -66,6 +82,22 @@ fuzz_target!(|data: &[u8]| {
         _ => {}
     }
 });
+
+/// Asserts that a response fits only the append that it names, and that Openraft gets no hint beyond the conflict.
+fn append_response(response: StreamResponse) {
+    let named = match &response {
+        Ok(matched) => *matched,
+        Err(AppendRejection::Conflict { log_id, .. }) => Some(*log_id),
+        Err(AppendRejection::HigherVote(_)) => None,
+    };
+    let accepted = [named, None].map(|id| check_append_response(&response, (id, id)));
+    assert!(named.is_none() || accepted == [true, false]);
+    if let Err(AppendError::Conflict { log_id, hint: Some(hint) }) =
+        response.map_err(AppendError::<TypeConfig>::from)
+    {
+        assert!(hint.log_ids.len() <= 256 && hint.log_ids.iter().all(|it| it.index < log_id.index));
+    }
+}
 
 /// Decodes a message, and asserts that it round-trips through both encodings.
 fn message<M: Message>(encoding: Encoding, input: Bytes) -> Option<M> {
