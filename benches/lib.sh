@@ -18,9 +18,8 @@ usage_error() {
     exit 2
 }
 
-# The options common to all scripts, and the binaries given with --peer-binary.
+# The options common to all scripts.
 OPTIONS='--binary --bench --parts --runs --duration --warmup --clients --connections --keys --value-size --base-port --dir'
-PEERS=()
 
 # read_options EXTRA ARGUMENTS...: parses the common options and the script-specific ones listed in EXTRA. Each
 # option sets the variable of the same name: --value-size sets VALUE_SIZE.
@@ -38,7 +37,7 @@ read_options() {
         (($#)) || { usage >&2; exit 2; }
         [[ " $known " == *" $option "* ]] || { echo "unknown option $option" >&2; usage >&2; exit 2; }
         name=${option#--} name=${name//-/_}
-        if [[ $option == --peer-binary ]]; then PEERS+=("$1"); else printf -v "${name^^}" %s "$1"; fi
+        printf -v "${name^^}" %s "$1"
         shift
     done
     [[ -x $BINARY ]] || usage_error "--binary must name the kvorum binary"
@@ -56,37 +55,18 @@ only_parts() {
     done
 }
 
-etcd_name() { "$1" --version | awk 'NR == 1 {print "etcd " $NF}'; }
-
-# Sets SERVERS and NAMES: Kvorum at index 0, then the earlier build if given, then the --peer-binary servers.
-# shellcheck disable=SC2034  # read by the scripts that source this file
-name_servers() {
-    local peer
-    SERVERS=("$BINARY") NAMES=(Kvorum)
-    if [[ -n $BEFORE ]]; then SERVERS+=("$BEFORE") NAMES+=('an earlier build'); fi
-    KVORUMS=${#SERVERS[@]}
-    for peer in "${PEERS[@]}"; do
-        [[ -x $peer ]] || usage_error "--peer-binary: $peer is not executable"
-        SERVERS+=("$peer") NAMES+=("$(etcd_name "$peer")")
-    done
-}
-
 # ---- processes and cleanup
 
 # The PID of each node, keyed by node ID.
 declare -A PID=()
 # The first of three gRPC ports. If empty, the nodes serve only HTTP.
 GRPC_PORT=''
-# Extra options for each node. If ACCESS_LOG is set, each node writes an access log with that prefix.
-NODE_OPTIONS=() ACCESS_LOG=''
-# The URL scheme and curl options for HTTP requests to the nodes.
-SCHEME=http CURL_OPTIONS=()
 
 log() { echo "$*" >&2; }
 fail() {
     local file
     log "FAILED: $*"
-    for file in "$NODES"/node*.log; do
+    for file in "$WORK"/node*.log; do
         [[ ! -s $file ]] || { log "--- $(basename "$file"), last lines"; tail -n 20 "$file" >&2; }
     done
     exit 1
@@ -105,8 +85,6 @@ cleanup() {
 # Creates the work directory. On exit, it is removed and all processes are killed.
 create_work_dir() {
     WORK=$(mktemp -d "$DIR/kvorum-bench.XXXXXX")
-    # The directory for the nodes' data and logs.
-    NODES=$WORK
     trap cleanup EXIT
     trap 'exit 130' INT
     trap 'exit 143' TERM
@@ -132,10 +110,9 @@ until_true() {
 http() { echo "127.0.0.1:$((BASE_PORT + $1 - 1))"; }
 
 start_node() {
-    local options=(--id "$1" --http-addr "$(http "$1")" --data-dir "$NODES/node$1")
+    local options=(--id "$1" --http-addr "$(http "$1")" --data-dir "$WORK/node$1")
     [[ -z $GRPC_PORT ]] || options+=(--grpc-addr "127.0.0.1:$((GRPC_PORT + $1 - 1))")
-    [[ -z $ACCESS_LOG ]] || options+=(--access-log "$NODES/$ACCESS_LOG$1.jsonl")
-    "$BINARY" serve "${options[@]}" "${NODE_OPTIONS[@]}" >>"$NODES/node$1.log" 2>&1 &
+    "$BINARY" serve "${options[@]}" >>"$WORK/node$1.log" 2>&1 &
     PID[$1]=$!
 }
 stop_node() { # ID SIGNAL
@@ -145,13 +122,13 @@ stop_node() { # ID SIGNAL
 }
 
 # get ID PATH SECONDS
-get() { curl -fsS -m "$3" "${CURL_OPTIONS[@]}" "$SCHEME://$(http "$1")$2"; }
+get() { curl -fsS -m "$3" "http://$(http "$1")$2"; }
 alive() { get "$1" /health 2 >/dev/null 2>&1; }
 ready() { get "$1" /ready 2 >/dev/null 2>&1; }
 status() { get "$1" /v1/status 5; }
 field() { status "$1" 2>/dev/null | jq -r ".$2 // empty"; }
 post() { # ID PATH BODY
-    curl -fsS -m 60 "${CURL_OPTIONS[@]}" -H 'Content-Type: application/json' -d "$3" "$SCHEME://$(http "$1")$2" ||
+    curl -fsS -m 60 -H 'Content-Type: application/json' -d "$3" "http://$(http "$1")$2" ||
         fail "$2 on node $1"
 }
 
@@ -174,17 +151,6 @@ caught_up() { # ID: succeeds if the node has applied everything the leader has c
     [[ -n $committed && -n $applied ]] && ((applied >= committed))
 }
 
-# Stops the cluster of one run, and removes its directory.
-finish_run() { # NAME: the prefix for its logs, with --keep
-    local id file
-    for id in "${!PID[@]}"; do stop_node "$id" TERM; done
-    if [[ -n $KEEP ]]; then
-        for file in "$NODES"/node*.log; do mv "$file" "$WORK/$1-$(basename "$file")"; done
-    fi
-    rm -rf "$NODES"
-    NODES=$WORK
-}
-
 bootstrap_cluster() {
     local id
     for id in 1 2 3; do start_node "$id"; done
@@ -195,26 +161,6 @@ bootstrap_cluster() {
     post 1 /change-membership '[1,2,3]' >/dev/null
     for id in 1 2 3; do until_true 30 "node $id is ready" ready "$id"; done
 }
-
-bootstrap_single_node() {
-    start_node 1
-    until_true 30 'the node responds' alive 1
-    post 1 /init '[]' >/dev/null
-    until_true 30 'the node is ready' ready 1
-}
-
-# ---- etcd
-
-# start_etcd_node BINARY ID DIR QUOTA CLIENT-PORT PEER-PORT [CLUSTER]: starts an etcd member, standalone unless
-# CLUSTER is given. All settings are defaults except the addresses and the backend quota.
-start_etcd_node() {
-    local client=http://127.0.0.1:$5 peer=http://127.0.0.1:$6
-    "$1" --name "n$2" --data-dir "$3" --quota-backend-bytes "$4" \
-        --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$peer" \
-        --initial-advertise-peer-urls "$peer" --initial-cluster "${7:-n$2=$peer}" >>"$3.log" 2>&1 &
-    PID[$2]=$!
-}
-etcd_healthy() { curl -fsS -m 2 "http://127.0.0.1:$1/health" 2>/dev/null | grep -q true; } # PORT
 
 # ---- the load generator
 
@@ -248,15 +194,6 @@ median_of() { # JQ-PATH FILES...
 }
 resident_mib() { awk '/^VmRSS:/ {printf "%d", $2 / 1024}' "/proc/${PID[$1]}/status"; }
 largest() { sort -g | tail -n 1; }
-
-# Prints a table header with one column per server.
-servers_header() {
-    printf '| metric'
-    printf ' | %s' "${NAMES[@]}"
-    printf ' |\n| ---'
-    printf ' | ---:%.0s' "${NAMES[@]}"
-    echo ' |'
-}
 
 machine_info() {
     local disk
