@@ -69,14 +69,6 @@ stop_proxy() {
 
 # ---- the cluster
 
-start_nodes() {
-    local node
-    for ((node = 0; node < NODES; node++)); do
-        serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node" --archive-url "$ARCHIVE" --archive-interval-seconds 1
-    done
-    bootstrap_kvorum nodes "$BASE_PORT" "$NODES"
-}
-
 # change WORD: creates, updates and deletes keys.
 change() {
     local key
@@ -137,7 +129,8 @@ restore_matches() {
 # ---- the parts
 
 serves_without_s3() {
-    start_nodes && until_true 'an archiving attempt has failed' failed_since 0 && change early && save_state early
+    start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES" --archive-url "$ARCHIVE" --archive-interval-seconds 1 &&
+        until_true 'an archiving attempt has failed' failed_since 0 && change early && save_state early
 }
 
 archiving_starts_late() {
@@ -169,9 +162,9 @@ point_in_time_recovery() {
 encrypted_archive() {
     ENDPOINTS=127.0.0.1:$((ENCRYPTED_PORT + 10)) ARCHIVE=s3://backups/encrypted KEY_OPTIONS=(--key-file "$ETCD_WORK/key")
     head -c 32 /dev/urandom | sha256sum | cut -c 1-64 >"$ETCD_WORK/key"
-    serve_kvorum encrypted "$BINARY" "$ENCRYPTED_PORT" 0 --archive-url "$ARCHIVE" --archive-key-file "$ETCD_WORK/key" \
-        --archive-interval-seconds 1
-    bootstrap_kvorum encrypted "$ENCRYPTED_PORT" 1 && until_true 'the node accepts writes' change secret && save_state secret &&
+    start_kvorum encrypted "$BINARY" "$ENCRYPTED_PORT" 1 --archive-url "$ARCHIVE" --archive-key-file "$ETCD_WORK/key" \
+        --archive-interval-seconds 1 || return
+    until_true 'the node accepts writes' change secret && save_state secret &&
         until_true 'the archive has caught up' is_archived secret && restore_matches secret || return
     KEY_OPTIONS=()
     ! restore_matches secret
@@ -181,7 +174,7 @@ failed=0
 install_system_packages jq
 install_python
 once "$CACHE_DIR/moto-$MOTO_VERSION" install_moto
-for port in 0 1 2 10 11 12 20 21 30 40 50 60; do require_free_port $((BASE_PORT + port)); done
+for port in 20 21 30 40; do require_free_port $((BASE_PORT + port)); done
 start_server
 part 'the cluster serves while S3 is unavailable' serves_without_s3 || {
     show_logs nodes

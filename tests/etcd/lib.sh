@@ -390,13 +390,13 @@ start_kvorum() {
         require_free_port $((base + 10 + node))
         serve_kvorum "$name" "$binary" "$base" "$node" "$@"
     done
-    if ! bootstrap_kvorum "$name" "$base" "$count" || ! until_true "$name is serving" serves "$base" "$count"; then
+    if ! bootstrap_kvorum "$name" "$base" "$count"; then
         show_logs "$name"
         return 1
     fi
 }
 
-# bootstrap_kvorum NAME BASE COUNT: bootstraps a cluster from the running nodes.
+# bootstrap_kvorum NAME BASE COUNT: bootstraps a cluster from the running nodes, and waits until all are ready.
 bootstrap_kvorum() {
     local name=$1 base=$2 count=$3 node voters=1 http=127.0.0.1:$(($2 + 10))
     for ((node = 0; node < count; node++)); do
@@ -408,7 +408,10 @@ bootstrap_kvorum() {
             http_ok POST "$http/add-learner" "[$((node + 1)),\"127.0.0.1:$((base + 10 + node))\"]" || return
         voters+=,$((node + 1))
     done
-    ((count == 1)) || until_true "$name has promoted its learners" http_ok POST "$http/change-membership" "[$voters]"
+    ((count == 1)) || until_true "$name has promoted its learners" http_ok POST "$http/change-membership" "[$voters]" || return
+    for ((node = 0; node < count; node++)); do
+        until_true "node $((node + 1)) of $name is ready" http_ok GET "127.0.0.1:$((base + 10 + node))/ready" || return
+    done
 }
 
 # start_cluster NAME BINARY BASE COUNT [FLAG...]: like start_kvorum, but BINARY may be etcd-3.4 or etcd-3.5.

@@ -318,13 +318,7 @@ else
 fi
 if [[ -n ${RUST_EXAMPLES-} ]]; then LANGUAGES+=(rust); else say 'warning: skipping Rust: RUST_EXAMPLES is not set'; fi
 
-for ((node = 0; node < NODES; node++)); do
-    require_free_port $((BASE_PORT + node))
-    require_free_port $((BASE_PORT + 10 + node))
-    serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node"
-done
-
-if ! part 'the cluster starts' bootstrap_kvorum nodes "$BASE_PORT" "$NODES" ||
+if ! part 'the cluster starts' start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES" ||
     ! part "the examples start: ${LANGUAGES[*]}" programs_start ||
     ! part 'the configuration follows a transaction' follows_changes ||
     ! part 'watches, elections and registrations survive a leader failover' survives_failover ||

@@ -94,21 +94,6 @@ has_result() {
 
 # ---- the cluster ----
 
-start_nodes() {
-    local node
-    # Configure an archive, because the backup metrics exist only with one.
-    for ((node = 0; node < NODES; node++)); do
-        require_free_port $((BASE_PORT + node))
-        require_free_port $((BASE_PORT + 10 + node))
-        serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node" --extensive-metrics --archive-url "$ETCD_WORK/archive"
-    done
-    require_free_port "${PROMETHEUS##*:}"
-    bootstrap_kvorum nodes "$BASE_PORT" "$NODES" || return
-    for ((node = 0; node < NODES; node++)); do
-        until_true "node $((node + 1)) is ready" http_ok GET "127.0.0.1:$((BASE_PORT + 10 + node))/ready" || return
-    done
-}
-
 # Sends a few requests through each node, so that the counters have samples.
 generate_traffic() {
     local node
@@ -222,10 +207,9 @@ failed=0
 install_system_packages jq
 install_prometheus
 part 'alert rules pass their tests' rules_are_valid || failed=1
-start_nodes || {
-    show_logs nodes
-    exit 1
-}
+require_free_port "${PROMETHEUS##*:}"
+# Configure an archive, because the backup metrics exist only with one.
+start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES" --extensive-metrics --archive-url "$ETCD_WORK/archive"
 generate_traffic
 part 'metrics on both ports are valid' exposition_is_valid || failed=1
 part 'every metric used by alerts and dashboards exists' all_names_exist || failed=1

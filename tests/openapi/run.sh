@@ -40,11 +40,6 @@ install_packages() {
 
 # ---- the node
 
-start_node() {
-    serve_kvorum node "$BINARY" "$BASE_PORT" 0
-    bootstrap_kvorum node "$BASE_PORT" 1 && until_true 'the node is ready' http_ok GET "$HTTP/ready"
-}
-
 fetch_description() {
     if [[ -n ${OPENAPI-} ]]; then
         cp "$OPENAPI" "$DESCRIPTION"
@@ -102,8 +97,8 @@ install_python
 command -v npm >/dev/null || install_system_packages nodejs npm
 once "$VENV" install_requirements
 once "$PACKAGES" install_packages
-for port in 0 10; do require_free_port $((BASE_PORT + port)); done
-if ! start_node || ! fetch_description; then
+start_kvorum node "$BINARY" "$BASE_PORT" 1
+if ! fetch_description; then
     show_logs node
     exit 1
 fi
