@@ -53,6 +53,15 @@ fn check_output(step: &Step, printed: &str, is_same: fn(&str, &str) -> bool) -> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readme_commands_print_expected_output() {
+    run_readme(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readme_works_after_the_puts_that_the_banner_suggests() {
+    run_readme(true).await;
+}
+
+async fn run_readme(obeys_banner: bool) {
     let ports = free_ports();
     let sessions = blocks("README.md").into_iter().filter(|(language, _)| language == "console");
     let text =
@@ -81,6 +90,15 @@ async fn readme_commands_print_expected_output() {
     })
     .await;
 
+    if obeys_banner {
+        let puts: Vec<_> =
+            banner.lines().filter(|line| line.contains("greeting") && line.contains("hello")).collect();
+        assert_eq!(puts.len(), 2, "{banner}");
+        for put in puts {
+            operator.ok(put.trim(), &no_cluster).await;
+        }
+    }
+    let mut printed = String::new();
     for step in &steps {
         if step.command.starts_with("kill -9 ") {
             let leader = eventually("there is a leader", async || {
@@ -95,11 +113,17 @@ async fn readme_commands_print_expected_output() {
             let check =
                 async || check_output(step, &operator.run(&step.command, &no_cluster).await.1, line_matches);
             eventually(&step.command, check).await;
+        } else if obeys_banner && let Some((_, undo)) = printed.split_once("to undo: ") {
+            printed = operator.ok(&format!("{} --yes", undo.lines().next().unwrap()), &no_cluster).await;
+            assert!(
+                step.command.starts_with("kvorum undo ") && printed.contains("restored 2 keys"),
+                "{printed}"
+            );
         } else {
-            // Revisions must match exactly, because later commands refer to them.
-            let printed = operator.ok(&step.command, &no_cluster).await;
-            check_output(step, &printed, |expected, line| expected == line)
-                .unwrap_or_else(|error| panic!("{error}"));
+            printed = operator.ok(&step.command, &no_cluster).await;
+            let is_same: fn(&str, &str) -> bool =
+                if obeys_banner { line_matches } else { |expected, line| expected == line };
+            check_output(step, &printed, is_same).unwrap_or_else(|error| panic!("{error}"));
         }
     }
 }
