@@ -55,14 +55,14 @@ function utcOffset(ms) {
   return (ahead < 0 ? '-' : '+') + new Date(Math.abs(ahead) * MINUTE).toISOString().slice(11, 16);
 }
 
-// Renders the commands for a full restore and for undoing a prefix. Within the last day, undo uses the cluster's own
-// history instead of the archive.
-function commands({ target, cluster_id: cluster }, ms, prefix, now) {
+// Renders the commands for a full restore and for undoing a prefix. Undo uses the cluster's own history from
+// `historyStart` on, and the archive before that.
+function commands({ target, cluster_id: cluster, historyStart }, ms, prefix) {
   const next = ' \\\n  ';
   const archive = `${shellQuote(nameOf(target))}${next}--cluster ${cluster} `;
   const at = `'${localTime(ms).replace('.000', '')}${utcOffset(ms)}'`;
   return [h('p', t('backups.whole')), code(`kvorum restore --from ${archive}--at ${at}${next}--data-dir /var/lib/kvorum`),
-    undoCommand(t('backups.part'), nameOf(prefix || 'PREFIX'), `${now - ms < DAY ? '' : `--archive ${archive}`}--since ${at}`)];
+    undoCommand(t('backups.part'), nameOf(prefix || 'PREFIX'), `${ms >= historyStart ? '' : `--archive ${archive}`}--since ${at}`)];
 }
 
 export function show(route, { root, title, signal }) {
@@ -99,7 +99,7 @@ export function show(route, { root, title, signal }) {
     if (document.activeElement !== when) when.value = localTime(selected).slice(0, 19);
     const isLater = localTime(status.written).slice(0, 19) < localTime(selected).slice(0, 19);
     update(ready, isLater && h('p', badge('quiet', t('backups.quiet', { time: time(status.written) }))),
-      commands(status, Math.min(selected, status.written), prefix.value, now));
+      commands(status, Math.min(selected, status.written), prefix.value));
   }
 
   function pick(ms) {
@@ -108,7 +108,8 @@ export function show(route, { root, title, signal }) {
   }
 
   poll(POLL_INTERVAL, signal, async () => {
-    const { ok, data, error } = await get('/v1/backup/status', { signal });
+    // No revision exists at time 0, so the node reports its oldest recorded revision that is not compacted.
+    const [{ ok, data, error }, lookup] = await Promise.all([get('/v1/backup/status', { signal }), get('/v1/revision?at=0', { signal })]);
     if (signal.aborted || (status && error?.code === 'unreachable')) return;
     // The other nodes may have an archive.
     const elsewhere = ok && !data.target ? findIssues(data, Date.now()) : [];
@@ -123,7 +124,7 @@ export function show(route, { root, title, signal }) {
       update(body, ok && code('--archive-url s3://BUCKET/PREFIX'));
       return;
     }
-    status = data;
+    status = { ...data, historyStart: lookup.data?.oldest?.time_ms ?? Infinity };
     const { windows, target, latest_restorable_ms: last, lag_ms: lag, last_test_restore: test, last_error: lastError } = data;
     now = last ? last + lag : Date.now();
     // The idle period after the last write is restorable too. For any time in it, the command uses that write's time.

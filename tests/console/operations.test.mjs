@@ -55,6 +55,26 @@ test('displayed command restores the selected point in time', () => withPage(clu
   assert.match(await textOf(page), /kvorum undo PREFIX --since '\d{4}-/);
 }));
 
+test('displayed undo command uses the archive only once the history is compacted', async () => {
+  const archived = ({ data: { revision } }) => waitFor(`the archive covers an idle period after revision ${revision}`, async () => {
+    const { windows, latest_restorable_ms: last } = (await cluster.requestOk('GET', '/v1/backup/status')).data;
+    const end = windows.at(-1)?.to;
+    return end?.revision >= revision && last > end.time_ms + 2_000;
+  });
+  await archived(await cluster.put('compacted/key', 'old'));
+  await withPage(cluster, '#/backups', async (page) => {
+    await waitForText(page, 'kvorum undo PREFIX --since');
+    const deletion = await cluster.requestOk('DELETE', '/v1/kv/compacted/key');
+    await cluster.requestOk('POST', '/v1/compact', { revision: deletion.data.revision });
+    await archived(deletion);
+    await waitForText(page, 'kvorum undo PREFIX --archive');
+    const command = await page.$$eval('.code pre', (all) => all.at(-1).innerText);
+    execFileSync('sh', ['-c', command.replace('kvorum undo PREFIX', '"$0" undo compacted/ --yes'), BINARY],
+      { stdio: 'pipe', encoding: 'utf8', env: { ...process.env, XDG_STATE_HOME: WORK } });
+    assert.equal(await cluster.get('compacted/key'), 'old');
+  });
+});
+
 test('load sums requests by prefix across nodes', async () => {
   const requests = { 'load/a/': [40, 3], 'load/b/': [0, 25] };
   for (const [prefix, [reads, writes]] of Object.entries(requests)) {
