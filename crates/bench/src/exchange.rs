@@ -1,21 +1,24 @@
 //! One HTTP request-response exchange on a stream, and its errors.
 
 use std::future::{Future, poll_fn};
-use std::io::{self, IoSlice};
+use std::io;
 use std::pin::{Pin, pin};
 use std::task::Poll;
 
-use http::HeaderValue;
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
+use http::{HeaderValue, Method, Request, Response, request};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
 use kvorum_client_tls::TlsFault;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, Sleep};
 
 use crate::client::OpOutcome;
-use crate::connect::{Connector, Stream};
-use crate::http1::{Malformed, RequestTemplate, Response, ResponseReader, Shape};
+use crate::connect::Connector;
 
-/// Ample for a status or login response, which is a few hundred bytes.
-const MAX_BODY_BYTES: usize = 64 * 1024;
+/// More than any value that a server accepts.
+const MAX_BODY_BYTES: usize = 1 << 30;
 
 /// Why a request got no valid response.
 #[derive(Debug, thiserror::Error)]
@@ -24,14 +27,12 @@ pub(crate) enum Failure {
     Connect(io::Error),
     #[error("transport: {0}")]
     Transport(io::Error),
-    #[error(transparent)]
-    Malformed(#[from] Malformed),
     #[error("request timed out")]
     Timeout,
     #[error("the response is not a valid status")]
     InvalidStatus,
-    #[error("HTTP/2: {0}")]
-    Http2(hyper::Error),
+    #[error("HTTP: {0}")]
+    Http(hyper::Error),
     #[error("{fault}; {}", .fault.hint())]
     Tls { fault: TlsFault },
     #[error("the response is not a single message of the expected type")]
@@ -44,24 +45,26 @@ impl Failure {
         match self {
             Self::Connect(error) => format!("connect: {}", error.kind()),
             Self::Transport(error) => format!("transport: {}", error.kind()),
-            Self::Malformed(_) | Self::InvalidStatus | Self::InvalidMessage => {
-                "malformed response".to_owned()
-            }
-            Self::Http2(_) => "transport: HTTP/2".to_owned(),
+            Self::InvalidStatus | Self::InvalidMessage => "malformed response".to_owned(),
+            Self::Http(_) => "transport: HTTP".to_owned(),
             Self::Tls { .. } => "connect: TLS".to_owned(),
             Self::Timeout => "timeout".to_owned(),
         }
-    }
-
-    /// Classifies an I/O error on an established connection.
-    fn transport(error: io::Error) -> Self {
-        TlsFault::from_error(&error).map_or_else(|| Self::Transport(error), |fault| Self::Tls { fault })
     }
 }
 
 impl From<hyper::Error> for Failure {
     fn from(error: hyper::Error) -> Self {
-        TlsFault::from_error(&error).map_or_else(|| Self::Http2(error), |fault| Self::Tls { fault })
+        // Hyper's message omits the cause.
+        let cause = std::error::Error::source(&error).and_then(|it| it.downcast_ref()).map(io::Error::kind);
+        match (TlsFault::from_error(&error), cause) {
+            (Some(fault), _) => Self::Tls { fault },
+            (None, Some(kind)) => Self::Transport(kind.into()),
+            (None, None) if error.is_incomplete_message() => {
+                Self::Transport(io::ErrorKind::UnexpectedEof.into())
+            }
+            (None, None) => Self::Http(error),
+        }
     }
 }
 
@@ -71,62 +74,62 @@ impl From<Failure> for OpOutcome {
     }
 }
 
-/// Sends one request on a new connection and returns the response body. `start` is the method and path.
+/// An HTTP/1.1 connection, which closes when it is dropped.
+pub(crate) struct HttpConnection {
+    sender: SendRequest<Full<Bytes>>,
+    host: String,
+    token: Option<HeaderValue>,
+}
+
+impl HttpConnection {
+    /// Connects to `host`. Every request will carry `token`.
+    pub(crate) async fn open(
+        connector: &Connector,
+        host: &str,
+        token: Option<&HeaderValue>,
+    ) -> Result<Self, Failure> {
+        let (sender, connection) = http1::handshake(TokioIo::new(connector.connect(host).await?)).await?;
+        tokio::spawn(connection);
+        Ok(Self { sender, host: host.to_owned(), token: token.cloned() })
+    }
+
+    /// Waits until the connection can take a request, and returns false if the server has closed it.
+    pub(crate) async fn is_ready(&mut self) -> bool {
+        self.sender.ready().await.is_ok()
+    }
+
+    /// Sends a request and reads the whole response. The body of a `POST` is JSON.
+    pub(crate) async fn send(
+        &mut self,
+        head: request::Builder,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, Failure> {
+        let request = head.header(HOST, &self.host).body(Full::new(body));
+        let mut request = request.map_err(|error| Failure::Transport(io::Error::other(error)))?;
+        if request.method() == Method::POST {
+            request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        }
+        request.headers_mut().extend(self.token.clone().map(|token| (AUTHORIZATION, token)));
+        let (head, body) = self.sender.send_request(request).await?.into_parts();
+        let body = Limited::new(body, MAX_BODY_BYTES).collect().await;
+        Ok(Response::from_parts(
+            head,
+            body.map_err(|error| Failure::Transport(io::Error::other(error)))?.to_bytes(),
+        ))
+    }
+}
+
+/// Sends one request on a new connection and returns the response body. With `json`, it is a `POST`.
 pub(crate) async fn request_once(
     connector: &Connector,
     endpoint: &str,
     token: Option<&HeaderValue>,
-    start: &'static str,
-    json: Option<&str>,
-) -> Result<Vec<u8>, Failure> {
-    let shape = Shape { start, body_start: json.map(|_| ""), has_value: json.is_some(), ..Shape::default() };
-    let json = json.unwrap_or_default().as_bytes();
-    let request = RequestTemplate::new(shape, endpoint, token, 0, json.len());
-    let mut reader = ResponseReader::new(MAX_BODY_BYTES);
-    exchange(&mut connector.connect(endpoint).await?, &request, json, &mut reader, &mut [0; 2048]).await?;
-    Ok(reader.body_start().to_vec())
-}
-
-/// Sends the request with `value` inserted, and reads the whole response.
-///
-/// # Cancel safety
-/// Not cancel safe: if the future is dropped midway, the stream must be closed.
-pub(crate) async fn exchange(
-    stream: &mut Stream,
-    request: &RequestTemplate,
-    value: &[u8],
-    reader: &mut ResponseReader,
-    buffer: &mut [u8],
-) -> Result<Response, Failure> {
-    let (head, tail) = request.parts();
-    if request.has_value() {
-        write_parts(stream, &mut [IoSlice::new(head), IoSlice::new(value), IoSlice::new(tail)]).await
-    } else {
-        stream.write_all(head).await
-    }
-    .map_err(Failure::transport)?;
-    reader.reset();
-    loop {
-        let len = stream.read(buffer).await.map_err(Failure::transport)?;
-        let read = buffer.get(..len).unwrap_or_default();
-        if read.is_empty() {
-            return Err(Failure::Transport(io::ErrorKind::UnexpectedEof.into()));
-        }
-        if let Some(response) = reader.feed(read)? {
-            return Ok(response);
-        }
-    }
-}
-
-async fn write_parts(stream: &mut Stream, mut parts: &mut [IoSlice<'_>]) -> io::Result<()> {
-    while !parts.is_empty() {
-        let written = stream.write_vectored(parts).await?;
-        if written == 0 && parts.iter().any(|part| !part.is_empty()) {
-            return Err(io::ErrorKind::WriteZero.into());
-        }
-        IoSlice::advance_slices(&mut parts, written);
-    }
-    Ok(())
+    path: &str,
+    json: Option<String>,
+) -> Result<Bytes, Failure> {
+    let head = if json.is_some() { Request::post(path) } else { Request::get(path) };
+    let mut connection = HttpConnection::open(connector, endpoint, token).await?;
+    Ok(connection.send(head, json.unwrap_or_default().into()).await?.into_body())
 }
 
 /// Awaits `work`, or returns `None` once `deadline` has passed.

@@ -5,90 +5,81 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use bytes::Bytes;
+use http::Response;
+use http::header::RETRY_AFTER;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::client::{OpOutcome, Requester};
-use crate::connect::Stream;
-use crate::exchange::{Failure, exchange, with_deadline};
-use crate::http1::{RequestTemplate, Response, ResponseReader};
-use crate::plan::Args;
+use crate::exchange::{Failure, HttpConnection, with_deadline};
 use crate::route::CONNECT_TIMEOUT;
 use crate::run::Shared;
 use crate::workload::{Operation, Verdict, write_key};
 
-/// Number of body bytes to keep: enough for any error response.
+/// Number of body bytes to report: enough for any error response.
 const KEPT_BODY: usize = 512;
 
 /// A connection that carries one request at a time.
 pub(crate) struct HttpRequester {
     shared: Arc<Shared>,
     endpoint: usize,
-    stream: Option<Stream>,
-    requests: Vec<(Operation, RequestTemplate)>,
-    /// The endpoint in the `Host` header of `requests`.
-    requests_for: Option<usize>,
-    reader: ResponseReader,
-    buffer: Vec<u8>,
+    connection: Option<HttpConnection>,
     timer: Pin<Box<Sleep>>,
 }
 
 impl HttpRequester {
     /// Creates connection `number` of a run.
     pub(crate) fn new(shared: Arc<Shared>, number: usize) -> Self {
-        let plan = &shared.plan;
-        let buffer = vec![0; plan.args.value_size.saturating_add(1024).clamp(4 * 1024, 64 * 1024)];
-        Self {
-            endpoint: number,
-            stream: None,
-            requests: Vec::new(),
-            requests_for: None,
-            reader: ResponseReader::new(KEPT_BODY),
-            buffer,
-            timer: Box::pin(sleep(plan.args.timeout)),
-            shared,
-        }
+        Self { endpoint: number, connection: None, timer: Box::pin(sleep(shared.plan.args.timeout)), shared }
     }
 
-    async fn connect(&mut self) -> Result<(), Failure> {
-        let shared = Arc::clone(&self.shared);
-        let host = shared.route.endpoint(self.endpoint);
-        if self.requests_for != Some(self.endpoint) {
-            let plan = &shared.plan;
-            let (token, Args { key_size, value_size, .. }) = (shared.token.as_ref(), &plan.args);
-            let request =
-                |op: Operation| RequestTemplate::new(op.shape(), host, token, *key_size, *value_size);
-            self.requests =
-                plan.operations().iter().map(|&operation| (operation, request(operation))).collect();
-            self.requests_for = Some(self.endpoint);
-        }
-        let connecting =
-            timeout(CONNECT_TIMEOUT.min(shared.plan.args.timeout), shared.plan.connector.connect(host));
-        self.stream = Some(connecting.await.map_err(|_| Failure::Connect(ErrorKind::TimedOut.into()))??);
-        Ok(())
+    /// Takes the open connection, or opens one.
+    async fn connect(&mut self) -> Result<HttpConnection, Failure> {
+        let (Shared { plan, route, token, .. }, open) = (&*self.shared, self.connection.take());
+        let connecting = async {
+            if let Some(mut connection) = open
+                && connection.is_ready().await
+            {
+                return Ok(connection);
+            }
+            HttpConnection::open(&plan.connector, route.endpoint(self.endpoint), token.as_ref()).await
+        };
+        timeout(CONNECT_TIMEOUT.min(plan.args.timeout), connecting)
+            .await
+            .map_err(|_| Failure::Connect(ErrorKind::TimedOut.into()))?
     }
 
-    fn rejected(&self, response: Response) -> OpOutcome {
-        let body = String::from_utf8_lossy(self.reader.body_start());
-        let code = error_code(&body).map(|code| format!(" {code}")).unwrap_or_default();
-        OpOutcome::Rejected {
-            kind: format!("status {}{code}", response.status),
-            detail: format!("status {}: {body}", response.status),
-            retry_after: response.retry_after_seconds.map(Duration::from_secs),
+    async fn send(
+        &mut self,
+        operation: Operation,
+        number: u64,
+        rng: &mut StdRng,
+    ) -> Result<Response<Bytes>, Failure> {
+        let mut connection = self.connect().await?;
+        let args = &self.shared.plan.args;
+        let mut key = vec![0; args.key_size];
+        write_key(&mut key, number);
+        let (mut head, body) =
+            operation.request(&String::from_utf8_lossy(&key), self.shared.values.pick_shared(rng));
+        if args.idempotency_keys && operation.is_write() {
+            // Timestamp first, then random bits, as in the client's keys: key order affects the nodes'
+            // storage files.
+            let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+            head = head.header("idempotency-key", format!("{now_ms:012x}{:020x}", rng.random::<u64>()));
         }
-    }
-
-    fn wrong(&self, response: Response) -> OpOutcome {
-        let body = String::from_utf8_lossy(self.reader.body_start());
-        let len = response.body_len;
-        OpOutcome::Wrong { detail: format!("status {}, {len} bytes: {body}", response.status) }
+        let response =
+            with_deadline(&mut self.timer, Instant::now() + args.timeout, connection.send(head, body));
+        let response = response.await.ok_or(Failure::Timeout)??;
+        self.connection = Some(connection);
+        Ok(response)
     }
 
     fn move_to(&mut self, endpoint: usize) {
         if endpoint != self.endpoint {
             self.endpoint = endpoint;
-            self.stream = None;
+            self.connection = None;
         }
     }
 }
@@ -97,52 +88,37 @@ impl Requester for HttpRequester {
     async fn prepare(&mut self) {
         let shared = Arc::clone(&self.shared);
         self.endpoint = shared.route.first(self.endpoint).await;
-        let _ = self.connect().await;
+        self.connection = self.connect().await.ok();
     }
 
     async fn execute(&mut self, operation: Operation, key: u64, rng: &mut StdRng) -> OpOutcome {
-        if self.stream.is_none()
-            && let Err(failure) = self.connect().await
-        {
-            return failure.into();
-        }
-        let Self { shared, stream, requests, reader, buffer, timer, .. } = self;
-        let open_stream = stream.as_mut().expect("connected above");
-        let (_, request) = requests
-            .iter_mut()
-            .find(|(other, _)| *other == operation)
-            .expect("connecting prepares a request for every operation of the plan");
-        write_key(request.key_mut(), key);
-        if shared.plan.args.idempotency_keys && operation.is_write() {
-            // Timestamp first, then random bits, as in the client's keys: key order affects the nodes'
-            // storage files.
-            let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-            request.set_idempotency_key(now_ms << 80 | u128::from(rng.random::<u64>()));
-        }
-        let value = if request.has_value() { shared.values.pick(rng) } else { b"" };
-        let deadline = Instant::now() + shared.plan.args.timeout;
-        let result =
-            with_deadline(timer, deadline, exchange(open_stream, request, value, reader, buffer)).await;
-        let response = match result.unwrap_or(Err(Failure::Timeout)) {
-            Ok(response) => response,
-            Err(failure) => {
-                *stream = None;
-                return failure.into();
-            }
+        let (head, body) = match self.send(operation, key, rng).await {
+            Ok(response) => response.into_parts(),
+            Err(failure) => return failure.into(),
         };
-        if response.close {
-            *stream = None;
-        }
-        match operation.classify(&response, reader.body_start(), shared.values.size()) {
+        let (status, text) =
+            (head.status.as_u16(), || String::from_utf8_lossy(body.get(..KEPT_BODY).unwrap_or(&body)));
+        match operation.classify(status, &body, self.shared.values.size()) {
             Verdict::Done => OpOutcome::Succeeded { absent: false },
             Verdict::Absent => OpOutcome::Succeeded { absent: true },
-            Verdict::Wrong => self.wrong(response),
-            Verdict::Rejected => self.rejected(response),
+            Verdict::Wrong => {
+                OpOutcome::Wrong { detail: format!("status {status}, {} bytes: {}", body.len(), text()) }
+            }
+            Verdict::Rejected => {
+                let code = error_code(&text()).map(|code| format!(" {code}")).unwrap_or_default();
+                let seconds =
+                    head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+                OpOutcome::Rejected {
+                    kind: format!("status {status}{code}"),
+                    detail: format!("status {status}: {}", text()),
+                    retry_after: seconds.map(Duration::from_secs),
+                }
+            }
         }
     }
 
     fn on_idle(&mut self) {
-        self.stream = None;
+        self.connection = None;
     }
 
     async fn on_rejection(&mut self) {

@@ -3,7 +3,7 @@
 //! It runs closed-loop clients over HTTP/1.1 or gRPC: each sends a request, waits for the response, validates
 //! it and sends the next. Failures are counted without stopping the run, so that it can measure write
 //! downtime during a failover. It shares the machine with the servers it measures, so it is built to use
-//! little CPU; `http1` and `grpc` explain the trade-offs. It uses only public APIs: Kvorum's over HTTP, and
+//! little CPU; `grpc` explains the trade-offs. It uses only public APIs: Kvorum's over HTTP, and
 //! etcd's, which works against any compatible server.
 
 mod client;
@@ -11,7 +11,6 @@ mod connect;
 mod exchange;
 mod grpc;
 mod grpc_client;
-mod http1;
 mod http_client;
 mod login;
 mod plan;

@@ -95,7 +95,7 @@ struct LoginBody {
 impl Login {
     async fn over_http(&self, connector: &Connector, endpoint: &str) -> Result<String, String> {
         let body = json!({ "name": self.name, "password": self.password }).to_string();
-        let body = request_once(connector, endpoint, None, "POST /v3/auth/authenticate", Some(&body)).await;
+        let body = request_once(connector, endpoint, None, "/v3/auth/authenticate", Some(body)).await;
         let body = body.map_err(|failure| failure.to_string())?;
         let response: LoginBody = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         if response.token.is_empty() { Err(response.message) } else { Ok(response.token) }

@@ -94,8 +94,7 @@ impl Route {
     }
 
     async fn status(&self, endpoint: &str) -> Result<Status, Failure> {
-        let body =
-            request_once(&self.connector, endpoint, self.token.as_ref(), "GET /v1/status", None).await?;
+        let body = request_once(&self.connector, endpoint, self.token.as_ref(), "/v1/status", None).await?;
         serde_json::from_slice(&body).map_err(|_| Failure::InvalidStatus)
     }
 }

@@ -4,10 +4,9 @@
 //! an earlier one loaded.
 
 use bytes::Bytes;
+use http::{Request, request};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-
-use crate::http1::{Response, Shape};
 
 /// The mix of operations in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -56,39 +55,29 @@ impl Operation {
         matches!(self, Self::Put | Self::SimplePut)
     }
 
-    /// Returns the fixed parts of the request.
-    pub(crate) fn shape(self) -> Shape {
-        let empty = Shape::default();
+    /// Returns the head and the body of the HTTP request. Neither `key` nor `value` may need escaping.
+    pub(crate) fn request(self, key: &str, value: Bytes) -> (request::Builder, Bytes) {
         match self {
-            Self::Put => Shape { start: "PUT /v1/kv/", has_value: true, ..empty },
-            Self::Get => Shape { start: "GET /v1/kv/", ..empty },
-            Self::GetLocal => Shape { start: "GET /v1/kv/", query: "?consistency=local", ..empty },
-            Self::SimplePut => Shape {
-                start: "POST /write",
-                body_start: Some(r#"{"Put":{"key":""#),
-                body_middle: r#"","value":""#,
-                body_end: r#""}}"#,
-                has_value: true,
-                ..empty
-            },
-            Self::SimpleRead => {
-                Shape { start: "POST /read", body_start: Some("\""), body_middle: "\"", ..empty }
+            Self::Put => (Request::put(format!("/v1/kv/{key}")), value),
+            Self::Get => (Request::get(format!("/v1/kv/{key}")), Bytes::new()),
+            Self::GetLocal => (Request::get(format!("/v1/kv/{key}?consistency=local")), Bytes::new()),
+            Self::SimplePut => {
+                let value = String::from_utf8_lossy(&value);
+                (Request::post("/write"), format!(r#"{{"Put":{{"key":"{key}","value":"{value}"}}}}"#).into())
             }
+            Self::SimpleRead => (Request::post("/read"), format!("\"{key}\"").into()),
         }
     }
 
-    /// Classifies a response. `body` is a prefix of its body.
-    pub(crate) fn classify(self, response: &Response, body: &[u8], value_size: usize) -> Verdict {
+    /// Classifies a response.
+    pub(crate) fn classify(self, status: u16, body: &[u8], value_size: usize) -> Verdict {
         const EMPTY_READ: &[u8] = br#"{"Ok":""}"#;
-        let value_size = value_size as u64;
-        match (self, response.status) {
+        match (self, status) {
             (Self::Put, 200 | 201) if body.starts_with(b"{\"revision\":") => Verdict::Done,
-            (Self::Get | Self::GetLocal, 200) if response.body_len == value_size => Verdict::Done,
+            (Self::Get | Self::GetLocal, 200) if body.len() == value_size => Verdict::Done,
             (Self::Get | Self::GetLocal, 404) if contains(body, b"\"not_found\"") => Verdict::Absent,
             (Self::SimplePut, 200) if body == b"\"Ok\"" => Verdict::Done,
-            (Self::SimpleRead, 200)
-                if response.body_len == value_size.saturating_add(EMPTY_READ.len() as u64) =>
-            {
+            (Self::SimpleRead, 200) if body.len() == value_size.saturating_add(EMPTY_READ.len()) => {
                 Verdict::Done
             }
             (Self::SimpleRead, 200) if body == EMPTY_READ => Verdict::Absent,
@@ -177,7 +166,6 @@ impl Values {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http1::RequestTemplate;
 
     #[test]
     fn keys_are_fixed_size_and_unique() {
@@ -210,56 +198,24 @@ mod tests {
     }
 
     #[test]
-    fn request_carries_latest_idempotency_key() {
-        for operation in [Operation::Put, Operation::SimplePut] {
-            let mut template = RequestTemplate::new(operation.shape(), "h:1", None, 4, 3);
-            template.set_idempotency_key(u128::MAX);
-            template.set_idempotency_key(0xab);
-            write_key(template.key_mut(), 42);
-            let head = String::from_utf8(template.parts().0.to_vec()).unwrap();
-            let header = format!(" HTTP/1.1\r\nIdempotency-Key: {}ab\r\nHost: h:1\r\n", "0".repeat(30));
-            assert!(head.contains(&header) && head.contains("b042") && !head.contains("0000\""), "{head}");
+    fn requests_place_key_and_value() {
+        for (operation, expected) in [
+            (Operation::Put, "PUT /v1/kv/b042 xyz"),
+            (Operation::Get, "GET /v1/kv/b042 "),
+            (Operation::GetLocal, "GET /v1/kv/b042?consistency=local "),
+            (Operation::SimplePut, r#"POST /write {"Put":{"key":"b042","value":"xyz"}}"#),
+            (Operation::SimpleRead, r#"POST /read "b042""#),
+        ] {
+            let (head, body) = operation.request("b042", "xyz".into());
+            let (method, uri) = (head.method_ref().unwrap(), head.uri_ref().unwrap());
+            assert_eq!(format!("{method} {uri} {}", String::from_utf8_lossy(&body)), expected);
         }
-    }
-
-    #[test]
-    fn request_templates_place_key_and_value() {
-        let request = |operation: Operation| {
-            let mut template = RequestTemplate::new(operation.shape(), "h:1", None, 4, 3);
-            write_key(template.key_mut(), 42);
-            let (head, tail) = template.parts();
-            let value: &[u8] = if template.has_value() { b"xyz" } else { b"" };
-            String::from_utf8([head, value, tail].concat()).unwrap()
-        };
-        assert_eq!(
-            request(Operation::Put),
-            "PUT /v1/kv/b042 HTTP/1.1\r\nHost: h:1\r\nContent-Length: 3\r\n\r\nxyz"
-        );
-        assert_eq!(request(Operation::Get), "GET /v1/kv/b042 HTTP/1.1\r\nHost: h:1\r\n\r\n");
-        assert_eq!(
-            request(Operation::GetLocal),
-            "GET /v1/kv/b042?consistency=local HTTP/1.1\r\nHost: h:1\r\n\r\n"
-        );
-        let json = "\r\nContent-Type: application/json\r\nContent-Length: ";
-        assert_eq!(
-            request(Operation::SimplePut),
-            format!(
-                "POST /write HTTP/1.1\r\nHost: h:1{json}36\r\n\r\n{{\"Put\":{{\"key\":\"b042\",\"value\":\"xyz\"}}}}"
-            )
-        );
-        assert_eq!(
-            request(Operation::SimpleRead),
-            format!("POST /read HTTP/1.1\r\nHost: h:1{json}6\r\n\r\n\"b042\"")
-        );
     }
 
     #[test]
     fn response_is_classified_by_status_and_body() {
         use Operation::{Get, Put, SimplePut, SimpleRead};
-        let classify = |operation: Operation, status, body: &[u8]| {
-            let response = Response { status, body_len: body.len() as u64, ..Response::default() };
-            operation.classify(&response, body, 3)
-        };
+        let classify = |operation: Operation, status, body: &[u8]| operation.classify(status, body, 3);
         assert_eq!(classify(Put, 201, br#"{"revision":7,"created":true,"version":1}"#), Verdict::Done);
         assert_eq!(classify(Put, 200, b"whatever"), Verdict::Wrong);
         assert_eq!(classify(Put, 503, b"{}"), Verdict::Rejected);
