@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use actix_web::HttpResponse;
+use kvorum_api::{FinalizeResponse, LeaderResponse, UpdateMemberResponse};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -147,15 +148,6 @@ pub(super) struct NewAddr {
     addr: String,
 }
 
-/// Status of an address update.
-#[derive(Serialize, ToSchema)]
-pub(super) struct UpdateMemberResponse {
-    /// Member ID.
-    id: NodeId,
-    /// Why the update is still pending; null once it has taken effect.
-    pending: Option<String>,
-}
-
 /// Result of removing a member.
 #[derive(Serialize, ToSchema)]
 pub(super) struct RemoveMemberResponse {
@@ -170,13 +162,6 @@ pub(super) struct Transfer {
     /// The voter to transfer leadership to; defaults to the healthy one of the highest priority.
     #[serde(default)]
     to: Option<NodeId>,
-}
-
-/// Result of a leadership transfer.
-#[derive(Serialize, ToSchema)]
-pub(super) struct LeaderResponse {
-    /// ID of the new leader.
-    leader_id: NodeId,
 }
 
 /// List members.
@@ -346,13 +331,6 @@ pub(super) async fn switchover(mut ctx: HttpRequestContext) -> Result<HttpRespon
     let Switchover { voters } = ctx.json(&mut permit, r#"{"voters":[4,5,6]}"#).await?;
     let leader_id = ctx.caller().switchover(voters.into_iter().collect()).await?;
     Ok(HttpResponse::Ok().json(LeaderResponse { leader_id }))
-}
-
-/// The result of finalizing an upgrade.
-#[derive(Serialize, ToSchema)]
-pub(super) struct FinalizeResponse {
-    /// The cluster's feature level.
-    feature_level: u8,
 }
 
 /// Finalize an upgrade.

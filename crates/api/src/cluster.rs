@@ -310,3 +310,29 @@ pub struct MemberBackupError {
     /// The cause, and what to do.
     pub message: String,
 }
+
+/// Status of an address update.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UpdateMemberResponse {
+    /// Member ID.
+    pub id: u64,
+    /// Why the update is still pending; null once it has taken effect.
+    pub pending: Option<String>,
+}
+
+/// Result of a leadership transfer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LeaderResponse {
+    /// ID of the new leader.
+    pub leader_id: u64,
+}
+
+/// The result of finalizing an upgrade.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct FinalizeResponse {
+    /// The cluster's feature level.
+    pub feature_level: u8,
+}

@@ -77,3 +77,84 @@ pub struct CanResponse {
     /// Whether the user has a password. Users without one authenticate by client certificate.
     pub has_password: bool,
 }
+
+/// The result of a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BatchResponse {
+    /// The store's revision after the batch.
+    pub revision: i64,
+    /// The number of operations, all of which were executed.
+    pub operations: u64,
+    /// The number of transactions used.
+    pub transactions: u64,
+}
+
+/// A revision and the corresponding time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RevisionTimeResponse {
+    /// The revision; null if the node's records do not go back to the requested time.
+    pub revision: Option<i64>,
+    /// Earliest time at which the node is known to have had the revision, in Unix milliseconds.
+    pub time_ms: Option<u64>,
+    /// How far back the node's records go. Present only if `revision` is null.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oldest: Option<OldestRevision>,
+}
+
+/// The oldest point in time that the node has recorded and can still read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct OldestRevision {
+    /// Its revision; null if there is none yet.
+    pub revision: Option<i64>,
+    /// Its time, in Unix milliseconds.
+    pub time_ms: Option<u64>,
+    /// Whether the cluster started empty, at revision 1, and has never been compacted.
+    pub began_empty: bool,
+}
+
+/// A stamp for writes with an idempotency key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct StampResponse {
+    /// The opaque value for `X-Kvorum-Stamp`.
+    #[cfg_attr(feature = "openapi", schema(example = "5f0c2a9e41d7b386-1042"))]
+    pub stamp: String,
+}
+
+/// The attribute to sort by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum SortTarget {
+    /// The key.
+    Key,
+    /// The number of writes since it was created.
+    Version,
+    /// The revision that created it.
+    CreateRevision,
+    /// The revision that last modified it.
+    ModRevision,
+    /// The value.
+    Value,
+}
+
+/// A comparison operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum CompareOperator {
+    /// Equal.
+    #[serde(rename = "=")]
+    Equal,
+    /// Not equal.
+    #[serde(rename = "!=")]
+    NotEqual,
+    /// The key's attribute is greater than the operand.
+    #[serde(rename = ">")]
+    Greater,
+    /// The key's attribute is less than the operand.
+    #[serde(rename = "<")]
+    Less,
+}

@@ -95,3 +95,21 @@ pub struct VersionResponse {
     /// Storage format version.
     pub format: u32,
 }
+
+/// Result of a revision bump.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BumpResponse {
+    /// Current store revision.
+    pub revision: i64,
+}
+
+/// Result of removing a quota.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RemoveQuotaResponse {
+    /// Current store revision.
+    pub revision: i64,
+    /// Number of quotas removed: 1, or 0 if this exact prefix had none.
+    pub deleted: u64,
+}

@@ -1,22 +1,11 @@
 //! Bulk writes: many operations in one request, executed in order but not atomically.
 
+use kvorum_api::BatchResponse;
 use reqwest::Method;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error, Operation};
-
-/// The response to a batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BatchResponse {
-    /// The store's revision after the batch.
-    pub revision: i64,
-    /// Number of operations executed, which is all of them.
-    pub operations: u64,
-    /// Number of consecutive transactions used.
-    pub transactions: u64,
-}
 
 impl Client {
     /// Executes puts and deletes in order, in as many transactions as needed. Other clients may read and

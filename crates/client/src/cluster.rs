@@ -4,6 +4,7 @@
 //! whichever endpoint responds; use [`Client::only`] to choose one.
 
 use crate::{Members, NodeStatus, Snapshot, VersionInfo};
+use kvorum_api::{FinalizeResponse, LeaderResponse, UpdateMemberResponse};
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
@@ -12,11 +13,6 @@ use crate::credentials::AuthScope;
 use crate::item::without_defaults;
 use crate::request::{ApiRequest, Effect};
 use crate::{Client, Error};
-
-#[derive(Debug, Deserialize)]
-struct TransferBody {
-    leader_id: u64,
-}
 
 #[derive(Debug, Deserialize)]
 struct AddMemberBody {
@@ -65,13 +61,9 @@ impl Client {
     /// Returns why the update is still pending, or `None` if it is complete. It stays pending until the
     /// member runs at the new address.
     pub async fn update_member(&self, id: u64, addr: &str) -> Result<Option<String>, Error> {
-        #[derive(Deserialize)]
-        struct Moved {
-            pending: Option<String>,
-        }
         let request =
             management_request(Method::PATCH, format!("/v1/members/{id}")).json(&json!({ "addr": addr }));
-        self.execute(&request).await?.json().map(|moved: Moved| moved.pending)
+        self.execute(&request).await?.json().map(|moved: UpdateMemberResponse| moved.pending)
     }
 
     /// Removes a member. `force` overrides the cluster's safety check.
@@ -100,14 +92,14 @@ impl Client {
     pub async fn switchover(&self, voters: &[u64]) -> Result<u64, Error> {
         let request =
             management_request(Method::POST, "/v1/members/switchover").json(&json!({ "voters": voters }));
-        self.execute(&request).await?.json().map(|done: TransferBody| done.leader_id)
+        self.execute(&request).await?.json().map(|done: LeaderResponse| done.leader_id)
     }
 
     /// Transfers leadership to `to`, or else to the healthy voter of the highest priority, and returns the new leader.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<u64, Error> {
         let body = to.map_or_else(|| json!({}), |to| json!({ "to": to }));
         let request = management_request(Method::POST, "/v1/leader/transfer").json(&body);
-        self.execute(&request).await?.json().map(|done: TransferBody| done.leader_id)
+        self.execute(&request).await?.json().map(|done: LeaderResponse| done.leader_id)
     }
 
     /// Raises the feature level to the highest that all members support, and returns it. Nodes can then no longer be
@@ -116,12 +108,8 @@ impl Client {
     /// # Errors
     /// `Api` with code `upgrade_incomplete` if a member does not respond or has not been upgraded.
     pub async fn finalize_upgrade(&self) -> Result<u8, Error> {
-        #[derive(Deserialize)]
-        struct Finalized {
-            feature_level: u8,
-        }
         let request = management_request(Method::POST, "/v1/upgrade/finalize");
-        self.execute(&request).await?.json().map(|done: Finalized| done.feature_level)
+        self.execute(&request).await?.json().map(|done: FinalizeResponse| done.feature_level)
     }
 
     /// Builds a snapshot on the responding node and purges the log that it covers.

@@ -1,8 +1,8 @@
 //! Compaction of old revisions, and the revision bump after a restore.
 
 use crate::Compacted;
+use kvorum_api::BumpResponse;
 use reqwest::Method;
-use serde::Deserialize;
 use serde_json::json;
 
 use crate::item::without_defaults;
@@ -29,12 +29,6 @@ impl Client {
     }
 }
 
-/// The response to a revision bump.
-#[derive(Debug, Deserialize)]
-struct BumpBody {
-    revision: i64,
-}
-
 impl Client {
     /// Advances the revision to at least `revision` and compacts everything before it. Use this on a restored
     /// store whose clients remember later revisions: they then get a `compacted` error. Returns the store's
@@ -45,7 +39,7 @@ impl Client {
     pub async fn bump_revision(&self, revision: i64) -> Result<i64, Error> {
         let request = ApiRequest::keyed(Method::POST, "/v1/bump-revision");
         let response = self.execute(&request.json(&json!({ "revision": revision }))).await?;
-        Ok(response.json::<BumpBody>()?.revision)
+        Ok(response.json::<BumpResponse>()?.revision)
     }
 }
 

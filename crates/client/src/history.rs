@@ -3,6 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use kvorum_api::{OldestRevision, RevisionTimeResponse};
 use reqwest::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 
@@ -168,7 +169,7 @@ impl Client {
         name: &str,
         value: impl ToString,
         cluster: Option<&HeaderValue>,
-    ) -> Result<RevisionTimeBody, Error> {
+    ) -> Result<RevisionTimeResponse, Error> {
         let mut request = ApiRequest::read("/v1/revision").parameter(name, Some(value));
         if let Some(cluster) = cluster {
             request = request.header(CLUSTER, cluster.clone());
@@ -195,7 +196,7 @@ fn majority_revision(reports: &[(u64, (i64, i64))]) -> RevisionLookup {
 }
 
 /// Builds the result for a time that no member knows, with the oldest point that any of them does.
-fn unknown(oldest_samples: &[OldestBody]) -> RevisionLookup {
+fn unknown(oldest_samples: &[OldestRevision]) -> RevisionLookup {
     let known = oldest_samples.iter().filter_map(|sample| sample.revision.zip(sample.time_ms));
     let began_empty = !oldest_samples.is_empty() && oldest_samples.iter().all(|sample| sample.began_empty);
     RevisionLookup::Unknown { oldest: known.min_by_key(|(_, time_ms)| *time_ms), began_empty }
@@ -206,20 +207,6 @@ fn client_addr(status: &NodeStatus) -> Option<String> {
     let (host, _) = status.addr.rsplit_once(':')?;
     let (_, port) = status.http_addr.rsplit_once(':')?;
     Some(format!("{host}:{port}"))
-}
-
-#[derive(Debug, Deserialize)]
-struct RevisionTimeBody {
-    revision: Option<i64>,
-    time_ms: Option<u64>,
-    oldest: Option<OldestBody>,
-}
-
-#[derive(Debug, Deserialize)]
-struct OldestBody {
-    revision: Option<i64>,
-    time_ms: Option<u64>,
-    began_empty: bool,
 }
 
 #[derive(Debug, Deserialize)]

@@ -36,7 +36,6 @@ mod watch;
 
 pub use auth::{AuthStatus, Permission, PermissionType};
 pub use backup::Backup;
-pub use batch::BatchResponse;
 pub use builder::{Builder, Client, DEFAULT_TIMEOUT};
 pub use changes::{ChangedKeys, Changes, ChangesOptions};
 pub use error::{Error, UnavailableCause};
@@ -47,13 +46,13 @@ pub use kv::{Condition, Consistency, DeleteOptions, Found, GetOptions, PutOption
 #[doc(inline)]
 pub use kvorum_api::{
     Advice, AlarmsResponse as Alarms, ArchivePoint, ArchiveWindow, ArchiverStatus,
-    BackupStatus as ArchiveStatus, CanResponse as PermissionCheck, ClusterStatus as Members,
-    CompactResponse as Compacted, ConfigCheck, CountResponse as Count, DeleteResponse as Deleted,
-    DisarmResponse as Disarmed, DiskUsage, LeaseTtlResponse as Lease, LeasesResponse as Leases,
-    LogPosition as LogId, MemberBackupError as BackupError, MemberRole, MemberStatus as Member, Mismatch,
-    NodeRole, PutResponse as Written, RaisedAlarm as Alarm, RevokeResponse as Revoked, SecurityWarning,
-    SettingValue, Severity, SnapshotInfo as Snapshot, Status as NodeStatus, TestRestore,
-    VersionResponse as VersionInfo,
+    BackupStatus as ArchiveStatus, BatchResponse, CanResponse as PermissionCheck, ClusterStatus as Members,
+    CompactResponse as Compacted, CompareOperator as Relation, ConfigCheck, CountResponse as Count,
+    DeleteResponse as Deleted, DisarmResponse as Disarmed, DiskUsage, LeaseTtlResponse as Lease,
+    LeasesResponse as Leases, LogPosition as LogId, MemberBackupError as BackupError, MemberRole,
+    MemberStatus as Member, Mismatch, NodeRole, PutResponse as Written, RaisedAlarm as Alarm,
+    RevokeResponse as Revoked, SecurityWarning, SettingValue, Severity, SnapshotInfo as Snapshot,
+    SortTarget as SortBy, Status as NodeStatus, TestRestore, VersionResponse as VersionInfo,
 };
 pub use kvorum_client_tls::{Tls, TlsFault};
 pub use lease::LeaseStatus;
@@ -63,8 +62,6 @@ pub use quota::Quota;
 pub use range::Range;
 pub use session::Session;
 pub use slow_requests::{SlowRequest, SlowRequests};
-pub use txn::{
-    Compare, Get, Operation, OperationResult, Put, Relation, SortBy, Target, Txn, TxnOptions, TxnResponse,
-};
+pub use txn::{Compare, Get, Operation, OperationResult, Put, Target, Txn, TxnOptions, TxnResponse};
 pub use usage::{Usage, UsageEntry, UsageOptions, UsagePage};
 pub use watch::{Event, EventKind, Watch, WatchMessage, WatchOptions};

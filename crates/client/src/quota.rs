@@ -1,6 +1,7 @@
 //! Quotas, which limit the total size of the keys under a prefix.
 
 use bytes::Bytes;
+use kvorum_api::RemoveQuotaResponse;
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
@@ -52,11 +53,6 @@ struct ListQuotasBody {
     quotas: Vec<QuotaBody>,
 }
 
-#[derive(Debug, Deserialize)]
-struct RemovedBody {
-    deleted: u64,
-}
-
 impl Client {
     /// Returns the quotas whose keys the caller may read, ordered by prefix.
     pub async fn quotas(&self) -> Result<Vec<Quota>, Error> {
@@ -83,7 +79,7 @@ impl Client {
     pub async fn remove_quota(&self, prefix: impl AsRef<[u8]>) -> Result<bool, Error> {
         let request = ApiRequest::keyed(Method::DELETE, path(prefix.as_ref())?);
         let response = self.execute(&request.with_scope(AuthScope::Management)).await?;
-        Ok(response.json::<RemovedBody>()?.deleted > 0)
+        Ok(response.json::<RemoveQuotaResponse>()?.deleted > 0)
     }
 }
 

@@ -8,8 +8,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use kvorum_api::StampResponse;
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
-use serde::Deserialize;
 
 use crate::endpoint::Endpoint;
 use crate::request::{ApiRequest, Attempt, FromResponse, Reply};
@@ -49,11 +49,6 @@ impl StampCache {
         // The value is only ever replaced whole, so poisoning is harmless.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-#[derive(Deserialize)]
-struct StampBody {
-    stamp: String,
 }
 
 impl Client {
@@ -103,7 +98,7 @@ impl Client {
     ) -> Result<Option<HeaderValue>, (Error, Option<Duration>)> {
         let request = ApiRequest::read("/v1/stamp");
         let stamp = match self.attempt::<Reply>(&request, endpoint, limit(&request)).await {
-            Attempt::Done(reply) => reply.json::<StampBody>().ok().map(|body| body.stamp),
+            Attempt::Done(reply) => reply.json::<StampResponse>().ok().map(|body| body.stamp),
             // If the node rejects this client altogether, the write gets the more useful error.
             Attempt::Final(_) => None,
             // To the caller of a write, a timeout would mean that the operation is still running.

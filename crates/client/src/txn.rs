@@ -3,8 +3,9 @@
 //! The client only builds a [`Txn`]; the cluster validates it. A compare that is false is not an error.
 
 use bytes::Bytes;
+use kvorum_api::{CompareOperator as Relation, SortTarget as SortBy};
 use reqwest::Method;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::error::protocol_error;
@@ -13,23 +14,6 @@ use crate::request::{ApiRequest, Effect};
 use crate::{Client, Consistency, Error, Item, Range};
 
 const PATH: &str = "/v1/txn";
-
-/// A comparison operator, with the key's property on the left.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub enum Relation {
-    /// Equal to the operand.
-    #[serde(rename = "=")]
-    Equal,
-    /// Not equal to the operand.
-    #[serde(rename = "!=")]
-    NotEqual,
-    /// Greater than the operand.
-    #[serde(rename = ">")]
-    Greater,
-    /// Less than the operand.
-    #[serde(rename = "<")]
-    Less,
-}
 
 /// The property of a key that is compared, and the operand.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,22 +107,6 @@ pub struct Get {
     pub sort_by: Option<SortBy>,
     /// Sorts in descending order.
     pub descending: bool,
-}
-
-/// The field to sort items by.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum SortBy {
-    /// The key.
-    Key,
-    /// Number of writes since the key was created.
-    Version,
-    /// The revision at which it was created.
-    CreateRevision,
-    /// The revision of its last write.
-    ModRevision,
-    /// The value.
-    Value,
 }
 
 /// One operation of a transaction.

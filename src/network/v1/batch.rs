@@ -9,7 +9,8 @@ use std::iter::Peekable;
 
 use actix_web::HttpResponse;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use kvorum_api::BatchResponse;
+use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::op_json::{DeleteBody, PutBody};
@@ -47,17 +48,6 @@ pub(in crate::network) struct BatchOp {
     put: Option<Box<PutBody>>,
     /// Deletes keys.
     delete: Option<Box<DeleteBody>>,
-}
-
-/// The result of a batch.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct BatchResponse {
-    /// The store's revision after the batch.
-    revision: i64,
-    /// The number of operations, all of which were executed.
-    operations: usize,
-    /// The number of transactions used.
-    transactions: usize,
 }
 
 impl BatchOp {
@@ -168,9 +158,9 @@ pub(in crate::network) async fn batch(mut ctx: HttpRequestContext) -> Result<Htt
         (revision, _) = done.map_err(|error| failed(completed, error))?;
         completed += count;
         // The transaction of an empty batch only reads the revision.
-        transactions += usize::from(count > 0);
+        transactions += u64::from(count > 0);
     }
-    Ok(HttpResponse::Ok().json(BatchResponse { revision, operations: total, transactions }))
+    Ok(HttpResponse::Ok().json(BatchResponse { revision, operations: total as u64, transactions }))
 }
 
 /// Splits the operations into transactions. Returns at least one, which may be empty.

@@ -1,8 +1,8 @@
 //! `/v1/compact` and `/v1/bump-revision`: discard MVCC history.
 
 use actix_web::HttpResponse;
-use kvorum_api::CompactResponse;
-use serde::{Deserialize, Serialize};
+use kvorum_api::{BumpResponse, CompactResponse};
+use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::stamps::RetryHeaders;
@@ -55,13 +55,6 @@ pub(in crate::network) async fn compact(mut ctx: HttpRequestContext) -> Result<H
 pub(in crate::network) struct BumpBody {
     /// Target revision: higher than any revision that a client may have seen, and at most 2^52.
     #[schema(minimum = 1, example = 1_000_000_100)]
-    revision: i64,
-}
-
-/// Result of a revision bump.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct BumpResponse {
-    /// Current store revision.
     revision: i64,
 }
 

@@ -1,6 +1,7 @@
 //! `/v1/history`: the versions of a key. `/v1/revision`: maps between revisions and wall-clock time.
 
 use actix_web::HttpResponse;
+use kvorum_api::{OldestRevision, RevisionTimeResponse};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -102,29 +103,6 @@ pub(in crate::network) struct HistoryResponse<'a> {
     versions: Vec<KeyVersionItem<'a>>,
     /// Whether earlier versions exist. To get them, pass the last revision of this page as `before`.
     more: bool,
-}
-
-/// A revision and the corresponding time.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct RevisionTimeResponse {
-    /// The revision; null if the node's records do not go back to the requested time.
-    revision: Option<i64>,
-    /// Earliest time at which the node is known to have had the revision, in Unix milliseconds.
-    time_ms: Option<u64>,
-    /// How far back the node's records go. Present only if `revision` is null.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    oldest: Option<OldestRevision>,
-}
-
-/// The oldest point in time that the node has recorded and can still read.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct OldestRevision {
-    /// Its revision; null if there is none yet.
-    revision: Option<i64>,
-    /// Its time, in Unix milliseconds.
-    time_ms: Option<u64>,
-    /// Whether the cluster started empty, at revision 1, and has never been compacted.
-    began_empty: bool,
 }
 
 /// Get the history of a key.

@@ -2,6 +2,7 @@
 
 use actix_web::HttpResponse;
 use bytes::Bytes;
+use kvorum_api::RemoveQuotaResponse;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -81,15 +82,6 @@ pub(in crate::network) struct QuotasResponse<'a> {
     revision: i64,
     /// The quotas, in prefix order.
     quotas: Vec<QuotaItem<'a>>,
-}
-
-/// Result of removing a quota.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct RemoveQuotaResponse {
-    /// Current store revision.
-    revision: i64,
-    /// Number of quotas removed: 1, or 0 if this exact prefix had none.
-    deleted: u64,
 }
 
 fn quota_response((revision, quota): (i64, Quota), prefix: &Bytes) -> HttpResponse {

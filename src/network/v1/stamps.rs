@@ -7,22 +7,14 @@ use std::rc::Rc;
 
 use actix_web::http::header::{self, HeaderName, HeaderValue};
 use actix_web::{HttpRequest, HttpResponse};
-use serde::Serialize;
-use utoipa::{IntoParams, ToSchema};
+use kvorum_api::StampResponse;
+use utoipa::IntoParams;
 
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::request::{PublicRequest, Shared};
 use crate::service::stamps::STAMP_HEADER;
 
 const STAMP: HeaderName = HeaderName::from_static(STAMP_HEADER);
-
-/// A stamp for writes with an idempotency key.
-#[derive(Serialize, ToSchema)]
-pub(in crate::network) struct StampResponse {
-    /// The opaque value for `X-Kvorum-Stamp`.
-    #[schema(example = "5f0c2a9e41d7b386-1042")]
-    stamp: String,
-}
 
 /// The headers that make a write safe to retry, for the `OpenAPI` document.
 #[derive(IntoParams)]

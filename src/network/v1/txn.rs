@@ -5,6 +5,7 @@
 //! validated by the service layer, which all APIs share.
 
 use actix_web::HttpResponse;
+use kvorum_api::{CompareOperator, SortTarget};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -71,23 +72,6 @@ pub(in crate::network) enum CompareTarget {
     Lease,
 }
 
-/// A comparison operator.
-#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
-pub(in crate::network) enum CompareOperator {
-    /// Equal.
-    #[serde(rename = "=")]
-    Equal,
-    /// Not equal.
-    #[serde(rename = "!=")]
-    NotEqual,
-    /// The key's attribute is greater than the operand.
-    #[serde(rename = ">")]
-    Greater,
-    /// The key's attribute is less than the operand.
-    #[serde(rename = "<")]
-    Less,
-}
-
 /// One operation. Exactly one field must be set.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -124,22 +108,6 @@ object_with_keys! {
         #[serde(default)]
         descending: bool,
     }
-}
-
-/// The attribute to sort by.
-#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(in crate::network) enum SortTarget {
-    /// The key.
-    Key,
-    /// The number of writes since it was created.
-    Version,
-    /// The revision that created it.
-    CreateRevision,
-    /// The revision that last modified it.
-    ModRevision,
-    /// The value.
-    Value,
 }
 
 impl TxnBody {
