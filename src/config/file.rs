@@ -47,7 +47,6 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
         &mut options.peer_key_file,
         &mut options.peer_trusted_ca_file,
         &mut options.peer_client_crl_file,
-        &mut options.peer_crl_file,
         &mut options.archive_key_file,
     ] {
         *file = file.take().map(|file| path.with_file_name("").join(file));

@@ -302,11 +302,6 @@ fn effective(args: ServeArgs, rust_log: Option<String>) -> Result<Options, Confi
         file.cluster_secret = None;
         file.cluster_secret_file = None;
     }
-    // The same goes for the two names of the peer CRL file.
-    if overrides.peer_client_crl_file.is_some() || overrides.peer_crl_file.is_some() {
-        file.peer_client_crl_file = None;
-        file.peer_crl_file = None;
-    }
     let given = overrides.or(file).or(args.defaults);
     let for_host = Host::detect().defaults(given.max_request_bytes);
     let options = given.or(for_host).or(Options::defaults());

@@ -205,10 +205,6 @@ options! {
     #[arg(env = "KVORUM_PEER_CLIENT_CRL_FILE", value_name = "FILE", help_heading = TLS)]
     peer_client_crl_file: PathBuf = None;
 
-    /// etcd's name for `peer_client_crl_file`
-    #[arg(env = "KVORUM_PEER_CRL_FILE", value_name = "FILE", help_heading = TLS)]
-    peer_crl_file: PathBuf = None;
-
     /// Comma-separated common names, one of which a peer certificate must have
     #[arg(env = "KVORUM_PEER_CERT_ALLOWED_CN", value_name = "NAME,…", value_delimiter = ',', help_heading = TLS)]
     peer_cert_allowed_cn: Vec<String> = None;

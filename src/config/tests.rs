@@ -412,10 +412,9 @@ fn tls_option_errors_name_missing_prerequisite() {
         (&["--peer-trusted-ca-file", "/ca"], "peer_trusted_ca_file is set: it needs TLS between nodes"),
         (&["--peer-auto-tls", "--peer-trusted-ca-file", "/ca"], "no CA signs"),
         (
-            &["--peer-auto-tls", "--peer-crl-file", "/r"],
-            "peer_crl_file is set: it applies to peer certificates",
+            &["--peer-auto-tls", "--peer-client-crl-file", "/r"],
+            "peer_client_crl_file is set: it applies to peer certificates",
         ),
-        (&["--peer-crl-file", "/r"], "peer_crl_file is set: it needs TLS between nodes"),
         (&["--peer-client-crl-file", "/r"], "peer_client_crl_file is set: it needs TLS between nodes"),
         (&["--self-signed-cert-validity", "0"], "self_signed_cert_validity is 0: must be from 1 to 100"),
     ] {
@@ -426,7 +425,7 @@ fn tls_option_errors_name_missing_prerequisite() {
         (&["--client-cert-auth"][..], "set trusted_ca_file"),
         (&["--client-crl-file", "/r"], "set trusted_ca_file"),
         (&["--peer-client-cert-auth"], "set peer_trusted_ca_file"),
-        (&["--peer-crl-file", "/r"], "set peer_trusted_ca_file"),
+        (&["--peer-client-crl-file", "/r"], "set peer_trusted_ca_file"),
         (&["--peer-cert-allowed-cn", "kv"], "set peer_trusted_ca_file"),
         (
             &[
@@ -443,23 +442,6 @@ fn tls_option_errors_name_missing_prerequisite() {
         let message = load_error(&[&tls[..], flags].concat());
         assert!(message.contains(expected), "{message}");
     }
-}
-
-#[test]
-fn peer_crl_aliases_are_equivalent_and_exclusive() {
-    let tls = ["--peer-cert-file", "/c", "--peer-key-file", "/k", "--peer-trusted-ca-file", "/ca"];
-    let list = |flags: &[&str]| load(&[&tls[..], flags].concat()).expect("valid").security.tls.peers.crl_file;
-    let names = ["peer_client_crl_file", "peer_crl_file"];
-    for name in names {
-        let (_dir, path) = file(&format!("{name} = \"/of-the-file\"\n"));
-        assert_eq!(list(&["--config", &path]), Some("/of-the-file".into()), "{name}");
-        for flag in names.map(|name| format!("--{}", name.replace('_', "-"))) {
-            assert_eq!(list(&["--config", &path, &flag, "/r"]), Some("/r".into()), "{flag} over {name}");
-        }
-    }
-    let both = [&tls[..], &["--peer-client-crl-file", "/a", "--peer-crl-file", "/b"]].concat();
-    let message = load_error(&both);
-    assert!(message.contains("peer_crl_file is /b: peer_client_crl_file is set too"), "{message}");
 }
 
 #[test]

@@ -135,18 +135,10 @@ fn clients(options: &Options) -> Result<TlsSide, ConfigError> {
 /// covers both.
 fn peers(options: &Options, clients: Option<&TlsSide>) -> Result<TlsSide, ConfigError> {
     let (cert, key) = (named!(options.peer_cert_file), named!(options.peer_key_file));
-    let (crl_option, crl_file) = match (&options.peer_client_crl_file, &options.peer_crl_file) {
-        (Some(_), Some(path)) => {
-            let requirement = "peer_client_crl_file is set too, which is an alias; set one of the two";
-            return Err(ConfigError::value("peer_crl_file", path.display(), requirement));
-        }
-        (None, Some(path)) => ("peer_crl_file", Some(path)),
-        (path, None) => ("peer_client_crl_file", path.as_ref()),
-    };
     let mut side = TlsSide {
         identity: TlsIdentity::from_options(cert, key, options.peer_auto_tls)?,
         trusted_ca_file: options.peer_trusted_ca_file.clone(),
-        crl_file: crl_file.cloned(),
+        crl_file: options.peer_client_crl_file.clone(),
         cert_auth: false,
         allowed_cns: options.peer_cert_allowed_cn.clone().unwrap_or_default(),
         allowed_hostnames: options.peer_cert_allowed_hostname.clone().unwrap_or_default(),
@@ -168,7 +160,7 @@ fn peers(options: &Options, clients: Option<&TlsSide>) -> Result<TlsSide, Config
         ("peer_client_cert_auth", options.peer_client_cert_auth == Some(true)),
         ("peer_cert_allowed_cn", !side.allowed_cns.is_empty()),
         ("peer_cert_allowed_hostname", !side.allowed_hostnames.is_empty()),
-        (crl_option, side.crl_file.is_some()),
+        ("peer_client_crl_file", side.crl_file.is_some()),
     ];
     if !side.is_enabled() {
         let all = dependent.into_iter().chain([("peer_trusted_ca_file", side.trusted_ca_file.is_some())]);

@@ -150,7 +150,7 @@ pub(super) fn add_peer_tls(
     options.peer_auto_tls = Some(auto_tls);
     options.peer_trusted_ca_file = trusted_ca_file(values, "peer-", notes)?;
     options.peer_client_cert_auth = values.boolean("peer-client-cert-auth");
-    options.peer_crl_file = values.path("peer-crl-file");
+    options.peer_client_crl_file = values.path("peer-crl-file");
     (options.peer_cert_allowed_cn, options.peer_cert_allowed_hostname) = (names, hosts);
     Ok(())
 }

@@ -29,7 +29,7 @@ const TAIL_LINES: usize = 15;
 
 /// Settings that must not be inherited from the environment: per-node ones, and those that would override the
 /// requested TLS setup.
-const NON_INHERITED_VARS: [&str; 24] = [
+const NON_INHERITED_VARS: [&str; 23] = [
     "KVORUM_PEER_ADDR",
     "KVORUM_ADVERTISE_ADDR",
     "KVORUM_GRPC_ADDR",
@@ -50,7 +50,6 @@ const NON_INHERITED_VARS: [&str; 24] = [
     "KVORUM_PEER_CERT_ALLOWED_CN",
     "KVORUM_PEER_CERT_ALLOWED_HOSTNAME",
     "KVORUM_PEER_CLIENT_CRL_FILE",
-    "KVORUM_PEER_CRL_FILE",
     "KVORUM_PEER_AUTO_TLS",
     "KVORUM_ALLOW_PLAINTEXT",
     "KVORUM_PEER_ALLOW_PLAINTEXT",

@@ -67,7 +67,7 @@ impl Certificates {
             ("peer-cert-file", &certificate),
             ("peer-key-file", &key),
             ("peer-trusted-ca-file", &ca),
-            ("peer-crl-file", CRL_FILE),
+            ("peer-client-crl-file", CRL_FILE),
         ];
         let path = |file: &str| self.dir.join(file).to_string_lossy().into_owned();
         Ok(files.map(|(flag, file)| (flag.to_owned(), path(file))).into())
