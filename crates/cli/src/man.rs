@@ -3,7 +3,7 @@
 //! Each page is the `--help` text rendered as roff, so there is only one text to maintain.
 
 use std::fs;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::PathBuf;
 
 use clap::Command;
@@ -51,11 +51,10 @@ fn name(command: &Command) -> &str {
     command.get_display_name().unwrap_or_else(|| command.get_name())
 }
 
-fn page(command: &Command) -> io::Result<Vec<u8>> {
+fn page(command: &Command) -> io::Result<String> {
     let mut page = Vec::new();
-    // `clap_mangen` would reflow the examples and exit codes, so `write_after_help` renders those.
-    let options = command.clone().after_help(None).after_long_help(None);
-    let options = options.mut_subcommands(|sub| if sub.get_name() == "help" { sub.hide(true) } else { sub });
+    let options =
+        command.clone().mut_subcommands(|sub| if sub.get_name() == "help" { sub.hide(true) } else { sub });
     Man::new(options)
         .title(name(command).to_uppercase())
         // An empty date needs quotes, or the later fields of the title line shift.
@@ -63,51 +62,16 @@ fn page(command: &Command) -> io::Result<Vec<u8>> {
         .source(concat!("Kvorum ", env!("CARGO_PKG_VERSION")))
         .manual("Kvorum")
         .render(&mut page)?;
-    let after_help = command.get_after_long_help().or_else(|| command.get_after_help());
-    write_after_help(&mut page, &after_help.map(ToString::to_string).unwrap_or_default())?;
-    Ok(page)
-}
-
-/// Renders the text after the options: titles become headings, and indented lines are kept verbatim.
-fn write_after_help(page: &mut Vec<u8>, text: &str) -> io::Result<()> {
-    let (mut is_indented, mut follows_gap) = (false, true);
-    for line in text.lines() {
-        if line.is_empty() {
-            follows_gap = true;
-            continue;
-        }
-        if line.starts_with(' ') != is_indented {
-            is_indented = !is_indented;
-            writeln!(page, "{}", if is_indented { ".nf" } else { ".fi" })?;
-        }
-        let title = line.strip_suffix(':').filter(|title| ["Examples", "Exit codes"].contains(title));
-        if let Some(title) = title {
-            writeln!(page, ".SH {}", title.to_uppercase())?;
-        } else {
-            writeln!(page, "{}{}", if follows_gap { ".PP\n" } else { "" }, escape_roff(line))?;
-        }
-        follows_gap = false;
-    }
-    if is_indented { writeln!(page, ".fi") } else { Ok(()) }
-}
-
-/// Escapes `text` for roff. Quotes and dashes stay ASCII, so that examples can be pasted into a shell.
-fn escape_roff(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len() + 16);
-    for character in text.chars() {
-        match character {
-            '\\' => escaped.push_str("\\e"),
-            '-' => escaped.push_str("\\-"),
-            '\'' => escaped.push_str("\\(aq"),
-            '`' => escaped.push_str("\\(ga"),
-            '^' => escaped.push_str("\\(ha"),
-            '~' => escaped.push_str("\\(ti"),
-            // A leading dot would start a roff request.
-            '.' if escaped.is_empty() => escaped.push_str("\\&."),
-            other => escaped.push(other),
-        }
-    }
-    escaped
+    // Roff would typeset these, and the examples could not be pasted into a shell.
+    let page =
+        String::from_utf8_lossy(&page).replace('`', "\\(ga").replace('^', "\\(ha").replace('~', "\\(ti");
+    let Some((options, extra)) = page.split_once(".SH EXTRA\n") else { return Ok(page) };
+    let lines = extra.lines().map(|line| match line {
+        "Examples:" | "Exit codes:" => format!(".SH {}\n", line.trim_end_matches(':').to_uppercase()),
+        _ if line.starts_with(' ') => format!(".nf\n{line}\n.fi\n"),
+        _ => format!("{line}\n"),
+    });
+    Ok(format!("{options}.PP\n{}", lines.collect::<String>()))
 }
 
 #[cfg(test)]
@@ -144,18 +108,17 @@ mod tests {
     fn page_matches_help_and_keeps_examples_verbatim() {
         let mut root = command();
         root.build();
-        let page = String::from_utf8(page(root.find_subcommand("add").unwrap()).unwrap()).unwrap();
+        let page = page(root.find_subcommand("add").unwrap()).unwrap();
         for part in [
             ".TH KVORUM-ADD 1 \"\" \"Kvorum ",
             ".SH NAME\nkvorum\\-add \\- Add a member\n.SH SYNOPSIS\n\\fBkvorum add\\fR ",
             "\nIts id\n",
             " [default: voter]\nIts role\n",
             ".SH TIME\n.TP\n\\fB\\-\\-late\\fR\nWaits\n",
-            ".SH EXAMPLES\n.nf\n  kvorum add \\(aqa b\\(aq \\(ti/c\n  .hidden\n.fi\n.PP\nOne at a time,\n",
-            "\nplease.\n.SH EXIT CODES\n.nf\n  0  done\n.fi\n",
+            ".SH EXAMPLES\n.nf\n  kvorum add \\*(Aqa b\\*(Aq \\(ti/c\n.fi\n.nf\n  .hidden\n.fi\n\nOne at a time,\n",
+            "\nplease.\n\n.SH EXIT CODES\n.nf\n  0  done\n.fi\n",
         ] {
             assert!(page.contains(part), "{part}\n---\n{page}");
         }
-        assert_eq!(escape_roff(".de \\n"), "\\&.de \\en");
     }
 }
