@@ -151,7 +151,7 @@ start() {
 # replace NODE SERVER: restarts a node with another binary. Meanwhile the others keep writing and purge their logs,
 # so most nodes have to catch up by snapshot, some from the other release.
 replace() {
-    stop "$1" && await_progress && "$NEW" snapshot --endpoints "$(http $(($1 + 1))),$(http $(($1 + 2)))" && start "$1" "$2"
+    stop "$1" && await_progress && "$NEW" raft-snapshot --endpoints "$(http $(($1 + 1))),$(http $(($1 + 2)))" && start "$1" "$2"
 }
 
 # replace_all SERVER NODE...: followers first, the leader last.

@@ -75,7 +75,7 @@ kv auth enable --new-password fixture --allow-unauthenticated-peers
 kv put authored value --user root:fixture
 kv auth disable --user root:fixture
 # Later writes are only in the Raft log, so that both the snapshot and the log have content.
-kv snapshot
+kv raft-snapshot
 for value in $(seq 21 40); do kv put versions "$value"; done
 kv txn --then put a 1 --then put b 2 --then del large
 kv put large --file "$work/large"

@@ -1,4 +1,4 @@
-//! `member`, `leader`, `upgrade`, `snapshot` and `init`.
+//! `member`, `leader`, `upgrade`, `raft-snapshot` and `init`.
 
 mod replace;
 
@@ -68,8 +68,8 @@ upgrade, so that any node can be rolled back. This command enables the new forma
 undone. All members must be running the new release. It does nothing if the formats are the same."
 );
 pub(crate) const SNAPSHOT_HELP: &str = help!(
-    "  kvorum snapshot
-  kvorum snapshot --endpoints 10.0.0.1:21001,10.0.0.2:21001
+    "  kvorum raft-snapshot
+  kvorum raft-snapshot --endpoints 10.0.0.1:21001,10.0.0.2:21001
 
 Builds a snapshot on every node in --endpoints, one at a time. Nodes do this
 automatically; the command forces it now. It is not a backup: see `kvorum backup create`,
@@ -204,7 +204,7 @@ impl UpgradeAction {
     }
 }
 
-/// Arguments of `snapshot`.
+/// Arguments of `raft-snapshot`.
 #[derive(Debug, Args)]
 pub struct SnapshotArgs {
     #[command(flatten)]

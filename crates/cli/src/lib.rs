@@ -187,7 +187,7 @@ pub enum Command {
     Cert(Box<CertArgs>),
     /// Trigger a Raft snapshot on nodes and purge their logs up to it
     #[command(after_help = cluster::SNAPSHOT_HELP)]
-    Snapshot(Box<SnapshotArgs>),
+    RaftSnapshot(Box<SnapshotArgs>),
     /// Generate a directory for each node of a new cluster, with TLS, a secret and authentication
     #[command(after_help = setup::HELP)]
     Setup(Box<SetupArgs>),
@@ -252,7 +252,7 @@ impl Command {
             Self::Auth(action) => action.client(),
             Self::User(action) => action.client(),
             Self::Role(action) => action.client(),
-            Self::Snapshot(args) => &args.client,
+            Self::RaftSnapshot(args) => &args.client,
             Self::Init(args) => &args.client,
             Self::Cert(args) => return (None, args.format()),
             Self::Setup(args) => return (None, args.output.format),
@@ -363,7 +363,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::User(action) => user::user(*action, io).await,
         Command::Role(action) => role::role(*action, io).await,
         Command::Cert(args) => cert::cert(*args, io),
-        Command::Snapshot(args) => cluster::snapshot(*args, io).await,
+        Command::RaftSnapshot(args) => cluster::snapshot(*args, io).await,
         Command::Setup(args) => setup::setup(*args, io),
         Command::Init(args) => cluster::init(*args, io).await,
         Command::Completions(args) => completions(&args, root(), io),

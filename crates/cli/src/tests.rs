@@ -121,7 +121,7 @@ const DOCUMENTED: &[&str] = &[
     "cert revoke a --out d",
     "leader transfer",
     "leader transfer 2",
-    "snapshot",
+    "raft-snapshot",
     "init",
     "init 1=a:1 2=b:1",
     "local --tls",
@@ -246,7 +246,7 @@ async fn completions_cover_all_commands() {
     let command = parse(&["completions", "bash"]).unwrap();
     let exit = run_with(command, Root::command, &mut captured.io()).await;
     assert_eq!(exit, Exit::Done);
-    assert!(captured.out().contains("_kvorum") && captured.out().contains("snapshot"));
+    assert!(captured.out().contains("_kvorum") && captured.out().contains("raft-snapshot"));
 }
 
 #[tokio::test]

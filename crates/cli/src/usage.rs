@@ -16,7 +16,16 @@ const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Run a cluster",
         &[
-            "status", "du", "slow", "member", "leader", "upgrade", "alarm", "quota", "compact", "snapshot",
+            "status",
+            "du",
+            "slow",
+            "member",
+            "leader",
+            "upgrade",
+            "alarm",
+            "quota",
+            "compact",
+            "raft-snapshot",
             "init",
         ],
     ),
@@ -37,7 +46,7 @@ const TIMEOUTS: [(&[&str], &str, &str); 7] = [
     (&["watch", "lock", "elect", "import"], "each request may take", "1m"),
     (&["member add", "member replace"], "the command may take", "5m"),
     (&["member switchover"], "the command may take", "30s"),
-    (&["snapshot"], "each node may take", "5m"),
+    (&["raft-snapshot"], "each node may take", "5m"),
     (&["lease keep-alive"], "the first renewal may take", "10s"),
     (&["backup create"], "a node may take to start sending", "1m"),
 ];
@@ -60,7 +69,11 @@ const SERVE_SHORT_HELP: [&str; 8] =
     ["config", "id", "data-dir", "http-addr", "grpc-addr", "peer-addr", "join", "cluster-secret-file"];
 
 /// Commands of etcdctl that cannot be translated, mostly because its IDs are hexadecimal, and what to use instead.
-const ETCDCTL_HINTS: [(&[&str], &str); 3] = [
+const ETCDCTL_HINTS: [(&[&str], &str); 4] = [
+    (
+        &["snapshot"],
+        "use `kvorum backup create FILE` or `kvorum restore`; `kvorum raft-snapshot` makes no backup",
+    ),
     (&["defrag"], "nodes defragment themselves after `kvorum compact`; `etcdctl defrag` forces it"),
     (&["move-leader"], "use `kvorum leader transfer ID`, with the decimal ID from `kvorum status`"),
     (&["lease", "timetolive"], "use `kvorum lease show ID`; `kvorum lease list` shows the IDs"),
@@ -272,6 +285,8 @@ mod tests {
         assert!(matches!(parsed("snapshot save file").unwrap().command, crate::Command::Backup(_)));
         for (line, hint) in [
             ("defrag", "compact"),
+            ("snapshot", "backup create"),
+            ("snapshot restore file", "restore"),
             ("--json move-leader 2", "leader transfer"),
             ("lease timetolive 7", "lease show"),
         ] {

@@ -118,11 +118,11 @@ async fn missing_secret_error_has_hint() {
 #[tokio::test]
 async fn snapshot_lists_result_per_endpoint() {
     let body = r#"{"snapshot_id":"s-1","log_id":{"term":1,"node_id":1,"index":42}}"#;
-    let (_, captured, sent) = run(vec![Step::reply(200, body)], &["snapshot"]).await;
+    let (_, captured, sent) = run(vec![Step::reply(200, body)], &["raft-snapshot"]).await;
     let row: Vec<_> = captured.out().lines().nth(1).unwrap().split_whitespace().collect();
     assert_eq!(row[1..], ["42", "s-1"]);
     assert_eq!(sent, ["POST /v1/snapshot "]);
-    let (_, captured, _) = run(vec![Step::reply(200, body)], &["snapshot", "-o", "json"]).await;
+    let (_, captured, _) = run(vec![Step::reply(200, body)], &["raft-snapshot", "-o", "json"]).await;
     let shown: Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!(shown["snapshots"][0]["log_id"]["index"], 42);
 }
@@ -140,14 +140,14 @@ async fn snapshot_reports_each_failed_endpoint() {
     let failed = [(&rejecting, "invalid_cluster_secret"), (&timing_out, "outcome_unknown")];
 
     let mut captured = Captured::default();
-    let command = parse(&["snapshot", "--endpoints", &endpoints]).unwrap();
+    let command = parse(&["raft-snapshot", "--endpoints", &endpoints]).unwrap();
     assert_eq!(crate::run_with(command, clap::Command::default, &mut captured.io()).await, Exit::Failed);
     assert_eq!(captured.out().lines().count(), 2, "{}", captured.out());
     let output: Vec<_> = captured.err().lines().filter(|line| line.starts_with("error: ")).collect();
     assert_eq!(output, failed.map(|(node, code)| format!("error: {}: {code}", node.addr())));
 
     let mut captured = Captured::default();
-    let command = parse(&["snapshot", "--endpoints", &endpoints, "--json"]).unwrap();
+    let command = parse(&["raft-snapshot", "--endpoints", &endpoints, "--json"]).unwrap();
     assert_eq!(crate::run_with(command, clap::Command::default, &mut captured.io()).await, Exit::Failed);
     let output: Vec<Value> = captured.err().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let output: Vec<_> = output
