@@ -19,6 +19,7 @@ use std::path::Path;
 use std::process::{self, ExitCode};
 use std::time::Duration;
 
+use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, Parser};
 use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs};
 use kvorum::exit::{exit_immediately, exit_with_signal, reset_signal};
@@ -98,7 +99,8 @@ fn main() -> ExitCode {
         return run_as_etcd(options);
     }
     // Clap exits by itself, with code 2 for a usage error and 0 for --help.
-    let command = usage::parse::<Cli>(std::env::args_os()).unwrap_or_else(|error| error.exit()).command;
+    let command =
+        parse(&std::env::args_os().collect::<Vec<_>>()).unwrap_or_else(|error| error.exit()).command;
     if matches!(command, Command::Serve(_) | Command::Restore(_) | Command::Recover(_)) {
         keep_files_private();
     }
@@ -114,6 +116,35 @@ fn main() -> ExitCode {
             Err(code) => ExitCode::from(code),
         },
     }
+}
+
+/// Parses the command line. For a flag of etcd or etcdctl, Clap would suggest an unrelated one with a similar name.
+fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
+    usage::parse(words.to_vec()).map_err(|error| {
+        let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+        let (flag, suggested) = (text(ContextKind::InvalidArg), text(ContextKind::SuggestedArg));
+        let is_renamed =
+            !suggested.is_empty() && (suggested.starts_with(&flag) || flag.starts_with(&suggested));
+        let is_etcds = error.kind() == ErrorKind::UnknownArgument
+            && flag.strip_prefix("--").is_some_and(|name| name != "version" && etcd_flags::is_flag(name));
+        let is_member =
+            |action: &str| error.use_stderr() && words.windows(2).any(|pair| pair == ["member", action]);
+        // Clap may first reject the member's name or hexadecimal ID.
+        let mut names = words.iter().filter_map(|word| word.to_str()?.split('=').next());
+        let (flag, hint) = match names.find(|name| ["--peer-urls", "--learner"].contains(name)) {
+            Some(flag) if is_member("add") => {
+                (flag, "use `etcdctl member add`, or `kvorum member add ID HOST:PORT [--promote]`")
+            }
+            Some(flag) if is_member("update") => {
+                (flag, "use `etcdctl member update`, or `kvorum member update ID HOST:PORT`")
+            }
+            _ if words.get(1).is_some_and(|it| it == "serve") && is_etcds && !is_renamed => {
+                (&*flag, "`kvorum etcd` takes etcd's flags; `kvorum serve --help` lists its own")
+            }
+            _ => return error,
+        };
+        clap::Error::raw(ErrorKind::UnknownArgument, format!("`{flag}` is a flag of etcd\nhint: {hint}\n"))
+    })
 }
 
 fn bench(mut args: kvorum_bench::Args, context: Option<String>) -> u8 {
@@ -482,6 +513,23 @@ mod tests {
     #[test]
     fn cli_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn flags_of_etcd_get_a_hint() {
+        for (line, hint) in [
+            ("serve --listen-client-urls http://a:1", "`kvorum etcd`"),
+            ("serve --data-dir d --initial-cluster=a", "`kvorum etcd`"),
+            ("member add four --endpoints a:1 --peer-urls=http://a:1", "`kvorum member add ID"),
+            ("--json member add --learner four", "`etcdctl member add`"),
+            ("member update 8e9e --peer-urls http://a:1", "`kvorum member update ID"),
+            ("serve --heartbeat-interval 100", "'--heartbeat-interval-ms'"),
+            ("serve --data-dri d", "'--data-dir'"),
+        ] {
+            let words: Vec<_> = format!("kvorum {line}").split(' ').map(OsString::from).collect();
+            let error = parse(&words).err().unwrap().to_string();
+            assert!(error.contains(hint), "{line}: {error}");
+        }
     }
 
     #[test]

@@ -238,3 +238,8 @@ fn resolve(values: &FlagValues, warnings: &mut Vec<String>) -> Result<FlagValues
     }
     Ok(resolved)
 }
+
+/// Returns whether etcd has a flag of this name, which is given without dashes.
+pub(crate) fn is_flag(name: &str) -> bool {
+    flags::find(name).is_some()
+}
