@@ -115,6 +115,13 @@ proptest! {
 }
 
 #[test]
+fn raft_accepts_the_smallest_config() {
+    let smallest =
+        NUMBERS.into_iter().chain([RATE]).map(|(option, range)| (option, *range.start())).collect();
+    raft_config(&load(&make_compatible(smallest), "/data").unwrap()).unwrap();
+}
+
+#[test]
 fn listed_ranges_match_validation() {
     let defaults = toml::Table::try_from(Options::defaults()).unwrap();
     let bytes = |name: &str| name.contains("_bytes");
