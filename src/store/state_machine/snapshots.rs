@@ -122,7 +122,10 @@ impl Snapshots {
             dir.retire();
             return (newer_meta.clone(), newer_dir.clone());
         }
-        if let Some((_, superseded)) = current.replace((meta.clone(), dir.clone()))
+        let superseded = current.replace((meta.clone(), dir.clone()));
+        // Raft's thread takes this lock, and must not wait while the old files are deleted.
+        drop(current);
+        if let Some((_, superseded)) = superseded
             && superseded.path() != dir.path()
         {
             superseded.retire();
