@@ -1,4 +1,4 @@
-//! Compaction checker: history is missing only if somebody may have compacted it, and always once somebody has.
+//! Compaction checker: history is missing only if a client may have compacted it, and always once one has.
 //!
 //! A compaction at a revision keeps that revision readable. Automatic compaction must not occur during a run.
 
