@@ -4,9 +4,10 @@
 //! therefore batches small writes that are queued together into one entry, keeping each as the receiving node
 //! encoded it.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Command, Proposal, Txn, read_header};
+use super::{Command, Proposal, Txn, json_bytes, read_header};
 use crate::codec::{DecodeError, Reader, Writer as _};
 
 /// First byte of a batch entry; no feature level is this high.
@@ -110,6 +111,25 @@ impl Proposal {
 enum JsonEntry {
     Several(Vec<Command>),
     One(Box<Command>),
+    /// An entry that this release cannot decode, or would encode differently. All replicas must get the same bytes.
+    Raw {
+        #[serde(with = "json_bytes")]
+        raw: Bytes,
+    },
+}
+
+impl JsonEntry {
+    /// Returns the log entry, or `None` for an empty batch.
+    fn encode(&self) -> Option<Proposal> {
+        match self {
+            Self::Several(commands) => {
+                Proposal::from_commands(commands.iter().map(Command::encode).collect())
+                    .map(|(entry, _)| entry)
+            }
+            Self::One(command) => Some(command.encode()),
+            Self::Raw { raw } => Some(Proposal::from_bytes(raw.clone())),
+        }
+    }
 }
 
 impl Serialize for Proposal {
@@ -121,26 +141,19 @@ impl Serialize for Proposal {
         } else {
             self.decode().map(Box::new).map(JsonEntry::One)
         };
-        readable.map_err(serde::ser::Error::custom)?.serialize(serializer)
+        let exact = readable.ok().filter(|entry| entry.encode().as_ref() == Some(self));
+        exact.unwrap_or_else(|| JsonEntry::Raw { raw: self.as_bytes().clone() }).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Proposal {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match JsonEntry::deserialize(deserializer)? {
-            JsonEntry::One(command) => Ok(command.encode()),
-            JsonEntry::Several(commands) => {
-                let entry = Self::from_commands(commands.iter().map(Command::encode).collect());
-                entry.map(|(entry, _)| entry).ok_or_else(|| serde::de::Error::custom("no command"))
-            }
-        }
+        JsonEntry::deserialize(deserializer)?.encode().ok_or_else(|| serde::de::Error::custom("no command"))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
     use crate::command::{DeleteOp, Idempotency, Op, PutOp, Write};
     use crate::keyspace::{KeyRange, RangeRequest};
@@ -213,10 +226,25 @@ mod tests {
     }
 
     #[test]
+    fn json_preserves_entries_that_this_release_would_not_write() {
+        let batch = |commands: &[Proposal]| {
+            let mut out = Vec::new();
+            out.tag(BATCH_MARKER).list(commands);
+            Proposal::from_bytes(out.into())
+        };
+        let unknown = Proposal::from_bytes(Bytes::from_static(b"\xfenewer"));
+        for entry in [unknown.clone(), batch(&[put("a"), unknown]), batch(&[put("a")]), batch(&[])] {
+            let json = serde_json::to_string(&entry).unwrap();
+            assert_eq!(serde_json::from_str::<Proposal>(&json).unwrap(), entry, "{json}");
+        }
+    }
+
+    #[test]
     fn entry_round_trips_through_json_and_rejects_garbage() {
         for entry in [put("a"), Proposal::batch_entries(vec![put("a"), put("b")]).remove(0).0] {
             let json = serde_json::to_string(&entry).unwrap();
             assert_eq!(serde_json::from_str::<Proposal>(&json).unwrap(), entry, "{json}");
+            assert!(json.contains(r#""key":"a""#), "{json}");
             let bytes = entry.as_bytes();
             if entry.is_batch() {
                 let longer = [bytes, &b"x"[..]].concat();
