@@ -344,6 +344,7 @@ random() {
     use_seed "$RANDOM_SEED"
     unit
     step 'unit tests: timing' run_tests kvorum lib --ignored popular_key
+    step 'cluster tests: timing' run_tests cluster test --ignored
     long_step "simulation: 150 seeds from $TEST_SEED" ./simulate.sh --seeds 150 --from "$TEST_SEED"
 }
 

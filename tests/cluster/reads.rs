@@ -135,6 +135,7 @@ async fn long_reads_time_out_without_blocking_short_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "judged by the wall clock; `./test.sh random` runs it"]
 async fn local_read_after_a_crash_waits_for_the_tail_of_the_log() {
     let mut cluster = Builder::new().default_election_timeouts().bootstrap(2).await;
     for value in ["old", "new"] {

@@ -233,8 +233,9 @@ mod tests {
     async fn debt_is_capped_and_delays_the_next_write() {
         let (account, started) = (ApplyAccount::default(), Instant::now());
         (0..10).for_each(|_| account.charge(READS_PER_RANGE, Duration::from_secs(60), true));
-        assert!(*account.paid_at.lock() <= Instant::now() + MAX_DEBT);
+        let paid_at = *account.paid_at.lock();
+        assert!((started + MAX_DEBT..=Instant::now() + MAX_DEBT).contains(&paid_at));
         assert!(account.acquire(READS_PER_RANGE).await.is_some());
-        assert!(started.elapsed() + TOLERATED_DEBT >= MAX_DEBT);
+        assert!(paid_at <= Instant::now() + TOLERATED_DEBT, "admitted while in debt");
     }
 }
