@@ -2,7 +2,8 @@
 //!
 //! This is the only file in the log store that uses `rocksdb`, and it knows nothing of queues, caches or
 //! Openraft. There is one writer thread and any number of readers. A purge only writes the purged log id:
-//! entries up to it are ignored from then on, and [`LogDb::drop_files`] reclaims their space.
+//! entries up to it are ignored from then on, and [`LogDb::drop_files`] reclaims their space, concurrently with
+//! the writer.
 
 use std::fs::File;
 use std::ops::Range;
