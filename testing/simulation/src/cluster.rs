@@ -280,6 +280,22 @@ impl Cluster {
         FEATURE_LEVEL + u8::from(self.upgraded.borrow().contains(&id))
     }
 
+    /// Upgrades the nodes that the leader does not admit because of their feature level, as its error advises.
+    pub(crate) async fn upgrade_rejected_nodes(&self) {
+        for id in self.running() {
+            let is_rejected = self.leader().and_then(|leader| self.core(leader)).is_some_and(|leader| {
+                let membership = leader.raft.metrics().borrow_watched().membership_config.clone();
+                membership.membership().get_node(&id).is_none()
+                    && self.max_feature_level(id) < leader.state_machine.mvcc().feature_level()
+            });
+            if is_rejected && self.try_claim(id) {
+                self.stop(id).await;
+                self.start(id).await;
+                self.release(id);
+            }
+        }
+    }
+
     /// Shuts a node down gracefully.
     pub(crate) async fn stop(&self, id: NodeId) {
         let Some(core) = self.core(id) else { return };

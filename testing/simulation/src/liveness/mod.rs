@@ -84,6 +84,7 @@ pub(crate) async fn run(cluster: &Rc<Cluster>, watcher: &Watcher, mut rng: Seede
             trace::record(|| cluster.to_string());
             break;
         }
+        cluster.upgrade_rejected_nodes().await;
         sleep(POLL_INTERVAL).await;
     }
     drop(verdict);
@@ -132,6 +133,7 @@ pub(crate) async fn check_promotions(cluster: &Cluster, watcher: &Watcher) {
         if begin.elapsed() > REFILL_TIMEOUT {
             return cluster.report_problem(format!("liveness: all nodes are healthy, but {error}"));
         }
+        cluster.upgrade_rejected_nodes().await;
         sleep(POLL_INTERVAL).await;
     }
 }
