@@ -225,7 +225,10 @@ impl Forwarder {
         (link, opened): (Link, Link),
     ) -> io::Result<()> {
         while let Some(Chunk { mut bytes, due }) = chunks.recv().await {
-            tokio::time::sleep_until(due).await;
+            // Even an expired deadline waits for the timer's next tick, which would add a millisecond to every hop.
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
             while !bytes.is_empty() {
                 self.links.wait_until_passable(link, opened).await;
                 match self.links.effect(link).bytes_per_second {
