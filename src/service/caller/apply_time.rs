@@ -29,7 +29,7 @@ use crate::overload_limit::LimitKind;
 const WINDOW_US: u32 = 100_000;
 /// Number of reads that a range or a lease revocation counts as.
 const READS_PER_RANGE: u32 = 16;
-/// The least that a read counts, so that at most 64 ranges are in flight.
+/// The least that a read counts, so that 64 ranges fill the window.
 const MIN_READ_US: u32 = WINDOW_US / (64 * READS_PER_RANGE);
 /// What a read counts until the caller's first one is measured.
 const INITIAL_READ_US: u32 = 8 * MIN_READ_US;
