@@ -73,7 +73,7 @@ impl<'a> KeyItem<'a> {
     request_body(content = GrantBody, example = json!({"ttl": 30})),
     responses(
         (status = 201, description = "granted", body = LeaseTtlResponse, headers(("Location" = String, description = "URL path of the lease"))),
-        (status = 409, description = "a lease with this ID already exists", body = ErrorResponse),
+        (status = 409, description = "the ID is in use, or the lease limit is reached", body = ErrorResponse),
         (status = "default", description = "the request was rejected or failed", body = ErrorResponse),
     )
 )]
