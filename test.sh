@@ -21,7 +21,7 @@
 #     compare     etcdctl and generated requests against both etcd and Kvorum, with a fixed seed
 #
 #   In `more`:
-#     torture     four minutes of fault injection (one fixed seed, one random), and two minutes of bit flips
+#     torture     five minutes of fault injection (two fixed seeds, one random), and two minutes of bit flips
 #     random      the unit tests and the simulation, with random seeds; and the tests of timing
 #     limits      the most expensive log entry of each command, in 256 MiB of memory and on a nearly full disk
 #     etcd        the whole etcd suite, with etcd's clients; further arguments go to tests/etcd/run.sh
@@ -328,6 +328,9 @@ torture() {
         step "torture: seed $seed" run_torture run --duration 120 --seed "$seed" \
             --preload "${BINARY%/*}/libkvorum_torture_preload.so"
     done
+    # Thrifty replication needs three voters that acknowledge within 4 ms. This seed leaves a follower without readers.
+    TMPDIR=$SCRATCH step 'torture: low latency' run_torture run --duration 60 --seed 102005 --nodes 3 \
+        --clients 3 --pause 1 --tls false --restores 0
     step 'torture: bit flips' run_torture bitrot --corrupt 1 --seed 5000 --runs 30 --duration 100
     step 'torture: HTML report' run_tests kvorum_torture lib --ignored report::
 }
