@@ -329,7 +329,7 @@ torture() {
             --preload "${BINARY%/*}/libkvorum_torture_preload.so"
     done
     # Thrifty replication needs three voters that acknowledge within 4 ms. This seed leaves a follower without readers.
-    TMPDIR=$SCRATCH step 'torture: low latency' run_torture run --duration 60 --seed 102005 --nodes 3 \
+    TMPDIR=${SCRATCH%/*} step 'torture: low latency' run_torture run --duration 60 --seed 102005 --nodes 3 \
         --clients 3 --pause 1 --tls false --restores 0
     step 'torture: bit flips' run_torture bitrot --corrupt 1 --seed 5000 --runs 30 --duration 100
     step 'torture: HTML report' run_tests kvorum_torture lib --ignored report::
