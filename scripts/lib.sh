@@ -179,7 +179,7 @@ build() {
     ((${#selection[@]} > 0)) || selection=("${SERVER[@]}")
     use_libraries
     if [[ -f $ROCKSDB_LIB_DIR/librocksdb.a ]]; then
-        say "building Kvorum: up to six minutes on two cores, seconds if nothing has changed"
+        say "building Kvorum: 5 to 20 minutes on two cores, seconds if nothing has changed"
     else
         say "building RocksDB (first time only) and Kvorum: 10 to 30 minutes on two cores"
     fi
