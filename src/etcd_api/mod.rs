@@ -37,11 +37,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::Body as _;
 use hyper::header::{self, HeaderValue};
 use hyper::{Request, Response, StatusCode, Version};
-use kvorum_etcd_proto::gateway::{self, Gateway, GatewayLimits, PartialRequestHook};
+use kvorum_etcd_proto::gateway::{
+    self, BodyRejection, Gateway, GatewayLimits, PartialRequestHook, TimeoutBody,
+};
 use kvorum_etcd_proto::{FILE_DESCRIPTOR_SET, method_at};
 use tonic::Status;
 use tonic::body::Body;
@@ -138,7 +140,6 @@ impl EtcdApi {
             max_streamed_bytes: 2 * MAX_STREAMED_BYTES,
             // Base64 expands three bytes to four, and field names and quotes add more.
             max_document_bytes: limit.saturating_mul(2),
-            body_timeout: options.body_timeout,
         };
         let gateway = Gateway::new(interceptor.for_gateway(), limits);
         Self {
@@ -299,15 +300,18 @@ impl EtcdApi {
             request.extensions_mut().insert(bytes.clone());
             self.interceptor.prepayment(caller, bytes, meter.preauth_permit().is_some())
         });
+        // A stream of requests may be idle indefinitely.
+        let timeout = prepayment.as_ref().map(|prepayment| prepayment.body_timeout);
         Box::pin(async move {
             let request = request.map(|body| {
                 let length = body.size_hint().exact();
-                let body = PrepaidBody::json(
-                    Box::pin(gate.guard(body, counted.is_some())),
-                    length,
-                    prepayment,
-                    max_bytes,
-                );
+                // The timeout is the innermost layer, because the others wait for the server, not for the client.
+                let body = match timeout {
+                    Some(timeout) => Either::Left(TimeoutBody::new(body, timeout).map_err(BodyRejection)),
+                    None => Either::Right(body),
+                };
+                let body =
+                    PrepaidBody::json(Box::pin(gate.guard(body, timeout)), length, prepayment, max_bytes);
                 Metered { body: RequestMeter::json(body, counted), meter }
             });
             let mut response = gateway.handle(request).await;

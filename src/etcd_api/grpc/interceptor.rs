@@ -180,7 +180,7 @@ impl Interceptor {
             let (admission, preauth_permit) = (self.admission(), upload.preauth_permit().cloned());
             let account = || RequestBytes::new(&admission.streamed.share_of(caller), &admission.overload);
             let meter = |body| Body::new(StreamMeter::new(body, account()));
-            let body = Body::new(Metered { body: gate.guard(body, false), meter: upload });
+            let body = Body::new(Metered { body: gate.guard(body, None), meter: upload });
             let body = meter(self.metrics().count_received(name, body));
             let body =
                 if is_gzip { meter(inflate(body, MAX_STREAMED_BYTES, gate, preauth_permit)) } else { body };

@@ -27,7 +27,7 @@ pub(in crate::etcd_api) struct Prepayment {
     pub(in crate::etcd_api) bytes: RequestBytes,
     pub(in crate::etcd_api) admission: Arc<AdmissionController>,
     pub(in crate::etcd_api) caller: FlowKey,
-    /// The timeout of the body, which the wait must not exceed.
+    /// The timeout of the body, which also bounds the wait for memory.
     pub(in crate::etcd_api) body_timeout: Duration,
     /// Whether the credentials are not verified yet. Nothing is then reserved until the body has passed its
     /// [`AuthGate`](super::request_body::AuthGate).

@@ -243,12 +243,12 @@ impl AuthGate {
         }
     }
 
-    /// Passes `body` through the gate. If `is_unary`, the rest of a rejected body is discarded before the
+    /// Passes `body` through the gate. The rest of a rejected body is discarded for up to `drain_timeout` before the
     /// error is returned, or a client that is still sending would not see it.
     pub(in crate::etcd_api) fn guard<B>(
         &self,
         body: B,
-        is_unary: bool,
+        drain_timeout: Option<Duration>,
     ) -> Either<B, impl HttpBody<Data = Bytes, Error = StdError> + Send + Unpin + use<B>>
     where
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + 'static,
@@ -260,7 +260,10 @@ impl AuthGate {
         let frames = stream::try_unfold(state, move |(mut body, gate)| async move {
             let Some(frame): Option<Frame<Bytes>> = body.frame().await.transpose()? else { return Ok(None) };
             if let Err(status) = gate.clone().admit(frame.data_ref().map_or(0, Bytes::len)).await {
-                while is_unary && let Some(Ok(_)) = body.frame().await {}
+                if let Some(timeout) = drain_timeout {
+                    let drain = async { while let Some(Ok(_)) = body.frame().await {} };
+                    let _ = tokio::time::timeout(timeout, drain).await;
+                }
                 return Err(StdError::from(BodyRejection(status)));
             }
             Ok(Some((frame, (body, gate))))

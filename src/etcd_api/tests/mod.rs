@@ -2,6 +2,7 @@
 //! for streams.
 
 mod abusive_clients;
+mod body_timeout;
 mod bursts;
 mod lifecycle;
 mod services;

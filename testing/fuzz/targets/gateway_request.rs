@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, stream};
@@ -31,11 +30,7 @@ fuzz_target!(|data: &[u8]| {
     let chunk_size = usize::from(*chunk_size % 64) + 1;
 
     let service = CannedService { reply: Bytes::copy_from_slice(reply), chunk_size };
-    let limits = GatewayLimits {
-        max_document_bytes: MAX_DOCUMENT,
-        max_streamed_bytes: MAX_DOCUMENT,
-        body_timeout: Duration::from_secs(60),
-    };
+    let limits = GatewayLimits { max_document_bytes: MAX_DOCUMENT, max_streamed_bytes: MAX_DOCUMENT };
     let mut request = Request::new(chunked_body(Bytes::copy_from_slice(body), chunk_size, None));
     *request.method_mut() = http::Method::POST;
     *request.uri_mut() = http::Uri::from_static(method.http_paths[0]);

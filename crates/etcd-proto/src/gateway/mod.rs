@@ -11,7 +11,6 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
@@ -44,8 +43,6 @@ pub struct GatewayLimits {
     pub max_document_bytes: usize,
     /// Maximum size of one request in a stream.
     pub max_streamed_bytes: usize,
-    /// Timeout for each 64 KiB of a single-request body. Streams may be idle indefinitely.
-    pub body_timeout: Duration,
 }
 
 /// Callback that receives the buffered size of a partially received stream request, and may reject it.
@@ -80,7 +77,8 @@ where
         Self { on_partial: Some(on_partial), ..self }
     }
 
-    /// Handles one request. Errors are returned as HTTP responses.
+    /// Handles one request. Errors are returned as HTTP responses. It waits for the body indefinitely; see
+    /// [`TimeoutBody`].
     ///
     /// The service receives the request's extensions and these headers: `Authorization`, `Grpc-Timeout`,
     /// `Idempotency-Key`, `X-Kvorum-Stamp`, and those that start with `Grpc-Metadata-`.
@@ -217,7 +215,8 @@ where
     if body.size_hint().lower() > max as u64 {
         return Err(response::too_large());
     }
-    let bytes = Limited::new(TimeoutBody::new(body, limits.body_timeout), max).collect().await;
+    let body = body.map_err(|error| response::body_error(&error.into()));
+    let bytes = Limited::new(body, max).collect().await;
     let bytes = bytes.map_err(|error| match error.downcast::<Status>() {
         Ok(status) => *status,
         Err(_) => response::too_large(),

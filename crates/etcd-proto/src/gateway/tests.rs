@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::{Stream, StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body::Frame;
@@ -176,11 +177,7 @@ impl Maintenance for Echo {
     }
 }
 
-const LIMITS: GatewayLimits = GatewayLimits {
-    max_document_bytes: 200,
-    max_streamed_bytes: 200,
-    body_timeout: Duration::from_millis(50),
-};
+const LIMITS: GatewayLimits = GatewayLimits { max_document_bytes: 200, max_streamed_bytes: 200 };
 
 impl Service<Request<Body>> for Echo {
     type Response = http::Response<Body>;
@@ -237,7 +234,7 @@ fn error(code: i32, message: &str) -> Value {
 
 /// Reads the next line, which must arrive as its own chunk.
 async fn line(body: &mut Body) -> Value {
-    let chunk = tokio::time::timeout(Duration::from_secs(5), body.frame()).await.unwrap();
+    let chunk = tokio::time::timeout(Duration::from_secs(60), body.frame()).await.unwrap();
     let data = chunk.unwrap().unwrap().into_data().unwrap();
     assert!(data.ends_with(b"\n"));
     serde_json::from_slice(&data).unwrap()
@@ -326,13 +323,26 @@ async fn malformed_and_oversized_bodies_are_rejected() {
 }
 
 #[tokio::test]
-async fn stalled_unary_body_times_out() {
+async fn body_timeout_ignores_the_time_between_reads() {
+    let timeout = Duration::from_secs(2);
     let (sender, body) = channel();
+    let mut body = TimeoutBody::new(body, timeout);
+    assert!(body.frame().now_or_never().is_none());
     sender.send("{".into()).await.unwrap();
-    let request = Request::post("/v3/kv/range").body(body).unwrap();
-    let (status, body) = read(gateway().handle(request).await).await;
-    assert_eq!((status, &body["code"]), (StatusCode::GATEWAY_TIMEOUT, &json!(4)));
-    drop(sender);
+    body.frame().await.unwrap().unwrap();
+
+    tokio::time::sleep(timeout + Duration::from_millis(10)).await;
+    assert!(body.frame().now_or_never().is_none(), "the reader's delay was charged to the client");
+}
+
+#[tokio::test]
+async fn body_timeout_adds_up_the_waits_for_small_frames() {
+    let trickle = stream::iter(0..100).then(async |_| {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        Ok::<_, Infallible>(Frame::data(Bytes::from_static(b" ")))
+    });
+    let body = TimeoutBody::new(StreamBody::new(trickle), Duration::from_millis(100));
+    assert_eq!(body.collect().await.unwrap_err().code(), tonic::Code::DeadlineExceeded);
 }
 
 #[tokio::test]
