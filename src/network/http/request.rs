@@ -113,8 +113,8 @@ impl PublicRequest {
         self.0.shared.console
     }
 
-    /// Returns how much of the cluster's state the caller may see. The check gives up quickly, because the
-    /// response must not wait for other nodes.
+    /// Returns how much of the cluster's state the caller may see. It waits for a password check, but only
+    /// briefly for other nodes.
     pub(in crate::network) async fn metrics_visibility(&self) -> MetricsVisibility {
         self.0.caller.metrics_visibility().await
     }

@@ -106,6 +106,13 @@ impl BcryptPool {
         done.await.ok()?.downcast().ok()
     }
 
+    /// Starts no job until the returned function is called, as if all threads were busy.
+    #[cfg(test)]
+    pub(super) fn occupy(&self) -> impl FnOnce() {
+        self.queue.lock().threads += self.max_threads;
+        || (0..self.max_threads).for_each(|_| serve(&self.queue))
+    }
+
     fn key(&self) -> Option<&[u8; 32]> {
         if self.key.get().is_none() {
             let mut key = [0; 32];

@@ -148,3 +148,57 @@ fn password_matches(password: &[u8], hash: &str, cost: u32) -> bool {
         hash.parse::<bcrypt::HashParts>().is_ok_and(|it| it.get_cost() <= cost.max(MAX_BCRYPT_COST));
     cost_allowed && bcrypt::verify(password, hash).unwrap_or(false)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use crate::auth::{AuthChange, ROOT};
+    use crate::node::replica::testing::{NOWHERE, Node};
+    use crate::service::metrics::MetricsVisibility;
+    use crate::service::{Caller, Credentials};
+
+    fn node_with_root() -> Node {
+        let node = Node::start_single_voter(NOWHERE, |config| {
+            config.limits.request_timeout = Duration::from_secs(3_600);
+        });
+        node.run(node.anonymous().add_user(ROOT.to_owned(), Some("right".to_owned()))).unwrap();
+        let grant = AuthChange::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() };
+        for change in [grant, AuthChange::Enable] {
+            node.run(node.anonymous().change_auth(change)).unwrap();
+        }
+        node
+    }
+
+    fn scraper(node: &Node, password: &str) -> Caller {
+        let login = Some((ROOT.to_owned(), password.to_owned()));
+        node.replica.service.caller(Credentials { login, ..Credentials::default() })
+    }
+
+    #[test]
+    fn scrape_waits_for_a_slow_password_check() {
+        let node = node_with_root();
+        let scraper = scraper(&node, "right");
+        let release = node.replica.service.authenticator.bcrypt_pool.occupy();
+        node.run(async {
+            let mut scrape = Box::pin(scraper.metrics_visibility());
+            timeout(Duration::from_secs(3), &mut scrape).await.expect_err("the scrape must wait");
+            release();
+            assert_ne!(scrape.await, MetricsVisibility::Public);
+        });
+    }
+
+    #[test]
+    fn scrape_needs_no_quorum() {
+        let node = node_with_root();
+        node.lose_quorum();
+        for (password, is_public) in [("right", false), ("wrong", true)] {
+            let scraper = scraper(&node, password);
+            let visibility =
+                node.run(async { timeout(Duration::from_secs(60), scraper.metrics_visibility()).await });
+            assert_eq!(visibility.unwrap() == MetricsVisibility::Public, is_public, "{password}");
+        }
+    }
+}

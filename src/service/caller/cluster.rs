@@ -293,15 +293,14 @@ impl Caller {
         }
     }
 
-    /// Returns which metrics the caller may see.
+    /// Returns which metrics the caller may see. Waits for a password check like any other request.
     pub async fn metrics_visibility(&self) -> MetricsVisibility {
-        /// Timeout for authentication. Unauthenticated clients still get a subset of the metrics.
-        const AUTH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
-        let authorized = tokio::time::timeout(AUTH_TIMEOUT, self.authorize(Request::ClusterInfo)).await;
-        authorized
-            .ok()
-            .and_then(Result::ok)
-            .map_or(MetricsVisibility::Public, MetricsVisibility::Authenticated)
+        /// How long to wait for the leader if this node does not know the credentials. A node without a leader must
+        /// serve its public metrics before the scraper gives up.
+        const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+        let caller = self.clone().with_timeout(CATCH_UP_TIMEOUT);
+        let authorized = caller.authorize(Request::ClusterInfo).await;
+        authorized.map_or(MetricsVisibility::Public, MetricsVisibility::Authenticated)
     }
 
     /// Returns this node's latest slow requests, newest first, and the duration above which a request is slow.
