@@ -1,8 +1,10 @@
-//! Runs one test restore on a low-priority thread.
+//! Runs one test restore on its own thread.
 //!
 //! The thread has its own runtime and connections, so that its slowness delays nothing else. It runs a third
 //! of the time, with small caches, and aborts if disk space runs low or the node stops. Its directory is
 //! always removed; after a crash, at the next start.
+//!
+//! The thread has normal priority. With a lower one, it would not finish on a machine that has no idle CPU.
 
 use std::fmt::Display;
 use std::future::poll_fn;
@@ -30,8 +32,6 @@ use crate::store::{DiskSpace, Level};
 
 /// Engine memory sizes, small compared with the node's own.
 const OPTIONS: EngineOptions = EngineOptions::new(16 << 20, 16 << 20);
-/// The lowest scheduling priority.
-const NICENESS: i32 = 19;
 /// How long the restore runs between sleeps.
 const WORK_SLICE: Duration = Duration::from_millis(100);
 /// Ratio of sleep time to work time.
@@ -83,10 +83,7 @@ impl RestoreJob {
         outcome.await.unwrap_or_else(panicked)
     }
 
-    fn run(self, mut result_tx: oneshot::Sender<Outcome>) {
-        // On Linux this affects only this thread and those it spawns; RocksDB's threads started with the
-        // node's databases. If it fails, only the sleeps limit the impact.
-        let _ = rustix::process::nice(NICENESS);
+    pub(super) fn run(self, mut result_tx: oneshot::Sender<Outcome>) {
         let outcome = self.restore_and_verify(&mut result_tx);
         // The send fails only if the node is stopping.
         let _ = result_tx.send(outcome);

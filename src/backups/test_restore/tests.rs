@@ -79,6 +79,20 @@ fn test_restore_succeeds_then_names_corrupt_segment() {
 }
 
 #[test]
+fn test_restore_keeps_the_priority_of_its_thread() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = archived(dir.path());
+    let scratch = tempfile::tempdir().unwrap();
+    let mut job = Tester::new(&node.replica.service.backups).unwrap().job;
+    job.data_dir = scratch.path().to_owned();
+    let niceness = || rustix::process::getpriority_process(None).unwrap();
+    let before = niceness();
+    let (result_tx, _outcome) = tokio::sync::oneshot::channel();
+    job.run(result_tx);
+    assert_eq!(niceness(), before);
+}
+
+#[test]
 fn test_restore_reports_insufficient_disk_space() {
     let dir = tempfile::tempdir().unwrap();
     let node = archived(dir.path());
