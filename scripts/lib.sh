@@ -241,7 +241,7 @@ unoptimized() {
 quick() {
     local dir UNOPTIMIZED=(kvorum)
     # testing/preload is omitted: its output file has no hash in its name, so two builds of it would collide.
-    for dir in "$ROOT"/crates/* "$ROOT"/testing/{conformance,mock-server,harness,torture}; do
+    for dir in "$ROOT"/crates/* "$ROOT"/testing/{conformance,test-support,mock-server,harness,torture}; do
         UNOPTIMIZED+=("kvorum-${dir##*/}")
     done
     # Clap detects inconsistent option definitions only through debug assertions.

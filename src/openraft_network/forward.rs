@@ -489,7 +489,9 @@ impl ManageError {
 mod tests {
     use super::*;
     use crate::command::Command;
+    use kvorum_test_support::check_decoder;
     use proptest::prelude::*;
+    use proptest::result::maybe_err;
 
     fn errors() -> impl Strategy<Value = ForwardError> {
         prop_oneof![
@@ -501,38 +503,51 @@ mod tests {
         ]
     }
 
+    fn requests() -> impl Strategy<Value = ForwardRequest> {
+        let proposals = "[a-z]{1,9}".prop_map(|key| Command::delete(key).encode());
+        prop_oneof![
+            4 => proptest::collection::vec(proposals, 0..9).prop_map(ForwardRequest::Write),
+            1 => Just(ForwardRequest::Committed(SpaceReport::UNLIMITED)),
+            1 => Just(ForwardRequest::ReadLogId),
+        ]
+    }
+
+    fn responses() -> impl Strategy<Value = ForwardResponse> {
+        let vote = Vote::new_committed(7, 2);
+        let log_ids = || any::<u64>().prop_map(move |index| LogId::new(vote.leader_id, index));
+        let outcomes = any::<i64>().prop_map(|revision| Outcome { revision, result: OutcomeResult::Nothing });
+        let results = proptest::collection::vec(maybe_err(outcomes, errors()), 0..9);
+        let commits =
+            proptest::option::of(log_ids().prop_map(move |committed| LeaderCommit { vote, committed }));
+        let writes = (results, any::<u64>(), commits).prop_map(|(results, applied_index, commit)| {
+            let [fsync, replication, apply] = [1, 2, applied_index].map(Duration::from_micros);
+            let times = CommitTimes { fsync, replication, apply };
+            ForwardResponse::Write { results, applied_index, times, commit }
+        });
+        prop_oneof![
+            4 => writes,
+            1 => maybe_err(log_ids(), errors()).prop_map(ForwardResponse::ReadLogId),
+            1 => maybe_err(any::<u64>(), errors()).prop_map(ForwardResponse::Committed),
+        ]
+    }
+
     proptest! {
         #[test]
-        fn requests_round_trip(keys in proptest::collection::vec("[a-z]{1,9}", 0..9)) {
-            let request = ForwardRequest::Write(keys.into_iter().map(|key| Command::delete(key).encode()).collect());
+        fn requests_round_trip(request in requests()) {
             prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
-            for request in [ForwardRequest::Committed(SpaceReport::UNLIMITED), ForwardRequest::ReadLogId] {
-                prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
-            }
         }
 
         #[test]
-        fn responses_round_trip(results in proptest::collection::vec(proptest::result::maybe_err(any::<i64>(), errors()), 0..9), applied_index: u64, index in proptest::result::maybe_err(any::<u64>(), errors())) {
-            let results = results
-                .into_iter()
-                .map(|result| result.map(|revision| Outcome { revision, result: OutcomeResult::Nothing }))
-                .collect();
-            let [fsync, replication, apply] = [1, 2, applied_index].map(Duration::from_micros);
-            let vote = Vote::new_committed(7, 2);
-            let commit = index.clone().ok().map(|index| LeaderCommit { vote, committed: LogId::new(vote.leader_id, index) });
-            let response = ForwardResponse::Write { results, applied_index, times: CommitTimes { fsync, replication, apply }, commit };
-            prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
-            let leader = crate::store::log::codec::LeaderId { term: 7, node_id: 2 };
-            let response = ForwardResponse::ReadLogId(index.clone().map(|index| LogId::new(leader, index)));
-            prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
-            let response = ForwardResponse::Committed(index);
+        fn responses_round_trip(response in responses()) {
             prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
         }
+    }
 
-        #[test]
-        fn decode_never_panics(input in any::<Vec<u8>>()) {
-            let _ = ForwardRequest::decode(input.clone().into());
-            let _ = ForwardResponse::decode(input.into());
-        }
+    #[test]
+    fn decode_never_panics() {
+        let requests = requests().prop_map(|request| request.encode());
+        check_decoder(requests, |input| ForwardRequest::decode(input.into()).is_ok());
+        let responses = responses().prop_map(|response| response.encode());
+        check_decoder(responses, |input| ForwardResponse::decode(input.into()).is_ok());
     }
 }

@@ -260,6 +260,7 @@ impl QuotaDelta {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_test_support::check_decoder;
     use proptest::prelude::*;
 
     use super::*;
@@ -292,11 +293,6 @@ mod tests {
         fn quotas_round_trip(quota in quota()) {
             prop_assert_eq!(Quota::decode(quota.encode().into()), Ok(quota));
         }
-
-        #[test]
-        fn decoding_arbitrary_bytes_never_panics(stored in any::<Vec<u8>>()) {
-            let _ = Quota::decode(stored.into());
-        }
     }
 
     #[test]
@@ -306,5 +302,10 @@ mod tests {
         assert_eq!(quota.encode(), [numbers.as_slice(), b"\x01\x01\0\0\0k"].concat());
         assert_eq!(Quota { next: None, ..quota }.encode(), [numbers.as_slice(), b"\0"].concat());
         assert_eq!(quota_key(b"k"), b"quota/k");
+    }
+
+    #[test]
+    fn decoding_never_panics() {
+        check_decoder(quota().prop_map(|quota| quota.encode()), |input| Quota::decode(input.into()).is_ok());
     }
 }

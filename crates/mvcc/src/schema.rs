@@ -636,6 +636,7 @@ mod tests {
     //! Checks that encodings round-trip, preserve order, and match the documented bytes.
 
     use super::*;
+    use kvorum_test_support::check_decoder;
     use proptest::prelude::*;
 
     /// Generates keys that are rich in escapes, terminators and shared prefixes.
@@ -829,5 +830,28 @@ mod tests {
             Record::decode(&[9; 40]),
             Err(DecodeError::Version { what: "record", found: 9, known: SEPARATE_VERSION })
         );
+    }
+
+    #[test]
+    fn decoding_mutated_records_and_changes_never_panics() {
+        let records = (any::<Vec<u8>>(), encoded_author()).prop_map(|(value, author)| {
+            let record =
+                Record { value: value.into(), create_revision: 2, mod_revision: 3, version: 4, lease: 5 };
+            let mut encoded = Vec::new();
+            record.encode_to(record.value.len(), &author, &mut encoded);
+            encoded
+        });
+        check_decoder(&records, |input| {
+            let _ = decode_author(record_author(&input));
+            Record::decode(&input).is_ok()
+        });
+
+        let changes = (proptest::option::of(&records), encoded_author()).prop_map(|(replaced, author)| {
+            let mut encoded = Vec::new();
+            let append = replaced.map(|record| move |out: &mut Vec<u8>| out.extend_from_slice(&record));
+            StoredChange::encode(&mut encoded, ChangeKind::Put, 7, &author, b"key", append);
+            encoded
+        });
+        check_decoder(changes, |input| Change::decode(&change_key(3, 0), &input).is_ok());
     }
 }

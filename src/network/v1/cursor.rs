@@ -87,6 +87,7 @@ impl Cursor {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kvorum_test_support::check_decoder;
     use proptest::prelude::*;
 
     fn cursor(start: &'static str, end: Option<&'static str>, next: &'static str) -> Cursor {
@@ -121,10 +122,12 @@ mod tests {
             let cursor = Cursor { revision, start: start.into(), end: Some(end.into()), next: next.into(), separator };
             prop_assert_eq!(Cursor::decode(cursor.encode().as_bytes(), 4096).unwrap(), cursor);
         }
+    }
 
-        #[test]
-        fn decode_never_panics(text in "[A-Za-z0-9_-]{0,80}") {
-            let _ = Cursor::decode(text.as_bytes(), 4096);
-        }
+    #[test]
+    fn decode_never_panics() {
+        let separator = Some(Separator { bytes: "/".into(), offset: 1 });
+        let valid = Cursor { separator, ..cursor("b", Some("d"), "c") }.encode();
+        check_decoder(Just(valid), |input| Cursor::decode(&input, 4096).is_ok());
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvorum_test_support::check_decoder;
 use proptest::prelude::*;
 
 use super::*;
@@ -115,17 +116,6 @@ proptest! {
         round_trip(&SnapshotFrame::Chunk { checksum, data: data.into() });
         round_trip(&SnapshotFrame::End { checksum });
     }
-
-    #[test]
-    fn decode_never_panics(input in any::<Vec<u8>>()) {
-        for encoding in [Encoding::Binary, Encoding::Json] {
-            let _ = AppendEntriesRequest::<TypeConfig>::decode(encoding, input.clone().into());
-            let _ = SnapshotFrame::decode(encoding, input.clone().into());
-            let mut decoder = FrameDecoder::new(encoding);
-            decoder.push(&input);
-            while let Ok(Some(_)) = decoder.next_frame::<SnapshotFrame>() {}
-        }
-    }
 }
 
 /// The largest request that a node accepts must be replicable to every other node.
@@ -206,4 +196,41 @@ fn conflict_hint_reaches_raft_only_if_it_is_short_and_precedes_the_conflict() {
         let passed = AppendError::from(conflict(Some(hint.clone())));
         assert_eq!(AppendRejection::from(passed), conflict(is_kept.then_some(hint)));
     }
+}
+
+/// Decodes mutations of `messages` in both encodings, alone and as frames of a stream.
+fn check_decoders<M: Message + std::fmt::Debug>(messages: &impl Strategy<Value = M>) {
+    for encoding in [Encoding::Binary, Encoding::Json] {
+        let bodies = messages.prop_map(|message| message.encode(encoding));
+        check_decoder(bodies, |input| M::decode(encoding, input.into()).is_ok());
+        check_decoder(messages.prop_map(|message| encode_frame(&message, encoding)), |input| {
+            let mut decoder = FrameDecoder::new(encoding);
+            decoder.push(&input);
+            std::iter::from_fn(|| decoder.next_frame::<M>().ok()?).count() > 0
+        });
+    }
+}
+
+#[test]
+fn decode_never_panics() {
+    let appends = (votes(), proptest::option::of(log_ids()), proptest::collection::vec(entries(), 0..3));
+    check_decoders(&appends.prop_map(|(vote, prev_log_id, entries)| AppendEntriesRequest::<TypeConfig> {
+        vote,
+        prev_log_id,
+        entries,
+        leader_commit: prev_log_id,
+    }));
+
+    let begins =
+        (votes(), proptest::option::of(log_ids()), memberships()).prop_map(|(vote, last, membership)| {
+            let meta =
+                SnapshotMeta { last_log_id: last, last_membership: StoredMembership::new(last, membership) };
+            let files = vec![SnapshotFile { name: "000012.sst".into(), size: 77 }];
+            SnapshotFrame::Begin { vote, meta, files }
+        });
+    check_decoders(&prop_oneof![
+        begins,
+        any::<Vec<u8>>().prop_map(|data| SnapshotFrame::Chunk { checksum: 7, data: data.into() }),
+        any::<u64>().prop_map(|checksum| SnapshotFrame::End { checksum }),
+    ]);
 }

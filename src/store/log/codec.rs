@@ -177,6 +177,7 @@ pub(in crate::store) fn read_stored_log_id(value: Bytes) -> Result<LogId, Decode
 mod tests {
     use super::*;
     use bytes::BufMut as _;
+    use kvorum_test_support::check_decoder;
     use proptest::collection::{btree_map, btree_set, vec};
     use proptest::prelude::*;
 
@@ -250,16 +251,6 @@ mod tests {
             prop_assert_eq!(read_stored_entry(entry.log_id.index(), value), Ok(entry));
             prop_assert!(read_stored_entry(1, prefix).is_err());
         }
-
-        #[test]
-        fn decoding_never_panics(input in vec(any::<u8>(), 0..200)) {
-            let input = Bytes::from(input);
-            let _ = read_entry(&mut Reader::new(input.clone()));
-            let _ = read_stored_membership(&mut Reader::new(input.clone()));
-            let _ = read_stored_entry(1, input.clone());
-            let _ = read_stored_vote(input.clone());
-            let _ = read_stored_log_id(input);
-        }
     }
 
     #[test]
@@ -292,5 +283,30 @@ mod tests {
         let counts = [1_u32, 0, 0].into_iter().flat_map(u32::to_le_bytes).collect();
         let read = read_membership(&mut Reader::new(counts));
         assert!(matches!(read, Err(DecodeError::Invalid { field: "membership", .. })), "{read:?}");
+    }
+
+    #[test]
+    fn decoding_never_panics() {
+        let entries = entries().prop_map(|mut entry| {
+            entry.log_id.index = 1;
+            let mut encoded = Vec::new();
+            put_stored_entry(&mut encoded, &entry);
+            encoded
+        });
+        check_decoder(entries, |input| read_stored_entry(1, input.into()).is_ok());
+
+        let memberships =
+            (proptest::option::of(log_ids()), memberships()).prop_map(|(set_by, membership)| {
+                let mut encoded = Vec::new();
+                StoredMembership::new(set_by, membership).encode_to(&mut encoded);
+                encoded
+            });
+        check_decoder(memberships, |input| read_stored_membership(&mut Reader::new(input.into())).is_ok());
+
+        let votes = leader_ids().prop_map(|leader_id| encode_meta(&Vote { leader_id, committed: true }));
+        check_decoder(votes, |input| read_stored_vote(input.into()).is_ok());
+        check_decoder(log_ids().prop_map(|id| encode_meta(&id)), |input| {
+            read_stored_log_id(input.into()).is_ok()
+        });
     }
 }

@@ -1,5 +1,6 @@
 //! Commands and outcomes round-trip in every encoding, and decoding never panics.
 
+use kvorum_test_support::check_decoder;
 use proptest::prelude::*;
 
 use super::*;
@@ -319,12 +320,6 @@ proptest! {
     }
 
     #[test]
-    fn decoding_arbitrary_bytes_never_panics(input in any::<Vec<u8>>()) {
-        let _ = Proposal::from_bytes(input.clone().into()).decode();
-        let _ = Outcome::decode(input.into());
-    }
-
-    #[test]
     fn truncated_command_is_rejected(command in commands(), cut in 1_usize..8) {
         let whole = command.encode().as_bytes().clone();
         let kept = whole.len().saturating_sub(cut);
@@ -450,4 +445,12 @@ fn stamp_follows_the_idempotency_key_and_is_not_fingerprinted() {
     assert!(stamped.as_bytes().starts_with(b"\x01\0\0\x01\x01\0\0\0t\x01\x07\0\0\0\0\0\0\0\x01"));
     assert_eq!(stamped.fingerprint(), plain.fingerprint());
     assert_eq!(stamped.small_writes(), Some(1));
+}
+
+#[test]
+fn decoding_never_panics() {
+    let commands = commands().prop_map(|command| command.encode().as_bytes().clone());
+    check_decoder(commands, |input| Proposal::from_bytes(input.into()).decode().is_ok());
+    let outcomes = outcomes().prop_map(|outcome| outcome.encode());
+    check_decoder(outcomes, |input| Outcome::decode(input.into()).is_ok());
 }

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 
+use kvorum_test_support::check_decoder;
 use proptest::prelude::*;
 
 use super::*;
@@ -419,10 +420,20 @@ proptest! {
             }
         }
     }
+}
 
-    #[test]
-    fn decoding_arbitrary_bytes_never_panics(input in any::<Vec<u8>>()) {
-        let _ = AuthStore::decode(input.clone().into());
-        let _ = AuthChange::decode_from(&mut Reader::new(input.into()));
-    }
+#[test]
+fn decoding_never_panics() {
+    let stores = proptest::collection::vec(changes(), 0..24).prop_map(|changes| {
+        let apply = |store: AuthStore, change| store.with_change(change).ok().flatten().unwrap_or(store);
+        changes.iter().fold(AuthStore::default(), apply).encode().unwrap()
+    });
+    check_decoder(stores, |input| AuthStore::decode(input.into()).is_ok());
+
+    let changes = changes().prop_map(|change| {
+        let mut encoded = Vec::new();
+        change.encode_to(&mut encoded);
+        encoded
+    });
+    check_decoder(changes, |input| AuthChange::decode_from(&mut Reader::new(input.into())).is_ok());
 }

@@ -1,0 +1,5 @@
+//! Helpers for the tests of several packages.
+
+mod decoders;
+
+pub use decoders::check_decoder;
