@@ -2,7 +2,7 @@
 
 use crate::command::Command;
 use crate::error::Error;
-use crate::node::replica::testing::{NOWHERE, Node};
+use crate::node::replica::testing::{NOWHERE, Node, eventually};
 
 /// A node that has the last copy is not quarantined, and keeps applying entries.
 #[test]
@@ -19,4 +19,27 @@ fn corrupt_node_keeps_its_log_and_files_even_if_it_still_serves() {
         let defragmentation = node.run(maintenance.request_defragmentation()).unwrap_err();
         assert!(defragmentation.to_string().contains("being repaired"), "{defragmentation}");
     }
+}
+
+#[test]
+fn maintenance_loop_deletes_purged_log_files() {
+    let node = Node::start_single_voter(NOWHERE, |_| {});
+    let maintenance = &node.replica.service.maintenance;
+    let tables = || {
+        let paths = std::fs::read_dir(maintenance.node.data.log()).unwrap().map(|file| file.unwrap().path());
+        // The small files hold the metadata.
+        let large = paths.filter(|path| path.metadata().is_ok_and(|file| file.len() > 1 << 20));
+        large.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).count()
+    };
+    let mut incompressible = vec![0; 1 << 20];
+    while tables() < 2 {
+        getrandom::fill(&mut incompressible).unwrap();
+        node.run(node.anonymous().write(Command::put("k", incompressible.clone()))).unwrap();
+    }
+    // A purge becomes durable with the next write, and skips the files that RocksDB is still moving.
+    eventually(|| {
+        node.run(node.anonymous().write(Command::put("k", "v"))).unwrap();
+        node.run(maintenance.build_snapshot()).unwrap();
+        tables() < 2
+    });
 }

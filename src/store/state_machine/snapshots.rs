@@ -258,3 +258,34 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachineStore {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::log::codec::LeaderId;
+
+    /// Each snapshot is a regular file here. Its deletion therefore fails and logs a warning, at which the test looks at
+    /// the lock.
+    #[test]
+    fn snapshot_is_deleted_outside_the_lock_that_raft_takes() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = Arc::new(Snapshots::recover(dir.path().to_owned()).unwrap());
+        let (was_locked_tx, was_locked) = std::sync::mpsc::sync_channel(8);
+        let observed = Arc::clone(&snapshots);
+        let logger = tracing_subscriber::fmt().with_writer(move || {
+            was_locked_tx.send(observed.current.is_locked()).unwrap();
+            io::sink()
+        });
+        let _observing = tracing::subscriber::set_default(logger.finish());
+
+        // The second supersedes the first, and the third is outdated on arrival.
+        for index in [2, 3, 1] {
+            let path = dir.path().join(index.to_string());
+            std::fs::write(&path, "").unwrap();
+            let last_log_id = Some(LogId::new(LeaderId { term: 1, node_id: 1 }, index));
+            snapshots
+                .publish(SnapshotMeta { last_log_id, ..SnapshotMeta::default() }, SnapshotDir::kept(path));
+        }
+        assert_eq!(was_locked.try_iter().collect::<Vec<_>>(), [false, false]);
+    }
+}
