@@ -183,9 +183,6 @@ const STRAY_IMPLS: [&str; 15] = [
     "src/watch/catch_up.rs",
 ];
 
-/// Line count above which a file should be split. Exceeding it is reported but does not fail.
-const LONG_FILE: usize = 600;
-
 /// Maximum line width of Markdown.
 const MARKDOWN_COLUMNS: usize = 100;
 
@@ -500,16 +497,6 @@ fn every_file_has_module_doc() {
         .map(|source| source.path)
         .collect();
     assert!(undocumented.is_empty(), "these files do not start with `//! `:\n{}", undocumented.join("\n"));
-}
-
-#[test]
-fn long_files_are_reported() {
-    for source in RUST_DIRS.into_iter().flat_map(sources) {
-        let lines = source.text.lines().count();
-        if lines > LONG_FILE {
-            println!("{} has {lines} lines; consider splitting files above {LONG_FILE}", source.path);
-        }
-    }
 }
 
 /// Returns the numbers of overlong lines. Tables, code blocks, headings and link definitions cannot be

@@ -115,10 +115,11 @@ impl Child {
     }
 }
 
-/// The child process; a no-op when run as an ordinary test.
+/// The child process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs as a child process"]
 async fn crash_test_child_process() {
-    let Ok(dir) = std::env::var(DIR) else { return };
+    let dir = std::env::var(DIR).expect("the parent names the directory");
     let dir = Path::new(&dir);
     let data = DataDir::open(&dir.join("data"), NODE).unwrap();
     let donor_data = DataDir::open(&dir.join("donor"), NODE).unwrap();
@@ -167,7 +168,7 @@ struct ChildOutput {
 
 fn run_and_kill(dir: &Path, seed: u64, after: Duration) -> ChildOutput {
     let mut child = Process::new(std::env::current_exe().unwrap())
-        .args(["--exact", "store::tests::crash::crash_test_child_process", "--nocapture"])
+        .args(["--ignored", "--exact", "store::tests::crash::crash_test_child_process", "--nocapture"])
         .env(DIR, dir)
         .env(SEED, seed.to_string())
         .stdout(Stdio::piped())
@@ -285,9 +286,6 @@ async fn verify(
 
 #[tokio::test]
 async fn sigkill_keeps_log_state_and_snapshot_consistent() {
-    if std::env::var(DIR).is_ok() {
-        return;
-    }
     let rounds = std::env::var("KVORUM_CRASH_ROUNDS").map_or(20, |rounds| rounds.parse().unwrap());
     let seed = seed_from_env();
     println!("{SEED}={seed}");

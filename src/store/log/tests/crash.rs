@@ -23,10 +23,11 @@ fn options() -> LogOptions {
     LogOptions { cache_bytes: 50_000, write_buffer_bytes: 128 * 1024, ..LogOptions::default() }
 }
 
-/// The child process; a no-op when run as an ordinary test.
+/// The child process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs as a child process"]
 async fn crash_test_child_process() {
-    let Ok(dir) = std::env::var(DIR) else { return };
+    let dir = std::env::var(DIR).expect("the parent names the directory");
     let mut rng = SplitMix64(seed_from_env());
     let store = RocksLogStore::open(Path::new(&dir), options(), panicking()).unwrap();
     let mut model = Model::from_store(&store).await;
@@ -60,7 +61,7 @@ struct ChildProgress {
 
 fn run_and_kill(dir: &Path, seed: u64, after: Duration) -> ChildProgress {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "store::log::tests::crash::crash_test_child_process", "--nocapture"])
+        .args(["--ignored", "--exact", "store::log::tests::crash::crash_test_child_process", "--nocapture"])
         .env(DIR, dir)
         .env(SEED, seed.to_string())
         .stdout(Stdio::piped())
@@ -96,9 +97,6 @@ fn run_and_kill(dir: &Path, seed: u64, after: Duration) -> ChildProgress {
 
 #[tokio::test]
 async fn sigkill_loses_no_acknowledged_step() {
-    if std::env::var(DIR).is_ok() {
-        return;
-    }
     let rounds = std::env::var("KVORUM_CRASH_ROUNDS").map_or(30, |rounds| rounds.parse().unwrap());
     let seed = seed_from_env();
     println!("{SEED}={seed}");
@@ -145,10 +143,11 @@ async fn sigkill_loses_no_acknowledged_step() {
     println!("{rounds} rounds, {total} acknowledged steps");
 }
 
-/// The child process of the next test; a no-op when run as an ordinary test.
+/// The child process of the next test.
 #[tokio::test]
+#[ignore = "runs as a child process"]
 async fn failure_test_child_process() {
-    let Ok(dir) = std::env::var(DIR) else { return };
+    let dir = std::env::var(DIR).expect("the parent names the directory");
     let (probe, syncs) = stepper();
     let reason = "the disk is gone".to_owned();
     syncs.send(Err(StorageError::Database { action: "syncing", reason })).unwrap();
@@ -161,7 +160,7 @@ async fn failure_test_child_process() {
 fn failed_fsync_exits_with_code_1() {
     let dir = tempfile::tempdir().unwrap();
     let status = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "store::log::tests::crash::failure_test_child_process"])
+        .args(["--ignored", "--exact", "store::log::tests::crash::failure_test_child_process"])
         .env(DIR, dir.path())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
