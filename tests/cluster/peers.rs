@@ -1,6 +1,6 @@
 //! Tests which peer messages a node accepts, from real members and from impostors.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvorum::config::PeerEncoding;
 use kvorum::service::Status;
@@ -74,13 +74,19 @@ async fn messages_for_other_cluster_or_node_are_rejected_without_effect() {
 /// While the machine stalls, heartbeats overlap and each takes a connection. Otherwise, none needs a new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_reuse_connections() {
+    /// Spans two of the least frequent peer requests, the status polls, which are 5 s apart.
+    const QUIET_PERIOD: Duration = Duration::from_secs(11);
     let cluster = Builder::new().with_links().bootstrap(3).await;
     let term = cluster.converge().await.term;
+    let mut connections = cluster.links.connections();
+    let mut quiet_since = Instant::now();
     crate::support::eventually("an idle cluster opens no connections", async || {
-        let before = cluster.links.connections();
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        let opened = cluster.links.connections() - before;
-        if opened == 0 { Ok(()) } else { Err(format!("it opened {opened}")) }
+        let latest = cluster.links.connections();
+        if latest > connections {
+            connections = latest;
+            quiet_since = Instant::now();
+        }
+        if quiet_since.elapsed() >= QUIET_PERIOD { Ok(()) } else { Err(format!("it has opened {latest}")) }
     })
     .await;
     assert_eq!(cluster.converge().await.term, term, "the cluster was not stable");
