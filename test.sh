@@ -45,8 +45,8 @@
 # The short suite sees only the programs that a fresh machine has after this script has installed its packages.
 # EXTRA_PROGRAMS names any others that your Cargo configuration needs, such as "sccache mold".
 #
-# The output ends with the name and message of each failure, and a count of the steps. A scenario part that was not
-# reached counts as failed.
+# The output ends with the reason for each test that this machine cannot run, the message of each failure, and the
+# counts. A scenario part that was not reached counts as failed.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
@@ -273,7 +273,7 @@ check_advisories() {
     if scripts/advisories.py age; then
         scripts/advisories.py check
     else
-        say 'warning: the security advisories were not checked; create a copy with `scripts/advisories.py renew`'
+        skip_all 'security advisories' 'there is no copy of the database; create one with `scripts/advisories.py renew`'
     fi
 }
 

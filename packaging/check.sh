@@ -386,7 +386,7 @@ once "${TOOLS%/bin}" install_checkers
 if once "${ACTIONLINT%/*}" install_actionlint; then
     part 'workflows pass actionlint' workflows_are_valid || failed=1
 else
-    say "warning: skipping actionlint: micromamba is missing or could not install it"
+    skip 'actionlint' 'micromamba is missing or could not install it'
 fi
 part 'Dockerfile passes hadolint' dockerfile_is_valid || failed=1
 part 'Compose file matches its schema' compose_file_is_valid || failed=1
@@ -397,7 +397,7 @@ part 'schemas reject invalid files' schemas_reject_invalid_files || failed=1
 if dpkg --compare-versions "$(getconf GNU_LIBC_VERSION | cut -d ' ' -f 2)" le 2.36; then
     part 'server needs no newer libraries than RHEL 9 has' fits_libraries "${RHEL_9[@]}" || failed=1
 else
-    say "skipping the check for RHEL 9: it requires a server built on Debian 12"
+    skip 'the check for RHEL 9' 'it requires a server built on Debian 12'
 fi
 part 'server links zstd statically, and does not export it' hides_zstd || failed=1
 part 'release builds' build_release || exit 1
@@ -436,7 +436,7 @@ if in_overlay true 2>/dev/null; then
         failed=1
     }
 else
-    say "skipping the deployment, image and installation tests: they require permission to mount"
+    skip 'the deployment, image and installation tests' 'they require permission to mount'
 fi
 wait_groups || failed=1
 ((failed == 0))

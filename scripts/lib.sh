@@ -41,6 +41,18 @@ die() {
     exit 1
 }
 
+# skip TEST REASON: reports a test that this machine cannot run, for the summary of test.sh.
+skip() {
+    say "skipped $1: $2"
+    printf '%s: %s\n' "$1" "$2" >>"${SKIPPED_TESTS:-/dev/null}"
+}
+
+# skip_all TEST REASON: skips the whole script. It exits with 77, which means "skipped" to Automake and Meson too.
+skip_all() {
+    skip "$@"
+    exit 77
+}
+
 # Prints those of the given Debian packages that are not installed.
 missing_packages() {
     local package state

@@ -9,7 +9,9 @@ STEPS_WORK=$(mktemp -d)
 RESULTS=$STEPS_WORK/results
 # The name and message of each failure, for the summary.
 FAILURES=$STEPS_WORK/failures
-touch "$RESULTS" "$FAILURES"
+# One line per test that could not run, with the reason.
+SKIPS=$STEPS_WORK/skips
+touch "$RESULTS" "$FAILURES" "$SKIPS"
 # Directories to remove on exit.
 TEMP_DIRS=("$STEPS_WORK")
 # The process groups of the running lanes.
@@ -91,15 +93,24 @@ stop_group() {
 # step NAME COMMAND...: runs a command and fails if it does. Call it in a lane. A command with several parts writes
 # one line per part to the file named by PARTS, in the format of RESULTS; those lines then replace the step's own
 # result. If SHOW_WARNINGS is set, the warnings of a command that succeeds are shown.
+#
+# A command lists the tests that it cannot run in the file named by SKIPPED_TESTS, and exits with 77 if that was all
+# of them; see `skip` in lib.sh.
 step() {
     local name=$1 started=$SECONDS exit_code=0 verdict seconds part log PARTS
     shift
     log=$(mktemp "$STEPS_WORK/log.XXXXXX")
     PARTS=$log.parts
-    : >"$PARTS"
+    local -x SKIPPED_TESTS=$log.skipped
+    touch "$PARTS" "$SKIPPED_TESTS"
     printf '%-13s  %s\n' start "$name" >&2
     run_with_timeout "$log" "$@" || exit_code=$?
     [[ -z ${terminated-} ]] || exit 143
+    cat "$SKIPPED_TESTS" >>"$SKIPS"
+    if ((exit_code == 77)) && [[ -s $SKIPPED_TESTS && ! -s $PARTS ]]; then
+        printf '%-13s  %s\n' skipped "$name" >&2
+        return 0
+    fi
     if ((exit_code != 0)) || [[ -n ${VERBOSE-} ]]; then
         printf -- '---- %s\n%s\n' "$name" "$(<"$log")" >&2
     elif [[ -n ${SHOW_WARNINGS-} ]]; then
@@ -174,14 +185,16 @@ trap stop_lanes EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
-# print_summary [ADVICE]: waits for all lanes, then prints each failure and the totals. Fails if any step failed.
+# print_summary [ADVICE]: waits for all lanes, then prints the skips, failures and totals. Fails if any step failed.
 print_summary() {
-    local passed failed
+    local passed failed skipped
     await_lanes
     passed=$(grep -c '^ok' "$RESULTS") || true
     failed=$(grep -vc '^ok' "$RESULTS") || true
+    skipped=$(wc -l <"$SKIPS")
     printf '\nThis took %d min %d s.%s\n' $((SECONDS / 60)) $((SECONDS % 60)) "${1:+ $1}"
+    sed -e 's/^/SKIPPED  /' -e '1s/^/\n/' "$SKIPS"
     cat "$FAILURES"
-    printf '\n%d passed, %d failed\n' "$passed" "$failed"
-    ((passed > 0 && failed == 0))
+    printf '\n%d passed, %d failed, %d skipped\n' "$passed" "$failed" "$skipped"
+    ((passed + skipped > 0 && failed == 0))
 }

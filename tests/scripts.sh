@@ -14,26 +14,34 @@ cd "$work"
 # expect_suite CODE PATTERN BODY: runs BODY in a lane, and checks the exit code and that the summary matches the glob.
 expect_suite() {
     local summary code=0
-    summary=$(bash -euo pipefail -c "source \"\$0\"; body() { $3; }; lane body; print_summary" \
-        "$ROOT/scripts/steps.sh" 2>progress) || code=$?
+    summary=$(bash -euo pipefail -c "source \"\$0/lib.sh\"; source \"\$0/steps.sh\"; body() { $3; }; lane body; print_summary" \
+        "$ROOT/scripts" 2>progress) || code=$?
     # shellcheck disable=SC2053  # it is a pattern
     [[ $code == "$1" && $summary == $2 ]] || die "'$3' exited with $code, expected $1 and $2: $summary$(<progress)"
 }
 
-expect_suite 0 '*2 passed, 0 failed' 'step one true; step two true'
-expect_suite 1 '*0 passed, 0 failed' 'true'
-expect_suite 1 '*FAILED  body*1 passed, 1 failed' 'step one true; false'
-expect_suite 1 '*FAILED  one*the cause*1 passed, 1 failed' 'step one sh -c "echo the cause; exit 1"; step two true'
+expect_suite 0 '*2 passed, 0 failed, 0 skipped' 'step one true; step two true'
+expect_suite 1 '*0 passed, 0 failed, 0 skipped' 'true'
+expect_suite 1 '*FAILED  body*1 passed, 1 failed, 0 skipped' 'step one true; false'
+expect_suite 1 '*FAILED  one*the cause*1 passed, 1 failed, 0 skipped' 'step one sh -c "echo the cause; exit 1"; step two true'
+
+# A step that skips all its tests has not passed, and one that gives no reason has failed.
+expect_suite 0 '*SKIPPED  disks: no root*1 passed, 0 failed, 1 skipped' 'step one skip disks "no root"'
+expect_suite 0 '*SKIPPED  disks: no root*0 passed, 0 failed, 1 skipped' 'step one skip_all disks "no root"'
+expect_suite 1 '*0 passed, 1 failed, 0 skipped' 'step one exit 77'
+{ cat "$ROOT/testing/test-support/src/skips.rs" && echo '#[test] fn disks() { skip("no root") }'; } >skips.rs
+rustc --edition 2024 --test skips.rs
+expect_suite 0 '*SKIPPED  disks: no root*1 passed, 0 failed, 1 skipped' 'step one ./skips --test-threads 1'
 
 # A failed Rust test is named with its message, however much output follows.
 printf '%s\n' '#[test] fn passes() {}' '#[test] fn breaks() { panic!("the message") }' >sample.rs
 rustc --test sample.rs
-expect_suite 1 '*FAILED  tests*breaks*sample.rs:2*the message*0 passed, 1 failed' \
+expect_suite 1 '*FAILED  tests*breaks*sample.rs:2*the message*0 passed, 1 failed, 0 skipped' \
     'step tests sh -c "./sample; seq 100; exit 1"'
 
 # A step that hangs fails even if it then exits cleanly. A child that ignores SIGTERM is killed, and so loses its lock.
 printf '%s\n' 'trap "exit 0" TERM' '(trap "" TERM; exec flock lock sleep 600) &' 'wait' >hang.sh
-expect_suite 1 '*FAILED  hang*timed out after 2 s*0 passed, 1 failed' 'STEP_TIMEOUT=2 STOP_TIMEOUT=1 step hang sh hang.sh'
+expect_suite 1 '*FAILED  hang*timed out after 2 s*0 passed, 1 failed, 0 skipped' 'STEP_TIMEOUT=2 STOP_TIMEOUT=1 step hang sh hang.sh'
 flock --wait 30 lock true || die 'a child of the step that timed out is still running'
 
 # Two checkouts whose files are older than any build must each get their own code.

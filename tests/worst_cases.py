@@ -466,7 +466,11 @@ def main(binary, *names):
     if not os.environ.get("HAS_OWN_MOUNTS"):
         unshare = ["unshare", "--mount", *(["--map-root-user"] if os.geteuid() else [])]
         if subprocess.run([*unshare, "true"]).returncode:
-            return print("warning: the worst cases were skipped, because this user cannot create a mount namespace")
+            report = "the worst cases: this user cannot create a mount namespace"
+            print("skipped", report)
+            with open(os.environ.get("SKIPPED_TESTS") or os.devnull, "a") as skipped:
+                print(report, file=skipped)
+            sys.exit(77)
         os.execvpe("unshare", [*unshare, sys.executable, *sys.argv], {**os.environ, "HAS_OWN_MOUNTS": "1"})
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with tempfile.NamedTemporaryFile("w") as meminfo:

@@ -200,6 +200,9 @@ mod tests {
             assert!(is_etcd || addr.is_ipv4());
             assert!(!is_etcd || !has_ipv6 || TcpStream::connect(("::1", addr.port())).is_ok());
         }
+        if !has_ipv6 {
+            kvorum_test_support::skip("it needs IPv6 on the loopback interface");
+        }
     }
 
     #[test]

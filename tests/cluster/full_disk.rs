@@ -24,13 +24,13 @@ const CLIENTS: u64 = 4;
 /// Keys deleted per compaction. Their total size is below the disk reserve.
 const DELETE_BATCH: u64 = 5;
 
-/// Returns whether small disks can be mounted here, and prints the reason if not.
+/// Returns whether small disks can be mounted here, and reports the test as skipped if not.
 fn can_mount() -> bool {
     let dir = tempfile::tempdir().unwrap();
     match SmallDisk::mount(&dir.path().join("disk"), MIB) {
         Ok(_) => true,
         Err(reason) => {
-            eprintln!("skipped: this test mounts small disks, which requires root on Linux: {reason}");
+            kvorum_test_support::skip(&format!("it needs the right to mount: {reason}"));
             false
         }
     }

@@ -236,6 +236,8 @@ if [[ $("$NEWER_TOOL" snapshot restore --help) == *--bump-revision* ]]; then
     expect_state "$(jq -c '.[0] += 1000' <<<"$LATE_STATE")" 0
     [[ $(ctl 0 get key --rev 6 2>&1) == *'has been compacted'* ]] || fail 'earlier revisions are not compacted'
     stop_all
+else
+    skip 'a restore with a revision bump' "$NEWER_TOOL has no --bump-revision"
 fi
 
 if [[ $("$NEWER_TOOL" --help) == *hashkv* ]]; then
@@ -244,5 +246,7 @@ if [[ $("$NEWER_TOOL" --help) == *hashkv* ]]; then
     if "$BINARY" restore --from "$EARLY" --dry-run 2>"$(data 0).log"; then fail 'the modified snapshot was accepted'; fi
     expect_log 0 'etcdutl hashkv'
     "$BINARY" restore --from "$EARLY" --dry-run --skip-hash-check | grep 'restored: revision 4, 1 key' || fail 'the restore failed'
+else
+    skip 'a restore after hashkv' "$NEWER_TOOL has no hashkv command"
 fi
 say 'restored data directories start, and bootstrap a cluster only if they are identical'

@@ -87,7 +87,7 @@ run_clients() {
         # Mostly idle, waiting for the killed primary's leader lease to expire.
         ETCD_BASE_PORT=$((BASE_PORT + 400)) spawn_group part 'PostgreSQL under Patroni' "$ETCD_TESTS/patroni.sh" "$BINARY" --tls
     else
-        say "skipping PostgreSQL under Patroni: $skip_reason"
+        skip 'PostgreSQL under Patroni' "$skip_reason"
     fi
     wait_groups || all_pass=0
     if ((!all_pass)); then
@@ -160,7 +160,7 @@ restored_data_dirs() {
 
 dns_discovery() {
     local isolated=(unshare --map-root-user --mount --net)
-    "${isolated[@]}" true || { say 'skipped DNS discovery: namespaces are unavailable' && return; }
+    "${isolated[@]}" true || { skip 'DNS discovery' 'namespaces are unavailable' && return; }
     install_packages dnsmasq-base iproute2 &&
         PATH=$PATH:/usr/sbin part 'DNS discovery' run_interruptible "${isolated[@]}" "$ETCD_TESTS/discovery_srv.sh" "$BINARY"
 }

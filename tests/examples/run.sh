@@ -314,9 +314,9 @@ if once "$GO" install_go; then
     part 'the Go examples compile' compile_go
     LANGUAGES+=(go)
 else
-    say "warning: skipping Go: could not install it from Debian $GO_RELEASE"
+    skip 'Go' "could not install it from Debian $GO_RELEASE"
 fi
-if [[ -n ${RUST_EXAMPLES-} ]]; then LANGUAGES+=(rust); else say 'warning: skipping Rust: RUST_EXAMPLES is not set'; fi
+if [[ -n ${RUST_EXAMPLES-} ]]; then LANGUAGES+=(rust); else skip 'Rust' 'RUST_EXAMPLES is not set'; fi
 
 if ! part 'the cluster starts' start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES" ||
     ! part "the examples start: ${LANGUAGES[*]}" programs_start ||

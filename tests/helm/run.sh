@@ -71,8 +71,7 @@ manifest_is_current() {
 if [[ -z ${HELM_TOOLS-} ]]; then
     HELM_TOOLS=$CACHE_DIR/helm-$HELM_VERSION-kubernetes-$KUBERNETES_VERSION
     if ! once "$HELM_TOOLS" install_tools; then
-        say "warning: skipping the Helm chart: micromamba is missing or could not install Helm; install micromamba, or set HELM_TOOLS"
-        exit 0
+        skip_all 'the Helm chart' 'micromamba is missing or could not install Helm; install micromamba, or set HELM_TOOLS'
     fi
 fi
 install_system_packages iproute2 mount openssl python3 util-linux
@@ -93,6 +92,6 @@ if "${isolated[@]}" true 2>/dev/null; then
     HOME=$ETCD_WORK run_interruptible "${isolated[@]}" python3 -B "$ROOT/tests/helm/scenario.py" "$BINARY" "$ETCD_WORK" ||
         { show_logs pod && failed=1; }
 else
-    say "warning: skipping the chart's installation: it requires permission to create namespaces"
+    skip "the chart's installation" 'it requires permission to create namespaces'
 fi
 ((failed == 0))

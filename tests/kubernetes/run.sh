@@ -135,8 +135,7 @@ sees_large_delete() {
 if [[ -z ${KUBE_APISERVER-} ]]; then
     KUBE_APISERVER=$CACHE_DIR/kubernetes-$KUBERNETES_VERSION/kube-apiserver
     if ! once "${KUBE_APISERVER%/*}" install_apiserver; then
-        say "warning: skipping kube-apiserver: micromamba is missing or could not install it; install micromamba, or set KUBE_APISERVER"
-        exit 0
+        skip_all 'kube-apiserver' 'micromamba is missing or could not install it; install micromamba, or set KUBE_APISERVER'
     fi
 fi
 install_debian_etcd

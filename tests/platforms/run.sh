@@ -19,9 +19,8 @@ BINARY=${1-} PLATFORM=${2-} LAB=$ETCD_WORK/lab
 # Raise the number after changing what is installed.
 DOWNLOADS=$CACHE_DIR/platforms-1
 
-skip() {
-    say "warning: skipping the tests under $PLATFORM: $*"
-    exit 0
+skip_platform() {
+    skip_all "the tests under $PLATFORM" "$*"
 }
 
 # bootstrap SUITE TARGET [OPTION...]: creates a Debian system, with this one's settings for downloads.
@@ -56,14 +55,14 @@ install_kubernetes() {
 }
 
 umask 022
-grep -qsx ID=debian /etc/os-release || skip 'they require Debian'
+grep -qsx ID=debian /etc/os-release || skip_platform 'they require Debian'
 unshare "${NAMESPACES[@]}" mount -t overlay overlay -o lowerdir=/etc:/usr "$ETCD_WORK" 2>/dev/null ||
-    skip 'they require permission to create namespaces and mount overlays'
-for dir in $(cgroups lab); do [[ -w ${dir%/*}/cgroup.procs ]] || skip "they cannot create a cgroup in ${dir%/*}"; done
+    skip_platform 'they require permission to create namespaces and mount overlays'
+for dir in $(cgroups lab); do [[ -w ${dir%/*}/cgroup.procs ]] || skip_platform "they cannot create a cgroup in ${dir%/*}"; done
 if [[ $PLATFORM == kubelet ]]; then
     # Under cgroup v2, the controllers would have to be enabled outside our subtree.
-    [[ -d /sys/fs/cgroup/memory ]] || skip 'they require cgroup v1'
-    once "$DOWNLOADS/bin" install_kubernetes || skip 'micromamba is missing or could not install Kubernetes'
+    [[ -d /sys/fs/cgroup/memory ]] || skip_platform 'they require cgroup v1'
+    once "$DOWNLOADS/bin" install_kubernetes || skip_platform 'micromamba is missing or could not install Kubernetes'
 fi
 install_system_packages dpkg-dev
 once "$DOWNLOADS/machine" install_machine

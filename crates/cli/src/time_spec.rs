@@ -166,10 +166,11 @@ mod tests {
         let unknown = parse_point_in_time("2026-12-12 15:03[Europe/Atlantis]").unwrap_err();
         assert!(unknown.starts_with("the time zone Europe/Atlantis is unknown"), "{unknown}");
         // Named zones come from the system's database, which minimal containers lack.
-        if TimeZone::get("Europe/Berlin").is_ok() {
-            assert_eq!(parse_time("2026-12-12 15:03[Europe/Berlin]"), Ok(THEN - 7_000));
-            assert!(parse_time("2026-10-25 02:30[Europe/Berlin]").is_err());
+        if TimeZone::get("Europe/Berlin").is_err() {
+            return kvorum_test_support::skip("it needs the time zone database (package tzdata)");
         }
+        assert_eq!(parse_time("2026-12-12 15:03[Europe/Berlin]"), Ok(THEN - 7_000));
+        assert!(parse_time("2026-10-25 02:30[Europe/Berlin]").is_err());
     }
 
     #[test]

@@ -518,17 +518,18 @@ fn default_peer_url_and_initial_cluster_follow_the_other_flags() {
     let config = launch(&["--name=a", "--initial-cluster=default=http://localhost:2380"]).config;
     assert_eq!(etcd(&config).attributes.peer_urls, ["http://localhost:2380"]);
     let wildcard = "--listen-peer-urls=http://0.0.0.0:7";
-    // The kernel lists a default route with the destination 0.
-    if let Ok(routes) = std::fs::read_to_string("/proc/net/route") {
-        let addr = launch(&[wildcard]).config.network.advertise_addr;
-        if routes.lines().any(|route| route.split_whitespace().nth(1) == Some("00000000")) {
-            let addr: std::net::SocketAddr = addr.parse().unwrap();
-            assert!(addr.port() == 7 && !addr.ip().is_unspecified(), "{addr}");
-            std::net::UdpSocket::bind((addr.ip(), 0)).expect("it is an address of this machine");
-        }
-    }
     let listed = launch(&[wildcard, "--initial-cluster=default=http://localhost:2380"]);
     assert_eq!(listed.config.network.advertise_addr, "localhost:2380");
+
+    let addr = launch(&[wildcard]).config.network.advertise_addr;
+    // The kernel lists a default route with the destination 0.
+    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+    if !routes.lines().any(|route| route.split_whitespace().nth(1) == Some("00000000")) {
+        return kvorum_test_support::skip("it needs a default route");
+    }
+    let addr: std::net::SocketAddr = addr.parse().unwrap();
+    assert!(addr.port() == 7 && !addr.ip().is_unspecified(), "{addr}");
+    std::net::UdpSocket::bind((addr.ip(), 0)).expect("it is an address of this machine");
 }
 
 #[test]

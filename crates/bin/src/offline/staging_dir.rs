@@ -144,12 +144,10 @@ mod tests {
     #[test]
     fn restored_files_belong_to_data_dir_owner() {
         let dir = tempfile::tempdir().unwrap();
-        // Only root may change ownership.
-        let owner = if lchown(dir.path(), Some(1), Some(1)).is_ok() {
-            1
-        } else {
-            dir.path().metadata().unwrap().uid()
-        };
+        let owner = 1;
+        if lchown(dir.path(), Some(owner), Some(owner)).is_err() {
+            return kvorum_test_support::skip("it needs the right to change the owner of a file");
+        }
         let staging = StagingDir::open(dir.path()).unwrap();
         fs::write(staging.state().join("file"), "").unwrap();
         staging.finish(7).unwrap();

@@ -8,11 +8,11 @@ use crate::cluster::{
     ControlFile, Disk, DiskFaults, FaultDirs, Journal, image_disks_work, layout, unmount_leftovers,
 };
 
-/// Returns whether disk images work here. If not, prints the reason so that the test can be skipped.
+/// Returns whether disk images work here. If not, reports the test as skipped.
 fn can_make_disks(dir: &std::path::Path) -> bool {
     let result = image_disks_work(dir);
     if let Err(error) = &result {
-        println!("skipped: {error:#}");
+        kvorum_test_support::skip(&format!("it needs to mount a loop device: {error:#}"));
     }
     result.is_ok()
 }
