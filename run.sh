@@ -30,7 +30,7 @@ build_with_progress() {
         while sleep 1 && [[ -e $log ]] && kill -0 $$ 2>/dev/null; do
             ((SECONDS >= reported + 30)) || continue
             reported=$SECONDS
-            build_progress "$log" "$crates" "$SECONDS" "$(nproc)"
+            build_progress "$log" "$crates" "$SECONDS"
         done
         rm -f "$log"
     } >&2 &

@@ -213,26 +213,18 @@ build() {
     (cd "$ROOT" && cargo build "${selection[@]}")
 }
 
-# build_progress LOG CRATES SECONDS CORES: prints how far a build of CRATES crates has come, from Cargo's JSON messages.
+# build_progress LOG CRATES SECONDS: prints how far a build of CRATES crates has come, from Cargo's JSON messages.
 #
-# Dependencies finish at a steady rate on all cores. Kvorum's own crates come last, keep few cores busy, and take a
-# quarter of the dependencies' CPU time. BUILD_ESTIMATE, in seconds, keeps its last value from then on.
+# The count predicts no remaining time, because the server alone takes as long as 200 of its dependencies.
 build_progress() {
-    local compiled fresh left=''
+    local compiled fresh
     read -r compiled fresh < <(awk -F '"package_id":"' '
         /^[{]"reason":"compiler-artifact"/ && !/"custom-build"/ && !seen[substr($2, 1, index($2, "\""))]++ {
             if (/"fresh":true/) fresh++; else compiled++
         }
         END { print compiled + 0, fresh + 0 }' "$1")
     local crates=$(($2 - fresh))
-    if ((compiled >= 50 && compiled + 15 < crates)); then
-        BUILD_ESTIMATE=$(($3 * crates * (4 + ($4 < 8 ? $4 : 8)) / (4 * compiled)))
-    fi
-    if [[ -n ${BUILD_ESTIMATE-} ]]; then
-        left="; about $(((BUILD_ESTIMATE - $3 + 30) / 60)) min left"
-        ((BUILD_ESTIMATE - $3 >= 30)) || left='; almost done'
-    fi
-    printf '%2d:%02d  compiled %d of %d crates%s\n' $(($3 / 60)) $(($3 % 60)) "$compiled" "$crates" "$left"
+    printf '%2d:%02d  compiled %d of %d crates\n' $(($3 / 60)) $(($3 % 60)) "$compiled" "$crates"
 }
 
 # unoptimized COMMAND [ARGUMENT...]: runs Cargo with the packages in the array UNOPTIMIZED compiled incrementally and

@@ -60,20 +60,18 @@ done
 ROOT=$work/first claim_target_dir "$work/target" "$work/first"
 [[ -e target/release/sample ]] || die 'the same checkout lost its build'
 
-# expect_progress FRESH COMPILED SECONDS TEXT: checks the report on a build of 300 crates on two cores.
+# expect_progress FRESH COMPILED SECONDS TEXT: checks the report on a build of 300 crates.
 expect_progress() {
     local crate
     for ((crate = 0; crate < $1 + $2; crate++)); do
         printf '{"reason":"compiler-artifact","package_id":"%d","target":{"kind":["%s"]},"fresh":%s}\n' \
             "$crate" custom-build false "$crate" lib "$( ((crate < $1)) && echo true)" "$crate" lib true
     done >messages
-    build_progress messages 300 "$3" 2 >report
+    build_progress messages 300 "$3" >report
     [[ $(<report) == "$4" ]] || die "expected '$4', got '$(<report)'"
 }
 expect_progress 290 2 30 ' 0:30  compiled 2 of 10 crates'
-expect_progress 0 100 120 ' 2:00  compiled 100 of 300 crates; about 7 min left'
-expect_progress 0 295 420 ' 7:00  compiled 295 of 300 crates; about 2 min left'
-expect_progress 0 295 600 '10:00  compiled 295 of 300 crates; almost done'
+expect_progress 0 295 600 '10:00  compiled 295 of 300 crates'
 
 # Without apt, run.sh needs only Cargo and the utilities that macOS has too.
 mkdir bin
