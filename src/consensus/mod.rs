@@ -515,7 +515,8 @@ mod tests {
         let membership = Arc::new(StoredMembership::default());
         let first = RaftStatus { state: ServerState::Leader, vote, leader: Some(1), membership };
         let (sender, mut status) = watch::channel(first.clone());
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let forever = Duration::from_secs(86_400);
+        let deadline = Instant::now() + forever;
         let mut backoff = MIN_RETRY_BACKOFF;
         let mut backoffs = Vec::new();
         for _ in 0..11 {
@@ -524,17 +525,12 @@ mod tests {
         }
         assert_eq!(backoffs, [1, 2, 4, 8, 16, 32, 64, 128, 256, 320, 320]);
         sender.send(RaftStatus { leader: Some(2), ..first }).unwrap();
-        let started = Instant::now();
-        assert_eq!(
-            wait_to_retry(&mut status, Duration::from_secs(60), deadline).await,
-            Some(MIN_RETRY_BACKOFF)
-        );
+        assert_eq!(wait_to_retry(&mut status, forever, deadline).await, Some(MIN_RETRY_BACKOFF));
         // It also returns at the deadline, and when Raft has stopped.
         let soon = Instant::now() + Duration::from_millis(10);
-        wait_to_retry(&mut status, Duration::from_secs(60), soon).await.unwrap();
+        wait_to_retry(&mut status, forever, soon).await.unwrap();
         drop(sender);
-        assert_eq!(wait_to_retry(&mut status, Duration::from_secs(60), deadline).await, None);
-        assert!(started.elapsed() < Duration::from_secs(30));
+        assert_eq!(wait_to_retry(&mut status, forever, deadline).await, None);
     }
 
     #[tokio::test]

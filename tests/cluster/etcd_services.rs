@@ -81,9 +81,20 @@ async fn member_list_includes_down_member_on_every_node() {
     }
     cluster.node(3).kill();
     cluster.leader().await;
-    let started = std::time::Instant::now();
     for id in 1..=2 {
         assert_eq!(members(&cluster, id).await, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "judged by the wall clock; `./test.sh random` runs it"]
+async fn member_list_does_not_wait_for_down_member() {
+    let mut cluster = with_grpc().bootstrap(3).await;
+    cluster.node(3).kill();
+    cluster.leader().await;
+    let started = std::time::Instant::now();
+    for id in 1..=2 {
+        assert_eq!(members(&cluster, id).await.len(), 3);
     }
     assert!(started.elapsed() < std::time::Duration::from_secs(5), "{:?}", started.elapsed());
 }

@@ -112,6 +112,23 @@ async fn wait_until_elapsed(cluster: &TestCluster, node: NodeId, id: &str, ttl: 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lease_keeps_remaining_ttl_across_failover() {
+    expire_across_failover().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_elections_do_not_extend_lease_forever() {
+    expire_across_repeated_elections().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "judged by the wall clock; `./test.sh random` runs it"]
+async fn lease_expires_on_time_despite_failovers() {
+    let delays = [expire_across_failover().await, expire_across_repeated_elections().await];
+    assert!(delays.iter().all(|delay| *delay < EXPIRY_SLACK), "the leases expired late by {delays:?}");
+}
+
+/// Returns by how much the lease outlived its TTL and the failover.
+async fn expire_across_failover() -> Duration {
     let mut cluster = Builder::new().bootstrap(3).await;
     let old = cluster.leader().await;
     let (id, requested_at) = grant(&cluster, old, 8, "k").await;
@@ -123,23 +140,23 @@ async fn lease_keeps_remaining_ttl_across_failover() {
     // Neither reset to the full TTL, nor shorter than the wall clock allows.
     let remaining =
         eventually("the new leader reports the TTL", async || remaining_ttl(&cluster, new, &id).await).await;
-    assert!((1..=5).contains(&remaining), "{remaining} s remaining");
+    let at_least = 7 - requested_at.elapsed().as_secs().cast_signed();
+    assert!((at_least..=5).contains(&remaining), "{remaining} s remaining");
     let expired_at = wait_until_deleted(&cluster, new, "k").await;
     assert!(
         expired_at - requested_at >= Duration::from_secs(8),
         "the lease lived for {:?}",
         expired_at - requested_at
     );
-    let max_lifetime = Duration::from_secs(8) + (elected - killed) + EXPIRY_SLACK;
-    assert!(expired_at - requested_at < max_lifetime, "the lease lived for {:?}", expired_at - requested_at);
     assert_eq!(remaining_ttl(&cluster, new, &id).await, Ok(-1));
     assert_eq!(renew(&cluster, new, &id).await, Ok(0));
     cluster.node(old).start().await;
     cluster.converge().await;
+    (expired_at - requested_at).saturating_sub(Duration::from_secs(8) + (elected - killed))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repeated_elections_do_not_extend_lease_forever() {
+/// Returns by how much the lease outlived its TTL and the failovers.
+async fn expire_across_repeated_elections() -> Duration {
     let mut cluster = Builder::new().bootstrap(3).await;
     let via = cluster.leader().await;
     let (_, requested_at) = grant(&cluster, via, 6, "k").await;
@@ -151,7 +168,7 @@ async fn repeated_elections_do_not_extend_lease_forever() {
         if !key_exists(&cluster, leader, "k").await {
             break Instant::now();
         }
-        assert!(requested_at.elapsed() < 4 * EXPIRY_SLACK, "the lease never expires");
+        assert!(leaders < 20, "the lease never expires");
         let until = Instant::now() + Duration::from_secs(2);
         while Instant::now() < until && key_exists(&cluster, leader, "k").await {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -167,9 +184,7 @@ async fn repeated_elections_do_not_extend_lease_forever() {
     assert!(lived >= Duration::from_secs(6), "the lease lived for {lived:?}");
     // Each failover adds its own duration, plus at most the time that the old leader had not yet
     // checkpointed.
-    let max_lifetime =
-        Duration::from_secs(6) + without_leader + leaders * Duration::from_secs(1) + EXPIRY_SLACK;
-    assert!(lived < max_lifetime, "the lease lived for {lived:?} across {leaders} leader changes");
+    lived.saturating_sub(Duration::from_secs(6) + without_leader + leaders * Duration::from_secs(1))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -246,9 +246,10 @@ async fn retry_after_is_honored_unless_ignored() {
         honored.stats.longest_gap.length >= Duration::from_secs(1),
         "no write was acknowledged during the wait"
     );
-    let (_, addr) = serve(Fake::failing(3, Fault::Reject { retry_after: "1000" })).await;
+    // Honoring this one would hang the test.
+    let (_, addr) = serve(Fake::failing(3, Fault::Reject { retry_after: "86400" })).await;
     let words = [&words[..], &["--ignore-retry-after"]].concat();
-    assert!(bench(&[addr], &words).await.unwrap().elapsed < Duration::from_secs(100));
+    bench(&[addr], &words).await.unwrap();
 }
 
 #[tokio::test]

@@ -130,6 +130,7 @@ fn assert_restores(node: &Node, archive: &Archive) {
 
 #[test]
 fn leader_archive_restores_to_current_state() {
+    let started_ms = unix_ms();
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start_single_voter(NOWHERE, |config| {
         config.archive = Some(options(dir.path()));
@@ -147,7 +148,7 @@ fn leader_archive_restores_to_current_state() {
     let found = metrics();
     assert_eq!(found.last_error, None);
     assert!(found.base_bytes > 0 && found.segments_total > 0 && found.bytes_total > found.base_bytes);
-    assert!(unix_ms().abs_diff(found.last_shipped_ms) < 60_000);
+    assert!((started_ms..=unix_ms()).contains(&found.last_shipped_ms));
 
     let target = Target::open(dir.path().to_str().unwrap(), None).unwrap();
     let archive = target.archive(&node.replica.service.cluster_id().unwrap());

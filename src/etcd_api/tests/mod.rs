@@ -117,7 +117,7 @@ fn limits() -> EtcdOptions {
     EtcdOptions {
         max_request_bytes: MAX_REQUEST_BYTES,
         admission: admission(64, &MemoryBudget::new(8 << 20)),
-        body_timeout: Duration::from_secs(10),
+        body_timeout: TIMEOUT,
         origins: Arc::default(),
         extensive_metrics: false,
         serves_gateway: true,

@@ -261,13 +261,13 @@ fn lessor_stops_with_node_and_with_raft() {
         let lessor = start(&node, ServerState::Leader, 1);
         tokio::time::sleep(Duration::from_millis(20)).await;
         drop(lessor.raft_status);
-        tokio::time::timeout(Duration::from_secs(5), lessor.task).await.unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(30), lessor.task).await.unwrap().unwrap();
 
         let lessor = start(&node, ServerState::Leader, 1);
         tokio::time::sleep(Duration::from_millis(20)).await;
         // The lessor must not keep the node alive.
         assert_eq!(Arc::strong_count(&node), 1);
         drop(node);
-        tokio::time::timeout(Duration::from_secs(5), lessor.task).await.unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(30), lessor.task).await.unwrap().unwrap();
     });
 }

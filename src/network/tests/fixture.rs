@@ -50,8 +50,9 @@ pub(super) fn options() -> HttpOptions {
         origins: Arc::default(),
         console: ConsoleMode::default(),
         acceptor: Arc::default(),
-        request_timeout: Duration::from_secs(10),
-        shutdown_timeout: Duration::from_secs(10),
+        request_timeout: Duration::from_secs(60),
+        // A shutdown that waits for its timeout hangs the test.
+        shutdown_timeout: Duration::from_secs(3_600),
     }
 }
 
@@ -81,7 +82,7 @@ impl Default for Setup {
             fd_budget: FdBudget::new(4_096, 1),
             origins: OriginPolicy::default(),
             console: ConsoleMode::default(),
-            body_timeout: Duration::from_secs(10),
+            body_timeout: Duration::from_secs(60),
             timeouts: Timeouts::default(),
             acceptor: Arc::default(),
         }

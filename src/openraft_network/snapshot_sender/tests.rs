@@ -578,7 +578,8 @@ fn rate_limit_delays_and_zero_is_unlimited() {
     let started = Instant::now();
     assert_eq!(SnapshotRate { bytes_per_second: 0 }.delay(u64::MAX, started), Duration::ZERO);
     let delay = SnapshotRate { bytes_per_second: 1000 }.delay(60_000, started);
-    assert!((Duration::from_secs(50)..=Duration::from_secs(60)).contains(&delay), "{delay:?}");
+    let due = Duration::from_secs(60);
+    assert!((due.saturating_sub(started.elapsed())..=due).contains(&delay), "{delay:?}");
     assert_eq!(SnapshotRate { bytes_per_second: u64::MAX }.delay(1, started), Duration::ZERO);
 }
 

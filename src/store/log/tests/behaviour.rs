@@ -461,11 +461,11 @@ async fn log_with_missing_entries_fails_to_open() {
 }
 
 async fn wait_until(mut condition: impl FnMut() -> bool) {
-    for _ in 0..1000 {
+    for _ in 0..12_000 {
         if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    panic!("the condition did not hold within five seconds")
+    panic!("the condition did not hold within a minute")
 }

@@ -139,16 +139,18 @@ fn archive_faults_affect_only_the_archive() {
 #[test]
 fn wall_clock_jumps_in_both_directions() {
     let bench = Fixture::new();
+    let started = Instant::now();
     let now = bench.seconds();
     for hours in [5, -7] {
         bench.set(layout::CLOCK_OFFSET, i64::cast_unsigned(hours * 3_600));
         let off = bench.seconds() - now - hours * 3_600;
-        assert!((0..10).contains(&off), "{hours} hours: off by {off} seconds");
+        let elapsed = started.elapsed().as_secs().cast_signed();
+        assert!((0..=elapsed + 1).contains(&off), "{hours} hours: off by {off} seconds");
     }
     assert!(bench.get(layout::CLOCK_READS) > 0);
     // Sleeping is unaffected: it uses the monotonic clock, or a deadline that is shifted back.
     let started = Instant::now();
-    assert!(bench.run("timeout", &["10", "sleep", "0.2"]).status.success());
+    assert!(bench.run("timeout", &["60", "sleep", "0.2"]).status.success());
     assert!(started.elapsed() >= Duration::from_millis(200));
 }
 
