@@ -154,7 +154,6 @@ async fn enable_auth(cluster: &TestCluster) -> Callers {
 
 fn fast_auth_cluster() -> Builder {
     Builder::new().secret(SECRET).options(|options| {
-        options.bcrypt_cost = Some(4);
         options.grpc_addr = Some("127.0.0.1:0".to_owned());
     })
 }

@@ -382,7 +382,7 @@ async fn lease_survives_with_keep_alive_until_revoked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn auth_commands_manage_users_and_recover_root_password() {
-    let cluster = Builder::new().options(|options| options.bcrypt_cost = Some(4)).bootstrap(1).await;
+    let cluster = Builder::new().bootstrap(1).await;
     let cli = Cli::new(&cluster);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("password");

@@ -44,7 +44,7 @@ async fn impostor_at_member_address_receives_neither_secret_nor_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_secret_impostor_cannot_replay_peer_credentials() {
-    let mut cluster = Builder::new().options(|options| options.bcrypt_cost = Some(4)).bootstrap(3).await;
+    let mut cluster = Builder::new().bootstrap(3).await;
     let leader = cluster.leader().await;
     for (path, body) in [
         ("user/add", json!({ "name": "root", "password": "root" })),

@@ -11,8 +11,8 @@ use crate::cli::Cli;
 use crate::docs::Operator;
 use crate::replace::wait_for_log;
 use crate::support::cluster::{Builder, TestCluster};
-use crate::support::eventually;
 use crate::support::node::{binary, free_addr};
+use crate::support::{eventually, node_environment};
 
 /// A cluster created by `kvorum setup`, in which node N is `kvN` at 127.0.0.N.
 struct SetupCluster {
@@ -37,7 +37,7 @@ impl SetupCluster {
         let log = File::options().create(true).append(true).open(self.file(id, "log")).unwrap();
         let mut node = Command::new(binary());
         node.args(["serve", "--config", &self.file(id, "kvorum.toml"), "--data-dir", &self.file(id, "data")]);
-        node.env_clear().stdin(Stdio::null()).stderr(log).kill_on_drop(true);
+        node.env_clear().envs(node_environment()).stdin(Stdio::null()).stderr(log).kill_on_drop(true);
         self.nodes.insert(id, node.spawn().unwrap());
     }
 

@@ -249,8 +249,7 @@ async fn corrupt_node_is_repaired_while_another_is_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unopenable_state_is_repaired_with_peer_key_and_no_cluster_secret() {
-    let mut cluster =
-        frequent_checks().short_log().options(|options| options.bcrypt_cost = Some(4)).bootstrap(3).await;
+    let mut cluster = frequent_checks().short_log().bootstrap(3).await;
     for (path, body) in [
         ("user/add", json!({ "name": "root", "password": "root" })),
         ("user/grant", json!({ "user": "root", "role": "root" })),

@@ -18,7 +18,7 @@ const PASSWORD: &str = "correct-horse-battery-staple-battery-staple";
 /// cluster's own client has the secret and therefore full access.
 async fn cluster_with_auth(nodes: u64) -> TestCluster {
     let builder = Builder::new().secret("the-secret-of-the-cluster");
-    let cluster = builder.options(|options| options.bcrypt_cost = Some(4)).bootstrap(nodes).await;
+    let cluster = builder.bootstrap(nodes).await;
     let key = |text: &str| STANDARD.encode(text);
     for (path, body) in [
         ("user/add", json!({"name": "root", "password": PASSWORD})),

@@ -156,8 +156,7 @@ async fn survivor_of_quorum_loss_forms_cluster_and_fences_former_members() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_restores_users_and_compacts_later_revisions() {
-    let cheap_bcrypt = |options: &mut Options| options.bcrypt_cost = Some(4);
-    let mut cluster = Builder::new().options(cheap_bcrypt).secret(SECRET).bootstrap(3).await;
+    let mut cluster = Builder::new().secret(SECRET).bootstrap(3).await;
     let operator = Operator::with_secret(SECRET);
     let acknowledged = write_some(&cluster).await;
     for command in [

@@ -19,7 +19,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
 use super::support::http::Http;
 use super::support::node::{binary, free_addr};
-use super::support::{WAIT_TIMEOUT, eventually};
+use super::support::{WAIT_TIMEOUT, eventually, node_environment};
 
 /// A member's name, peer URLs and client URLs.
 type MemberInfo = [String; 3];
@@ -86,7 +86,7 @@ impl Member {
         }
         command.arg("--data-dir").arg(self.data()).args(flags);
         let log = File::options().create(true).append(true).open(self.log()).unwrap();
-        command.env_clear().stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command.env_clear().envs(node_environment()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.process = Some(command.kill_on_drop(true).spawn().unwrap());
     }
 
@@ -506,7 +506,7 @@ async fn websocket_takes_token_from_subprotocol_or_cookie() {
 async fn check_websocket_tokens(cors: &str, from_elsewhere: Option<bool>) {
     let dir = tempfile::tempdir().unwrap();
     let mut member = Member::new(dir.path(), "a");
-    member.start_with(&format!("a={}", member.peer_url), "new", &["--bcrypt-cost=4", cors]);
+    member.start_with(&format!("a={}", member.peer_url), "new", &[cors]);
     member.enable_auth().await;
     let login = member.post("/v3/auth/authenticate", &json!({ "name": "root", "password": "pw" })).await;
     let token = text(&login.unwrap()["token"]);
@@ -833,7 +833,7 @@ async fn metrics_listener_ignores_credentials() {
     for (addr, is_authenticated) in [(&member.client_addr, true), (&probes, false)] {
         let headers = [("authorization", "Basic cm9vdDpwdw==")];
         let metrics = member.http.call("GET", addr, "/metrics", &headers, "").await.ok().text();
-        assert_eq!(metrics.contains("\netcd_debugging_mvcc_keys_total "), is_authenticated, "{addr}");
+        assert_eq!(metrics.contains("\netcd_debugging_mvcc_current_revision "), is_authenticated, "{addr}");
     }
 }
 

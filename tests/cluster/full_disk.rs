@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
 use kvorum::NodeId;
-use kvorum::config::{ByteSize, Millis, Options, Seconds};
+use kvorum::config::{ByteSize, Options, Seconds};
 use serde_json::json;
 
 use crate::docs::Operator;
@@ -107,8 +107,7 @@ async fn full_disk_rejects_puts_until_delete_and_compaction_free_space() {
     if !can_mount() {
         return;
     }
-    let long_timeout = |options: &mut Options| options.request_timeout_ms = Some(Millis(25_000));
-    let mut cluster = Builder::new().options(long_timeout).disk_size(128 * MIB).bootstrap(3).await;
+    let mut cluster = Builder::new().disk_size(128 * MIB).bootstrap(3).await;
     let keys = fill(&cluster).await;
     assert!(keys > 50, "most of the disk should be usable, but only {keys} keys fit");
 
@@ -181,8 +180,7 @@ async fn smallest_disk_raises_the_alarm_before_the_store_fills_it() {
     if !can_mount() {
         return;
     }
-    let long_timeout = |options: &mut Options| options.request_timeout_ms = Some(Millis(25_000));
-    let mut cluster = Builder::new().options(long_timeout).disk_size(256 * MIB).bootstrap(3).await;
+    let mut cluster = Builder::new().disk_size(256 * MIB).bootstrap(3).await;
     let follower = cluster.other_than(cluster.leader().await);
     cluster.disks[&follower].leave_free(192 * MIB);
     fill(&cluster).await;
@@ -200,7 +198,6 @@ async fn deletion_that_does_not_fit_on_a_follower_is_rejected_and_the_runbook_fr
     let mut cluster = Builder::new()
         .without_election_timeouts()
         .options(|options| {
-            options.request_timeout_ms = Some(Millis(25_000));
             options.max_txn_ops = Some(1_000);
         })
         .disk_size(256 * MIB)

@@ -146,7 +146,6 @@ impl SharedNode {
     async fn start() -> Self {
         let builder =
             Builder::new().secret("the-secret-of-the-cluster").open_files(OPEN_FILES).options(|options| {
-                options.bcrypt_cost = Some(4);
                 options.grpc_addr = Some("127.0.0.1:0".to_owned());
                 options.request_timeout_ms = Some(Millis(60_000));
                 options.max_txn_ops = Some(4_096);

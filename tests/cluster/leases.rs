@@ -22,8 +22,7 @@ pub(crate) async fn call_etcd(
     path: &str,
     body: &Value,
 ) -> Result<Value, String> {
-    let http = cluster.http.with_timeout(Duration::from_secs(10));
-    let response = http.send("POST", cluster.addr(via), path, &[], body.to_string()).await;
+    let response = cluster.http.send("POST", cluster.addr(via), path, &[], body.to_string()).await;
     let response = response.map_err(|error| error.to_string())?;
     if response.status == 200 { Ok(response.json()) } else { Err(response.text()) }
 }

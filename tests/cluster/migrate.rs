@@ -108,8 +108,7 @@ async fn migration_gives_each_cluster_only_its_own_credentials() {
     ] {
         let file = dir.path().join(secret).to_str().unwrap().to_owned();
         std::fs::write(&file, secret).unwrap();
-        let cluster =
-            builder.options(|options| options.bcrypt_cost = Some(4)).secret(secret).bootstrap(1).await;
+        let cluster = builder.secret(secret).bootstrap(1).await;
         let enable = ["auth", "enable", "--new-password", secret, "--token-file", &file];
         Cli::new(&cluster).ok(&enable).await;
         sides.push((etcd_addr(&cluster).await, file, cluster));

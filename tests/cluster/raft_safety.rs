@@ -165,7 +165,7 @@ async fn old_leader_serves_no_stale_read_when_followers_forget_its_lease() {
 /// a write, it could elect a leader that lacks the write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voter_that_lost_its_data_dir_does_not_vote() {
-    let mut cluster = Builder::new().default_election_timeouts().bootstrap(3).await;
+    let mut cluster = Builder::new().default_request_timeout().default_election_timeouts().bootstrap(3).await;
     let leader = cluster.leader().await;
     cluster.put(leader, "k", "acknowledged").await.ok();
     cluster.converge().await;
@@ -189,7 +189,7 @@ async fn voter_that_lost_its_data_dir_does_not_vote() {
 /// still says that the node is a member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voter_that_lost_its_log_does_not_vote() {
-    let mut cluster = Builder::new().default_election_timeouts().bootstrap(3).await;
+    let mut cluster = Builder::new().default_request_timeout().default_election_timeouts().bootstrap(3).await;
     let leader = cluster.leader().await;
     cluster.put(leader, "k", "acknowledged").await.ok();
     cluster.converge().await;
@@ -238,7 +238,8 @@ async fn lost_state_is_rebuilt_from_snapshot_and_log() {
 /// first commits the entry, which triggers appends that end at the same index as the second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deposed_leader_does_not_confirm_read_with_stale_responses() {
-    let cluster = Builder::new().without_election_timeouts().with_links().bootstrap(3).await;
+    let cluster =
+        Builder::new().default_request_timeout().without_election_timeouts().with_links().bootstrap(3).await;
     for round in 0..10 {
         if deliver_stale_responses_during_read(&cluster, &format!("round-{round}")).await {
             return;

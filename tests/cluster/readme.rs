@@ -8,8 +8,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::docs::{Operator, Step, line_matches, parse_transcript};
 use crate::support::cluster::Builder;
-use crate::support::eventually;
 use crate::support::node::{binary, free_addr};
+use crate::support::{eventually, node_environment};
 
 /// The README's ports: the HTTP API's, then the etcd API's.
 const PORTS: [&str; 6] = [":21001", ":21002", ":21003", ":2379", ":22379", ":32379"];
@@ -82,7 +82,7 @@ async fn run_readme(obeys_banner: bool) {
     let log = File::create(operator.path("terminal")).unwrap();
     let mut local = Command::new(binary());
     local.args(["local", "--base-port", &ports[0].to_string(), "--grpc-base-port", &ports[3].to_string()]);
-    local.current_dir(operator.path("")).env_clear().stdin(Stdio::null());
+    local.current_dir(operator.path("")).env_clear().envs(node_environment()).stdin(Stdio::null());
     let _local = LocalCluster(local.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
     let banner = eventually("the cluster is ready", async || {
         let printed = fs::read_to_string(operator.path("terminal")).unwrap();

@@ -222,7 +222,7 @@ async fn unreachable_joiner_does_not_block_membership_changes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_secret_only_root_adds_node_regardless_of_certificate() {
     let certificates = Certificates::new("a cluster");
-    let plain = Builder::new().options(|options| options.bcrypt_cost = Some(4));
+    let plain = Builder::new();
     let secured = plain.clone().http(certificates.http()).options(|options| certificates.configure(options));
     for builder in [secured, plain] {
         let mut cluster = builder.bootstrap(1).await;

@@ -148,7 +148,7 @@ async fn crashed_follower_is_not_reported_as_rolled_back() {
 /// leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_whose_committed_log_conflicts_with_leader_stops_serving_and_keeps_data() {
-    let mut cluster = Builder::new().bootstrap(3).await;
+    let mut cluster = Builder::new().default_request_timeout().bootstrap(3).await;
     cluster.put(1, "k", "old").await.ok();
     cluster.converge().await;
     let copies = [(2, take_copy(&mut cluster, 2).await), (3, take_copy(&mut cluster, 3).await)];

@@ -13,8 +13,8 @@ use tokio::process::{Child, Command};
 
 use crate::docs::{Operator, Step, parse_transcript, steps};
 use crate::support::cluster::{Builder, TestCluster};
-use crate::support::eventually;
 use crate::support::node::{binary, free_addr};
+use crate::support::{eventually, node_environment};
 
 /// The installation, as the getting-started guide describes it. The certificates are valid for less than the default.
 const INSTALL: &str = "\
@@ -147,7 +147,14 @@ impl Site {
             "--election-timeout-max-ms=3000",
             "--disk-reserve-bytes=1MiB",
         ]);
-        let node = node.env_clear().stdin(Stdio::null()).stderr(log).kill_on_drop(true).spawn().unwrap();
+        let node = node
+            .env_clear()
+            .envs(node_environment())
+            .stdin(Stdio::null())
+            .stderr(log)
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
         assert!(self.nodes.insert(machine.to_owned(), node).is_none(), "{machine} is already running");
     }
 

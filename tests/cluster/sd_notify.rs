@@ -8,9 +8,9 @@ use tempfile::TempDir;
 use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
 
-use crate::support::WAIT_TIMEOUT;
 use crate::support::http::Http;
 use crate::support::node::{binary, free_addr};
+use crate::support::{WAIT_TIMEOUT, node_environment};
 
 struct Supervisor {
     dir: TempDir,
@@ -31,7 +31,7 @@ impl Supervisor {
         command.args(["serve", "--id", "1", "--http-addr", &self.addr, "--data-dir"]);
         command.arg(self.dir.path().join("data"));
         // The node reports its status three times per watchdog interval.
-        command.env_clear().env("WATCHDOG_USEC", "1500000");
+        command.env_clear().envs(node_environment()).env("WATCHDOG_USEC", "1500000");
         command.env("NOTIFY_SOCKET", self.dir.path().join("notify"));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         command.kill_on_drop(true).spawn().unwrap()

@@ -8,15 +8,21 @@ use tokio::process::{Child, Command};
 
 use crate::docs::Operator;
 use crate::support::cluster::Builder;
-use crate::support::eventually;
 use crate::support::node::{binary, free_addr};
+use crate::support::{eventually, node_environment};
 
 /// Starts node `name` by adapting the command `line` printed for the first node.
 fn start(operator: &Operator, line: &str, name: &str) -> Child {
     let log = File::create(operator.path(&format!("{name}.log"))).unwrap();
     let mut node = Command::new(binary());
     node.args(line.replace("kv1", name).split(' ').skip(1)).current_dir(operator.path("kvorum-setup"));
-    node.env_clear().stdin(Stdio::null()).stderr(log).kill_on_drop(true).spawn().unwrap()
+    node.env_clear()
+        .envs(node_environment())
+        .stdin(Stdio::null())
+        .stderr(log)
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

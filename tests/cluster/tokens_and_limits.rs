@@ -27,7 +27,7 @@ fn base64(text: &str) -> String {
 }
 
 fn builder() -> Builder {
-    Builder::new().mode(Mode::InProcess).secret(SECRET).options(|options| options.bcrypt_cost = Some(4))
+    Builder::new().mode(Mode::InProcess).secret(SECRET)
 }
 
 /// Creates `root`, and `bob` with read-write access to the prefix `b`, and enables authentication.

@@ -59,7 +59,7 @@ async fn address_updates_of_all_members_succeed_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn address_update_succeeds_for_member_needed_for_quorum() {
-    let mut cluster = Builder::new().bootstrap(2).await;
+    let mut cluster = Builder::new().default_request_timeout().bootstrap(2).await;
     let leader = cluster.leader().await;
     let (mover, addr) = (cluster.other_than(leader), free_addr());
     begin_update(&cluster, mover, mover, &addr).await;

@@ -28,6 +28,8 @@ PARTS=(
 # Don't let the caller's environment configure the nodes.
 for variable in "${!KVORUM_@}"; do unset "$variable"; done
 unset RUST_LOG http_proxy HTTP_PROXY https_proxy HTTPS_PROXY all_proxy ALL_PROXY
+# The machine may be busy compiling. This is still below the timeout of each request.
+export KVORUM_REQUEST_TIMEOUT_MS=15000
 
 WORK=$(mktemp -d)
 declare -A PIDS=()

@@ -13,11 +13,11 @@ use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::disk::SmallDisk;
-use super::eventually;
 use super::http::{Http, TestResponse};
 use super::links::Links;
 use super::load::Acknowledged;
 use super::node::{Mode, TestNode, free_addr};
+use super::{BCRYPT_COST, REQUEST_TIMEOUT_MS, eventually};
 
 /// Limits concurrent clusters, regardless of the number of test threads. More would starve each other on a
 /// small machine.
@@ -37,7 +37,7 @@ pub(crate) struct Builder {
 }
 
 impl Builder {
-    /// Creates a builder whose election timeouts are long enough for a leader to survive a busy machine. A
+    /// Creates a builder whose timeouts are long enough for requests and a leader to survive a busy machine. A
     /// leader that is killed or stopped is still replaced at once, but one whose disk stalls is not.
     pub(crate) fn new() -> Self {
         let options = Options {
@@ -45,6 +45,8 @@ impl Builder {
             http_workers: Some(1),
             election_timeout_min_ms: Some(Millis(2_000)),
             election_timeout_max_ms: Some(Millis(3_000)),
+            request_timeout_ms: Some(Millis(REQUEST_TIMEOUT_MS)),
+            bcrypt_cost: Some(BCRYPT_COST),
             auto_leader_transfer: Some(false),
             ..Options::default()
         };
@@ -85,6 +87,11 @@ impl Builder {
             options.election_timeout_min_ms = Some(Millis(300_000));
             options.election_timeout_max_ms = Some(Millis(400_000));
         })
+    }
+
+    /// Uses the server's default request timeout, for tests in which it must expire.
+    pub(crate) fn default_request_timeout(self) -> Self {
+        self.options(|options| options.request_timeout_ms = None)
     }
 
     /// Snapshots often and retains few log entries, so that a lagging node needs a snapshot to catch up.

@@ -12,8 +12,8 @@ pub(crate) use kvorum_harness::http::SendError;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 
-/// Longer than any default server-side timeout, so that the node's own timeout response arrives first.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// Longer than the request timeout of any test, so that the node's own timeout response arrives first.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A fully buffered response. Unlike the harness's, its methods panic on unexpected content.
 #[derive(Debug)]

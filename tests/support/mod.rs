@@ -16,6 +16,13 @@ use std::time::{Duration, Instant};
 /// Timeout for waiting on a condition. It is generous because it only costs time when a test fails.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The request timeout of the nodes, unless a test of a timeout sets its own. It is long enough for a busy machine,
+/// and leaves [`eventually`] time to retry.
+pub(crate) const REQUEST_TIMEOUT_MS: u64 = 40_000;
+
+/// The lowest cost that bcrypt supports.
+pub(crate) const BCRYPT_COST: u32 = 4;
+
 /// Interval between checks of a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -29,6 +36,14 @@ pub(crate) async fn eventually<T>(what: &str, mut probe: impl AsyncFnMut() -> Re
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// Returns the environment for a node that a test starts itself. It sets [`REQUEST_TIMEOUT_MS`] and [`BCRYPT_COST`].
+pub(crate) fn node_environment() -> [(&'static str, String); 2] {
+    [
+        ("KVORUM_REQUEST_TIMEOUT_MS", REQUEST_TIMEOUT_MS.to_string()),
+        ("KVORUM_BCRYPT_COST", BCRYPT_COST.to_string()),
+    ]
 }
 
 /// Returns the root of the repository. These tests belong to the package in `crates/bin`.

@@ -12,7 +12,7 @@ use kvorum::config::{Config, Options, Secret, ServeArgs};
 use kvorum::{Node, NodeId, start_node};
 
 use super::http::Http;
-use super::{POLL_INTERVAL, WAIT_TIMEOUT};
+use super::{POLL_INTERVAL, WAIT_TIMEOUT, node_environment};
 
 /// Returns the server binary: `TESTED_BINARY` if set, otherwise the one that Cargo built with these tests.
 /// `./test.sh` sets it to the release build, which uses a tenth of the CPU.
@@ -154,6 +154,9 @@ impl TestNode {
             if name.to_string_lossy().starts_with("KVORUM_") || name == "RUST_LOG" {
                 command.env_remove(name);
             }
+        }
+        if self.shell_command.is_some() {
+            command.envs(node_environment());
         }
         // A shell command carries its own configuration, but its election timeouts must match the cluster's.
         if self.shell_command.is_some()

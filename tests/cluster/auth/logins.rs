@@ -8,7 +8,7 @@ use crate::support::eventually;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_logins_succeed_beyond_request_timeout() {
-    let cluster = fast_auth_cluster().bootstrap(1).await;
+    let cluster = fast_auth_cluster().default_request_timeout().bootstrap(1).await;
     let callers = enable_auth(&cluster).await.with_long_timeout();
     // Each password check takes a few hundred milliseconds.
     let user = json!({"name": "slow", "hashedPassword": base64(&bcrypt::hash("slow", 12).unwrap())});

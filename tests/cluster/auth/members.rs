@@ -120,9 +120,9 @@ async fn write_as_bob(cluster: &TestCluster, nodes: &[u64]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_auth_without_cluster_secret_rejects_clients_and_survives_restarts() {
-    let mut cluster = Builder::new().options(|options| options.bcrypt_cost = Some(4)).bootstrap(3).await;
+    let mut cluster = Builder::new().bootstrap(3).await;
     let leader = cluster.leader().await;
-    let callers = enable_auth(&cluster).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
     for path in [
         "/append",
         "/vote",
@@ -162,8 +162,7 @@ async fn peer_auth_without_cluster_secret_rejects_clients_and_survives_restarts(
 /// enabled.
 #[tokio::test(flavor = "multi_thread")]
 async fn lagging_node_does_not_forward_unauthenticated_membership_changes() {
-    let builder = Builder::new().options(|options| options.bcrypt_cost = Some(4));
-    let cluster = builder.with_links().bootstrap(3).await;
+    let cluster = Builder::new().default_request_timeout().with_links().bootstrap(3).await;
     let leader = cluster.leader().await;
     let lagging = cluster.other_than(leader);
     let third = cluster.ids().into_iter().find(|id| ![leader, lagging].contains(id)).unwrap();

@@ -107,7 +107,7 @@ async fn key_derived_metrics_require_read_permission() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_leader_error_hides_cause_from_unauthenticated_clients() {
-    let mut cluster = fast_auth_cluster().bootstrap(2).await;
+    let mut cluster = fast_auth_cluster().default_request_timeout().bootstrap(2).await;
     let callers = enable_auth(&cluster).await.with_long_timeout();
     cluster.converge().await;
     // A follower's detailed error names the unreachable leader.
