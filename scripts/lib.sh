@@ -16,7 +16,7 @@ export CARGO_TARGET_DIR
 
 # Each selection is a fixed package list, so that Cargo resolves the same features every time and recompiles
 # nothing. The libraries are listed so that `build` can compile them before RocksDB is ready to link.
-SERVER=(--release --locked -p kvorum-bin -p kvorum -p kvorum-cli)
+SERVER=(--release --locked -p kvorum-bin -p kvorum -p kvorum-bench -p kvorum-cli)
 # shellcheck disable=SC2034  # read by the scripts that source this file
 FAULTS=("${SERVER[@]}" -p kvorum-torture -p kvorum-torture-preload)
 
