@@ -2,20 +2,22 @@
 # Installs dependencies and runs the test suite. Works on a fresh Debian or Ubuntu machine.
 #
 #   ./test.sh                 the short suite, with fixed seeds and no lints
-#   ./test.sh ci              what .ci/run runs: the static checks, the short suite and three more parts
+#   ./test.sh ci              what .ci/run runs: the static checks, the short suite and the parts below
 #   ./test.sh more            what is random or slow, or depends on third-party programs
 #   ./test.sh of FILE [NAME]  the tests of FILE's module or package; with NAME, the package's tests whose path
 #                             contains NAME
 #   ./test.sh PART            one part:
 #
 #   In the short suite:
-#     unit        the unit tests of every package
+#     unit        the unit tests of the libraries
+#     binary      the unit tests of crates/bin
 #     nodes       tests/cluster: real nodes that are killed, paused and partitioned
 #     cluster     an end-to-end scenario on three nodes, driven by curl; and the generated references
 #     mutants     checks that the unit tests catch each planted bug
 #
 #   In `ci`:
 #     checks      formatting, source structure, dependencies, security advisories, Clippy and rustdoc
+#     tools       the unit tests of the test tools, and a build of the examples
 #     doctests    the examples in the API documentation
 #     simulate    the deterministic simulation, with fixed seeds
 #     compare     etcdctl and generated requests against both etcd and Kvorum, with a fixed seed
@@ -54,7 +56,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/scripts/lib.sh"
 # shellcheck source=scripts/steps.sh
 source "$ROOT/scripts/steps.sh"
 
-MORE='`.ci/run` adds the static checks, the simulation and the comparison with etcd.
+MORE='`.ci/run` adds the static checks, the tests of the test tools, the simulation and the comparison with etcd.
 `./test.sh more` runs fault injection, random seeds, etcd clients, the console and packaging.'
 
 # Most tests wait on a disk or a timer, so run more threads than there are cores.
@@ -67,10 +69,12 @@ use_seed() {
 use_seed "${TEST_SEED:-1}"
 RANDOM_SEED=$((1000 + RANDOM * RANDOM))
 
-# The test executables, one per line: package directory, target kind, target name, path.
+# Holds a list of test executables for each build: `libraries`, `binary` and `tools`. A line has the package directory,
+# the target's kind and name, and the path.
 PROGRAMS=$STEPS_WORK/programs
+mkdir "$PROGRAMS"
 # The targets that contain the server's unit tests, as name and kind.
-SERVER_TARGETS=('kvorum_core lib' 'kvorum_mvcc lib' 'kvorum lib' 'kvorum bin')
+SERVER_TARGETS=('kvorum_core lib' 'kvorum_mvcc lib' 'kvorum lib')
 # The release binary under test. It is a copy, so that a concurrent build can't replace it and a stale binary can't
 # mask a failed build.
 BINARY=$STEPS_WORK/bin/kvorum
@@ -115,16 +119,60 @@ build_and_keep() {
     (build "${packages[@]}") && (cd "$CARGO_TARGET_DIR/release" && install -D -t "${BINARY%/*}" "${@:2}")
 }
 
-tests() {
-    bare long_step 'build the tests' build_tests
+# The server is compiled twice: optimized, and with its unit tests. No selection below may need its library unoptimized.
+
+library_tests() {
+    bare long_step 'build the unit tests' build_library_tests
 }
 
+binary_tests() {
+    bare long_step 'build the cluster tests' build_binary_tests
+}
+
+test_tools() {
+    bare long_step 'build the test tools and the examples' build_tools
+}
+
+# select_packages tools|libraries FILTER: applies a jq filter to Cargo's description of the packages in testing/ and
+# examples/, or of those in crates/ except the binary.
+select_packages() {
+    cargo metadata --locked --no-deps --format-version 1 | jq -r --arg group "$1" '
+        {tools: "^/(testing|examples)/", libraries: "^/crates/(?!bin/)"}[$group] as $pattern | .workspace_root as $root
+        | .packages[] | select(.manifest_path | ltrimstr($root) | test($pattern)) | '"$2"
+}
+
+# A filter that prints Cargo's options for the test targets that `--lib` does not select.
+OTHER_TEST_TARGETS='.targets[] | select(.test and (.kind == ["bin"] or .kind == ["test"])) | "--\(.kind[0])=\(.name)"'
+
+# build_tests LIST CARGO [ARGUMENT...]: builds tests with the function CARGO, and lists their executables.
 build_tests() {
+    local list=$STEPS_WORK/$1.new
     "$ROOT/scripts/rocksdb.sh" >/dev/null &&
-        quick build --workspace --all-targets --message-format json-render-diagnostics |
+        "$2" test --no-run --message-format json-render-diagnostics "${@:3}" |
         jq -r 'select(.profile.test and .executable)
             | [(.manifest_path | rtrimstr("/Cargo.toml")), .target.kind[0], .target.name, .executable] | @tsv' \
-            >"$PROGRAMS.new" && [[ -s $PROGRAMS.new ]] && mv "$PROGRAMS.new" "$PROGRAMS"
+            >"$list" && [[ -s $list ]] && mv "$list" "$PROGRAMS/$1"
+}
+
+# Every selection includes kvorum-bin, so that the dependencies have the features of the release build.
+# shellcheck disable=SC2046  # lists of options
+build_library_tests() {
+    build_tests libraries quick -p kvorum-bin -p kvorum --lib \
+        $(select_packages libraries '"--package=" + .name') $(select_packages libraries "$OTHER_TEST_TARGETS")
+}
+
+# These link the libraries of the release build. Selecting the server's package too would enable its mutants.
+build_binary_tests() {
+    # shellcheck disable=SC2034  # read by `unoptimized`
+    local UNOPTIMIZED=(kvorum-bin kvorum-harness kvorum-test-support)
+    build_tests binary unoptimized -p kvorum-bin
+}
+
+# shellcheck disable=SC2046  # lists of options
+build_tools() {
+    quick build --workspace --examples $(select_packages tools '.targets[] | select(.kind == ["bin"]) | "--bin=" + .name') &&
+        build_tests tools quick -p kvorum-bin --lib \
+            $(select_packages tools '"--package=" + .name') $(select_packages tools "$OTHER_TEST_TARGETS")
 }
 
 simulator() {
@@ -143,7 +191,7 @@ run_program() {
 # run_tests NAME KIND [ARGUMENT...]: runs the tests of one target.
 run_tests() {
     local program
-    program=$(awk -F '\t' -v name="$1" -v kind="$2" '$2 == kind && $3 == name { print $4; exit }' "$PROGRAMS")
+    program=$(awk -F '\t' -v name="$1" -v kind="$2" '$2 == kind && $3 == name { print $4; exit }' "$PROGRAMS"/*)
     [[ -n $program ]] || { say "the tests of $1 were not built" && return 1; }
     run_program "$ROOT" "$program" "${@:3}"
 }
@@ -160,7 +208,11 @@ make_scratch() {
 
 unit() {
     TMPDIR=$SCRATCH bare step "unit tests: server (seed $TEST_SEED)" server_tests
-    bare step "unit tests: other packages (seed $TEST_SEED)" other_tests
+    bare step "unit tests: other libraries (seed $TEST_SEED)" other_tests libraries
+}
+
+binary() {
+    TMPDIR=$SCRATCH bare step 'unit tests: binary' other_tests binary
 }
 
 server_tests() {
@@ -172,14 +224,15 @@ server_tests() {
     ((!failed))
 }
 
+# other_tests LIST: runs the test executables of a build, except those that have steps of their own.
 other_tests() {
     local dir kind name program failed=0
     while IFS=$'\t' read -r -u 4 dir kind name program; do
-        [[ " ${SERVER_TARGETS[*]} cluster test tidy test " != *" $name $kind "* ]] || continue
+        [[ " ${SERVER_TARGETS[*]} cluster test " != *" $name $kind "* ]] || continue
         say "== $name"
         run_program "$dir" "$program" || failed=1
-    done 4<"$PROGRAMS"
-    [[ -s $PROGRAMS ]] && ((!failed))
+    done 4<"$PROGRAMS/$1"
+    [[ -s $PROGRAMS/$1 ]] && ((!failed))
 }
 
 nodes() {
@@ -216,7 +269,7 @@ catch_mutants() {
 short() {
     build_server_and_tests || return 0
     lane nodes
-    lane unit mutants
+    lane unit binary mutants
 }
 
 # Cargo runs one build at a time. The scenario needs only the server, so it runs while the tests compile.
@@ -224,8 +277,8 @@ build_server_and_tests() {
     lane server && await_lane
     ! has_failed || return
     lane cluster
-    lane tests && await_lane
-    [[ -s $PROGRAMS ]]
+    lane library_tests binary_tests && await_lane
+    [[ -s $PROGRAMS/libraries && -s $PROGRAMS/binary ]]
 }
 
 # ---- the rest of CI ----
@@ -277,8 +330,13 @@ check_advisories() {
     fi
 }
 
+tools() {
+    bare step "unit tests: test tools (seed $TEST_SEED)" other_tests tools
+}
+
 doctests() {
-    step 'doctests' quick test --workspace --doc --quiet
+    # The server has no examples, and would be compiled once more.
+    step 'doctests' quick test --workspace --exclude kvorum --doc --quiet
     step 'self-test of the advisory check' tests/advisories.sh
     step 'self-test of the test scripts' tests/scripts.sh
 }
@@ -308,8 +366,8 @@ ci() {
     lane simulator simulate
     build_server_and_tests || return 0
     lane nodes
-    lane compare
-    lane unit mutants doctests
+    lane test_tools compare tools
+    lane unit binary mutants doctests
 }
 
 # ---- the extended suite ----
@@ -346,8 +404,9 @@ run_torture() {
 random() {
     use_seed "$RANDOM_SEED"
     unit
+    tools
     step 'unit tests: timing' run_tests kvorum lib --ignored popular_key
-    step 'cluster tests: timing' run_tests cluster test --ignored
+    TESTED_BINARY=$BINARY step 'cluster tests: timing' run_tests cluster test --ignored
     long_step "simulation: 150 seeds from $TEST_SEED" ./simulate.sh --seeds 150 --from "$TEST_SEED"
 }
 
@@ -430,7 +489,7 @@ install_for() {
 more() {
     install_for torture console etcd monitoring archive helm packages
     lane simulator
-    lane server_and_torture tests && await_lanes
+    lane server_and_torture library_tests binary_tests test_tools && await_lanes
     ! has_failed || return 0
     lane lower_priority fuzz
     lane torture console openapi examples limits docker systemd
@@ -484,13 +543,15 @@ ARGUMENTS=("${@:2}")
 # The builds that each part depends on.
 case $PART in
     short | ci | more | of | checks | fuzz) builds=() ;;
-    unit | mutants | doctests) builds=(tests) ;;
+    unit | mutants | doctests) builds=(library_tests) ;;
+    tools) builds=(test_tools) ;;
     simulate) builds=(simulator) ;;
-    random) builds=(tests simulator) ;;
+    random) builds=(server library_tests binary_tests test_tools simulator) ;;
     cluster | limits | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
     docker | systemd | kubelet) builds=(server) ;;
-    nodes | compare | etcd | examples) builds=(server tests) ;;
-    torture) builds=(server_and_torture tests) ;;
+    binary | nodes) builds=(server binary_tests) ;;
+    compare | etcd | examples) builds=(server test_tools) ;;
+    torture) builds=(server_and_torture test_tools) ;;
     -h | --help | help) usage && exit ;;
     *) die "unknown part $PART; ./test.sh --help lists the parts" ;;
 esac

@@ -243,13 +243,12 @@ unoptimized() {
 
 # quick COMMAND [ARGUMENT...]: runs Cargo for tests, lints and documentation, with Kvorum's own packages unoptimized.
 quick() {
-    local dir UNOPTIMIZED=(kvorum)
+    local dir UNOPTIMIZED=(kvorum kvorum-examples)
     # testing/preload is omitted: its output file has no hash in its name, so two builds of it would collide.
     for dir in "$ROOT"/crates/* "$ROOT"/testing/{conformance,test-support,mock-server,harness,torture}; do
         UNOPTIMIZED+=("kvorum-${dir##*/}")
     done
-    # Clap detects inconsistent option definitions only through debug assertions.
-    unoptimized "$1" --config=profile.release.package.clap_builder.{opt-level=0,debug-assertions=true} "${@:2}"
+    unoptimized "$@"
 }
 
 # Replaces the shell with a command that runs in its own mount namespace, if this user may create one. Otherwise
