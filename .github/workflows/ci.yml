@@ -28,6 +28,16 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # RocksDB and the dependencies. A checkout has new modification times, so Kvorum's own crates are always rebuilt.
+      - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
+        with:
+          path: |
+            /usr/local/cargo/registry
+            ~/.cache/kvorum/rocksdb-*
+            ~/.cache/kvorum/*/release/.fingerprint
+            ~/.cache/kvorum/*/release/build
+            ~/.cache/kvorum/*/release/deps
+          key: ${{ github.job }}-${{ hashFiles('**/Cargo.lock', '**/Cargo.toml', '.cargo/*', 'scripts/*.sh', '.github/workflows/*') }}
       - run: rustup component add clippy rustfmt
       - run: scripts/advisories.py renew
       - run: .ci/run

@@ -1,5 +1,6 @@
 # Builds every artifact for a tag such as v0.1.0, and attaches them to a draft release. It publishes nothing.
 # The repository variable RELEASE_MAINTAINER holds the packages' contact, as NAME <ADDRESS>.
+# It uses no cache, so that no artifact contains the output of another workflow.
 name: Release
 
 on:
