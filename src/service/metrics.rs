@@ -128,6 +128,7 @@ impl Service {
         let mut metrics = MetricSet::default();
         self.collect_raft_metrics(&mut metrics);
         self.collect_storage_metrics(&mut metrics);
+        self.collect_cache_metrics(&mut metrics);
         self.collect_config_metrics(&mut metrics, *visibility != MetricsVisibility::Public);
         self.collect_request_metrics(&mut metrics);
         self.collect_peer_metrics(&mut metrics);
@@ -328,6 +329,16 @@ impl Service {
             out.gauge("state_quota_bytes", help, limit);
             out.gauge("state_quota_used_bytes", "Bytes of the state that count against its quota", used);
         }
+    }
+
+    fn collect_cache_metrics(&self, out: &mut MetricSet) {
+        let store = self.node.state_machine.mvcc();
+        let reads = store.read_stats();
+        out.gauge("block_cache_bytes", "Bytes in the state's block cache", store.memory_bytes().block_cache);
+        out.counter("block_cache_hits", "Lookups that the block cache served", reads.cache_hits);
+        out.counter("block_cache_misses", "Lookups that the block cache did not serve", reads.cache_misses);
+        let help = "Bytes that requests and RocksDB's compactions read from the state's files";
+        out.counter("state_read_bytes", help, reads.file_bytes);
     }
 
     fn collect_integrity_metrics(&self, out: &mut MetricSet) {

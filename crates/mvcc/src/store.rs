@@ -20,7 +20,7 @@ use crate::quota;
 use crate::record_cache::RecordCache;
 use crate::schema::{self, FORMAT_KEY, FORMAT_VERSION, HEAD_KEY, Head};
 use crate::shared::Shared;
-use crate::{EngineOptions, MemoryUsage, WriteSession, delete_limit, feature_level, staging};
+use crate::{EngineOptions, MemoryUsage, ReadStats, WriteSession, delete_limit, feature_level, staging};
 
 /// A multi-version store in its own directory. Clones share the store, and the directory is released when the
 /// last one is dropped.
@@ -200,6 +200,11 @@ impl Store {
     /// Returns the approximate number of keys.
     pub fn approximate_keys(&self) -> u64 {
         self.shared.db.approximate_keys(self.shared.family(schema::CURRENT))
+    }
+
+    /// Returns what the store has read since it was opened.
+    pub fn read_stats(&self) -> ReadStats {
+        self.shared.db.read_stats()
     }
 
     /// Returns the store's memory usage.

@@ -21,6 +21,7 @@ mod example;
 mod large_deletes;
 mod model;
 mod range_tail;
+mod read_cost;
 mod revision_bump;
 mod rewind;
 mod separator;

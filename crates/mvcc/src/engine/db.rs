@@ -22,7 +22,8 @@ use rocksdb::{Options, ReadTier, Snapshot, WriteOptions};
 
 use super::options::Tuning;
 use super::{
-    Batch, ColumnFamily, ColumnFamilySpec, Cursor, EngineOptions, Scan, Wal, Workload, database_error,
+    Batch, ColumnFamily, ColumnFamilySpec, Cursor, EngineOptions, ReadStats, Scan, Wal, Workload,
+    database_error,
 };
 
 /// `RocksDB` requires this column family. It holds only [`FLUSH_MARKER`].
@@ -394,6 +395,11 @@ impl Db {
             write_buffers: self.sum_property(CUR_SIZE_ALL_MEM_TABLES),
             table_readers: self.sum_property(ESTIMATE_TABLE_READERS_MEM),
         }
+    }
+
+    /// Returns what the database has read since it was opened.
+    pub fn read_stats(&self) -> ReadStats {
+        self.tuning.read_stats()
     }
 
     /// Disables file deletion, so that a test can copy the directory as a crash would leave it.

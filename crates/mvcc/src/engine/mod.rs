@@ -25,7 +25,7 @@ pub use cursor::{Cursor, Scan};
 pub use db::is_stalled_by_error;
 pub use db::{BlobFile, Db, DbView, MemoryUsage, Pinned, SstFile};
 pub use options::options_with_checksums;
-pub use options::{ColumnFamilySpec, EngineOptions, Wal, Workload};
+pub use options::{ColumnFamilySpec, EngineOptions, ReadStats, Wal, Workload};
 #[cfg(not(feature = "simulation"))]
 pub use verify_checksums::correct_single_bit;
 pub use verify_checksums::{FileVerifier, ProgressFn, check_files, check_manifest};

@@ -1,6 +1,7 @@
 //! `RocksDB` tuning, with the reason for each setting.
 
 use kvorum_core::fd_limit::FdBudget;
+use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
     BlockBasedOptions, Cache, CompactionPri, DBCompressionType, DataBlockIndexType, InfoLogger, LogLevel,
     LruCacheOptions, Options,
@@ -89,9 +90,22 @@ pub struct ColumnFamilySpec {
     pub workload: Workload,
 }
 
+/// What a database has read since it was opened, for requests and for compactions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReadStats {
+    /// Lookups of a block or a large value that the block cache served.
+    pub cache_hits: u64,
+    /// Lookups that it did not serve.
+    pub cache_misses: u64,
+    /// Bytes read from SST and blob files, including those that the page cache served.
+    pub file_bytes: u64,
+}
+
 /// The options and block cache shared by all column families.
 pub(super) struct Tuning {
     cache: Cache,
+    /// Holds the statistics, which all copies of these options share.
+    base: Options,
     write_buffer_bytes: usize,
     auto_compaction: bool,
 }
@@ -100,7 +114,11 @@ impl Tuning {
     pub(super) fn new(options: &EngineOptions) -> Self {
         let mut lru = LruCacheOptions::default();
         lru.set_capacity(options.block_cache_bytes);
+        let mut base = options_with_checksums();
+        base.enable_statistics();
+        base.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
         Self {
+            base,
             cache: Cache::new_lru_cache_opts(&lru),
             write_buffer_bytes: options.write_buffer_bytes.max(256 * KIB),
             auto_compaction: options.auto_compaction,
@@ -108,7 +126,7 @@ impl Tuning {
     }
 
     pub(super) fn database(&self, wal: Wal) -> Options {
-        let mut options = options_with_checksums();
+        let mut options = self.base.clone();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_atomic_flush(wal == Wal::External);
@@ -210,6 +228,15 @@ impl Tuning {
         }
         options.set_block_based_table_factory(&table);
         options
+    }
+
+    pub(super) fn read_stats(&self) -> ReadStats {
+        let count = |ticker| self.base.get_ticker_count(ticker);
+        ReadStats {
+            cache_hits: count(Ticker::BlockCacheHit) + count(Ticker::BlobDbCacheHit),
+            cache_misses: count(Ticker::BlockCacheMiss) + count(Ticker::BlobDbCacheMiss),
+            file_bytes: count(Ticker::LastLevelReadBytes) + count(Ticker::NonLastLevelReadBytes),
+        }
     }
 
     /// Returns the block cache usage in bytes.

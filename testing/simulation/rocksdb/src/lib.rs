@@ -8,6 +8,7 @@
 pub mod checkpoint;
 pub mod disk;
 pub mod properties;
+pub mod statistics;
 
 mod content;
 mod db;

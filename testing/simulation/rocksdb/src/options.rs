@@ -94,10 +94,17 @@ noop_options! {
         set_blob_file_size(u64);
         set_blob_compression_type(DBCompressionType);
         set_blob_cache(&Cache);
+        enable_statistics();
+        set_statistics_level(crate::statistics::StatsLevel);
     }
 }
 
 impl Options {
+    /// Returns a counter, which is always 0.
+    pub fn get_ticker_count(&self, _ticker: crate::statistics::Ticker) -> u64 {
+        0
+    }
+
     /// Returns default options; the string is ignored.
     pub fn get_options_from_string(&mut self, _options: &str) -> Result<Self, crate::Error> {
         Ok(Self)
