@@ -3,12 +3,23 @@
 use kvorum_core::fd_limit::FdBudget;
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
-    BlockBasedOptions, Cache, CompactionPri, DBCompressionType, DataBlockIndexType, InfoLogger, LogLevel,
-    LruCacheOptions, Options,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, CompactionPri,
+    DBCompressionType, DataBlockIndexType, InfoLogger, LogLevel, LruCacheOptions, Options,
 };
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
+
+/// Minimum size of a shard of the block cache. A block that exceeds its shard is read again for every use, however empty
+/// the cache is. This is several times the largest value that the default limits allow.
+const MIN_SHARD_BYTES: usize = 6 * MIB;
+/// Maximum number of shards, as in RocksDB's default.
+const MAX_SHARDS: usize = 64;
+/// Target size of a partition of an index or a filter. It exceeds the default key size limit, because a partition that
+/// is full after one key makes the top-level index as large as the whole index.
+const PARTITION_BYTES: usize = 5 * KIB;
+/// Number of index entries that share one copy of a common key prefix. Each lookup decodes half as many, in every file.
+const INDEX_RESTART_INTERVAL: i32 = 8;
 
 /// Target size of a blob file. Space is reclaimed one file at a time.
 const BLOB_FILE_BYTES: u64 = 16 << 20;
@@ -114,6 +125,8 @@ impl Tuning {
     pub(super) fn new(options: &EngineOptions) -> Self {
         let mut lru = LruCacheOptions::default();
         lru.set_capacity(options.block_cache_bytes);
+        let shards = (options.block_cache_bytes / MIN_SHARD_BYTES).clamp(1, MAX_SHARDS);
+        lru.set_num_shard_bits(shards.ilog2().cast_signed());
         let mut base = options_with_checksums();
         base.enable_statistics();
         base.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
@@ -151,7 +164,8 @@ impl Tuning {
         options
     }
 
-    pub(super) fn family(&self, workload: Workload) -> Options {
+    /// Returns the table options that all workloads share.
+    fn table(&self) -> BlockBasedOptions {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         // Indexes and filters grow with the number of keys, so charge them to the high-priority part of the
@@ -160,7 +174,18 @@ impl Tuning {
         table.set_cache_index_and_filter_blocks_with_high_priority(true);
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
         table.set_optimize_filters_for_memory(true);
+        // A file's whole index or filter has megabytes. With partitions, a cache miss reads a few KiB of it (I15).
+        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table.set_partition_filters(true);
+        table.set_metadata_block_size(PARTITION_BYTES);
+        table.set_index_block_restart_interval(INDEX_RESTART_INTERVAL);
+        // By default, the top-level indexes of all files are pinned. With very long keys, they could exhaust the memory.
+        table.set_top_level_index_pinning_tier(BlockBasedTablePinningTier::FlushAndSimilar);
+        table
+    }
 
+    pub(super) fn family(&self, workload: Workload) -> Options {
+        let mut table = self.table();
         let mut options = Options::default()
             .get_options_from_string(UNCACHE_OPTION)
             .expect("RocksDB supports this cache option");

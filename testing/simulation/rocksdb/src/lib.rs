@@ -19,7 +19,7 @@ pub use db::{
     WriteBatch,
 };
 pub use options::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, CompactionPri, DBCompressionType, DBRecoveryMode,
-    DataBlockIndexType, FlushOptions, InfoLogger, LogLevel, LruCacheOptions, Options, ReadOptions, ReadTier,
-    WriteOptions,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
+    CompactionPri, DBCompressionType, DBRecoveryMode, DataBlockIndexType, FlushOptions, InfoLogger, LogLevel,
+    LruCacheOptions, Options, ReadOptions, ReadTier, WriteOptions,
 };

@@ -24,6 +24,11 @@ noop_options! {
         set_cache_index_and_filter_blocks_with_high_priority(bool);
         set_pin_l0_filter_and_index_blocks_in_cache(bool);
         set_optimize_filters_for_memory(bool);
+        set_index_type(BlockBasedIndexType);
+        set_partition_filters(bool);
+        set_metadata_block_size(usize);
+        set_index_block_restart_interval(i32);
+        set_top_level_index_pinning_tier(BlockBasedTablePinningTier);
         set_block_size(usize);
         set_bloom_filter(f64, bool);
         set_whole_key_filtering(bool);
@@ -35,6 +40,7 @@ noop_options! {
     /// Cache options.
     LruCacheOptions {
         set_capacity(usize);
+        set_num_shard_bits(i32);
     }
 }
 
@@ -169,6 +175,20 @@ pub enum DBCompressionType {
     Lz4,
     /// Zstandard.
     Zstd,
+}
+
+/// Index types of a file.
+#[derive(Debug, Clone, Copy)]
+pub enum BlockBasedIndexType {
+    /// A partitioned index.
+    TwoLevelIndexSearch,
+}
+
+/// The files whose metadata stays in the cache.
+#[derive(Debug, Clone, Copy)]
+pub enum BlockBasedTablePinningTier {
+    /// Small files in level 0.
+    FlushAndSimilar,
 }
 
 /// Data block index types.
