@@ -6,7 +6,8 @@
 //! batch becomes visible.
 //!
 //! Each span records the revision of its last such change. Readers at that revision or later can use its
-//! count, and earlier readers count for themselves. A span that was counted concurrently with writes misses
+//! count. Earlier readers undo the changes since their revision, or count for themselves if that is less work.
+//! A span that was counted concurrently with writes misses
 //! their changes, so these are logged while any count is running and added when the span is cached.
 //!
 //! A list at a fixed revision would count the changed spans again for every page. Counts at past revisions never
@@ -122,6 +123,11 @@ impl CountCache {
         (inner.deltas_after, inner.last_changed) = (revision, revision);
     }
 
+    /// Returns the number of keys in the spans within `bounds` that are valid at `at`.
+    pub(super) fn cached_keys(&self, bounds: &Bounds, at: i64) -> u64 {
+        self.inner.lock().usable_spans(bounds, at).map(|(_, span)| span.keys).sum()
+    }
+
     /// Returns the start and the count of the shortest range counted at `at` that has `bounds` as its end part.
     pub(super) fn enclosing(&self, bounds: &Bounds, at: i64) -> Option<(Bytes, u64)> {
         let key = |start: Bytes| (at, bounds.end.clone(), start);
@@ -154,6 +160,13 @@ impl CountCache {
 }
 
 impl Inner {
+    /// Returns the spans within `bounds` that are valid at `at`, with their start keys.
+    fn usable_spans(&self, bounds: &Bounds, at: i64) -> impl Iterator<Item = (&Bytes, &Span)> {
+        let is_within = |span: &Span| bounds.end.as_ref().is_none_or(|end| span.end <= *end);
+        let spans = self.spans.range::<Bytes, _>(&bounds.start..);
+        spans.take_while(move |(_, span)| is_within(span)).filter(move |(_, span)| span.since <= at)
+    }
+
     fn change(&mut self, key: &Bytes, change: i64, revision: i64) {
         let Some((start, span)) = self.spans.range_mut::<Bytes, _>(..=key).next_back() else { return };
         if span.end <= *key {
@@ -179,10 +192,7 @@ impl CountGuard<'_> {
     /// Returns the next step for counting `bounds` at revision `at`.
     pub(super) fn next(&self, bounds: &Bounds, at: i64) -> Step {
         let inner = self.counts.inner.lock();
-        let is_within = |span: &Span| bounds.end.as_ref().is_none_or(|end| span.end <= *end);
-        let spans = inner.spans.range::<Bytes, _>(&bounds.start..);
-        let mut usable =
-            spans.take_while(|(_, span)| is_within(span)).filter(|(_, span)| span.since <= at).peekable();
+        let mut usable = inner.usable_spans(bounds, at).peekable();
         let (mut keys, mut next) = (0, &bounds.start);
         while let Some((_, span)) = usable.next_if(|(start, _)| *start == next) {
             keys += span.keys;

@@ -19,8 +19,8 @@ use crate::gaps::{GapCursor, SessionGaps};
 use crate::history::{self, ChangeRecords, ChangeRun, LaterChange};
 use crate::large_values::{Entries, LazyRecord, read_record, read_value};
 use crate::schema::{
-    self, CHANGES, CURRENT, HEAD_KEY, HISTORY, Head, META, RecordCodec as _, StoredChange, StoredValue,
-    corrupt_change, corrupt_record,
+    self, CHANGES, CURRENT, ChangeKind, HEAD_KEY, HISTORY, Head, META, RecordCodec as _, StoredChange,
+    StoredValue, corrupt_change, corrupt_record,
 };
 use crate::shared::Shared;
 use crate::{
@@ -196,6 +196,10 @@ impl Bounds {
     /// Returns whether the bounds contain no key.
     pub(super) fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        self.start <= key && self.end.as_ref().is_none_or(|end| key < end)
     }
 
     /// Returns the scan for a column family with unescaped keys.
@@ -407,10 +411,58 @@ impl<'a> View<'a> {
                 let before = Bounds { start, end: Some(bounds.start.clone()), ..bounds.clone() };
                 keys.saturating_sub(self.count_spans(&before, at, scan_budget)?)
             }
-            None => self.count_spans(bounds, at, scan_budget)?,
+            None => self.count_from_head(bounds, at, scan_budget)?,
         };
         self.shared.counts.insert_past(bounds, at, count);
         Ok(count)
+    }
+
+    /// Counts the keys at the past revision `at` by counting them at the head, which is cached for the next count, and
+    /// undoing the changes since. If that takes more work than recounting the changed spans, it does that instead.
+    fn count_from_head(
+        &self,
+        bounds: &Bounds,
+        at: i64,
+        scan_budget: &ScanBudget<'_>,
+    ) -> Result<u64, ReadError> {
+        let at_head = self.count_spans(bounds, self.head.revision, scan_budget)?;
+        let to_recount = at_head.saturating_sub(self.shared.counts.cached_keys(bounds, at));
+        match self.growth_since(bounds, at, to_recount, scan_budget)? {
+            Some(growth) => Ok(at_head.saturating_add_signed(-growth)),
+            None => self.count_spans(bounds, at, scan_budget),
+        }
+    }
+
+    /// Returns the number of keys in `bounds` that were created after `at`, less those that were deleted. Returns
+    /// `None` if the store has had more than `max_changes` changes since.
+    fn growth_since(
+        &self,
+        bounds: &Bounds,
+        at: i64,
+        max_changes: u64,
+        scan_budget: &ScanBudget<'_>,
+    ) -> Result<Option<i64>, ReadError> {
+        if self.head.revision.abs_diff(at) > max_changes {
+            return Ok(None);
+        }
+        // Changes above the head belong to a large deletion that is not committed yet.
+        let end = schema::change_key(self.head.revision + 1, 0).to_vec();
+        let scan = Scan { end: Some(end), bypass_cache: true, ..Scan::default() };
+        let mut changes = self.db.cursor(self.shared.family(CHANGES), scan);
+        changes.seek(&schema::change_key(at + 1, 0))?;
+        let mut growth = 0;
+        for _ in 0..=max_changes {
+            let Some((_, encoded)) = changes.entry() else { return Ok(Some(growth)) };
+            scan_budget.count(encoded.len())?;
+            let change = StoredChange::decode(encoded).map_err(corrupt_change)?;
+            if bounds.contains(change.key) {
+                let existed = change.replaced.is_some();
+                let exists = change.kind == ChangeKind::Put;
+                growth += i64::from(exists) - i64::from(existed);
+            }
+            changes.step()?;
+        }
+        Ok(None)
     }
 
     /// Adds up the cached spans that are valid at `at`, and counts the keys between them.

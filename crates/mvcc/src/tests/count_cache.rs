@@ -153,3 +153,32 @@ fn pages_at_a_past_revision_count_each_key_once() {
     }
     assert_eq!(count(&store, &count_query(key(5), Some(key(20)), at)).1, 15);
 }
+
+#[test]
+fn count_at_a_past_revision_visits_the_later_changes_or_the_changed_spans() {
+    let (_dir, store) = fresh();
+    let key = |n: u32| Bytes::from(n.to_be_bytes().to_vec());
+    let toggle = |numbers: std::ops::Range<u32>| {
+        let mut session = store.begin();
+        for number in numbers {
+            if session.delete(key(number)).unwrap().is_none() {
+                session.put(key(number), Bytes::new(), 0).unwrap();
+            }
+        }
+        session.commit().unwrap();
+        store.revision()
+    };
+    let count_within = |at, keys| {
+        let budget = ScanBudget::fixed(Extent { keys, bytes: u64::MAX });
+        store.range(&count_query(key(0), Some(key(1_000)), Some(at)), &budget).unwrap().count.unwrap()
+    };
+    let loaded = toggle(0..1_000);
+    let five_deleted = toggle(10..15);
+    let two_restored = toggle(10..12);
+    // No client counts at the head, and the spans that this count caches are newer than the next revision.
+    assert_eq!(count_within(loaded, 1_100), 1_000);
+    assert_eq!(count_within(five_deleted, 20), 995);
+
+    toggle(999..2_000);
+    assert_eq!(count_within(two_restored, 20), 997, "the changes to other keys are not read");
+}
