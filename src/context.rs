@@ -12,6 +12,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 
+use super::admission::point_reads::PointReads;
 use super::admission::scan_limiter::ScanLimiter;
 use super::store::recovery::health::StorageHealth;
 use crate::auth::Principal;
@@ -70,6 +71,7 @@ pub(crate) struct NodeContext {
     pub(crate) runtime: Handle,
     pub(crate) health: StorageHealth,
     pub(crate) scans: ScanLimiter,
+    pub(crate) point_reads: PointReads,
 }
 
 impl NodeContext {
@@ -268,7 +270,38 @@ impl NodeContext {
         let state_machine = self.state_machine.clone();
         let read = move |meter: &ScanBudget<'_>| read(&state_machine.mvcc(), meter);
         let scanned = self.scans.run(&self.runtime, flow, Arc::new(read));
-        match tokio::time::timeout_at(deadline.at, scanned).await {
+        self.finish_read(deadline, scanned).await
+    }
+
+    /// Runs a read of a few keys on this thread. Returns `None` if it must be passed to [`Self::read_from_disk`].
+    /// `read` may be called twice; see `admission/point_reads.rs`.
+    pub(crate) fn try_read_inline<T>(
+        &self,
+        mut read: impl FnMut(&Store) -> Result<T, ReadError>,
+    ) -> Option<Result<T, Error>> {
+        let store = self.state_machine.mvcc();
+        let found = self.point_reads.try_inline(|| read(&store))?;
+        Some(found.map_err(|error| self.read_error(error)))
+    }
+
+    /// Runs a read of a few keys on the blocking pool, and waits for it until the deadline.
+    pub(crate) async fn read_from_disk<T: Send + 'static>(
+        &self,
+        flow: FlowKey,
+        deadline: Deadline,
+        read: impl FnOnce(&Store) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, Error> {
+        let state_machine = self.state_machine.clone();
+        let reading = self.point_reads.run(&self.runtime, flow, move || read(&state_machine.mvcc()));
+        self.finish_read(deadline, reading).await
+    }
+
+    async fn finish_read<T>(
+        &self,
+        deadline: Deadline,
+        reading: impl Future<Output = Result<Result<T, ReadError>, tokio::task::JoinError>>,
+    ) -> Result<T, Error> {
+        match tokio::time::timeout_at(deadline.at, reading).await {
             Ok(Ok(found)) => found.map_err(|error| self.read_error(error)),
             Ok(Err(error)) => Err(self.internal(error)),
             Err(_) => Err(Error::ReadTimeout(deadline.timeout)),

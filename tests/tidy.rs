@@ -69,8 +69,9 @@ const LAYERS: [(&str, &[&str]); 15] = [
 ];
 
 /// Allowed exceptions to the table, each with its reason.
-const EXCEPTIONS: [(&str, &str, &str); 7] = [
+const EXCEPTIONS: [(&str, &str, &str); 8] = [
     ("src/simulation.rs", "mvcc", "the store is given the function that spawns its task"),
+    ("src/admission/point_reads.rs", "mvcc", "it restricts a read to the caches"),
     (
         "src/admission/scan_limiter.rs",
         "mvcc",

@@ -203,6 +203,11 @@ impl Job {
         pool.0.lock().preempted -= 1;
     }
 
+    /// Takes the job's permit, so that it can be held after the job has returned.
+    pub(crate) fn take_permit(&mut self) -> impl Send + use<> {
+        self.permit.take()
+    }
+
     /// Continues in `pool`. Returns `false` if the job is not there yet, and no permit is free.
     pub(crate) fn try_move_to(&mut self, pool: &Arc<FairPool>) -> bool {
         if self.permit.as_ref().is_some_and(|permit| Arc::ptr_eq(&permit.0, pool)) {

@@ -28,6 +28,7 @@ pub mod controller;
 pub mod cors;
 pub(crate) mod fair_queue;
 pub mod overload;
+pub(crate) mod point_reads;
 pub mod request_metrics;
 pub mod request_tracker;
 pub(crate) mod scan_limiter;

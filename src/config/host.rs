@@ -21,6 +21,10 @@ const MEMORY_PER_STREAM: u64 = 32 << 10;
 const FDS_PER_WORKER: u64 = 128;
 /// Tasks (`pids.max`) for each worker: a thread on every port, and blocking threads.
 const TASKS_PER_WORKER: u64 = 16;
+/// Maximum number of concurrent disk reads of one kind: the queue depth at which SSDs and network disks saturate.
+const MAX_DISK_READS: u64 = 32;
+/// Memory for each of those reads, in multiples of the largest value. A read holds up to three copies of its value.
+const VALUES_PER_DISK_READ: u64 = 10;
 
 /// The resources of this process. A limit is `u64::MAX` if there is none, or it is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +95,13 @@ impl Host {
             .min(self.fds / FDS_PER_WORKER)
             .min(self.tasks / TASKS_PER_WORKER);
         (self.cores.saturating_sub(1) as u64).min(allowed).clamp(1, 1_024) as usize
+    }
+
+    /// Returns the number of threads in each pool that waits for disk reads, given the size limit of a value in bytes.
+    pub fn disk_read_threads(&self, max_value_bytes: usize) -> usize {
+        let by_memory = self.memory / VALUES_PER_DISK_READ / max_value_bytes.max(1) as u64;
+        let by_tasks = self.tasks / TASKS_PER_WORKER;
+        by_memory.min(by_tasks).clamp(1, MAX_DISK_READS) as usize
     }
 
     /// Returns the number of streaming RPCs that the memory allows.
@@ -199,5 +210,14 @@ mod tests {
             let threads = 4 * Host { fds, ..many }.http_workers();
             assert!(fd_limit::min_limit(threads) as u64 <= fds, "four ports do not fit in {fds}");
         }
+    }
+
+    #[test]
+    fn disk_reads_are_limited_by_memory_and_tasks() {
+        let small = Host { memory: 256 << 20, ..Host::UNLIMITED };
+        assert_eq!(Host::UNLIMITED.disk_read_threads(3 << 19), 32);
+        assert_eq!(small.disk_read_threads(3 << 19), 17);
+        assert_eq!(small.disk_read_threads(32 << 20), 1);
+        assert_eq!(Host { tasks: 64, ..small }.disk_read_threads(3 << 19), 4);
     }
 }

@@ -13,6 +13,7 @@ use openraft::storage::RaftLogStorage as _;
 use openraft::{Config as RaftConfig, SnapshotPolicy};
 
 use crate::admission::controller::AdmissionController;
+use crate::admission::point_reads::PointReads;
 use crate::admission::scan_limiter::ScanLimiter;
 use crate::config::{Config, PeerEncoding};
 use crate::consensus::Consensus;
@@ -230,6 +231,7 @@ pub async fn start_replica(
         runtime: runtime.clone(),
         health: StorageHealth::load(&data, config.storage.auto_repair),
         scans: ScanLimiter::default(),
+        point_reads: PointReads::new(config.storage.host.disk_read_threads(config.limits.max_request_bytes)),
     };
     let inbound = Inbound::new(
         raft.clone(),

@@ -89,6 +89,9 @@ pub enum StorageError {
         /// What is inconsistent.
         reason: String,
     },
+    /// A cache-only read needs a block that is not cached. This says nothing about the key; repeat the read with I/O.
+    #[error("the data is not in the block cache")]
+    NotCached,
     /// The store rejects writes after an earlier failure.
     #[error("writes are disabled because an earlier write failed: {0}")]
     Poisoned(Box<Self>),
@@ -131,7 +134,8 @@ impl StorageError {
             Self::Corrupt { source: DecodeError::Version { found, known, .. }, .. } => found <= known,
             Self::Corrupt { source: DecodeError::UnknownTag { .. }, .. }
             | Self::File { .. }
-            | Self::NewerRelease(_) => false,
+            | Self::NewerRelease(_)
+            | Self::NotCached => false,
             Self::Corrupt { .. }
             | Self::Inconsistent { .. }
             | Self::CorruptLog { .. }

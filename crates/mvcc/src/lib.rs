@@ -74,7 +74,7 @@ mod verify_hash;
 mod view;
 mod write;
 
-pub use crate::engine::{EngineOptions, MemoryUsage, ReadStats};
+pub use crate::engine::{EngineOptions, MemoryUsage, ReadStats, cache_only, detect_disk_wait};
 pub use bulk_load::BulkLoader;
 #[cfg(feature = "simulation")]
 pub use compaction::{SPAWN, Task};

@@ -14,6 +14,7 @@ use crate::engine::{Batch, Db, Wal};
 use crate::*;
 
 mod bulk_load;
+mod cache_misses;
 mod count_cache;
 mod disk_usage;
 mod dump;

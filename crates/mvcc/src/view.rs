@@ -55,6 +55,7 @@ impl Store {
         let is_exact = match &record {
             Ok(Some(record)) => record.mod_revision <= revision,
             Ok(None) => shared.is_settled_at(revision),
+            Err(StorageError::NotCached) => return Err(StorageError::NotCached),
             Err(_) => false,
         };
         if is_exact {

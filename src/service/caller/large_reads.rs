@@ -117,7 +117,7 @@ impl Caller {
         }
         check_txn(&txn, self.limits())?;
         self.service.stats.txns.increment();
-        let (inline, txn) = (reads_single_keys(&txn), Arc::new(txn));
+        let (is_point_read, txn) = (reads_single_keys(&txn), Arc::new(txn));
         let requested = Arc::clone(&txn);
         let guard =
             self.begin_read(Request::Txn(&requested), requested.max_read_revision(), consistency).await?;
@@ -125,7 +125,7 @@ impl Caller {
         let read = move |_: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             PinnedView::new(store.pinned_store())?.read_txn(&txn, paging, response_budget, budget)
         };
-        let read = self.read_with_budget(guard.deadline, inline, usize::MAX, read);
+        let read = self.read_with_budget(guard.deadline, is_point_read, usize::MAX, read);
         let principal = guard.timer.principal.clone();
         let ((revision, outcome, tails), counted) =
             self.end_read(guard, read, |((_, outcome, _), _)| outcome.item_bytes(0)).await?;

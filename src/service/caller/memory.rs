@@ -86,7 +86,7 @@ impl Caller {
         }
     }
 
-    /// Runs `read` inline if `inline` is set, otherwise as a scan. Returns its result, and the reservation for what
+    /// Runs `read` as a point read or as a scan. Returns its result, and the reservation for what
     /// it has charged to its response budget.
     ///
     /// # Errors
@@ -95,7 +95,7 @@ impl Caller {
     pub(super) async fn read_with_budget<T: Send + 'static>(
         &self,
         deadline: Deadline,
-        inline: bool,
+        is_point_read: bool,
         max_bytes: usize,
         read: impl Fn(&Store, &mut ResponseBudget, &ScanBudget<'_>) -> Result<T, ReadError>
         + Send
@@ -107,9 +107,8 @@ impl Caller {
         loop {
             let mut budget = ResponseBudget::tracked(max_bytes, reservation);
             let result;
-            if inline {
-                let found = read(&node.state_machine.mvcc(), &mut budget, &ScanBudget::unlimited());
-                result = found.map_err(|error| node.read_error(error))?;
+            if is_point_read {
+                (result, budget) = self.read_points(deadline, budget, &read).await?;
             } else {
                 let (read, slot) = (Arc::clone(&read), Mutex::new(budget));
                 let scan = move |store: &Store, scan_budget: &ScanBudget<'_>| {
@@ -135,6 +134,29 @@ impl Caller {
             let estimate = needed.saturating_mul(2).max(MIN_RETRY_BYTES).min(memory.capacity() / 2);
             reservation = Box::pin(self.wait_for_memory(&memory, estimate.max(needed), deadline)).await?;
         }
+    }
+
+    /// Runs a read of a few keys, inline if it need not wait for the disk.
+    async fn read_points<T: Send + 'static>(
+        &self,
+        deadline: Deadline,
+        mut budget: ResponseBudget,
+        read: &Arc<
+            impl Fn(&Store, &mut ResponseBudget, &ScanBudget<'_>) -> Result<T, ReadError> + Send + Sync + 'static,
+        >,
+    ) -> Result<(T, ResponseBudget), Error> {
+        let read = Arc::clone(read);
+        let attempt = move |store: &Store, budget: &mut ResponseBudget| {
+            // An earlier attempt may have charged some keys before it missed the cache.
+            budget.restart();
+            read(store, budget, &ScanBudget::unlimited())
+        };
+        let node = &self.service.node;
+        if let Some(found) = node.try_read_inline(|store| attempt(store, &mut budget)) {
+            return Ok((found?, budget));
+        }
+        let read = move |store: &Store| Ok((attempt(store, &mut budget)?, budget));
+        Box::pin(node.read_from_disk(self.flow_key(), deadline, read)).await
     }
 
     async fn wait_for_memory(

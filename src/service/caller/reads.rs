@@ -1,6 +1,5 @@
 //! Key and range reads. A linearizable read waits for the read index, then reads the local state.
 
-use std::future::ready;
 use std::sync::Arc;
 
 use crate::admission::controller::ConcurrencyPermit;
@@ -129,14 +128,16 @@ impl Caller {
     /// read in time.
     pub async fn get(&self, key: &[u8], at: Option<i64>, consistency: Consistency) -> Result<Lookup, Error> {
         let guard = self.begin_read(Request::ReadKey(key), at, consistency).await?;
-        let found = self
-            .service
-            .node
-            .state_machine
-            .mvcc()
-            .get(key, at)
-            .map_err(|error| self.service.node.read_error(error));
-        self.end_read(guard, ready(found), |found| {
+        let node = &self.service.node;
+        let deadline = guard.deadline;
+        let read = async {
+            if let Some(found) = node.try_read_inline(|store| store.get(key, at)) {
+                return found;
+            }
+            let key = key.to_vec();
+            Box::pin(node.read_from_disk(self.flow_key(), deadline, move |store| store.get(&key, at))).await
+        };
+        self.end_read(guard, read, |found| {
             found.record.as_ref().map_or(0, |record| key.len() + record.value.len())
         })
         .await
@@ -198,4 +199,59 @@ fn read_class(request: Request<'_>) -> RequestClass {
     let is_point_read = matches!(request, Request::ReadKey(_) | Request::Read(KeyRange::One(_)))
         || matches!(request, Request::Txn(txn) if txn.has_only_point_ops());
     if is_point_read { RequestClass::Reads } else { RequestClass::Ranges }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::sync_channel;
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+    use futures_util::future::join_all;
+
+    use super::*;
+    use crate::command::Command;
+    use crate::keyspace::RangeRequest;
+    use crate::node::replica::testing::{NOWHERE, Node};
+
+    #[test]
+    fn read_that_waits_for_the_disk_holds_up_neither_cached_reads_nor_writes() {
+        // This host allows one disk read at a time.
+        let node = Node::start_single_voter(NOWHERE, |config| config.storage.host.tasks = 16);
+        let caller = node.anonymous();
+        let context = &node.replica.service.node;
+        // Too large for the record cache.
+        let value = vec![7; 10_000];
+        for key in ["cold", "overwritten"] {
+            node.run(caller.write(Command::put(key, value.clone()))).unwrap();
+        }
+        context.state_machine.mvcc().flush().unwrap();
+
+        node.run(async {
+            let (resume, resumed) = sync_channel::<()>(0);
+            let mut stalled =
+                Box::pin(
+                    context.point_reads.run(&context.runtime, caller.flow_key(), move || resumed.recv()),
+                );
+            assert!((&mut stalled).now_or_never().is_none());
+
+            let get =
+                caller.get(b"cold", None, Consistency::Local).map(|found| found.unwrap().record.unwrap());
+            let range = caller.read(RangeRequest::new(KeyRange::One("cold".into())), Consistency::Local);
+            let range = range.map(|found| found.unwrap().1.items.remove(0).record);
+            let mut misses = [get.boxed_local(), range.boxed_local()];
+            for miss in &mut misses {
+                tokio::time::timeout(Duration::from_millis(50), miss)
+                    .await
+                    .expect_err("it waits for the pool");
+            }
+
+            caller.write(Command::put("overwritten", "v")).await.unwrap();
+            let cached = caller.get(b"overwritten", None, Consistency::Linearizable).await.unwrap();
+            assert_eq!(cached.record.unwrap().value, "v");
+
+            drop((resume, stalled));
+            assert!(join_all(misses).await.iter().all(|record| record.value == value));
+        });
+    }
 }

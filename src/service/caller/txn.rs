@@ -53,7 +53,7 @@ impl Caller {
     }
 
     async fn read_txn(&self, txn: Txn, consistency: Consistency) -> Result<(i64, TxnOutcome), Error> {
-        let (inline, txn) = (reads_single_keys(&txn), Arc::new(txn));
+        let (is_point_read, txn) = (reads_single_keys(&txn), Arc::new(txn));
         let requested = Arc::clone(&txn);
         let guard =
             self.begin_read(Request::Txn(&requested), requested.max_read_revision(), consistency).await?;
@@ -62,7 +62,7 @@ impl Caller {
             response_budget.reserve_copy(JSON_PERCENT);
             found
         };
-        let read = self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read);
+        let read = self.read_with_budget(guard.deadline, is_point_read, MAX_RESPONSE_BYTES, read);
         let ((revision, outcome), counted) =
             self.end_read(guard, read, |((_, outcome), _)| outcome.item_bytes(0)).await?;
         self.count_txn_reads(&requested, &outcome);
@@ -92,11 +92,11 @@ impl Caller {
         check_range(&request)?;
         let keys = request.keys.clone();
         let guard = self.begin_read(Request::Read(&keys), request.at, consistency).await?;
-        let inline = reads_one_key(&request);
+        let is_point_read = reads_one_key(&request);
         let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             store.read(&request, response_budget, budget)
         };
-        let read = self.read_with_budget(guard.deadline, inline, MAX_RESPONSE_BYTES, read);
+        let read = self.read_with_budget(guard.deadline, is_point_read, MAX_RESPONSE_BYTES, read);
         let ((revision, result), counted) =
             self.end_read(guard, read, |((_, result), _)| item_bytes(&result.items)).await?;
         Ok((revision, RangeResult { counted, ..result }))

@@ -349,14 +349,14 @@ impl Service {
         (is_short && (alarm.is_some() || space.own_level() == Level::Critical)).then(|| self.node.id())
     }
 
-    /// Returns the error for a put that exceeds a quota. A write whose outcome depends on more than its key is left
-    /// to apply.
+    /// Returns the error for a put that exceeds a quota. A write whose outcome depends on more than its key, or whose
+    /// key is not cached, is left to apply.
     fn quota_error(&self, command: &Command) -> Option<Error> {
         let (Write::Put { key, value, lease: 0 }, None) = (&command.write, &command.condition) else {
             return None;
         };
         let store = self.node.state_machine.mvcc();
-        let rejection = store.quota_rejection(key, value.len()).ok()??;
+        let rejection = crate::mvcc::cache_only(|| store.quota_rejection(key, value.len())).ok()??;
         Some(self.node.rejection_error(rejection, &command.principal, store.revision()))
     }
 }

@@ -1,9 +1,10 @@
 //! Iteration over a column family in key order.
 
 use kvorum_core::error::StorageError;
-use rocksdb::{DBRawIterator, ErrorKind, ReadOptions};
+use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, ReadTier};
 
 use super::database_error;
+use super::disk_wait::is_cache_only;
 
 /// The bounds and read options of a cursor.
 #[derive(Debug, Clone, Default)]
@@ -31,6 +32,9 @@ impl Scan {
         if let Some(max) = self.max_skipped {
             options.set_max_skippable_internal_keys(max);
         }
+        if is_cache_only() {
+            options.set_read_tier(ReadTier::BlockCache);
+        }
         options.fill_cache(!self.bypass_cache);
         options
     }
@@ -47,7 +51,9 @@ pub struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     pub(super) fn new(scan: Scan, open: impl FnOnce(ReadOptions) -> DBRawIterator<'a>) -> Self {
-        Self { is_interruptible: scan.max_skipped.is_some(), inner: open(scan.read_options()) }
+        // RocksDB reports a cache miss and an interruption with the same status.
+        let is_interruptible = scan.max_skipped.is_some() && !is_cache_only();
+        Self { is_interruptible, inner: open(scan.read_options()) }
     }
 
     /// Seeks to the first entry.

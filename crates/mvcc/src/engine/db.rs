@@ -20,6 +20,7 @@ use rocksdb::properties::{
 use rocksdb::{ColumnFamilyDescriptor, DB, DBPinnableSlice, FlushOptions, ReadOptions};
 use rocksdb::{Options, ReadTier, Snapshot, WriteOptions};
 
+use super::disk_wait::is_cache_only;
 use super::options::Tuning;
 use super::{
     Batch, ColumnFamily, ColumnFamilySpec, Cursor, EngineOptions, ReadStats, Scan, Wal, Workload,
@@ -50,6 +51,7 @@ pub struct Db {
     buffered: WriteOptions,
     synced: WriteOptions,
     point_reads: ReadOptions,
+    cached_reads: ReadOptions,
     durable_reads: ReadOptions,
     is_read_only: bool,
     /// Whether the directory will be deleted after closing.
@@ -178,8 +180,6 @@ impl Db {
             Wal::Internal => synced.set_sync(true),
             Wal::External => synced.disable_wal(true),
         }
-        let mut durable_reads = ReadOptions::default();
-        durable_reads.set_read_tier(ReadTier::Persisted);
         let db = Self {
             inner,
             families: families.iter().map(|f| f.name).chain([DEFAULT_FAMILY]).collect(),
@@ -188,7 +188,8 @@ impl Db {
             buffered,
             synced,
             point_reads: ReadOptions::default(),
-            durable_reads,
+            cached_reads: reads_from(ReadTier::BlockCache),
+            durable_reads: reads_from(ReadTier::Persisted),
             is_read_only: true,
             is_abandoned: AtomicBool::new(false),
             flush_seq: Mutex::new(0),
@@ -213,8 +214,9 @@ impl Db {
 
     /// Returns the current value of `key`.
     pub fn get(&self, family: ColumnFamily<'_>, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
+        let options = if is_cache_only() { &self.cached_reads } else { &self.point_reads };
         self.inner
-            .get_pinned_cf_opt(&family.0, key, &self.point_reads)
+            .get_pinned_cf_opt(&family.0, key, options)
             .map(|found| found.map(Pinned))
             .map_err(|error| database_error("reading a key", &error))
     }
@@ -494,8 +496,9 @@ pub struct DbView<'a> {
 impl DbView<'_> {
     /// Returns the value of `key` in this view.
     pub fn get(&self, family: ColumnFamily<'_>, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
+        let tier = if is_cache_only() { ReadTier::BlockCache } else { ReadTier::All };
         self.snapshot
-            .get_pinned_cf(&family.0, key)
+            .get_pinned_cf_opt(&family.0, key, reads_from(tier))
             .map(|found| found.map(Pinned))
             .map_err(|error| database_error("reading a key", &error))
     }
@@ -504,6 +507,12 @@ impl DbView<'_> {
     pub fn cursor(&self, family: ColumnFamily<'_>, scan: Scan) -> Cursor<'_> {
         Cursor::new(scan, |options| self.snapshot.raw_iterator_cf_opt(&family.0, options))
     }
+}
+
+fn reads_from(tier: ReadTier) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_read_tier(tier);
+    options
 }
 
 /// Returns those of `families` that exist in the database in `dir`, and rejects unknown ones. `RocksDB` would

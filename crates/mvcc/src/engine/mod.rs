@@ -9,6 +9,7 @@ mod batch;
 mod column_family;
 mod cursor;
 mod db;
+mod disk_wait;
 #[cfg(not(feature = "simulation"))]
 mod verify_checksums;
 // The simulated database has no files.
@@ -24,6 +25,7 @@ pub use cursor::{Cursor, Scan};
 #[cfg(not(feature = "simulation"))]
 pub use db::is_stalled_by_error;
 pub use db::{BlobFile, Db, DbView, MemoryUsage, Pinned, SstFile};
+pub use disk_wait::{cache_only, detect_disk_wait};
 pub use options::options_with_checksums;
 pub use options::{ColumnFamilySpec, EngineOptions, ReadStats, Wal, Workload};
 #[cfg(not(feature = "simulation"))]
@@ -34,6 +36,9 @@ use kvorum_core::error::StorageError;
 
 /// Wraps a `RocksDB` error. `action` names the operation that failed.
 fn database_error(action: &'static str, error: &rocksdb::Error) -> StorageError {
+    if disk_wait::is_cache_only() && error.kind() == rocksdb::ErrorKind::Incomplete {
+        return StorageError::NotCached;
+    }
     StorageError::Database { action, reason: error.to_string() }
 }
 

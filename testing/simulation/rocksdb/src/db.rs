@@ -260,7 +260,7 @@ impl DB {
             return Err(crashed_error());
         }
         let content = match options.tier {
-            ReadTier::All => &open.memory,
+            ReadTier::All | ReadTier::BlockCache => &open.memory,
             ReadTier::Persisted => &open.persisted.flushed,
         };
         Ok(lookup(content, cf, key.as_ref()))
@@ -439,10 +439,11 @@ pub struct Snapshot<'a> {
 
 impl Snapshot<'_> {
     /// Returns the value of a key.
-    pub fn get_pinned_cf(
+    pub fn get_pinned_cf_opt(
         &self,
         cf: &impl AsColumnFamilyRef,
         key: impl AsRef<[u8]>,
+        _options: ReadOptions,
     ) -> Result<Option<DBPinnableSlice<'_>>, Error> {
         match &self.content {
             Ok(content) => Ok(lookup(content, cf, key.as_ref())),

@@ -219,6 +219,8 @@ pub enum DBRecoveryMode {
 pub enum ReadTier {
     /// All data.
     All,
+    /// Only cached data, which in the simulation is all data.
+    BlockCache,
     /// Only data that would survive a crash.
     Persisted,
 }
