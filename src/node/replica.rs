@@ -166,7 +166,11 @@ pub async fn start_replica(
         ..defaults
     };
     let write_buffer_bytes = buffer(STATE_BUFFER_DIVISOR, config.storage.write_buffer_bytes);
-    let engine = EngineOptions::new(config.storage.block_cache_bytes, write_buffer_bytes);
+    let disk_read_threads = config.storage.host.disk_read_threads(config.limits.max_value_bytes);
+    let engine = EngineOptions {
+        prefetch_threads: disk_read_threads,
+        ..EngineOptions::new(config.storage.block_cache_bytes, write_buffer_bytes)
+    };
     let log = open_log(config, &data, &addrs.advertise, &engine, log_options, fatal).await?;
     tracing::debug!(last = log.durable().borrow().map(|last| last.index), "start: opened the Raft log");
     let inflight = MemoryBudget::new(config.limits.max_inflight_bytes);
@@ -231,7 +235,7 @@ pub async fn start_replica(
         runtime: runtime.clone(),
         health: StorageHealth::load(&data, config.storage.auto_repair),
         scans: ScanLimiter::default(),
-        point_reads: PointReads::new(config.storage.host.disk_read_threads(config.limits.max_request_bytes)),
+        point_reads: PointReads::new(disk_read_threads),
     };
     let inbound = Inbound::new(
         raft.clone(),

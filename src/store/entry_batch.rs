@@ -6,19 +6,23 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use openraft::EntryPayload;
 
 use super::applied_state::Applied;
 use super::apply::{self, AuthBatch, Context, Decoded};
 use crate::auth::AuthStore;
-use crate::command::{Command, Outcome, OutcomeResult, Write};
+use crate::command::{Command, DeleteOp, Op, Outcome, OutcomeResult, Txn, Write};
 use crate::error::StorageError;
+use crate::keyspace::{KeyRange, RangeRequest};
 use crate::mvcc::{Store, WriteSession};
 use crate::{Entry, StoredMembership};
 
 /// Size at which a write batch accepts no more entries; even a short delete command can produce many changes.
 /// Batch boundaries do not affect the resulting state (I3).
 const MAX_BATCH_BYTES: usize = 8 << 20;
+/// Number of keys after which further commands of a batch are not prefetched. Their list takes 2 MiB.
+const MAX_POINT_KEYS: usize = 1 << 16;
 
 /// A write batch under construction.
 pub(super) struct EntryBatch<'a> {
@@ -37,6 +41,39 @@ pub(super) fn decode_commands(entry: &Entry) -> Result<Vec<Decoded>, StorageErro
     match &entry.payload {
         EntryPayload::Normal(proposal) => apply::decode(proposal),
         EntryPayload::Membership(_) | EntryPayload::Blank => Ok(Vec::new()),
+    }
+}
+
+/// Returns the single keys that the commands of `entries` may look up, in order.
+pub(super) fn point_keys(entries: &[Entry]) -> Vec<Bytes> {
+    let mut keys = Vec::new();
+    let decoded = entries.iter().filter_map(|entry| decode_commands(entry).ok()).flatten();
+    for Command { write, .. } in decoded.filter_map(|(_, command)| command.ok()) {
+        if let Write::Put { key, .. } | Write::Delete { key } = write {
+            keys.push(key);
+        } else if let Write::Txn(txn) = write {
+            add_point_keys(txn, &mut keys);
+        }
+        if keys.len() >= MAX_POINT_KEYS {
+            break;
+        }
+    }
+    // A transaction usually compares, writes and reads the same key.
+    keys.dedup();
+    keys
+}
+
+fn add_point_keys(txn: Txn, found: &mut Vec<Bytes>) {
+    let single = |keys| if let KeyRange::One(key) = keys { Some(key) } else { None };
+    found.extend(txn.compares.into_iter().filter_map(|compare| single(compare.keys)));
+    for op in txn.success.into_iter().chain(txn.failure) {
+        match op {
+            Op::Put(put) => found.push(put.key),
+            Op::Delete(DeleteOp { keys, .. }) | Op::Range(RangeRequest { keys, .. }) => {
+                found.extend(single(keys));
+            }
+            Op::Txn(nested) => add_point_keys(nested, found),
+        }
     }
 }
 
@@ -108,5 +145,36 @@ impl<'a> EntryBatch<'a> {
         }
         applied.log_id = Some(entry.log_id);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::LogId;
+    use crate::command::{Compare, Proposal, PutOp, Relation, Target};
+    use crate::store::log::codec::LeaderId;
+
+    #[test]
+    fn point_keys_cover_both_branches_and_skip_ranges_and_undecodable_commands() {
+        let one = |key: &'static str| KeyRange::One(key.into());
+        let put = |key: &'static str| {
+            Op::Put(PutOp { key: key.into(), value: None, lease: None, want_previous: false })
+        };
+        let delete = |keys| Op::Delete(DeleteOp { keys, want_previous: false });
+        let txn = Txn {
+            compares: vec![Compare { keys: one("b"), target: Target::Version(0), relation: Relation::Equal }],
+            success: vec![put("b"), delete(KeyRange::all()), delete(one("c"))],
+            failure: vec![Op::Txn(Txn::from_op(put("d"))), Op::Range(RangeRequest::new(one("e")))],
+        };
+        let proposals = [
+            Command::put("a", "v").encode(),
+            Proposal::from_bytes(Bytes::new()),
+            Command::new(Write::Txn(txn)).encode(),
+            Command::delete("f").encode(),
+        ];
+        let log_id = LogId::new(LeaderId { term: 1, node_id: 1 }, 1);
+        let entries = proposals.map(|proposal| Entry { log_id, payload: EntryPayload::Normal(proposal) });
+        assert_eq!(point_keys(&entries), ["a", "b", "c", "d", "e", "f"]);
     }
 }

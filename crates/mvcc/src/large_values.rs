@@ -15,6 +15,7 @@ use kvorum_core::error::StorageError;
 
 use crate::Record;
 use crate::engine::{Cursor, Pinned, Scan};
+use crate::prefetch::Upcoming;
 use crate::schema::{self, RecordCodec as _, StoredValue, VALUES, corrupt_record};
 
 /// Read access to the column families, either live or through a view.
@@ -48,6 +49,15 @@ pub(super) fn read_value(
         source: DecodeError::Truncated { field: "value", need: length, have },
     })?;
     Ok(Bytes::copy_from_slice(&complete))
+}
+
+/// Returns the lookup for the value of `key`, if its encoded record `stored` is valid and has a separate value.
+pub(super) fn upcoming_value(key: &[u8], stored: &[u8]) -> Option<Upcoming> {
+    /// The block that locates a value.
+    const BLOCK_BYTES: usize = 4 << 10;
+    let Ok((header, StoredValue::Separate(length))) = Record::decode(stored) else { return None };
+    let bytes = BLOCK_BYTES + key.len() + length;
+    Some(Upcoming { key: schema::value_key(header.mod_revision, key).into(), bytes })
 }
 
 /// A record whose separately stored value is loaded on demand.

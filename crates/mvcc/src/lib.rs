@@ -58,6 +58,7 @@ mod lease_limit;
 mod list_changes;
 mod list_versions;
 mod pinned_view;
+mod prefetch;
 mod quota;
 mod range;
 mod record_cache;
@@ -99,6 +100,7 @@ pub use usage::{
     FileUsage, LargeValueBytes, Usage, UsageCursor, UsageGroup, UsagePage, UsagePosition, UsageQuery,
 };
 pub use write::large_deletes::LeaseDeletion;
+pub use write::lookahead::ExpectedKeys;
 pub use write::{Committed, OpCounts, PutResult, WriteSession};
 
 /// Number of changes to other keys after which [`Store::events`] stops: a few milliseconds of work.

@@ -13,7 +13,7 @@ use kvorum_core::mutants::Mutant;
 
 use crate::large_values::{Entries, read_value};
 use crate::schema::{RecordCodec as _, StoredValue, corrupt_record};
-use crate::view::{Bounds, View};
+use crate::view::{Bounds, ScanValues, View};
 use crate::{KeyValue, ReadError, Record, ScanBudget, Store};
 
 /// An item visited by a scan: a key, its record header and its stored value.
@@ -88,9 +88,11 @@ impl Source for View<'_> {
         visit: Visitor<'_>,
     ) -> Result<(), ReadError> {
         let at = at.filter(|_| !Mutant::IgnoreRevision.is_active()).unwrap_or(self.head.revision);
-        View::walk(self, &Bounds::from_range(keys, count_only), at, scan_budget, |key, stored| {
+        let bounds = Bounds::from_range(keys, count_only);
+        let values = ScanValues::new(self, &bounds, at);
+        View::walk(self, &bounds, at, scan_budget, |key, stored| {
             let (header, value) = Record::decode(stored).map_err(corrupt_record)?;
-            visit(&ScanItem { key, header, value, author: &[], entries: self })
+            visit(&ScanItem { key, header, value, author: &[], entries: &values })
         })
     }
 

@@ -269,6 +269,11 @@ pub(super) fn value_key(revision: i64, key: &[u8]) -> Vec<u8> {
     [revision.to_be_bytes().as_slice(), key].concat()
 }
 
+/// Returns the client's key within a [`value_key`].
+pub(super) fn key_of_value(value_key: &[u8]) -> &[u8] {
+    value_key.get(size_of::<i64>()..).unwrap_or_default()
+}
+
 /// The kind of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {

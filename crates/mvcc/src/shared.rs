@@ -19,6 +19,7 @@ use crate::engine::{Batch, ColumnFamily, Cursor, Db, Pinned, Scan};
 use crate::gaps::Gaps;
 use crate::large_values::Entries;
 use crate::lease_limit::LeaseCounts;
+use crate::prefetch::Prefetcher;
 use crate::quota::Quotas;
 use crate::record_cache::RecordCache;
 use crate::schema::Head;
@@ -29,6 +30,8 @@ pub(super) struct Shared {
     pub(super) db: Arc<Db>,
     pub(super) record_cache: RecordCache,
     pub(super) counts: CountCache,
+    pub(super) write_prefetcher: Prefetcher,
+    pub(super) scan_prefetcher: Prefetcher,
     /// The head of the last batch known to be visible.
     pub(super) head: ArcSwap<Head>,
     /// The [revision gaps](crate::Store::bump_with_gap), in order.

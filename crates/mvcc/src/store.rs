@@ -16,6 +16,7 @@ use crate::alarm::Alarms;
 use crate::compaction::{Reclaimer, initial_obsolete_bytes};
 use crate::count_cache::CountCache;
 use crate::engine::{Batch, Db, Wal};
+use crate::prefetch::Prefetcher;
 use crate::quota;
 use crate::record_cache::RecordCache;
 use crate::schema::{self, FORMAT_KEY, FORMAT_VERSION, HEAD_KEY, Head};
@@ -45,7 +46,7 @@ impl Store {
         staging::discard(&db, head.revision)?;
         let db = Arc::new(db);
         let reclaimer = Reclaimer::start(Arc::clone(&db), head.compacted, initial_obsolete_bytes(&db)?)?;
-        Self::new(db, RecordCache::new(record_cache_bytes), head, Some(reclaimer))
+        Self::new(db, &options, RecordCache::new(record_cache_bytes), head, Some(reclaimer))
     }
 
     /// Opens an existing store read-only, without modifying any file. Used to inspect a checkpoint.
@@ -57,11 +58,12 @@ impl Store {
         let head = stored_head(&db, dir)?
             .ok_or_else(|| open_error(format!("{} holds no state yet", dir.display())))?;
         // Only writes fill the record cache, so it needs no capacity.
-        Self::new(Arc::new(db), RecordCache::new(0), head, None)
+        Self::new(Arc::new(db), options, RecordCache::new(0), head, None)
     }
 
     fn new(
         db: Arc<Db>,
+        options: &EngineOptions,
         record_cache: RecordCache,
         head: Head,
         reclaimer: Option<Reclaimer>,
@@ -80,6 +82,8 @@ impl Store {
                 db,
                 record_cache,
                 counts: CountCache::default(),
+                write_prefetcher: Prefetcher::for_writer(options),
+                scan_prefetcher: Prefetcher::for_scans(options),
                 head: ArcSwap::from_pointee(head),
                 committing: AtomicI64::new(head.revision),
                 alarms: ArcSwap::from_pointee(alarms),
@@ -155,6 +159,11 @@ impl Store {
         let meta = self.shared.family(schema::META);
         let found = self.shared.db.get_durable(meta, &schema::blob_key(name))?;
         Ok(found.map(|bytes| Bytes::copy_from_slice(&bytes)))
+    }
+
+    /// Returns when a write session last waited for a disk read. It is always `None` if prefetching is disabled.
+    pub fn last_writer_wait(&self) -> Option<Instant> {
+        *self.shared.write_prefetcher.last_wait.lock()
     }
 
     /// Starts a write session, blocking until the previous one has ended.

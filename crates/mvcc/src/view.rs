@@ -4,6 +4,7 @@
 //! [history] of replaced records back to one that is not. If there is none, the key was absent.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -17,19 +18,25 @@ use crate::count_cache::{CountGuard, SPAN_KEYS, Step};
 use crate::engine::{Cursor, DbView, Pinned, Scan};
 use crate::gaps::{GapCursor, SessionGaps};
 use crate::history::{self, ChangeRecords, ChangeRun, LaterChange};
-use crate::large_values::{Entries, LazyRecord, read_record, read_value};
+use crate::large_values::{Entries, LazyRecord, read_record, read_value, upcoming_value};
 use crate::schema::{
     self, CHANGES, CURRENT, ChangeKind, HEAD_KEY, HISTORY, Head, META, RecordCodec as _, StoredChange,
-    StoredValue, corrupt_change, corrupt_record,
+    StoredValue, VALUES, corrupt_change, corrupt_record,
 };
 use crate::shared::Shared;
 use crate::{
-    Change, Event, KeyValue, Lookup, Page, RangeQuery, ReadError, Record, RevisionEvents, ScanBudget, Store,
+    Change, Event, Extent, KeyValue, Lookup, Page, RangeQuery, ReadError, Record, RevisionEvents, ScanBudget,
+    Store,
 };
 
 /// Number of entries that a cursor steps over before it seeks. A step is much cheaper, but a key can have any
 /// number of versions.
 const STEPS_BEFORE_SEEK: usize = 4;
+/// A scan prefetches for this many keys per value that it has read since its last prefetch. That bounds the waste if it
+/// stops early or skips most values.
+const PREFETCH_GROWTH: u64 = 4;
+/// Maximum number of keys that a scan looks ahead.
+const MAX_PREFETCH_KEYS: u64 = 64;
 
 impl Store {
     /// Returns the record of `key` at revision `at`, or at the current revision.
@@ -337,6 +344,7 @@ impl<'a> View<'a> {
         page: &mut Page,
     ) -> Result<(), ReadError> {
         let (mut remaining_bytes, mut bounds) = (query.max_bytes, Bounds::from_query(query));
+        let values = ScanValues::new(self, &bounds, page.at);
         loop {
             let mut resume_at = None;
             self.walk(&bounds, page.at, scan_budget, |key, stored| {
@@ -350,7 +358,7 @@ impl<'a> View<'a> {
                     return Ok(ControlFlow::Break(()));
                 }
                 remaining_bytes = remaining_bytes.saturating_sub(size);
-                let record = Record { value: read_value(self, key, &header, value)?, ..header };
+                let record = Record { value: read_value(&values, key, &header, value)?, ..header };
                 let key = Bytes::copy_from_slice(prefix.unwrap_or(key));
                 resume_at = prefix.and_then(|_| KeyRange::prefix(key.clone()).end());
                 page.items.push(KeyValue { key, record });
@@ -623,6 +631,52 @@ impl Entries for View<'_> {
 
     fn cursor(&self, family: &'static str, scan: Scan) -> Cursor<'_> {
         self.db.cursor(self.shared.family(family), scan)
+    }
+}
+
+/// The source of a scan's large values, which [prefetches](crate::prefetch) those of the next keys.
+pub(super) struct ScanValues<'v, 'a> {
+    view: &'v View<'a>,
+    end: Option<Bytes>,
+    at: i64,
+    reads_since_prefetch: Cell<u64>,
+}
+
+impl<'v, 'a> ScanValues<'v, 'a> {
+    /// Creates the source for a scan of `bounds` at revision `at`.
+    pub(super) fn new(view: &'v View<'a>, bounds: &Bounds, at: i64) -> Self {
+        Self { view, end: bounds.end.clone(), at, reads_since_prefetch: Cell::new(0) }
+    }
+
+    fn prefetch_after(&self, key: &[u8]) {
+        let keys = (PREFETCH_GROWTH * self.reads_since_prefetch.take()).min(MAX_PREFETCH_KEYS);
+        // A scan of a write session records what it passes, which must not depend on the cache (I3).
+        if self.view.gaps.is_some() {
+            return;
+        }
+        let Shared { db, scan_prefetcher, .. } = self.view.shared;
+        let rest = Bounds { start: [key, &[0]].concat().into(), end: self.end.clone(), bypass_cache: false };
+        let window = ScanBudget::fixed(Extent { keys, bytes: scan_prefetcher.window_bytes as u64 });
+        let mut upcoming = Vec::new();
+        // The budget ends this walk. The scan itself meets any other error, if it gets that far.
+        let _ = self.view.walk(&rest, self.at, &window, |key, stored| {
+            upcoming.extend(upcoming_value(key, stored));
+            Ok(ControlFlow::Continue(()))
+        });
+        scan_prefetcher.prefetch(db, VALUES, upcoming);
+    }
+}
+
+impl Entries for ScanValues<'_, '_> {
+    fn entry(&self, family: &'static str, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
+        debug_assert_eq!(family, VALUES);
+        let prefetch = || self.prefetch_after(schema::key_of_value(key));
+        self.reads_since_prefetch.update(|reads| reads + 1);
+        self.view.shared.scan_prefetcher.look_up(|| self.view.entry(family, key), prefetch)
+    }
+
+    fn cursor(&self, family: &'static str, scan: Scan) -> Cursor<'_> {
+        self.view.cursor(family, scan)
     }
 }
 

@@ -11,6 +11,7 @@
 mod change_log;
 mod idempotency;
 pub(super) mod large_deletes;
+pub(super) mod lookahead;
 mod overlay;
 mod quotas;
 
@@ -22,6 +23,7 @@ use kvorum_core::keyspace::KeyRange;
 
 use self::change_log::ChangeLog;
 use self::idempotency::IdempotencyDelta;
+use self::lookahead::ExpectedKeys;
 use self::overlay::{KEY_OVERHEAD_BYTES, Overlay};
 use crate::alarm::Alarms;
 use crate::engine::{Batch, ColumnFamily};
@@ -156,6 +158,12 @@ impl<'a> WriteSession<'a> {
         }
     }
 
+    /// Names the keys that the session will look up, so that their disk reads can overlap. It is only a hint, and changes
+    /// no result.
+    pub fn expect_keys(&mut self, keys: ExpectedKeys<'a>) {
+        self.overlay.lookahead.expected = Some(keys);
+    }
+
     /// Returns the current revision, including this session's changes.
     pub fn revision(&self) -> i64 {
         self.log.head.revision
@@ -169,8 +177,7 @@ impl<'a> WriteSession<'a> {
     /// Returns the current record of `key`, or `None` if it is absent. A large value is read on every call,
     /// not cached.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Record>, StorageError> {
-        let shared = self.shared;
-        self.overlay.get_lazy(key)?.map(|record| record.load(shared, key)).transpose()
+        self.overlay.get_lazy(key)?.map(|record| self.overlay.lookahead.load(key, &record)).transpose()
     }
 
     /// Returns the mod revision of `key`, or 0 if it is absent.

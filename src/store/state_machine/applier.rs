@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
@@ -18,11 +18,11 @@ use crate::command::Outcomes;
 use crate::error::StorageError;
 use crate::memory_budget::{MemoryBudget, UNCOUNTED_RESPONSE_BYTES};
 use crate::mutants::Mutant;
-use crate::mvcc::{PinnedView, Store};
+use crate::mvcc::{ExpectedKeys, PinnedView, Store};
 use crate::store::LogReader;
 use crate::store::applied_state::Applied;
 use crate::store::apply::MAX_RESPONSE_BYTES;
-use crate::store::entry_batch::{EntryBatch, compacts, decode_commands};
+use crate::store::entry_batch::{EntryBatch, compacts, decode_commands, point_keys};
 use crate::store::slow_warning::SlowWarning;
 use crate::tasks::run_blocking;
 use crate::{LogId, TypeConfig};
@@ -37,6 +37,9 @@ const MAX_BATCH_BYTES: usize = 4 << 20;
 const LARGE_BATCH_WRITES: usize = 256;
 /// Size of proposals from which a batch also counts as large.
 const LARGE_BATCH_BYTES: usize = 512 << 10;
+/// For this long after a batch has waited for a disk read, every batch runs under `block_in_place`, so that Raft does
+/// not wait with it.
+const DISK_BOUND_PERIOD: Duration = Duration::from_secs(1);
 
 /// A batch slower than this delays all writes, and is logged.
 const SLOW_APPLY: Duration = Duration::from_secs(1);
@@ -104,8 +107,15 @@ struct PendingApply<'a> {
 impl<'a> PendingApply<'a> {
     /// Starts a batch on `store` that authorizes against `auth_store`, and collects events if there are
     /// watchers.
-    fn new(store: &'a Store, applied: Applied, auth_store: Arc<AuthStore>, has_watchers: bool) -> Self {
+    fn new(
+        store: &'a Store,
+        applied: Applied,
+        auth_store: Arc<AuthStore>,
+        has_watchers: bool,
+        keys: ExpectedKeys<'a>,
+    ) -> Self {
         let mut batch = EntryBatch::new(store, applied, auth_store);
+        batch.session.expect_keys(keys);
         if has_watchers {
             batch.session.collect_events();
         }
@@ -153,7 +163,8 @@ impl StateMachineStore {
         self.shared.applier.wait_until_durable(&last).await?;
         let (entries, bytes, started) = (batch.len(), payload_bytes(&batch), Instant::now());
         self.record_hash_point(entries, bytes);
-        run_blocking(is_large(&batch), || self.commit_batch(batch))?;
+        let is_disk_bound = self.mvcc().last_writer_wait().is_some_and(|at| at.elapsed() < DISK_BOUND_PERIOD);
+        run_blocking(is_disk_bound || is_large(&batch), || self.commit_batch(batch))?;
         let took = started.elapsed();
         if let Some(slow) = self.shared.applier.slow.lock().record(took, Instant::now()) {
             let (count, longest) = (slow.count, slow.longest);
@@ -176,13 +187,16 @@ impl StateMachineStore {
         let generation = self.shared.state.generation.load();
         let store = generation.mvcc();
         let has_watchers = self.shared.recent.is_enabled();
+        let (entries, responders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        let keys = LazyLock::new(|| point_keys(&entries));
         let mut pending = PendingApply::new(
             store,
             self.shared.progress.applied.lock().clone(),
             self.auth_store_arc(),
             has_watchers,
+            &keys,
         );
-        for (entry, responder) in batch {
+        for (entry, responder) in entries.iter().zip(responders) {
             let previous = pending.batch.applied.log_id;
             // Openraft's test suite skips indexes.
             let follows = |index| cfg!(test) || index + 1 == entry.log_id.index;
@@ -191,11 +205,11 @@ impl StateMachineStore {
                 "entries are applied once each, in log order (I3): {} after {previous:?}",
                 entry.log_id
             );
-            let commands = decode_commands(&entry)?;
+            let commands = decode_commands(entry)?;
             if pending.batch.is_full_for(&commands) {
                 let applied = pending.batch.applied.clone();
                 self.commit_and_respond(pending)?;
-                pending = PendingApply::new(store, applied, self.auth_store_arc(), has_watchers);
+                pending = PendingApply::new(store, applied, self.auth_store_arc(), has_watchers, &keys);
             }
             if compacts(&commands) {
                 self.shared.recent.retain_view(PinnedView::new(self.pinned_store())?);
@@ -204,14 +218,14 @@ impl StateMachineStore {
                 && Mutant::ApplyTwice.is_active()
                 && !self.shared.applier.has_applied.swap(true, Ordering::Relaxed)
             {
-                pending.batch.apply(&entry, first, None, drop)?;
+                pending.batch.apply(entry, first, None, drop)?;
             }
             let mut outcomes = Vec::with_capacity(commands.len().max(1));
             // A response beyond the memory budget would be discarded, so it is not built.
             let max_bytes =
                 self.shared.applier.inflight.capacity().clamp(UNCOUNTED_RESPONSE_BYTES, MAX_RESPONSE_BYTES);
             let mut record_time = self.apply_timer().start(&commands);
-            pending.batch.apply(&entry, &commands, responder.as_ref().map(|_| max_bytes), |outcome| {
+            pending.batch.apply(entry, &commands, responder.as_ref().map(|_| max_bytes), |outcome| {
                 record_time();
                 // Charge the memory budget only now, so that it cannot affect the stored state.
                 outcomes.push(outcome.reserve_in(&self.shared.applier.inflight));

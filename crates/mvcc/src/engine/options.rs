@@ -40,7 +40,7 @@ pub fn options_with_checksums() -> Options {
         .expect("RocksDB supports this checksum option")
 }
 
-/// A database's memory limits, and whether its files can be trusted for compaction. Every other setting has
+/// A database's resource limits, and whether its files can be trusted for compaction. Every other setting has
 /// one good value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineOptions {
@@ -52,12 +52,15 @@ pub struct EngineOptions {
     /// Whether compaction is enabled, as it normally should be. Compaction reads every file, and the first
     /// corrupt one would stop all writes.
     pub auto_compaction: bool,
+    /// Number of Tokio's blocking threads that may prefetch for the writer. Scans share as many more. Zero, the default,
+    /// disables prefetching.
+    pub prefetch_threads: usize,
 }
 
 impl EngineOptions {
     /// Returns the options for an intact database.
     pub const fn new(block_cache_bytes: usize, write_buffer_bytes: usize) -> Self {
-        Self { block_cache_bytes, write_buffer_bytes, auto_compaction: true }
+        Self { block_cache_bytes, write_buffer_bytes, auto_compaction: true, prefetch_threads: 0 }
     }
 }
 

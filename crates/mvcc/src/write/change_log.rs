@@ -166,7 +166,7 @@ impl WriteSession<'_> {
             self.committed.revisions = None;
             return Ok(());
         }
-        let previous = previous.map(|previous| previous.load(self.shared, key)).transpose()?;
+        let previous = previous.map(|previous| self.overlay.lookahead.load(key, previous)).transpose()?;
         let event = Event {
             kind,
             key: Bytes::copy_from_slice(key),

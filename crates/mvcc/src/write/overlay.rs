@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::KeySet;
 
-use crate::engine::ColumnFamily;
+use super::lookahead::Lookahead;
 use crate::gaps::{GapCursor, SessionGaps};
 use crate::large_values::LazyRecord;
 use crate::range::{ScanItem, Visitor};
@@ -24,7 +24,7 @@ pub(super) const KEY_OVERHEAD_BYTES: usize = 200;
 /// The records that a session has read, written or deleted.
 pub(crate) struct Overlay<'a> {
     shared: &'a Shared,
-    current: ColumnFamily<'a>,
+    pub(super) lookahead: Lookahead<'a>,
     /// The existing keys that were read or written, with their current records.
     pub(super) records: BTreeMap<Bytes, LazyRecord>,
     /// The keys that were deleted or found absent. They are kept apart so that scans do not step over them.
@@ -42,7 +42,7 @@ impl<'a> Overlay<'a> {
     pub(super) fn new(shared: &'a Shared) -> Self {
         Self {
             shared,
-            current: shared.family(schema::CURRENT),
+            lookahead: Lookahead::new(shared),
             records: BTreeMap::new(),
             absent: BTreeSet::new(),
             deleted: KeySet::default(),
@@ -105,7 +105,7 @@ impl<'a> Overlay<'a> {
         if let Some(record) = self.shared.record_cache.get_with_author(key) {
             return Ok(Some(record));
         }
-        let found = self.shared.db.get(self.current, key)?;
+        let found = self.lookahead.record(key)?;
         found.map(|bytes| LazyRecord::decode(&bytes)).transpose()
     }
 
