@@ -72,8 +72,10 @@ pub struct FdBudget {
 impl FdBudget {
     /// Divides `limit` descriptors, for a node with `threads` worker threads.
     pub fn new(limit: usize, threads: usize) -> Self {
-        // More would not speed up the databases, which reopen closed files on demand.
-        let (state, log) = ((limit / 4).min(512), (limit / 8).min(256));
+        // The databases reopen closed files on demand, which for an SST file reads its whole index and filter. So a
+        // generous limit keeps the files of a large store open: 8,192 hold at most 128 GiB of large values.
+        let state = (limit / 8).clamp(512, 8_192).min(limit / 4);
+        let log = (limit / 8).min(256);
         let reserved = RESERVED_FDS + extra_thread_fds(threads);
         let connections = limit.saturating_sub(state + log + reserved).min(MAX_CONNECTIONS);
         let spare = (connections / 8).min(256) + (connections / 32).clamp(2, 64);
@@ -125,5 +127,11 @@ mod tests {
         // Other tests in this process open and close files too.
         assert!(before > 0 && open_files() > 50 && limit() > open_files());
         drop(files);
+    }
+
+    #[test]
+    fn open_files_of_the_state_grow_with_the_limit() {
+        let open_files = [256, 1_024, 4_096, 65_536, 1 << 20].map(|limit| FdBudget::new(limit, 1).state);
+        assert_eq!(open_files, [64, 256, 512, 8_192, 8_192]);
     }
 }
