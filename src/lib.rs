@@ -6,7 +6,6 @@
 
 pub mod admission;
 pub mod backups;
-pub mod config;
 pub mod consensus;
 pub mod context;
 mod deadline;
@@ -35,6 +34,7 @@ pub mod store;
 mod tasks;
 pub mod watch;
 
+pub use kvorum_config as config;
 pub use kvorum_core::{
     NodeId, auth, codec, command, error, fd_limit, grpc_status, keyspace, memory_budget, metrics, mutants,
     overload_limit,

@@ -8,8 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Base modules: any module may import them, and they import only each other.
-const BASE_MODULES: [&str; 7] =
-    ["admission", "config", "deadline", "exit", "raft_types", "simulation", "tasks"];
+const BASE_MODULES: [&str; 6] = ["admission", "deadline", "exit", "raft_types", "simulation", "tasks"];
 
 /// Modules of the MVCC crate that `src/lib.rs` re-exports. The layers apply to them too.
 const REEXPORTED: [&str; 2] = ["mvcc", "engine"];
@@ -106,7 +105,7 @@ const CRATES: [(&str, &[&str]); 10] = [
     ("tonic", &["src/etcd_api/", "crates/core/src/grpc_status/"]),
     (
         "kvorum_archive",
-        &["src/config/archive.rs", "src/backups/", "src/store/replay/", "crates/bin/src/offline/"],
+        &["crates/config/src/archive.rs", "src/backups/", "src/store/replay/", "crates/bin/src/offline/"],
     ),
     ("kvorum_etcd_proto", &["src/etcd_api/"]),
     (
@@ -139,14 +138,15 @@ const CRATES: [(&str, &[&str]); 10] = [
             "src/node/replica.rs",
             "src/simulation.rs",
             // Only as a target in the default log filter.
-            "src/config/options.rs",
+            "crates/config/src/options.rs",
             "src/tasks/",
         ],
     ),
 ];
 
-/// The source of the server: its library, the two crates below it, and the binary.
-const SERVER: [&str; 4] = ["crates/bin/src", "crates/core/src", "crates/mvcc/src", "src"];
+/// The source of the server: its library, the three crates below it, and the binary.
+const SERVER: [&str; 5] =
+    ["crates/bin/src", "crates/config/src", "crates/core/src", "crates/mvcc/src", "src"];
 
 /// Directories with Rust source.
 const RUST_DIRS: [&str; 4] = ["src", "crates", "testing", "tests"];
@@ -408,7 +408,7 @@ fn inherent_impls_live_with_their_type() {
     }
     let is_stray = |source: &&Source| {
         let is_defining_module = |defining_file: &&str| {
-            let dir = defining_file.trim_end_matches(".rs").trim_end_matches("/mod");
+            let dir = defining_file.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib");
             *defining_file == source.path || source.path.starts_with(&format!("{dir}/"))
         };
         let mut types =

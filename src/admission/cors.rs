@@ -19,6 +19,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::ANY;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -32,9 +33,6 @@ const PRIVATE_TLDS: [&str; 5] = ["internal", "local", "localhost", "svc", "test"
 /// whatever name they were configured with.
 const PUBLIC_PATHS: [&str; 7] =
     ["/health", "/livez", "/metrics", "/metrics/prometheus", "/ready", "/readyz", "/version"];
-
-/// The wildcard that matches every host or origin.
-pub const ANY: &str = "*";
 
 /// Response headers that cross-origin pages may read.
 const EXPOSED_HEADERS: &str = "ETag, Retry-After, X-Kvorum-Revision, X-Kvorum-Create-Revision, X-Kvorum-Version, \

@@ -9,12 +9,12 @@ use std::time::Duration;
 use super::{ByteSize, Config, HistoryRetention};
 
 /// The value of an option that is not set.
-pub(crate) const UNSET: &str = "unset";
+pub const UNSET: &str = "unset";
 
 impl Config {
     /// Returns the cluster-wide settings by option name. Equivalent spellings give equal values, and no
     /// value holds a secret. Options that have no effect on this node are omitted.
-    pub(crate) fn shared_settings(&self) -> BTreeMap<String, String> {
+    pub fn shared_settings(&self) -> BTreeMap<String, String> {
         let mut settings = vec![
             ("auth_token", token_kind(&self.security.auth_token)),
             ("auto_compaction_retention", retention(self.storage.history_retention)),
@@ -61,7 +61,7 @@ fn duration(time: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Options;
+    use crate::Options;
 
     fn settings(file: &str) -> BTreeMap<String, String> {
         let options: Options = toml::from_str(&format!("id = 1\ndata_dir = 'none'\n{file}")).unwrap();

@@ -19,7 +19,7 @@ pub(super) struct Named<T> {
 /// Wraps a field of [`Options`](super::Options), using the field's name as the option name.
 macro_rules! named {
     ($options:ident.$name:ident) => {
-        $crate::config::Named { option: stringify!($name), value: $options.$name.clone() }
+        $crate::Named { option: stringify!($name), value: $options.$name.clone() }
     };
 }
 pub(super) use named;

@@ -508,6 +508,7 @@ impl Secret {
     pub const REDACTED: &str = "<redacted>";
 
     /// Returns the secret; the caller must keep it out of any output.
+    #[inline]
     pub fn expose(&self) -> &str {
         &self.0
     }

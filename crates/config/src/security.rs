@@ -61,6 +61,7 @@ impl SecurityConfig {
     }
 
     /// Returns whether peers must authenticate, with the secret or a certificate.
+    #[inline]
     pub fn authenticates_peers(&self) -> bool {
         let peers = &self.tls.peers;
         let allows_plaintext = peers.allows_plaintext || self.tls.has_plaintext_peer_listener;
@@ -68,16 +69,19 @@ impl SecurityConfig {
     }
 
     /// Returns the cluster secret, or the first of two. The caller must keep it out of any output.
+    #[inline]
     pub fn secret(&self) -> Option<&str> {
         self.secrets().next()
     }
 
     /// Returns the accepted secrets: none, one, or two during rotation.
+    #[inline]
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         self.cluster_secret.iter().flat_map(|text| text.expose().split_ascii_whitespace())
     }
 
     /// Returns whether peers must authenticate with the secret.
+    #[inline]
     pub fn requires_secret(&self) -> bool {
         self.cluster_secret.is_some() && !self.cluster_secret_optional
     }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::TlsIdentity;
-use crate::NodeId;
-use crate::command::MemberAttributes;
+use kvorum_core::NodeId;
+use kvorum_core::command::MemberAttributes;
 
 /// The etcd release whose options and API are supported.
 pub const ETCD_VERSION: &str = "3.7.0";

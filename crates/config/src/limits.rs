@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::named_value::HOUR_MS;
 use super::{ByteSize, ConfigError, Host, Options, named};
-use crate::overload_limit::RequestClass;
+use kvorum_core::overload_limit::RequestClass;
 
 /// Ceiling for `max_request_bytes`: the largest request that fits in a peer message, a batch and the log.
 pub const REQUEST_BYTES_CEILING: usize = 62 << 20;

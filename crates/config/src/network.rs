@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::named_value::HOUR_MS;
 use super::{ConfigError, ConsoleMode, Host, JoinAs, Options, named};
-use crate::admission::cors::ANY;
+
+/// The wildcard that matches every host or origin.
+pub const ANY: &str = "*";
 
 /// A node's listen, advertise and join addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,9 +4,12 @@
 //! A [`Config`] is complete and validated, so its users need no further checks. Each section reads and
 //! validates its own options.
 //!
-//! This module opens no socket and does not open the data directory. The only files it reads are the
+//! This crate opens no socket and does not open the data directory. The only files it reads are the
 //! configuration, the cluster secret, the JWT and archive keys, the host's limits and, if no node id is
 //! given, the data directory's `IDENTITY`.
+//!
+//! It is a crate of its own so that its large derived parsers can be compiled without optimization. Accessors that
+//! requests call are `#[inline]`, which compiles them with their caller.
 
 mod archive;
 mod cluster_wide;
@@ -34,11 +37,8 @@ use tracing_subscriber::EnvFilter;
 
 use twox_hash::XxHash3_64;
 
-use crate::NodeId;
-use crate::command::FEATURE_LEVEL;
-pub use crate::overload_limit::RequestClass;
 pub use archive::ArchiveConfig;
-pub(crate) use cluster_wide::UNSET;
+pub use cluster_wide::UNSET;
 pub use compaction::{CompactionMode, CompactionRetention, HistoryRetention};
 pub use etcd::{
     ClientListener, ETCD_CLUSTER_VERSION, ETCD_IMPORTED_DIR, ETCD_MEMBER_DIR, ETCD_NODE_DIR,
@@ -47,11 +47,14 @@ pub use etcd::{
 };
 use file::read_file;
 pub use host::Host;
+use kvorum_core::NodeId;
+use kvorum_core::command::FEATURE_LEVEL;
+pub use kvorum_core::overload_limit::RequestClass;
 pub use limits::{
     EACH_USER, KEY_BYTES_CEILING, Limits, REQUEST_BYTES_CEILING, RateLimit, VALUE_BYTES_CEILING,
 };
 use named_value::{HOUR_MS, Named, named};
-pub use network::{NetworkConfig, ServingConfig};
+pub use network::{ANY, NetworkConfig, ServingConfig};
 pub use options::{
     ByteSize, ConsoleMode, Days, JoinAs, LogFormat, Millis, Options, PeerEncoding, Seconds, Secret,
     ServeArgs, TlsVersion, Years,

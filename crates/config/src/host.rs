@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use super::{ByteSize, Options};
-use crate::fd_limit;
+use kvorum_core::fd_limit;
 
 /// The memory that the unscaled defaults are sized for.
 const FULL_MEMORY: u64 = 2 << 30;

@@ -11,8 +11,8 @@ use clap::{Args, Command, FromArgMatches};
 use super::raft::default_raft_workers;
 use super::*;
 
-const SAMPLE: &str = include_str!("../../config/kvorum.toml");
-const MANUAL: &str = include_str!("../../docs/reference/configuration.md");
+const SAMPLE: &str = include_str!("../../../config/kvorum.toml");
+const MANUAL: &str = include_str!("../../../docs/reference/configuration.md");
 
 fn command() -> Command {
     ServeArgs::augment_args(Command::new("serve"))
@@ -175,7 +175,7 @@ fn environment_wins_over_file_and_loses_to_flag() {
     // Use a child process, because the environment is shared by all tests in this one.
     let (_dir, path) = file("id = 9\ndata_dir = \"/file\"\nmax_page_keys = 9\n");
     let child = std::process::Command::new(std::env::current_exe().expect("the test binary has a path"))
-        .args(["--exact", "--ignored", "config::tests::environment_in_child"])
+        .args(["--exact", "--ignored", "tests::environment_in_child"])
         .env_clear()
         .envs([("KVORUM_CONFIG", path.as_str()), ("KVORUM_ID", "5"), ("KVORUM_DATA_DIR", "/environment")])
         .output()

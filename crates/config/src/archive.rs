@@ -58,7 +58,7 @@ impl ArchiveConfig {
     }
 
     /// Returns the target without credentials, for logs and responses.
-    pub(crate) fn redacted_target(&self) -> String {
+    pub fn redacted_target(&self) -> String {
         Target::redact(&self.target)
     }
 
