@@ -11,12 +11,13 @@
 #   In the short suite:
 #     unit        the unit tests of the libraries
 #     binary      the unit tests of crates/bin
-#     nodes       tests/cluster: real nodes that are killed, paused and partitioned
+#     core        the cluster tests in tests/cluster/core.txt, which cover each feature and invariant
 #     cluster     an end-to-end scenario on three nodes, driven by curl; and the generated references
 #     mutants     checks that the unit tests catch each planted bug
 #
 #   In `ci`:
 #     checks      formatting, source structure, dependencies, security advisories, Clippy and rustdoc
+#     nodes       all of tests/cluster: real nodes that are killed, paused and partitioned
 #     tools       the unit tests of the test tools, and a build of the examples
 #     doctests    the examples in the API documentation
 #     simulate    the deterministic simulation, with fixed seeds
@@ -56,7 +57,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/scripts/lib.sh"
 # shellcheck source=scripts/steps.sh
 source "$ROOT/scripts/steps.sh"
 
-MORE='`.ci/run` adds the static checks, the tests of the test tools, the simulation and the comparison with etcd.
+MORE='`.ci/run` adds the static checks, the other cluster tests, the simulation and the comparison with etcd.
 `./test.sh more` runs fault injection, random seeds, etcd clients, the console and packaging.'
 
 # Most tests wait on a disk or a timer, so run more threads than there are cores.
@@ -235,8 +236,19 @@ other_tests() {
     [[ -s $PROGRAMS/$1 ]] && ((!failed))
 }
 
-nodes() {
-    TESTED_BINARY=$BINARY bare step 'cluster tests' run_tests cluster test
+core() {
+    TESTED_BINARY=$BINARY bare step 'core cluster tests' run_core_tests
+}
+
+# run_core_tests [ARGUMENT...]: fails if a listed test does not exist, which the test harness would not notice.
+run_core_tests() {
+    local names unknown
+    mapfile -t names < <(grep '^[a-z]' tests/cluster/core.txt)
+    if unknown=$(printf '%s\n' "${names[@]}" | grep -vxFf <(run_tests cluster test --list | sed 's/: test$//')); then
+        say "tests/cluster/core.txt names tests that do not exist: $unknown"
+        return 1
+    fi
+    run_tests cluster test --exact "${names[@]}" "$@"
 }
 
 cluster() {
@@ -268,7 +280,7 @@ catch_mutants() {
 
 short() {
     build_server_and_tests || return 0
-    lane nodes
+    lane core
     lane unit binary mutants
 }
 
@@ -328,6 +340,11 @@ check_advisories() {
     else
         skip_all 'security advisories' 'there is no copy of the database; create one with `scripts/advisories.py renew`'
     fi
+}
+
+nodes() {
+    bare step 'core cluster tests exist' run_core_tests --list
+    TESTED_BINARY=$BINARY bare long_step 'cluster tests' run_tests cluster test
 }
 
 tools() {
@@ -549,7 +566,7 @@ case $PART in
     random) builds=(server library_tests binary_tests test_tools simulator) ;;
     cluster | limits | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
     docker | systemd | kubelet) builds=(server) ;;
-    binary | nodes) builds=(server binary_tests) ;;
+    binary | core | nodes) builds=(server binary_tests) ;;
     compare | etcd | examples) builds=(server test_tools) ;;
     torture) builds=(server_and_torture test_tools) ;;
     -h | --help | help) usage && exit ;;
