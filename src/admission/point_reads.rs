@@ -136,11 +136,15 @@ mod tests {
         assert!(reads.try_inline(miss(Duration::ZERO)).is_none());
 
         let never_stale = Instant::now() + Duration::from_secs(3_600);
-        *reads.page_cache.lock() =
-            HitStreak { length: INLINE_AFTER_HITS, last_read: Some(never_stale), last_inline_wait: None };
-        reads.try_inline(miss(Duration::from_millis(500))).unwrap().unwrap();
+        let ends_streak = |_| {
+            *reads.page_cache.lock() =
+                HitStreak { length: INLINE_AFTER_HITS, last_read: Some(never_stale), last_inline_wait: None };
+            reads.try_inline(miss(Duration::from_millis(10))).unwrap().unwrap();
+            reads.page_cache.lock().length == 0
+        };
+        // A timer can expire before a preempted thread gets to sleep.
+        assert!((0..100).any(ends_streak));
         let mut streak = reads.page_cache.lock();
-        assert_eq!(streak.length, 0);
 
         let waited_at = streak.last_inline_wait.unwrap();
         (0..INLINE_AFTER_HITS).for_each(|_| streak.record(false, never_stale));

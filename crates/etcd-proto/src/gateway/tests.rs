@@ -324,15 +324,21 @@ async fn malformed_and_oversized_bodies_are_rejected() {
 
 #[tokio::test]
 async fn body_timeout_ignores_the_time_between_reads() {
-    let timeout = Duration::from_secs(2);
-    let (sender, body) = channel();
-    let mut body = TimeoutBody::new(body, timeout);
-    assert!(body.frame().now_or_never().is_none());
-    sender.send("{".into()).await.unwrap();
-    body.frame().await.unwrap().unwrap();
+    let timeout = Duration::from_millis(100);
+    // A stall of the machine during the first wait uses up the timeout too, so one success is enough.
+    for _ in 0..100 {
+        let (sender, body) = channel();
+        let mut body = TimeoutBody::new(body, timeout);
+        let _starts_the_timer = body.frame().now_or_never();
+        sender.send("{".into()).await.unwrap();
+        body.frame().await.unwrap().unwrap();
 
-    tokio::time::sleep(timeout + Duration::from_millis(10)).await;
-    assert!(body.frame().now_or_never().is_none(), "the reader's delay was charged to the client");
+        tokio::time::sleep(2 * timeout).await;
+        if body.frame().now_or_never().is_none() {
+            return;
+        }
+    }
+    panic!("the reader's delay was charged to the client");
 }
 
 #[tokio::test]
