@@ -160,10 +160,9 @@ impl Tester {
     /// Restores the latest state, whose base backup has `base_bytes` bytes.
     async fn restore(&self, base_bytes: u64) -> Result<Verified, String> {
         // Compaction during replay needs space for new files next to the old ones.
-        let space = &self.job.space;
-        let (needed, disk, reserve) = (base_bytes.saturating_mul(2), space.usage(), space.reserve());
+        let needed = base_bytes.saturating_mul(2);
         // Stay clear of the disk reserve, because the cluster rejects writes once it is reached.
-        let free = disk.free.saturating_sub(reserve.saturating_add(reserve / 2));
+        let free = self.job.space.surplus_bytes();
         if free < needed {
             let node = self.node;
             return Err(format!(

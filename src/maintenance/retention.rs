@@ -5,6 +5,9 @@
 //! snapshot is also rebuilt when the current one pins many files that the state has dropped. Openraft builds
 //! no snapshots and purges no log on its own.
 //!
+//! A snapshot transfer costs as much as the state is large. So every node also keeps log in proportion to its
+//! state, from which a member catches up after a reboot, whichever node leads by then.
+//!
 //! No snapshot is built while one is being sent, so that the log still continues from it when the receiver
 //! has installed it. There is a limit: once the log is larger than the state, or than its disk can spare, a
 //! follower that holds up purging is sent a (newer) snapshot. Entries that are not archived yet are also
@@ -21,6 +24,12 @@ const LAGGING_FOLLOWER_FACTOR: u64 = 8;
 
 /// It may also take only this fraction (1/N) of the log disk's free space. RocksDB frees purged entries with a delay.
 const LAGGING_FOLLOWER_DIVISOR: u64 = 3;
+
+/// Fraction of the state's size (1/N) that is kept as log before the snapshot.
+const PROPORTIONAL_DIVISOR: u64 = 10;
+/// That log is at most this fraction (1/N) of the surplus that remains on its disk. It thus shrinks as the disk fills, and
+/// is gone before space is short.
+const SURPLUS_DIVISOR: u64 = 3;
 
 /// Fraction of the free space (1/N) that unarchived entries may take.
 const ARCHIVE_DIVISOR: u64 = 8;
@@ -44,6 +53,8 @@ pub(crate) struct Retention {
     pub(super) keep_bytes: u64,
     /// Number of entries kept before the snapshot.
     pub(super) keep_entries: u64,
+    /// Whether a large state keeps more than that.
+    grows_with_state: bool,
 }
 
 /// The sizes of a node's log, snapshot and state.
@@ -59,6 +70,8 @@ pub(super) struct LogExtent {
     pub(super) state_bytes: u64,
     /// Free bytes on the log's disk.
     pub(super) free_bytes: u64,
+    /// The [surplus](DiskSpace::surplus_bytes) among them.
+    pub(super) surplus_bytes: u64,
     /// Whether either disk is low on space.
     pub(super) is_low_on_disk: bool,
 }
@@ -79,7 +92,16 @@ impl Retention {
             snapshot_bytes: space.capped(SNAPSHOT_DIVISOR, config.raft.snapshot_log_bytes),
             keep_bytes: space.capped(KEEP_DIVISOR, config.raft.raft_log_bytes_to_keep),
             keep_entries: config.raft.raft_log_entries_to_keep,
+            grows_with_state: config.raft.log_grows_with_state,
         }
+    }
+
+    /// Returns the bytes of log to keep before the snapshot even if they exceed the fixed limits, or `None` if only
+    /// those apply.
+    pub(super) fn proportional_bytes(&self, extent: &LogExtent) -> Option<u64> {
+        let wanted = extent.state_bytes / PROPORTIONAL_DIVISOR;
+        let affordable = extent.surplus_bytes / SURPLUS_DIVISOR;
+        Some(wanted.min(affordable)).filter(|bytes| self.grows_with_state && *bytes > 0)
     }
 
     /// Returns whether the snapshot pins enough obsolete data to be rebuilt.
@@ -114,6 +136,7 @@ mod tests {
         snapshot_bytes: 128 * MIB,
         keep_bytes: 64 * MIB,
         keep_entries: 0,
+        grows_with_state: true,
     };
 
     #[test]
@@ -156,5 +179,16 @@ mod tests {
         assert!(RETENTION.is_overdue(301 * MIB, &LogExtent { free_bytes: 900 * MIB, ..large }));
         assert!(RETENTION.is_overdue(129 * MIB, &LogExtent { is_low_on_disk: true, ..large }));
         assert!(!RETENTION.is_overdue(127 * MIB, &LogExtent { is_low_on_disk: true, ..large }));
+    }
+
+    #[test]
+    fn log_grows_with_the_state_while_the_disk_has_a_surplus() {
+        let with_surplus =
+            |surplus_bytes| LogExtent { state_bytes: 8_000 * MIB, surplus_bytes, ..LogExtent::default() };
+        assert_eq!(RETENTION.proportional_bytes(&with_surplus(50_000 * MIB)), Some(800 * MIB));
+        assert_eq!(RETENTION.proportional_bytes(&with_surplus(300 * MIB)), Some(100 * MIB));
+        assert_eq!(RETENTION.proportional_bytes(&with_surplus(0)), None);
+        let fixed = Retention { grows_with_state: false, ..RETENTION };
+        assert_eq!(fixed.proportional_bytes(&with_surplus(50_000 * MIB)), None);
     }
 }

@@ -84,6 +84,7 @@ impl Maintenance {
             stale_bytes,
             state_bytes: state_machine.mvcc().disk_bytes(),
             free_bytes: self.node.space.log_disk().usage().free,
+            surplus_bytes: self.node.space.log_disk().surplus_bytes(),
             is_low_on_disk: self.node.space.fullest().level() <= Level::Low,
         }
     }
@@ -99,7 +100,10 @@ impl Maintenance {
         };
         let log = &self.node.log;
         let by_entries = snapshot.saturating_sub(retention.keep_entries);
-        let wanted = log.purge_index_keeping(snapshot, retention.keep_bytes).max(by_entries);
+        let by_fixed_limits = log.purge_index_keeping(snapshot, retention.keep_bytes).max(by_entries);
+        let by_state_size =
+            retention.proportional_bytes(extent).map(|bytes| log.purge_index_keeping(snapshot, bytes));
+        let wanted = by_fixed_limits.min(by_state_size.unwrap_or(snapshot));
         let can_catch_up = |matched: &u64| {
             *matched >= purged.max(*last_purge_request)
                 && self.node.space.log_disk().level() == Level::Ample

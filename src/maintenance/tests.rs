@@ -43,3 +43,26 @@ fn maintenance_loop_deletes_purged_log_files() {
         tables() < 2
     });
 }
+
+#[test]
+fn tenth_of_the_state_is_kept_as_log_until_a_snapshot_is_requested() {
+    let node = Node::start_single_voter(NOWHERE, |config| {
+        config.raft.raft_log_entries_to_keep = 0;
+        config.storage.disk_reserve_bytes = 0;
+    });
+    let mut incompressible = vec![0; 1 << 20];
+    for number in 0..45 {
+        getrandom::fill(&mut incompressible).unwrap();
+        node.run(node.anonymous().write(Command::put(number.to_string(), incompressible.clone()))).unwrap();
+    }
+    let (log, state_machine) = (&node.replica.log, &node.replica.state_machine);
+    state_machine.flush().unwrap();
+    node.run(node.replica.raft.trigger().snapshot()).unwrap();
+    eventually(|| log.purged().is_some());
+    let kept_entries = || state_machine.snapshots().index() - log.purged().unwrap().index;
+    assert!(kept_entries() >= 3, "{}", kept_entries());
+    assert!(kept_entries() <= 8, "{}", kept_entries());
+
+    node.run(node.replica.service.maintenance.build_snapshot()).unwrap();
+    eventually(|| kept_entries() == 0);
+}

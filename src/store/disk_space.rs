@@ -80,10 +80,15 @@ impl Level {
         match free {
             _ if free < reserve / 4 => Self::Critical,
             _ if free < reserve => Self::Low,
-            _ if free < reserve.saturating_add(reserve / 2) => Self::Tight,
+            _ if free < min_ample_bytes(reserve) => Self::Tight,
             _ => Self::Ample,
         }
     }
+}
+
+/// Returns the least free space that is [`Level::Ample`].
+fn min_ample_bytes(reserve: u64) -> u64 {
+    reserve.saturating_add(reserve / 2)
 }
 
 impl From<LowDisk> for Level {
@@ -254,6 +259,12 @@ impl DiskSpace {
     /// Returns the level at the last refresh.
     pub fn level(&self) -> Level {
         Level::new(self.usage().free, self.reserve)
+    }
+
+    /// Returns how many bytes could be written at the last refresh without leaving [`Level::Ample`]. Files that the
+    /// node can do without must fit in them.
+    pub fn surplus_bytes(&self) -> u64 {
+        self.usage().free.saturating_sub(min_ample_bytes(self.reserve))
     }
 
     /// Measures how much of each nearly full disk the files in the node's `dirs` take. Blocks.
@@ -558,5 +569,12 @@ mod tests {
         assert!(!path.exists());
         // With no ballast left to release, startup still proceeds.
         space.release_ballast_if_full().unwrap();
+    }
+
+    #[test]
+    fn only_an_ample_disk_has_a_surplus() {
+        let disk = |free| DiskSpace::with(Path::new("."), 100, DiskUsage { free, total: 1_000 });
+        assert_eq!((disk(149).level(), disk(149).surplus_bytes()), (Level::Tight, 0));
+        assert_eq!((disk(160).level(), disk(160).surplus_bytes()), (Level::Ample, 10));
     }
 }

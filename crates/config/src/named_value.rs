@@ -25,6 +25,11 @@ macro_rules! named {
 pub(super) use named;
 
 impl<T> Named<T> {
+    /// Supplies the value of an option that is unset.
+    pub(super) fn unset_is(self, default: T) -> Self {
+        Self { value: self.value.or(Some(default)), ..self }
+    }
+
     pub(super) fn required(self) -> Result<T, ConfigError> {
         self.value.ok_or(ConfigError::Missing { option: self.option })
     }

@@ -351,17 +351,17 @@ options! {
     snapshot_log_entries: u64 = Some(100_000);
 
     /// Number of log entries retained before a snapshot, so that a briefly absent node can catch up from the
-    /// log (default 20000)
+    /// log. Unless this or the size is set, a tenth of the state's size is retained, and at least 20000 entries or 64MiB
     #[arg(env = "KVORUM_RAFT_LOG_ENTRIES_TO_KEEP", value_name = "N", help_heading = RAFT)]
-    raft_log_entries_to_keep: u64 = Some(20_000);
+    raft_log_entries_to_keep: u64 = None;
 
     /// Log size that triggers a snapshot, for workloads with large entries (default 128MiB)
     #[arg(env = "KVORUM_SNAPSHOT_LOG_BYTES", value_name = "BYTES", help_heading = RAFT)]
     snapshot_log_bytes: ByteSize = Some(ByteSize(128 << 20));
 
-    /// Maximum size of the log retained before a snapshot (default 64MiB)
+    /// Maximum size of the log retained before a snapshot; 64MiB if only the number of entries is set
     #[arg(env = "KVORUM_RAFT_LOG_BYTES_TO_KEEP", value_name = "BYTES", help_heading = RAFT)]
-    raft_log_bytes_to_keep: ByteSize = Some(ByteSize(64 << 20));
+    raft_log_bytes_to_keep: ByteSize = None;
 
     /// Bandwidth limit for sending snapshots, per second; 0 is unlimited (default 32MiB)
     #[arg(env = "KVORUM_SNAPSHOT_RATE_BYTES_PER_SECOND", value_name = "BYTES", help_heading = RAFT)]

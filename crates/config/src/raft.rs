@@ -4,7 +4,11 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use super::named_value::HOUR_MS;
-use super::{ConfigError, Options, PeerEncoding, named};
+use super::{ByteSize, ConfigError, Options, PeerEncoding, named};
+
+/// The limits on the log before a snapshot, where they are unset.
+const ENTRIES_TO_KEEP: u64 = 20_000;
+const BYTES_TO_KEEP: ByteSize = ByteSize(64 << 20);
 
 /// Raft settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +35,8 @@ pub struct RaftConfig {
     pub snapshot_log_bytes: u64,
     /// Maximum bytes of log retained before a snapshot.
     pub raft_log_bytes_to_keep: u64,
+    /// Whether a large state retains more log than those two limits. It does if the operator has set neither.
+    pub log_grows_with_state: bool,
     /// Bandwidth limit for sending snapshots; `None` means unlimited.
     pub snapshot_rate_bytes_per_second: Option<NonZeroU64>,
     /// Number of Raft threads; at least one.
@@ -66,9 +72,15 @@ impl RaftConfig {
             leader_priority: u8::try_from(named!(options.leader_priority).within(0..=255)?)
                 .unwrap_or(u8::MAX),
             snapshot_log_entries: named!(options.snapshot_log_entries).within(1..=1_000_000_000)?,
-            raft_log_entries_to_keep: named!(options.raft_log_entries_to_keep).within(0..=1_000_000_000)?,
+            raft_log_entries_to_keep: named!(options.raft_log_entries_to_keep)
+                .unset_is(ENTRIES_TO_KEEP)
+                .within(0..=1_000_000_000)?,
             snapshot_log_bytes: named!(options.snapshot_log_bytes).bytes(1 << 20..=1 << 40)?,
-            raft_log_bytes_to_keep: named!(options.raft_log_bytes_to_keep).bytes(0..=1 << 40)?,
+            raft_log_bytes_to_keep: named!(options.raft_log_bytes_to_keep)
+                .unset_is(BYTES_TO_KEEP)
+                .bytes(0..=1 << 40)?,
+            log_grows_with_state: options.raft_log_entries_to_keep.is_none()
+                && options.raft_log_bytes_to_keep.is_none(),
             snapshot_rate_bytes_per_second: NonZeroU64::new(rate),
             raft_workers: named!(options.raft_workers).zero_is(default_raft_workers(cores)).count(1..=256)?,
         })

@@ -668,3 +668,14 @@ fn printed_configuration_hides_the_secret() {
     let printed = Config::print(node(&["--cluster-secret", "hunter2-and-many-more-letters"])).expect("valid");
     assert!(printed.contains("cluster_secret = \"<redacted>\"") && !printed.contains("hunter2"), "{printed}");
 }
+
+#[test]
+fn either_retention_option_keeps_the_log_from_growing_with_the_state() {
+    let retention = |flags: &[&str]| {
+        let raft = load(flags).expect("valid").raft;
+        (raft.raft_log_entries_to_keep, raft.raft_log_bytes_to_keep, raft.log_grows_with_state)
+    };
+    assert_eq!(retention(&[]), (20_000, 64 << 20, true));
+    assert_eq!(retention(&["--raft-log-entries-to-keep", "20000"]), (20_000, 64 << 20, false));
+    assert_eq!(retention(&["--raft-log-bytes-to-keep", "1MiB"]), (20_000, 1 << 20, false));
+}

@@ -140,6 +140,8 @@ fn without_wal<T>(
         .map_err(|error| StorageError::file("creating", &empty_dir, &error))?;
     let mut options = Options::default();
     options.set_wal_dir(&empty_dir);
+    // By default all files are opened at once, and a large store's log has over a thousand.
+    options.set_max_open_files(FdBudget::current().log as i32);
     let opened = open(options);
     std::fs::remove_dir(&empty_dir).map_err(|error| StorageError::file("removing", &empty_dir, &error))?;
     opened.map_err(failed("opening the log"))

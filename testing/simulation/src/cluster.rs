@@ -413,6 +413,7 @@ fn config(plan: &Plan, root: &Path, id: NodeId) -> Config {
     if let Some(priority) = plan.priorities.get(id as usize - 1) {
         config.raft.leader_priority = *priority;
     }
+    config.raft.log_grows_with_state = plan.uses_defaults && !plan.short_log;
     if plan.short_log {
         (config.raft.snapshot_log_entries, config.raft.raft_log_entries_to_keep) = (100, 10);
     }

@@ -135,7 +135,7 @@ flags! {
     "election-timeout": Number,
         Supported("milliseconds without a leader before an election");
     "snapshot-count": Number, Supported("log entries between snapshots; 100,000 by default");
-    "snapshot-catchup-entries": Number, Supported("log entries kept for slow followers; 20,000 by default");
+    "snapshot-catchup-entries": Number, Supported("log entries kept for slow followers; by default 20,000, or more for a large store");
     "quota-backend-bytes": Signed, Supported("storage quota in bytes; no limit by default");
     "max-txn-ops": Number, Supported("maximum number of operations in a transaction, up to 65,536");
     "max-request-bytes": Number, Supported("maximum request size, up to 62 MiB, and value size, up to 32 MiB");

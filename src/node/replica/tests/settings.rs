@@ -123,7 +123,13 @@ fn raft_accepts_the_smallest_config() {
 
 #[test]
 fn listed_ranges_match_validation() {
-    let defaults = toml::Table::try_from(Options::defaults()).unwrap();
+    // Setting these two changes the retention, so they have no default.
+    let defaults = Options {
+        raft_log_entries_to_keep: Some(0),
+        raft_log_bytes_to_keep: Some(crate::config::ByteSize(0)),
+        ..Options::defaults()
+    };
+    let defaults = toml::Table::try_from(defaults).unwrap();
     let bytes = |name: &str| name.contains("_bytes");
     let numeric = defaults.iter().filter(|(name, value)| value.is_integer() || bytes(name));
     let mut known: Vec<_> = NUMBERS.iter().map(|(option, _)| *option).chain([RATE.0]).collect();
