@@ -44,6 +44,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
         #[cfg(not(feature = "simulation"))]
         maintenance.node.log.record_idle_commit(&mut recorded_commit).await;
         maintenance.node.log.drop_purged_files(&mut dropped).await;
+        maintenance.expire_partial_snapshot();
         if maintenance.needs_log_for_repair() {
             continue;
         }
@@ -68,6 +69,15 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
 }
 
 impl Maintenance {
+    /// Deletes the files of an interrupted transfer if it is not resumed, or their space is needed.
+    fn expire_partial_snapshot(&self) {
+        let partial = self.node.state_machine.snapshots().partial();
+        if partial.is_expired(self.node.space.level() < Level::Ample, Instant::now()) {
+            // Purges must not wait for this.
+            drop(tasks::spawn_blocking(move || partial.discard()));
+        }
+    }
+
     /// Measures the files that only the snapshot pins.
     pub(super) async fn stale_bytes(&self) -> u64 {
         let state_machine = self.node.state_machine.clone();

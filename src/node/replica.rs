@@ -33,10 +33,11 @@ use crate::service::{JwtProvider, Service};
 use crate::store::apply::stored_attributes;
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError};
+use crate::store::partial_snapshot::PartialSnapshot;
 use crate::store::recovery::force_new_cluster::adopt_state;
 use crate::store::recovery::health::StorageHealth;
 use crate::store::recovery::marker::RepairMarker;
-use crate::store::{BackendQuota, DiskSpace, FatalHook, LogOptions, RocksLogStore, StateMachineStore};
+use crate::store::{BackendQuota, DiskSpace, FatalHook, Level, LogOptions, RocksLogStore, StateMachineStore};
 use crate::tasks::Handle;
 use crate::{Member, Raft};
 
@@ -150,9 +151,7 @@ pub async fn start_replica(
     fatal: FatalHook,
     runtime: Handle,
 ) -> Result<Replica, StartError> {
-    let space = DiskSpace::open(data.root(), config.storage.disk_reserve_bytes)?;
-    let space = Arc::new(space.with_log_in(&data.log(), config.storage.disk_reserve_bytes)?);
-    space.disks().try_for_each(DiskSpace::release_ballast_if_full)?;
+    let space = Arc::new(open_disks(config, &data)?);
     let buffer =
         |divisor, wanted: usize| usize::try_from(space.capped(divisor, wanted as u64)).unwrap_or(wanted);
     let defaults = LogOptions::default();
@@ -250,6 +249,17 @@ pub async fn start_replica(
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
     let integrity = Arc::clone(&service.maintenance.integrity);
     Ok(Replica { service, consensus, members, integrity, raft, log, state_machine, inbound, inflight })
+}
+
+/// Measures the node's disks, and frees the space that opening the databases needs if they are full.
+fn open_disks(config: &Config, data: &DataDir) -> Result<DiskSpace, StorageError> {
+    let reserve = config.storage.disk_reserve_bytes;
+    let space = DiskSpace::open(data.root(), reserve)?.with_log_in(&data.log(), reserve)?;
+    space.disks().try_for_each(DiskSpace::release_ballast_if_full)?;
+    if space.level() < Level::Ample {
+        PartialSnapshot::open(&data.snapshots()).discard();
+    }
+    Ok(space)
 }
 
 async fn start_raft(

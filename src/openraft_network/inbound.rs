@@ -22,15 +22,16 @@ use super::connection::ELECTION_RPC_TIMEOUT;
 use super::forward::LeaderCommit;
 use super::metrics::PeerCounters;
 use super::peer_key;
-use super::snapshot_receiver::{ReceiveError, Received, receive};
+use super::snapshot_receiver::{ReceiveError, Received, receive, verify_offer};
 use super::transport::Transport;
 use super::validate::{
     InvalidMessage, check_append, check_snapshot, check_transfer, check_vote, limit_commit,
 };
 use super::vote_guard::VoteGuard;
-use super::wire::{AppendResponse, Encoding, FrameDecoder, Message, WireError};
+use super::wire::{AppendResponse, Encoding, FrameDecoder, Message, OfferResponse, WireError};
 use crate::raft_types::{can_share_log, with_raft_state};
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
+use crate::store::partial_snapshot::ReusableFiles;
 use crate::store::{RocksLogStore, StateMachineStore};
 use crate::tasks::{self, Handle};
 use crate::{LogId, NodeId, Raft, TypeConfig, Vote};
@@ -605,6 +606,23 @@ impl Inbound {
         Ok(self.inner.raft.handle_transfer_leader(request).await.map_err(stopped)?.encode(encoding))
     }
 
+    /// Handles `/snapshot-offer`: verifies this node's copies of the `offered` files. It changes nothing, so the sender
+    /// need not be the leader.
+    ///
+    /// # Errors
+    /// [`PeerRejection::Snapshot`] if a name is invalid, and [`PeerRejection::NoCluster`] or
+    /// [`PeerRejection::SenderUninitialized`] if only one side belongs to a cluster.
+    pub async fn snapshot_offer(
+        &self,
+        sender: Sender,
+        offered: ReusableFiles,
+    ) -> Result<OfferResponse, PeerRejection> {
+        self.check_initialized(sender)?;
+        let partial = self.inner.state_machine.snapshots().partial();
+        let verifying = self.inner.runtime.spawn_blocking(move || verify_offer(&partial, &offered));
+        Ok(verifying.await.map_err(stopped)??)
+    }
+
     /// Handles `/snapshot`: receives the stream, then installs the snapshot.
     ///
     /// A stale leader gets the newer vote in response before it sends the files.
@@ -624,8 +642,9 @@ impl Inbound {
         let (proceed_tx, proceed_rx) = oneshot::channel();
         let snapshots = self.inner.state_machine.snapshots().dir().to_owned();
         let name = self.inner.state_machine.snapshots().next_name();
+        let partial = self.inner.state_machine.snapshots().partial();
         let receiving = tasks::spawn_waiting(&self.inner.runtime, async move {
-            receive(chunks, encoding, &snapshots, &name, announced, proceed_rx).await
+            receive(chunks, encoding, &snapshots, &name, &partial, announced, proceed_rx).await
         });
         // A snapshot that this node requested for repair need not come from the leader.
         let is_awaited = self.inner.state_machine.awaits_repair_snapshot();

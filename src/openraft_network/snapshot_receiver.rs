@@ -4,7 +4,7 @@
 //! the disk. Nothing from the sender is trusted: names, sizes, checksums, frame order and file contents are
 //! all verified, because an accepted snapshot is installed and the previous state discarded. Each file is
 //! also verified against the checksum recorded when it was written, since a transport checksum cannot detect
-//! corruption on the sender's disk. The files of a failed transfer are removed.
+//! corruption on the sender's disk. Of a failed transfer, only the [`PartialSnapshot`] remains.
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
@@ -18,16 +18,19 @@ use tokio::sync::{mpsc, oneshot};
 use twox_hash::XxHash3_64;
 
 use super::snapshot_sender::Checksum;
-use super::wire::{Encoding, FrameDecoder, SnapshotFile, SnapshotFrame, WireError};
+use super::wire::{Encoding, FrameDecoder, OfferResponse, SnapshotFile, SnapshotFrame, WireError};
 use crate::error::StorageError;
 use crate::mutants::Mutant;
 use crate::store::data_dir::sync_dir;
 use crate::store::disk_space::DiskUsage;
+use crate::store::partial_snapshot::{PartialSnapshot, ReusableFile, ReusableFiles};
 use crate::store::snapshot::SnapshotDir;
 use crate::{SnapshotMeta, Vote};
 
 /// Bytes written between fsyncs.
 const SYNC_EVERY_BYTES: u64 = 4 << 20;
+/// How long the files of one offer are read. The sender waits longer, so a slow disk makes it send more, but not fail.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why receiving a snapshot failed.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +72,19 @@ pub struct Received {
     pub fsync_time: Duration,
 }
 
+/// Returns which of the `offered` files this node does not need to be sent. Blocks.
+///
+/// # Errors
+/// [`ReceiveError::Invalid`] if a name is repeated or is not a plain file name.
+pub fn verify_offer(
+    partial: &PartialSnapshot,
+    offered: &ReusableFiles,
+) -> Result<OfferResponse, ReceiveError> {
+    check_names(offered.files.iter().map(|file| &file.name))?;
+    let verified = partial.verify(offered, tokio::time::Instant::now() + VERIFY_TIMEOUT);
+    Ok(OfferResponse { verified, has_files: !partial.is_empty() })
+}
+
 /// Reads the stream from `chunks` up to the end frame, and writes the files into a new directory under
 /// `snapshots`. Blocks its thread while writing.
 ///
@@ -76,17 +92,24 @@ pub struct Received {
 /// `proceed`.
 ///
 /// # Errors
-/// See [`ReceiveError`]. The directory is removed on error.
+/// See [`ReceiveError`]. The directory is removed on error. If the transfer is resumable, its complete files
+/// stay in `partial`.
 pub async fn receive(
     chunks: mpsc::Receiver<Bytes>,
     encoding: Encoding,
     snapshots: &Path,
     name: &str,
+    partial: &PartialSnapshot,
     announced: oneshot::Sender<Vote>,
     proceed: oneshot::Receiver<()>,
 ) -> Result<Received, ReceiveError> {
     let mut frames = Frames { chunks, decoder: FrameDecoder::new(encoding) };
-    let begin = frames.next().await?;
+    let (resumed, begin) = match frames.next().await? {
+        SnapshotFrame::Resume(reused) => (Some(reused), frames.next().await?),
+        first @ (SnapshotFrame::Begin { .. } | SnapshotFrame::Chunk { .. } | SnapshotFrame::End { .. }) => {
+            (None, first)
+        }
+    };
     let mut total = Checksum::new(&begin);
     let SnapshotFrame::Begin { vote, meta, files } = begin else {
         return Err(invalid("it does not start with the begin frame"));
@@ -94,10 +117,20 @@ pub async fn receive(
     if announced.send(vote).is_err() || proceed.await.is_err() {
         return Err(invalid("the snapshot is no longer needed"));
     }
-    check_names(&files)?;
-    check_disk_space(&files, DiskUsage::query(snapshots)?.free)?;
+    let reused = resumed.as_ref().map_or(&[][..], |reused| &reused.files);
+    check_names(files.iter().map(|file| &file.name).chain(reused.iter().map(|file| &file.name)))?;
     let dir = SnapshotDir::incoming(snapshots, name)?;
-    let (mut verifier, mut fsync_time) = (StreamVerifier::default(), Duration::ZERO);
+    // This comes before the space check, because it deletes the files that are of no use.
+    match &resumed {
+        Some(reused) => partial.reuse(reused, dir.path())?,
+        None => partial.discard(),
+    }
+    check_disk_space(&files, DiskUsage::query(snapshots)?.free).inspect_err(|_| partial.discard())?;
+    let mut verifier = StreamVerifier::default();
+    for file in reused {
+        verifier.add_verified(&file.name, file.checksum);
+    }
+    let mut fsync_time = Duration::ZERO;
     for file in &files {
         verifier.begin(&file.name);
         let mut target = TargetFile::create(dir.path(), file)?;
@@ -113,6 +146,11 @@ pub async fn receive(
             target.write(&data)?;
         }
         fsync_time += target.finish()?;
+        if let Some(ReusableFiles { origin, .. }) = &resumed {
+            let complete =
+                ReusableFile { name: file.name.clone(), size: file.size, checksum: verifier.checksum() };
+            partial.keep(origin, &complete, dir.path());
+        }
     }
     let SnapshotFrame::End { checksum } = frames.next().await? else {
         return Err(invalid("there is more data than announced"));
@@ -122,6 +160,8 @@ pub async fn receive(
             "chunks are missing or out of order, or the begin frame was corrupted in transit",
         ));
     }
+    // If the files are rejected below, the next transfer must not depend on any of them.
+    partial.discard();
     sync_dir(dir.path())?;
     if !Mutant::UnverifiedTransfer.is_active() {
         verifier.finish().map_err(|fault| match fault {
@@ -161,9 +201,9 @@ fn invalid(reason: &str) -> ReceiveError {
 }
 
 /// Checks that the names are unique, plain file names, because they are joined to a local directory.
-fn check_names(files: &[SnapshotFile]) -> Result<(), ReceiveError> {
+fn check_names<'a>(names: impl Iterator<Item = &'a String>) -> Result<(), ReceiveError> {
     let mut seen = BTreeSet::new();
-    for SnapshotFile { name, .. } in files {
+    for name in names {
         let mut parts = Path::new(name).components();
         let is_plain =
             matches!((parts.next(), parts.next()), (Some(Component::Normal(part)), None) if part == &**name);

@@ -8,12 +8,17 @@
 //! ends without its end frame, and this node reports corruption and quarantines itself, so that another node
 //! sends its snapshot instead.
 //!
+//! The SST and blob files are first offered to the peer, which may have kept some from an interrupted transfer. Those
+//! are left out.
+//!
 //! Chunks are 256 KiB and use a dedicated connection, limited to `snapshot_rate_bytes_per_second`.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::future::Future;
 use std::io::{self, Read as _};
 use std::num::NonZero;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -34,10 +39,13 @@ use super::append_stream::to_rpc_error;
 use super::inbound::PeerRejection;
 use super::metrics::PeerCounters;
 use super::transport::{PeerBody, Purpose, Transport};
-use super::wire::{Encoding, Message as _, SnapshotFile, SnapshotFrame, encode_frame};
+use super::wire::{
+    Encoding, Message as _, OFFER_PATH, OfferResponse, SnapshotFile, SnapshotFrame, encode_frame,
+};
 use crate::config::Config;
 use crate::error::StorageError;
 use crate::mutants::Mutant;
+use crate::store::partial_snapshot::{ReusableFile, ReusableFiles};
 use crate::store::snapshot::SnapshotDir;
 use crate::tasks::{self, Handle};
 use crate::{NodeId, SnapshotMeta, TypeConfig, Vote};
@@ -46,6 +54,8 @@ use crate::{NodeId, SnapshotMeta, TypeConfig, Vote};
 const CHUNK_BYTES: usize = 256 << 10;
 /// Chunks buffered between the disk and the network.
 const BUFFERED_CHUNKS: usize = 4;
+/// Size of the files from which an offer is complete. The peer reads its copies before it responds.
+const OFFER_BYTES: u64 = 64 << 20;
 /// How long a peer may accept no chunk before the transfer is aborted.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a peer may take to install the received snapshot.
@@ -97,12 +107,19 @@ pub async fn send(
         return Err(StreamingError::Unreachable(Unreachable::new(&error)));
     }
     let (encoding, files) = (transport.encoding(), snapshot.snapshot.clone());
+    let mut cancel = pin!(cancel);
+    let reused = tokio::select! {
+        biased;
+        closed = &mut cancel => return Err(StreamingError::Closed(closed)),
+        reused = offer_files(transport, target, addr, files.clone()) => reused?,
+    };
     let (frames, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let progress = Arc::new(AtomicU64::new(0));
     let job = ReadJob {
         vote,
         meta: snapshot.meta,
         dir: snapshot.snapshot,
+        reused,
         encoding,
         rate,
         frames,
@@ -142,6 +159,56 @@ pub async fn send(
         }
         body_bytes = exchange => Ok(body_bytes?),
     }
+}
+
+/// Returns the files of `snapshot` that the peer already has, or `None` if the transfer cannot be made resumable.
+async fn offer_files(
+    transport: &Transport,
+    target: NodeId,
+    addr: &str,
+    snapshot: SnapshotDir,
+) -> Result<Option<ReusableFiles>, RPCError<TypeConfig>> {
+    let node = transport.node_id();
+    let listed = tasks::spawn_blocking(move || ReusableFiles::list(node, &snapshot)).await;
+    // If the files are unreadable, the transfer reports that.
+    let Ok(Ok(Some(ReusableFiles { origin, mut files }))) = listed else { return Ok(None) };
+    let mut reused = Vec::new();
+    while !files.is_empty() {
+        let offer = ReusableFiles { origin: origin.clone(), files: take_offer(&mut files) };
+        let response =
+            transport.call_json(Purpose::Snapshot, target, addr, OFFER_PATH, &offer, STALL_TIMEOUT).await;
+        let response = response.map_err(|error| to_rpc_error(&error))?;
+        let OfferResponse { verified, has_files } = serde_json::from_slice(&response)
+            .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+        if !has_files {
+            reused.clear();
+            break;
+        }
+        reused.extend(offer.files.into_iter().filter(|file| verified.contains(&file.name)));
+    }
+    if !reused.is_empty() {
+        let reused_bytes: u64 = reused.iter().map(|file| file.size).sum();
+        tracing::info!(
+            node = target,
+            reused_files = reused.len(),
+            reused_bytes,
+            "resuming a snapshot transfer"
+        );
+    }
+    Ok(Some(ReusableFiles { origin, files: reused }))
+}
+
+/// Removes the files of one offer from `files`.
+fn take_offer(files: &mut Vec<ReusableFile>) -> Vec<ReusableFile> {
+    let mut offer = Vec::new();
+    let mut bytes = 0;
+    while bytes < OFFER_BYTES
+        && let Some(file) = files.pop()
+    {
+        bytes += file.size;
+        offer.push(file);
+    }
+    offer
 }
 
 /// Verifies the local snapshot after a peer has reported it as corrupt.
@@ -190,6 +257,8 @@ struct ReadJob {
     vote: Vote,
     meta: SnapshotMeta,
     dir: SnapshotDir,
+    /// The files that the peer has; `None` if the transfer is not resumable.
+    reused: Option<ReusableFiles>,
     encoding: Encoding,
     rate: SnapshotRate,
     frames: mpsc::Sender<Result<Frame<Bytes>, io::Error>>,
@@ -202,8 +271,19 @@ impl ReadJob {
     /// Streams the files. On failure the stream ends without its end frame, so the peer cannot mistake a
     /// partial snapshot for a complete one.
     async fn run(self) -> io::Result<()> {
-        let files: Vec<_> =
-            self.dir.files()?.into_iter().map(|(name, size)| SnapshotFile { name, size }).collect();
+        let mut verifier = StreamVerifier::default();
+        let mut skipped = BTreeSet::new();
+        if let Some(reused) = &self.reused {
+            for file in &reused.files {
+                verifier.add_verified(&file.name, file.checksum);
+                skipped.insert(&file.name);
+            }
+            if !self.send(&SnapshotFrame::Resume(reused.clone())).await {
+                return Ok(());
+            }
+        }
+        let missing = self.dir.files()?.into_iter().filter(|(name, _)| !skipped.contains(name));
+        let files: Vec<_> = missing.map(|(name, size)| SnapshotFile { name, size }).collect();
         let begin = SnapshotFrame::Begin { vote: self.vote, meta: self.meta.clone(), files: files.clone() };
         let mut total = Checksum::new(&begin);
         if !self.send(&begin).await {
@@ -211,7 +291,6 @@ impl ReadJob {
         }
         let started = Instant::now();
         let mut sent = 0_u64;
-        let mut verifier = StreamVerifier::default();
         for file in files {
             verifier.begin(&file.name);
             let mut source = File::open(self.dir.path().join(&file.name))?;

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use crate::config::REQUEST_BYTES_CEILING;
 use crate::store::log::codec::{entry_size, read_entry, read_log_id, read_stored_membership, read_vote};
+use crate::store::partial_snapshot::{ReusableFile, ReusableFiles};
 use crate::{LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// Version of every binary peer message.
@@ -355,11 +356,32 @@ impl Encode for SnapshotFile {
     }
 }
 
+impl Encode for ReusableFile {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.name).field(&self.size).field(&self.checksum);
+    }
+}
+
+/// The path at which the sender of a snapshot offers [`ReusableFiles`], in JSON.
+pub const OFFER_PATH: &str = "/snapshot-offer";
+
+/// The receiver's response to an offer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
+pub struct OfferResponse {
+    /// The names of the offered files of which it has an intact copy.
+    pub verified: std::collections::BTreeSet<String>,
+    /// Whether it has kept any file at all. Otherwise further offers are pointless.
+    pub has_files: bool,
+}
+
 /// One frame of a snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SnapshotFrame {
-    /// The first frame: the snapshot's metadata and the files that follow.
+    /// Precedes the begin frame of a resumable transfer: the files that the receiver has verified, and which are
+    /// therefore not sent.
+    Resume(ReusableFiles),
+    /// The snapshot's metadata and the files that follow.
     Begin {
         /// The sender's vote, as in every Raft message from a leader.
         vote: Vote,
@@ -391,6 +413,7 @@ impl Message for SnapshotFrame {
             }
             Self::Chunk { checksum, data } => out.tag(2).field(checksum).field(data),
             Self::End { checksum } => out.tag(3).field(checksum),
+            Self::Resume(ReusableFiles { origin, files }) => out.tag(4).field(origin).list(files),
         };
     }
 
@@ -407,6 +430,17 @@ impl Message for SnapshotFrame {
             }
             2 => Ok(Self::Chunk { checksum: r.u64("checksum")?, data: r.bytes("chunk")? }),
             3 => Ok(Self::End { checksum: r.u64("checksum")? }),
+            4 => {
+                let origin = r.string("origin")?;
+                let files = r.list("file count", |r| {
+                    Ok(ReusableFile {
+                        name: r.string("file name")?,
+                        size: r.u64("file size")?,
+                        checksum: r.u32("file checksum")?,
+                    })
+                })?;
+                Ok(Self::Resume(ReusableFiles { origin, files }))
+            }
             tag => Err(DecodeError::UnknownTag { field: "snapshot frame", tag }),
         }
     }

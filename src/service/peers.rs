@@ -26,16 +26,17 @@ use crate::openraft_network::metrics::PeerCounters;
 use crate::openraft_network::transport::{HANDSHAKE_PATH, JOIN_PATH};
 use crate::openraft_network::wire::{
     BINARY, BINARY_STREAM, Encoding, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_REFILL, HEADER_TO,
-    JSON, JSON_STREAM, MAX_FRAME_BYTES,
+    JSON, JSON_STREAM, MAX_FRAME_BYTES, OFFER_PATH,
 };
 
 /// The paths of the peer RPCs.
-pub const PATHS: [&str; 10] = [
+pub const PATHS: [&str; 11] = [
     "/append",
     "/vote",
     "/pre-vote",
     "/transfer-leader",
     "/snapshot",
+    OFFER_PATH,
     "/forward",
     "/manage",
     HANDSHAKE_PATH,
@@ -139,6 +140,7 @@ impl Service {
             "/vote" => inbound.vote(sender, encoding, body).await?,
             "/pre-vote" => inbound.pre_vote(sender, encoding, body).await?,
             "/transfer-leader" => inbound.transfer_leader(sender, encoding, body).await?,
+            OFFER_PATH => return self.json(&inbound.snapshot_offer(sender, parse(&body)?).await?),
             "/forward" => {
                 let request =
                     ForwardRequest::decode(body).map_err(|error| Error::Invalid(error.to_string()))?;

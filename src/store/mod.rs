@@ -11,6 +11,7 @@ pub mod disk_space;
 pub mod event_cache;
 pub mod lease_table;
 pub mod log;
+pub mod partial_snapshot;
 pub mod recovery;
 pub mod replay;
 pub mod snapshot;

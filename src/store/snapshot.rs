@@ -370,7 +370,7 @@ pub(super) fn link_files(source: &SnapshotDir, target: &Path) -> Result<(), Stor
 }
 
 /// Returns whether `name` is an immutable SST or blob file.
-fn is_table(name: &OsStr) -> bool {
+pub(super) fn is_table(name: &OsStr) -> bool {
     Path::new(name).extension().is_some_and(|extension| extension == "sst" || extension == "blob")
 }
 

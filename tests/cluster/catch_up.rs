@@ -1,6 +1,8 @@
 //! Tests how nodes catch up after downtime: by log replication, or by snapshot if the entries they need were
 //! purged.
 
+use std::os::unix::fs::MetadataExt as _;
+
 use kvorum::config::{ByteSize, Millis};
 use kvorum_client::NodeRole;
 
@@ -150,4 +152,47 @@ async fn log_is_purged_during_slow_snapshot_transfer() {
         () = purging => {}
     }
     assert_eq!(cluster.counter(2, "snapshots_installed").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interrupted_transfer_reuses_the_intact_files_after_both_nodes_restart() {
+    let slow = |options: &mut kvorum::config::Options| {
+        options.snapshot_rate_bytes_per_second = Some(ByteSize(256 << 10));
+        options.learner_catch_up_timeout_ms = Some(Millis(600_000));
+        options.disk_reserve_bytes = Some(ByteSize(0));
+    };
+    let mut cluster = Builder::new().options(slow).bootstrap(1).await;
+    // The first two values have a file each, and the others would take two minutes.
+    for nth in 0..32 {
+        put_large(&cluster, &format!("large-{nth}")).await;
+        if [0, 1, 31].contains(&nth) {
+            cluster.http.call("POST", cluster.addr(1), "/v1/snapshot", &[], "").await.ok();
+        }
+    }
+    cluster.add_node(2).await;
+    let partial = cluster.node(2).data_dir().join("snapshots/partial");
+    let two_values = eventually("two values have arrived", async || {
+        let kept = std::fs::read_dir(&partial).into_iter().flatten().map(|entry| entry.unwrap().path());
+        let blobs: Vec<_> = kept.filter(|path| path.extension().is_some_and(|end| end == "blob")).collect();
+        if blobs.len() >= 2 { Ok(blobs) } else { Err(format!("{blobs:?}")) }
+    });
+    let blobs = tokio::select! {
+        added = cluster.add_learner(1, 2) => panic!("the learner caught up unexpectedly: {}", added.text()),
+        blobs = two_values => blobs,
+    };
+    cluster.node(2).kill();
+    cluster.node(1).kill();
+
+    let mut corrupted = std::fs::read(&blobs[0]).unwrap();
+    corrupted[1_000] ^= 1;
+    std::fs::write(&blobs[0], corrupted).unwrap();
+    let [corrupt, intact] = [&blobs[0], &blobs[1]].map(|path| std::fs::File::open(path).unwrap());
+    cluster.node(1).options_mut().snapshot_rate_bytes_per_second = Some(ByteSize(0));
+    cluster.node(2).start().await;
+    cluster.node(1).start().await;
+    cluster.converge().await;
+
+    assert_eq!(corrupt.metadata().unwrap().nlink(), 0);
+    assert!(intact.metadata().unwrap().nlink() > 0, "the intact file was sent again");
+    assert!(!partial.exists());
 }

@@ -64,7 +64,7 @@ async fn messages_for_other_cluster_or_node_are_rejected_without_effect() {
         let valid_headers = [("x-kvorum-cluster", cluster_id.as_str()), ("x-kvorum-to", "1")];
         send(&cluster, 1, path, &valid_headers, "{\"vote\":7}").await.error(400, "invalid_request");
     }
-    for path in ["/forward", "/manage", "/snapshot", "/transfer-leader", "/peer-status"] {
+    for path in ["/forward", "/manage", "/snapshot", "/snapshot-offer", "/transfer-leader", "/peer-status"] {
         let other_cluster = [("x-kvorum-cluster", "00000000deadbeef"), ("x-kvorum-to", "1")];
         send(&cluster, 1, path, &other_cluster, "{}").await.error(409, "wrong_cluster");
     }

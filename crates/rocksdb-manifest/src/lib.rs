@@ -118,10 +118,23 @@ pub fn check_manifest(name: &str, manifest: &[u8]) -> Result<(), ManifestError> 
 /// [`ManifestError::Corrupt`] if the MANIFEST is corrupt; [`ManifestError::Unknown`] if it uses a feature
 /// that this release does not support.
 pub fn data_files(name: &str, manifest: &[u8]) -> Result<Vec<DataFile>, ManifestError> {
-    version_edit::read(manifest).map_err(|error| match error {
+    version_edit::read(manifest).map_err(|error| manifest_error(name, error))
+}
+
+/// Returns the random id that `RocksDB` gave the database at its creation, if the MANIFEST `name` records it. Copies of
+/// a database have the same id.
+///
+/// # Errors
+/// As for [`data_files`].
+pub fn database_id(name: &str, manifest: &[u8]) -> Result<Option<String>, ManifestError> {
+    version_edit::database_id(manifest).map_err(|error| manifest_error(name, error))
+}
+
+fn manifest_error(name: &str, error: version_edit::ParseError) -> ManifestError {
+    match error {
         version_edit::ParseError::Corrupt(reason) => ManifestError::corrupt(name, reason),
         version_edit::ParseError::Unknown(what) => ManifestError::Unknown { file: name.to_owned(), what },
-    })
+    }
 }
 
 /// Verifies a database's files against its MANIFEST as they are streamed, one whole file at a time and in any
@@ -154,6 +167,16 @@ impl StreamVerifier {
             let remaining = (MAX_MANIFEST_BYTES + 1).saturating_sub(buffered.len());
             buffered.extend_from_slice(data.get(..remaining).unwrap_or(data));
         }
+    }
+
+    /// Returns the CRC-32C of the current file so far.
+    pub fn checksum(&self) -> u32 {
+        self.sum
+    }
+
+    /// Adds a file that is not streamed, and whose CRC-32C is known to be `checksum`.
+    pub fn add_verified(&mut self, name: &str, checksum: u32) {
+        self.checksums.insert(name.to_owned(), checksum);
     }
 
     fn end(&mut self) {

@@ -44,6 +44,16 @@ pub(crate) fn read(manifest: &[u8]) -> Result<Vec<DataFile>, ParseError> {
     Ok(files.live_files())
 }
 
+/// Returns the database id in a MANIFEST, if it has one.
+pub(crate) fn database_id(manifest: &[u8]) -> Result<Option<String>, ParseError> {
+    for record in records(manifest, false)? {
+        if let Some(id) = VersionEdit::read(&record)?.database_id {
+            return Ok(Some(id));
+        }
+    }
+    Ok(None)
+}
+
 /// Returns the complete records of a MANIFEST. A torn last record is ignored, because it was never committed.
 /// With `after_crash`, a later fragment of it may also be present without its start.
 pub(crate) fn records(manifest: &[u8], after_crash: bool) -> Result<Vec<Vec<u8>>, ParseError> {
@@ -134,6 +144,7 @@ struct BlobFile {
 /// A version edit: one change to the set of files.
 #[derive(Debug, Default)]
 struct VersionEdit {
+    database_id: Option<String>,
     family: u64,
     is_drop: bool,
     removed: Vec<u64>,
@@ -150,8 +161,9 @@ impl VersionEdit {
         let mut edit = Self::default();
         while !input.0.is_empty() {
             match input.number()? {
-                // Comparator, column family name, database id.
-                1 | 201 | 8193 => drop(input.bytes()?),
+                // Comparator, column family name.
+                1 | 201 => drop(input.bytes()?),
+                8193 => edit.database_id = Some(String::from_utf8_lossy(input.bytes()?).into_owned()),
                 // Log, file, sequence and column family numbers.
                 2 | 3 | 4 | 9 | 10 | 203 => drop(input.number()?),
                 // Compaction cursor.

@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 use tokio::sync::{oneshot, watch};
 
-use super::super::snapshot_receiver::{ReceiveError, Received, receive};
+use super::super::snapshot_receiver::{ReceiveError, Received, receive, verify_offer};
 use super::*;
 use crate::command::Command;
 use crate::engine::EngineOptions;
@@ -22,6 +22,7 @@ use crate::memory_budget::MemoryBudget;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
 use crate::store::log::codec::{LeaderId, Payload};
+use crate::store::partial_snapshot::PartialSnapshot;
 use crate::{Entry, LogId, Member, Membership};
 
 fn log_id(index: u64) -> LogId {
@@ -98,6 +99,7 @@ fn job(encoding: Encoding, frames: mpsc::Sender<Result<Frame<Bytes>, io::Error>>
         vote: vote(),
         meta,
         dir,
+        reused: None,
         encoding,
         rate,
         frames,
@@ -108,8 +110,12 @@ fn job(encoding: Encoding, frames: mpsc::Sender<Result<Frame<Bytes>, io::Error>>
 
 /// Returns the encoded frames that the sender produces.
 fn sent(encoding: Encoding) -> Vec<Bytes> {
+    sent_without(None, encoding)
+}
+
+fn sent_without(reused: Option<ReusableFiles>, encoding: Encoding) -> Vec<Bytes> {
     let (frames, mut receiver) = mpsc::channel(BUFFERED_CHUNKS);
-    let job = job(encoding, frames);
+    let job = ReadJob { reused, ..job(encoding, frames) };
     let reader = std::thread::Builder::new().spawn(move || block_on(job.run())).unwrap();
     let mut sent = Vec::new();
     while let Some(frame) = receiver.blocking_recv() {
@@ -140,7 +146,15 @@ fn received(chunks: Vec<Bytes>, encoding: Encoding, snapshots: &Path) -> Result<
             }
         })
         .unwrap();
-    let result = block_on(receive(receiver, encoding, snapshots, "sample", announced, proceed_rx));
+    let result = block_on(receive(
+        receiver,
+        encoding,
+        snapshots,
+        "sample",
+        &PartialSnapshot::open(snapshots),
+        announced,
+        proceed_rx,
+    ));
     feeder.join().unwrap();
     acceptor.join().unwrap();
     result
@@ -160,7 +174,7 @@ fn fix_checksum(frames: &mut [SnapshotFrame]) {
     let mut total = Checksum::new(&frames[0]);
     for frame in frames {
         match frame {
-            SnapshotFrame::Begin { .. } => {}
+            SnapshotFrame::Resume(_) | SnapshotFrame::Begin { .. } => {}
             SnapshotFrame::Chunk { checksum, .. } => total.add(*checksum),
             SnapshotFrame::End { checksum } => *checksum = u64::from(total),
         }
@@ -477,7 +491,15 @@ fn receiver_writes_nothing_until_told_to_proceed() {
         let path = snapshots.path().to_owned();
         let receiving = std::thread::Builder::new()
             .spawn(move || {
-                block_on(receive(receiver, Encoding::Binary, &path, "sample", announced, proceed_rx))
+                block_on(receive(
+                    receiver,
+                    Encoding::Binary,
+                    &path,
+                    "sample",
+                    &PartialSnapshot::open(&path),
+                    announced,
+                    proceed_rx,
+                ))
             })
             .unwrap();
         assert_eq!(announcement.blocking_recv().unwrap(), vote());
@@ -623,4 +645,41 @@ async fn watchdog_fires_on_stall_or_install_timeout() {
         })
     };
     assert_eq!(watchdog(slow, &progress, short, long).await.to_string(), "the end");
+}
+
+/// Offers the sample's files to the receiver in `snapshots`, and returns those that it has.
+fn verified_in(snapshots: &Path) -> ReusableFiles {
+    let mut offer = ReusableFiles::list(1, &sample().dir).unwrap().expect("RocksDB records its id");
+    let response = verify_offer(&PartialSnapshot::open(snapshots), &offer).unwrap();
+    offer.files.retain(|file| response.verified.contains(&file.name));
+    offer
+}
+
+#[test]
+fn transfer_resumes_wherever_it_is_interrupted() {
+    let transfer = |snapshots: &Path| sent_without(Some(verified_in(snapshots)), Encoding::Binary);
+    let snapshots = tempfile::tempdir().unwrap();
+    let whole = transfer(snapshots.path());
+    let mut last_bytes = 0;
+    for frames in 0..whole.len() {
+        received(whole[..frames].to_vec(), Encoding::Binary, snapshots.path()).unwrap_err();
+        let rest = transfer(snapshots.path());
+        last_bytes = rest.iter().map(Bytes::len).sum();
+        let Received { dir, .. } = received(rest, Encoding::Binary, snapshots.path()).unwrap();
+        assert_eq!(dir.files().unwrap(), sample().dir.files().unwrap());
+        dir.check().unwrap();
+        drop(dir);
+        assert!(is_empty(snapshots.path()), "after {frames} frames");
+    }
+    assert!(last_bytes < CHUNK_BYTES, "{last_bytes} bytes were sent again");
+}
+
+#[test]
+fn path_traversal_in_a_reused_name_is_rejected() {
+    let snapshots = tempfile::tempdir().unwrap();
+    let mut reused = ReusableFiles::list(1, &sample().dir).unwrap().unwrap();
+    reused.files[0].name = "../000001.sst".into();
+    verify_offer(&PartialSnapshot::open(snapshots.path()), &reused).unwrap_err();
+    let frames = sent_without(Some(reused), Encoding::Json);
+    assert!(matches!(received(frames, Encoding::Json, snapshots.path()), Err(ReceiveError::Invalid(_))));
 }

@@ -115,6 +115,7 @@ proptest! {
         round_trip(&SnapshotFrame::Begin { vote, meta, files });
         round_trip(&SnapshotFrame::Chunk { checksum, data: data.into() });
         round_trip(&SnapshotFrame::End { checksum });
+        round_trip(&resume_frame(checksum));
     }
 }
 
@@ -230,7 +231,13 @@ fn decode_never_panics() {
         });
     check_decoders(&prop_oneof![
         begins,
+        any::<u64>().prop_map(resume_frame),
         any::<Vec<u8>>().prop_map(|data| SnapshotFrame::Chunk { checksum: 7, data: data.into() }),
         any::<u64>().prop_map(|checksum| SnapshotFrame::End { checksum }),
     ]);
+}
+
+fn resume_frame(size: u64) -> SnapshotFrame {
+    let files = vec![ReusableFile { name: "000011.sst".into(), size, checksum: 13 }];
+    SnapshotFrame::Resume(ReusableFiles { origin: "1/a".into(), files })
 }

@@ -46,13 +46,14 @@ impl Caller {
         let measured = tasks::spawn_blocking(move || {
             let FileUsage { state, history, garbage } =
                 FileUsage::estimate(&node.state_machine.mvcc(), large_values);
+            let snapshots = node.state_machine.snapshots();
             DiskUsage {
                 node_id: node.id(),
                 state_bytes: state,
                 history_bytes: history,
                 garbage_bytes: garbage,
                 log_bytes: node.data.log_bytes(),
-                snapshot_bytes: node.state_machine.snapshots().stale_bytes(),
+                snapshot_bytes: snapshots.stale_bytes() + snapshots.partial().bytes(),
                 free_bytes: node.space.usage().free,
             }
         });

@@ -29,6 +29,7 @@ use crate::openraft_network::wire::{
     encode_frame,
 };
 use crate::store::log::codec::LeaderId;
+use crate::store::partial_snapshot::{ReusableFile, ReusableFiles};
 use crate::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
 /// One message per line: its kind, and its bytes in hexadecimal or its JSON.
@@ -139,6 +140,10 @@ fn raft_messages_keep_their_encoding() {
             SnapshotFrame::Begin { vote: leader, meta, files },
             SnapshotFrame::Chunk { checksum: 11, data: "data".into() },
             SnapshotFrame::End { checksum: 12 },
+            SnapshotFrame::Resume(ReusableFiles {
+                origin: "1/a".into(),
+                files: vec![ReusableFile { name: "000011.sst".into(), size: 5, checksum: 13 }],
+            }),
         ],
     );
     assert_messages("snapshot-response", &[SnapshotResponse::<C>::new(leader)]);

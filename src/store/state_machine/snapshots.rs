@@ -14,6 +14,7 @@ use super::{Shared, StateMachineStore};
 use crate::error::StorageError;
 use crate::mutants::Mutant;
 use crate::store::applied_state::Applied;
+use crate::store::partial_snapshot::PartialSnapshot;
 use crate::store::snapshot::{self, SnapshotDir, StateCopy};
 use crate::store::{apply, generation};
 use crate::tasks;
@@ -27,6 +28,7 @@ const BUILD_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 pub struct Snapshots {
     pub(super) dir: PathBuf,
     current: Mutex<Option<(SnapshotMeta, SnapshotDir)>>,
+    partial: Arc<PartialSnapshot>,
     /// Serializes snapshot builds.
     building: Mutex<()>,
     /// Makes snapshot names unique within this process, and distinct from the one found at startup, since
@@ -39,13 +41,22 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Finds the newest snapshot in `dir`, and removes everything else there.
+    /// Finds the newest snapshot in `dir`, and removes the other snapshots.
     pub(super) fn recover(dir: PathBuf) -> Result<Self, StorageError> {
         let current = snapshot::recover(&dir)?;
         let last = current.as_ref().and_then(|(_, dir)| dir.id().rsplit_once('-')?.1.parse::<u64>().ok());
         let sequence = AtomicU64::new(last.map_or(0, |last| last + 1));
         let (current, building) = (Mutex::new(current), Mutex::new(()));
-        Ok(Self { dir, current, building, sequence, is_overdue: false.into(), is_stale: false.into() })
+        let partial = Arc::new(PartialSnapshot::open(&dir));
+        Ok(Self {
+            dir,
+            current,
+            partial,
+            building,
+            sequence,
+            is_overdue: false.into(),
+            is_stale: false.into(),
+        })
     }
 
     /// Returns the current snapshot, which counts as being sent while the result is held.
@@ -94,6 +105,11 @@ impl Snapshots {
     /// Returns the snapshot directory, which also receives incoming snapshots.
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Returns the files that are kept of an interrupted transfer to this node.
+    pub fn partial(&self) -> Arc<PartialSnapshot> {
+        Arc::clone(&self.partial)
     }
 
     /// Returns a snapshot name that is unique within this process.

@@ -129,6 +129,7 @@ async fn peer_auth_without_cluster_secret_rejects_clients_and_survives_restarts(
         "/pre-vote",
         "/transfer-leader",
         "/snapshot",
+        "/snapshot-offer",
         "/forward",
         "/manage",
         "/join",

@@ -30,7 +30,9 @@ pub use options::options_with_checksums;
 pub use options::{ColumnFamilySpec, EngineOptions, ReadStats, Wal, Workload};
 #[cfg(not(feature = "simulation"))]
 pub use verify_checksums::correct_single_bit;
-pub use verify_checksums::{FileVerifier, ProgressFn, check_files, check_manifest};
+pub use verify_checksums::{
+    FileVerifier, ProgressFn, check_file, check_files, check_manifest, data_files, database_id,
+};
 
 use kvorum_core::error::StorageError;
 

@@ -113,8 +113,15 @@ pub fn correct_single_bit(dir: &Path) -> Result<Vec<String>, StorageError> {
     Ok(repaired)
 }
 
-/// Reads one file.
-fn check_file(dir: &Path, file: &DataFile, progress: ProgressFn<'_>) -> Result<Option<u64>, StorageError> {
+/// Like [`check_files`], for one file in `dir`.
+///
+/// # Errors
+/// As for [`check_files`].
+pub fn check_file(
+    dir: &Path,
+    file: &DataFile,
+    progress: ProgressFn<'_>,
+) -> Result<Option<u64>, StorageError> {
     let path = dir.join(&file.name);
     let failed = |action| {
         let path = path.clone();
@@ -166,8 +173,19 @@ pub fn check_manifest(dir: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Verifies the MANIFEST in `dir`, and returns the other files needed to open the database.
-fn data_files(dir: &Path) -> Result<Vec<DataFile>, StorageError> {
+/// Returns the [id](kvorum_rocksdb_manifest::database_id) of the database in `dir`.
+///
+/// # Errors
+/// As for [`check_files`].
+pub fn database_id(dir: &Path) -> Result<Option<String>, StorageError> {
+    read_manifest(dir, kvorum_rocksdb_manifest::database_id)
+}
+
+/// Returns the SST and blob files that the MANIFEST in `dir` lists.
+///
+/// # Errors
+/// As for [`check_files`].
+pub fn data_files(dir: &Path) -> Result<Vec<DataFile>, StorageError> {
     read_manifest(dir, kvorum_rocksdb_manifest::data_files)
 }
 

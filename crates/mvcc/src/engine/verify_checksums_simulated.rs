@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use kvorum_core::error::StorageError;
+use kvorum_rocksdb_manifest::DataFile;
 
 /// Receives the number of bytes read since its last call. The simulation never calls it.
 pub type ProgressFn<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
@@ -46,4 +47,32 @@ impl FileVerifier {
 /// Never fails.
 pub fn check_manifest(_dir: &Path) -> Result<(), StorageError> {
     Ok(())
+}
+
+/// Returns no id: a simulated database has no manifest.
+///
+/// # Errors
+/// Never fails.
+pub fn database_id(_dir: &Path) -> Result<Option<String>, StorageError> {
+    Ok(None)
+}
+
+/// Returns no files, for the same reason.
+///
+/// # Errors
+/// Never fails.
+pub fn data_files(_dir: &Path) -> Result<Vec<DataFile>, StorageError> {
+    Ok(Vec::new())
+}
+
+/// Reports the check as cancelled.
+///
+/// # Errors
+/// Never fails.
+pub fn check_file(
+    _dir: &Path,
+    _file: &DataFile,
+    _progress: ProgressFn<'_>,
+) -> Result<Option<u64>, StorageError> {
+    Ok(None)
 }
