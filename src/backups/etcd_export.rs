@@ -12,16 +12,13 @@ use std::{fs, io};
 use kvorum_etcd_snapshot as etcd;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use self::sorter::Sorter;
 use super::Backups;
 use crate::LogId;
 use crate::command::{Alarm, AlarmKind, MemberAttributes};
 use crate::error::{Error, StorageError};
 use crate::keyspace::KeyValue;
-use crate::mvcc::{Dump, DumpedChange, Lease};
+use crate::mvcc::{Dump, DumpedChange, Lease, Sorter};
 use crate::store::apply::auth_store_in_dump;
-
-mod sorter;
 
 /// Maximum bytes of keys and values sorted in memory.
 const SORT_BUFFER_BYTES: usize = 16 << 20;

@@ -67,6 +67,7 @@ mod salvage;
 mod scan_budget;
 mod schema;
 mod shared;
+mod sorter;
 mod staging;
 mod store;
 mod txn;
@@ -94,6 +95,7 @@ pub use salvage::merge_copies::merge;
 pub use salvage::skip_corrupt::SalvagedRange;
 pub use scan_budget::{Extent, ScanBudget};
 pub use schema::{ChangeKind, FORMAT_VERSION, OLDEST_REVISION};
+pub use sorter::Sorter;
 pub use store::Store;
 pub use txn::TxnLimits;
 pub use usage::{

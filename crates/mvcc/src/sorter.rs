@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 
-use crate::mvcc::DumpedVersion;
+use crate::DumpedVersion;
 
 /// Read buffer size of each run during the merge.
 const RUN_BUFFER_BYTES: usize = 32 << 10;
@@ -19,7 +19,7 @@ const RUN_BUFFER_BYTES: usize = 32 << 10;
 const PER_ITEM_BYTES: usize = 128;
 
 /// Accepts items in any order and yields them sorted.
-pub(super) struct Sorter {
+pub struct Sorter {
     file: File,
     end: u64,
     runs: Vec<(u64, u64)>,
@@ -31,7 +31,7 @@ pub(super) struct Sorter {
 impl Sorter {
     /// Creates a sorter that buffers about `max_bytes` in memory and spills the rest to `file`, which must be
     /// empty.
-    pub(super) fn new(file: File, max_bytes: usize) -> Self {
+    pub fn new(file: File, max_bytes: usize) -> Self {
         Self { file, end: 0, runs: Vec::new(), buffer: Vec::new(), buffer_bytes: 0, max_bytes }
     }
 
@@ -39,7 +39,7 @@ impl Sorter {
     ///
     /// # Errors
     /// [`io::Error`] if the file cannot be written.
-    pub(super) fn push(&mut self, item: DumpedVersion) -> io::Result<()> {
+    pub fn push(&mut self, item: DumpedVersion) -> io::Result<()> {
         let size = item.key.len() + item.stored.len() + PER_ITEM_BYTES;
         if !self.buffer.is_empty() && self.buffer_bytes + size > self.max_bytes {
             self.write_run()?;
@@ -69,7 +69,7 @@ impl Sorter {
     ///
     /// # Errors
     /// [`io::Error`] if the file cannot be written or read, also from that function.
-    pub(super) fn finish(&mut self) -> io::Result<impl FnMut() -> io::Result<Option<DumpedVersion>>> {
+    pub fn finish(&mut self) -> io::Result<impl FnMut() -> io::Result<Option<DumpedVersion>>> {
         self.write_run()?;
         self.buffer = Vec::new();
         let file = &self.file;
