@@ -5,9 +5,9 @@
 //! and unlinked so that nothing is left behind if the node exits or the client disconnects.
 
 use std::fs::File;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::{fs, io};
 
 use kvorum_etcd_snapshot as etcd;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -19,6 +19,7 @@ use crate::error::{Error, StorageError};
 use crate::keyspace::KeyValue;
 use crate::mvcc::{Dump, DumpedChange, Lease, Sorter};
 use crate::store::apply::auth_store_in_dump;
+use crate::store::data_dir::unlinked_file;
 
 /// Maximum bytes of keys and values sorted in memory.
 const SORT_BUFFER_BYTES: usize = 16 << 20;
@@ -127,15 +128,6 @@ impl EtcdExport {
             Err(error) => Err(failed(error.to_string())),
         }
     }
-}
-
-/// Creates an unlinked file. A crash before the unlink leaves an empty file, which the next one of that name
-/// replaces.
-fn unlinked_file(dir: &Path, name: &str) -> io::Result<File> {
-    let path = dir.join(name);
-    let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-    fs::remove_file(&path)?;
-    Ok(file)
 }
 
 /// Returns a check to run before each item. It fails once the export is cancelled, or if the disk of `dir`

@@ -382,7 +382,7 @@ options! {
     /// Space kept free on the disks of the data directory and the log, at most an eighth of each; below it the
     /// cluster rejects writes that add data, unless other programs have filled the disk and a quorum has room (default 2GiB)
     #[arg(env = "KVORUM_DISK_RESERVE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
-    disk_reserve_bytes: ByteSize = Some(ByteSize(2 << 30));
+    disk_reserve_bytes: ByteSize = Some(ByteSize(crate::DEFAULT_DISK_RESERVE_BYTES));
 
     /// State size above which the cluster rejects writes that add data; 0 is limited only by the disk
     /// (default 0)

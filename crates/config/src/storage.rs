@@ -8,6 +8,9 @@ use super::{ByteSize, ConfigError, HistoryRetention, Host, Options, named};
 /// Minimum nonzero quota, since even an empty state takes some space.
 pub const MIN_QUOTA_BYTES: u64 = 4 << 10;
 
+/// The default of `disk_reserve_bytes`.
+pub const DEFAULT_DISK_RESERVE_BYTES: u64 = 2 << 30;
+
 /// Storage settings: cache sizes, disk limits and maintenance intervals.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {

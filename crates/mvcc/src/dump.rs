@@ -48,7 +48,7 @@ pub struct DumpedChange {
 /// A point-in-time view of the whole store. While it exists, overwritten and compacted data keeps its disk
 /// space.
 pub struct Dump<'a> {
-    view: View<'a>,
+    pub(super) view: View<'a>,
 }
 
 impl Store {

@@ -101,6 +101,7 @@ pub use txn::TxnLimits;
 pub use usage::{
     FileUsage, LargeValueBytes, Usage, UsageCursor, UsageGroup, UsagePage, UsagePosition, UsageQuery,
 };
+pub use verify_hash::SortSpace;
 pub use write::large_deletes::LeaseDeletion;
 pub use write::lookahead::ExpectedKeys;
 pub use write::{Committed, OpCounts, PutResult, WriteSession};

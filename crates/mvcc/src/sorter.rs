@@ -1,7 +1,7 @@
 //! External merge sort of versions by revision.
 //!
 //! Items are buffered up to a limit, sorted, and appended to a file as a run. At the end all runs are merged,
-//! with only a small buffer of each in memory.
+//! with only a small buffer of each in memory. The last run is never written, so a small input needs no disk space.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,8 +13,9 @@ use bytes::Bytes;
 
 use crate::DumpedVersion;
 
-/// Read buffer size of each run during the merge.
-const RUN_BUFFER_BYTES: usize = 32 << 10;
+/// Limits on the read buffer of each run during the merge. Within them, the runs share the sorter's memory.
+const MIN_RUN_BUFFER_BYTES: usize = 4 << 10;
+const MAX_RUN_BUFFER_BYTES: usize = 256 << 10;
 /// Approximate memory overhead of an item, beyond its key and value.
 const PER_ITEM_BYTES: usize = 128;
 
@@ -40,13 +41,22 @@ impl Sorter {
     /// # Errors
     /// [`io::Error`] if the file cannot be written.
     pub fn push(&mut self, item: DumpedVersion) -> io::Result<()> {
-        let size = item.key.len() + item.stored.len() + PER_ITEM_BYTES;
-        if !self.buffer.is_empty() && self.buffer_bytes + size > self.max_bytes {
+        if self.would_spill(&item) {
             self.write_run()?;
         }
-        self.buffer_bytes += size;
+        self.buffer_bytes += memory_bytes(&item);
         self.buffer.push(item);
         Ok(())
+    }
+
+    /// Returns whether adding `item` would write to the file.
+    pub(super) fn would_spill(&self, item: &DumpedVersion) -> bool {
+        !self.buffer.is_empty() && self.buffer_bytes + memory_bytes(item) > self.max_bytes
+    }
+
+    /// Returns an upper bound on the file's size after its next write.
+    pub(super) fn next_file_bytes(&self) -> u64 {
+        self.end + self.buffer_bytes as u64
     }
 
     fn write_run(&mut self) -> io::Result<()> {
@@ -68,25 +78,39 @@ impl Sorter {
     /// Returns a function that yields the items in order.
     ///
     /// # Errors
-    /// [`io::Error`] if the file cannot be written or read, also from that function.
+    /// [`io::Error`] if the file cannot be read, also from that function.
     pub fn finish(&mut self) -> io::Result<impl FnMut() -> io::Result<Option<DumpedVersion>>> {
-        self.write_run()?;
-        self.buffer = Vec::new();
+        self.buffer.sort_unstable();
+        let mut last_run = std::mem::take(&mut self.buffer).into_iter();
+        let buffer_bytes =
+            (self.max_bytes / self.runs.len().max(1)).clamp(MIN_RUN_BUFFER_BYTES, MAX_RUN_BUFFER_BYTES);
         let file = &self.file;
         let open =
-            |&(at, end): &(u64, u64)| BufReader::with_capacity(RUN_BUFFER_BYTES, FileRange { file, at, end });
+            |&(at, end): &(u64, u64)| BufReader::with_capacity(buffer_bytes, FileRange { file, at, end });
         let mut runs: Vec<_> = self.runs.iter().map(open).collect();
+        let last_index = runs.len();
+        let mut next_head = move |index: usize| {
+            let item = match runs.get_mut(index) {
+                Some(run) => read_item(run)?,
+                None => last_run.next(),
+            };
+            io::Result::Ok(item.map(|item| Reverse((item, index))))
+        };
         // The next item of each run, with the run's index.
         let mut heads = BinaryHeap::new();
-        for (index, run) in runs.iter_mut().enumerate() {
-            heads.extend(read_item(run)?.map(|item| Reverse((item, index))));
+        for index in 0..=last_index {
+            heads.extend(next_head(index)?);
         }
         Ok(move || {
             let Some(Reverse((item, index))) = heads.pop() else { return Ok(None) };
-            heads.extend(runs.get_mut(index).map_or(Ok(None), read_item)?.map(|next| Reverse((next, index))));
+            heads.extend(next_head(index)?);
             Ok(Some(item))
         })
     }
+}
+
+fn memory_bytes(item: &DumpedVersion) -> usize {
+    item.key.len() + item.stored.len() + PER_ITEM_BYTES
 }
 
 /// A byte range of a file, read independently of the file's cursor.

@@ -29,6 +29,7 @@ mod separator;
 mod txn;
 mod txn_cost;
 mod usage;
+mod verify_hash;
 mod versions;
 
 use model::{Model, Op, Step, query, steps};

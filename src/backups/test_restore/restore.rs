@@ -6,6 +6,7 @@
 //!
 //! The thread has normal priority. With a lower one, it would not finish on a machine that has no idle CPU.
 
+use std::cell::Cell;
 use std::fmt::Display;
 use std::future::poll_fn;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,7 @@ use crate::mvcc::{EngineOptions, ScanBudget, Store};
 use crate::store::apply::{load_auth_store, with_auth_hash};
 use crate::store::data_dir::{create_dir, remove_test_restore, test_restore_dir};
 use crate::store::recovery::force_new_cluster::{count_keys, initial_store_dir};
+use crate::store::recovery::verify_state::verify_state;
 use crate::store::replay::{ReplayError, Replayed, Until, replay};
 use crate::store::{DiskSpace, Level};
 
@@ -46,6 +48,8 @@ const MAX_ATTEMPTS: u32 = 3;
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 /// Interval between disk space checks.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The reason for an abort that frees disk space.
+const LOW_DISK: &str = "the disk is nearly full; free some space";
 
 /// A test restore to be run.
 #[derive(Clone)]
@@ -96,17 +100,21 @@ impl RestoreJob {
         let replayed = runtime.block_on(async {
             tokio::select! {
                 replayed = throttled(self.replay(&scratch, &store)) => replayed,
-                () = self.wait_for_low_disk() => Err("the disk is nearly full; free some space".to_owned()),
+                () = self.wait_for_low_disk() => Err(LOW_DISK.to_owned()),
                 () = result_tx.closed() => Err("the node is shutting down".to_owned()),
             }
         })?;
         // Dropping the runtime waits for tasks that still use the directory.
         drop(runtime);
+        let is_space_short = Cell::new(false);
         let should_continue = || {
             thread::sleep(SCAN_SLEEP);
-            !result_tx.is_closed()
+            is_space_short.set(self.space.level() < Level::Ample);
+            !result_tx.is_closed() && !is_space_short.get()
         };
-        let keys = verify_and_count(&store, &replayed, &should_continue)?;
+        let verified = verify_and_count(&store, &self.space, &replayed, &should_continue);
+        let keys =
+            verified.map_err(|reason| if is_space_short.get() { LOW_DISK.to_owned() } else { reason })?;
         Ok(Verified { replayed, keys })
     }
 
@@ -176,6 +184,7 @@ async fn throttled<T>(work: impl Future<Output = T>) -> T {
 /// hash of each change, and counts the keys.
 fn verify_and_count(
     dir: &Path,
+    disk: &DiskSpace,
     replayed: &Replayed,
     should_continue: &dyn Fn() -> bool,
 ) -> Result<u64, String> {
@@ -189,7 +198,7 @@ fn verify_and_count(
              (revision {expected}); check this node's disk"
         ));
     }
-    store.verify_hash_chain_within(&ScanBudget::polled(&|_| should_continue())).map_err(text)?;
+    verify_state(&store, dir, disk, &ScanBudget::polled(&|_| should_continue())).map_err(text)?;
     count_keys(&store, &ScanBudget::polled(&|_| should_continue())).map_err(text)
 }
 

@@ -149,6 +149,19 @@ pub fn remove_dir(path: &Path) -> Result<(), StorageError> {
     }
 }
 
+/// Creates a file on the disk of `dir` that is deleted when it is closed. A crash before the unlink leaves an empty file,
+/// which the next one of that `name` replaces.
+///
+/// # Errors
+/// [`StorageError::File`] on I/O errors.
+pub fn unlinked_file(dir: &Path, name: &str) -> Result<File, StorageError> {
+    let path = dir.join(name);
+    let file = File::options().read(true).write(true).create(true).truncate(true).open(&path);
+    let file = file.map_err(|error| StorageError::file("creating", &path, &error))?;
+    fs::remove_file(&path).map_err(|error| StorageError::file("removing", &path, &error))?;
+    Ok(file)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

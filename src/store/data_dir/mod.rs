@@ -52,7 +52,9 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-pub use self::atomic_write::{create_dir, missing_dirs, remove_dir, reserve, sync_dir, write_atomically};
+pub use self::atomic_write::{
+    create_dir, missing_dirs, remove_dir, reserve, sync_dir, unlinked_file, write_atomically,
+};
 use self::atomic_write::{create_root, create_subdirs, ensure_no_unrelated_files};
 pub use self::cluster_state::claim_restored;
 pub use self::etcd_files::{lock_out_etcd, move_restored_into};

@@ -11,3 +11,4 @@ pub(super) mod merge_logs;
 pub mod rebuild_state;
 #[cfg(not(feature = "simulation"))]
 pub mod salvage;
+pub mod verify_state;

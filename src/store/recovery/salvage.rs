@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use super::inspect::{DataDirReport, Readability, first_index, read_log, read_state, visit};
 use super::merge_logs::EntryPool;
+use super::verify_state::verify_state_offline;
 use crate::Entry;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, ReadError, Store, merge};
@@ -122,7 +123,7 @@ impl SalvageSource {
             })?;
         }
         let store = Store::open(&dir, options)?;
-        let verified = store.verify_hash_chain().map_err(ReadError::into_storage_error)?;
+        let verified = verify_state_offline(&store, &dir).map_err(ReadError::into_storage_error)?;
         store.close()?;
         sync_files(&dir)?;
         sync_dir(&state)?;

@@ -29,6 +29,7 @@ use kvorum::store::recovery::force_new_cluster::{
 use kvorum::store::recovery::inspect::{DataDirReport, Readability, committed_revision, finish_log};
 use kvorum::store::recovery::marker::{RepairMarker, Stage};
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
+use kvorum::store::recovery::verify_state::verify_state_offline;
 use kvorum::{Entry, NodeId};
 use kvorum_cli::{Format, OutputArgs, pluralize};
 use serde_json::{Value, json};
@@ -599,7 +600,7 @@ impl SurvivingNode {
             ));
         }
         let revision = store.mvcc().revision();
-        let verified = staged.map(|_| store.mvcc().verify_hash_chain()).transpose()?;
+        let verified = staged.map(|_| verify_state_offline(&store.mvcc(), &data.state())).transpose()?;
         let bumped = bump_revision(&store.mvcc(), committed.min(revision), unseen_revision(revision))?;
         let auth_enabled = load_auth_store(&store.mvcc())?.is_enabled();
         set_former_archive(

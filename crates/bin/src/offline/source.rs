@@ -7,6 +7,7 @@ use kvorum::backups::etcd_import::{self, ChecksumPolicy, ImportSummary};
 use kvorum::command::FEATURE_LEVEL;
 use kvorum::mvcc::{OLDEST_REVISION, Store};
 use kvorum::store::data_dir::create_dir;
+use kvorum::store::recovery::verify_state::verify_state_offline;
 use kvorum::store::replay::{Replayed, Times};
 use kvorum_archive::{Mark, Target};
 use kvorum_backup_format::Header;
@@ -233,7 +234,7 @@ impl Source {
             }
         };
         self.check(&store, &origin)?;
-        let verified = verify.then(|| store.verify_hash_chain()).transpose()?;
+        let verified = verify.then(|| verify_state_offline(&store, dir)).transpose()?;
         let mut keys_omitted = None;
         if let Some(revision) = wanted.filter(|revision| store.revision() > *revision) {
             keys_omitted = Some(store.keys_changed_since(revision)?);

@@ -25,7 +25,7 @@ const BATCH_BYTES: usize = 4 << 20;
 
 /// Merges `copies` into a new store in the empty directory `dir`. Returns the number of unreadable ranges
 /// that were filled from another copy. The result is durable on return, and must then be
-/// [verified](Store::verify_hash_chain).
+/// [verified](Store::verify_hash_chain_within).
 ///
 /// # Errors
 /// [`StorageError`] if some entry is unreadable in every copy, or if the new store cannot be written.
