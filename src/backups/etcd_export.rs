@@ -13,13 +13,13 @@ use kvorum_etcd_snapshot as etcd;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::Backups;
-use crate::LogId;
 use crate::command::{Alarm, AlarmKind, MemberAttributes};
 use crate::error::{Error, StorageError};
 use crate::keyspace::KeyValue;
 use crate::mvcc::{Dump, DumpedChange, Lease, Sorter};
 use crate::store::apply::auth_store_in_dump;
 use crate::store::data_dir::unlinked_file;
+use crate::{LogId, NodeId};
 
 /// Maximum bytes of keys and values sorted in memory.
 const SORT_BUFFER_BYTES: usize = 16 << 20;
@@ -35,14 +35,21 @@ pub struct EtcdExport {
     permit: OwnedSemaphorePermit,
 }
 
-/// A finished snapshot.
+/// A finished snapshot, as an iterator over its chunks. Reading and dropping it both block on its unlinked file.
 pub struct EtcdSnapshot {
-    /// The snapshot, as an unlinked file.
-    pub file: File,
-    /// Size in bytes, including the trailing 32-byte checksum.
-    pub size: u64,
-    /// Released when the file is dropped.
+    node: NodeId,
+    chunks: etcd::Chunks,
+    /// Released after the file is closed.
     _permit: OwnedSemaphorePermit,
+}
+
+impl Iterator for EtcdSnapshot {
+    type Item = Result<etcd::Chunk, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let chunk = self.chunks.next()?.map_err(ExportError::from);
+        Some(chunk.map_err(|error| error.on_node(self.node)))
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -57,6 +64,16 @@ enum ExportError {
     Full { free: u64, needed: u64 },
     #[error("the export was cancelled")]
     Cancelled,
+}
+
+impl ExportError {
+    fn on_node(&self, node: NodeId) -> Error {
+        if let Self::Full { .. } = self {
+            let message = format!("cannot create a snapshot on node {node}: {self}; try another node");
+            return Error::Conflict { code: "disk_full", message };
+        }
+        Error::Internal { node, reason: format!("creating a snapshot: {self}") }
+    }
 }
 
 impl Backups {
@@ -110,23 +127,11 @@ impl EtcdExport {
             let dump = current.dump()?;
             let info = snapshot_info(&dump, state_machine.applied_log_id(), members);
             let abort_check = abort_check(dir, MIN_FREE_DISK_BYTES, || waiter.is_closed());
-            let finished = write(&dump, info, snapshot, scratch, abort_check)?;
+            let chunks = write(&dump, info, snapshot, scratch, abort_check)?;
             // The permit is held until here even if the caller has gone.
-            Ok(EtcdSnapshot { file: finished.file, size: finished.size, _permit: permit })
+            Ok::<_, ExportError>(EtcdSnapshot { node, chunks, _permit: permit })
         });
-        let failed =
-            |reason: String| Error::Internal { node, reason: format!("creating a snapshot: {reason}") };
-        match task.await {
-            Ok(result) => result.map_err(|error: ExportError| {
-                if let ExportError::Full { .. } = error {
-                    let message =
-                        format!("cannot create a snapshot on node {node}: {error}; try another node");
-                    return Error::Conflict { code: "disk_full", message };
-                }
-                failed(error.to_string())
-            }),
-            Err(error) => Err(failed(error.to_string())),
-        }
+        task.await.map_err(|error| backups.node.internal(error))?.map_err(|error| error.on_node(node))
     }
 }
 
@@ -176,7 +181,7 @@ fn write(
     snapshot: File,
     scratch: File,
     mut check: impl FnMut() -> Result<(), ExportError>,
-) -> Result<etcd::FinishedSnapshot, ExportError> {
+) -> Result<etcd::Chunks, ExportError> {
     let mut writer = etcd::Writer::new(snapshot, info)?;
     writer.auth(auth_store_in_dump(dump)?.to_etcd())?;
     writer.alarms(dump.alarms()?.into_iter().map(alarm).collect());
@@ -207,7 +212,7 @@ fn write(
         },
     )?;
     check()?;
-    Ok(writer.finish()?)
+    Ok(writer.into_chunks()?)
 }
 
 fn put(item: KeyValue) -> etcd::Event {

@@ -12,6 +12,7 @@
 //!   used to allocate, and every traversal terminates.
 //! - [`Restored`] reads the data directory that a restore creates from such a file.
 
+mod chunks;
 mod compression;
 mod cursor;
 mod page;
@@ -23,6 +24,7 @@ mod tests;
 mod tree;
 mod writer;
 
+pub use chunks::{Chunk, Chunks};
 pub use compression::CompressionFormat;
 pub use reader::{Info, ReadError, Reader};
 pub use record::{

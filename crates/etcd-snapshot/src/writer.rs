@@ -14,6 +14,7 @@ use bytes::Bytes;
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
+use crate::chunks::Chunks;
 use crate::page::{BUCKET_FLAG, FREELIST, Header, Meta, PAGE_SIZE};
 use crate::record::{
     ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, Alarm, Auth, BUCKETS, CLUSTER_BUCKET,
@@ -206,6 +207,25 @@ impl Writer {
     /// # Errors
     /// `Io`, after which the file is unusable.
     pub fn finish(self) -> Result<FinishedSnapshot, WriteError> {
+        let (mut file, database) = self.finish_database()?;
+        let sha256 = sha256_of(&file, database)?;
+        file.write_all_at(&sha256, database)?;
+        file.rewind()?;
+        Ok(FinishedSnapshot { file, size: database + sha256.len() as u64, sha256 })
+    }
+
+    /// Completes the database, and returns the snapshot's bytes. The SHA-256 is computed as they are read, and is not
+    /// written to the file.
+    ///
+    /// # Errors
+    /// `Io`, after which the file is unusable.
+    pub fn into_chunks(self) -> Result<Chunks, WriteError> {
+        let (file, database_bytes) = self.finish_database()?;
+        Ok(Chunks::new(file, database_bytes))
+    }
+
+    /// Returns the file and its size in bytes.
+    fn finish_database(self) -> io::Result<(File, u64)> {
         let Self { mut pages, info, mut keys, mut leases, auth, alarms, .. } = self;
         let mut root = Tree::default();
         for name in BUCKETS {
@@ -218,7 +238,7 @@ impl Writer {
             root.push(&mut pages, name.as_bytes(), &record, BUCKET_FLAG)?;
         }
         let root = root.finish(&mut pages)?;
-        let (mut file, high_water) = pages.finish()?;
+        let (file, high_water) = pages.finish()?;
 
         // Write two transactions, with the newer one on page 0, as bbolt does when it copies a database.
         let header = Header { id: FREELIST_PAGE, flags: FREELIST, count: 0, overflow: 0 };
@@ -233,12 +253,7 @@ impl Writer {
             };
             file.write_all_at(&meta.encode(id), id * PAGE_SIZE as u64)?;
         }
-
-        let database = high_water * PAGE_SIZE as u64;
-        let sha256 = sha256_of(&file, database)?;
-        file.write_all_at(&sha256, database)?;
-        file.rewind()?;
-        Ok(FinishedSnapshot { file, size: database + sha256.len() as u64, sha256 })
+        Ok((file, high_water * PAGE_SIZE as u64))
     }
 }
 

@@ -1,5 +1,7 @@
 //! Exports a store as an etcd snapshot and reads it back.
 
+use std::io::Write as _;
+
 use bytes::Bytes;
 use kvorum_etcd_snapshot::{Event, Reader, Revision};
 
@@ -40,9 +42,13 @@ fn export(store: &Store) -> Reader {
     };
     let info = snapshot_info(&dump, None, vec![member]);
     let file = || tempfile::tempfile().unwrap();
-    let finished = write(&dump, info, file(), file(), || Ok(())).unwrap();
-    assert_eq!(finished.size % 512, 32);
-    Reader::open(finished.file).unwrap()
+    let mut saved = file();
+    for chunk in write(&dump, info, file(), file(), || Ok(())).unwrap() {
+        saved.write_all(&chunk.unwrap().bytes).unwrap();
+    }
+    let reader = Reader::open(saved).unwrap();
+    assert!(reader.has_checksum());
+    reader
 }
 
 /// Returns all events as (revision, key, value of a put).
@@ -209,7 +215,7 @@ fn export_stops_on_cancel_or_full_disk() {
     let write_with = |min_free, cancelled| {
         let file = || tempfile::tempfile().unwrap();
         let info = snapshot_info(&dump, None, Vec::new());
-        write(&dump, info, file(), file(), abort_check(dir.path(), min_free, move || cancelled))
+        write(&dump, info, file(), file(), abort_check(dir.path(), min_free, move || cancelled)).map(drop)
     };
     assert!(write_with(0, false).is_ok());
     let written = write_with(0, true);

@@ -1,7 +1,6 @@
 //! Authentication by certificate and JWT, built-in roles, and the impact of leaked credentials.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use tokio::task::JoinHandle;
@@ -206,8 +205,7 @@ fn etcd_snapshot_has_password_hashes_but_no_tokens() {
 
     let export = node.run(root.etcd_export()).unwrap();
     let snapshot = node.run(export.create()).unwrap();
-    let mut bytes = vec![0; usize::try_from(snapshot.size).unwrap()];
-    snapshot.file.read_exact_at(&mut bytes, 0).unwrap();
+    let bytes: Vec<_> = snapshot.flat_map(|chunk| chunk.unwrap().bytes).collect();
     let holds = |text: &str| bytes.windows(text.len()).any(|window| window == text.as_bytes());
     assert!(holds(&auth_store.user("bob").unwrap().hash));
     assert!(!holds(secret_part) && !holds(auth_store.peer_key().unwrap()));
