@@ -16,7 +16,6 @@ use kvorum_backup_format::{Header, MAX_CHUNK_BYTES};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::Backups;
-use super::etcd_export::MIN_FREE_DISK_BYTES;
 use super::revision_times::unix_ms;
 use crate::NodeId;
 use crate::error::{Error, StorageError};
@@ -31,6 +30,8 @@ const CHUNK_QUEUE_LEN: usize = 2;
 
 /// Maximum bytes of a backup in memory at once: the queued chunks, one being read and one being sent.
 pub const BACKUP_BUFFER_BYTES: usize = (CHUNK_QUEUE_LEN + 2) * MAX_CHUNK_BYTES;
+/// Disk space that a checkpoint needs.
+const MIN_FREE_DISK_BYTES: u64 = 64 << 20;
 
 /// A chunk, the end of the stream (`None`), or an error message.
 type ChunkResult = Result<Option<Bytes>, String>;

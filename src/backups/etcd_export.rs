@@ -3,10 +3,12 @@
 //! The file is written from one consistent dump: the records at the compacted revision, the changes since,
 //! and the leases. Memory use is independent of the store's size. The temporary files are limited in number,
 //! and unlinked so that nothing is left behind if the node exits or the client disconnects.
+//!
+//! They are not compressed, and must never take the disk reserve, which would stop writes (I14). The scan for the sort
+//! learns all sizes without reading large values, so an export that cannot fit fails before it writes the snapshot.
 
 use std::fs::File;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
 use kvorum_etcd_snapshot as etcd;
@@ -17,17 +19,21 @@ use crate::command::{Alarm, AlarmKind, MemberAttributes};
 use crate::error::{Error, StorageError};
 use crate::keyspace::KeyValue;
 use crate::mvcc::{Dump, DumpedChange, Lease, Sorter};
+use crate::store::DiskSpace;
 use crate::store::apply::auth_store_in_dump;
 use crate::store::data_dir::unlinked_file;
+use crate::store::disk_space::DiskUsage;
 use crate::{LogId, NodeId};
 
 /// Maximum bytes of keys and values sorted in memory.
 const SORT_BUFFER_BYTES: usize = 16 << 20;
 
-/// Disk space that an export leaves free, because the node stops if a write fails.
-pub(super) const MIN_FREE_DISK_BYTES: u64 = 64 << 20;
-/// Items written between free-space checks: few enough that large items cannot use up the margin.
-const ITEMS_PER_DISK_CHECK: u32 = 16;
+/// Disk space that an export leaves free above the reserve, for the node's writes until the next check: this
+/// fraction (1/N) of the reserve, and at least the size of a flush.
+const MARGIN_DIVISOR: u64 = 8;
+const MIN_MARGIN_BYTES: u64 = 64 << 20;
+/// Bytes of the snapshot that are processed between two checks of the free space.
+const BYTES_PER_DISK_CHECK: u64 = 1 << 20;
 
 /// A reserved slot for an export that has not started yet.
 pub struct EtcdExport {
@@ -39,6 +45,7 @@ pub struct EtcdExport {
 pub struct EtcdSnapshot {
     node: NodeId,
     chunks: etcd::Chunks,
+    guard: SpaceGuard,
     /// Released after the file is closed.
     _permit: OwnedSemaphorePermit,
 }
@@ -47,7 +54,11 @@ impl Iterator for EtcdSnapshot {
     type Item = Result<etcd::Chunk, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let chunk = self.chunks.next()?.map_err(ExportError::from);
+        let chunk = self.chunks.next()?.map_err(ExportError::from).and_then(|chunk| {
+            // The node's own writes can use up the margin while a client reads slowly.
+            self.guard.check()?;
+            Ok(chunk)
+        });
         Some(chunk.map_err(|error| error.on_node(self.node)))
     }
 }
@@ -60,16 +71,26 @@ enum ExportError {
     Write(#[from] etcd::WriteError),
     #[error("temporary file: {0}")]
     File(#[from] io::Error),
-    #[error("its disk has {free} bytes free, and {needed} are needed")]
-    Full { free: u64, needed: u64 },
+    #[error(
+        "it needs about {} MiB of disk space for temporary files, and only {} MiB are free above the reserve",
+        needed.div_ceil(1 << 20), available >> 20
+    )]
+    Full { needed: u64, available: u64 },
+    #[error(
+        "it needs about {} MiB of disk space for temporary files, and was stopped because the disk is nearly full",
+        needed.div_ceil(1 << 20)
+    )]
+    Filled { needed: u64 },
     #[error("the export was cancelled")]
     Cancelled,
 }
 
 impl ExportError {
     fn on_node(&self, node: NodeId) -> Error {
-        if let Self::Full { .. } = self {
-            let message = format!("cannot create a snapshot on node {node}: {self}; try another node");
+        if let Self::Full { .. } | Self::Filled { .. } = self {
+            let message = format!(
+                "cannot create a snapshot on node {node}: {self}; try another node, or use `kvorum backup create`, which needs no such files (with etcd's flags, it needs KVORUM_HTTP_ADDR)"
+            );
             return Error::Conflict { code: "disk_full", message };
         }
         Error::Internal { node, reason: format!("creating a snapshot: {self}") }
@@ -115,6 +136,7 @@ impl EtcdExport {
         let (waiter, _waiting) = oneshot::channel::<()>();
         let members = backups.etcd_members();
         let state_machine = backups.node.state_machine.clone();
+        let space = Arc::clone(&backups.node.space);
         let task = backups.node.runtime.spawn_blocking(move || {
             let dir = state_machine.snapshots().dir();
             let file = |purpose: &str| {
@@ -122,45 +144,54 @@ impl EtcdExport {
             };
             let (snapshot, scratch) = (file("etcd")?, file("etcd-sort")?);
             let current = state_machine.mvcc();
-            // The snapshot's size is unknown, but hardly smaller than the compressed store.
-            ensure_free_space(dir, current.disk_bytes().saturating_add(MIN_FREE_DISK_BYTES))?;
             let dump = current.dump()?;
             let info = snapshot_info(&dump, state_machine.applied_log_id(), members);
-            let abort_check = abort_check(dir, MIN_FREE_DISK_BYTES, || waiter.is_closed());
-            let chunks = write(&dump, info, snapshot, scratch, abort_check)?;
+            let mut guard = SpaceGuard::new(move || available_bytes(&space));
+            let chunks = write(&dump, info, snapshot, scratch, &mut guard, || waiter.is_closed())?;
             // The permit is held until here even if the caller has gone.
-            Ok::<_, ExportError>(EtcdSnapshot { node, chunks, _permit: permit })
+            Ok::<_, ExportError>(EtcdSnapshot { node, chunks, guard, _permit: permit })
         });
         task.await.map_err(|error| backups.node.internal(error))?.map_err(|error| error.on_node(node))
     }
 }
 
-/// Returns a check to run before each item. It fails once the export is cancelled, or if the disk of `dir`
-/// has less than `min_free` bytes free.
-fn abort_check(
-    dir: &Path,
-    min_free: u64,
-    is_cancelled: impl Fn() -> bool,
-) -> impl FnMut() -> Result<(), ExportError> {
-    let mut items = 0_u32;
-    move || {
-        if is_cancelled() {
-            return Err(ExportError::Cancelled);
-        }
-        if items.is_multiple_of(ITEMS_PER_DISK_CHECK) {
-            ensure_free_space(dir, min_free)?;
-        }
-        items = items.wrapping_add(1);
-        Ok(())
+/// Returns the bytes that an export may still write. A file system that reports no size is assumed to have space.
+fn available_bytes(space: &DiskSpace) -> Result<u64, StorageError> {
+    let DiskUsage { free, total } = space.refresh()?;
+    if total == 0 {
+        return Ok(u64::MAX);
     }
+    let margin = (space.reserve() / MARGIN_DIVISOR).max(MIN_MARGIN_BYTES);
+    Ok(free.saturating_sub(space.reserve() + margin))
 }
 
-/// Fails if the disk of `dir` has less than `needed` bytes free. A file system that reports no size is
-/// assumed to have space.
-fn ensure_free_space(dir: &Path, needed: u64) -> Result<(), ExportError> {
-    let disk = rustix::fs::statvfs(dir).map_err(io::Error::from)?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    if disk.f_blocks > 0 && free < needed { Err(ExportError::Full { free, needed }) } else { Ok(()) }
+/// Stops an export when no disk space is left for it.
+struct SpaceGuard {
+    available: Box<dyn Fn() -> Result<u64, StorageError> + Send>,
+    /// The estimated size of the temporary files, as far as it is known.
+    needed: u64,
+    /// Bytes processed since the last check.
+    unchecked: u64,
+}
+
+impl SpaceGuard {
+    fn new(available: impl Fn() -> Result<u64, StorageError> + Send + 'static) -> Self {
+        Self { available: Box::new(available), needed: 0, unchecked: 0 }
+    }
+
+    /// Counts `bytes` of the snapshot, and checks the disk if that is due.
+    fn check_after(&mut self, bytes: u64) -> Result<(), ExportError> {
+        self.unchecked += bytes;
+        if self.unchecked < BYTES_PER_DISK_CHECK {
+            return Ok(());
+        }
+        self.unchecked = 0;
+        self.check()
+    }
+
+    fn check(&self) -> Result<(), ExportError> {
+        if (self.available)()? == 0 { Err(ExportError::Filled { needed: self.needed }) } else { Ok(()) }
+    }
 }
 
 fn snapshot_info(dump: &Dump<'_>, applied: Option<LogId>, members: Vec<etcd::Member>) -> etcd::SnapshotInfo {
@@ -174,36 +205,66 @@ fn snapshot_info(dump: &Dump<'_>, applied: Option<LogId>, members: Vec<etcd::Mem
     }
 }
 
-/// Writes `dump` to `snapshot`, using `scratch` for sorting. Stops at the first error from `check`.
+/// Sorts the versions of `dump` by revision, as a snapshot has them. Fails unless the snapshot will fit on the disk too.
+fn sort_versions(
+    dump: &Dump<'_>,
+    scratch: File,
+    guard: &mut SpaceGuard,
+    is_cancelled: impl Fn() -> bool,
+) -> Result<Sorter, ExportError> {
+    let available = (guard.available)()?;
+    let mut sorter = Sorter::new(scratch, SORT_BUFFER_BYTES);
+    dump.versions(|version| {
+        if is_cancelled() {
+            return Err(ExportError::Cancelled);
+        }
+        let snapshot_bytes = etcd::estimated_put_bytes(version.payload_bytes()?);
+        guard.needed += snapshot_bytes + Sorter::file_bytes(&version);
+        // Beyond the limit, the scan goes on only to report how much is needed.
+        if guard.needed <= available {
+            guard.check_after(snapshot_bytes)?;
+            sorter.push(version)?;
+        }
+        Ok(())
+    })?;
+    if guard.needed > available {
+        return Err(ExportError::Full { needed: guard.needed, available });
+    }
+    Ok(sorter)
+}
+
+/// Writes `dump` to `snapshot`, using `scratch` for sorting.
 fn write(
     dump: &Dump<'_>,
     info: etcd::SnapshotInfo,
     snapshot: File,
     scratch: File,
-    mut check: impl FnMut() -> Result<(), ExportError>,
+    guard: &mut SpaceGuard,
+    is_cancelled: impl Fn() -> bool,
 ) -> Result<etcd::Chunks, ExportError> {
+    let mut sorter = sort_versions(dump, scratch, guard, &is_cancelled)?;
+    let mut check = |payload_bytes| {
+        if is_cancelled() {
+            return Err(ExportError::Cancelled);
+        }
+        guard.check_after(etcd::estimated_put_bytes(payload_bytes))
+    };
     let mut writer = etcd::Writer::new(snapshot, info)?;
     writer.auth(auth_store_in_dump(dump)?.to_etcd())?;
     writer.alarms(dump.alarms()?.into_iter().map(alarm).collect());
     dump.leases(|lease, remaining_ms| {
-        check()?;
+        check(0)?;
         if let Some(lease) = etcd_lease(lease, remaining_ms) {
             writer.lease(&lease)?;
         }
         Ok::<_, ExportError>(())
     })?;
-    // A snapshot is ordered by revision, but the store is ordered by key.
-    let mut sorter = Sorter::new(scratch, SORT_BUFFER_BYTES);
-    dump.versions(|item| {
-        check()?;
-        Ok::<_, ExportError>(sorter.push(item)?)
-    })?;
     let mut next = sorter.finish()?;
     dump.changes(
         || Ok(next()?),
         |change| {
-            check()?;
             let DumpedChange { main, sub, key, record } = change;
+            check(key.len() + record.as_ref().map_or(0, |record| record.value.len()))?;
             let event = match record {
                 Some(record) => put(KeyValue { key, record }),
                 None => etcd::Event::Delete { key },
@@ -211,7 +272,6 @@ fn write(
             Ok::<_, ExportError>(writer.push(etcd::Revision { main, sub: i64::from(sub) }, &event)?)
         },
     )?;
-    check()?;
     Ok(writer.into_chunks()?)
 }
 

@@ -31,4 +31,4 @@ pub use record::{
     Alarm, Auth, Event, KeyValue, Lease, Member, Permission, Revision, Role, User, UserOptions,
 };
 pub use restored_dir::{NotRestored, Restored};
-pub use writer::{FinishedSnapshot, SnapshotInfo, WriteError, Writer};
+pub use writer::{FinishedSnapshot, SnapshotInfo, WriteError, Writer, estimated_put_bytes};

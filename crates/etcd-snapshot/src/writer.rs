@@ -15,7 +15,7 @@ use prost::Message;
 use ring::digest::{Context, SHA256};
 
 use crate::chunks::Chunks;
-use crate::page::{BUCKET_FLAG, FREELIST, Header, Meta, PAGE_SIZE};
+use crate::page::{BUCKET_FLAG, ELEMENT_BYTES, FREELIST, HEADER_BYTES, Header, Meta, PAGE_SIZE};
 use crate::record::{
     ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, Alarm, Auth, BUCKETS, CLUSTER_BUCKET,
     CLUSTER_VERSION, CONF_STATE, CONSISTENT_INDEX, ConfState, Event, FINISHED_COMPACTION, KEY_BUCKET,
@@ -255,6 +255,19 @@ impl Writer {
         }
         Ok((file, high_water * PAGE_SIZE as u64))
     }
+}
+
+/// Estimates the bytes that a put takes in a snapshot, given the total size of its key and value. It includes the unused
+/// rest of a page that holds only puts of this size.
+pub fn estimated_put_bytes(payload_bytes: usize) -> u64 {
+    /// The revision that is its key in the database, and the other fields of the record.
+    const METADATA_BYTES: usize = 32;
+    let record_bytes = ELEMENT_BYTES + METADATA_BYTES + payload_bytes;
+    let bytes = match (PAGE_SIZE - HEADER_BYTES) / record_bytes {
+        0 => (HEADER_BYTES + record_bytes).next_multiple_of(PAGE_SIZE),
+        per_page => PAGE_SIZE / per_page,
+    };
+    bytes as u64
 }
 
 /// Computes the SHA-256 of the first `bytes` bytes of `file`.

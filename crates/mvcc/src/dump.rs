@@ -32,6 +32,17 @@ pub struct DumpedVersion {
     pub stored: Bytes,
 }
 
+impl DumpedVersion {
+    /// Returns the size of its key and its value, without reading a large value.
+    ///
+    /// # Errors
+    /// [`StorageError::Corrupt`] if the record is invalid.
+    pub fn payload_bytes(&self) -> Result<usize, StorageError> {
+        let (_, value) = Record::decode(&self.stored).map_err(corrupt_record)?;
+        Ok(self.key.len() + value.len())
+    }
+}
+
 /// A change and its resulting record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DumpedChange {

@@ -49,6 +49,11 @@ impl Sorter {
         Ok(())
     }
 
+    /// Returns the bytes that `item` takes in the file.
+    pub fn file_bytes(item: &DumpedVersion) -> u64 {
+        (size_of::<[u64; 3]>() + item.key.len() + item.stored.len()) as u64
+    }
+
     /// Returns whether adding `item` would write to the file.
     pub(super) fn would_spill(&self, item: &DumpedVersion) -> bool {
         !self.buffer.is_empty() && self.buffer_bytes + memory_bytes(item) > self.max_bytes

@@ -43,7 +43,8 @@ fn export(store: &Store) -> Reader {
     let info = snapshot_info(&dump, None, vec![member]);
     let file = || tempfile::tempfile().unwrap();
     let mut saved = file();
-    for chunk in write(&dump, info, file(), file(), || Ok(())).unwrap() {
+    for chunk in write(&dump, info, file(), file(), &mut SpaceGuard::new(|| Ok(u64::MAX)), || false).unwrap()
+    {
         saved.write_all(&chunk.unwrap().bytes).unwrap();
     }
     let reader = Reader::open(saved).unwrap();
@@ -207,19 +208,58 @@ fn users_roles_and_alarms_are_exported_in_etcd_format() {
     assert_eq!(reader.alarms().unwrap(), [alarm(7, etcd::Alarm::NOSPACE), alarm(8, etcd::Alarm::CORRUPT)]);
 }
 
-#[test]
-fn export_stops_on_cancel_or_full_disk() {
+/// Returns a store with about 4 MB of values of `value_bytes`, which compress to almost nothing.
+fn compressible_store(value_bytes: usize) -> (tempfile::TempDir, Store) {
     let (dir, store) = store();
-    write_keys(&store, &[("a", Some("1"), 0)]);
+    let mut session = store.begin();
+    for number in 0..4_000_000 / value_bytes {
+        session.put(number.to_string().into(), vec![0; value_bytes].into(), 0).unwrap();
+    }
+    session.commit().unwrap();
+    (dir, store)
+}
+
+/// Exports `store`, and returns the error and the size of the snapshot's file. `available` maps that size to the disk space
+/// that is left.
+fn export_within(store: &Store, available: fn(u64) -> u64, is_cancelled: bool) -> (Option<ExportError>, u64) {
     let dump = store.dump().unwrap();
-    let write_with = |min_free, cancelled| {
-        let file = || tempfile::tempfile().unwrap();
-        let info = snapshot_info(&dump, None, Vec::new());
-        write(&dump, info, file(), file(), abort_check(dir.path(), min_free, move || cancelled)).map(drop)
-    };
-    assert!(write_with(0, false).is_ok());
-    let written = write_with(0, true);
-    assert!(matches!(written, Err(ExportError::Cancelled)), "{written:?}");
-    let written = write_with(u64::MAX, false);
-    assert!(matches!(written, Err(ExportError::Full { needed: u64::MAX, .. })), "{written:?}");
+    let file = tempfile::tempfile().unwrap();
+    let observed = file.try_clone().unwrap();
+    let mut guard = SpaceGuard::new(move || Ok(available(observed.metadata().unwrap().len())));
+    let info = snapshot_info(&dump, None, Vec::new());
+    let scratch = tempfile::tempfile().unwrap();
+    let written = write(&dump, info, file.try_clone().unwrap(), scratch, &mut guard, || is_cancelled);
+    (written.err(), file.metadata().unwrap().len())
+}
+
+#[test]
+fn export_that_cannot_fit_writes_nothing_and_says_what_it_needs() {
+    for value_bytes in [1_100, 2_100, 10_000] {
+        let (_dir, store) = compressible_store(value_bytes);
+        let (None, size) = export_within(&store, |_| 9 << 20, false) else { panic!("it should fit") };
+        let (Some(error @ ExportError::Full { needed, .. }), 0) = export_within(&store, |_| 3 << 20, false)
+        else {
+            panic!("it should fail before writing")
+        };
+        assert!(needed.abs_diff(size) < size / 10, "estimated {needed} bytes for {size}");
+        assert!(error.on_node(1).to_string().contains("`kvorum backup create`"));
+    }
+}
+
+#[test]
+fn export_stops_on_cancel_or_when_another_writer_fills_the_disk() {
+    let (_dir, store) = compressible_store(10_000);
+    assert!(matches!(export_within(&store, |_| u64::MAX, true), (Some(ExportError::Cancelled), 0)));
+    let (error, size) = export_within(&store, |size| if size == 0 { u64::MAX } else { 0 }, false);
+    assert!(matches!(error, Some(ExportError::Filled { .. })), "{error:?}");
+    assert!(size <= 2 * BYTES_PER_DISK_CHECK, "{size}");
+}
+
+#[test]
+fn reserve_is_not_available_to_an_export() {
+    let dir = tempfile::tempdir().unwrap();
+    let usage = DiskUsage::query(dir.path()).unwrap();
+    let available = |reserve| available_bytes(&DiskSpace::with(dir.path(), reserve, usage)).unwrap();
+    assert!(available(0) > 0);
+    assert_eq!(available(usage.total), 0);
 }
