@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 
 use kvorum_etcd_snapshot as etcd;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{Mutex, OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, oneshot};
 
 use super::Backups;
 use crate::command::{Alarm, AlarmKind, MemberAttributes};
@@ -35,6 +35,33 @@ const MIN_MARGIN_BYTES: u64 = 64 << 20;
 /// Bytes of the snapshot that are processed between two checks of the free space.
 const BYTES_PER_DISK_CHECK: u64 = 1 << 20;
 
+/// Keeps concurrent exports from counting on the same disk space.
+#[derive(Default)]
+pub(super) struct ExportDisk {
+    /// Held by the one export that is writing its files.
+    writing: Mutex<()>,
+    /// Read-locked by each export that has a finished file.
+    files: Arc<RwLock<()>>,
+}
+
+impl ExportDisk {
+    /// Runs `write` in turn. If it lacks space while other exports have files, runs it again once those are gone. Returns its
+    /// result, and a guard to hold for as long as its file exists.
+    async fn write_in_turn<T, F: Future<Output = Result<T, ExportError>>>(
+        &self,
+        write: impl Fn() -> F,
+    ) -> Result<(T, OwnedRwLockReadGuard<()>), ExportError> {
+        let _writing = self.writing.lock().await;
+        let has_other_files = self.files.try_write().is_err();
+        let mut written = write().await;
+        if has_other_files && matches!(written, Err(ExportError::Full { .. } | ExportError::Filled { .. })) {
+            drop(self.files.write().await);
+            written = write().await;
+        }
+        Ok((written?, Arc::clone(&self.files).read_owned().await))
+    }
+}
+
 /// A reserved slot for an export that has not started yet.
 pub struct EtcdExport {
     backups: Arc<Backups>,
@@ -46,7 +73,8 @@ pub struct EtcdSnapshot {
     node: NodeId,
     chunks: etcd::Chunks,
     guard: SpaceGuard,
-    /// Released after the file is closed.
+    /// Both are released after the file is closed.
+    _file_lock: OwnedRwLockReadGuard<()>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -98,12 +126,9 @@ impl ExportError {
 }
 
 impl Backups {
-    /// Reserves a slot for exporting this node's state.
-    ///
-    /// # Errors
-    /// [`Error::Overloaded`] if no slot is free.
-    pub(crate) fn etcd_export(self: &Arc<Self>) -> Result<EtcdExport, Error> {
-        Ok(EtcdExport { backups: Arc::clone(self), permit: self.reserve()? })
+    /// Prepares an export of this node's state, with a `permit` from [`Self::reserve`].
+    pub(crate) fn etcd_export(self: &Arc<Self>, permit: OwnedSemaphorePermit) -> EtcdExport {
+        EtcdExport { backups: Arc::clone(self), permit }
     }
 
     fn etcd_members(&self) -> Vec<etcd::Member> {
@@ -132,27 +157,33 @@ impl EtcdExport {
     pub async fn create(self) -> Result<EtcdSnapshot, Error> {
         let Self { backups, permit } = self;
         let node = backups.node.id();
-        // Dropping this future drops the receiver, which cancels the writer.
-        let (waiter, _waiting) = oneshot::channel::<()>();
-        let members = backups.etcd_members();
-        let state_machine = backups.node.state_machine.clone();
-        let space = Arc::clone(&backups.node.space);
-        let task = backups.node.runtime.spawn_blocking(move || {
-            let dir = state_machine.snapshots().dir();
-            let file = |purpose: &str| {
-                unlinked_file(dir, &format!("{purpose}-{}", state_machine.snapshots().next_name()))
-            };
-            let (snapshot, scratch) = (file("etcd")?, file("etcd-sort")?);
-            let current = state_machine.mvcc();
-            let dump = current.dump()?;
-            let info = snapshot_info(&dump, state_machine.applied_log_id(), members);
-            let mut guard = SpaceGuard::new(move || available_bytes(&space));
-            let chunks = write(&dump, info, snapshot, scratch, &mut guard, || waiter.is_closed())?;
-            // The permit is held until here even if the caller has gone.
-            Ok::<_, ExportError>(EtcdSnapshot { node, chunks, guard, _permit: permit })
-        });
-        task.await.map_err(|error| backups.node.internal(error))?.map_err(|error| error.on_node(node))
+        let written = backups.export_disk.write_in_turn(|| write_on_blocking_thread(&backups)).await;
+        let ((chunks, guard), file_lock) = written.map_err(|error| error.on_node(node))?;
+        Ok(EtcdSnapshot { node, chunks, guard, _file_lock: file_lock, _permit: permit })
     }
+}
+
+/// Writes a snapshot of the node's current state.
+async fn write_on_blocking_thread(backups: &Backups) -> Result<(etcd::Chunks, SpaceGuard), ExportError> {
+    // Dropping this future drops the receiver, which cancels the writer.
+    let (waiter, _waiting) = oneshot::channel::<()>();
+    let members = backups.etcd_members();
+    let state_machine = backups.node.state_machine.clone();
+    let space = Arc::clone(&backups.node.space);
+    let task = backups.node.runtime.spawn_blocking(move || {
+        let dir = state_machine.snapshots().dir();
+        let file = |purpose: &str| {
+            unlinked_file(dir, &format!("{purpose}-{}", state_machine.snapshots().next_name()))
+        };
+        let (snapshot, scratch) = (file("etcd")?, file("etcd-sort")?);
+        let current = state_machine.mvcc();
+        let dump = current.dump()?;
+        let info = snapshot_info(&dump, state_machine.applied_log_id(), members);
+        let mut guard = SpaceGuard::new(move || available_bytes(&space));
+        let chunks = write(&dump, info, snapshot, scratch, &mut guard, || waiter.is_closed())?;
+        Ok((chunks, guard))
+    });
+    task.await.map_err(io::Error::other)?
 }
 
 /// Returns the bytes that an export may still write. A file system that reports no size is assumed to have space.

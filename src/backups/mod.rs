@@ -19,12 +19,13 @@ mod start;
 mod test_restore;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::archiver::progress::Progress;
 use self::catalog_cache::CatalogCache;
+use self::etcd_export::ExportDisk;
 use self::revision_times::RevisionTimes;
 pub use self::revision_times::last_revision_time;
 use crate::admission::overload::OverloadReporter;
@@ -34,9 +35,12 @@ use crate::error::Error;
 use crate::members::Members;
 use crate::overload_limit::LimitKind;
 
-/// Maximum number of concurrent backups and snapshot exports or imports. Each uses as much disk space as the
-/// store.
+/// Maximum number of concurrent backups and snapshot exports. Each can use as much disk space as the store.
 const MAX_CONCURRENT_EXPORTS: usize = 2;
+/// Maximum number of those that wait for their turn.
+const MAX_QUEUED_EXPORTS: usize = 16;
+/// How long one waits if its client has no deadline, as `etcdctl snapshot save` has none. Exporting 100 GB takes an hour.
+const DEFAULT_EXPORT_WAIT: Duration = Duration::from_secs(6 * 3_600);
 
 /// The backup subsystem of a node.
 pub(crate) struct Backups {
@@ -50,8 +54,11 @@ pub(crate) struct Backups {
     pub(crate) archiver: Arc<Progress>,
     /// Cached listings of the archive.
     catalog_cache: Arc<CatalogCache>,
-    /// Permits for exports and imports in progress.
+    /// Permits for exports in progress.
     exports: Arc<Semaphore>,
+    /// Permits for waiting for one of those.
+    export_queue: Semaphore,
+    export_disk: ExportDisk,
     overload: OverloadReporter,
     started: Instant,
 }
@@ -72,11 +79,19 @@ impl Backups {
         }
     }
 
-    /// Acquires a permit for one export or import. Dropping it releases the permit.
+    /// Waits in turn for a permit for one backup or export. `client_timeout` is the time after which the client gives up.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] if no permit is free.
-    pub(crate) fn reserve(&self) -> Result<OwnedSemaphorePermit, Error> {
-        Arc::clone(&self.exports).try_acquire_owned().map_err(|_| self.overload.reject(LimitKind::Exports))
+    /// [`Error::Overloaded`] if the queue is full, or the turn does not come in time.
+    pub(crate) async fn reserve(
+        &self,
+        client_timeout: Option<Duration>,
+    ) -> Result<OwnedSemaphorePermit, Error> {
+        let rejection = || self.overload.reject(LimitKind::Exports);
+        let _queued = self.export_queue.try_acquire().map_err(|_| rejection())?;
+        // End a little early, so that the client learns the reason.
+        let max_wait = client_timeout.map_or(DEFAULT_EXPORT_WAIT, |timeout| timeout / 10 * 9);
+        let turn = tokio::time::timeout(max_wait, Arc::clone(&self.exports).acquire_owned()).await;
+        turn.ok().and_then(Result::ok).ok_or_else(rejection)
     }
 }

@@ -8,8 +8,9 @@ use std::time::Instant;
 use tokio::sync::Semaphore;
 
 use super::archiver::{ArchiverState, NodeHandles};
+use super::etcd_export::ExportDisk;
 use super::revision_times::RevisionTimes;
-use super::{Backups, MAX_CONCURRENT_EXPORTS};
+use super::{Backups, MAX_CONCURRENT_EXPORTS, MAX_QUEUED_EXPORTS};
 use super::{archiver, revision_times};
 use crate::admission::overload::OverloadReporter;
 use crate::config::ArchiveConfig;
@@ -27,6 +28,8 @@ impl Backups {
             archiver: Arc::default(),
             catalog_cache: Arc::default(),
             exports: Arc::new(Semaphore::new(MAX_CONCURRENT_EXPORTS)),
+            export_queue: Semaphore::new(MAX_QUEUED_EXPORTS),
+            export_disk: ExportDisk::default(),
             overload,
             started: Instant::now(),
         });

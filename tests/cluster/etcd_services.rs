@@ -385,16 +385,11 @@ async fn snapshot_contains_all_keys_and_releases_its_slot() {
     // Two snapshots may run concurrently, and canceling one frees its slot.
     let first = client.snapshot(pb::SnapshotRequest {}).await.unwrap();
     let _second = client.snapshot(pb::SnapshotRequest {}).await.unwrap();
-    assert_rejected(
-        client.snapshot(pb::SnapshotRequest {}).await,
-        Code::ResourceExhausted,
-        "etcdserver: too many requests",
-    );
+    let mut third = std::pin::pin!(client.snapshot(pb::SnapshotRequest {}));
+    let early = tokio::time::timeout(std::time::Duration::from_millis(300), &mut third).await;
+    assert!(early.is_err(), "the third did not wait for its turn: {early:?}");
     drop(first);
-    eventually("a snapshot slot is free", async || {
-        client.snapshot(pb::SnapshotRequest {}).await.map(|_| ()).map_err(|status| status.to_string())
-    })
-    .await;
+    third.await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

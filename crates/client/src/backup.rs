@@ -12,6 +12,8 @@ use crate::{Client, Consistency, Error};
 
 /// Idle timeout of a backup stream. A node's disk may be busy, but not for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The path from which a backup is streamed.
+pub(crate) const BACKUP_PATH: &str = "/v1/backup";
 
 /// A backup being streamed from a node.
 #[derive(Debug)]
@@ -30,7 +32,7 @@ impl Client {
     ///
     /// The client's timeout applies to starting the stream, not to the download.
     pub async fn backup(&self, consistency: Consistency) -> Result<Backup, Error> {
-        let request = consistency.add_to(ApiRequest::read("/v1/backup")).with_scope(AuthScope::Management);
+        let request = consistency.add_to(ApiRequest::read(BACKUP_PATH)).with_scope(AuthScope::Management);
         Ok(Backup { stream: self.execute_as(&request).await? })
     }
 }
@@ -78,6 +80,7 @@ mod tests {
         }
         assert_eq!(file, b"all of it");
         assert_eq!(busy.requests()[0].target, "/v1/backup?consistency=local");
+        assert!(busy.requests()[0].header("x-kvorum-timeout-ms").is_some());
         client.backup(Consistency::Linearizable).await.unwrap();
         assert_eq!(node.requests()[1].target, "/v1/backup");
     }

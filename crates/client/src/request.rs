@@ -535,9 +535,13 @@ impl Client {
         if let Some(cluster) = self.cluster_pin.cluster().filter(|_| uses_pin) {
             builder = builder.header(CLUSTER, cluster);
         }
-        let sent = if T::TIMEOUT_COVERS_BODY {
+        // A backup waits for its turn within the timeout. Other streams start at once, and outlast it.
+        if T::TIMEOUT_COVERS_BODY || api_request.path.starts_with(crate::backup::BACKUP_PATH) {
             let timeout_ms = u64::try_from(server_timeout(limit).as_millis()).unwrap_or(u64::MAX);
-            builder.header(TIMEOUT_HEADER, timeout_ms).timeout(limit).send().await
+            builder = builder.header(TIMEOUT_HEADER, timeout_ms);
+        }
+        let sent = if T::TIMEOUT_COVERS_BODY {
+            builder.timeout(limit).send().await
         } else {
             match tokio::time::timeout(limit, builder.send()).await {
                 Ok(sent) => sent,

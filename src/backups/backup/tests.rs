@@ -156,7 +156,8 @@ fn backup_with_peer_key_requires_operator_even_without_auth() {
 fn dropped_backup_releases_checkpoint_and_permit() {
     let node = single_node();
     let begin = || {
-        let reservation = node.run(node.anonymous().backup(Consistency::Local))?;
+        let impatient = node.anonymous().with_client_deadline(Some(Duration::from_millis(50)));
+        let reservation = node.run(impatient.backup(Consistency::Local))?;
         node.run(reservation.make())
     };
     // Both stay in progress, because they have more chunks than the queue holds.
@@ -174,4 +175,23 @@ fn dropped_backup_releases_checkpoint_and_permit() {
     drop(reservation.make());
     eventually(|| checkpoint_count(&node) == 0);
     assert_eq!(node.replica.state_machine.counters().snapshots_built.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn exports_wait_their_turn_in_a_bounded_queue() {
+    use futures_util::FutureExt as _;
+
+    let node = single_node();
+    let _timers = node.runtime.enter();
+    let reserve = || Box::pin(node.replica.service.backups.reserve(None));
+    let [first, _second] = [reserve(), reserve()].map(|turn| turn.now_or_never().unwrap().unwrap());
+    let mut queue: Vec<_> = (0..crate::backups::MAX_QUEUED_EXPORTS).map(|_| reserve()).collect();
+    assert!(queue.iter_mut().all(|turn| turn.now_or_never().is_none()));
+    assert!(matches!(reserve().now_or_never(), Some(Err(Error::Overloaded { .. }))));
+
+    drop(queue.remove(0));
+    assert!(reserve().now_or_never().is_none(), "a client that has gone leaves the queue");
+    drop(first);
+    assert!(queue[1].as_mut().now_or_never().is_none());
+    assert!(matches!(queue[0].as_mut().now_or_never(), Some(Ok(_))));
 }

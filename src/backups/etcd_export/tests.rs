@@ -263,3 +263,21 @@ fn reserve_is_not_available_to_an_export() {
     assert!(available(0) > 0);
     assert_eq!(available(usage.total), 0);
 }
+
+#[tokio::test]
+async fn export_that_fits_only_alone_waits_for_the_other() {
+    use futures_util::FutureExt as _;
+
+    let disk = ExportDisk::default();
+    let is_full = std::cell::Cell::new(false);
+    let write = || async {
+        if is_full.replace(true) { Err(ExportError::Full { needed: 2, available: 1 }) } else { Ok(()) }
+    };
+    let first = disk.write_in_turn(write).await.unwrap();
+    let mut second = Box::pin(disk.write_in_turn(write));
+    assert!(second.as_mut().now_or_never().is_none());
+    is_full.set(false);
+    drop(first);
+    drop(second.await.unwrap());
+    disk.write_in_turn(write).await.expect_err("there is no other export to wait for");
+}

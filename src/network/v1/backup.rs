@@ -44,7 +44,12 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 pub(in crate::network) async fn backup(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
     let mut permit = ctx.admit().await?;
-    let slot = ctx.caller().backup(consistency).await?;
+    let mut caller = ctx.caller().clone();
+    if ctx.request.method() == Method::HEAD {
+        // It asks whether a backup could start now.
+        caller = caller.with_client_deadline(Some(std::time::Duration::ZERO));
+    }
+    let slot = caller.backup(consistency).await?;
     let mut response = HttpResponse::Ok();
     response
         .content_type(ContentType::octet_stream())

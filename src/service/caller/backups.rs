@@ -22,19 +22,19 @@ pub struct BackupPermit {
 }
 
 impl Caller {
-    /// Acquires a permit for a backup of this node's state. The backup will include all writes acknowledged
+    /// Waits for a permit for a backup of this node's state. The backup will include all writes acknowledged
     /// before this call or, with [`Consistency::Local`], whatever the node has applied.
     ///
     /// # Errors
     /// [`Error::Auth`] or [`Error::Unauthorized`] if the caller lacks permission, [`Error::Unavailable`] or
     /// [`Error::ReadTimeout`] if the node cannot catch up in time, and [`Error::Overloaded`] if no permit is
-    /// available.
+    /// available in time.
     pub async fn backup(&self, consistency: Consistency) -> Result<BackupPermit, Error> {
         if consistency == Consistency::Local {
             self.try_refresh_auth_store().await?;
         }
         self.catch_up_and_authorize(Request::Backup, consistency, self.deadline()).await?;
-        let permit = self.service.backups.reserve()?;
+        let permit = self.service.backups.reserve(self.client_timeout).await?;
         Ok(BackupPermit { caller: self.clone(), permit })
     }
 
@@ -79,19 +79,20 @@ impl Caller {
         Ok(status)
     }
 
-    /// Acquires a permit for an etcd-format snapshot of this node's state.
+    /// Waits for a permit for an etcd-format snapshot of this node's state.
     ///
     /// # Errors
     /// As for [`Self::may_export`], [`Error::Conflict`] if the node is empty or being refilled, and
-    /// [`Error::Overloaded`] if no permit is available.
+    /// [`Error::Overloaded`] if no permit is available in time.
     pub async fn etcd_export(&self) -> Result<EtcdExport, Error> {
         self.try_refresh_auth_store().await?;
         self.may_export().await?;
+        let permit = self.service.backups.reserve(self.client_timeout).await?;
         // A backup job that keeps only the newest snapshots would replace good ones with an empty one. The
         // error is not `Unavailable`, which `etcdctl snapshot save` retries forever.
         let no_data = |error: Error| Error::Conflict { code: "no_data_yet", message: error.to_string() };
         self.service.node.ensure_caught_up().map_err(no_data)?;
-        self.service.backups.etcd_export()
+        Ok(self.service.backups.etcd_export(permit))
     }
 
     /// Checks that the caller may download a snapshot of this node's state. Checked again once the snapshot
