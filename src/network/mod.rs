@@ -35,9 +35,9 @@ mod error;
 mod http;
 mod management;
 mod openapi;
-mod quarantine;
 mod routes;
 mod status;
+mod unavailable;
 mod v1;
 
 #[cfg(test)]
@@ -45,4 +45,4 @@ mod tests;
 
 pub use http::metrics::HttpMetrics;
 pub use http::server::{BindOptions, HttpOptions, HttpServer, bind, bind_with, start, start_peer};
-pub use quarantine::serve_quarantined;
+pub use unavailable::serve_quarantined;
