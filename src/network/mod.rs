@@ -45,4 +45,4 @@ mod tests;
 
 pub use http::metrics::HttpMetrics;
 pub use http::server::{BindOptions, HttpOptions, HttpServer, bind, bind_with, start, start_peer};
-pub use unavailable::serve_quarantined;
+pub use unavailable::{Unavailable, serve_unavailable};

@@ -1,9 +1,7 @@
-//! Minimal HTTP server of a quarantined node, which has a corrupt Raft log and waits until the cluster can do
-//! without its data.
+//! Minimal HTTP server of a node on which neither Raft nor the service runs.
 //!
-//! Neither Raft nor the service runs in this state. Every request is rejected with the reason, so that
-//! clients fail over and `kvorum status` can advise the operator. The node also records which peers contact
-//! it, because all the members it knew may have been replaced.
+//! Liveness probes succeed, so that a supervisor does not kill the node. Every other request is rejected with the reason, so
+//! that clients fail over and `kvorum status` can advise the operator.
 
 use std::convert::Infallible;
 use std::io;
@@ -16,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use kvorum_tls::Acceptor;
 use serde_json::json;
@@ -36,14 +34,28 @@ const DRAIN_LIMITS: (Duration, usize) = (Duration::from_millis(200), 64 << 10);
 /// Backoff after a failed `accept`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Serves `listener` on behalf of the quarantined `node` until the future is dropped.
+/// Why a node serves no requests.
+pub enum Unavailable {
+    /// Its Raft log is corrupt, and it waits until the cluster can do without its data. It records which peers contact it,
+    /// because all the members it knew may have been replaced.
+    Quarantined(Arc<QuarantinedNode>),
+    /// It is in a step of its startup that can take long.
+    Starting {
+        /// The message for clients.
+        message: String,
+        /// Whether the port has etcd's probes instead of Kvorum's.
+        is_etcd_port: bool,
+    },
+}
+
+/// Serves `listener` on behalf of `node` until the future is dropped.
 ///
 /// # Errors
 /// An [`io::Error`] if the listener cannot be used.
-pub async fn serve_quarantined(
+pub async fn serve_unavailable(
     listener: std::net::TcpListener,
     acceptor: Arc<Acceptor>,
-    node: Arc<QuarantinedNode>,
+    node: Arc<Unavailable>,
 ) -> io::Result<Infallible> {
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
@@ -61,7 +73,7 @@ pub async fn serve_quarantined(
     }
 }
 
-async fn serve_connection(stream: TcpStream, acceptor: Arc<Acceptor>, node: Arc<QuarantinedNode>) {
+async fn serve_connection(stream: TcpStream, acceptor: Arc<Acceptor>, node: Arc<Unavailable>) {
     let Some(accepted) = acceptor.accept(stream).await else { return };
     let (is_for_peers, has_cluster_secret) = (accepted.is_for_peers, accepted.knows_secret);
     let service = service_fn(|request| respond(request, is_for_peers, has_cluster_secret, &node));
@@ -74,19 +86,27 @@ async fn respond(
     request: Request<Incoming>,
     is_for_peers: bool,
     has_cluster_secret: bool,
-    node: &QuarantinedNode,
+    node: &Unavailable,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
-    let (code, message) =
-        node.reject(is_for_peers.then(|| PeerRequest::from_headers(header, has_cluster_secret)).flatten());
+    let is_health = head.uri.path() == "/health";
+    let (liveness, error) = match node {
+        Unavailable::Quarantined(node) => {
+            let peer = is_for_peers.then(|| PeerRequest::from_headers(header, has_cluster_secret)).flatten();
+            let (code, message) = node.reject(peer);
+            let error = json!({ "code": code, "message": message, "details": { "corrupt_log": true } });
+            (is_health.then_some("alive"), error)
+        }
+        Unavailable::Starting { message, is_etcd_port } => {
+            let is_liveness = if *is_etcd_port { is_etcd_liveness(&head.uri) } else { is_health };
+            (is_liveness.then_some("starting"), json!({ "code": "unavailable", "message": message }))
+        }
+    };
     let _ = timeout(DRAIN_LIMITS.0, Limited::new(body, DRAIN_LIMITS.1).collect()).await;
-    // Report liveness, so that a supervisor does not kill a node that is waiting on purpose.
-    let (status, body) = if head.uri.path() == "/health" {
-        (StatusCode::OK, json!({ "status": "alive" }))
-    } else {
-        let error = json!({ "code": code, "message": message, "details": { "corrupt_log": true } });
-        (StatusCode::SERVICE_UNAVAILABLE, json!({ "error": error }))
+    let (status, body) = match liveness {
+        Some(status) => (StatusCode::OK, json!({ "status": status })),
+        None => (StatusCode::SERVICE_UNAVAILABLE, json!({ "error": error })),
     };
     let mut response = Response::new(Full::from(body.to_string()));
     *response.status_mut() = status;
@@ -95,4 +115,13 @@ async fn respond(
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
     Ok(response)
+}
+
+/// Returns whether `uri` is a liveness probe of etcd. Before `/livez` existed, that was the serializable health check.
+fn is_etcd_liveness(uri: &Uri) -> bool {
+    match uri.path() {
+        "/livez" | "/livez/serializable_read" => true,
+        "/health" => uri.query().unwrap_or_default().split('&').any(|pair| pair == "serializable=true"),
+        _ => false,
+    }
 }

@@ -20,6 +20,7 @@ mod sd_status;
 mod servers;
 #[cfg(not(feature = "simulation"))]
 mod stall_watchdog;
+mod startup_probes;
 mod tls;
 
 use std::net::SocketAddr;
@@ -34,6 +35,8 @@ use self::listeners::Listeners;
 pub use self::replica::StartError;
 use self::replica::{Addrs, Replica, start_replica};
 use self::servers::{Backends, Servers};
+use self::startup_probes::StartupProbes;
+pub use self::startup_probes::with_liveness;
 use self::tls::NodeTls;
 pub use self::tls::tls12_cipher_suites;
 use crate::admission::connections::Connections;
@@ -78,19 +81,13 @@ pub struct Node {
 /// # Errors
 /// See [`StartError`].
 pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError> {
-    // The data directory is locked, and repaired if need be, before any port is open.
     let connections = Connections::new(fd_budget(config)?);
-    take_over_restored(config).map_err(StartError::Restored)?;
-    if config.etcd.is_some() {
-        // Validation of the etcd flags ensures that no other member starts from such a directory.
-        claim_restored(&config.data_dir, config.id)?;
-    }
-    let wal_dir = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref());
-    let data = Arc::new(DataDir::open_with_wal_dir(&config.data_dir, config.id, wal_dir)?);
+    let data = Arc::new(open_data_dir(config)?);
     tracing::debug!(data_dir = %config.data_dir.display(), "start: locked the data directory");
-    let tls = NodeTls::load(config, &data)?;
+    let tls = NodeTls::load(config, data.root())?;
+    tls.warn_if_unprotected(config.security.requires_secret());
     let runtime = build_runtime("kvorum-raft", config.raft.raft_workers)?;
-    runtime.block_on(repair::repair_if_pending(config, &data, &tls))?;
+    let is_repaired = runtime.block_on(repair::repair_if_pending(config, &data, &tls))?;
 
     // Bind before Raft starts, because the replica advertises these addresses. Nothing is served yet.
     let listeners = Listeners::bind(config)?;
@@ -104,6 +101,11 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     tracing::debug!(advertise = addrs.advertise, "start: bound the listeners");
     let runtime_guard = runtime.enter();
 
+    // A repaired state is as old as its snapshot, and no log was purged since the corruption was found.
+    let probes = is_repaired
+        .then(|| StartupProbes::start(config.id, "applying its Raft log", &listeners, &tls))
+        .transpose()?;
+
     // The replica owns the log, the state machine, Raft and the service, whose tasks run on `runtime`.
     let replica = start_replica(
         config,
@@ -115,6 +117,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     );
     let replica = runtime.block_on(replica).map_err(|error| repair::restart_if_corrupt(error, config, &data));
     let Replica { service, inbound, .. } = replica?;
+    drop(probes);
     let locked_dirs = [LockedDir::new(data.root().into())?, LockedDir::new(data.log())?];
 
     let token = operator_token()?;
@@ -191,6 +194,21 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     drop(runtime_guard);
     let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));
     Ok(Node { service, inbound, locked_dirs, servers, etcd, etcd_runtime, runtime })
+}
+
+/// Locks the data directory, after importing restored data into it if there is any.
+fn open_data_dir(config: &Config) -> Result<DataDir, StartError> {
+    let take_over = || take_over_restored(config).map_err(StartError::Restored);
+    match config.restored_cluster() {
+        Some(_) => with_liveness(config, "importing the restored data", take_over)?,
+        None => take_over()?,
+    }
+    if config.etcd.is_some() {
+        // Validation of the etcd flags ensures that no other member starts from such a directory.
+        claim_restored(&config.data_dir, config.id)?;
+    }
+    let wal_dir = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref());
+    Ok(DataDir::open_with_wal_dir(&config.data_dir, config.id, wal_dir)?)
 }
 
 impl Node {

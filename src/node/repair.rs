@@ -8,10 +8,11 @@ use futures_util::future::select_all;
 
 use super::StartError;
 use super::listeners::Listeners;
+use super::startup_probes::{StartupProbes, with_liveness};
 use super::tls::NodeTls;
 use crate::config::Config;
 use crate::error::StorageError;
-use crate::network::serve_quarantined;
+use crate::network::{Unavailable, serve_unavailable};
 use crate::openraft_network::Transport;
 use crate::openraft_network::wire::Encoding;
 use crate::service::{QuarantinedNode, restart_for_repair};
@@ -28,25 +29,34 @@ const QUORUM_LOSS_DETECTION: (Duration, Duration) = (Duration::from_secs(3), Dur
 /// Runs a pending repair of the data directory, before anything in it is opened. If only the state is
 /// corrupt, it is rebuilt from the log; failing that, the node starts without serving clients until a peer
 /// has sent it a snapshot. If the log is corrupt, everything is wiped, but only once the other members have a
-/// quorum without this node.
+/// quorum without this node. Returns whether it has repaired anything.
 pub(super) async fn repair_if_pending(
     config: &Config,
     data: &Arc<DataDir>,
     tls: &NodeTls,
-) -> Result<(), StartError> {
+) -> Result<bool, StartError> {
     let marker = RepairMarker::load(data).filter(|last| last.is_pending(data));
-    let Some(marker) = marker.filter(|_| config.storage.auto_repair) else { return Ok(()) };
+    let Some(marker) = marker.filter(|_| config.storage.auto_repair) else { return Ok(false) };
     let space = DiskSpace::open(data.root(), config.storage.disk_reserve_bytes)?;
+    let replace = |scope: Scope<'_>| {
+        with_liveness(config, "replacing its corrupt data", || {
+            marker::begin_repair(data, &space, marker.clone(), scope)
+        })?;
+        Ok(true)
+    };
     // An interrupted repair may have left nothing but the marker file.
     if !marker::is_empty(data) {
-        let corruption = match recovery_base(data, &marker) {
-            Ok(Some(base)) => return Ok(marker::begin_repair(data, &space, marker, Scope::State(&base))?),
+        let base = with_liveness(config, "verifying its log and snapshot for a repair", || {
+            recovery_base(data, &marker)
+        });
+        let corruption = match base {
+            Ok(Some(base)) => return replace(Scope::State(&base)),
             Ok(None) => {
                 tracing::warn!(
                     code = "storage_corrupt",
                     "cannot rebuild corrupt state from the local log; waiting for a peer's snapshot"
                 );
-                return Ok(());
+                return Ok(false);
             }
             Err(corruption) if corruption.is_corruption() => corruption,
             Err(error) => return Err(error.into()),
@@ -60,7 +70,7 @@ pub(super) async fn repair_if_pending(
             return Err(corruption.into());
         }
     }
-    Ok(marker::begin_repair(data, &space, marker, Scope::Everything)?)
+    replace(Scope::Everything)
 }
 
 /// Waits until the other members have a quorum without this node, rejecting requests with the reason
@@ -74,14 +84,17 @@ async fn wait_until_safe_to_wipe(
         Transport::new(tls.peer_client(config), Arc::clone(data), Encoding::Binary).with_urls_from(config);
     let quarantined =
         Arc::new(QuarantinedNode::new(Arc::clone(data), transport, config.security.requires_secret()));
-    // Close the gRPC ports, so that etcd clients fail over immediately.
-    let Listeners { http, peers, grpc } = Listeners::bind(config)?;
-    drop(grpc);
+    let Listeners { http, peers, mut grpc } = Listeners::bind(config)?;
+    // This can take days. Close the gRPC ports, so that etcd clients and load balancers fail over immediately.
+    grpc.retain(|listener| listener.only_probes);
+    let probe_ports = Listeners { http: None, peers: Vec::new(), grpc };
+    let _probes =
+        StartupProbes::start(config.id, "waiting until it can replace its corrupt log", &probe_ports, tls)?;
+    let reason = Arc::new(Unavailable::Quarantined(Arc::clone(&quarantined)));
     let http = http.map(|listener| (listener, tls.http(peers.is_empty())));
     let listeners = peers.into_iter().map(|(listener, uses_tls)| (listener, tls.peer(uses_tls))).chain(http);
-    let servers = listeners.map(|(listener, acceptor)| {
-        Box::pin(serve_quarantined(listener, acceptor, Arc::clone(&quarantined)))
-    });
+    let servers = listeners
+        .map(|(listener, acceptor)| Box::pin(serve_unavailable(listener, acceptor, Arc::clone(&reason))));
     let (detection_time, max_wait) = QUORUM_LOSS_DETECTION;
     let settle_time = (detection_time + 2 * config.raft.election_timeout_max).min(max_wait);
     let cert_reloader = tokio::spawn(tls.reload_periodically());

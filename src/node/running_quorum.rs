@@ -38,7 +38,7 @@ pub async fn running_quorum(
     data: &Arc<DataDir>,
     mut membership: CachedMembership,
 ) -> Result<Option<RunningQuorum>, StartError> {
-    let client = NodeTls::load(config, data)?.peer_client(config);
+    let client = NodeTls::load(config, data.root())?.peer_client(config);
     let transport = &Transport::new(client, Arc::clone(data), Encoding::Json).with_urls_from(config);
     let cluster = data.cluster_state().map(|it| it.cluster_id.to_string());
     // An old directory may know none of today's voters.

@@ -4,6 +4,7 @@
 //! `Connector` (`crates/tls`), so the rest of the server sees only a byte stream, the names in the client
 //! certificate, and whether TLS was used.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,9 +57,9 @@ pub(super) struct NodeTls {
 
 impl NodeTls {
     /// Loads the certificate files named in `config`, or generates self-signed ones in the data directory.
-    pub(super) fn load(config: &Config, data: &DataDir) -> Result<Self, StartError> {
+    pub(super) fn load(config: &Config, data_dir: &Path) -> Result<Self, StartError> {
         let side = |role: &'static str, side: &TlsSide| {
-            let tls = settings(config, data, role, side).map(Tls::load).transpose();
+            let tls = settings(config, data_dir, role, side).map(Tls::load).transpose();
             let tls = tls.map_err(|error| StartError::Config(error.to_string()))?;
             Ok::<_, StartError>(ListenerTls { tls, allows_plaintext: side.allows_plaintext })
         };
@@ -68,9 +69,9 @@ impl NodeTls {
             secret.map(|it| ClusterSecret::new(config.id, it, secrets.next(), security.requires_secret()));
         let dialer = config.etcd.as_ref().map(|etcd| etcd.peer.client_identity.clone()).unwrap_or_default();
         let dialer =
-            settings(config, data, "peers", &TlsSide { identity: dialer, ..security.tls.peers.clone() });
+            settings(config, data_dir, "peers", &TlsSide { identity: dialer, ..security.tls.peers.clone() });
         let dialer = dialer.map(|it| Tls::load(Settings { label: "peer_client", only_dials: true, ..it }));
-        let tls = Self {
+        Ok(Self {
             peer_dialer: dialer.transpose().map_err(|error| StartError::Config(error.to_string()))?,
             secret: secret.transpose().map_err(|error| StartError::Config(error.to_string()))?,
             clients: side("clients", &config.security.tls.clients)?,
@@ -78,13 +79,11 @@ impl NodeTls {
             handshake_failures: Arc::default(),
             client_port: None,
             peer_port: None,
-        };
-        tls.warn_if_unprotected(security.requires_secret());
-        Ok(tls)
+        })
     }
 
     /// Warns about connections that are less protected than the rest.
-    fn warn_if_unprotected(&self, has_secret: bool) {
+    pub(super) fn warn_if_unprotected(&self, has_secret: bool) {
         let is_on = self.all().next().is_some();
         for (role, side) in [("clients", &self.clients), ("peers", &self.peers)] {
             match &side.tls {
@@ -135,10 +134,19 @@ impl NodeTls {
 
     /// Returns the acceptor for a `listener` for etcd clients, or for health probes only.
     pub(super) fn grpc(&self, listener: &GrpcListener) -> Arc<Acceptor> {
+        self.etcd_acceptor(listener, &[HTTP_2, HTTP_1])
+    }
+
+    /// Like [`Self::grpc`], for a server without HTTP/2.
+    pub(super) fn etcd_probes(&self, listener: &GrpcListener) -> Arc<Acceptor> {
+        self.etcd_acceptor(listener, &[HTTP_1])
+    }
+
+    fn etcd_acceptor(&self, listener: &GrpcListener, protocols: &'static [&'static [u8]]) -> Arc<Acceptor> {
         let mut clients = if listener.uses_tls { self.clients.policy() } else { Policy::default() };
         clients.allows_plain_text |= listener.also_plaintext;
         let kind = if listener.only_probes { PortKind::Metrics } else { PortKind::Etcd };
-        self.acceptor("grpc", Some(kind), &[HTTP_2, HTTP_1], Some(clients), None)
+        self.acceptor("grpc", Some(kind), protocols, Some(clients), None)
     }
 
     fn acceptor(
@@ -221,7 +229,7 @@ impl NodeTls {
 }
 
 /// Returns the TLS settings for clients or peers, or `None` if they use plaintext.
-fn settings(config: &Config, data: &DataDir, role: &'static str, side: &TlsSide) -> Option<Settings> {
+fn settings(config: &Config, data_dir: &Path, role: &'static str, side: &TlsSide) -> Option<Settings> {
     let (certificate, key, self_signed) = match &side.identity {
         TlsIdentity::None => return None,
         TlsIdentity::Files { cert_file, key_file } => (cert_file.clone(), key_file.clone(), None),
@@ -230,10 +238,10 @@ fn settings(config: &Config, data: &DataDir, role: &'static str, side: &TlsSide)
             if config.etcd.is_some() {
                 // Scripts pass these files to `etcdctl`.
                 let kind = if role == "peers" { "peer" } else { "client" };
-                let dir = etcd_data_dir(data.root()).join("fixtures").join(kind);
+                let dir = etcd_data_dir(data_dir).join("fixtures").join(kind);
                 (dir.join("cert.pem"), dir.join("key.pem"), Some(own))
             } else {
-                let dir = data.certificates();
+                let dir = DataDir::certificates(data_dir);
                 (dir.join(format!("{role}.pem")), dir.join(format!("{role}-key.pem")), Some(own))
             }
         }

@@ -467,3 +467,46 @@ async fn recover_command_loses_nothing_with_two_corrupt_logs() {
     })
     .await;
 }
+
+/// A named pipe in the snapshot stands for files that take long to read.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_is_live_and_not_ready_during_a_long_repair() {
+    use kvorum::store::data_dir::DataDir;
+    use kvorum::store::recovery::marker::{RepairMarker, Stage};
+    use rustix::fs::{CWD, FileType, Mode, mknodat};
+
+    let mut cluster = Builder::new().bootstrap(1).await;
+    cluster.put(1, "key", "value").await.ok();
+    cluster.node(1).kill();
+    let data = DataDir::open(&cluster.node(1).data_dir(), 1).unwrap();
+    RepairMarker::new(&data, Stage::Confirmed, "a bad block", 0).save(&data).unwrap();
+    let pipe = data.snapshots().join("00000000000000000001-1-0/CURRENT");
+    std::fs::create_dir(pipe.parent().unwrap()).unwrap();
+    mknodat(CWD, &pipe, FileType::Fifo, Mode::RWXU, 0).unwrap();
+    drop(data);
+
+    let etcd_addr = crate::support::node::free_addr();
+    cluster.node(1).options_mut().grpc_addr = Some(etcd_addr.clone());
+    cluster.node(1).start_without_waiting().await;
+    eventually("the progress is logged", async || {
+        let log = cluster.nodes[&1].log();
+        if log.contains("startup is in progress") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    for (addr, path, status) in [
+        (cluster.addr(1), "/health", 200),
+        (cluster.addr(1), "/ready", 503),
+        (&etcd_addr, "/livez", 200),
+        (&etcd_addr, "/health?exclude=NOSPACE&serializable=true", 200),
+        (&etcd_addr, "/health", 503),
+        (&etcd_addr, "/readyz", 503),
+    ] {
+        let response = cluster.http.call("GET", addr, path, &[], "").await;
+        assert_eq!(response.status, status, "{addr}{path}");
+        assert!(status == 200 || response.text().contains("for a repair"), "{}", response.text());
+    }
+
+    std::fs::write(&pipe, "unreadable").unwrap();
+    assert_eq!(cluster.leader().await, 1);
+    assert_eq!(cluster.get(1, "key", "linearizable").await.as_deref(), Some("value"));
+}

@@ -241,7 +241,7 @@ impl TestNode {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let response = http.send("GET", &self.addr, "/health", &[], "").await;
-            if response.is_ok_and(|response| response.status == 200) {
+            if response.is_ok_and(|response| response.status == 200 && response.json()["status"] == "alive") {
                 return;
             }
             let exit_status = match &mut self.instance {

@@ -23,8 +23,8 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, Parser};
 use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs};
 use kvorum::exit::{exit_immediately, exit_with_signal, reset_signal};
-use kvorum::node::StartError;
 use kvorum::node::sd_notify::{self, Notification};
+use kvorum::node::{StartError, with_liveness};
 use kvorum::store::data_dir::{DataDirError, lock_out_etcd};
 use kvorum::store::exit_on_failure;
 use kvorum::{Node, start_node};
@@ -195,7 +195,7 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
         Ok(Action::Print(text)) => return print(&text),
         Err(error) => return print_error(error.code, &error.message),
     };
-    let Launch { config, outputs, notes, forces_new_cluster } = launch;
+    let Launch { mut config, outputs, notes, forces_new_cluster, restored } = launch;
     if let Err(error) =
         logging::init_with_outputs(&outputs, config.logging.log_format, &config.logging.log_filter)
     {
@@ -206,7 +206,15 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
     }
     // The `--log-outputs` files are already open, so they stay readable for log collectors.
     keep_files_private();
-    if forces_new_cluster && let Err(reason) = offline::force_new_cluster(&config) {
+    if let Some(restored) = &restored
+        && let Err(error) = etcd_flags::add_restored_data(&mut config, restored)
+    {
+        return print_error(error.code, &error.message);
+    }
+    if forces_new_cluster
+        && let Err(reason) =
+            with_liveness(&config, "forcing a new cluster", || offline::force_new_cluster(&config))
+    {
         tracing::error!(code = "force_new_cluster_failed", error = %reason, "failed to force a new cluster");
         return ExitCode::from(FAILED);
     }

@@ -85,9 +85,8 @@ pub struct Restored {
     pub cluster_id: u64,
     /// The revision of the data.
     pub revision: i64,
-    /// Digest of the keys, their history, leases, users and roles. It is independent of the tool that
-    /// restored them.
-    pub digest: u64,
+    /// The path of the database.
+    pub database: PathBuf,
 }
 
 impl Restored {
@@ -96,7 +95,7 @@ impl Restored {
         member.join("snap/db")
     }
 
-    /// Reads the `member` directory, including the whole database, without modifying it. Uses the WAL in
+    /// Reads the `member` directory, but not the keys in its database, without modifying it. Uses the WAL in
     /// `log` if that directory is given and not empty.
     ///
     /// # Errors
@@ -117,8 +116,18 @@ impl Restored {
         // Otherwise the WAL was restored for a different database.
         let own = own.filter(|_| reader.info().applied_index == members.len() as u64);
         let own = own.ok_or(NotRestored::Used)?;
-        let (revision, digest) = compute_digest(&reader).map_err(|error| unreadable(&database, error))?;
-        Ok(Self { own, members, cluster_id: metadata.cluster_id, revision, digest })
+        let revision = reader.revision().map_err(|error| unreadable(&database, error))?;
+        Ok(Self { own, members, cluster_id: metadata.cluster_id, revision, database })
+    }
+
+    /// Reads the whole database, and returns a digest of the keys, their history, leases, users and roles. It is independent
+    /// of the tool that restored them.
+    ///
+    /// # Errors
+    /// [`NotRestored::Unreadable`] if the database is missing or corrupt.
+    pub fn digest(&self) -> Result<u64, NotRestored> {
+        let read = || compute_digest(&Reader::open(File::open(&self.database)?)?);
+        read().map_err(|source| NotRestored::Unreadable { path: self.database.clone(), source })
     }
 }
 
@@ -170,8 +179,8 @@ fn next_record(log: &mut impl Read) -> Option<Record> {
     Record::decode(bytes.get(..length as usize)?).ok()
 }
 
-/// Returns the database's revision and the digest of its data. Uses a few dozen bytes of memory per key.
-fn compute_digest(reader: &Reader) -> Result<(i64, u64), ReadError> {
+/// Returns the digest of the database's data. Uses a few dozen bytes of memory per key.
+fn compute_digest(reader: &Reader) -> Result<u64, ReadError> {
     // Items are hashed separately and summed, so that their order does not matter.
     let hash = |kind: &str, bytes: &[u8]| {
         let mut digest = Context::new(&SHA256);
@@ -204,7 +213,7 @@ fn compute_digest(reader: &Reader) -> Result<(i64, u64), ReadError> {
     }
     auth.users.iter().for_each(|user| add(hash("user", &user.encode_to_vec())));
     auth.roles.iter().for_each(|role| add(hash("role", &role.encode_to_vec())));
-    Ok((revision, sum))
+    Ok(sum)
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ use std::fmt;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use kvorum_etcd_snapshot as etcd;
 use twox_hash::XxHash3_64;
@@ -42,6 +43,8 @@ use crate::store::apply::{granted, save_auth_store};
 /// Engine memory sizes: enough for one pass over a state, with a node or two running on the same machine.
 pub const ENGINE_OPTIONS: EngineOptions = EngineOptions::new(64 << 20, 64 << 20);
 
+/// Interval between log messages about the progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Size of one write batch of leases, in bytes.
 const LEASES_BATCH_BYTES: usize = 1 << 20;
 
@@ -315,10 +318,15 @@ impl<'a> Snapshot<'a> {
         let mut loader = HistoryLoader::begin(store, oldest)?;
         // By key hash, not counters: a later change to a key can undo the reason for counting it.
         let (mut too_large, mut expired) = (HashSet::new(), HashMap::new());
+        let mut last_logged = Instant::now();
         for event in self.reader.keys() {
             let (at, event) = event.map_err(|error| self.unreadable(error))?;
             if at.main > summary.revision {
                 break;
+            }
+            if last_logged.elapsed() >= PROGRESS_INTERVAL {
+                tracing::info!(revision = at.main, last_revision = summary.revision, "import is in progress");
+                last_logged = Instant::now();
             }
             let sub = u32::try_from(at.sub).ok().filter(|_| is_valid_change(at.main, &event));
             let sub = sub.ok_or_else(|| self.invalid_change(at.main))?;

@@ -367,9 +367,9 @@ impl DataDir {
         writeln!(file, "{token}").map_err(failed)
     }
 
-    /// Returns the directory of the node's self-signed certificates.
-    pub fn certificates(&self) -> PathBuf {
-        self.root.join("tls")
+    /// Returns the directory of the node's self-signed certificates, given its data directory.
+    pub fn certificates(root: &Path) -> PathBuf {
+        root.join("tls")
     }
 
     /// Returns the directory of the Raft log.

@@ -32,7 +32,7 @@ use std::path::Path;
 pub(crate) use self::error::FlagError;
 use self::flags::{FLAGS, Flag, FlagSupport, Kind};
 pub(crate) use self::gateway::GatewayOptions;
-pub(crate) use self::settings::Launch;
+pub(crate) use self::settings::{Launch, add_restored_data};
 use kvorum::config::{ETCD_VERSION, ServeArgs};
 
 /// A variable that many container images set for their own use, and that would otherwise map to `--version`.

@@ -11,6 +11,7 @@ use kvorum::config::{
     ClientListener, Config, ConfigError, EtcdClientSettings, EtcdNode, EtcdPeerSettings, InitialCluster,
     InitialMember, ListenAddr, LogFormat, Options, PeerListener, ServeArgs, etcd_data_dir,
 };
+use kvorum::node::with_liveness;
 use kvorum_etcd_snapshot::Restored;
 use sha2::{Digest as _, Sha256};
 
@@ -50,6 +51,28 @@ pub(crate) struct Launch {
     pub notes: Vec<String>,
     /// Whether the node leaves its cluster and forms a new single-member cluster from its data.
     pub forces_new_cluster: bool,
+    /// The restore by etcd's tools from which it starts. It must be passed to [`add_restored_data`].
+    pub restored: Option<Restored>,
+}
+
+/// Makes the initial cluster in `config` depend on the `restored` data, so that only members with the same data form it.
+///
+/// This reads the whole database. It is therefore a step of its own, which runs once probes can be served.
+///
+/// # Errors
+/// [`FlagError`] if the database is corrupt.
+pub(crate) fn add_restored_data(config: &mut Config, restored: &Restored) -> Result<(), FlagError> {
+    let digest = with_liveness(config, "reading the restored data", || restored.digest()).map_err(|why| {
+        FlagError::failure(format!(
+            "{why}. Nothing was changed. Restore the snapshot again, into a new directory"
+        ))
+    })?;
+    let data = format!("revision {} with digest {digest:016x}", restored.revision);
+    if let Some(cluster) = config.etcd.as_mut().and_then(|etcd| etcd.initial_cluster.as_mut()) {
+        cluster.key = cluster_key(&cluster.members, &format!("{:x} {data}", restored.cluster_id));
+        cluster.restored = Some(data);
+    }
+    Ok(())
 }
 
 /// A node's listen and advertise URLs.
@@ -197,7 +220,7 @@ pub(super) fn launch(
             skips_san_check: values.boolean("peer-skip-client-san-verification") == Some(true),
         },
     });
-    Ok(Launch { config, outputs: outputs(&values)?, notes, forces_new_cluster })
+    Ok(Launch { config, outputs: outputs(&values)?, notes, forces_new_cluster, restored: dir.restored })
 }
 
 fn client_settings(values: &Values<'_>) -> EtcdClientSettings {
@@ -316,7 +339,7 @@ fn cluster_from_restored_dir(
     advertised: &[Url],
     notes: &mut Vec<String>,
 ) -> Result<(Vec<Url>, Option<InitialCluster>), FlagError> {
-    let Restored { own, members: listed, cluster_id, revision, digest } = restored;
+    let Restored { own, members: listed, .. } = restored;
     let mut own_urls = parse_urls(&own.peer_urls.join(","))?;
     let mut members = BTreeMap::new();
     if listed.len() > 1 && values.boolean("force-new-cluster") != Some(true) {
@@ -338,9 +361,7 @@ fn cluster_from_restored_dir(
             Vec::from_iter(list).join(",")
         ));
     }
-    let data = format!("revision {revision} with digest {digest:016x}");
-    let initial_cluster = build_initial_cluster(&members, Some(&format!("{cluster_id:x} {data}")))?;
-    Ok((own_urls, Some(InitialCluster { restored: Some(data), ..initial_cluster })))
+    Ok((own_urls, Some(build_initial_cluster(&members, None)?)))
 }
 
 /// Returns the error for a restored data directory on any member other than `first`. Each such member would
@@ -481,14 +502,20 @@ fn build_initial_cluster(
         (member_id(&url_strings(urls)), InitialMember { name: name.clone(), addr: advertise_addr(urls) })
     };
     let members: BTreeMap<_, _> = members.iter().map(initial_member).collect();
+    let key = cluster_key(&members, token.unwrap_or("etcd-cluster"));
+    Ok(InitialCluster { members, key, restored: None })
+}
+
+/// Returns the [key](InitialCluster::key) of a cluster.
+fn cluster_key(members: &BTreeMap<NodeId, InitialMember>, token: &str) -> String {
     let mut digest = Sha256::new();
-    digest.update(token.unwrap_or("etcd-cluster").as_bytes());
+    digest.update(token.as_bytes());
     for id in members.keys() {
         digest.update(id.to_be_bytes());
     }
     let digest: [u8; 32] = digest.finalize().into();
     let key = digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
-    Ok(InitialCluster { members, key: format!("{key:016x}"), restored: None })
+    format!("{key:016x}")
 }
 
 fn add_logging(values: &Values<'_>, own: &ServeArgs, options: &mut Options) -> Result<(), FlagError> {

@@ -74,7 +74,7 @@ fn slow_request_thresholds_accept_either_flag_name_but_not_both() {
 
 #[test]
 fn defaults_start_single_member_on_etcd_ports() {
-    let Launch { config, outputs, notes, forces_new_cluster } = launch(&[]);
+    let Launch { config, outputs, notes, forces_new_cluster, .. } = launch(&[]);
     assert_eq!(config.data_dir.to_str(), Some("default.etcd/member/kvorum"));
     assert_eq!(config.network.peer_addr.as_deref(), Some("127.0.0.1:2380"));
     assert_eq!(config.network.advertise_addr, "localhost:2380");
