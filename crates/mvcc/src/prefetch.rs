@@ -42,19 +42,26 @@ pub(super) struct Prefetcher {
 }
 
 impl Prefetcher {
+    /// Every write waits for the writer, so it should need only one round of reads for a batch. Its window limits the memory
+    /// of its threads.
     pub(super) fn for_writer(options: &EngineOptions) -> Self {
+        let threads = 2 * options.prefetch_threads;
         Self {
-            permits: Arc::new(Semaphore::new(options.prefetch_threads)),
-            max_threads: options.prefetch_threads,
-            window_bytes: (options.block_cache_bytes / 4).min(MAX_WINDOW_BYTES),
+            permits: Arc::new(Semaphore::new(threads)),
+            max_threads: threads,
+            window_bytes: (options.block_cache_bytes / 2).min(MAX_WINDOW_BYTES),
             last_wait: Mutex::new(None),
         }
     }
 
     /// Scans run concurrently, so each gets only a part of the threads and of the cache.
     pub(super) fn for_scans(options: &EngineOptions) -> Self {
-        let whole = Self::for_writer(options);
-        Self { max_threads: whole.max_threads / 2, window_bytes: whole.window_bytes / 4, ..whole }
+        Self {
+            permits: Arc::new(Semaphore::new(options.prefetch_threads)),
+            max_threads: options.prefetch_threads / 2,
+            window_bytes: (options.block_cache_bytes / 16).min(MAX_WINDOW_BYTES / 4),
+            last_wait: Mutex::new(None),
+        }
     }
 
     /// Runs `lookup`, and also `prefetch` if the lookup needs the disk.

@@ -52,7 +52,7 @@ pub struct EngineOptions {
     /// Whether compaction is enabled, as it normally should be. Compaction reads every file, and the first
     /// corrupt one would stop all writes.
     pub auto_compaction: bool,
-    /// Number of Tokio's blocking threads that may prefetch for the writer. Scans share as many more. Zero, the default,
+    /// Number of Tokio's blocking threads that may prefetch for scans. The writer has twice as many. Zero, the default,
     /// disables prefetching.
     pub prefetch_threads: usize,
 }

@@ -76,7 +76,7 @@ async fn writer_prefetches_one_window_of_records_at_a_time() {
             waits.push(index);
         }
     }
-    assert_eq!(waits, [0, 23, 46, 69, 92]);
+    assert_eq!(waits, [0, 47, 94]);
     assert!(store.last_writer_wait().is_some());
 }
 
