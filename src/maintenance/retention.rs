@@ -70,7 +70,7 @@ pub(super) struct LogExtent {
     pub(super) state_bytes: u64,
     /// Free bytes on the log's disk.
     pub(super) free_bytes: u64,
-    /// The [surplus](DiskSpace::surplus_bytes) among them.
+    /// The [surplus](DiskSpace::surplus_bytes) among them; zero if a snapshot from a peer needs the space.
     pub(super) surplus_bytes: u64,
     /// Whether either disk is low on space.
     pub(super) is_low_on_disk: bool,

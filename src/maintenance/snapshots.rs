@@ -46,6 +46,11 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
         maintenance.node.log.drop_purged_files(&mut dropped).await;
         maintenance.expire_partial_snapshot();
         if maintenance.needs_log_for_repair() {
+            // Unless the log is complete, a repair starts from the snapshot and needs nothing before it.
+            let extent = maintenance.log_extent(0);
+            if extent.surplus_bytes == 0 && maintenance.node.log.purged().is_some() {
+                maintenance.purge_log(&maintenance.retention, &extent, &mut last_purge_request).await;
+            }
             continue;
         }
         if measured_at.elapsed() >= STALE_SCAN_INTERVAL || maintenance.node.space.level() < Level::Ample {
@@ -88,13 +93,14 @@ impl Maintenance {
         let state_machine = &self.node.state_machine;
         let snapshot = state_machine.snapshots().index();
         let applied = state_machine.applied_index().load(std::sync::atomic::Ordering::Acquire);
+        let needs_space = state_machine.snapshots().take_space_request();
         LogExtent {
             entries: applied.saturating_sub(snapshot),
             log_bytes: self.node.log.bytes_after(snapshot),
             stale_bytes,
             state_bytes: state_machine.mvcc().disk_bytes(),
             free_bytes: self.node.space.log_disk().usage().free,
-            surplus_bytes: self.node.space.log_disk().surplus_bytes(),
+            surplus_bytes: if needs_space { 0 } else { self.node.space.log_disk().surplus_bytes() },
             is_low_on_disk: self.node.space.fullest().level() <= Level::Low,
         }
     }
@@ -108,6 +114,8 @@ impl Maintenance {
             let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |log_id| log_id.index);
             (index(metrics.snapshot), index(metrics.purged), metrics.state == ServerState::Leader)
         };
+        // Raft's snapshot is only a placeholder while the state is unreadable.
+        let snapshot = snapshot.min(self.node.state_machine.snapshots().index());
         let log = &self.node.log;
         let by_entries = snapshot.saturating_sub(retention.keep_entries);
         let by_fixed_limits = log.purge_index_keeping(snapshot, retention.keep_bytes).max(by_entries);

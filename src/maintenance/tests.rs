@@ -44,11 +44,17 @@ fn maintenance_loop_deletes_purged_log_files() {
     });
 }
 
-#[test]
-fn tenth_of_the_state_is_kept_as_log_until_a_snapshot_is_requested() {
+/// Returns the number of log entries before the snapshot.
+fn kept_entries(node: &Node) -> u64 {
+    node.replica.state_machine.snapshots().index() - node.replica.log.purged().unwrap().index
+}
+
+/// Returns a node whose state has 45 entries of 1 MiB, and checks that it keeps about a tenth of them.
+fn node_with_proportional_log() -> Node {
     let node = Node::start_single_voter(NOWHERE, |config| {
         config.raft.raft_log_entries_to_keep = 0;
         config.storage.disk_reserve_bytes = 0;
+        config.storage.auto_repair = false;
     });
     let mut incompressible = vec![0; 1 << 20];
     for number in 0..45 {
@@ -59,10 +65,21 @@ fn tenth_of_the_state_is_kept_as_log_until_a_snapshot_is_requested() {
     state_machine.flush().unwrap();
     node.run(node.replica.raft.trigger().snapshot()).unwrap();
     eventually(|| log.purged().is_some());
-    let kept_entries = || state_machine.snapshots().index() - log.purged().unwrap().index;
-    assert!(kept_entries() >= 3, "{}", kept_entries());
-    assert!(kept_entries() <= 8, "{}", kept_entries());
+    assert!((3..=8).contains(&kept_entries(&node)), "{}", kept_entries(&node));
+    node
+}
 
+#[test]
+fn tenth_of_the_state_is_kept_as_log_until_a_snapshot_is_requested() {
+    let node = node_with_proportional_log();
     node.run(node.replica.service.maintenance.build_snapshot()).unwrap();
-    eventually(|| kept_entries() == 0);
+    eventually(|| kept_entries(&node) == 0);
+}
+
+#[test]
+fn proportional_log_makes_room_for_a_snapshot_even_on_a_corrupt_node() {
+    let node = node_with_proportional_log();
+    node.replica.service.node.health.record_corruption("block checksum mismatch");
+    node.replica.state_machine.snapshots().request_space();
+    eventually(|| kept_entries(&node) == 0);
 }

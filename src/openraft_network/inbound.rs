@@ -657,6 +657,9 @@ impl Inbound {
             let _ = proceed_tx.send(());
         }
         let received = receiving.await.map_err(stopped)?;
+        if matches!(received, Err(ReceiveError::NoSpace { .. })) {
+            self.inner.state_machine.snapshots().request_space();
+        }
         let Received { vote, meta, dir, fsync_time } = received.map_err(|error| {
             let ReceiveError::Corrupt(reason) = error else { return PeerRejection::Snapshot(error) };
             let rejection = PeerRejection::CorruptSnapshot { node: sender.node.unwrap_or_default(), reason };

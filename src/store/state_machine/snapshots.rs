@@ -38,6 +38,8 @@ pub struct Snapshots {
     is_overdue: AtomicBool,
     /// Whether to build it even if the current one is up to date.
     is_stale: AtomicBool,
+    /// Whether a snapshot from a peer has been rejected for lack of space.
+    needs_space: AtomicBool,
 }
 
 impl Snapshots {
@@ -56,6 +58,7 @@ impl Snapshots {
             sequence,
             is_overdue: false.into(),
             is_stale: false.into(),
+            needs_space: false.into(),
         })
     }
 
@@ -90,6 +93,16 @@ impl Snapshots {
     pub fn request(&self, is_overdue: bool, is_stale: bool) {
         self.is_overdue.store(is_overdue, Ordering::Relaxed);
         self.is_stale.store(is_stale, Ordering::Relaxed);
+    }
+
+    /// Asks for the log to be purged as on a full disk, because a snapshot from a peer does not fit.
+    pub fn request_space(&self) {
+        self.needs_space.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns and clears that request.
+    pub fn take_space_request(&self) -> bool {
+        self.needs_space.swap(false, Ordering::Relaxed)
     }
 
     /// Returns and clears the overdue flag.
