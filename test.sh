@@ -27,6 +27,7 @@
 #     torture     five minutes of fault injection (two fixed seeds, one random), and two minutes of bit flips
 #     random      the unit tests and the simulation, with random seeds; and the tests of timing
 #     limits      the most expensive log entry of each command, in 256 MiB of memory and on a nearly full disk
+#     size [GB]   the benchmark of a store 15 times its memory, by default of 1 GB; needs a memory cgroup
 #     etcd        the whole etcd suite, with etcd's clients; further arguments go to tests/etcd/run.sh
 #     monitoring  Prometheus scrapes a cluster and evaluates the alerts and the dashboard
 #     archive     continuous backup to an S3 server, and restores from it
@@ -431,6 +432,11 @@ limits() {
     SHOW_WARNINGS=1 long_step 'limits' with_parts tests/worst_cases.py "$BINARY"
 }
 
+size() {
+    local gigabytes=${ARGUMENTS[0]-1}
+    VERBOSE=1 long_step 'size' with_parts benches/size.py "$BINARY" "$gigabytes"
+}
+
 etcd() {
     etcd_suite --seed "$RANDOM_SEED" "${ARGUMENTS[@]}"
 }
@@ -509,7 +515,7 @@ more() {
     lane server_and_torture library_tests binary_tests test_tools && await_lanes
     ! has_failed || return 0
     lane lower_priority fuzz
-    lane torture console openapi examples limits docker systemd
+    lane torture console openapi examples limits size docker systemd
     lane etcd monitoring archive kubernetes helm packages kubelet random
 }
 
@@ -564,7 +570,7 @@ case $PART in
     tools) builds=(test_tools) ;;
     simulate) builds=(simulator) ;;
     random) builds=(server library_tests binary_tests test_tools simulator) ;;
-    cluster | limits | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
+    cluster | limits | size | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
     docker | systemd | kubelet) builds=(server) ;;
     binary | core | nodes) builds=(server binary_tests) ;;
     compare | etcd | examples) builds=(server test_tools) ;;
@@ -572,7 +578,7 @@ case $PART in
     -h | --help | help) usage && exit ;;
     *) die "unknown part $PART; ./test.sh --help lists the parts" ;;
 esac
-[[ $PART == of || $PART == etcd ]] || ((${#ARGUMENTS[@]} == 0)) || die "$PART takes no arguments; see ./test.sh --help"
+[[ $PART =~ ^(of|etcd|size)$ ]] || ((${#ARGUMENTS[@]} == 0)) || die "$PART takes no arguments; see ./test.sh --help"
 
 install_system_packages "${PACKAGES[@]}"
 require_cargo
