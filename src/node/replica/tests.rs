@@ -345,3 +345,16 @@ async fn log_whose_vote_is_older_than_its_last_entry_is_corrupt() {
         assert_eq!(matches!(checked, Err(super::StorageError::CorruptLog { .. })), is_corrupt, "{checked:?}");
     }
 }
+
+#[test]
+fn prefetch_for_a_batch_includes_the_small_entries_that_follow_it() {
+    let node = Node::start_single_voter(NOWHERE, |_| {});
+    let blank = crate::Entry {
+        log_id: node.replica.log.end().unwrap(),
+        payload: crate::store::log::codec::Payload::Blank,
+    };
+    for (key, bytes) in [("a", 1), ("b", 1), ("large", 100_000)] {
+        node.run(node.anonymous().write(Command::put(key, vec![0; bytes]))).unwrap();
+    }
+    assert_eq!(node.replica.state_machine.expected_keys(&[blank]), ["a", "b"]);
+}

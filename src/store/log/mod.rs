@@ -439,6 +439,12 @@ impl LogReader {
         .boxed()
     }
 
+    /// Returns the entries from `start` on if they are in memory, limited to `max_bytes` except for the first. They may be
+    /// neither durable nor committed.
+    pub(super) fn peek(&self, start: u64, max_bytes: usize) -> Vec<Entry> {
+        self.shared.peek(start, max_bytes)
+    }
+
     /// Replaces consecutive `entries` from [`Self::entries_stream`] with the whole ones, as they are consumed.
     /// Each keeps the value that it is paired with. Yields an error for one that the log no longer has.
     pub(super) fn load_proposals<T: Send + 'static>(

@@ -172,6 +172,16 @@ impl Shared {
         }
     }
 
+    /// See [`LogReader::peek`](super::LogReader::peek).
+    pub(super) fn peek(&self, start: u64, max_bytes: usize) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        let tail = self.tail.lock();
+        if start >= tail.cache.first() {
+            tail.cache.copy(start, u64::MAX, COPY_CHUNK, max_bytes, &mut entries);
+        }
+        entries
+    }
+
     /// Makes one attempt at [`Self::read`]. Returns `None` if entries were removed meanwhile.
     async fn try_read(
         self: &Arc<Self>,

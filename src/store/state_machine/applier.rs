@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder};
@@ -25,7 +26,7 @@ use crate::store::apply::MAX_RESPONSE_BYTES;
 use crate::store::entry_batch::{EntryBatch, compacts, decode_commands, point_keys};
 use crate::store::slow_warning::SlowWarning;
 use crate::tasks::run_blocking;
-use crate::{LogId, TypeConfig};
+use crate::{Entry, LogId, TypeConfig};
 
 /// Maximum entries per write batch: large enough to amortize the commit, and small enough not to delay the
 /// first writer's response for long.
@@ -40,6 +41,8 @@ const LARGE_BATCH_BYTES: usize = 512 << 10;
 /// For this long after a batch has waited for a disk read, every batch runs under `block_in_place`, so that Raft does
 /// not wait with it.
 const DISK_BOUND_PERIOD: Duration = Duration::from_secs(1);
+/// Size of the entries after a batch whose keys are prefetched with its own.
+const LOOKAHEAD_BYTES: usize = 64 << 10;
 
 /// A batch slower than this delays all writes, and is logged.
 const SLOW_APPLY: Duration = Duration::from_secs(1);
@@ -182,13 +185,25 @@ impl StateMachineStore {
         Ok(())
     }
 
+    /// Returns the keys to prefetch if applying `entries` needs the disk.
+    ///
+    /// Raft passes on each commit by itself, however many are waiting. Without the keys of the following entries, each of
+    /// those small batches would wait for the disk in turn.
+    pub(crate) fn expected_keys(&self, entries: &[Entry]) -> Vec<Bytes> {
+        let mut keys = point_keys(entries);
+        if let (Some(log), Some(last)) = (self.shared.applier.log.get(), entries.last()) {
+            keys.extend(point_keys(&log.peek(last.log_id.index + 1, LOOKAHEAD_BYTES)));
+        }
+        keys
+    }
+
     /// Applies the entries as one write batch, and then responds.
     fn commit_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> Result<(), StorageError> {
         let generation = self.shared.state.generation.load();
         let store = generation.mvcc();
         let has_watchers = self.shared.recent.is_enabled();
         let (entries, responders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let keys = LazyLock::new(|| point_keys(&entries));
+        let keys = LazyLock::new(|| self.expected_keys(&entries));
         let mut pending = PendingApply::new(
             store,
             self.shared.progress.applied.lock().clone(),
