@@ -188,7 +188,7 @@ fn verify_and_count(
     replayed: &Replayed,
     should_continue: &dyn Fn() -> bool,
 ) -> Result<u64, String> {
-    let store = Store::open_read_only(dir, &OPTIONS).map_err(text)?;
+    let store = Store::open_read_only(dir, &OPTIONS.for_full_scan()).map_err(text)?;
     let auth_store = load_auth_store(&store).map_err(text)?;
     let (revision, hash) = with_auth_hash(store.state_hash(), auth_store.hash());
     let Replayed { revision: expected, state_hash, .. } = replayed;

@@ -234,7 +234,15 @@ impl Source {
             }
         };
         self.check(&store, &origin)?;
-        let verified = verify.then(|| verify_state_offline(&store, dir)).transpose()?;
+        let verified = if verify {
+            store.close()?;
+            let changes =
+                verify_state_offline(&Store::open_read_only(dir, &ENGINE_OPTIONS.for_full_scan())?, dir)?;
+            store = Store::open(dir, &ENGINE_OPTIONS)?;
+            Some(changes)
+        } else {
+            None
+        };
         let mut keys_omitted = None;
         if let Some(revision) = wanted.filter(|revision| store.revision() > *revision) {
             keys_omitted = Some(store.keys_changed_since(revision)?);

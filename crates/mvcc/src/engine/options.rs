@@ -55,12 +55,27 @@ pub struct EngineOptions {
     /// Number of Tokio's blocking threads that may prefetch for scans. The writer has twice as many. Zero, the default,
     /// disables prefetching.
     pub prefetch_threads: usize,
+    /// Whether the kernel may read ahead in the files. RocksDB turns that off, so each large value takes a disk read of its
+    /// own, even if all are read in order.
+    pub reads_ahead: bool,
 }
 
 impl EngineOptions {
     /// Returns the options for an intact database.
     pub const fn new(block_cache_bytes: usize, write_buffer_bytes: usize) -> Self {
-        Self { block_cache_bytes, write_buffer_bytes, auto_compaction: true, prefetch_threads: 0 }
+        Self {
+            block_cache_bytes,
+            write_buffer_bytes,
+            auto_compaction: true,
+            prefetch_threads: 0,
+            reads_ahead: false,
+        }
+    }
+
+    /// Returns these options for a database that is read once, from start to end.
+    #[must_use]
+    pub const fn for_full_scan(self) -> Self {
+        Self { reads_ahead: true, ..self }
     }
 }
 
@@ -131,6 +146,7 @@ impl Tuning {
         let shards = (options.block_cache_bytes / MIN_SHARD_BYTES).clamp(1, MAX_SHARDS);
         lru.set_num_shard_bits(shards.ilog2().cast_signed());
         let mut base = options_with_checksums();
+        base.set_advise_random_on_open(!options.reads_ahead);
         base.enable_statistics();
         base.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
         Self {

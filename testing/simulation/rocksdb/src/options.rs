@@ -65,6 +65,7 @@ noop_options! {
         set_max_total_wal_size(u64);
         set_max_manifest_file_size(usize);
         set_manifest_preallocation_size(usize);
+        set_advise_random_on_open(bool);
         set_allow_concurrent_memtable_write(bool);
         set_stats_dump_period_sec(u32);
         set_stats_persist_period_sec(u32);
