@@ -116,6 +116,7 @@ const CRATES: [(&str, &[&str]); 10] = [
             "src/network/",
             "src/etcd_api/",
             "src/openraft_network/http_client.rs",
+            "src/openraft_network/http_client/",
         ],
     ),
     (

@@ -3,15 +3,20 @@
 //! It manages connections and knows nothing about the messages. It is the only layer that the simulation
 //! replaces with its own connections.
 
+#[cfg(not(feature = "simulation"))]
+mod dial;
+#[cfg(not(feature = "simulation"))]
+mod pool;
+
 use hyper::{Request, Response};
 use kvorum_tls::WrongPort;
 
 use super::transport::{PeerBody, Purpose};
 
 #[cfg(not(feature = "simulation"))]
-pub use real::PeerResponseBody;
+pub use dial::DialOptions;
 #[cfg(not(feature = "simulation"))]
-pub use real::{DialOptions, PeerHttpClient};
+pub use real::{PeerHttpClient, PeerResponseBody};
 
 /// Why a request got no response.
 #[derive(Debug, Default)]
@@ -47,57 +52,24 @@ pub const WRONG_PORT: &str = WrongPort::CODE;
 
 #[cfg(not(feature = "simulation"))]
 mod real {
-    use std::future::Future;
     use std::io;
-    use std::net::IpAddr;
-    use std::pin::Pin;
     use std::sync::Arc;
-    use std::task::{Context, Poll};
-    use std::time::Duration;
 
-    use futures_util::TryFutureExt as _;
-    use hyper::Uri;
-    use hyper::rt::{Executor, Read, ReadBufCursor, Write};
-    use hyper_util::client::legacy::Client;
-    use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
-    use hyper_util::rt::{TokioIo, TokioTimer};
-    use kvorum_tls::{ConnectError, Connector, PortInfo, PortKind, Stream, certificate_rejection};
+    use kvorum_tls::{ConnectError, PortInfo, PortKind, certificate_rejection};
     use parking_lot::Mutex;
-    use tokio::net::TcpStream;
     use tokio::runtime::{self, Handle};
-    use tokio::task::JoinSet;
     use tokio::time::error::Elapsed;
-    use tower_service::Service;
 
-    use super::{Authentication, PeerBody, Purpose, Request, Response, SendError};
-
-    /// Timeout for establishing a connection.
-    const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-    /// Shorter than the server's keep-alive, so that the client closes an idle connection first.
-    const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+    use super::dial::{CONNECT_TIMEOUT, DialOptions, Dialer};
+    use super::pool::{Pool, PoolError};
+    use super::{PeerBody, Purpose, Request, Response, SendError};
 
     /// Maximum number of runtimes with a pool of their own. Peers accept a limited number of connections, so
     /// further runtimes share the heartbeat pool.
     const MAX_RUNTIME_POOLS: usize = 6;
 
-    /// Why an `https://` URL cannot be dialed.
-    const NO_TLS: &str = "its peer URL is https://, but this node has no peer certificate; set --peer-cert-file or --peer-auto-tls";
-
     /// A response body.
     pub type PeerResponseBody = hyper::body::Incoming;
-
-    type Pool = Client<Dialer, PeerBody>;
-
-    /// How connections to peers are opened.
-    #[derive(Debug, Clone, Default)]
-    pub struct DialOptions {
-        /// Connects to `http://` URLs.
-        pub http: Connector,
-        /// Connects to `https://` URLs; `None` if this node cannot use TLS.
-        pub https: Option<Connector>,
-        /// The source address, if the kernel is not to select it.
-        pub local_addr: Option<IpAddr>,
-    }
 
     /// HTTP client with one connection pool per purpose.
     #[derive(Debug)]
@@ -106,7 +78,7 @@ mod real {
         heartbeat: Pool,
         /// Pools for leadership confirmations, one on each requesting runtime.
         runtime_pools: Mutex<Vec<(runtime::Id, Arc<Pool>)>>,
-        options: DialOptions,
+        dialer: Arc<Dialer>,
         snapshot: Pool,
         forward: Pool,
     }
@@ -125,14 +97,14 @@ mod real {
         /// # Panics
         /// If called outside a Tokio runtime.
         pub fn new(options: &DialOptions) -> Self {
-            let client = || new_client(options.clone());
+            let dialer = Arc::new(Dialer::new(options.clone()));
             Self {
-                append: client(),
-                heartbeat: client(),
+                append: Pool::for_raft(Arc::clone(&dialer)),
+                heartbeat: Pool::for_raft(Arc::clone(&dialer)),
                 runtime_pools: Mutex::default(),
-                options: options.clone(),
-                snapshot: client(),
-                forward: client(),
+                snapshot: Pool::for_raft(Arc::clone(&dialer)),
+                forward: Pool::new(Arc::clone(&dialer)),
+                dialer,
             }
         }
 
@@ -140,7 +112,7 @@ mod real {
         fn current_runtime_pool(&self) -> Option<Arc<Pool>> {
             let (current, mut pools) = (Handle::current().id(), self.runtime_pools.lock());
             if pools.len() < MAX_RUNTIME_POOLS && pools.iter().all(|(runtime, _)| *runtime != current) {
-                pools.push((current, Arc::new(new_client(self.options.clone()))));
+                pools.push((current, Arc::new(Pool::new(Arc::clone(&self.dialer)))));
             }
             pools.iter().find(|(runtime, _)| *runtime == current).map(|(_, pool)| Arc::clone(pool))
         }
@@ -153,14 +125,14 @@ mod real {
         ) -> Result<Response<PeerResponseBody>, SendError> {
             let runtime_pool =
                 if purpose == Purpose::Confirmation { self.current_runtime_pool() } else { None };
-            let client = match purpose {
+            let pool = match purpose {
                 Purpose::Append => &self.append,
                 Purpose::Heartbeat => &self.heartbeat,
                 Purpose::Confirmation => runtime_pool.as_deref().unwrap_or(&self.heartbeat),
                 Purpose::Snapshot => &self.snapshot,
                 Purpose::Forward => &self.forward,
             };
-            let to_send_error = |error: hyper_util::client::legacy::Error| {
+            let to_send_error = |error: PoolError| {
                 if let Some(rejection) = certificate_rejection(&error) {
                     return SendError {
                         not_delivered: true,
@@ -183,7 +155,7 @@ mod real {
                     cause.to_string()
                 };
                 SendError {
-                    not_delivered: error.is_connect(),
+                    not_delivered: matches!(error, PoolError::Connect(_)),
                     lacks_secret,
                     is_wrong_port,
                     connection_refused,
@@ -191,7 +163,7 @@ mod real {
                     reason,
                 }
             };
-            let response = client.request(request).await.map_err(to_send_error)?;
+            let response = pool.send(request).await.map_err(to_send_error)?;
             let port =
                 response.headers().get(PortInfo::HEADER).and_then(|info| PortInfo::parse(info.as_bytes()));
             match port.and_then(|port| port.mismatch(PortKind::Peer)) {
@@ -203,119 +175,6 @@ mod real {
                 }),
                 None => Ok(response),
             }
-        }
-    }
-
-    fn new_client(options: DialOptions) -> Pool {
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_local_address(options.local_addr);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_keepalive(Some(Duration::from_secs(10)));
-        let runtime = PoolRuntime(Handle::current());
-        Client::builder(runtime.clone())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_timer(TokioTimer::new())
-            .build(Dialer { tcp, options, runtime })
-    }
-
-    /// The runtime that drives a pool's connections. Otherwise a connection opened on a client's thread would
-    /// be pooled, and every Raft message on it would have to wake that thread and wait for it.
-    #[derive(Debug, Clone)]
-    struct PoolRuntime(Handle);
-
-    impl<F: Future<Output = ()> + Send + 'static> Executor<F> for PoolRuntime {
-        fn execute(&self, task: F) {
-            self.0.spawn(task);
-        }
-    }
-
-    /// Connects to peers.
-    #[derive(Debug, Clone)]
-    struct Dialer {
-        tcp: HttpConnector,
-        options: DialOptions,
-        runtime: PoolRuntime,
-    }
-
-    impl Service<Uri> for Dialer {
-        type Response = PeerConnection;
-        type Error = Box<dyn std::error::Error + Send + Sync>;
-        type Future = Pin<Box<dyn Future<Output = Result<PeerConnection, Self::Error>> + Send>>;
-
-        fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-            self.tcp.poll_ready(context).map_err(Into::into)
-        }
-
-        fn call(&mut self, peer: Uri) -> Self::Future {
-            let Self { mut tcp, options, runtime } = self.clone();
-            let connector =
-                if peer.scheme_str() == Some("https") { options.https } else { Some(options.http) };
-            // A socket is bound to the runtime that opens it.
-            let connecting = async move {
-                let connector = connector.ok_or(NO_TLS)?;
-                let host = peer.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-                let dial = || tcp.call(peer.clone()).map_ok(TokioIo::into_inner);
-                Ok(PeerConnection(TokioIo::new(connector.connect(dial, host).await?)))
-            };
-            // Dropping the `JoinSet` aborts the task if the request is cancelled.
-            let mut task = JoinSet::new();
-            task.spawn_on(connecting, &runtime.0);
-            Box::pin(async move { task.join_next().await.expect("the set has a task")? })
-        }
-    }
-
-    /// A connection to a peer.
-    struct PeerConnection(TokioIo<Stream<TcpStream>>);
-
-    impl Connection for PeerConnection {
-        fn connected(&self) -> Connected {
-            Connected::new().extra(match self.0.inner() {
-                stream if stream.has_proven_secret() => Authentication::Secret,
-                Stream::Tls(_) => Authentication::Certificate,
-                Stream::Plain(_) => Authentication::None,
-            })
-        }
-    }
-
-    impl Read for PeerConnection {
-        fn poll_read(
-            mut self: Pin<&mut Self>,
-            context: &mut Context<'_>,
-            buffer: ReadBufCursor<'_>,
-        ) -> Poll<io::Result<()>> {
-            Pin::new(&mut self.0).poll_read(context, buffer)
-        }
-    }
-
-    impl Write for PeerConnection {
-        fn poll_write(
-            mut self: Pin<&mut Self>,
-            context: &mut Context<'_>,
-            bytes: &[u8],
-        ) -> Poll<io::Result<usize>> {
-            Pin::new(&mut self.0).poll_write(context, bytes)
-        }
-
-        fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-            Pin::new(&mut self.0).poll_flush(context)
-        }
-
-        fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-            Pin::new(&mut self.0).poll_shutdown(context)
-        }
-
-        fn is_write_vectored(&self) -> bool {
-            self.0.is_write_vectored()
-        }
-
-        fn poll_write_vectored(
-            mut self: Pin<&mut Self>,
-            context: &mut Context<'_>,
-            slices: &[io::IoSlice<'_>],
-        ) -> Poll<io::Result<usize>> {
-            Pin::new(&mut self.0).poll_write_vectored(context, slices)
         }
     }
 

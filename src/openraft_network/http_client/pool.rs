@@ -1,0 +1,389 @@
+//! A pool of HTTP/1.1 connections to peers.
+//!
+//! A request that finds no idle connection waits for one, and meanwhile for a slot to dial (`dial.rs`). The pool has
+//! its own slot for its first connection to a peer, so that no purpose can lock out another. Additional connections
+//! need a second slot, which the pools for client traffic share.
+//!
+//! The pool of `hyper-util` does not allow this. It completes a dial for every request that has had to wait, and aborts
+//! the handshake of a request that is cancelled. Here, a dial begins only while a request waits, and its connection
+//! enters the pool even if that request is gone.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::header::{HOST, HeaderValue};
+use hyper::{Request, Response, Uri};
+use hyper_util::rt::TokioIo;
+use kvorum_tls::Stream;
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout};
+
+use super::dial::{DialError, Dialer, Slot};
+use super::{Authentication, PeerBody};
+
+/// Shorter than the server's keep-alive, so that the client closes an idle connection first.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which a pool without requests closes the connections that have reached that timeout.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of slots for handshakes with one peer. They bound those with a distant peer, which is dialed in parallel.
+const MAX_HANDSHAKES: usize = 4;
+
+/// Why a request got no response.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PoolError {
+    /// The request was not sent.
+    #[error("no connection")]
+    Connect(#[source] DialError),
+    /// The request may have been sent.
+    #[error("the connection failed")]
+    Send(#[source] hyper::Error),
+}
+
+/// The connections of one purpose.
+#[derive(Debug)]
+pub(super) struct Pool {
+    dialer: Arc<Dialer>,
+    /// Drives the connections. Otherwise one that was opened on a client's thread would be pooled, and every Raft
+    /// message on it would have to wake that thread and wait for it.
+    runtime: Handle,
+    shares_slot: bool,
+    peers: Mutex<Vec<Arc<PeerPool>>>,
+}
+
+/// A pool's connections to one peer URL.
+#[derive(Debug)]
+struct PeerPool {
+    /// Only its scheme and authority count.
+    url: Uri,
+    host_header: HeaderValue,
+    /// The idle connections and since when they are idle, most recently used last.
+    idle: Mutex<Vec<(Connection, Instant)>>,
+    /// Number of connections, idle or not.
+    open: AtomicUsize,
+    /// Wakes one request when a connection becomes idle, and all when the first is opened or the last is closed.
+    changed: Notify,
+    first_slot: Arc<Semaphore>,
+    additional_slot: Arc<Semaphore>,
+    handshakes: Arc<Semaphore>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    sender: SendRequest<PeerBody>,
+    authentication: Authentication,
+    /// Whether it has been idle, so that the peer may have closed it for no fault.
+    was_idle: bool,
+    driver: JoinHandle<hyper::Result<()>>,
+}
+
+impl Pool {
+    /// Creates a pool whose connections are driven by the current runtime.
+    pub(super) fn new(dialer: Arc<Dialer>) -> Self {
+        Self { dialer, runtime: Handle::current(), shares_slot: true, peers: Mutex::default() }
+    }
+
+    /// Like [`Self::new`], for Raft's own messages, whose dials never wait for those of another pool.
+    pub(super) fn for_raft(dialer: Arc<Dialer>) -> Self {
+        Self { shares_slot: false, ..Self::new(dialer) }
+    }
+
+    /// Sends `request` to its absolute URI, at most once. The response carries its [`Authentication`] as an extension.
+    /// Cancelling a request that has been sent closes its connection.
+    pub(super) async fn send(&self, mut request: Request<PeerBody>) -> Result<Response<Incoming>, PoolError> {
+        let peer = self.peer(request.uri()).map_err(PoolError::Connect)?;
+        request.headers_mut().insert(HOST, peer.host_header.clone());
+        *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        loop {
+            let mut connection = match peer.take_idle() {
+                Some(connection) => connection,
+                None => Box::pin(self.wait_for_connection(&peer)).await.map_err(PoolError::Connect)?,
+            };
+            let mut error = match connection.sender.try_send_request(request).await {
+                Ok(mut response) => {
+                    response.extensions_mut().insert(connection.authentication);
+                    self.release_after_response(peer, connection);
+                    return Ok(response);
+                }
+                Err(error) => error,
+            };
+            request = match error.take_message() {
+                Some(unsent) if connection.was_idle => unsent,
+                Some(_) => {
+                    // Only the driver knows why a new connection has closed, such as for a rejected certificate.
+                    let cause = connection.driver.await.ok().and_then(Result::err);
+                    return Err(PoolError::Send(cause.unwrap_or_else(|| error.into_error())));
+                }
+                None => return Err(PoolError::Send(error.into_error())),
+            };
+        }
+    }
+
+    fn peer(&self, url: &Uri) -> Result<Arc<PeerPool>, DialError> {
+        let mut peers = self.peers.lock();
+        let is_same = |other: &Uri| other.scheme() == url.scheme() && other.authority() == url.authority();
+        if let Some(peer) = peers.iter().find(|peer| is_same(&peer.url)) {
+            return Ok(Arc::clone(peer));
+        }
+        peers.retain(|peer| Arc::strong_count(peer) > 1 || peer.is_connected());
+        let addr = url.authority().ok_or("its URL has no host")?.as_str();
+        let peer = Arc::new(PeerPool {
+            url: url.clone(),
+            host_header: HeaderValue::from_str(addr)?,
+            idle: Mutex::default(),
+            open: AtomicUsize::new(0),
+            changed: Notify::new(),
+            first_slot: Arc::new(Semaphore::new(1)),
+            additional_slot: if self.shares_slot {
+                self.dialer.shared_slot(addr)
+            } else {
+                Arc::new(Semaphore::new(1))
+            },
+            handshakes: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
+        });
+        peers.push(Arc::clone(&peer));
+        Ok(peer)
+    }
+
+    /// Returns the first connection that becomes idle, or the result of this request's own dial.
+    async fn wait_for_connection(&self, peer: &Arc<PeerPool>) -> Result<Connection, DialError> {
+        let mut own_dial = None;
+        loop {
+            let mut changed = pin!(peer.changed.notified());
+            changed.as_mut().enable();
+            if let Some(connection) = peer.take_idle() {
+                return Ok(connection);
+            }
+            if let Some(own_dial) = &mut own_dial {
+                tokio::select! {
+                    biased;
+                    dialed = own_dial => return Result::unwrap_or_else(dialed, |_| Err("the node is stopping".into())),
+                    () = changed => continue,
+                }
+            }
+            let is_additional = peer.is_connected();
+            let slot = if is_additional { &peer.additional_slot } else { &peer.first_slot };
+            tokio::select! {
+                biased;
+                () = changed => {}
+                permit = Arc::clone(slot).acquire_owned() => {
+                    own_dial = Some(self.start_dial(Arc::clone(peer), permit?, is_additional));
+                }
+            }
+        }
+    }
+
+    fn start_dial(
+        &self,
+        peer: Arc<PeerPool>,
+        permit: OwnedSemaphorePermit,
+        is_additional: bool,
+    ) -> oneshot::Receiver<Result<Connection, DialError>> {
+        let (mut requester, outcome) = oneshot::channel();
+        let dialer = Arc::clone(&self.dialer);
+        // A socket is bound to the runtime that opens it.
+        self.runtime.spawn(async move {
+            let mut slot = Slot::new(permit);
+            let handshake_permit = async {
+                tokio::select! {
+                    biased;
+                    permit = Arc::clone(&peer.handshakes).acquire_owned() => Ok(Slot::new(permit?)),
+                    () = requester.closed() => Err(DialError::from("the request is gone")),
+                }
+            };
+            let connection = match dialer.dial(&peer.url, &mut slot, handshake_permit).await {
+                Ok(stream) => peer.add_connection(stream).await,
+                Err(error) => Err(error),
+            };
+            if let Err(Ok(connection)) = requester.send(connection) {
+                peer.put_idle(connection);
+            }
+            if is_additional {
+                slot.release_after_pause().await;
+            }
+        });
+        outcome
+    }
+
+    /// Returns `connection` to the pool once the bodies of its request and response have ended.
+    fn release_after_response(&self, peer: Arc<PeerPool>, mut connection: Connection) {
+        if connection.sender.is_ready() {
+            return peer.put_idle(connection);
+        }
+        self.runtime.spawn(async move {
+            if connection.sender.ready().await.is_ok() {
+                peer.put_idle(connection);
+            }
+        });
+    }
+}
+
+impl PeerPool {
+    fn is_connected(&self) -> bool {
+        self.open.load(Ordering::SeqCst) > 0
+    }
+
+    fn take_idle(&self) -> Option<Connection> {
+        self.close_expired();
+        self.idle.lock().pop().map(|(connection, _)| connection)
+    }
+
+    fn put_idle(&self, connection: Connection) {
+        self.idle.lock().push((Connection { was_idle: true, ..connection }, Instant::now()));
+        // The oldest request is the most likely to time out in flight, which would close the connection.
+        self.changed.notify_last();
+    }
+
+    fn close_expired(&self) {
+        let now = Instant::now();
+        self.idle
+            .lock()
+            .retain(|(connection, since)| now - *since < IDLE_TIMEOUT && !connection.sender.is_closed());
+    }
+
+    async fn add_connection(self: &Arc<Self>, stream: Stream<TcpStream>) -> Result<Connection, DialError> {
+        let authentication = match &stream {
+            stream if stream.has_proven_secret() => Authentication::Secret,
+            Stream::Tls(_) => Authentication::Certificate,
+            Stream::Plain(_) => Authentication::None,
+        };
+        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        if self.open.fetch_add(1, Ordering::SeqCst) == 0 {
+            self.changed.notify_waiters();
+        }
+        let driver = tokio::spawn(drive(connection, Arc::downgrade(self)));
+        Ok(Connection { sender, authentication, was_idle: false, driver })
+    }
+}
+
+/// Drives a `connection` to `peer` until it closes. The reference is weak, so that dropping the pool closes it.
+async fn drive(
+    connection: impl Future<Output = hyper::Result<()>>,
+    peer: Weak<PeerPool>,
+) -> hyper::Result<()> {
+    let mut connection = pin!(connection);
+    let closed = loop {
+        if let Ok(closed) = timeout(EXPIRY_INTERVAL, &mut connection).await {
+            break closed;
+        }
+        if let Some(peer) = peer.upgrade() {
+            peer.close_expired();
+        }
+    };
+    if let Some(peer) = peer.upgrade() {
+        let was_last = peer.open.fetch_sub(1, Ordering::SeqCst) == 1;
+        if was_last {
+            peer.changed.notify_waiters();
+        }
+    }
+    closed
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use futures_util::future::{join, join_all};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::super::DialOptions;
+    use super::*;
+
+    /// A pool, and the listener of its only peer.
+    struct Fixture {
+        pool: Pool,
+        peer: Arc<PeerPool>,
+        listener: TcpListener,
+    }
+
+    impl Fixture {
+        async fn new() -> Self {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let pool = Pool::new(Arc::new(Dialer::new(DialOptions::default())));
+            let url = format!("http://{}/", listener.local_addr().unwrap());
+            Self { peer: pool.peer(&url.parse().unwrap()).unwrap(), pool, listener }
+        }
+
+        async fn accept(&self) -> TcpStream {
+            soon(self.listener.accept()).await.unwrap().0
+        }
+    }
+
+    async fn send(pool: &Pool, peer: &PeerPool) -> Result<(), PoolError> {
+        soon(pool.send(Request::post(&peer.url).body(PeerBody::default()).unwrap())).await.map(drop)
+    }
+
+    async fn soon<T>(future: impl Future<Output = T>) -> T {
+        timeout(Duration::from_secs(60), future).await.unwrap()
+    }
+
+    async fn respond(socket: &mut TcpStream) {
+        assert!(soon(socket.read(&mut [0; 4_096])).await.unwrap() > 0);
+        socket.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+    }
+
+    /// Leaves one connection in the pool, and returns its other end.
+    async fn connect(t: &Fixture) -> TcpStream {
+        assert!(send(&t.pool, &t.peer).now_or_never().is_none());
+        let socket = t.accept().await;
+        soon(async {
+            while t.peer.idle.lock().is_empty() {
+                tokio::task::yield_now().await;
+            }
+        })
+        .await;
+        socket
+    }
+
+    #[tokio::test]
+    async fn dial_of_a_cancelled_request_serves_the_next() {
+        let t = Fixture::new().await;
+        let mut socket = connect(&t).await;
+        join(send(&t.pool, &t.peer), respond(&mut socket)).await.0.unwrap();
+    }
+
+    #[tokio::test]
+    async fn requests_share_a_connection_while_the_slot_is_taken_and_leave_no_dials_behind() {
+        let t = Fixture::new().await;
+        let mut socket = connect(&t).await;
+        let taken = t.peer.additional_slot.acquire().await.unwrap();
+        let requests = join_all((0..20).map(|_| send(&t.pool, &t.peer)));
+        let responses = async {
+            for _ in 0..20 {
+                respond(&mut socket).await;
+            }
+        };
+        assert!(join(requests, responses).await.0.iter().all(Result::is_ok));
+        drop(taken);
+        assert_eq!(t.peer.additional_slot.available_permits(), 1);
+        assert_eq!(t.peer.open.load(Ordering::SeqCst), 1);
+    }
+
+    #[tokio::test]
+    async fn exit_of_the_peer_is_seen_while_the_additional_slot_is_taken() {
+        let t = Fixture::new().await;
+        let mut socket = connect(&t).await;
+        let _taken = t.peer.additional_slot.acquire().await.unwrap();
+        let exit = async {
+            let _ = socket.read(&mut [0; 4_096]).await.unwrap();
+            drop((t.listener, socket));
+        };
+        let (sent, waiting, ()) = tokio::join!(biased; send(&t.pool, &t.peer), send(&t.pool, &t.peer), exit);
+        assert!(matches!(sent, Err(PoolError::Send(_))), "{sent:?}");
+        assert!(matches!(waiting, Err(PoolError::Connect(_))), "{waiting:?}");
+    }
+
+    #[tokio::test]
+    async fn dial_that_hangs_loses_its_slot() {
+        let t = Fixture::new().await;
+        let _hanging = Slot::new(Arc::clone(&t.peer.first_slot).acquire_owned().await.unwrap());
+        join(send(&t.pool, &t.peer), async { respond(&mut t.accept().await).await }).await.0.unwrap();
+    }
+}
