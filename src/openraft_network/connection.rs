@@ -2,7 +2,7 @@
 
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
@@ -40,6 +40,12 @@ pub(crate) const ELECTION_RPC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a probe that is sent as a plain request, which must complete within [`STALL`] on any link.
 const MAX_PROBE_BYTES: usize = 16 << 10;
 
+/// Number of unanswered heartbeats from which on they are sent less often. A link around the globe has four in flight.
+const MAX_PROMPT_HEARTBEATS: usize = 5;
+/// Their minimum interval then, which adds at most ten within [`STALL`]. They never stop, because the unanswered ones
+/// may have been lost in a partition that has healed.
+const SLOW_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
+
 /// Initial and maximum backoff after a failed snapshot transfer to a reachable peer.
 const SNAPSHOT_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 
@@ -48,6 +54,28 @@ const SNAPSHOT_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration
 fn snapshot_backoff(failures: u32, took: Duration) -> Duration {
     let (first, max) = SNAPSHOT_BACKOFF;
     first.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).max(took).min(max)
+}
+
+/// Limits the unanswered heartbeats to one peer.
+#[derive(Debug, Clone, Default)]
+struct HeartbeatWindow {
+    /// When each was sent, the latest last. A heartbeat owns its entry until it is answered or fails.
+    unanswered: Vec<Weak<Instant>>,
+}
+
+impl HeartbeatWindow {
+    /// Returns the guard of a heartbeat that may be sent `now`, or `None` if it is to be skipped.
+    fn try_send(&mut self, now: Instant) -> Option<Arc<Instant>> {
+        self.unanswered.retain(|sent_at| sent_at.strong_count() > 0);
+        let latest = self.unanswered.last().and_then(Weak::upgrade);
+        let is_due = latest.is_none_or(|sent_at| now - *sent_at >= SLOW_HEARTBEAT_INTERVAL);
+        if self.unanswered.len() >= MAX_PROMPT_HEARTBEATS && !is_due {
+            return None;
+        }
+        let sent_at = Arc::new(now);
+        self.unanswered.push(Arc::downgrade(&sent_at));
+        Some(sent_at)
+    }
 }
 
 /// One of Openraft's network clients for a peer.
@@ -69,6 +97,7 @@ pub struct Peer {
     unreported_ack: Arc<Notify>,
     /// The time after which the next heartbeat is late.
     late_at: Option<tokio::time::Instant>,
+    heartbeats: HeartbeatWindow,
 }
 
 impl Peer {
@@ -90,6 +119,7 @@ impl Peer {
             higher_vote: Arc::default(),
             unreported_ack: Arc::default(),
             late_at: None,
+            heartbeats: HeartbeatWindow::default(),
         }
     }
 
@@ -221,7 +251,16 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             tokio::time::sleep(ttl / 2).await;
             self.unreported_ack.notified().await;
         };
-        let task = tasks::spawn(async move { peer.append(rpc).await });
+        let unanswered = if is_heartbeat { self.heartbeats.try_send(Instant::now()) } else { None };
+        if is_heartbeat && unanswered.is_none() {
+            let acknowledged = tokio::time::timeout(ttl, late_ack).await;
+            return acknowledged.map(|()| Ok(prev)).map_err(|_| self.timed_out(RPCTypes::AppendEntries, ttl));
+        }
+        let task = tasks::spawn(async move {
+            let response = peer.append(rpc).await;
+            drop(unanswered);
+            response
+        });
         tokio::select! {
             biased;
             response = task => {
@@ -446,5 +485,17 @@ mod tests {
         assert_eq!(snapshot_backoff(4, seconds(3)), seconds(8));
         assert_eq!(snapshot_backoff(1, seconds(40)), seconds(40));
         assert_eq!(snapshot_backoff(u32::MAX, seconds(5_000)), seconds(300));
+    }
+
+    #[test]
+    fn unanswered_heartbeats_slow_down_the_next_but_never_stop_them() {
+        let start = Instant::now();
+        let mut window = HeartbeatWindow::default();
+        let mut send = |ms| window.try_send(start + Duration::from_millis(ms));
+        let unanswered: Vec<_> = (0..500).step_by(10).filter_map(&mut send).collect();
+        let sent_ms: Vec<_> = unanswered.iter().map(|sent_at| (**sent_at - start).as_millis()).collect();
+        assert_eq!(sent_ms, [0, 10, 20, 30, 40, 240, 440]);
+        drop(unanswered);
+        assert!(send(500).is_some());
     }
 }
