@@ -72,6 +72,8 @@ pub fn current_node() -> NodeId {
 #[derive(Debug, Clone)]
 pub struct Scope {
     inner: Arc<Inner>,
+    /// Whether its tasks stand for those of the API threads, and not for those of Raft's runtime.
+    is_api: bool,
 }
 
 #[derive(Debug)]
@@ -79,6 +81,7 @@ struct Inner {
     node: NodeId,
     is_over: AtomicBool,
     is_paused: AtomicBool,
+    is_raft_paused: AtomicBool,
     /// Tasks that were polled while the node was paused.
     waiting: Mutex<Vec<Waker>>,
     tasks: Mutex<Vec<AbortHandle>>,
@@ -91,10 +94,17 @@ impl Scope {
             node,
             is_over: AtomicBool::new(false),
             is_paused: AtomicBool::new(false),
+            is_raft_paused: AtomicBool::new(false),
             waiting: Mutex::default(),
             tasks: Mutex::default(),
         };
-        Self { inner: Arc::new(inner) }
+        Self { inner: Arc::new(inner), is_api: false }
+    }
+
+    /// Returns the scope of the same incarnation's API threads.
+    #[must_use]
+    pub fn api(&self) -> Self {
+        Self { inner: Arc::clone(&self.inner), is_api: true }
     }
 
     /// Returns a handle that spawns tasks in this scope.
@@ -121,8 +131,14 @@ impl Scope {
         self.inner.is_paused.store(true, Ordering::Relaxed);
     }
 
+    /// Suspends the tasks of Raft's runtime until [`Self::resume`].
+    pub fn pause_raft(&self) {
+        self.inner.is_raft_paused.store(true, Ordering::Relaxed);
+    }
+
     /// Resumes the suspended tasks.
     pub fn resume(&self) {
+        self.inner.is_raft_paused.store(false, Ordering::Relaxed);
         self.inner.is_paused.store(false, Ordering::Relaxed);
         for waker in std::mem::take(&mut *self.inner.waiting.lock()) {
             waker.wake();
@@ -176,7 +192,8 @@ impl<F: Future> Future for Task<F> {
         if inner.is_over.load(Ordering::Relaxed) {
             return Poll::Pending;
         }
-        if inner.is_paused.load(Ordering::Relaxed) {
+        let is_runtime_paused = !this.scope.is_api && inner.is_raft_paused.load(Ordering::Relaxed);
+        if is_runtime_paused || inner.is_paused.load(Ordering::Relaxed) {
             inner.waiting.lock().push(context.waker().clone());
             return Poll::Pending;
         }
@@ -201,9 +218,11 @@ impl<F> Drop for Task<F> {
     }
 }
 
-/// Returns `home`: a simulated node has only one runtime.
+/// Returns the running task's runtime if it belongs to the same node as `home`, and otherwise `home`.
 pub(crate) fn nearest(home: &Handle) -> Handle {
-    home.clone()
+    let current =
+        CURRENT.with_borrow(Clone::clone).filter(|scope| Arc::ptr_eq(&scope.inner, &home.scope.inner));
+    current.map_or_else(|| home.clone(), |scope| scope.handle())
 }
 
 /// Spawns tasks on a node.

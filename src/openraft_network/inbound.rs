@@ -359,8 +359,7 @@ impl Inbound {
         vote_guard.ensure_not_diverged()
     }
 
-    /// Checks an append before Raft sees it, and records that its sender is alive. Stops voting if the sender is refilling
-    /// this node.
+    /// Checks an append before Raft sees it. Stops voting if the sender is refilling this node.
     fn check_append(
         &self,
         sender: Sender,
@@ -374,9 +373,14 @@ impl Inbound {
         if let Some(end) = sender.refill_to.filter(|end| end.term == request.vote.leader_id.term) {
             self.inner.vote_guard.abstain_until(end);
         }
-        let lease = Duration::from_millis(self.inner.raft.config().election_timeout_max);
-        self.inner.transport.peer_status().record_leader_contact(request.vote.leader_id.term, lease);
         Ok(())
+    }
+
+    /// Records that the leader with `vote` is alive, which blocks pre-votes. Only an append that goes to Raft shows that:
+    /// the leader's API threads send confirmations even while its Raft thread hangs.
+    fn record_leader_contact(&self, vote: Vote) {
+        let lease = Duration::from_millis(self.inner.raft.config().election_timeout_max);
+        self.inner.transport.peer_status().record_leader_contact(vote.leader_id.term, lease);
     }
 
     /// Handles `/append` with a single message.
@@ -393,6 +397,7 @@ impl Inbound {
         self.check_initialized(sender)?;
         let request = limit_commit(AppendEntriesRequest::decode(encoding, body)?);
         self.check_append(sender, &request)?;
+        self.record_leader_contact(request.vote);
         let (is_empty, vote, prev) = (request.entries.is_empty(), request.vote, request.prev_log_id);
         let raft = self.inner.raft.clone();
         let mut response = Box::pin(async move { raft.append_entries(request).await });
@@ -439,6 +444,7 @@ impl Inbound {
             && self.check_append(sender, &request).is_ok()
             && log.committed() < Some(committed)
         {
+            self.record_leader_contact(vote);
             let _ = raft.append_entries(request).await;
         }
     }
@@ -720,6 +726,7 @@ impl Inbound {
         let request = decoder.next_frame()?.map(limit_commit);
         if let Some(request) = &request {
             self.check_append(sender, request)?;
+            self.record_leader_contact(request.vote);
         }
         Ok(request)
     }

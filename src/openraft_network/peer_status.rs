@@ -147,7 +147,7 @@ impl PeerStatus {
     ///
     /// Openraft's leader lease still applies, but is not enough. It expires during a pause of this node, and is never
     /// renewed once the failure detector has expired it by mistake.
-    pub(super) fn is_leader_alive(&self, term: u64) -> bool {
+    pub(crate) fn is_leader_alive(&self, term: u64) -> bool {
         let contact = *self.leader_contact.lock();
         contact.is_some_and(|it| it.term == term && self.pauses.running_time(it.at) < it.lease)
     }

@@ -358,3 +358,26 @@ fn prefetch_for_a_batch_includes_the_small_entries_that_follow_it() {
     }
     assert_eq!(node.replica.state_machine.expected_keys(&[blank]), ["a", "b"]);
 }
+
+#[test]
+fn leadership_confirmation_does_not_block_pre_votes() {
+    let node = Node::start(NOWHERE, |config| config.raft.election_timeout_max = Duration::from_secs(600));
+    let inbound = &node.replica.inbound;
+    let peers = node.replica.service.node.transport.peer_status();
+    let sender = inbound.check_sender(Headers::default()).unwrap();
+    let vote = Vote::new_committed(1, 2);
+    let empty = AppendEntriesRequest::<TypeConfig> {
+        vote,
+        prev_log_id: None,
+        entries: Vec::new(),
+        leader_commit: None,
+    };
+    let body = empty.encode(Encoding::Binary);
+
+    node.run(inbound.append(sender, Encoding::Binary, body.clone())).unwrap();
+    assert!(peers.is_leader_alive(1));
+    eventually(|| node.replica.log.vote() == Some(vote));
+    peers.record_leader_suspected();
+    node.run(inbound.confirm(sender, Encoding::Binary, body)).unwrap();
+    assert!(!peers.is_leader_alive(1));
+}

@@ -133,11 +133,11 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns a node's service and the task scope of its current incarnation.
+    /// Returns a node's service and the scope of its current incarnation's API threads.
     pub(crate) fn service(&self, id: NodeId) -> Option<(Scope, Arc<Service>)> {
         let slots = self.slots.borrow();
         let incarnation = slots.get(&id)?.incarnation.as_ref()?;
-        Some((incarnation.scope.clone(), incarnation.core.service.clone()))
+        Some((incarnation.scope.api(), incarnation.core.service.clone()))
     }
 
     pub(crate) fn core(&self, id: NodeId) -> Option<Arc<Replica>> {
@@ -208,7 +208,7 @@ impl Cluster {
                     service: core.service.clone(),
                     has_secret: self.has_secret,
                 };
-                net::join(id, scope.handle(), services);
+                net::join(id, scope.api().handle(), services);
                 self.deferrals.borrow_mut().push(core.consensus.deferrals());
                 let incarnation = Incarnation { scope, core: Arc::new(core) };
                 if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {

@@ -4,23 +4,28 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use kvorum::NodeId;
+use kvorum::service::{Caller, Consistency};
 use kvorum_torture::rng::SeededRng;
 use rocksdb::disk::Crash;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, call};
 use crate::net::{self, links};
 use crate::world;
 
 /// Outlasts every run.
 const FOREVER: Duration = Duration::from_secs(86_400);
+/// Shorter than a leader's lease.
+const READ_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state in which a node stays throughout the liveness phase.
 #[derive(Debug)]
 pub(super) enum PermanentFault {
     Down,
     Paused,
+    /// Its Raft thread hangs, while its API threads serve peers and a steady reader.
+    HungRaft,
     /// It restarts with an empty data directory, at this interval.
     Wiped(Duration),
     HungFsync,
@@ -56,6 +61,7 @@ impl PermanentFault {
                 and: rng.chance(40).then(|| Self::random(node, cluster, rng).into()),
             },
             0 => Self::Down,
+            1 if rng.chance(50) => Self::HungRaft,
             1 => Self::Paused,
             2 => Self::Wiped(if rng.chance(30) { FOREVER } else { rng.millis(200, 8_000) }),
             3 => Self::HungFsync,
@@ -85,6 +91,13 @@ impl PermanentFault {
             }
             Self::Down => cluster.crash(node, Crash::Machine).await,
             Self::Paused => cluster.service(node).into_iter().for_each(|(scope, _)| scope.pause()),
+            Self::HungRaft => {
+                cluster.service(node).into_iter().for_each(|(scope, _)| scope.pause_raft());
+                let read = async |caller: Caller| caller.get(b"hung", None, Consistency::Linearizable).await;
+                while timeout(READ_INTERVAL, verdict.changed()).await.is_err() {
+                    let _ = timeout(READ_INTERVAL, call(cluster, node, read)).await;
+                }
+            }
             Self::Wiped(interval) => loop {
                 cluster.wipe(node).await;
                 cluster.start(node).await;
