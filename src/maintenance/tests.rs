@@ -53,7 +53,7 @@ fn kept_entries(node: &Node) -> u64 {
 fn node_with_proportional_log() -> Node {
     let node = Node::start_single_voter(NOWHERE, |config| {
         config.raft.raft_log_entries_to_keep = 0;
-        config.storage.disk_reserve_bytes = 0;
+        config.storage.disk_reserve_bytes = Some(0);
         config.storage.auto_repair = false;
     });
     let mut incompressible = vec![0; 1 << 20];

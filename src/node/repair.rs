@@ -38,6 +38,8 @@ pub(super) async fn repair_if_pending(
     let marker = RepairMarker::load(data).filter(|last| last.is_pending(data));
     let Some(marker) = marker.filter(|_| config.storage.auto_repair) else { return Ok(false) };
     let space = DiskSpace::open(data.root(), config.storage.disk_reserve_bytes)?;
+    // The size of the repaired state is not known yet.
+    space.fit_reserve(u64::MAX);
     let replace = |scope: Scope<'_>| {
         with_liveness(config, "replacing its corrupt data", || {
             marker::begin_repair(data, &space, marker.clone(), scope)

@@ -174,6 +174,7 @@ pub async fn start_replica(
     tracing::debug!(last = log.durable().borrow().map(|last| last.index), "start: opened the Raft log");
     let inflight = MemoryBudget::new(config.limits.max_inflight_bytes);
     let state_machine = open_state(config, &data, &engine, &log, Arc::clone(&inflight)).await?;
+    space.disks().for_each(|disk| disk.fit_reserve(state_machine.mvcc().disk_bytes()));
     let (applied, revision) =
         (state_machine.applied_index().load(Ordering::Acquire), state_machine.mvcc().revision());
     tracing::debug!(applied, revision, "start: opened the state machine");

@@ -28,6 +28,10 @@ const MAX_BALLAST_BYTES: u64 = 64 << 20;
 const MIN_SPARE_BYTES: u64 = 32 << 10;
 /// The reserve is at most the disk size divided by this, so that small disks stay usable.
 const RESERVE_DIVISOR: u64 = 8;
+/// The default reserve is the state's size divided by this, within the following bounds.
+const STATE_DIVISOR: u64 = 2;
+const MIN_DEFAULT_RESERVE: u64 = 256 << 20;
+const MAX_DEFAULT_RESERVE: u64 = 2 << 30;
 /// Interval between measurements of the node's own files on a nearly full disk, while its level is unchanged.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -138,7 +142,8 @@ fn spare_bytes(free: u64, reserve: u64) -> (u64, u64) {
 #[derive(Debug)]
 pub struct DiskSpace {
     dir: PathBuf,
-    reserve: u64,
+    reserve: AtomicU64,
+    is_reserve_fixed: bool,
     /// Free bytes at the last refresh.
     free: AtomicU64,
     total: AtomicU64,
@@ -151,20 +156,22 @@ pub struct DiskSpace {
 
 impl DiskSpace {
     /// Opens the disk that holds `dir`, with a reserve of `wanted` bytes or an eighth of the disk, whichever
-    /// is less.
+    /// is less. If that is `None`, the reserve is that of an empty state, and [follows](Self::fit_reserve) its size.
     ///
     /// # Errors
     /// [`StorageError`] if the file system cannot be queried.
-    pub fn open(dir: &Path, wanted: u64) -> Result<Self, StorageError> {
+    pub fn open(dir: &Path, wanted: Option<u64>) -> Result<Self, StorageError> {
         let usage = DiskUsage::query(dir)?;
-        Ok(Self::with(dir, wanted.min(usage.total / RESERVE_DIVISOR), usage))
+        let reserve = wanted.unwrap_or(MIN_DEFAULT_RESERVE).min(usage.total / RESERVE_DIVISOR);
+        Ok(Self { is_reserve_fixed: wanted.is_some(), ..Self::with(dir, reserve, usage) })
     }
 
     /// Creates a tracker for the disk that holds `dir`, with the given reserve and usage.
     pub(crate) fn with(dir: &Path, reserve: u64, DiskUsage { free, total }: DiskUsage) -> Self {
         Self {
             dir: dir.into(),
-            reserve,
+            reserve: AtomicU64::new(reserve),
+            is_reserve_fixed: true,
             free: AtomicU64::new(free),
             total: AtomicU64::new(total),
             log: None,
@@ -177,7 +184,7 @@ impl DiskSpace {
     ///
     /// # Errors
     /// [`StorageError`] if the file system cannot be queried.
-    pub fn with_log_in(self, dir: &Path, wanted: u64) -> Result<Self, StorageError> {
+    pub fn with_log_in(self, dir: &Path, wanted: Option<u64>) -> Result<Self, StorageError> {
         // A project quota gives a directory its own size on the same device.
         let identity = |disk: &Self| (fs::metadata(&disk.dir).map(|it| it.dev()).ok(), disk.usage().total);
         let log = Some(Self::open(dir, wanted)?).filter(|log| identity(log) != identity(&self));
@@ -207,7 +214,26 @@ impl DiskSpace {
 
     /// Returns the reserve in bytes.
     pub fn reserve(&self) -> u64 {
-        self.reserve
+        self.reserve.load(Ordering::Relaxed)
+    }
+
+    /// Sizes the reserve for a state of `state_bytes`, unless it is configured.
+    pub fn fit_reserve(&self, state_bytes: u64) {
+        if !self.is_reserve_fixed {
+            let wanted = (state_bytes / STATE_DIVISOR).clamp(MIN_DEFAULT_RESERVE, MAX_DEFAULT_RESERVE);
+            self.reserve.store(wanted.min(self.usage().total / RESERVE_DIVISOR), Ordering::Relaxed);
+        }
+    }
+
+    /// Like [`Self::fit_reserve`], for a running node. A deletion first grows the state and then shrinks it, before any
+    /// space is free. If the thresholds followed that on a full disk, the alarm would flap.
+    fn refit_reserve(&self, state_bytes: u64) {
+        match self.level() {
+            Level::Ample => self.fit_reserve(state_bytes),
+            // Otherwise a restart would make up for the growth, and raise the alarm.
+            Level::Tight if state_bytes / STATE_DIVISOR > self.reserve() => self.fit_reserve(state_bytes),
+            Level::Tight | Level::Low | Level::Critical => {}
+        }
     }
 
     /// Queries the file system and caches the result. Blocks.
@@ -230,7 +256,10 @@ impl DiskSpace {
         self.log.as_deref().map(Self::refresh).transpose()?;
         // In this order, data that is written or flushed meanwhile counts twice instead of not at all.
         let (copied, unflushed) = (store.copied_bytes(), store.memory_bytes().write_buffers);
-        let (bulk, small) = spare_bytes(self.refresh()?.free.saturating_sub(unflushed), self.reserve);
+        let free = self.refresh()?.free;
+        let state_bytes = store.disk_bytes();
+        self.disks().for_each(|disk| disk.refit_reserve(state_bytes));
+        let (bulk, small) = spare_bytes(free.saturating_sub(unflushed), self.reserve());
         // A node that applies nothing needs no space for it, and its count may be that of an empty state.
         let limit =
             |bytes| if state_machine.apply_halted() { u64::MAX } else { copied.saturating_add(bytes) };
@@ -241,7 +270,7 @@ impl DiskSpace {
             limit,
             background_limit,
             free: fullest.usage().free,
-            reserve: fullest.reserve,
+            reserve: fullest.reserve(),
         };
         Ok(())
     }
@@ -258,13 +287,13 @@ impl DiskSpace {
 
     /// Returns the level at the last refresh.
     pub fn level(&self) -> Level {
-        Level::new(self.usage().free, self.reserve)
+        Level::new(self.usage().free, self.reserve())
     }
 
     /// Returns how many bytes could be written at the last refresh without leaving [`Level::Ample`]. Files that the
     /// node can do without must fit in them.
     pub fn surplus_bytes(&self) -> u64 {
-        self.usage().free.saturating_sub(min_ample_bytes(self.reserve))
+        self.usage().free.saturating_sub(min_ample_bytes(self.reserve()))
     }
 
     /// Measures how much of each nearly full disk the files in the node's `dirs` take. Blocks.
@@ -276,10 +305,10 @@ impl DiskSpace {
             if disk.low.lock().is_some_and(is_current) {
                 continue;
             }
-            let low = (free / 2 < disk.reserve).then(|| LowDisk {
+            let low = (free / 2 < disk.reserve()).then(|| LowDisk {
                 is_log_disk: position > 0,
                 free_bytes: free,
-                reserve_bytes: disk.reserve,
+                reserve_bytes: disk.reserve(),
                 used_bytes: total.saturating_sub(free),
                 own_bytes: disk.allocated_bytes(dirs),
             });
@@ -321,7 +350,7 @@ impl DiskSpace {
     }
 
     fn ballast_bytes(&self) -> u64 {
-        (self.reserve / 4).min(MAX_BALLAST_BYTES)
+        (self.reserve() / 4).min(MAX_BALLAST_BYTES)
     }
 
     /// Deletes the ballast if less than its size is free. Call it at startup, before any other write.
@@ -366,7 +395,7 @@ impl DiskSpace {
     /// [`StorageError`] on I/O errors. No file is left behind.
     pub fn ensure_ballast(&self) -> Result<(), StorageError> {
         let (free, path, bytes) = (self.usage().free, self.ballast(), self.ballast_bytes());
-        let create_range = self.reserve.saturating_mul(2)..=self.reserve.saturating_mul(8);
+        let create_range = self.reserve().saturating_mul(2)..=self.reserve().saturating_mul(8);
         if bytes == 0 || !create_range.contains(&free) || path.exists() {
             return Ok(());
         }
@@ -468,15 +497,16 @@ mod tests {
     fn reserve_is_capped_at_eighth_of_disk() {
         let dir = tempfile::tempdir().unwrap();
         let total = DiskUsage::query(dir.path()).unwrap().total;
-        assert_eq!(DiskSpace::open(dir.path(), 5).unwrap().reserve(), 5);
-        assert_eq!(DiskSpace::open(dir.path(), u64::MAX).unwrap().reserve(), total / 8);
-        assert!(DiskSpace::open(&dir.path().join("absent"), 5).is_err());
+        assert_eq!(DiskSpace::open(dir.path(), Some(5)).unwrap().reserve(), 5);
+        assert_eq!(DiskSpace::open(dir.path(), Some(u64::MAX)).unwrap().reserve(), total / 8);
+        assert!(DiskSpace::open(&dir.path().join("absent"), Some(5)).is_err());
     }
 
     #[test]
     fn log_disk_counts_only_if_it_is_another_one() {
         let dir = tempfile::tempdir().unwrap();
-        let mut space = DiskSpace::open(dir.path(), 5).unwrap().with_log_in(dir.path(), 5).unwrap();
+        let mut space =
+            DiskSpace::open(dir.path(), Some(5)).unwrap().with_log_in(dir.path(), Some(5)).unwrap();
         assert_eq!(space.disks().count(), 1);
         space.log = Some(DiskSpace::with(dir.path(), MIB, DiskUsage { free: 0, total: 8 * MIB }).into());
         assert_eq!(space.capped(2, u64::MAX), 4 * MIB);
@@ -576,5 +606,39 @@ mod tests {
         let disk = |free| DiskSpace::with(Path::new("."), 100, DiskUsage { free, total: 1_000 });
         assert_eq!((disk(149).level(), disk(149).surplus_bytes()), (Level::Tight, 0));
         assert_eq!((disk(160).level(), disk(160).surplus_bytes()), (Level::Ample, 10));
+    }
+
+    fn with_default_reserve(free_mib: u64, total_mib: u64) -> DiskSpace {
+        let space = DiskSpace::open(Path::new("."), None).unwrap();
+        set_free(&space, free_mib * MIB);
+        space.total.store(total_mib * MIB, Ordering::Relaxed);
+        space
+    }
+
+    #[test]
+    fn only_the_default_reserve_grows_with_the_state() {
+        for (state, total, reserve) in
+            [(0, 60_000, 256), (1_000, 60_000, 500), (9_000, 60_000, 2_048), (3_000, 4_000, 500)]
+        {
+            let space = with_default_reserve(1_024, total);
+            space.refit_reserve(state * MIB);
+            assert_eq!(space.reserve(), reserve * MIB, "{state} of {total} MiB");
+        }
+        let configured = DiskSpace::open(Path::new("."), Some(5)).unwrap();
+        configured.fit_reserve(u64::MAX);
+        assert_eq!(configured.reserve(), 5);
+    }
+
+    #[test]
+    fn deletion_moves_no_threshold_until_its_space_is_free() {
+        let space = with_default_reserve(499, 60_000);
+        space.fit_reserve(1_000 * MIB);
+        for (state, free, reserve) in
+            [(1_200, 299, 500), (100, 499, 500), (100, 749, 500), (100, 750, 256), (600, 310, 300)]
+        {
+            set_free(&space, free * MIB);
+            space.refit_reserve(state * MIB);
+            assert_eq!(space.reserve(), reserve * MIB, "{state} MiB, {free} free");
+        }
     }
 }

@@ -61,7 +61,7 @@ pub use options::{
 };
 pub use raft::RaftConfig;
 pub use security::SecurityConfig;
-pub use storage::{DEFAULT_DISK_RESERVE_BYTES, MIN_QUOTA_BYTES, StorageConfig};
+pub use storage::{MIN_QUOTA_BYTES, StorageConfig};
 pub use tls::{Tls, TlsIdentity, TlsSide};
 
 /// An invalid or incomplete configuration.

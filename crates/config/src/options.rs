@@ -380,9 +380,10 @@ options! {
     write_buffer_bytes: ByteSize = Some(ByteSize(32 << 20));
 
     /// Space kept free on the disks of the data directory and the log, at most an eighth of each; below it the
-    /// cluster rejects writes that add data, unless other programs have filled the disk and a quorum has room (default 2GiB)
+    /// cluster rejects writes that add data, unless other programs have filled the disk and a quorum has room; if
+    /// unset, half of the state's size, from 256MiB to 2GiB
     #[arg(env = "KVORUM_DISK_RESERVE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
-    disk_reserve_bytes: ByteSize = Some(ByteSize(crate::DEFAULT_DISK_RESERVE_BYTES));
+    disk_reserve_bytes: ByteSize = None;
 
     /// State size above which the cluster rejects writes that add data; 0 is limited only by the disk
     /// (default 0)

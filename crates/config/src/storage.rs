@@ -8,9 +8,6 @@ use super::{ByteSize, ConfigError, HistoryRetention, Host, Options, named};
 /// Minimum nonzero quota, since even an empty state takes some space.
 pub const MIN_QUOTA_BYTES: u64 = 4 << 10;
 
-/// The default of `disk_reserve_bytes`.
-pub const DEFAULT_DISK_RESERVE_BYTES: u64 = 2 << 30;
-
 /// Storage settings: cache sizes, disk limits and maintenance intervals.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
@@ -22,8 +19,8 @@ pub struct StorageConfig {
     pub block_cache_bytes: usize,
     /// Write buffer (memtable) size for the state.
     pub write_buffer_bytes: usize,
-    /// Bytes kept free on the data directory's disk; zero disables the reserve.
-    pub disk_reserve_bytes: u64,
+    /// Bytes kept free on the data directory's disk; zero disables the reserve. If `None`, it grows with the state.
+    pub disk_reserve_bytes: Option<u64>,
     /// State size in bytes above which writes that add data are rejected; zero means no quota.
     pub quota_bytes: u64,
     /// History retained by auto-compaction; `None` if it is disabled.
@@ -52,7 +49,10 @@ impl StorageConfig {
             raft_log_cache_bytes: named!(options.raft_log_cache_bytes).size(1 << 20..=1 << 40)?,
             block_cache_bytes: named!(options.block_cache_bytes).size(1 << 20..=1 << 40)?,
             write_buffer_bytes: named!(options.write_buffer_bytes).size(1 << 20..=1 << 40)?,
-            disk_reserve_bytes: named!(options.disk_reserve_bytes).bytes(0..=1 << 50)?,
+            disk_reserve_bytes: options
+                .disk_reserve_bytes
+                .map(|_| named!(options.disk_reserve_bytes).bytes(0..=1 << 50))
+                .transpose()?,
             quota_bytes,
             history_retention: HistoryRetention::from_options(options)?,
             auto_repair: options.auto_repair != Some(false),

@@ -322,7 +322,7 @@ fn write_past_its_deadline_is_not_proposed() {
 
 #[test]
 fn low_disk_alarm_is_disarmed_when_reserve_is_disabled() {
-    let node = Node::start_single_voter(NOWHERE, |config| config.storage.disk_reserve_bytes = 0);
+    let node = Node::start_single_voter(NOWHERE, |config| config.storage.disk_reserve_bytes = Some(0));
     // As left behind by an earlier run that had a reserve.
     let alarm = Write::Alarm { kind: AlarmKind::LowDisk, member: 1, raised: true };
     node.run(node.anonymous().write(Command::new(alarm))).unwrap();

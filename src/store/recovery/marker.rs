@@ -327,7 +327,7 @@ mod tests {
     fn repair_empties_dir_once_and_node_rejoins() {
         let tmp = tempfile::tempdir().unwrap();
         let data = used(tmp.path());
-        let space = DiskSpace::open(tmp.path(), 0).unwrap();
+        let space = DiskSpace::open(tmp.path(), Some(0)).unwrap();
         RepairMarker::new(&data, Stage::Suspected, "a flipped bit", 4).save(&data).unwrap();
         assert!(!RepairMarker::load(&data).unwrap().is_pending(&data), "the corruption is only suspected");
 
@@ -375,7 +375,7 @@ mod tests {
     #[test]
     fn repair_limit_counts_only_recent_repairs() {
         let tmp = tempfile::tempdir().unwrap();
-        let (data, space) = (used(tmp.path()), DiskSpace::open(tmp.path(), 0).unwrap());
+        let (data, space) = (used(tmp.path()), DiskSpace::open(tmp.path(), Some(0)).unwrap());
         let rebuild = |time_ms| {
             let pending = RepairMarker::new(&data, Stage::Confirmed, "a flipped bit", time_ms);
             begin_repair(&data, &space, pending, Scope::Everything).unwrap();
@@ -393,7 +393,8 @@ mod tests {
         // A sparse file larger than any disk.
         fs::File::create(data.state().join("gen-000001/000001.sst")).unwrap().set_len(1 << 42).unwrap();
         let pending = RepairMarker::new(&data, Stage::Confirmed, "a flipped bit", 5);
-        begin_repair(&data, &DiskSpace::open(tmp.path(), 0).unwrap(), pending, Scope::Everything).unwrap();
+        begin_repair(&data, &DiskSpace::open(tmp.path(), Some(0)).unwrap(), pending, Scope::Everything)
+            .unwrap();
         assert!(is_empty_dir(&data.state()) && !corrupt_dir(&data).exists());
     }
 }

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use crate::config::DEFAULT_DISK_RESERVE_BYTES;
 use crate::mvcc::{ReadError, ScanBudget, SortSpace, Store};
 use crate::store::DiskSpace;
 use crate::store::data_dir::unlinked_file;
@@ -24,11 +23,12 @@ pub fn verify_state(
 }
 
 /// Like [`verify_state`], for a command that runs without a node's configuration. A node may share the disk, so the default
-/// reserve is left free.
+/// reserve for a state of this size is left free.
 ///
 /// # Errors
 /// As for [`verify_state`].
 pub fn verify_state_offline(store: &Store, dir: &Path) -> Result<u64, ReadError> {
-    let disk = DiskSpace::open(dir, DEFAULT_DISK_RESERVE_BYTES)?;
+    let disk = DiskSpace::open(dir, None)?;
+    disk.fit_reserve(store.disk_bytes());
     verify_state(store, dir, &disk, &ScanBudget::unlimited())
 }

@@ -123,8 +123,9 @@ fn raft_accepts_the_smallest_config() {
 
 #[test]
 fn listed_ranges_match_validation() {
-    // Setting these two changes the retention, so they have no default.
+    // These follow the size of the state unless they are set, so they have no default.
     let defaults = Options {
+        disk_reserve_bytes: Some(crate::config::ByteSize(0)),
         raft_log_entries_to_keep: Some(0),
         raft_log_bytes_to_keep: Some(crate::config::ByteSize(0)),
         ..Options::defaults()
@@ -166,7 +167,7 @@ fn node_starts_with_minimum_and_maximum_settings() {
             let data_dir = config.data_dir.clone();
             *config = Config { data_dir, limits, ..loaded };
             // Likewise, a disk reserve larger than any disk would only reject writes.
-            config.storage.disk_reserve_bytes = 0;
+            config.storage.disk_reserve_bytes = Some(0);
         });
         node.run(node.anonymous().write(Command::put("k", "v"))).unwrap();
         node.run(node.replica.raft.shutdown()).unwrap();

@@ -56,6 +56,8 @@ impl Settings {
     /// ephemeral range.
     pub fn new(binary: impl Into<PathBuf>, dir: impl Into<PathBuf>, nodes: u64) -> Self {
         let options = [
+            // The faults that fill a disk expect a reserve of an eighth of it. The default follows the state's size.
+            ("disk-reserve-bytes", "2GiB"),
             ("raft-workers", "1"),
             ("http-workers", "1"),
             ("request-timeout-ms", "2000"),
