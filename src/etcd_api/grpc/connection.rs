@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tonic::Status;
 
+use super::stream_backlog::OwnPermit;
 use crate::admission::overload::OverloadReporter;
 use crate::admission::semaphore::{Permit, TrySemaphore};
 use crate::admission::slow_client::{ClientProgress, STALL_TIMEOUT, StallGuard};
@@ -34,10 +35,11 @@ pub(in crate::etcd_api) struct Connection(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     close: Notify,
+    drain: Notify,
     long_running: Arc<TrySemaphore>,
     /// Its own permits for a backlogged stream of renewals, and for any other.
-    renewal_backlog: Arc<Semaphore>,
-    other_backlog: Arc<Semaphore>,
+    renewal_backlog: Arc<OwnPermit>,
+    other_backlog: Arc<OwnPermit>,
     /// Unary responses that are ready but not yet sent, and streams that wait for a permit.
     responses: ClientProgress,
 }
@@ -46,9 +48,10 @@ impl Default for Shared {
     fn default() -> Self {
         Self {
             close: Notify::new(),
+            drain: Notify::new(),
             long_running: TrySemaphore::new(MAX_LONG_RUNNING),
-            renewal_backlog: Arc::new(Semaphore::new(1)),
-            other_backlog: Arc::new(Semaphore::new(1)),
+            renewal_backlog: Arc::default(),
+            other_backlog: Arc::default(),
             responses: ClientProgress::default(),
         }
     }
@@ -73,7 +76,7 @@ impl Connection {
     }
 
     /// Returns the connection's own permit for a backlogged stream.
-    pub(super) fn backlog_permit(&self, renews_leases: bool) -> Arc<Semaphore> {
+    pub(super) fn backlog_permit(&self, renews_leases: bool) -> Arc<OwnPermit> {
         Arc::clone(if renews_leases { &self.0.renewal_backlog } else { &self.0.other_backlog })
     }
 
@@ -82,9 +85,29 @@ impl Connection {
         self.0.responses.steps.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Waits until the connection should be closed.
-    pub(in crate::etcd_api) async fn closed(&self) {
-        self.0.close.notified().await;
+    /// Returns a count that changes whenever the client reads something.
+    pub(super) fn progress(&self) -> usize {
+        self.0.responses.steps.load(Ordering::Relaxed)
+    }
+
+    /// Asks the client to send further requests on a new connection. Those in flight continue for as long as the client
+    /// reads any. The connection then counts as [stalled](Self::stalled), which frees what its unread streams hold.
+    pub(super) fn drain(&self) {
+        self.0.responses.pending.fetch_add(1, Ordering::Relaxed);
+        self.0.drain.notify_one();
+    }
+
+    /// Waits until the connection should be drained.
+    pub(super) async fn drain_requested(&self) {
+        self.0.drain.notified().await;
+    }
+
+    /// Waits until the connection should be closed, because its client has stopped reading one large response, or all.
+    pub(in crate::etcd_api) async fn abandoned(&self) {
+        tokio::select! {
+            () = self.0.close.notified() => {}
+            () = self.stalled(STALL_TIMEOUT) => {}
+        }
     }
 
     /// Acquires a permit for a long-running request.

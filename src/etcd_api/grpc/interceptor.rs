@@ -513,8 +513,11 @@ impl HttpBody for ObservedBody {
             // Cannot fail: the message is plain text, and there is no metadata.
             return Poll::Ready(Some(trailers(&status)));
         }
-        if let Some(backlog) = &mut self.backlog {
-            ready!(backlog.poll_permit(context));
+        if let Some(backlog) = &mut self.backlog
+            && let Err(status) = ready!(backlog.poll_permit(context))
+        {
+            self.in_flight.code = Some(status.code());
+            return Poll::Ready(Some(trailers(&status)));
         }
         let frame = Pin::new(&mut self.body).poll_frame(context);
         if let Some(backlog) = &mut self.backlog {

@@ -34,7 +34,6 @@ use super::request_body::DrainOnDrop;
 use super::request_context::RequestContext;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{ConnectionState, Connections};
-use crate::admission::slow_client::STALL_TIMEOUT;
 use crate::admission::sockets;
 use crate::config::KeepAlive;
 use crate::etcd_api::websocket::Upgrade;
@@ -381,7 +380,7 @@ async fn serve_connection(
     let mut serving =
         pin!(builder.serve_connection_with_upgrades(TokioIo::new(CoalescingStream::new(stream)), service));
     let mut handshake_timer = pin!(tokio::time::sleep(options.handshake_timeout));
-    let mut stalled = pin!(shared.stalled(STALL_TIMEOUT));
+    let mut stalled = pin!(shared.abandoned());
     let mut awaiting_preface = true;
     loop {
         let poll_with_budget = poll_fn(|context| {
@@ -408,10 +407,7 @@ async fn serve_connection(
                 tracing::debug!(?remote, "closed connection: client is not reading responses");
                 return;
             }
-            () = shared.closed() => {
-                tracing::debug!(?remote, "closed connection: client stalled while reading a response");
-                return;
-            }
+            () = shared.drain_requested() => serving.as_mut().graceful_shutdown(),
             changed = phase.changed() => {
                 if changed.is_err() || *phase.borrow() == Phase::Closed {
                     return;
@@ -425,7 +421,7 @@ async fn serve_connection(
         () = session => {}
         // The sender is dropped only after this task has been aborted.
         _ = phase.wait_for(|phase| *phase == Phase::Closed) => {}
-        () = shared.closed() => {}
+        () = stalled => {}
     }
 }
 
