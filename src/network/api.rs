@@ -147,7 +147,7 @@ pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, Ht
         let bytes = json.len();
         Ok((json, bytes))
     };
-    let (json, reserved) = ctx.caller().build_response(key.as_bytes(), read).await?;
+    let (json, reserved) = ctx.caller().build_response(Request::ReadKey(key.as_bytes()), read).await?;
     let mut response = HttpResponse::Ok();
     Ok(streaming_body::respond(
         &ctx,

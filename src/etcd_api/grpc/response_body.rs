@@ -17,8 +17,17 @@ use crate::admission::slow_client::{CHUNK_BYTES, StallGuard};
 use crate::memory_budget::{ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 
 /// Read-only methods that can have large responses.
-const READ_METHODS: [&str; 3] =
-    ["/etcdserverpb.KV/Range", "/etcdserverpb.Lease/LeaseTimeToLive", "/etcdserverpb.Lease/LeaseLeases"];
+const READ_METHODS: [&str; 9] = [
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.Lease/LeaseTimeToLive",
+    "/etcdserverpb.Lease/LeaseLeases",
+    "/etcdserverpb.Auth/UserGet",
+    "/etcdserverpb.Auth/UserList",
+    "/etcdserverpb.Auth/RoleGet",
+    "/etcdserverpb.Auth/RoleList",
+    "/etcdserverpb.Cluster/MemberList",
+    "/v3electionpb.Election/Leader",
+];
 
 /// Returns the status for a response to `method` that does not fit in the budget. A write that was executed
 /// must not appear to have been rejected.

@@ -10,12 +10,13 @@ use kvorum_etcd_proto::etcdserverpb::auth_server::Auth;
 use tonic::{Request, Response, Status};
 
 use super::Context;
-use super::context::{Reply, Services};
+use super::context::{Reply, Services, with_reservation};
 use crate::admission::connections::PreAuthPermit;
 use crate::auth::{AuthChange, Permission, PermissionType, ROOT};
 use crate::error::Error;
 use crate::etcd_api::grpc::request_context::RequestContext;
 use crate::keyspace::KeyRange;
+use crate::service::{listed_name_bytes, listed_permission_bytes};
 
 async fn change_access<T>(context: &Context, request: &Request<T>, change: AuthChange) -> Result<(), Status> {
     Ok(context.idempotent_caller(request)?.change_auth(change).await?)
@@ -107,14 +108,21 @@ impl Auth for Services {
         let name = request.into_inner().name;
         let auth_store = caller.auth_store_for_user(&name).await?;
         let user = auth_store.user(&name).map_err(Error::from)?;
+        let bytes = listed_name_bytes(&user.roles);
+        let reservation = caller.reserve_listing(bytes).await?;
         let roles = user.roles.iter().cloned().collect();
-        Ok(Response::new(pb::AuthUserGetResponse { header: Some(self.context.current_header()), roles }))
+        let response = pb::AuthUserGetResponse { header: Some(self.context.current_header()), roles };
+        Ok(with_reservation(response, reservation))
     }
 
     async fn user_list(&self, request: Request<pb::AuthUserListRequest>) -> Reply<pb::AuthUserListResponse> {
-        let auth_store = self.context.caller(&request).auth_store().await?;
+        let caller = self.context.caller(&request);
+        let auth_store = caller.auth_store().await?;
+        let bytes = listed_name_bytes(auth_store.users().map(|(name, _)| name));
+        let reservation = caller.reserve_listing(bytes).await?;
         let users = auth_store.users().map(|(name, _)| name.clone()).collect();
-        Ok(Response::new(pb::AuthUserListResponse { header: Some(self.context.current_header()), users }))
+        let response = pb::AuthUserListResponse { header: Some(self.context.current_header()), users };
+        Ok(with_reservation(response, reservation))
     }
 
     async fn user_delete(
@@ -171,18 +179,25 @@ impl Auth for Services {
         let name = request.into_inner().role;
         let auth_store = caller.auth_store_for_role(&name).await?;
         let role = auth_store.role(&name).map_err(Error::from)?;
+        let bytes = listed_permission_bytes(&role.permissions);
+        let reservation = caller.reserve_listing(bytes).await?;
         let perm = if name == ROOT {
             vec![root_permission()]
         } else {
             role.permissions.iter().map(to_proto_permission).collect()
         };
-        Ok(Response::new(pb::AuthRoleGetResponse { header: Some(self.context.current_header()), perm }))
+        let response = pb::AuthRoleGetResponse { header: Some(self.context.current_header()), perm };
+        Ok(with_reservation(response, reservation))
     }
 
     async fn role_list(&self, request: Request<pb::AuthRoleListRequest>) -> Reply<pb::AuthRoleListResponse> {
-        let auth_store = self.context.caller(&request).auth_store().await?;
+        let caller = self.context.caller(&request);
+        let auth_store = caller.auth_store().await?;
+        let bytes = listed_name_bytes(auth_store.roles().map(|(name, _)| name));
+        let reservation = caller.reserve_listing(bytes).await?;
         let roles = auth_store.roles().map(|(name, _)| name.clone()).collect();
-        Ok(Response::new(pb::AuthRoleListResponse { header: Some(self.context.current_header()), roles }))
+        let response = pb::AuthRoleListResponse { header: Some(self.context.current_header()), roles };
+        Ok(with_reservation(response, reservation))
     }
 
     async fn role_delete(

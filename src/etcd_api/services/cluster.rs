@@ -195,15 +195,26 @@ fn membership_status(error: &Error, invalid: impl FnOnce() -> Status) -> Status 
     }
 }
 
+/// Returns the length of a member's name and URLs. The rest of it is small.
+fn text_bytes(member: &pb::Member) -> usize {
+    member.peer_ur_ls.iter().chain(&member.client_ur_ls).chain([&member.name]).map(String::len).sum()
+}
+
 #[tonic::async_trait]
 impl Cluster for Services {
     async fn member_list(&self, request: Request<pb::MemberListRequest>) -> Reply<pb::MemberListResponse> {
         let caller = self.context.caller(&request);
         let consistency =
             if request.into_inner().linearizable { Consistency::Linearizable } else { Consistency::Local };
-        let members = caller.member_list(consistency).await?;
-        let members = members.into_iter().map(|it| member(&caller, it)).collect();
-        Ok(Response::new(pb::MemberListResponse { header: Some(header(&self.context)), members }))
+        let read = || async {
+            let listed = caller.member_list(consistency).await?;
+            let members: Vec<_> = listed.into_iter().map(|it| member(&caller, it)).collect();
+            let bytes = members.iter().map(text_bytes).sum();
+            Ok::<_, Status>((members, bytes))
+        };
+        let (members, reservation) = caller.build_response(crate::auth::Request::ClusterInfo, read).await?;
+        let response = pb::MemberListResponse { header: Some(header(&self.context)), members };
+        Ok(super::with_reservation(response, reservation))
     }
 
     async fn member_add(&self, request: Request<pb::MemberAddRequest>) -> Reply<pb::MemberAddResponse> {

@@ -18,7 +18,7 @@ use super::{Context, require_leader, with_reservation};
 use crate::error::Error;
 use crate::etcd_api::grpc::interceptor::requires_leader;
 use crate::etcd_api::grpc::request_body::RequestBytes;
-use crate::service::{Caller, Consistency, LeaseRenewed};
+use crate::service::{Caller, Consistency, LeaseList, LeaseRenewed};
 
 /// Maximum number of keep-alives from one stream in a batch.
 const MAX_RENEWAL_BATCH: usize = 1_024;
@@ -98,16 +98,17 @@ impl Lease for Services {
         // etcd lists the leases of the member's own state, which needs no quorum. With a quorum the
         // list is also up to date.
         let confirmed = caller.clone().with_timeout(LIST_TIMEOUT).leases(Consistency::Linearizable).await;
-        let (revision, ids) = match confirmed {
+        let LeaseList { revision, ids, reservation } = match confirmed {
             Err(Error::NotLeader { .. } | Error::Unavailable { .. } | Error::ReadTimeout(_)) => {
                 caller.leases(Consistency::Local).await?
             }
             confirmed => confirmed?,
         };
-        Ok(Response::new(pb::LeaseLeasesResponse {
+        let response = pb::LeaseLeasesResponse {
             header: Some(self.context.header(revision)),
             leases: ids.into_iter().map(|id| pb::LeaseStatus { id }).collect(),
-        }))
+        };
+        Ok(with_reservation(response, reservation))
     }
 }
 

@@ -26,6 +26,7 @@ use super::connection::Connection;
 use super::offload::offload;
 use super::request::{HttpRequestContext, RequestPermit};
 use crate::admission::slow_client::{CHUNK_BYTES, StallGuard};
+use crate::auth::Request;
 use crate::memory_budget::{MemoryBudget, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use crate::network::error::HttpError;
 
@@ -59,6 +60,26 @@ pub(in crate::network) fn respond(
         return response.body(bytes);
     }
     respond_reserved(&ctx.request, Stall::of_read(ctx), response, bytes, held)
+}
+
+/// Responds with the JSON that `read` returns. If that is large and the memory budget has no room, waits and reads again.
+pub(in crate::network) async fn respond_listing(
+    ctx: &HttpRequestContext,
+    read: impl AsyncFn() -> Result<Bytes, HttpError>,
+) -> Result<HttpResponse, HttpError> {
+    let permit = ctx.admit().await?;
+    let measured = || async {
+        let json = read().await?;
+        let bytes = json.len();
+        Ok::<_, HttpError>((json, bytes))
+    };
+    let (json, reserved) = ctx.caller().build_response(Request::ClusterInfo, measured).await?;
+    Ok(respond(ctx, HttpResponse::Ok().content_type(ContentType::json()), json, (permit, reserved)))
+}
+
+/// Serializes the body for [`respond_listing`], without spare capacity.
+pub(in crate::network) fn to_json(body: &impl Serialize) -> Bytes {
+    serde_json::to_vec(body).expect("every response serializes").into_boxed_slice().into()
 }
 
 /// Finishes `response` with the JSON produced by `write`, charging it to the memory budget as it grows

@@ -7,6 +7,7 @@ use crate::command::{Alarm, AlarmKind};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::Query;
 use crate::network::http::request::HttpRequestContext;
+use crate::network::http::streaming_body;
 
 /// List the active alarms.
 #[utoipa::path(
@@ -21,10 +22,12 @@ use crate::network::http::request::HttpRequestContext;
 )]
 pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.query(&[])?;
-    let _permit = ctx.admit().await?;
-    let (revision, alarms) = ctx.caller().alarms().await?;
-    let alarms = alarms.into_iter().map(crate::service::status::raised_alarm).collect();
-    Ok(HttpResponse::Ok().json(AlarmsResponse { revision, alarms }))
+    let read = async || {
+        let (revision, alarms) = ctx.caller().alarms().await?;
+        let alarms = alarms.into_iter().map(crate::service::status::raised_alarm).collect();
+        Ok(streaming_body::to_json(&AlarmsResponse { revision, alarms }))
+    };
+    streaming_body::respond_listing(&ctx, read).await
 }
 
 /// Disarm alarms.

@@ -52,9 +52,11 @@ pub(in crate::network) async fn can(ctx: HttpRequestContext) -> Result<HttpRespo
         Some(_) | None => return Err(HttpError::invalid("permission must be read or write")),
     };
     let keys = keys(&query)?;
-    let _permit = ctx.admit().await?;
-    let (roles, has_password) = ctx.caller().roles_granting(name, right, &keys, consistency).await?;
-    Ok(HttpResponse::Ok().json(CanResponse { allowed: !roles.is_empty(), roles, has_password }))
+    let read = async || {
+        let (roles, has_password) = ctx.caller().roles_granting(name, right, &keys, consistency).await?;
+        Ok(streaming_body::to_json(&CanResponse { allowed: !roles.is_empty(), roles, has_password }))
+    };
+    streaming_body::respond_listing(&ctx, read).await
 }
 
 fn keys(query: &Query) -> Result<KeyRange, HttpError> {
@@ -123,11 +125,11 @@ pub(in crate::network) struct PolicyResponse<'a> {
 pub(in crate::network) async fn rules(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
     let permit = ctx.admit().await?;
-    let VisibleAuthStore { auth_store, only_user: only } =
-        ctx.caller().visible_auth_store(consistency).await?;
-    // Estimate the size, so that a large response is serialized off the worker thread.
-    let grants = auth_store.roles().map(|(_, role)| 1 + role.permissions.len()).sum::<usize>();
-    let source = streaming_body::SourceSize::new(64 * (auth_store.users().count() + grants));
+    let visible = ctx.caller().visible_auth_store(consistency).await?;
+    let bytes = visible.listed_bytes();
+    // Half of the estimate is for the copies from which the JSON is written.
+    let source = streaming_body::SourceSize::of_read(bytes / 2, ctx.caller().reserve_listing(bytes).await?);
+    let VisibleAuthStore { auth_store, only_user: only } = visible;
     let write = move |json: &mut MeteredJson| {
         let users = auth_store.users().filter(|(name, _)| only.as_ref().is_none_or(|only| only == *name));
         let users: BTreeMap<_, Vec<_>> = users

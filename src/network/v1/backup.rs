@@ -88,8 +88,8 @@ pub(in crate::network) async fn backup(ctx: HttpRequestContext) -> Result<HttpRe
 )]
 pub(in crate::network) async fn archive_status(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.query(&[])?;
-    let _permit = ctx.admit().await?;
-    Ok(HttpResponse::Ok().json(ctx.caller().backup_status().await?))
+    let read = async || Ok(streaming_body::to_json(&ctx.caller().backup_status().await?));
+    streaming_body::respond_listing(&ctx, read).await
 }
 
 /// The state of a streaming backup response.

@@ -183,7 +183,7 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
         let bytes = lookup.record.as_ref().map_or(0, |record| record.value.len());
         Ok::<_, Error>((lookup, bytes))
     };
-    let (lookup, reserved) = ctx.caller().build_response(&key, read).await?;
+    let (lookup, reserved) = ctx.caller().build_response(Request::ReadKey(&key), read).await?;
     let revision = lookup.revision;
     let mod_revision = lookup.record.as_ref().map(|record| record.mod_revision);
     match (conditions.evaluate(mod_revision), lookup.record) {

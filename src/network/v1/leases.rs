@@ -105,9 +105,9 @@ pub(in crate::network) async fn grant(mut ctx: HttpRequestContext) -> Result<Htt
 pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
     let permit = ctx.admit().await?;
-    let (revision, leases) = ctx.caller().leases(consistency).await?;
-    let source = streaming_body::SourceSize::new(size_of_val(leases.as_slice()));
-    let body = LeasesResponse { revision, leases };
+    let list = ctx.caller().leases(consistency).await?;
+    let source = streaming_body::SourceSize::of_read(size_of_val(list.ids.as_slice()), list.reservation);
+    let body = LeasesResponse { revision: list.revision, leases: list.ids };
     let write = move |json: &mut MeteredJson| json.serialize(&body);
     streaming_body::respond_json(&ctx, permit, &mut HttpResponse::Ok(), source, write).await
 }

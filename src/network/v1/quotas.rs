@@ -11,6 +11,7 @@ use super::stamps::RetryHeaders;
 use crate::mvcc::Quota;
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::request::HttpRequestContext;
+use crate::network::http::streaming_body;
 
 /// The URL path that precedes the key prefix.
 const PATH: &str = "/v1/quotas/";
@@ -103,10 +104,12 @@ fn quota_response((revision, quota): (i64, Quota), prefix: &Bytes) -> HttpRespon
 )]
 pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.query(&[])?;
-    let _permit = ctx.admit().await?;
-    let (revision, quotas) = ctx.caller().quotas().await?;
-    let quotas = quotas.iter().map(|(prefix, quota)| QuotaItem::new(prefix, quota)).collect();
-    Ok(HttpResponse::Ok().json(QuotasResponse { revision, quotas }))
+    let read = async || {
+        let (revision, quotas) = ctx.caller().quotas().await?;
+        let quotas = quotas.iter().map(|(prefix, quota)| QuotaItem::new(prefix, quota)).collect();
+        Ok(streaming_body::to_json(&QuotasResponse { revision, quotas }))
+    };
+    streaming_body::respond_listing(&ctx, read).await
 }
 
 /// Get a quota.

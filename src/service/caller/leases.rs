@@ -6,6 +6,7 @@
 //! A renewal is authorized here and again at apply, like any write. Unlike one, it returns before this node has applied
 //! it, so that a lease does not expire while its follower is behind.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 
 use bytes::Bytes;
@@ -32,6 +33,8 @@ const REVOKE_TIMEOUT: Duration = Duration::from_secs(60);
 const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of attached keys read per page.
 const KEYS_PER_PAGE: usize = 1_000;
+/// Memory for one lease of a listing: its id, and that as JSON or protobuf.
+const LISTED_LEASE_BYTES: usize = 32;
 
 /// The result of a lease grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +61,17 @@ pub struct LeaseStatus {
     /// The attached keys in sorted order, if requested.
     pub keys: Vec<Bytes>,
     /// The keys' reservation in the memory budget.
+    pub reservation: ResponseReservation,
+}
+
+/// All live leases.
+#[derive(Debug)]
+pub struct LeaseList {
+    /// The store's revision.
+    pub revision: i64,
+    /// Their ids, ordered by expiry.
+    pub ids: Vec<i64>,
+    /// The reservation in the memory budget for the ids and their encoding.
     pub reservation: ResponseReservation,
 }
 
@@ -262,26 +276,28 @@ impl Caller {
         Ok(LeaseStatus { revision, id, ttl, granted_ttl: lease.ttl, keys, reservation })
     }
 
-    /// Returns the store revision and the ids of all live leases, ordered by expiry.
+    /// Returns all live leases.
     ///
     /// # Errors
     /// [`Error::Auth`] unless the caller may read every key of every lease, [`Error::Unavailable`]
-    /// or [`Error::ReadTimeout`] if no leader confirms the read in time.
-    pub async fn leases(&self, consistency: Consistency) -> Result<(i64, Vec<i64>), Error> {
+    /// or [`Error::ReadTimeout`] if no leader confirms the read in time, and [`Error::Overloaded`] if no memory becomes free.
+    pub async fn leases(&self, consistency: Consistency) -> Result<LeaseList, Error> {
         self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
-        let principal = self.authorize(Request::ClusterInfo).await?;
         let node = &self.service.node;
+        let reservation =
+            self.reserve_listing(node.state_machine.leases().len() * LISTED_LEASE_BYTES).await?;
+        let principal = self.authorize(Request::ClusterInfo).await?;
         let (auth_store, state_machine) = (node.state_machine.auth_store_arc(), node.state_machine.clone());
         // There may be a million.
         let ids = node
             .scan(self.flow_key(), self.read_deadline(self.deadline()), move |_, _| {
-                Ok(state_machine.leases().ids())
+                Ok(Arc::new(state_machine.leases().ids()))
             })
             .await?;
         if auth_store.authorize_read(&principal, &KeyRange::all()).is_some() {
             // A few disk reads per lease cost as much as a range scan.
             let _permit = self.admit(RequestClass::Ranges, &principal)?;
-            let ids = ids.clone();
+            let ids = Arc::clone(&ids);
             let authorize = move |store: &Store, budget: &ScanBudget<'_>| {
                 let mut attached = |lease, from: &Bytes| -> Result<_, ReadError> {
                     budget.count(from.len())?;
@@ -292,11 +308,13 @@ impl Caller {
                 };
                 ids.iter().find_map(authorize).transpose()
             };
-            if let Some(denial) = node.scan(self.flow_key(), self.deadline(), authorize).await? {
+            if let Some(denial) =
+                node.scan(self.flow_key(), self.read_deadline(self.deadline()), authorize).await?
+            {
                 return Err(denial.into());
             }
         }
-        Ok((node.revision(), ids))
+        Ok(LeaseList { revision: node.revision(), ids: Arc::unwrap_or_clone(ids), reservation })
     }
 }
 

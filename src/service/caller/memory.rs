@@ -58,15 +58,27 @@ impl Caller {
         self.until_revoked(request, self.wait_for_memory(&budget, bytes, deadline)).await
     }
 
-    /// Runs `read`, which returns the response for `key` and its size in bytes, and reserves that much.
+    /// Like [`Self::reserve_for_read`], for a listing of leases, users or roles that takes about `bytes` to build and
+    /// to send. A small one reserves nothing, and so never waits.
+    ///
+    /// # Errors
+    /// As for [`Self::reserve_for_read`].
+    pub async fn reserve_listing(&self, bytes: usize) -> Result<ResponseReservation, Error> {
+        if bytes <= UNCOUNTED_RESPONSE_BYTES {
+            return Ok(ResponseReservation::default());
+        }
+        Ok(self.reserve_for_read(Request::ClusterInfo, bytes).await?.into())
+    }
+
+    /// Runs `read`, which returns the response to `request` and its size in bytes, and reserves that much.
     ///
     /// # Errors
     /// Those of `read`, [`Error::ResponseTooLarge`] if the response exceeds the memory budget, and
     /// [`Error::Overloaded`] if the memory does not become free within the read's deadline.
-    pub async fn build_response<T, E: From<Error>>(
+    pub async fn build_response<T, E: From<Error>, Read: Future<Output = Result<(T, usize), E>>>(
         &self,
-        key: &[u8],
-        read: impl AsyncFn() -> Result<(T, usize), E>,
+        request: Request<'_>,
+        read: impl Fn() -> Read,
     ) -> Result<(T, ResponseReservation), E> {
         let (mut waited, mut deadline) = (None, None);
         loop {
@@ -82,7 +94,7 @@ impl Caller {
             drop((response, reservation));
             let deadline = *deadline.get_or_insert_with(|| self.read_deadline(self.deadline()));
             let wait = self.wait_for_memory(&budget, bytes, deadline);
-            waited = Some(self.until_revoked(Request::ReadKey(key), wait).await?);
+            waited = Some(self.until_revoked(request, wait).await?);
         }
     }
 

@@ -3,11 +3,28 @@
 use std::sync::Arc;
 
 use super::Caller;
-use crate::auth::{AuthChange, AuthStore, PermissionType, Principal, ROOT, Request};
+use crate::auth::{AuthChange, AuthStore, Permission, PermissionType, Principal, ROOT, Request};
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
+
+/// Memory for one name or permission of a listing, apart from its text.
+const LISTED_ITEM_BYTES: usize = 96;
+
+/// Estimates the memory for a listing of `names`: a copy of each, and its encoding.
+pub fn listed_name_bytes<'a>(names: impl IntoIterator<Item = &'a String>) -> usize {
+    names.into_iter().map(|name| LISTED_ITEM_BYTES + 2 * name.len()).sum()
+}
+
+/// Likewise for `permissions`, whose keys may be copied in Base64.
+pub fn listed_permission_bytes<'a>(permissions: impl IntoIterator<Item = &'a Permission>) -> usize {
+    let key_bytes = |keys: &KeyRange| match keys {
+        KeyRange::One(key) | KeyRange::From(key) => key.len(),
+        KeyRange::Between { start, end } => start.len() + end.len(),
+    };
+    permissions.into_iter().map(|permission| 2 * LISTED_ITEM_BYTES + 3 * key_bytes(&permission.keys)).sum()
+}
 
 /// The auth store, and how much of it a caller may see.
 #[derive(Debug)]
@@ -16,6 +33,22 @@ pub struct VisibleAuthStore {
     pub auth_store: Arc<AuthStore>,
     /// The only user that the caller may see, along with its roles; `None` if the caller may see all users.
     pub only_user: Option<String>,
+}
+
+impl VisibleAuthStore {
+    /// Estimates the memory for a listing of the visible users with their roles, and roles with their permissions.
+    pub fn listed_bytes(&self) -> usize {
+        let Self { auth_store, only_user } = self;
+        let own_roles =
+            only_user.as_ref().and_then(|name| auth_store.user(name).ok()).map(|user| &user.roles);
+        let users =
+            auth_store.users().filter(|(name, _)| only_user.as_ref().is_none_or(|only| only == *name));
+        let roles = auth_store.roles().filter(|(name, _)| own_roles.is_none_or(|own| own.contains(*name)));
+        let user_bytes = users.map(|(name, user)| listed_name_bytes(user.roles.iter().chain([name])));
+        let role_bytes =
+            roles.map(|(name, role)| listed_name_bytes([name]) + listed_permission_bytes(&role.permissions));
+        user_bytes.chain(role_bytes).sum()
+    }
 }
 
 impl Caller {

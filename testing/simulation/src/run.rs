@@ -345,7 +345,7 @@ async fn wait_for_convergence(cluster: &Rc<Cluster>) -> Option<BTreeSet<NodeId>>
             .caller(cluster.operator())
             .leases(kvorum::service::Consistency::Linearizable)
             .await
-            .map_or(true, |(_, leases)| !leases.is_empty())
+            .map_or(true, |leases| !leases.ids.is_empty())
         {
             continue;
         }

@@ -146,3 +146,30 @@ fn large_revision_ends_when_its_watcher_loses_permission() {
         events.next().await.unwrap_err();
     });
 }
+
+#[test]
+fn only_a_long_lease_listing_waits_for_memory() {
+    let node = single_voter();
+    let caller = node.anonymous();
+    let grant = |count| {
+        let grants = (0..count).map(|_| caller.lease_grant(0, 3_600));
+        node.run(futures_util::future::try_join_all(grants)).unwrap();
+    };
+    let budget = caller.memory_budget();
+    let take_all = || node.run(budget.acquire(budget.capacity()));
+
+    grant(10);
+    let taken = take_all();
+    assert_eq!(node.run(caller.leases(Consistency::Local)).unwrap().ids.len(), 10);
+    drop(taken);
+
+    grant(590);
+    let taken = take_all();
+    let listing = node.runtime.spawn(async move { caller.leases(Consistency::Local).await });
+    eventually(|| budget.has_waiters() || listing.is_finished());
+    assert!(!listing.is_finished());
+    drop(taken);
+    let list = node.run(listing).unwrap().unwrap();
+    assert_eq!(list.ids.len(), 600);
+    assert!(budget.reserved() >= size_of_val(list.ids.as_slice()));
+}

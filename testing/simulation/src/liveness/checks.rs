@@ -160,8 +160,7 @@ impl Checks<'_> {
             }
         }
         self.send(node, "a revocation", async move |it| it.lease_revoke(renewed).await).await?;
-        let (_, leases) =
-            self.send(node, "a lease listing", async |it| it.leases(Linearizable).await).await?;
+        let leases = self.send(node, "a lease listing", async |it| it.leases(Linearizable).await).await?.ids;
         if leases.contains(&SHORT_LEASE) || !leases.contains(&LONG_LEASE) {
             return Err(format!(
                 "lease {SHORT_LEASE} must have expired, and not lease {LONG_LEASE}, but there are {leases:?}"
