@@ -1,5 +1,7 @@
 //! `put`, `get` and `del`.
 
+mod chunked_deletion;
+
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -13,6 +15,7 @@ use kvorum_client::{
 };
 use serde_json::json;
 
+use self::chunked_deletion::ChunkedDeletion;
 use crate::args::{
     ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, parse_ttl, read_document,
 };
@@ -21,6 +24,7 @@ use crate::history::ReusableOptions;
 use crate::one_per_revision::{self, OnePerRevision, is_kubernetes_key};
 use crate::output::{Io, Object, cell, escape, is_text, item_json};
 use crate::scan;
+use crate::signals::StopSignals;
 
 pub(crate) const PUT_HELP: &str = help!(
     "  kvorum put greeting hello
@@ -51,9 +55,6 @@ Deleting a key that does not exist succeeds: exit code 0, `deleted 0`.
 Deleting several keys at once prints the command that undoes it, on standard error.
 An empty prefix matches every key: that asks for confirmation, or needs --yes without a terminal."
 );
-
-/// Number of compactions in a row, a second apart, after which `del --compact` gives up if it can still delete nothing.
-const MAX_SPACE_ATTEMPTS: u32 = 30;
 
 const PREFIX_HINT: &str = "add --prefix for all keys that start with this text";
 
@@ -127,7 +128,7 @@ pub struct DelArgs {
     /// atomic
     #[arg(long, requires = "prefix", conflicts_with = "idempotency_key")]
     chunked: bool,
-    /// With --chunked: compact all history, of all keys, whenever disk space runs out and at the end; this frees a
+    /// With --chunked: compact all history, of all keys, on the way and at the end; this frees a
     /// full disk, but nothing can be undone
     #[arg(long, requires = "chunked")]
     compact: bool,
@@ -265,22 +266,22 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     if one_per_revision && !io.is_json() {
         io.notice(one_per_revision::NOTICE);
     }
-    let max_keys = if one_per_revision { 1 } else { usize::MAX };
-    let mut chunks = Chunks { max_keys, compacts: args.compact, first_revision: None };
-    let done = if args.chunked || one_per_revision {
-        delete_in_chunks(&client, &key, &mut chunks).await
+    let undo_options = args.repeated.with_cluster(&args.client.connection, &client);
+    let mut first_revision = None;
+    let Deleted { revision, deleted } = if args.chunked || one_per_revision {
+        let deletion =
+            ChunkedDeletion { client: &client, prefix: &key, one_per_revision, compacts: args.compact };
+        let progress = deletion.run(&mut StopSignals::new()?, &undo_options, io).await?;
+        first_revision = progress.revisions.map(|revisions| *revisions.start());
+        Deleted { revision: progress.store_revision, deleted: progress.deleted }
     } else if args.prefix {
-        delete_range(&client, Range::Prefix(key.clone()), args.idempotency_key).await
+        let range = Range::Prefix(key.clone());
+        delete_range(&client, range, args.idempotency_key).await.map_err(Failure::from_write_error)?
     } else {
         let condition = condition(false, args.if_exists, args.if_revision);
         let options = DeleteOptions { condition, idempotency_key: args.idempotency_key };
-        client.delete_with(&key, options).await
+        client.delete_with(&key, options).await.map_err(Failure::from_write_error)?
     };
-    let Deleted { revision, deleted } =
-        done.map_err(Failure::from_write_error).map_err(|failure| match chunks.first_revision {
-            Some(first) => failure.with_context(&format!("some keys were deleted, from revision {first} on")),
-            None => failure,
-        })?;
     let name = if args.prefix { "prefix" } else { "key" };
     let text = format!("deleted {deleted} (revision {revision})");
     let json = Object::new(json!({ "revision": revision, "deleted": deleted })).bytes(name, &key);
@@ -295,12 +296,7 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         io.notice(&format!("hint: {PREFIX_HINT}"));
     }
     if deleted > 1 && !args.chunked {
-        args.repeated.with_cluster(&args.client.connection, &client).print_undo_hint(
-            &key,
-            chunks.first_revision.unwrap_or(revision)..=revision,
-            false,
-            io,
-        )
+        undo_options.print_undo_hint(&key, first_revision.unwrap_or(revision)..=revision, false, io)
     } else {
         Ok(())
     }
@@ -324,90 +320,6 @@ pub(crate) fn confirm_deleting_everything(
                 "this would delete every key, and there is no terminal to confirm it on; nothing was deleted";
             Err(Failure::new(Exit::Usage, "input", message)
                 .hint("check for an empty prefix or an unset variable; add --yes to delete every key"))
-        }
-    }
-}
-
-/// A deletion that takes several revisions.
-struct Chunks {
-    /// Maximum number of keys per revision. A chunk is never larger than a page.
-    max_keys: usize,
-    /// Whether to free the keys' disk space on the way.
-    compacts: bool,
-    first_revision: Option<i64>,
-}
-
-/// Deletes the keys that have `prefix`, one chunk at a time.
-async fn delete_in_chunks(client: &Client, prefix: &Bytes, chunks: &mut Chunks) -> Result<Deleted, Error> {
-    let (mut total, mut attempts) = (Deleted { revision: 0, deleted: 0 }, 0);
-    loop {
-        let before = total.deleted;
-        let result = delete_pages(client, prefix, &mut total, chunks).await;
-        attempts = if total.deleted > before { 0 } else { attempts + 1 };
-        // A compaction has overtaken the scan, as kube-apiserver's does every five minutes.
-        if attempts == 0 && result.as_ref().is_err_and(|error| error.code() == "compacted") {
-            continue;
-        }
-        if !chunks.compacts
-            || result.as_ref().is_err_and(|error| !lacks_space(error) || attempts > MAX_SPACE_ATTEMPTS)
-        {
-            return result.map(|()| total);
-        }
-        match client.compact(total.revision, true).await {
-            // The space is then freed in the background.
-            Ok(_) | Err(Error::Timeout { .. }) => {}
-            Err(error) if error.code() == "compacted" => {}
-            Err(error) => return Err(error),
-        }
-        if result.is_ok() {
-            return Ok(total);
-        }
-        // The members measure their disks once a second.
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-}
-
-fn lacks_space(error: &Error) -> bool {
-    matches!(error.code(), "insufficient_space" | "no_space")
-}
-
-/// Deletes the keys that have `prefix` now, and adds them to `total`. If a compaction follows, it leaves the last of
-/// the disk space to that, once it has deleted any.
-async fn delete_pages(
-    client: &Client,
-    prefix: &Bytes,
-    total: &mut Deleted,
-    Chunks { max_keys, compacts, first_revision }: &mut Chunks,
-) -> Result<(), Error> {
-    let range = Range::Prefix(prefix.clone());
-    let (mut scan, before) =
-        (client.scan(ListOptions { range, keys_only: true, ..ListOptions::default() }), total.deleted);
-    loop {
-        let page = scan.next_page().await?;
-        total.revision = total.revision.max(scan.revision().unwrap_or_default());
-        let Some(page) = page else { return Ok(()) };
-        let mut chunks: Vec<_> = page.chunks(*max_keys).rev().collect();
-        while let Some(chunk) = chunks.pop() {
-            let Some((first, last)) = chunk.first().zip(chunk.last()) else { continue };
-            let (start, end) = (Some(first.key.clone()), Some([last.key.as_ref(), &[0]].concat().into()));
-            match delete_range(client, Range::Between { start, end }, None).await {
-                Ok(Deleted { revision, deleted }) => {
-                    *first_revision = first_revision.or((deleted > 0).then_some(revision));
-                    *total = Deleted { revision, deleted: total.deleted + deleted };
-                }
-                Err(error) if *compacts && lacks_space(&error) && total.deleted > before => {
-                    return Err(error);
-                }
-                // Even one page can be too much.
-                Err(error)
-                    if matches!(error.code(), "deletion_too_large" | "insufficient_space")
-                        && chunk.len() > 1 =>
-                {
-                    let (front, back) = chunk.split_at(chunk.len() / 2);
-                    chunks.extend([back, front]);
-                }
-                Err(error) => return Err(error),
-            }
         }
     }
 }
