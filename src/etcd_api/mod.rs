@@ -233,17 +233,19 @@ impl EtcdApi {
                 let (health, metrics) = (Arc::clone(&self.health), Arc::clone(self.metrics()));
                 Box::pin(async move { Ok(probe.respond(health, &metrics).await) })
             }
-            None if request.version() == Version::HTTP_11
-                && method_at(request.uri().path()).is_some_and(|method| method.server_streaming) =>
-            {
+            None if request.version() == Version::HTTP_11 => {
                 let caller = RequestContext::from_extensions(request.extensions()).flow_key();
-                let (response, budget) =
-                    (self.json(request), self.interceptor.admission().json_lines.share_of(caller));
+                let interceptor = self.interceptor.clone();
+                let response = self.json(request);
                 Box::pin(async move {
                     let response = response.await?;
-                    let is_stream = response.body().size_hint().exact().is_none();
-                    let join = |body| whole_lines::join(body, budget, whole_lines::MAX_WAIT);
-                    Ok(if is_stream { response.map(join) } else { response })
+                    if response.body().size_hint().exact().is_some() {
+                        return Ok(response);
+                    }
+                    Ok(whole_lines::join_response(
+                        response,
+                        interceptor.admission().json_lines.share_of(caller),
+                    ))
                 })
             }
             None => self.json(request),

@@ -1,6 +1,6 @@
-//! Sends each message of a JSON stream as one HTTP/1.1 chunk, as etcd does.
+//! Sends a JSON response, or each message of a stream, as one HTTP/1.1 chunk, as etcd does.
 //!
-//! Some clients, such as etcd3gw, parse every chunk as a document. The gateway produces a long message in pieces,
+//! Some clients, such as etcd3gw and Perl's `Net::Etcd`, parse every chunk as a document. Long messages come in pieces,
 //! so they are joined here. That takes memory until the client has read the chunk, and these buffers therefore have
 //! a budget of their own. A message that gets none is sent in several chunks, which is valid HTTP.
 
@@ -10,7 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::{BodyExt as _, StreamBody};
+use hyper::Response;
 use hyper::body::Frame;
+use kvorum_etcd_proto::gateway::ProtobufLength;
 use tonic::Status;
 use tonic::body::Body;
 
@@ -21,11 +23,28 @@ const UNCOUNTED_BYTES: usize = 128 << 10;
 /// The memory that a longer line waits for: a value of etcd's default maximum, in Base64.
 const INITIAL_BYTES: usize = 2 << 20;
 /// How long it waits. Clients that have stopped reading may hold the budget.
-pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
+const MAX_WAIT: Duration = Duration::from_secs(2);
+/// Likewise for a unary response, which holds the memory of its read meanwhile, and must not be taken for stalled.
+const MAX_UNARY_WAIT: Duration = Duration::from_secs(1);
+/// The typical size of JSON, as a multiple of that of its protobuf.
+const JSON_FACTOR: usize = 2;
 
-/// Joins the pieces of each line of `body`, in memory from `budget`, for which it waits up to `max_wait`.
-pub(super) fn join(body: Body, budget: Arc<MemoryBudget>, max_wait: Duration) -> Body {
-    let lines = Lines { body, budget, max_wait, has_timed_out: false, is_in_pieces: false };
+/// Joins the pieces of a stream's lines, or of a unary response, in memory from `budget`.
+pub(super) fn join_response(response: Response<Body>, budget: Arc<MemoryBudget>) -> Response<Body> {
+    let Some(ProtobufLength(length)) = response.extensions().get() else {
+        return response.map(|body| join(body, budget, INITIAL_BYTES, MAX_WAIT));
+    };
+    let expected_bytes = length * JSON_FACTOR;
+    // Joining only the start would take the budget and help no client.
+    if expected_bytes > budget.capacity() / 2 {
+        return response;
+    }
+    response.map(|body| join(body, budget, expected_bytes, MAX_UNARY_WAIT))
+}
+
+/// Joins the pieces of each line of `body`. A long line waits up to `max_wait` for `initial_bytes` of `budget`.
+fn join(body: Body, budget: Arc<MemoryBudget>, initial_bytes: usize, max_wait: Duration) -> Body {
+    let lines = Lines { body, budget, initial_bytes, max_wait, has_timed_out: false, is_in_pieces: false };
     Body::new(StreamBody::new(stream::try_unfold(lines, async |mut lines| {
         Ok::<_, Status>(lines.next().await?.map(|chunk| (Frame::data(chunk), lines)))
     })))
@@ -34,6 +53,7 @@ pub(super) fn join(body: Body, budget: Arc<MemoryBudget>, max_wait: Duration) ->
 struct Lines {
     body: Body,
     budget: Arc<MemoryBudget>,
+    initial_bytes: usize,
     max_wait: Duration,
     /// Whether the last long line got no memory. The next one does not wait, or the stream would fall behind.
     has_timed_out: bool,
@@ -83,7 +103,7 @@ impl Lines {
     async fn reserve(&mut self, chunk: &mut Chunk) -> bool {
         if chunk.bytes.len() > UNCOUNTED_BYTES && chunk.reservation.is_none() {
             let wait = if self.has_timed_out { Duration::ZERO } else { self.max_wait };
-            let reservation = self.budget.acquire(INITIAL_BYTES.min(self.budget.capacity()));
+            let reservation = self.budget.acquire(self.initial_bytes.min(self.budget.capacity()));
             chunk.reservation = tokio::time::timeout(wait, reservation).await.ok();
             self.has_timed_out = chunk.reservation.is_none();
         }
@@ -107,7 +127,7 @@ mod tests {
     fn lines(budget: &Arc<MemoryBudget>, max_wait: Duration) -> Body {
         let long = [vec![b'x'; LINE_BYTES - 1], vec![b'\n']].concat();
         let pieces = long.chunks(16 << 10).map(<[u8]>::to_vec).chain([b"short\n".to_vec()]);
-        join(parts(pieces.collect()), Arc::clone(budget), max_wait)
+        join(parts(pieces.collect()), Arc::clone(budget), INITIAL_BYTES, max_wait)
     }
 
     async fn chunk(body: &mut Body) -> Option<Bytes> {

@@ -614,3 +614,11 @@ async fn unix_socket_serves_everything_unless_probes_only() {
         server.stop(false).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn long_unary_json_response_is_one_chunk() {
+    let name = "AAAA".repeat(15_000);
+    let response = Fixture::new().call("POST", "/v3/lock/lock", &format!(r#"{{"name":"{name}"}}"#)).await;
+    let first_chunk = response.body.split("\r\n").nth(1).unwrap();
+    assert!(serde_json::from_str::<serde_json::Value>(first_chunk).unwrap()["key"] == name);
+}

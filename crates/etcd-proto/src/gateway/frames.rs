@@ -38,11 +38,13 @@ pub(super) struct Responses {
     input: Vec<u8>,
     /// The message that has begun and not ended.
     message: Option<Transcoder>,
+    /// The length of the latest message, as protobuf.
+    pub(super) message_bytes: usize,
 }
 
 impl Responses {
     pub(super) fn new(method: &'static Method, body: Body) -> Self {
-        Self { body, method, frame: Bytes::new(), input: Vec::new(), message: None }
+        Self { body, method, frame: Bytes::new(), input: Vec::new(), message: None, message_bytes: 0 }
     }
 
     /// Returns the next piece, or `None` after the last response of a successful RPC. Each response of a stream
@@ -86,6 +88,7 @@ impl Responses {
                 if self.method.server_streaming {
                     json.extend_from_slice(b"{\"result\":");
                 }
+                self.message_bytes = length;
                 message.insert(Transcoder::begin(schema, length, json))
             }
         };

@@ -36,6 +36,10 @@ mod tests;
 pub use body_timeout::TimeoutBody;
 pub use response::{BodyRejection, error_response, http_status};
 
+/// An extension of a unary response whose JSON is produced in pieces: the length of its message in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct ProtobufLength(pub usize);
+
 /// Limits on request bodies.
 #[derive(Debug, Clone, Copy)]
 pub struct GatewayLimits {
@@ -131,12 +135,15 @@ where
         match unary_piece(&mut responses).await {
             Ok(Piece { json, is_last: true }) => response::json(StatusCode::OK, json),
             Ok(Piece { json, is_last: false }) => {
+                let length = ProtobufLength(responses.message_bytes);
                 let rest = stream::try_unfold(Some(responses), async |responses| {
                     let Some(mut responses) = responses else { return Ok(None) };
                     let Piece { json, is_last } = unary_piece(&mut responses).await?;
                     Ok(Some((json.into(), (!is_last).then_some(responses))))
                 });
-                response::chunked(json.into(), rest)
+                let mut response = response::chunked(json.into(), rest);
+                response.extensions_mut().insert(length);
+                response
             }
             Err(status) => response::error_response(&status),
         }
