@@ -6,18 +6,26 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 use super::Consensus;
+use crate::config::RaftConfig;
 use crate::deadline::Deadline;
 use crate::error::Error;
 
 /// How long a request waits on a node that already has the log and only needs to apply it.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long after its start a node waits for a leader to resolve the tail of its log. It is shorter than
-/// the default request timeout.
-const TAIL_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for a restarted node to connect and to apply its log, apart from the election.
+const RESTART_MARGIN: Duration = Duration::from_secs(2);
+/// Shorter election timeouts do not make the other nodes restart sooner.
+const MIN_TAIL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Returns how long after its start a node waits for a leader to resolve the tail of its log. It allows for a split
+/// vote, and is shorter than the default request timeout of etcd's flags.
+fn tail_timeout(raft: &RaftConfig) -> Duration {
+    MIN_TAIL_TIMEOUT.max(RESTART_MARGIN + 2 * raft.campaign_delay())
+}
 
 impl Consensus {
     /// Waits until the entries with which this node started are applied or truncated. It may have acknowledged them
-    /// without having recorded their commit. Without a leader, it gives up a few seconds after the start.
+    /// without having recorded their commit. Without a leader, it gives up once an election is overdue.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the deadline passes first, or if they are still unresolved then under a leader.
@@ -28,7 +36,7 @@ impl Consensus {
         if is_resolved() {
             return Ok(());
         }
-        let until = started + TAIL_TIMEOUT;
+        let until = started + tail_timeout(&node.config.raft);
         let mut applied = node.state_machine.watch_applied();
         let _ = timeout_at(until.min(deadline.at), applied.wait_for(|_| is_resolved())).await;
         if is_resolved() || (Instant::now() >= until && self.readiness.leader().is_none()) {
@@ -62,5 +70,21 @@ impl Consensus {
                 return checked;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    #[test]
+    fn wait_for_the_tail_outlasts_an_election() {
+        let mut raft = Config::with_defaults(1, "data").raft;
+        assert_eq!(tail_timeout(&raft), Duration::from_secs(4));
+        raft.election_timeout_min = Duration::from_secs(20);
+        raft.election_timeout_max = Duration::from_secs(30);
+        // The old leader's lease, and two rounds of voting.
+        assert!(tail_timeout(&raft) > 3 * raft.election_timeout_max);
     }
 }

@@ -142,6 +142,7 @@ impl Consensus {
             applied: state_machine.watch_applied(),
             status: status.clone(),
             heartbeat_interval: config.raft.heartbeat_interval,
+            campaign_delay: config.raft.campaign_delay(),
             started: tokio::time::Instant::now(),
         };
         let readiness = Readiness::start(probe, runtime);

@@ -47,8 +47,10 @@ const NOT_READY_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_MISSED_HEARTBEATS: u32 = 10;
 /// Interval at which the time of the last heartbeat is polled.
 const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a node may be leaderless before its streams are closed. Elections take less than this.
-const LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a node may be leaderless before its streams are closed: this many campaign delays, as in etcd, but at
+/// least the minimum. Elections take less.
+const LEADER_LOSS_CAMPAIGNS: u32 = 3;
+const MIN_LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A node's sustained connectivity to its cluster, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,6 +96,7 @@ pub(super) struct ReadinessProbe {
     pub(super) applied: watch::Receiver<u64>,
     pub(super) status: watch::Receiver<RaftStatus>,
     pub(super) heartbeat_interval: Duration,
+    pub(super) campaign_delay: Duration,
     pub(super) started: Instant,
 }
 
@@ -171,6 +174,10 @@ impl Readiness {
 }
 
 impl ReadinessProbe {
+    fn leader_loss_timeout(&self) -> Duration {
+        MIN_LEADER_LOSS_TIMEOUT.max(LEADER_LOSS_CAMPAIGNS * self.campaign_delay)
+    }
+
     async fn run(
         self,
         reports: watch::Sender<ProbeReport>,
@@ -201,7 +208,7 @@ impl ReadinessProbe {
             let leaderless_for = self.pauses().running_time(last_had_leader);
             // Its request may have timed out during a pause.
             let was_paused = started_at.elapsed() > self.pauses().running_time(started_at) + PROBE_TIMEOUT;
-            if was_paused && !state.has_leader() && leaderless_for < LEADER_LOSS_TIMEOUT {
+            if was_paused && !state.has_leader() && leaderless_for < self.leader_loss_timeout() {
                 continue;
             }
             logger.log_readiness(&state, &latest, leaderless_for);
@@ -209,7 +216,7 @@ impl ReadinessProbe {
                 // Its watchers would receive no more events, stuck at revisions that diverge from the
                 // cluster's.
                 _ if self.vote_guard.ensure_not_diverged().is_err() => Connectivity::Isolated,
-                _ if leaderless_for < LEADER_LOSS_TIMEOUT => Connectivity::Connected,
+                _ if leaderless_for < self.leader_loss_timeout() => Connectivity::Connected,
                 ReadinessState::Isolated(_) | ReadinessState::Removed => Connectivity::Isolated,
                 ReadinessState::Ready | ReadinessState::Behind { .. } | ReadinessState::NoLeader(_) => {
                     Connectivity::Leaderless

@@ -22,9 +22,8 @@ use crate::store::recovery::health::request_scrub;
 use crate::store::recovery::marker::{self, RepairMarker, Scope};
 use crate::store::recovery::rebuild_state::{RecoveryBase, find_recovery_base};
 
-/// How long a node needs, on top of election timeouts, to notice that its leader has lost quorum; and the
-/// upper limit on how long startup waits for that.
-const QUORUM_LOSS_DETECTION: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
+/// How long a node needs, on top of election timeouts, to notice that its leader has lost quorum.
+const QUORUM_LOSS_DETECTION: Duration = Duration::from_secs(3);
 
 /// Runs a pending repair of the data directory, before anything in it is opened. If only the state is
 /// corrupt, it is rebuilt from the log; failing that, the node starts without serving clients until a peer
@@ -97,8 +96,7 @@ async fn wait_until_safe_to_wipe(
     let listeners = peers.into_iter().map(|(listener, uses_tls)| (listener, tls.peer(uses_tls))).chain(http);
     let servers = listeners
         .map(|(listener, acceptor)| Box::pin(serve_unavailable(listener, acceptor, Arc::clone(&reason))));
-    let (detection_time, max_wait) = QUORUM_LOSS_DETECTION;
-    let settle_time = (detection_time + 2 * config.raft.election_timeout_max).min(max_wait);
+    let settle_time = QUORUM_LOSS_DETECTION + 2 * config.raft.election_timeout_max;
     let cert_reloader = tokio::spawn(tls.reload_periodically());
     let outcome = tokio::select! {
         outcome = quarantined.wait_until_safe_to_wipe(settle_time) => Ok(outcome),

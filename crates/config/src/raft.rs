@@ -44,6 +44,12 @@ pub struct RaftConfig {
 }
 
 impl RaftConfig {
+    /// Returns how long a follower waits at least before it campaigns: the leader's lease, which is the maximum election
+    /// timeout, and then its own timeout. It equals etcd's `--election-timeout`.
+    pub fn campaign_delay(&self) -> Duration {
+        self.election_timeout_max + self.election_timeout_min
+    }
+
     pub(super) fn from_options(options: &Options, cores: usize) -> Result<Self, ConfigError> {
         let heartbeat = named!(options.heartbeat_interval_ms).within(10..=60_000)?;
         let min = named!(options.election_timeout_min_ms).required()?.0;
