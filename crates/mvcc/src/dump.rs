@@ -124,8 +124,9 @@ impl Dump<'_> {
         Ok(())
     }
 
-    /// Visits, in order, a put for each record at the compacted revision, and then the changes since. `next` yields
-    /// the sorted [versions](Self::versions). Only those of one revision are in memory at a time.
+    /// Visits, in order, a put for each record that is older than the compacted revision and still live at it, and then
+    /// the changes from that revision on. `next` yields the sorted [versions](Self::versions). Only those of one revision
+    /// are in memory at a time.
     ///
     /// # Errors
     /// An error from `next` or `visit`, or a [`StorageError`] if the storage fails or a change is missing.
@@ -135,7 +136,7 @@ impl Dump<'_> {
         mut visit: impl FnMut(DumpedChange) -> Result<(), E>,
     ) -> Result<(), E> {
         let view @ View { shared, db, head, .. } = &self.view;
-        let (mut reached, mut ahead, mut last) = (head.oldest(), next()?, (0, 0));
+        let (mut reached, mut ahead, mut last) = (self.base_revision()?, next()?, (0, 0));
         while let Some(DumpedVersion { revision: main, key, stored }) =
             ahead.take_if(|it| it.revision <= reached)
         {
@@ -160,13 +161,21 @@ impl Dump<'_> {
             } else if main != reached {
                 break;
             }
-            let record = (kind == ChangeKind::Put).then(|| {
-                let version =
-                    written.binary_search_by(|it| it.key.cmp(&key)).ok().and_then(|at| written.get(at));
-                let missing = || missing_data(format!("no record is stored for a change at revision {main}"));
-                read_record(view, &key, &version.ok_or_else(missing)?.stored)
-            });
-            visit(DumpedChange { main, sub, key, record: record.transpose()? })?;
+            let version = written.binary_search_by(|it| it.key.cmp(&key)).ok().and_then(|at| written.get(at));
+            match (kind, version) {
+                (ChangeKind::Delete, _) => visit(DumpedChange { main, sub, key, record: None })?,
+                (ChangeKind::Put, Some(version)) => {
+                    let record = Some(read_record(view, &key, &version.stored)?);
+                    visit(DumpedChange { main, sub, key, record })?;
+                }
+                // The same revision has deleted it, so the compaction has removed its record.
+                (ChangeKind::Put, None) if main == head.compacted => {}
+                (ChangeKind::Put, None) => {
+                    return Err(
+                        missing_data(format!("no record is stored for a change at revision {main}")).into()
+                    );
+                }
+            }
             changes.step()?;
         }
         if reached == self.revision() {
@@ -174,6 +183,18 @@ impl Dump<'_> {
         }
         // A dump without that revision would look like a different history.
         Err(missing_data(format!("no change is stored for revision {}", reached + 1)).into())
+    }
+
+    /// Returns the revision after which all changes are stored. A watch may start at the compacted revision, so its
+    /// changes are kept too, unless a bump or a bulk load has left only a marker without a key.
+    fn base_revision(&self) -> Result<i64, StorageError> {
+        let View { shared, db, head, .. } = &self.view;
+        let oldest = head.oldest();
+        let Some(first) = db.get(shared.family(CHANGES), &schema::change_key(oldest, 0))? else {
+            return Ok(oldest);
+        };
+        let is_marker = StoredChange::decode(&first).map_err(corrupt_change)?.key.is_empty();
+        Ok(if is_marker { oldest } else { oldest - 1 })
     }
 
     /// Returns the blob stored under `name` by [`WriteSession::set_meta`](super::WriteSession::set_meta).

@@ -156,3 +156,25 @@ fn dump_reports_remaining_lease_time() {
     all.unwrap();
     assert_eq!(visited, [(-5, 0), (5, 60_000)]);
 }
+
+#[test]
+fn dump_has_the_deletions_at_the_compacted_revision_but_no_bump() {
+    let (_dir, store) = fresh();
+    let dumped = || {
+        let dump = store.dump().unwrap();
+        let mut versions = versions(&dump);
+        let mut changes = Vec::new();
+        let visit = |change: DumpedChange| {
+            changes.push((change.main, change.sub, change.record.is_some()));
+            Ok::<_, StorageError>(())
+        };
+        dump.changes(|| Ok(versions.pop_first()), visit).unwrap();
+        changes
+    };
+    run(&store, &Step::Commands(vec![(1, true), (2, true)]));
+    run(&store, &Step::OneRevision(vec![(1, false), (3, true)]));
+    run(&store, &Step::Compact(100));
+    assert_eq!(dumped(), [(3, 0, true), (4, 0, false), (4, 1, true)]);
+    run(&store, &Step::Bump(5));
+    assert_eq!(dumped(), [(3, 0, true), (4, 0, true)]);
+}
