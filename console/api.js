@@ -1,6 +1,6 @@
 // HTTP client for the nodes, with failover and this tab's credentials. Errors are returned, never thrown.
 
-import { loadSetting, saveSetting, t } from './i18n.js';
+import { BASE_PATH, loadSetting, saveSetting, t } from './i18n.js';
 
 // The login is stored per tab, until the tab is closed.
 const TAB_STORAGE = 'sessionStorage';
@@ -13,15 +13,17 @@ const [LOCAL_READS, QUORUM_INTERVAL] = [/^\/v1\/(kv|txn|history|changes|usage|le
 // The cluster caches these errors under the idempotency key, so they also apply to a lost attempt.
 const CACHED_ERRORS = ['condition_failed', 'lease_not_found', 'key_not_found', 'compacted', 'future_revision', 'response_unavailable'];
 
+const HOME = location.origin + BASE_PATH;
+
 export const session = {
-  // The page's origin, and its node's ID once known.
-  home: location.origin,
+  // The URL of the page's own node, and its ID once known.
+  home: HOME,
   node: Number(loadSetting('node', TAB_STORAGE)) || '',
   isHomeDown: false,
   // The cluster's name (if it has one) and ID, and the members' client addresses.
   cluster: { endpoints: [] },
-  // The origin in use, and the other nodes: `{ id, origin, reachable }`.
-  at: location.origin,
+  // The URL in use, and the other nodes: `{ id, origin, reachable }`.
+  at: HOME,
   others: JSON.parse(loadSetting('others', TAB_STORAGE)) ?? [],
   // Whether the other nodes allow this origin (CORS), as they do if it is a member's address.
   canFailOver: null,

@@ -5,10 +5,14 @@ const texts = new Map();
 // Matches `{name}`, or the plural form `{name|one|many}`.
 const PLACEHOLDER = /\{(\w+)(?:\|([^|}]*)\|([^}]*))?\}/g;
 
+// The path under which a proxy serves the node, such as `/kv`; empty at the root. Settings are stored under it, because
+// another path of this origin may lead to another cluster.
+export const BASE_PATH = new URL('..', import.meta.url).pathname.slice(0, -1);
+
 // Returns a saved setting, or null if it is unset or the browser blocks storage.
 export function loadSetting(name, storage = 'localStorage') {
   try {
-    return window[storage].getItem(name);
+    return window[storage].getItem(BASE_PATH + name);
   } catch {
     return null;
   }
@@ -17,7 +21,7 @@ export function loadSetting(name, storage = 'localStorage') {
 // Saves a setting. Tokens, keys and values may only go into `sessionStorage`.
 export function saveSetting(name, value, storage = 'localStorage') {
   try {
-    window[storage].setItem(name, value);
+    window[storage].setItem(BASE_PATH + name, value);
   } catch {
     // Storage is blocked or full, so the setting is not persisted.
   }

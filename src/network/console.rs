@@ -24,6 +24,8 @@ use crate::config::ConsoleMode;
 
 /// URL path of the console, and the prefix of its files.
 const CONSOLE_PATH: &str = "/console/";
+/// The target of redirects. It is relative, because a proxy may serve the node under a path.
+const CONSOLE_LOCATION: &str = "console/";
 /// The header that tells the page whether it may write.
 const MODE_HEADER: &str = "x-kvorum-console";
 /// Content Security Policy for files other than HTML.
@@ -101,7 +103,7 @@ pub(super) async fn redirect_root(ctx: PublicRequest) -> Result<HttpResponse, Ht
     }
     let mut response = HttpResponse::TemporaryRedirect();
     Ok(response
-        .insert_header((header::LOCATION, CONSOLE_PATH))
+        .insert_header((header::LOCATION, CONSOLE_LOCATION))
         .insert_header((header::VARY, "Accept"))
         .finish())
 }
@@ -116,7 +118,7 @@ pub(super) async fn redirect_to_index(ctx: PublicRequest) -> Result<HttpResponse
     if ctx.console() == ConsoleMode::Off {
         return Err(HttpError::UnknownPath);
     }
-    Ok(HttpResponse::PermanentRedirect().insert_header((header::LOCATION, CONSOLE_PATH)).finish())
+    Ok(HttpResponse::PermanentRedirect().insert_header((header::LOCATION, CONSOLE_LOCATION)).finish())
 }
 
 /// Get a console file.

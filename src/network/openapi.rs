@@ -1,4 +1,6 @@
 //! The `OpenAPI` document, generated from the handlers, and Swagger UI.
+//!
+//! All URLs in them are relative, because a proxy may serve the node under a path.
 
 mod complete;
 
@@ -23,6 +25,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
 #[derive(OpenApi)]
 #[openapi(
     info(title = "Kvorum", description = "A strongly consistent, replicated key-value store."),
+    servers((url = ".")),
     paths(
         api::write, api::read, api::read_all,
         kv::put, kv::get, kv::delete, kv::list, history::history, history::revision_time, changes::changes,
@@ -63,7 +66,7 @@ static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
 });
 
 static SWAGGER_UI_CONFIG: LazyLock<Arc<utoipa_swagger_ui::Config<'static>>> =
-    LazyLock::new(|| Arc::new(utoipa_swagger_ui::Config::from("/openapi.json").use_base_layout()));
+    LazyLock::new(|| Arc::new(utoipa_swagger_ui::Config::from("../openapi.json").use_base_layout()));
 
 /// Get the `OpenAPI` document.
 #[utoipa::path(get, path = "/openapi.json", tag = "docs",
@@ -78,7 +81,7 @@ pub(super) async fn document(ctx: HttpRequestContext) -> Result<HttpResponse, Ht
     responses((status = 308, description = "redirect that adds the trailing slash needed by the page's relative links")))]
 pub(super) async fn redirect_to_swagger_ui(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_view_status().await?;
-    Ok(HttpResponse::PermanentRedirect().insert_header((header::LOCATION, SWAGGER_UI_PATH)).finish())
+    Ok(HttpResponse::PermanentRedirect().insert_header((header::LOCATION, "docs/")).finish())
 }
 
 /// Get a Swagger UI file.

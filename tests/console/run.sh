@@ -30,11 +30,12 @@ declare -A PARTS=(
     [operations]='leases, backups and load'
     [users]='logins, users and roles'
     [read_only]='a read-only console cannot write'
+    [proxy]='the console and the API documentation work under a path'
     [failover]='an open page survives node failures'
     [outage]='with TLS and authentication, the page works through failover and quorum loss'
     [growth]='an open page does not leak memory'
 )
-ORDER=(screens keyboard keys usage undo many_keys live operations users read_only failover outage growth)
+ORDER=(screens keyboard keys usage undo many_keys live operations users read_only proxy failover outage growth)
 
 chosen=("$@")
 ((${#chosen[@]} > 0)) || chosen=("${ORDER[@]}")

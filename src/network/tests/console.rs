@@ -43,7 +43,7 @@ fn root_redirects_only_browsers_to_console() {
     let t = Fixture::new();
     for (path, status) in [("/", 307), ("/console", 308)] {
         let redirect = t.request_with("GET", path, &[BROWSER], "");
-        assert_eq!((redirect.status, redirect.header("location")), (status, Some("/console/")));
+        assert_eq!((redirect.status, redirect.header("location")), (status, Some("console/")));
     }
     t.request_with("GET", "/", &[("Accept", "*/*")], "").error(404, "unknown_route");
 

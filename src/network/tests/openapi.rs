@@ -130,14 +130,14 @@ fn unsupported_method_gets_405_with_allow_header() {
 fn swagger_ui_is_served_with_its_files() {
     let t = Fixture::new();
     let redirect = t.request("GET", "/docs", "");
-    assert_eq!((redirect.status, redirect.header("location")), (308, Some("/docs/")));
+    assert_eq!((redirect.status, redirect.header("location")), (308, Some("docs/")));
     let page = t.request("GET", "/docs/", "");
     assert_eq!(page.status, 200);
     assert!(page.header("content-type").unwrap().starts_with("text/html"));
     assert!(page.text().contains("swagger"));
     assert_eq!(page.header("x-frame-options"), Some("DENY"));
     let script = t.request("GET", "/docs/swagger-initializer.js", "");
-    assert!(script.text().contains("/openapi.json"));
+    assert!(script.text().contains("../openapi.json"));
     t.request("GET", "/docs/none.js", "").error(404, "unknown_route");
     t.request("GET", "/docs/../version", "").error(404, "unknown_route");
 }
