@@ -36,7 +36,8 @@ const RESERVED_BYTES: usize = 2 * PAGE_BYTES;
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) enum SimpleWrite {
-    /// Sets the key's value.
+    /// Sets the key's value. `Set` is accepted too, as in Openraft's examples.
+    #[serde(alias = "Set")]
     Put(SimplePut),
     /// Deletes the key if it exists.
     Del(SimpleDel),

@@ -156,3 +156,10 @@ fn read_all_failure_midway_aborts_connection() {
     assert!(client.read_response(false).is_none(), "the response must be incomplete");
     t.assert_serves();
 }
+
+#[test]
+fn set_is_accepted_for_put() {
+    let t = Fixture::new();
+    assert_eq!(t.request("POST", "/write", r#"{"Set":{"key":"k","value":"v"}}"#).status, 200);
+    assert_eq!(t.value(b"k").unwrap(), "v");
+}
