@@ -58,6 +58,11 @@ pub enum StartError {
     /// The log or the state cannot be opened.
     #[error(transparent)]
     Storage(#[from] StorageError),
+    /// A disk has no room for what the node writes when it starts.
+    #[error(
+        "{0}; free a few hundred megabytes on that disk, or enlarge it. If you cannot, and the other voters are a healthy quorum, start this node with an empty data directory; see docs/how-to/disaster-recovery.md, \"Full disk\""
+    )]
+    DiskFull(String),
     /// An address cannot be bound.
     #[error("failed to listen on {addr}: {error}; is another process using it?")]
     Listen {
@@ -110,6 +115,14 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// Converts the error to [`Self::DiskFull`] if that is its cause. Raft and RocksDB report causes only as text.
+    #[must_use]
+    pub fn with_advice(self) -> Self {
+        let message = self.to_string();
+        let is_storage = matches!(self, Self::Storage(_) | Self::DataDir(_) | Self::Raft(_));
+        if is_storage && message.contains(StorageError::DISK_FULL) { Self::DiskFull(message) } else { self }
+    }
+
     /// Returns the underlying error if startup failed because of corruption.
     pub fn corruption(&self) -> Option<&StorageError> {
         let (Self::Storage(error) | Self::DataDir(DataDirError::Storage(error))) = self else { return None };

@@ -331,6 +331,7 @@ fn run(config: &Config) -> ExitCode {
                 restart(config, signals).await
             }
             Ok(Err(error)) => {
+                let error = error.with_advice();
                 let event = matches!(error, StartError::Listen { .. }).then_some("listen_failed");
                 tracing::error!(code = "start_failed", event, %error, "failed to start");
                 // A supervisor should not retry these. etcd has no exit code for them.

@@ -124,6 +124,9 @@ fn indicates_corruption(message: &str) -> bool {
 }
 
 impl StorageError {
+    /// The text of `ENOSPC`. RocksDB reports the operating system's errors only as text.
+    pub const DISK_FULL: &str = "No space left on device";
+
     /// Returns whether the files are definitely corrupt. Retrying does not help then, but other replicas have
     /// the lost data.
     pub fn is_corruption(&self) -> bool {
