@@ -11,6 +11,7 @@
 //! `shutdown_timeout` bounds the whole sequence, and hitting it loses no more than a crash would.
 
 mod bootstrap;
+mod file_system;
 mod listeners;
 mod repair;
 pub mod replica;
@@ -84,6 +85,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let connections = Connections::new(fd_budget(config)?);
     let data = Arc::new(open_data_dir(config)?);
     tracing::debug!(data_dir = %config.data_dir.display(), "start: locked the data directory");
+    file_system::check(&data)?;
     let tls = NodeTls::load(config, data.root())?;
     tls.warn_if_unprotected(config.security.requires_secret());
     let runtime = build_runtime("kvorum-raft", config.raft.raft_workers)?;

@@ -63,6 +63,11 @@ pub enum StartError {
         "{0}; free a few hundred megabytes on that disk, or enlarge it. If you cannot, and the other voters are a healthy quorum, start this node with an empty data directory; see docs/how-to/disaster-recovery.md, \"Full disk\""
     )]
     DiskFull(String),
+    /// The file system of a new data directory does not support checkpoints.
+    #[error(
+        "no snapshot can be built in the data directory, so the Raft log would grow without limit; use a file system with hard links, such as ext4 or XFS ({0})"
+    )]
+    NoSnapshots(StorageError),
     /// An address cannot be bound.
     #[error("failed to listen on {addr}: {error}; is another process using it?")]
     Listen {
