@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvorum_api::LowDisk;
@@ -144,6 +144,8 @@ pub struct DiskSpace {
     dir: PathBuf,
     reserve: AtomicU64,
     is_reserve_fixed: bool,
+    /// Cleared once the file system has rejected `fallocate` as unsupported.
+    can_allocate: AtomicBool,
     /// Free bytes at the last refresh.
     free: AtomicU64,
     total: AtomicU64,
@@ -172,6 +174,7 @@ impl DiskSpace {
             dir: dir.into(),
             reserve: AtomicU64::new(reserve),
             is_reserve_fixed: true,
+            can_allocate: AtomicBool::new(true),
             free: AtomicU64::new(free),
             total: AtomicU64::new(total),
             log: None,
@@ -392,16 +395,22 @@ impl DiskSpace {
     /// plenty of space needs none.
     ///
     /// # Errors
-    /// [`StorageError`] on I/O errors. No file is left behind.
+    /// [`StorageError`] on I/O errors. No file is left behind. A file system without `fallocate` fails only once.
     pub fn ensure_ballast(&self) -> Result<(), StorageError> {
+        self.ensure_ballast_with(allocate)
+    }
+
+    fn ensure_ballast_with(&self, allocate: fn(&File, u64) -> io::Result<()>) -> Result<(), StorageError> {
         let (free, path, bytes) = (self.usage().free, self.ballast(), self.ballast_bytes());
         let create_range = self.reserve().saturating_mul(2)..=self.reserve().saturating_mul(8);
-        if bytes == 0 || !create_range.contains(&free) || path.exists() {
+        let can_allocate = self.can_allocate.load(Ordering::Relaxed);
+        if bytes == 0 || !can_allocate || !create_range.contains(&free) || path.exists() {
             return Ok(());
         }
         File::create(&path).and_then(|file| allocate(&file, bytes)).map_err(|error| {
             // A file without allocated blocks would be mistaken for a ballast.
             let _ = fs::remove_file(&path);
+            self.can_allocate.store(error.kind() != io::ErrorKind::Unsupported, Ordering::Relaxed);
             StorageError::file("allocating space for", &path, &error)
         })
     }
@@ -640,5 +649,17 @@ mod tests {
             space.refit_reserve(state * MIB);
             assert_eq!(space.reserve(), reserve * MIB, "{state} MiB, {free} free");
         }
+    }
+
+    #[test]
+    fn ballast_is_retried_unless_fallocate_is_unsupported() {
+        use rustix::io::Errno;
+        let dir = tempfile::tempdir().unwrap();
+        let space = space(dir.path(), 4 * MIB);
+        set_free(&space, 8 * MIB);
+        space.ensure_ballast_with(|_, _| Err(Errno::NOSPC.into())).unwrap_err();
+        space.ensure_ballast_with(|_, _| Err(Errno::OPNOTSUPP.into())).unwrap_err();
+        space.ensure_ballast_with(|_, _| Err(Errno::OPNOTSUPP.into())).unwrap();
+        assert!(!space.ballast().exists());
     }
 }
