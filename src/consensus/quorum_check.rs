@@ -23,10 +23,11 @@ use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::openraft_network::Transport;
 use crate::openraft_network::log_loss_detector::is_own_later_term;
-use crate::openraft_network::transport::Purpose;
+use crate::openraft_network::transport::{PeerError, Purpose};
 use crate::openraft_network::wire::AppendRejection::{Conflict, HigherVote};
 use crate::openraft_network::wire::AppendResponse::{self, Rejected, Success};
 use crate::openraft_network::wire::Message;
@@ -36,6 +37,11 @@ use crate::{Membership, NodeId, TypeConfig, Vote};
 
 /// Maximum number of completed rounds that may still have responses outstanding.
 const MAX_STRAGGLERS: usize = 64;
+/// Number of unanswered requests from which on a voter is contacted only by rounds that need it. A link around the
+/// globe has about ten in flight. `read_index.rs` bounds the rounds themselves.
+const MAX_UNANSWERED: usize = 16;
+/// How long a round tries to do without such a voter, whose requests may have been lost in a partition that has healed.
+const BACKLOGGED_VOTER_DELAY: Duration = Duration::from_millis(200);
 
 /// How long to wait for the first voters before also contacting the rest. It is long compared with a nearby
 /// voter's round trip; if all are far away, all are contacted.
@@ -61,6 +67,8 @@ pub(super) struct QuorumCheck {
     runtime: Handle,
     stragglers: Arc<Semaphore>,
     latencies: Arc<Mutex<VoterLatencies>>,
+    /// For each voter, has a clone for each unanswered request.
+    unanswered: Mutex<BTreeMap<NodeId, Arc<()>>>,
 }
 
 impl QuorumCheck {
@@ -70,6 +78,7 @@ impl QuorumCheck {
             runtime,
             stragglers: Arc::new(Semaphore::new(MAX_STRAGGLERS)),
             latencies: Arc::default(),
+            unanswered: Mutex::default(),
         }
     }
 
@@ -94,10 +103,16 @@ impl QuorumCheck {
         };
         let body = request.encode(transport.encoding());
         let mut confirmed = BTreeSet::from([me]);
+        let decided = CancellationToken::new();
+        let _decided_on_return = decided.drop_guard_ref();
         let send_heartbeat = |voter: NodeId| {
             let addr = membership.get_node(&voter).map(|node| node.addr.clone()).unwrap_or_default();
             let (transport, body, latencies) = (transport.clone(), body.clone(), Arc::clone(&self.latencies));
+            let turn = self.wait_for_turn(voter, &decided);
             async move {
+                let Some(_unanswered) = turn.await else {
+                    return (voter, Err(PeerError::Timeout { target: voter, addr, after: Duration::ZERO }));
+                };
                 let started = Instant::now();
                 let response =
                     transport.call(Purpose::Confirmation, voter, &addr, "/append", body, timeout).await;
@@ -148,6 +163,24 @@ impl QuorumCheck {
             });
         }
         Ok(())
+    }
+
+    /// Returns the guard of a request to `voter` once that may be sent, or `None` if its round is `decided` first.
+    fn wait_for_turn(
+        &self,
+        voter: NodeId,
+        decided: &CancellationToken,
+    ) -> impl Future<Output = Option<Arc<()>>> + use<> {
+        let guard = Arc::clone(self.unanswered.lock().entry(voter).or_default());
+        // The map has one reference.
+        let is_backlogged = Arc::strong_count(&guard) - 1 > MAX_UNANSWERED;
+        let decided = is_backlogged.then(|| decided.clone());
+        async move {
+            if let Some(decided) = decided {
+                decided.run_until_cancelled(tokio::time::sleep(BACKLOGGED_VOTER_DELAY)).await?;
+            }
+            Some(guard)
+        }
     }
 }
 
@@ -303,5 +336,22 @@ mod tests {
             let nodes = nodes.iter().copied().collect();
             assert_eq!(is_quorum(&membership(configs), &nodes), expected, "{configs:?} {nodes:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn backlogged_voter_is_contacted_only_by_a_round_that_needs_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
+        let transport = Transport::new(PeerHttpClient::default(), data, Encoding::Binary);
+        let check = QuorumCheck::new(transport, Handle::current());
+        let decided = CancellationToken::new();
+        decided.cancel();
+        let mut unanswered = Vec::new();
+        for _ in 0..100 {
+            unanswered.extend(check.wait_for_turn(2, &decided).await);
+        }
+        assert_eq!(unanswered.len(), MAX_UNANSWERED);
+        assert!(check.wait_for_turn(3, &decided).await.is_some());
+        assert!(check.wait_for_turn(2, &CancellationToken::new()).await.is_some());
     }
 }
