@@ -99,11 +99,11 @@ mod real {
         pub fn new(options: &DialOptions) -> Self {
             let dialer = Arc::new(Dialer::new(options.clone()));
             Self {
-                append: Pool::for_raft(Arc::clone(&dialer)),
-                heartbeat: Pool::for_raft(Arc::clone(&dialer)),
+                append: Pool::new(Purpose::Append, &dialer),
+                heartbeat: Pool::new(Purpose::Heartbeat, &dialer),
                 runtime_pools: Mutex::default(),
-                snapshot: Pool::for_raft(Arc::clone(&dialer)),
-                forward: Pool::new(Arc::clone(&dialer)),
+                snapshot: Pool::new(Purpose::Snapshot, &dialer),
+                forward: Pool::new(Purpose::Forward, &dialer),
                 dialer,
             }
         }
@@ -112,7 +112,7 @@ mod real {
         fn current_runtime_pool(&self) -> Option<Arc<Pool>> {
             let (current, mut pools) = (Handle::current().id(), self.runtime_pools.lock());
             if pools.len() < MAX_RUNTIME_POOLS && pools.iter().all(|(runtime, _)| *runtime != current) {
-                pools.push((current, Arc::new(Pool::new(Arc::clone(&self.dialer)))));
+                pools.push((current, Arc::new(Pool::new(Purpose::Confirmation, &self.dialer))));
             }
             pools.iter().find(|(runtime, _)| *runtime == current).map(|(_, pool)| Arc::clone(pool))
         }

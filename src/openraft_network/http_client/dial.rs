@@ -2,7 +2,7 @@
 //!
 //! An HTTP/1.1 connection carries one request at a time, so the slower a peer responds, the more connections are
 //! wanted. Each costs both sides a TLS handshake, which makes them slower still. Under a CPU limit, that overload would
-//! sustain itself. Every dial therefore needs a [`Slot`].
+//! sustain itself. Every dial therefore needs a [`Slot`], and a [`Pacer`] spaces the handshakes with each peer.
 //!
 //! A peer's kernel accepts a connection however busy its process is. A dial that is not connected at once thus has a
 //! distant or unreachable peer, not a slow one, and passes its slot on.
@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tower_service::Service;
 
 /// Timeout for establishing a TCP connection.
@@ -35,9 +35,13 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const NEARBY_CONNECT_TIME: Duration = Duration::from_millis(20);
 /// How long a slot is held at most. A partition may interrupt a handshake, which then lasts until its timeout.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after an additional connection, as a multiple of the time that its handshake took. The leader of five
+/// The pause before an additional connection, as a multiple of the time that the last handshake took. The leader of five
 /// nodes has four peers to dial, and is dialed by four.
 const PAUSE_FACTOR: u32 = 16;
+/// Shorter than the default request timeout, because a long request may occupy a pool's only connection.
+const MAX_PAUSE: Duration = Duration::from_secs(3);
+/// Number of permits for the handshakes with one peer. One that is paced takes them all.
+const HANDSHAKE_PERMITS: u32 = 16;
 /// One for TLS, and one for the proof of the cluster secret.
 const HANDSHAKE_ROUND_TRIPS: u32 = 2;
 const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
@@ -63,8 +67,6 @@ pub struct DialOptions {
 pub(super) struct Slot {
     /// The task that owns the permit, and drops it when it is aborted.
     holder: JoinSet<()>,
-    /// How long its handshake has taken, without the network.
-    handshake_time: Duration,
 }
 
 impl Slot {
@@ -74,12 +76,36 @@ impl Slot {
             sleep(SLOT_TIMEOUT).await;
             drop(permit);
         });
-        Self { holder, handshake_time: Duration::ZERO }
+        Self { holder }
     }
+}
 
-    /// Keeps the slot for a multiple of its handshake's duration, which leaves both nodes time for their requests.
-    pub(super) async fn release_after_pause(mut self) {
-        let _ = timeout(self.handshake_time * PAUSE_FACTOR, self.holder.join_next()).await;
+/// Spaces the handshakes of all pools with one peer.
+#[derive(Debug)]
+pub(super) struct Pacer {
+    /// The slot that pools share for their additional connections.
+    pub(super) shared_slot: Arc<Semaphore>,
+    handshakes: Arc<Semaphore>,
+    paused_until: Mutex<Instant>,
+}
+
+impl Default for Pacer {
+    fn default() -> Self {
+        Self {
+            shared_slot: Arc::new(Semaphore::new(1)),
+            handshakes: Arc::new(Semaphore::new(HANDSHAKE_PERMITS as usize)),
+            paused_until: Mutex::new(Instant::now()),
+        }
+    }
+}
+
+impl Pacer {
+    /// Waits for the end of the pause after the last handshake, which leaves both nodes time for their requests.
+    pub(super) async fn pause(&self) {
+        let until = *self.paused_until.lock();
+        if until > Instant::now() {
+            sleep_until(until).await;
+        }
     }
 }
 
@@ -87,31 +113,33 @@ impl Slot {
 #[derive(Debug)]
 pub(super) struct Dialer {
     options: DialOptions,
-    /// Each peer's slot for additional connections, by its host and port.
-    shared_slots: Mutex<HashMap<String, Arc<Semaphore>>>,
+    /// By the peer's host and port.
+    pacers: Mutex<HashMap<String, Arc<Pacer>>>,
 }
 
 impl Dialer {
     pub(super) fn new(options: DialOptions) -> Self {
-        Self { options, shared_slots: Mutex::default() }
+        Self { options, pacers: Mutex::default() }
     }
 
-    /// Returns the slot that pools share for their additional connections to `addr`.
-    pub(super) fn shared_slot(&self, addr: &str) -> Arc<Semaphore> {
-        let mut slots = self.shared_slots.lock();
-        slots.retain(|_, slot| Arc::strong_count(slot) > 1);
-        Arc::clone(slots.entry(addr.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(1))))
+    /// Returns the pacer of the peer at `addr`.
+    pub(super) fn pacer(&self, addr: &str) -> Arc<Pacer> {
+        let mut pacers = self.pacers.lock();
+        pacers.retain(|_, pacer| Arc::strong_count(pacer) > 1);
+        Arc::clone(pacers.entry(addr.to_owned()).or_default())
     }
 
-    /// Connects to `peer`. The handshake begins when `handshake_permit` resolves, and holds its output.
+    /// Connects to `peer`. The handshake waits for those of other pools, for up to `max_wait`.
     ///
     /// # Errors
-    /// If the name does not resolve, or the connection, `handshake_permit` or the handshake fails.
-    pub(super) async fn dial<P>(
+    /// If the lookup, the connection or the handshake fails, or if `cancelled` resolves while the handshake waits.
+    pub(super) async fn dial(
         &self,
         peer: &Uri,
+        pacer: &Pacer,
         slot: &mut Slot,
-        handshake_permit: impl Future<Output = Result<P, DialError>>,
+        max_wait: Duration,
+        cancelled: impl Future<Output = ()>,
     ) -> Result<Stream<TcpStream>, DialError> {
         let is_https = peer.scheme_str() == Some("https");
         let connector =
@@ -123,7 +151,10 @@ impl Dialer {
 
         let connect_started = Instant::now();
         let mut connecting = pin!(tcp.call(peer.clone()));
-        let socket = if let Ok(connected) = timeout(NEARBY_CONNECT_TIME, &mut connecting).await {
+        let nearby = timeout(NEARBY_CONNECT_TIME, &mut connecting).await;
+        // The cluster secret alone uses a key that signs cheaply.
+        let is_paced = is_https && nearby.is_ok();
+        let socket = if let Ok(connected) = nearby {
             connected?
         } else {
             slot.holder.abort_all();
@@ -131,7 +162,14 @@ impl Dialer {
         };
         let round_trip = connect_started.elapsed().min(NEARBY_CONNECT_TIME);
 
-        let _permit = handshake_permit.await?;
+        let permits = if is_paced { HANDSHAKE_PERMITS } else { 1 };
+        let acquiring = Arc::clone(&pacer.handshakes).acquire_many_owned(permits);
+        let _handshake_slot = tokio::select! {
+            biased;
+            permit = acquiring => Some(Slot::new(permit?)),
+            () = cancelled => return Err("the request is gone".into()),
+            () = sleep(max_wait) => None,
+        };
         // Each fallback to a weaker offer needs another socket.
         let mut first_socket = Some(socket);
         let next_socket = || {
@@ -145,7 +183,10 @@ impl Dialer {
         };
         let started = Instant::now();
         let stream = connector.connect(next_socket, host).await?;
-        slot.handshake_time = started.elapsed().saturating_sub(HANDSHAKE_ROUND_TRIPS * round_trip);
+        if is_paced {
+            let cost = started.elapsed().saturating_sub(HANDSHAKE_ROUND_TRIPS * round_trip);
+            *pacer.paused_until.lock() = Instant::now() + MAX_PAUSE.min(cost * PAUSE_FACTOR);
+        }
         Ok(stream)
     }
 

@@ -13,7 +13,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response, Uri};
@@ -22,19 +25,21 @@ use kvorum_tls::Stream;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use super::dial::{DialError, Dialer, Slot};
-use super::{Authentication, PeerBody};
+use super::dial::{DialError, Dialer, Pacer, Slot};
+use super::{Authentication, PeerBody, Purpose};
 
 /// Shorter than the server's keep-alive, so that the client closes an idle connection first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which a pool without requests closes the connections that have reached that timeout.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of slots for handshakes with one peer. They bound those with a distant peer, which is dialed in parallel.
-const MAX_HANDSHAKES: usize = 4;
+/// How long the handshake for a message of Raft waits for those of other pools.
+const MAX_RAFT_WAIT: Duration = Duration::from_secs(1);
+/// How long a connection waits for the response to a request that has been cancelled.
+const ABANDONED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a request got no response.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +59,7 @@ pub(super) struct Pool {
     /// Drives the connections. Otherwise one that was opened on a client's thread would be pooled, and every Raft
     /// message on it would have to wake that thread and wait for it.
     runtime: Handle,
-    shares_slot: bool,
+    purpose: Purpose,
     peers: Mutex<Vec<Arc<PeerPool>>>,
 }
 
@@ -72,7 +77,7 @@ struct PeerPool {
     changed: Notify,
     first_slot: Arc<Semaphore>,
     additional_slot: Arc<Semaphore>,
-    handshakes: Arc<Semaphore>,
+    pacer: Arc<Pacer>,
 }
 
 #[derive(Debug)]
@@ -84,29 +89,55 @@ struct Connection {
     driver: JoinHandle<hyper::Result<()>>,
 }
 
+/// A connection, and the result of the request on it.
+type Exchanged = (Connection, Result<Response<Incoming>, TrySendError<Request<PeerBody>>>);
+
+/// Discards the response to a cancelled request in the background, and returns its connection to the pool.
+struct CompleteOnDrop<'a> {
+    exchange: Option<BoxFuture<'static, Exchanged>>,
+    peer: &'a Arc<PeerPool>,
+    runtime: &'a Handle,
+}
+
+impl Drop for CompleteOnDrop<'_> {
+    fn drop(&mut self) {
+        let Some(exchange) = self.exchange.take() else { return };
+        let peer = Arc::clone(self.peer);
+        let complete = async move {
+            let (mut connection, Ok(mut response)) = exchange.await else { return };
+            while let Some(Ok(_)) = response.frame().await {}
+            if connection.sender.ready().await.is_ok() {
+                peer.put_idle(connection);
+            }
+        };
+        // The current thread may have no timers any more.
+        self.runtime.spawn(async { timeout(ABANDONED_RESPONSE_TIMEOUT, complete).await });
+    }
+}
+
 impl Pool {
     /// Creates a pool whose connections are driven by the current runtime.
-    pub(super) fn new(dialer: Arc<Dialer>) -> Self {
-        Self { dialer, runtime: Handle::current(), shares_slot: true, peers: Mutex::default() }
+    pub(super) fn new(purpose: Purpose, dialer: &Arc<Dialer>) -> Self {
+        Self { dialer: Arc::clone(dialer), runtime: Handle::current(), purpose, peers: Mutex::default() }
     }
 
-    /// Like [`Self::new`], for Raft's own messages, whose dials never wait for those of another pool.
-    pub(super) fn for_raft(dialer: Arc<Dialer>) -> Self {
-        Self { shares_slot: false, ..Self::new(dialer) }
+    /// Returns whether it carries Raft's own messages, whose dials must not queue behind those for clients.
+    fn is_for_raft(&self) -> bool {
+        matches!(self.purpose, Purpose::Append | Purpose::Heartbeat | Purpose::Snapshot)
     }
 
     /// Sends `request` to its absolute URI, at most once. The response carries its [`Authentication`] as an extension.
-    /// Cancelling a request that has been sent closes its connection.
     pub(super) async fn send(&self, mut request: Request<PeerBody>) -> Result<Response<Incoming>, PoolError> {
         let peer = self.peer(request.uri()).map_err(PoolError::Connect)?;
         request.headers_mut().insert(HOST, peer.host_header.clone());
         *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
         loop {
-            let mut connection = match peer.take_idle() {
+            let connection = match peer.take_idle() {
                 Some(connection) => connection,
                 None => Box::pin(self.wait_for_connection(&peer)).await.map_err(PoolError::Connect)?,
             };
-            let mut error = match connection.sender.try_send_request(request).await {
+            let (connection, result) = self.exchange(&peer, connection, request).await;
+            let mut error = match result {
                 Ok(mut response) => {
                     response.extensions_mut().insert(connection.authentication);
                     self.release_after_response(peer, connection);
@@ -126,6 +157,27 @@ impl Pool {
         }
     }
 
+    /// Sends `request` on `connection`. Cancelling a stream or a forwarded request closes the connection, which tells
+    /// the peer to stop. Any other is cheaper to complete than its connection is to replace.
+    async fn exchange(
+        &self,
+        peer: &Arc<PeerPool>,
+        mut connection: Connection,
+        request: Request<PeerBody>,
+    ) -> Exchanged {
+        let exchange = async move {
+            let result = connection.sender.try_send_request(request).await;
+            (connection, result)
+        };
+        if !matches!(self.purpose, Purpose::Heartbeat | Purpose::Confirmation) {
+            return exchange.await;
+        }
+        let mut guard = CompleteOnDrop { exchange: None, peer, runtime: &self.runtime };
+        let outcome = guard.exchange.insert(Box::pin(exchange)).await;
+        guard.exchange = None;
+        outcome
+    }
+
     fn peer(&self, url: &Uri) -> Result<Arc<PeerPool>, DialError> {
         let mut peers = self.peers.lock();
         let is_same = |other: &Uri| other.scheme() == url.scheme() && other.authority() == url.authority();
@@ -134,6 +186,7 @@ impl Pool {
         }
         peers.retain(|peer| Arc::strong_count(peer) > 1 || peer.is_connected());
         let addr = url.authority().ok_or("its URL has no host")?.as_str();
+        let pacer = self.dialer.pacer(addr);
         let peer = Arc::new(PeerPool {
             url: url.clone(),
             host_header: HeaderValue::from_str(addr)?,
@@ -141,12 +194,12 @@ impl Pool {
             open: AtomicUsize::new(0),
             changed: Notify::new(),
             first_slot: Arc::new(Semaphore::new(1)),
-            additional_slot: if self.shares_slot {
-                self.dialer.shared_slot(addr)
-            } else {
+            additional_slot: if self.is_for_raft() {
                 Arc::new(Semaphore::new(1))
+            } else {
+                Arc::clone(&pacer.shared_slot)
             },
-            handshakes: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
+            pacer,
         });
         peers.push(Arc::clone(&peer));
         Ok(peer)
@@ -168,14 +221,10 @@ impl Pool {
                     () = changed => continue,
                 }
             }
-            let is_additional = peer.is_connected();
-            let slot = if is_additional { &peer.additional_slot } else { &peer.first_slot };
             tokio::select! {
                 biased;
                 () = changed => {}
-                permit = Arc::clone(slot).acquire_owned() => {
-                    own_dial = Some(self.start_dial(Arc::clone(peer), permit?, is_additional));
-                }
+                permit = peer.wait_for_slot() => own_dial = Some(self.start_dial(Arc::clone(peer), permit?)),
             }
         }
     }
@@ -184,29 +233,20 @@ impl Pool {
         &self,
         peer: Arc<PeerPool>,
         permit: OwnedSemaphorePermit,
-        is_additional: bool,
     ) -> oneshot::Receiver<Result<Connection, DialError>> {
         let (mut requester, outcome) = oneshot::channel();
         let dialer = Arc::clone(&self.dialer);
+        let max_wait = if self.is_for_raft() { MAX_RAFT_WAIT } else { Duration::MAX };
         // A socket is bound to the runtime that opens it.
         self.runtime.spawn(async move {
             let mut slot = Slot::new(permit);
-            let handshake_permit = async {
-                tokio::select! {
-                    biased;
-                    permit = Arc::clone(&peer.handshakes).acquire_owned() => Ok(Slot::new(permit?)),
-                    () = requester.closed() => Err(DialError::from("the request is gone")),
-                }
-            };
-            let connection = match dialer.dial(&peer.url, &mut slot, handshake_permit).await {
+            let stream = dialer.dial(&peer.url, &peer.pacer, &mut slot, max_wait, requester.closed()).await;
+            let connection = match stream {
                 Ok(stream) => peer.add_connection(stream).await,
                 Err(error) => Err(error),
             };
             if let Err(Ok(connection)) = requester.send(connection) {
                 peer.put_idle(connection);
-            }
-            if is_additional {
-                slot.release_after_pause().await;
             }
         });
         outcome
@@ -230,6 +270,15 @@ impl PeerPool {
         self.open.load(Ordering::SeqCst) > 0
     }
 
+    async fn wait_for_slot(&self) -> Result<OwnedSemaphorePermit, AcquireError> {
+        if !self.is_connected() {
+            return Arc::clone(&self.first_slot).acquire_owned().await;
+        }
+        let permit = Arc::clone(&self.additional_slot).acquire_owned().await?;
+        self.pacer.pause().await;
+        Ok(permit)
+    }
+
     fn take_idle(&self) -> Option<Connection> {
         self.close_expired();
         self.idle.lock().pop().map(|(connection, _)| connection)
@@ -237,7 +286,7 @@ impl PeerPool {
 
     fn put_idle(&self, connection: Connection) {
         self.idle.lock().push((Connection { was_idle: true, ..connection }, Instant::now()));
-        // The oldest request is the most likely to time out in flight, which would close the connection.
+        // The oldest request is the most likely to time out in flight.
         self.changed.notify_last();
     }
 
@@ -306,7 +355,7 @@ mod tests {
     impl Fixture {
         async fn new() -> Self {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let pool = Pool::new(Arc::new(Dialer::new(DialOptions::default())));
+            let pool = Pool::new(Purpose::Confirmation, &Arc::new(Dialer::new(DialOptions::default())));
             let url = format!("http://{}/", listener.local_addr().unwrap());
             Self { peer: pool.peer(&url.parse().unwrap()).unwrap(), pool, listener }
         }
@@ -385,5 +434,15 @@ mod tests {
         let t = Fixture::new().await;
         let _hanging = Slot::new(Arc::clone(&t.peer.first_slot).acquire_owned().await.unwrap());
         join(send(&t.pool, &t.peer), async { respond(&mut t.accept().await).await }).await.0.unwrap();
+    }
+
+    #[tokio::test]
+    async fn cancelled_request_keeps_its_connection() {
+        let t = Fixture::new().await;
+        let mut socket = connect(&t).await;
+        let _taken = t.peer.additional_slot.acquire().await.unwrap();
+        assert!(send(&t.pool, &t.peer).now_or_never().is_none());
+        respond(&mut socket).await;
+        join(send(&t.pool, &t.peer), respond(&mut socket)).await.0.unwrap();
     }
 }
