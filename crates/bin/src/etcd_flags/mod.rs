@@ -6,16 +6,16 @@
 //! variables, and through the file named by `KVORUM_CONFIG`.
 //!
 //! `flags.rs` has the flag table and value syntax, `config_file.rs` reads the configuration file using `yaml.rs`,
-//! and `settings.rs` interprets the values together, with `limits.rs` and `tls.rs`. `restored_dir.rs` inspects etcd
+//! and `settings.rs` interprets the values together, with `limits.rs` and `tls.rs`. `data_dir.rs` inspects etcd
 //! files in the data directory, which take precedence over the options. `srv.rs` looks up the members in DNS.
 
 mod config_file;
+mod data_dir;
 mod error;
 mod flags;
 mod gateway;
 mod help;
 mod limits;
-mod restored_dir;
 mod settings;
 mod srv;
 #[cfg(test)]

@@ -15,16 +15,16 @@ use kvorum::node::with_liveness;
 use kvorum_etcd_snapshot::Restored;
 use sha2::{Digest as _, Sha256};
 
+use super::data_dir::Inspection;
 use super::flags::{FLAGS, Flag, FlagSupport};
 use super::limits::{self, add_limits, add_retention, add_timing};
-use super::restored_dir::Inspection;
 use super::srv::{Discovered, discover};
 use super::tls::{
     add_client_tls, add_peer_tls, add_plaintext_peers, add_tls_versions, peer_client_identity, system_cas,
 };
 use super::urls::{Url, parse_urls};
 use super::values::Values;
-use super::{FlagError, FlagValues, restored_dir};
+use super::{FlagError, FlagValues, data_dir};
 use crate::logging::{Output, Rotation};
 
 /// Placeholder advertise address for a member that has no dialable peer URL.
@@ -153,7 +153,7 @@ pub(super) fn launch(
     // etcd's default is no separate directory, and files there are taken for etcd's.
     let default_wal_dir = absolute(dir.join("member/wal")).ok();
     let wal_dir = values.path("wal-dir").filter(|path| absolute(path).ok() != default_wal_dir);
-    let dir = restored_dir::inspect(&dir, wal_dir.as_deref(), &mut notes)?;
+    let dir = data_dir::inspect(&dir, wal_dir.as_deref(), &mut notes)?;
     check_discovery(&values, &dir, &mut notes)?;
     let discovered = discover_if_needed(&values, &dir, &urls.advertise_peers)?;
     let (own_urls, initial_cluster) = match &dir.restored {
