@@ -286,8 +286,8 @@ impl PeerPool {
 
     fn put_idle(&self, connection: Connection) {
         self.idle.lock().push((Connection { was_idle: true, ..connection }, Instant::now()));
-        // The oldest request is the most likely to time out in flight.
-        self.changed.notify_last();
+        // Oldest first, or a later pre-vote would overtake a vote.
+        self.changed.notify_one();
     }
 
     fn close_expired(&self) {
@@ -413,6 +413,18 @@ mod tests {
         drop(taken);
         assert_eq!(t.peer.additional_slot.available_permits(), 1);
         assert_eq!(t.peer.open.load(Ordering::SeqCst), 1);
+    }
+
+    #[tokio::test]
+    async fn idle_connection_goes_to_the_request_that_has_waited_longest() {
+        let t = Fixture::new().await;
+        let _socket = connect(&t).await;
+        let _taken = t.peer.additional_slot.acquire().await.unwrap();
+        let busy = t.peer.take_idle().unwrap();
+        let [mut first, mut second] = [(); 2].map(|()| Box::pin(t.pool.wait_for_connection(&t.peer)));
+        assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+        t.peer.put_idle(busy);
+        assert!(second.now_or_never().is_none() && first.now_or_never().is_some());
     }
 
     #[tokio::test]
