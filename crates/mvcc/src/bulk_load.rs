@@ -35,6 +35,8 @@ pub struct BulkLoader<'a> {
     hash: u64,
     /// Number of live keys.
     keys: u64,
+    /// The revision whose changes are kept for watches, and how many it has so far.
+    watchable: Option<(i64, u32)>,
     scratch: Vec<u8>,
     _guard: WriteGuard<'a>,
 }
@@ -75,6 +77,7 @@ impl Store {
             pending: HashMap::new(),
             hash: Head::EMPTY.hash,
             keys: 0,
+            watchable: None,
             scratch: Vec::new(),
             _guard: guard,
         })
@@ -82,6 +85,11 @@ impl Store {
 }
 
 impl BulkLoader<'_> {
+    /// Keeps the changes of `revision`, at which the load must finish, so that a watch from there receives them.
+    pub fn keep_events_at(&mut self, revision: i64) {
+        self.watchable = Some((revision, 0));
+    }
+
     /// Loads the change at revision `(main, sub)`, which sets `key` to `record` or deletes it. Changes must
     /// arrive in order, starting at revision 2, and a record's mod revision must be `main`.
     ///
@@ -95,10 +103,12 @@ impl BulkLoader<'_> {
         record: Option<&Record>,
     ) -> Result<(), StorageError> {
         self.hash = schema::next_hash(&mut self.scratch, self.hash, (main, sub), key, record);
-        let before = self.loaded_record(key)?;
-        if before.is_none() && record.is_none() {
-            return Ok(());
+        if let Some((_, kept)) = self.watchable.filter(|(revision, _)| *revision == main) {
+            let kind = if record.is_some() { ChangeKind::Put } else { ChangeKind::Delete };
+            self.log_change(main, kept, kind, key);
+            self.watchable = Some((main, kept + 1));
         }
+        let before = self.loaded_record(key)?;
         // Delete first, because an earlier change of the same revision may have used the same value key.
         if let Some(before) = before.filter(|before| before.is_separate) {
             self.batch.delete(self.values, &schema::value_key(before.mod_revision, key));
@@ -131,6 +141,13 @@ impl BulkLoader<'_> {
         Ok(())
     }
 
+    /// Adds a change with the current hash to the change log. What it replaced is compacted.
+    fn log_change(&mut self, main: i64, sub: u32, kind: ChangeKind, key: &[u8]) {
+        self.scratch.clear();
+        StoredChange::encode(&mut self.scratch, kind, self.hash, &[], key, None::<fn(&mut Vec<u8>)>);
+        self.batch.put(self.shared.family(CHANGES), &schema::change_key(main, sub), &self.scratch);
+    }
+
     /// Returns the record loaded for `key` so far.
     fn loaded_record(&self, key: &[u8]) -> Result<Option<LoadedRecord>, StorageError> {
         if let Some(loaded) = self.pending.get(key) {
@@ -146,7 +163,8 @@ impl BulkLoader<'_> {
     /// keys. At revision 1 there are no changes, and the store stays empty.
     ///
     /// As after a [revision bump](super::WriteSession::bump_revision), the oldest revision holds a marker
-    /// change that clients never see and that is part of the hash chain.
+    /// change that clients never see and that is part of the hash chain, unless it has [kept its
+    /// own](Self::keep_events_at).
     ///
     /// # Errors
     /// [`StorageError`] if the storage fails.
@@ -154,11 +172,11 @@ impl BulkLoader<'_> {
         if revision <= OLDEST_REVISION {
             return Ok(0);
         }
-        let hash = schema::next_hash(&mut self.scratch, self.hash, (revision, 0), &[], None);
-        let head = Head { revision, hash, compacted: revision };
-        self.scratch.clear();
-        StoredChange::encode(&mut self.scratch, ChangeKind::Delete, hash, &[], &[], None::<fn(&mut Vec<u8>)>);
-        self.batch.put(self.shared.family(CHANGES), &schema::change_key(revision, 0), &self.scratch);
+        if self.watchable.is_none_or(|(_, kept)| kept == 0) {
+            self.hash = schema::next_hash(&mut self.scratch, self.hash, (revision, 0), &[], None);
+            self.log_change(revision, 0, ChangeKind::Delete, &[]);
+        }
+        let head = Head { revision, hash: self.hash, compacted: revision };
         self.batch.put(self.shared.family(META), HEAD_KEY, &head.encode());
         self.shared.commit(self.batch, head, None, None)?;
         Ok(self.keys)

@@ -35,8 +35,9 @@ impl<'a> HistoryLoader<'a> {
     /// # Errors
     /// [`StorageError`] if the store is not empty or storage fails.
     pub(super) fn begin(store: &'a Store, oldest: i64) -> Result<Self, StorageError> {
-        let base = Some(store.bulk_load()?);
-        Ok(Self { store, oldest, base, session: None, revision: 0, changes: Vec::new(), keys: 0 })
+        let mut base = store.bulk_load()?;
+        base.keep_events_at(oldest);
+        Ok(Self { store, oldest, base: Some(base), session: None, revision: 0, changes: Vec::new(), keys: 0 })
     }
 
     /// Adds the `sub`-th change of revision `main`: a record for `key`, or `None` for a delete. Changes must

@@ -89,7 +89,7 @@ impl Etcd {
                 }
                 etcd::Event::Delete { .. } => false,
             };
-            revision.main > compacted || is_left(&self.states[&compacted])
+            revision.main >= compacted || is_left(&self.states[&compacted])
         });
         save(dir, compacted, events.cloned(), |_| {})
     }
@@ -219,6 +219,13 @@ proptest! {
         for revision in compacted.max(1)..=model.revision() {
             prop_assert_eq!(state_of(&store, Some(revision)), model.at(revision));
         }
+        let watched = store.events(compacted.max(1), usize::MAX, usize::MAX, None).unwrap();
+        let watched = watched.iter().flat_map(|at| at.events.iter().map(|event| match &event.record {
+            Some(record) => (at.revision, put(event.key.clone(), record.clone())),
+            None => (at.revision, etcd::Event::Delete { key: event.key.clone() }),
+        }));
+        let events = model.events.iter().map(|(at, event)| (at.main, event.clone()));
+        prop_assert_eq!(watched.collect::<Vec<_>>(), events.filter(|(at, _)| *at >= compacted).collect::<Vec<_>>());
         let before = store.get(b"a", Some(compacted - 1));
         let is_compacted = matches!(before, Err(ReadError::Compacted { .. }));
         prop_assert!(compacted < 2 || is_compacted);
@@ -267,7 +274,7 @@ fn imported_state_supports_writes_compaction_and_reopen() {
     assert_eq!(store.hash_at(4).unwrap(), hash);
     let events = store.events(4, 10, usize::MAX, None).unwrap();
     let events: Vec<_> = events.iter().map(|events| (events.revision, events.events.len())).collect();
-    assert_eq!(events, [(4, 0), (5, 1), (6, 1)]);
+    assert_eq!(events, [(4, 1), (5, 1), (6, 1)]);
 
     let mut session = store.begin();
     session.compact(5).unwrap();
