@@ -496,7 +496,7 @@ install_for() {
     local required=()
     if [[ $* =~ etcd|compare|kubernetes ]]; then required+=(etcd-server openssl perl); fi
     if [[ $* == *helm* ]]; then required+=(iproute2 openssl util-linux); fi
-    if [[ $* == *etcd* ]]; then required+=(libprotobuf-dev protobuf-compiler); fi
+    if [[ $* == *etcd* ]]; then required+=(libprotobuf-dev protobuf-compiler strace); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db rpm systemd util-linux); fi
     if [[ $* == *packages* ]]; then required+=(tzdata); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi

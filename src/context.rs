@@ -144,6 +144,8 @@ impl NodeContext {
         let is_applied = |target| self.state_machine.applied_log_id().map(LogPosition::from) >= Some(target);
         let reason = if self.is_refilling_log() || !self.data.refill_target().is_none_or(is_applied) {
             "is still receiving its data from the leader; use another node until it has caught up"
+        } else if self.data.etcd_files().is_taking_over() {
+            "serves nothing until it has taken over etcd's data; its log says what it waits for"
         } else if self.state_machine.applied_index().load(Ordering::Acquire) == 0 {
             "has no data until its cluster is bootstrapped; use another node, or start all members"
         } else {

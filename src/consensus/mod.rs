@@ -188,7 +188,8 @@ impl Consensus {
         let is_outside = self.raft_status.borrow().leader.is_none()
             && self.node.data.cluster_state().is_none()
             && self.node.vote_guard.claimed_by().is_none();
-        let blocker = is_outside.then(|| self.blocker.lock().clone())??;
+        let is_taking_over = self.node.data.etcd_files().is_taking_over();
+        let blocker = (is_outside || is_taking_over).then(|| self.blocker.lock().clone())??;
         Some(format!("node {} is not initialized: {blocker}", self.node.id()))
     }
 
@@ -319,7 +320,9 @@ impl Consensus {
             self.node.ensure_not_diverged()?;
             self.readiness.ensure_not_isolated()?;
             status.borrow_and_update();
-            let has_leader = self.raft_status.borrow().leader.is_some();
+            // Until a takeover is complete, an operator may still return to etcd's data.
+            let is_taking_over = self.node.data.etcd_files().is_taking_over();
+            let has_leader = self.raft_status.borrow().leader.is_some() && !is_taking_over;
             if !has_leader && let Some(reason) = self.bootstrap_blocker() {
                 return Err(Error::unavailable(reason).without_cluster(true));
             }

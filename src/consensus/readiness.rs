@@ -202,7 +202,8 @@ impl ReadinessProbe {
                 },
                 state = self.probe(&latest, was_removed, &mut lag) => state,
             };
-            if state.has_leader() {
+            // The streams that open right after a takeover must not be closed for the time that it took.
+            if state.has_leader() || self.transport.is_taking_over() {
                 last_had_leader = Instant::now();
             }
             let leaderless_for = self.pauses().running_time(last_had_leader);

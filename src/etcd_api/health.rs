@@ -44,6 +44,9 @@ pub trait HealthSource: Send + Sync + 'static {
     /// request path.
     fn has_leader(&self) -> bool;
 
+    /// Returns whether this node serves nothing yet, because it is taking over etcd's data.
+    fn is_taking_over(&self) -> bool;
+
     /// Returns whether this node is a learner.
     fn is_learner(&self) -> bool;
 

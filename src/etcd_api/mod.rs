@@ -134,8 +134,17 @@ impl EtcdApi {
         let limit = max_message_bytes(options.max_request_bytes);
         let (metrics, has_leader) =
             (GrpcMetrics::new(&options.admission, options.extensive_metrics), move || node.has_leader());
-        let interceptor =
-            Interceptor::new(services, options.admission, metrics, limit, options.body_timeout, has_leader);
+        let node = Arc::clone(&health);
+        let is_taking_over = move || node.is_taking_over();
+        let interceptor = Interceptor::new(
+            services,
+            options.admission,
+            metrics,
+            limit,
+            options.body_timeout,
+            has_leader,
+            is_taking_over,
+        );
         let limits = GatewayLimits {
             max_streamed_bytes: 2 * MAX_STREAMED_BYTES,
             // Base64 expands three bytes to four, and field names and quotes add more.

@@ -1,6 +1,6 @@
 //! Automatic cluster bootstrap: the node either joins the cluster that the nodes on its list already have, or
-//! bootstraps a new one with them. A node started with etcd's flags then logs the readiness lines that
-//! scripts written for etcd wait for.
+//! bootstraps a new one with them, which may take over etcd's data. A node started with etcd's flags then logs the
+//! readiness lines that scripts written for etcd wait for.
 //!
 //! A node that has already joined a cluster skips all this, so the options can stay in its configuration.
 //! Otherwise a removed node would rejoin by itself.
@@ -10,18 +10,23 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::config::ETCD_CLUSTER_VERSION;
-use crate::config::{ClientListener, Config, EtcdNode, JoinAs, ListenAddr, TlsIdentity};
+use crate::config::{ClientListener, Config, EtcdNode, InitialCluster, JoinAs, ListenAddr, TlsIdentity};
 use crate::consensus::Consensus;
 use crate::context::with_port;
 use crate::members::Members;
 use crate::members::bootstrap::discovery::DiscoveryResult;
+use crate::members::bootstrap::takeover::Step;
 use crate::members::state::NodeState;
+use crate::store::data_dir::{DataDir, IMPORTED, LogPosition};
 
 /// Interval between discovery rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which a takeover checks for the first committed entry.
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Backoff after a cluster has rejected the join request.
 const JOIN_BACKOFF: Duration = Duration::from_secs(1);
 /// How long client requests wait for missing nodes instead of failing. Nodes started together do not come up
@@ -40,25 +45,26 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node must be absent from the membership before it considers itself removed.
 const REMOVAL_CONFIRMATION_DELAY: Duration = Duration::from_secs(5);
 
-/// Spawns the bootstrap task on `runtime`, which cancels it when the node stops.
-pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) {
+/// Spawns the bootstrap task on `runtime`, which cancels it when the node stops. Returns the signal by which a takeover
+/// requests a restart.
+pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) -> Arc<Notify> {
+    let restart = Arc::new(Notify::new());
     if config.etcd.is_none() && config.network.join.is_empty() {
-        return;
+        return restart;
+    }
+    if let Some(etcd) = config.etcd.as_ref().filter(|_| config.takeover().is_none()) {
+        retire_etcd_files(&members.node.data, etcd);
     }
     let (members, required_rounds) = (members.clone(), quiet_rounds(config.raft.election_timeout_max));
+    let request_restart = Arc::clone(&restart);
     runtime.spawn(async move {
         if let Some(etcd) = &members.node.config.etcd {
-            become_member(&members, required_rounds).await;
-            match members.node.data.mark_restored_imported() {
-                Ok(Some(kept)) => tracing::info!(
-                    dir = %kept.display(), "moved the restored files aside; they are no longer used and may be deleted"
-                ),
-                Ok(None) => {}
-                Err(error) => tracing::warn!(
-                    code = "cleanup_failed",
-                    %error,
-                    "failed to move the restored files aside; retrying at the next start"
-                ),
+            match members.node.config.takeover() {
+                Some((cluster, _)) => tokio::select! {
+                    () = complete_takeover(&members, etcd) => {}
+                    () = advance_takeover(&members, cluster) => return request_restart.notify_one(),
+                },
+                None => become_member(&members, required_rounds).await,
             }
             tokio::join!(announce(&members, etcd), announce_peer(&members));
         } else if members.node.is_initialized().await.unwrap_or(true) {
@@ -72,6 +78,72 @@ pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) {
             tracing::info!(cluster = members.node.cluster_id(), "this node is now a cluster member");
         }
     });
+    restart
+}
+
+/// Runs rounds of the takeover of `cluster`, until one needs a restart.
+async fn advance_takeover(members: &Members, cluster: &InitialCluster) {
+    let files = members.node.data.etcd_files();
+    let mut throttle = WarningThrottle::default();
+    loop {
+        let began = Instant::now();
+        match members.bootstrap.advance_takeover(cluster).await {
+            Ok(Step::Import | Step::Discard) => return,
+            Ok(Step::LockOut) => tracing::info!(file = %files.lock_out_path().display(), "locked etcd out"),
+            Ok(Step::Bootstrap) => {}
+            Err(blocker) => {
+                let way_back = if files.is_locked_out() {
+                    "etcd is locked out; for the way back, see docs/how-to/take-over-etcd.md"
+                } else {
+                    "etcd's files are unchanged; do not delete them"
+                };
+                let reason = format!("{blocker}. {way_back}");
+                if throttle.is_due(true, began, Instant::now()) {
+                    tracing::warn!(
+                        code = "takeover_waiting",
+                        reason,
+                        "the takeover of etcd's data is waiting"
+                    );
+                }
+                members.consensus.set_bootstrap_blocker(Some(reason));
+                tokio::time::sleep(ROUND_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Waits until this node has applied an entry of the new cluster, so that a quorum has the data, and then lets it serve.
+async fn complete_takeover(members: &Members, etcd: &EtcdNode) {
+    let node = &members.node;
+    // The imported state has term 0.
+    let has_committed =
+        || node.state_machine.applied_log_id().is_some_and(|it| LogPosition::from(it).term > 0);
+    while !has_committed() {
+        tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
+    }
+    while let Err(error) = node.data.etcd_files().complete(|| retire_etcd_files(&node.data, etcd)) {
+        tracing::warn!(code = "metadata_write_failed", %error, "failed to record that the takeover is complete; retrying");
+        tokio::time::sleep(WARNING_INTERVAL).await;
+    }
+    members.consensus.set_bootstrap_blocker(None);
+    tracing::info!(revision = node.revision(), "the takeover is complete");
+}
+
+/// Locks etcd out for good, in case an upgrade brings it back, and reports the files that are left of it.
+fn retire_etcd_files(data: &DataDir, etcd: &EtcdNode) {
+    if let Err(error) = data.etcd_files().retire(!etcd.has_bitnami_script) {
+        tracing::warn!(code = "metadata_write_failed", %error, "failed to move etcd's files aside and lock it out for good");
+        return;
+    }
+    let kept = data.root().join(IMPORTED);
+    if kept.exists() {
+        let wal = etcd.wal_dir.as_ref().map(|dir| format!(" {}/*.wal", dir.display())).unwrap_or_default();
+        let command = format!("rm -r {}{wal}", kept.display());
+        tracing::info!(
+            command,
+            "etcd's files are no longer used; delete them once all members are ready and you have a new snapshot"
+        );
+    }
 }
 
 /// Waits until the node has been removed from its cluster.
@@ -294,7 +366,7 @@ mod tests {
 
     use super::*;
     use crate::command::MemberAttributes;
-    use crate::config::{InitialCluster, InitialMember};
+    use crate::config::InitialMember;
     use crate::node::replica::testing::{NOWHERE, Node};
     use crate::service::Consistency;
 
@@ -303,7 +375,7 @@ mod tests {
         let members: BTreeMap<_, _> = members.iter().map(|(id, addr)| (*id, member(addr))).collect();
         EtcdNode {
             attributes: MemberAttributes { name: "a".to_owned(), ..MemberAttributes::default() },
-            initial_cluster: Some(InitialCluster { members, key: "k".to_owned(), restored: None }),
+            initial_cluster: Some(InitialCluster { members, key: "k".to_owned(), etcd_data: None }),
             ..EtcdNode::default()
         }
     }

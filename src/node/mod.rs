@@ -22,6 +22,7 @@ mod servers;
 #[cfg(not(feature = "simulation"))]
 mod stall_watchdog;
 mod startup_probes;
+pub mod takeover;
 mod tls;
 
 use std::net::SocketAddr;
@@ -31,6 +32,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::runtime::{Handle, Runtime};
+use tokio::sync::Notify;
 
 use self::listeners::Listeners;
 pub use self::replica::StartError;
@@ -42,7 +44,6 @@ use self::tls::NodeTls;
 pub use self::tls::tls12_cipher_suites;
 use crate::admission::connections::Connections;
 use crate::admission::cors::OriginPolicy;
-use crate::backups::etcd_import::restored_dir::take_over_restored;
 use crate::command::url_addr;
 use crate::config::{Config, ConsoleMode};
 use crate::context::with_port;
@@ -68,6 +69,7 @@ const FAILURE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub struct Node {
     service: Arc<Service>,
     inbound: Inbound,
+    takeover_restart: Arc<Notify>,
     locked_dirs: [LockedDir; 2],
     servers: Servers,
     etcd: EtcdApi,
@@ -192,25 +194,25 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     );
 
     // Creating or joining a cluster comes last, because peers must be able to call back.
-    bootstrap::start(config, &service.members, runtime.handle());
+    let takeover_restart = bootstrap::start(config, &service.members, runtime.handle());
     drop(runtime_guard);
     let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));
-    Ok(Node { service, inbound, locked_dirs, servers, etcd, etcd_runtime, runtime })
+    Ok(Node { service, inbound, takeover_restart, locked_dirs, servers, etcd, etcd_runtime, runtime })
 }
 
-/// Locks the data directory, after importing restored data into it if there is any.
+/// Locks the data directory, after importing etcd's data into it if that is due.
 fn open_data_dir(config: &Config) -> Result<DataDir, StartError> {
-    let take_over = || take_over_restored(config).map_err(StartError::Restored);
-    match config.restored_cluster() {
-        Some(_) => with_liveness(config, "importing the restored data", take_over)?,
-        None => take_over()?,
-    }
+    takeover::prepare(config)?;
     if config.etcd.is_some() {
         // Validation of the etcd flags ensures that no other member starts from such a directory.
         claim_restored(&config.data_dir, config.id)?;
     }
     let wal_dir = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref());
-    Ok(DataDir::open_with_wal_dir(&config.data_dir, config.id, wal_dir)?)
+    let data = DataDir::open_with_wal_dir(&config.data_dir, config.id, wal_dir)?;
+    if config.takeover().is_some() {
+        data.etcd_files().lock_database(&takeover::database_path(config))?;
+    }
+    Ok(data)
 }
 
 impl Node {
@@ -238,6 +240,11 @@ impl Node {
     /// updated on the node's status.
     pub fn notify_supervisor(&self, config: &Config) -> impl Future<Output = ()> + Send + use<> {
         sd_status::run(Arc::clone(&self.service.members), config.etcd.is_some())
+    }
+
+    /// Waits until the next step of a takeover needs a restart of the process. The node then has nothing to flush.
+    pub fn takeover_restart(&self) -> impl Future<Output = ()> + Send + use<> {
+        Arc::clone(&self.takeover_restart).notified_owned()
     }
 
     /// Waits until the node has been removed from its cluster.
@@ -283,7 +290,7 @@ impl Node {
     /// # Errors
     /// A [`StorageError`] if the final flush fails. No acknowledged write is lost in that case.
     pub async fn stop(self) -> Result<(), StorageError> {
-        let Self { service, inbound, locked_dirs: _, servers, etcd, etcd_runtime, runtime } = self;
+        let Self { service, inbound, servers, etcd, etcd_runtime, runtime, .. } = self;
         // A quarter of the time is left for the final flush.
         let archive_deadline =
             tokio::time::Instant::now() + service.node.config.serving.shutdown_timeout / 4 * 3;

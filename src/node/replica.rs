@@ -99,9 +99,9 @@ pub enum StartError {
         /// The highest level that this release supports.
         known: u8,
     },
-    /// A directory restored by etcd's tools cannot be imported.
-    #[error("{0}")]
-    Restored(String),
+    /// The data directory of etcd cannot be taken over, for these reasons.
+    #[error("cannot take over etcd's data: {}. etcd's files are unchanged", .0.join(". Also, "))]
+    Takeover(Vec<String>),
     /// Raft failed to start.
     #[error("failed to start Raft: {0}")]
     Raft(String),
@@ -346,8 +346,8 @@ async fn open_state(
 }
 
 /// Opens the Raft log. If the state is marked for a new cluster, this bootstraps that cluster with this node,
-/// at `addr`, as its only member. If other members were restored too, the bootstrap is deferred until after
-/// discovery.
+/// at `addr`, as its only member. In a takeover, the state gets all of etcd's members, and the bootstrap is deferred until
+/// etcd is locked out.
 async fn open_log(
     config: &Config,
     data: &DataDir,
@@ -357,9 +357,8 @@ async fn open_log(
     fatal: FatalHook,
 ) -> Result<RocksLogStore, StartError> {
     let member = |addr: &str| Member { addr: addr.to_owned() };
-    let initial_cluster =
-        config.restored_cluster().filter(|initial_cluster| initial_cluster.members.len() > 1);
-    let members = match initial_cluster {
+    let initial_cluster = config.takeover().map(|(initial_cluster, _)| initial_cluster);
+    let members = match initial_cluster.filter(|initial_cluster| initial_cluster.members.len() > 1) {
         Some(initial_cluster) => {
             initial_cluster.members.iter().map(|(id, it)| (*id, member(&it.addr))).collect()
         }

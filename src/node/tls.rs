@@ -67,10 +67,7 @@ impl NodeTls {
         let secret = secrets.next();
         let secret =
             secret.map(|it| ClusterSecret::new(config.id, it, secrets.next(), security.requires_secret()));
-        let dialer = config.etcd.as_ref().map(|etcd| etcd.peer.client_identity.clone()).unwrap_or_default();
-        let dialer =
-            settings(config, data_dir, "peers", &TlsSide { identity: dialer, ..security.tls.peers.clone() });
-        let dialer = dialer.map(|it| Tls::load(Settings { label: "peer_client", only_dials: true, ..it }));
+        let dialer = dialer_settings(config, data_dir).map(Tls::load);
         Ok(Self {
             peer_dialer: dialer.transpose().map_err(|error| StartError::Config(error.to_string()))?,
             secret: secret.transpose().map_err(|error| StartError::Config(error.to_string()))?,
@@ -228,6 +225,41 @@ impl NodeTls {
     }
 }
 
+/// Returns why certificate files in `config` cannot be used, or would be rejected by the other members. Writes nothing.
+pub(super) fn check_certificates(config: &Config) -> Vec<String> {
+    let tls = &config.security.tls;
+    let has_peers = config.takeover().is_some_and(|(cluster, _)| cluster.members.len() > 1);
+    let check = |settings: Settings| {
+        let is_verified = settings.for_peers && has_peers;
+        let path = settings.files.certificate.clone();
+        match Tls::load(settings) {
+            Ok(tls) => {
+                let reason = tls.peer_rejection().filter(|_| is_verified)?;
+                Some(format!("the other members would reject {}: {reason}", path.display()))
+            }
+            Err(error) => Some(error.to_string()),
+        }
+    };
+    let dir = &config.data_dir;
+    let all = [
+        settings(config, dir, "clients", &tls.clients),
+        settings(config, dir, "peers", &tls.peers),
+        dialer_settings(config, dir),
+    ];
+    all.into_iter().flatten().filter(|settings| settings.self_signed.is_none()).filter_map(check).collect()
+}
+
+/// Returns the TLS settings for dialing peers, if that has a certificate of its own.
+fn dialer_settings(config: &Config, data_dir: &Path) -> Option<Settings> {
+    let identity = config.etcd.as_ref()?.peer.client_identity.clone();
+    let side = TlsSide { identity, ..config.security.tls.peers.clone() };
+    settings(config, data_dir, "peers", &side).map(|it| Settings {
+        label: "peer_client",
+        only_dials: true,
+        ..it
+    })
+}
+
 /// Returns the TLS settings for clients or peers, or `None` if they use plaintext.
 fn settings(config: &Config, data_dir: &Path, role: &'static str, side: &TlsSide) -> Option<Settings> {
     let (certificate, key, self_signed) = match &side.identity {
@@ -238,7 +270,9 @@ fn settings(config: &Config, data_dir: &Path, role: &'static str, side: &TlsSide
             if config.etcd.is_some() {
                 // Scripts pass these files to `etcdctl`.
                 let kind = if role == "peers" { "peer" } else { "client" };
-                let dir = etcd_data_dir(data_dir).join("fixtures").join(kind);
+                // Until a takeover is complete, etcd's own must stay unchanged.
+                let parent = if config.takeover().is_some() { data_dir } else { etcd_data_dir(data_dir) };
+                let dir = parent.join("fixtures").join(kind);
                 (dir.join("cert.pem"), dir.join("key.pem"), Some(own))
             } else {
                 let dir = DataDir::certificates(data_dir);

@@ -115,6 +115,8 @@ pub async fn send(
     };
     let (frames, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let progress = Arc::new(AtomicU64::new(0));
+    // The limit protects clients, and during a takeover they all wait for this transfer.
+    let rate = if transport.is_taking_over() { SnapshotRate { bytes_per_second: 0 } } else { rate };
     let job = ReadJob {
         vote,
         meta: snapshot.meta,

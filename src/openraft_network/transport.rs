@@ -316,6 +316,11 @@ impl Transport {
         self.inner.data.node_id()
     }
 
+    /// Returns whether this node is still taking over etcd's data.
+    pub(crate) fn is_taking_over(&self) -> bool {
+        self.inner.data.etcd_files().is_taking_over()
+    }
+
     /// Returns the encoding of outgoing messages.
     pub fn encoding(&self) -> Encoding {
         self.inner.encoding

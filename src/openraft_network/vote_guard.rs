@@ -51,9 +51,9 @@ pub enum JoinError {
     /// The join grant is for an earlier incarnation of the node.
     #[error("this node has restarted since the handshake; retry")]
     Restarted,
-    /// Joining would discard the data that the node was restored with.
+    /// Joining would discard the data that the node was restored with, or takes over from etcd.
     #[error(
-        "this node was restored from a snapshot and cannot join a running cluster; restore all members from that snapshot, or start this one with an empty data directory"
+        "this node has restored data or that of etcd, and cannot join a running cluster; restore all members from one snapshot, or start this one with an empty data directory"
     )]
     Restored,
     /// The node belongs to another cluster, or the data directory cannot be written.
@@ -147,7 +147,7 @@ impl VoteGuard {
         let (cluster, heard_at) = (*self.inner.claimed.lock())?;
         let is_current = self.inner.data.cluster_state().is_none() && heard_at.elapsed() < CLAIM_TTL;
         // By restoring a member, the operator has abandoned its former cluster.
-        (is_current && self.inner.data.restored_files().is_none()).then_some(cluster)
+        (is_current && !self.inner.data.etcd_files().is_taking_over()).then_some(cluster)
     }
 
     /// Joins `cluster`. The node votes once its log has reached `end`, or immediately if `end` is `None`. The
@@ -167,8 +167,10 @@ impl VoteGuard {
             if incarnation != self.inner.incarnation {
                 return Err(JoinError::Restarted);
             }
+            let etcd_files = self.inner.data.etcd_files();
+            let completes_takeover = || end.is_none() && etcd_files.is_locked_out();
             if self.inner.data.needs_force_new_cluster()
-                || (end.is_some() && self.inner.data.restored_files().is_some())
+                || (etcd_files.is_taking_over() && !completes_takeover())
             {
                 return Err(JoinError::Restored);
             }

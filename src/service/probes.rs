@@ -100,6 +100,11 @@ impl Service {
         self.consensus.has_leader()
     }
 
+    /// Returns whether this node serves nothing yet, because it is taking over etcd's data.
+    pub fn is_taking_over(&self) -> bool {
+        self.node.data.etcd_files().is_taking_over()
+    }
+
     /// Checks that this node is ready, meaning that it can serve a linearizable read now.
     ///
     /// # Errors

@@ -903,3 +903,78 @@ async fn log_in_wal_dir_is_required_to_start_and_found_by_a_recovery() {
     let read = async || survivor.post("/v3/kv/range", &json!({ "key": "YQ==" })).await;
     assert_eq!(eventually("the survivor serves", read).await["count"], "1");
 }
+
+/// Returns a sole member whose data directory is the fixture `name` that this `release` of etcd has written.
+fn member_of_etcd(dir: &Path, release: &str, name: &str) -> Member {
+    let member = Member::new(dir, "a");
+    let archive = format!("{}/../etcd-snapshot/fixtures/etcd-{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let mut extract = std::process::Command::new("tar");
+    assert!(extract.args(["-xzf", &archive, "-C"]).arg(&member.dir).status().unwrap().success());
+    fs::rename(member.dir.join(name), member.data()).unwrap();
+    member
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn takeover_keeps_history_leases_and_users_and_resumes_moving_the_files() {
+    for release in ["3.4.23", "3.5.30", "3.7.1"] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut member = member_of_etcd(dir.path(), release, "stopped");
+        member.start(&member.entries(), "existing");
+        member.wait_for_log("ready to serve client requests").await;
+        let old = member.post("/v3/kv/range", &json!({ "key": "a2V5", "revision": 3 })).await.unwrap();
+        assert_eq!([&old["header"]["revision"], &old["kvs"][0]["value"]], ["5", "Mw=="], "{release}");
+        let leases = member.post("/v3/lease/leases", &json!({})).await.unwrap();
+        let lease = json!({ "ID": leases["leases"][0]["ID"], "keys": true });
+        assert_eq!(member.post("/v3/lease/timetolive", &lease).await.unwrap()["keys"], json!(["bGVhc2Vk"]));
+        assert_eq!(member.post("/v3/auth/user/list", &json!({})).await.unwrap()["users"], json!(["root"]));
+        member.post("/v3/kv/put", &json!({ "key": "YQ==" })).await.unwrap();
+        member.kill().await;
+
+        // As if only the WAL had been moved aside.
+        let (snap, lock_out) = (member.data().join("member/snap"), member.data().join("proxy"));
+        fs::rename(&snap, &lock_out).unwrap();
+        fs::rename(member.data().join("member/kvorum/member.imported/snap"), &snap).unwrap();
+        member.start(&member.entries(), "existing");
+        let read =
+            eventually("a read", async || member.post("/v3/kv/range", &json!({ "key": "YQ==" })).await).await;
+        assert_eq!(read["kvs"][0]["mod_revision"], "6", "{release}");
+        let is_moved = async || (snap.is_file() && !lock_out.exists()).then_some(()).ok_or_else(String::new);
+        eventually("etcd's files are moved aside", is_moved).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn takeover_waits_if_a_write_is_only_in_the_wal() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = member_of_etcd(dir.path(), "3.5.30", "killed");
+    member.start(&member.entries(), "new");
+    member.wait_for_log("the takeover of etcd's data is waiting").await;
+    member.wait_until_passes("/livez").await;
+    for path in ["/v3/kv/range", "/v3/auth/authenticate"] {
+        let rejection = member.post(path, &json!({})).await.unwrap_err();
+        assert!(rejection.contains("is taking over"), "{rejection}");
+    }
+    assert!(fs::read_to_string(member.log()).unwrap().contains("only in the WAL"));
+    assert!(!member.data().join("proxy").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn takeover_is_refused_before_anything_changes() {
+    for (fixture, reason) in
+        [("learner", "is a learner"), ("v2", "has v2 keys"), ("stopped", "the WAL is corrupt")]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let mut member = member_of_etcd(dir.path(), "3.5.30", fixture);
+        if fixture == "stopped" {
+            let path = member.data().join("member/wal/0000000000000000-0000000000000000.wal");
+            let mut wal = fs::read(&path).unwrap();
+            let key = wal.windows(6).position(|bytes| bytes == b"leased").unwrap();
+            wal[key] ^= 1;
+            fs::write(&path, wal).unwrap();
+        }
+        member.start(&member.entries(), "new");
+        assert_eq!(member.wait_for_exit().await.code(), Some(1));
+        assert!(fs::read_to_string(member.log()).unwrap().contains(reason), "{reason}");
+        assert!(!member.data().join("member/kvorum").exists());
+    }
+}

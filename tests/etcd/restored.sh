@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Starts Kvorum with etcd's flags on data directories restored by etcd's own tools: one member, three
-# identical members, three that differ, next to a running cluster, and killed during the import. A data
-# directory that etcd has run on is rejected.
+# identical members, three that differ, next to a running cluster, and killed during the import.
 #
 #   tests/etcd/restored.sh BINARY
 #
@@ -109,15 +108,16 @@ kill -STOP "${PIDS[0]}"
 expect_rejected 0 'an etcd is running on it'
 stop_all
 
-say '-- data directories that etcd has run on are rejected'
-expect_rejected 0 'etcdctl snapshot save'
+say '-- a restored directory that etcd has run on is taken over'
 restore "$TOOL" "$LATE" 0 --initial-cluster "n0=$(peer 0)"
 "$(etcd_path 3.5 etcd)" --name n0 --data-dir "$(data 0)" --listen-peer-urls "$(peer 0)" \
     --listen-client-urls "http://127.0.0.1:$BASE" --advertise-client-urls "http://127.0.0.1:$BASE" 2>"$(data 0).log" &
 PIDS+=($!)
 expect_state "$LATE_STATE" 0
 stop_all
-expect_rejected 0 'an etcd has run on it'
+start 0
+expect_state "$LATE_STATE" 0
+stop_all
 
 say '-- one member, restored without options, is killed at each import step and then adds a member'
 rm -rf "$(data 0)"
@@ -125,7 +125,7 @@ rm -rf "$(data 0)"
 FILES=$(checksums "$(data 0)/member")
 expect_rejected 0 'pass it here too'
 STALE=(--wal-dir "$ETCD_WORK/wal" --initial-cluster "gone=$(peer 2)" --initial-cluster-state existing)
-for step in member.restored IDENTITY state/gen-000001 state/CURRENT log/CURRENT; do
+for step in TAKEOVER IDENTITY state/gen-000001 state/CURRENT log/CURRENT; do
     start 0 "${STALE[@]}"
     # Busy-wait, because a step is shorter than a polling interval.
     end=$((SECONDS + DEADLINE))
@@ -145,8 +145,8 @@ restore "$TOOL" "$LATE" 0
 restore "$TOOL" "$EARLY" 1
 for node in 0 1 2; do start "$node" --initial-cluster "$ALL"; done
 expect_log 0 "n1 at 127.0.0.1:$((BASE + 11)) was restored to revision 4 "
-expect_log 0 "n2 at 127.0.0.1:$((BASE + 12)) has no restored data"
-expect_log 2 "n0 at 127.0.0.1:$((BASE + 10)) has restored data"
+expect_log 0 "n2 at 127.0.0.1:$((BASE + 12)) has no data of etcd"
+expect_log 2 "n0 at 127.0.0.1:$((BASE + 10)) has data of etcd"
 # At least one of the two is not the bootstrap node, so its state is empty.
 for node in 0 1; do
     if etcdctl --endpoints "127.0.0.1:$((BASE + node))" --command-timeout 1s get key --consistency s; then
@@ -182,11 +182,7 @@ say '-- a restart does not import again'
 ctl 1 put key later
 LATER_STATE=$(state 1)
 stop_all
-# Simulate a crash just before the imported files were renamed.
-for node in 0 1 2; do
-    mv "$(data "$node")"/member/kvorum/member.{imported,restored}
-    start "$node"
-done
+for node in 0 1 2; do start "$node"; done
 expect_state "$LATER_STATE" 0 1 2
 
 say '-- members restored one by one do not rejoin the running cluster'
@@ -197,7 +193,7 @@ for node in "${ORDER[@]}"; do
     restore "$TOOL" "$EARLY" "$node"
     start "$node" --initial-cluster "$ALL"
     if ((node == ORDER[0])); then
-        expect_log "$node" 'which this restored node will not join'
+        expect_log "$node" 'which this node will not join'
         until_true 'the old leader is rejected' grep -q 'cannot join a running cluster' "$ETCD_WORK"/node-?.log ||
             fail 'no rejection was logged'
     fi

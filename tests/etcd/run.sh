@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The etcd compatibility suite. Covers etcdctl (compared with etcd, and over TLS), third-party clients' test
 # suites, PostgreSQL under Patroni over TLS, kubeadm, differential testing with random requests, watch
-# guarantees while nodes are killed, snapshot files, and migrations.
+# guarantees while nodes are killed, snapshot files, migrations and takeovers.
 #
 #   tests/etcd/run.sh BINARY [--compare] [--sequences N] [--seed N] [--long]
 #
@@ -156,6 +156,10 @@ restored_data_dirs() {
     ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/restored.sh" "$BINARY"
 }
 
+takeovers() {
+    ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/takeover.sh" "$BINARY"
+}
+
 # ---- DNS discovery ----
 
 dns_discovery() {
@@ -180,5 +184,6 @@ stop_all
 part 'snapshot files' snapshot_files || failed=1
 [[ $BINARY == etcd-* ]] || part 'migration from etcd and back' migrations || failed=1
 [[ $BINARY == etcd-* ]] || part 'data directories restored by etcd' restored_data_dirs || failed=1
+[[ $BINARY == etcd-* ]] || part "takeover of etcd's data directories" takeovers || failed=1
 [[ $BINARY == etcd-* ]] || dns_discovery || failed=1
 ((failed == 0))

@@ -1,6 +1,6 @@
 //! The `kvorum` binary: flags → configuration → logging → start → wait.
 //!
-//! A node that must repair its data directory restarts in place with `exec`. Exiting would require a
+//! A node that must repair its data directory, or import etcd's, restarts in place with `exec`. Exiting would require a
 //! supervisor to restart it, and `kvorum local`, shells and many containers don't. With `exec`, supervisors
 //! see no exit and no signal is lost. Sockets, files and file locks are released because all are opened
 //! close-on-exec. If the executable no longer exists, the process exits with code 1.
@@ -11,6 +11,7 @@
 mod etcd_flags;
 mod logging;
 mod offline;
+mod takeover;
 mod tcp_gateway;
 
 use std::ffi::OsString;
@@ -25,10 +26,11 @@ use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs};
 use kvorum::exit::{exit_immediately, exit_with_signal, reset_signal};
 use kvorum::node::sd_notify::{self, Notification};
 use kvorum::node::{StartError, with_liveness};
-use kvorum::store::data_dir::{DataDirError, lock_out_etcd};
+use kvorum::store::data_dir::DataDirError;
 use kvorum::store::exit_on_failure;
 use kvorum::{Node, start_node};
 use kvorum_cli::{ClusterAccess, usage};
+use kvorum_etcd_snapshot::EtcdDir;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -189,15 +191,19 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
         args: ServeArgs,
     }
     let own = Own::parse_from(["kvorum"]).args;
-    let launch = match etcd_flags::read(options, std::env::vars_os(), &own) {
+    let mut launch = match etcd_flags::read(options, std::env::vars_os(), &own) {
         Ok(Action::Run(launch)) => *launch,
+        Ok(Action::CheckTakeover(launch)) => {
+            return takeover::check(&launch)
+                .map_or_else(|report| print_error(FAILED, &report), |report| print(&report));
+        }
         Ok(Action::Gateway(options)) => return run_gateway(options),
         Ok(Action::Print(text)) => return print(&text),
         Err(error) => return print_error(error.code, &error.message),
     };
-    let Launch { mut config, outputs, notes, forces_new_cluster, restored } = launch;
+    let Launch { config, outputs, notes, .. } = &launch;
     if let Err(error) =
-        logging::init_with_outputs(&outputs, config.logging.log_format, &config.logging.log_filter)
+        logging::init_with_outputs(outputs, config.logging.log_format, &config.logging.log_filter)
     {
         return fail(FAILED, &error);
     }
@@ -206,11 +212,11 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
     }
     // The `--log-outputs` files are already open, so they stay readable for log collectors.
     keep_files_private();
-    if let Some(restored) = &restored
-        && let Err(error) = etcd_flags::add_restored_data(&mut config, restored)
-    {
-        return print_error(error.code, &error.message);
+    if let Err(error) = takeover::admit(&mut launch) {
+        tracing::error!(code = "start_failed", %error, "failed to start");
+        return ExitCode::from(FAILED);
     }
+    let Launch { config, forces_new_cluster, etcd_dir, .. } = launch;
     if forces_new_cluster
         && let Err(reason) =
             with_liveness(&config, "forcing a new cluster", || offline::force_new_cluster(&config))
@@ -226,7 +232,7 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
             "failed to record a start without --force-new-cluster"
         );
     }
-    run(&config)
+    run(&config, etcd_dir)
 }
 
 /// Runs the TCP gateway until a signal stops it, closing its connections.
@@ -282,11 +288,11 @@ fn serve(args: ServeArgs) -> ExitCode {
     if let Err(error) = logging::init(config.logging.log_format, &config.logging.log_filter) {
         return fail(USAGE, &error);
     }
-    run(&config)
+    run(&config, None)
 }
 
-/// Runs a node until it stops.
-fn run(config: &Config) -> ExitCode {
+/// Runs a node until it stops. `etcd_dir` keeps etcd's database locked until the node holds that lock.
+fn run(config: &Config, etcd_dir: Option<EtcdDir>) -> ExitCode {
     kvorum::mutants::announce();
     kvorum::fd_limit::raise_limit();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -318,7 +324,7 @@ fn run(config: &Config) -> ExitCode {
         };
         match started {
             Ok(Ok(node)) => {
-                protect_data_dir(config);
+                drop(etcd_dir);
                 wait_and_stop(node, config, signals).await
             }
             Ok(Err(error @ StartError::RestartForRepair(_))) => {
@@ -344,17 +350,6 @@ fn run(config: &Config) -> ExitCode {
             Err(error) => fail(FAILED, &error),
         }
     })
-}
-
-/// Locks etcd out of the data directory of a node with etcd's flags, in case an upgrade brings etcd back.
-fn protect_data_dir(config: &Config) {
-    // The entry script of Bitnami's image sets this variable, and deletes the data if etcd refuses to start.
-    if config.etcd.is_some()
-        && std::env::var_os("ETCD_DAEMON_USER").is_none()
-        && let Err(error) = lock_out_etcd(&config.data_dir)
-    {
-        tracing::warn!(code = "metadata_write_failed", %error, "failed to lock etcd out of the data directory");
-    }
 }
 
 /// The signals that request a shutdown.
@@ -417,6 +412,7 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
         signal = signals.received() => StopReason::Signal(signal),
         () = removed, if config.etcd.is_some() => StopReason::Removed,
         () = repair_scheduled => StopReason::Repair,
+        () = node.takeover_restart() => restart(config, signals).await,
         reason = node.failed() => StopReason::Failed(reason),
     };
     reports.abort();

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::TlsIdentity;
 use kvorum_core::NodeId;
 use kvorum_core::command::MemberAttributes;
@@ -20,10 +22,6 @@ pub const ETCD_MEMBER_DIR: &str = "member";
 /// The subdirectory of etcd's data directory that is the data directory of a node with etcd's flags. Scripts
 /// written for etcd test for `member`, or delete it.
 pub const ETCD_NODE_DIR: &str = "member/kvorum";
-/// Where a node keeps etcd's restored files while it imports them, until it is a member.
-pub const ETCD_RESTORED_DIR: &str = "member.restored";
-/// Their place after the import. They are never read again.
-pub const ETCD_IMPORTED_DIR: &str = "member.imported";
 
 /// Returns the data directory that an operator means by `dir`: its [`ETCD_NODE_DIR`] if the node is there, or
 /// else `dir` itself.
@@ -58,6 +56,8 @@ pub struct EtcdNode {
     pub progress_interval: Option<Duration>,
     /// Whether listeners set `SO_REUSEPORT`.
     pub reuses_ports: bool,
+    /// Whether the entry script of Bitnami's image runs the node. It deletes the data if etcd refuses to start.
+    pub has_bitnami_script: bool,
     /// Settings of client connections.
     pub client: EtcdClientSettings,
     /// Settings of peer connections.
@@ -137,9 +137,22 @@ pub struct InitialCluster {
     pub members: BTreeMap<NodeId, InitialMember>,
     /// Identifies the cluster: 16 hexadecimal digits derived from the members and the cluster token.
     pub key: String,
-    /// Revision and digest of the initial data, if `etcdutl snapshot restore` created the members' data
-    /// directories. The key depends on it.
-    pub restored: Option<String>,
+    /// This member's data in etcd's format, if the cluster takes over the data directories of etcd.
+    pub etcd_data: Option<EtcdPosition>,
+}
+
+/// How far the database and the WAL in a data directory of etcd have advanced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EtcdPosition {
+    /// Index of the last Raft entry in the database.
+    pub applied_index: u64,
+    /// No entry after this index in the WAL can change keys, leases, users or members.
+    pub last_change: u64,
+    /// The revision of the database.
+    pub revision: i64,
+    /// The digest of the data, if `etcdutl snapshot restore` has just created the directory. Restores of different
+    /// snapshots have the same indexes.
+    pub restored_digest: Option<u64>,
 }
 
 /// A member of the initial cluster.

@@ -41,9 +41,9 @@ pub use archive::ArchiveConfig;
 pub use cluster_wide::UNSET;
 pub use compaction::{CompactionMode, CompactionRetention, HistoryRetention};
 pub use etcd::{
-    ClientListener, ETCD_CLUSTER_VERSION, ETCD_IMPORTED_DIR, ETCD_MEMBER_DIR, ETCD_NODE_DIR,
-    ETCD_RESTORED_DIR, ETCD_VERSION, EtcdClientSettings, EtcdNode, EtcdPeerSettings, InitialCluster,
-    InitialMember, KeepAlive, ListenAddr, PeerListener, etcd_data_dir, locate_data_dir,
+    ClientListener, ETCD_CLUSTER_VERSION, ETCD_MEMBER_DIR, ETCD_NODE_DIR, ETCD_VERSION, EtcdClientSettings,
+    EtcdNode, EtcdPeerSettings, EtcdPosition, InitialCluster, InitialMember, KeepAlive, ListenAddr,
+    PeerListener, etcd_data_dir, locate_data_dir,
 };
 use file::read_file;
 pub use host::Host;
@@ -231,19 +231,11 @@ impl Config {
             && self.etcd.as_ref().is_none_or(|etcd| etcd.peers.iter().any(|listener| listener.uses_tls))
     }
 
-    /// Returns the initial cluster that etcd's tools restored this node for, if it was not yet a member at
-    /// startup.
-    pub fn restored_cluster(&self) -> Option<&InitialCluster> {
-        self.etcd
-            .as_ref()?
-            .initial_cluster
-            .as_ref()
-            .filter(|initial_cluster| initial_cluster.restored.is_some())
-    }
-
-    /// Returns the identity of that cluster's initial data: see [`InitialCluster::restored`].
-    pub fn restored_data(&self) -> Option<&str> {
-        self.restored_cluster()?.restored.as_deref()
+    /// Returns the cluster that this node takes over from etcd, and the position of its own data, unless the takeover was
+    /// complete at startup.
+    pub fn takeover(&self) -> Option<(&InitialCluster, EtcdPosition)> {
+        let cluster = self.etcd.as_ref()?.initial_cluster.as_ref()?;
+        Some((cluster, cluster.etcd_data?))
     }
 
     fn from_options(options: &Options) -> Result<Self, ConfigError> {

@@ -4,6 +4,7 @@
 //! read one at a time. Traversal terminates on any input: depth is limited, pages below the root must not be
 //! empty, and keys must ascend, so revisiting a page is an error.
 
+use std::cmp::Ordering;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -199,7 +200,7 @@ impl Database {
 
     /// Iterates over a bucket's records in ascending key order.
     pub(crate) fn walk<'a>(&'a self, root: &'a Root) -> Walk<'a> {
-        Walk { database: self, root: Some(root), path: Vec::new(), last_key: None }
+        Walk { database: self, root: Some(root), path: Vec::new(), last_key: None, is_reversed: false }
     }
 }
 
@@ -209,12 +210,18 @@ pub(crate) struct Walk<'a> {
     database: &'a Database,
     /// `Some` until iteration starts.
     root: Option<&'a Root>,
-    /// The pages from the root down, each with the index of its next element.
+    /// The pages from the root down, each with the number of its elements that have been visited.
     path: Vec<(Page, u64)>,
     last_key: Option<Bytes>,
+    is_reversed: bool,
 }
 
 impl Walk<'_> {
+    /// Makes a walk that has not started go in descending key order.
+    pub(crate) fn reversed(self) -> Self {
+        Self { is_reversed: true, ..self }
+    }
+
     fn step(&mut self) -> Result<Option<Record>, ReadError> {
         if let Some(root) = self.root.take() {
             self.path.push((self.database.root_page(root)?, 0));
@@ -224,11 +231,12 @@ impl Walk<'_> {
                 self.path.pop();
                 continue;
             }
-            let index = *next;
+            let index = if self.is_reversed { page.count - 1 - *next } else { *next };
             *next += 1;
             if page.is_leaf {
                 let record = page.record(self.database, index)?;
-                if self.last_key.as_ref().is_some_and(|last| *last >= record.key) {
+                let order = if self.is_reversed { Ordering::Greater } else { Ordering::Less };
+                if self.last_key.as_ref().is_some_and(|last| last.cmp(&record.key) != order) {
                     return Err(corrupt(record.page, "keys are not in ascending order"));
                 }
                 self.last_key = Some(record.key.clone());

@@ -10,25 +10,29 @@
 //!   values that would crash etcd.
 //! - The reader treats the file as untrusted: lengths and page ids are validated before they are followed or
 //!   used to allocate, and every traversal terminates.
-//! - [`Restored`] reads the data directory that a restore creates from such a file.
+//! - [`EtcdDir`] reads a whole data directory: such a database, the [`Wal`] and the membership.
 
 mod chunks;
 mod compression;
 mod cursor;
+mod etcd_dir;
+mod membership;
 mod page;
 mod reader;
 mod record;
-mod restored_dir;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod wal;
+mod wal_entry;
 mod writer;
 
 pub use chunks::{Chunk, Chunks};
 pub use compression::CompressionFormat;
+pub use etcd_dir::{DirError, EtcdDir};
 pub use reader::{Info, ReadError, Reader};
 pub use record::{
     Alarm, Auth, Event, KeyValue, Lease, Member, Permission, Revision, Role, User, UserOptions,
 };
-pub use restored_dir::{NotRestored, Restored};
+pub use wal::{Wal, WalError};
 pub use writer::{FinishedSnapshot, SnapshotInfo, WriteError, Writer, estimated_put_bytes};

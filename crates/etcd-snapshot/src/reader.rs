@@ -174,6 +174,14 @@ impl Reader {
         self.decoded(KEY_BUCKET, event).filter_map(Result::transpose)
     }
 
+    /// Like [`Self::keys`], in reverse order. This suits the database of a running etcd, which soon reuses the pages that
+    /// lead to its newest events, but leaves the others alone until it compacts.
+    pub fn keys_newest_first(&self) -> impl Iterator<Item = Result<(Revision, Event), ReadError>> {
+        let records =
+            self.buckets.get(KEY_BUCKET).into_iter().flat_map(|root| self.database.walk(root).reversed());
+        records.filter_map(|record| record.and_then(|record| event(&record)).transpose())
+    }
+
     /// Iterates over all leases in ascending id order.
     pub fn leases(&self) -> impl Iterator<Item = Result<Lease, ReadError>> {
         self.decoded(LEASE_BUCKET, |record| decode("lease", record))

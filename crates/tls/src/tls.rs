@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use kvorum_client_tls::{AnyServer, TrustStore, Usage, provider};
+use kvorum_client_tls::{AnyServer, CertLint, TrustStore, Usage, provider};
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::sign::SingleCertAndKey;
-use rustls::{ClientConfig, ServerConfig, SupportedCipherSuite};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, ClientConfig, ServerConfig, SupportedCipherSuite};
 
 use crate::files::{Contents, Error, Expiry, FileGroup, Files, ParsedFiles, trust_with_bundle};
 use crate::peer_names::PeerNameRules;
@@ -99,6 +99,7 @@ struct Configs {
     server: ServerConfig,
     client: ClientConfig,
     trusted: Arc<TrustStore>,
+    own: Arc<CertifiedKey>,
     expiries: Vec<Expiry>,
     /// Why remote ends will reject this node's certificate, if they will.
     problem: Option<String>,
@@ -160,10 +161,10 @@ impl Configs {
             .map_err(|_| Error::NoCipherSuite)?
             .dangerous()
             .with_custom_certificate_verifier(verifier)
-            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&own))));
         // Likewise, verify a dialed peer's certificate on every connection.
         client.resumption = Resumption::disabled();
-        Ok(Self { server, client, trusted, expiries, problem })
+        Ok(Self { server, client, trusted, own, expiries, problem })
     }
 }
 
@@ -304,6 +305,27 @@ impl Tls {
     /// Returns the settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
+    }
+
+    /// Returns why a peer would reject this node's certificate although it trusts the same CAs, if the cause is in the
+    /// certificate's form. Names and dates are not checked.
+    pub fn peer_rejection(&self) -> Option<String> {
+        let configs = self.configs.load();
+        let (own, intermediates) = configs.own.cert.split_first()?;
+        let any_name = IpAddr::from([0; 4]).into();
+        let verified =
+            configs.trusted.verify_server_cert(own, intermediates, &any_name, &[], UnixTime::now());
+        let Err(rustls::Error::InvalidCertificate(error)) = verified else { return None };
+        if matches!(
+            error,
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+                | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+        ) {
+            return Some("its signature algorithm is not supported; sign it again with SHA-256".to_owned());
+        }
+        CertLint::from_error(&error)
+            .filter(|lint| !matches!(lint, CertLint::NoHost))
+            .map(|lint| lint.explain(Usage::Server))
     }
 
     /// Returns the number of failed reloads.

@@ -20,7 +20,7 @@
 //! [`build`] writes a complete state, flushed and closed, into the directory that becomes its first generation. On failure the directory is unusable. Before any client is served, the revision must be bumped past all that etcd's clients can have seen, which is far more than [`ImportSummary::last_revision`]: open the state and call `WriteSession::bump_revision`. A cluster that mirrors etcd until cutover has the same revisions and needs no bump. [`ImportSummary`] displays as a short summary, and [`ImportSummary::warnings`] are for the operator.
 
 mod history;
-pub mod restored_dir;
+pub(crate) mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
@@ -81,7 +81,7 @@ pub enum EtcdImportError {
     },
     /// The file has no checksum, so its integrity cannot be verified.
     #[error(
-        "{} has no snapshot checksum, so its integrity cannot be verified; if it is a copy of member/snap/db of a stopped etcd, or `etcdutl hashkv` has written to it, add --skip-hash-check",
+        "{} has no snapshot checksum, so its integrity cannot be verified; if `etcdutl hashkv` has written to it, add --skip-hash-check. That also accepts a member's snap/db, which can lack acknowledged writes; prefer docs/how-to/take-over-etcd.md",
         .0.display()
     )]
     NoChecksum(PathBuf),

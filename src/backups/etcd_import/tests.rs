@@ -452,3 +452,19 @@ fn invalid_change_is_rejected() {
         assert!(message.contains(expected) && message.contains("invalid change"), "{message}");
     }
 }
+
+#[test]
+fn takeover_scan_refuses_only_current_keys_without_their_lease_in_either_order() {
+    let mut model = Etcd::new();
+    for (key, lease) in [("deleted", 3), ("moved", 3), ("moved", 1), ("orphan", 0), ("orphan", 3)] {
+        model.set(key, vec![0; 5_000], lease);
+    }
+    model.delete("deleted");
+    let dir = tempfile::tempdir().unwrap();
+    for is_running in [false, true] {
+        let report = takeover::scan(&model.save(&dir, 0), is_running).unwrap();
+        assert!((25_000..26_000).contains(&report.state_bytes), "{report:?}");
+        let [refusal] = &report.refusals[..] else { panic!("{report:?}") };
+        assert!(refusal.contains(r#""orphan" has a lease that does not exist (such keys: 1)"#), "{refusal}");
+    }
+}

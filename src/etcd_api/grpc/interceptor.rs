@@ -116,6 +116,8 @@ struct Shared {
     body_timeout: Duration,
     /// Returns whether a leader is confirmed, without contacting other nodes.
     has_leader: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Returns whether the node is taking over etcd's data.
+    is_taking_over: Box<dyn Fn() -> bool + Send + Sync>,
     closed: watch::Sender<bool>,
 }
 
@@ -128,11 +130,20 @@ impl Interceptor {
         max_message_bytes: usize,
         body_timeout: Duration,
         has_leader: impl Fn() -> bool + Send + Sync + 'static,
+        is_taking_over: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
         let (metrics, has_leader) = (Arc::new(metrics), Box::new(has_leader));
         let closed = watch::Sender::new(false);
-        let shared =
-            Shared { services, admission, metrics, max_message_bytes, body_timeout, has_leader, closed };
+        let shared = Shared {
+            services,
+            admission,
+            metrics,
+            max_message_bytes,
+            body_timeout,
+            has_leader,
+            is_taking_over: Box::new(is_taking_over),
+            closed,
+        };
         Self { shared: Arc::new(shared), is_gateway: false }
     }
 
@@ -366,7 +377,12 @@ impl Service<Request<Body>> for Interceptor {
         let header_bytes =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         self.metrics().record_client_version(is_streaming, request.headers());
-        let leader = self.check_leader(is_streaming, request.headers());
+        let available = if method.is_some() && (self.shared.is_taking_over)() {
+            // On "no leader", etcd's Go client would give up its watches and leases, even while other members serve.
+            Err(Status::unavailable("etcdserver: this member is taking over etcd's data; see its log"))
+        } else {
+            self.check_leader(is_streaming, request.headers())
+        };
         // A JSON request has an account already, in which the memory for this body is reserved.
         let bytes = request.extensions_mut().remove();
         let request_context: &mut RequestContext =
@@ -377,8 +393,9 @@ impl Service<Request<Body>> for Interceptor {
         let bytes = has_one_request.then(|| bytes.unwrap_or_else(|| RequestBytes::new(budget, overload)));
         let mut in_flight =
             self.begin(method.map_or(OTHER, |method| method.path), is_streaming, request_context);
-        let admitted =
-            self.admit(&mut in_flight, bytes.as_ref(), is_streaming, is_probe, request_context).and(leader);
+        let admitted = self
+            .admit(&mut in_flight, bytes.as_ref(), is_streaming, is_probe, request_context)
+            .and(available);
         let over_budget = || RequestBytes::new(budget, overload).reject(0);
         let admitted = admitted.and_then(|()| {
             request_context.header_bytes = budget.reserve_response(header_bytes).ok_or_else(over_budget)?;
@@ -592,6 +609,7 @@ mod tests {
             1 << 10,
             Duration::from_secs(1),
             move || has_leader,
+            || false,
         )
     }
 

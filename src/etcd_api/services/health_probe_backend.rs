@@ -34,6 +34,10 @@ impl HealthSource for Service {
         Self::has_leader(self)
     }
 
+    fn is_taking_over(&self) -> bool {
+        Self::is_taking_over(self)
+    }
+
     fn is_learner(&self) -> bool {
         Self::is_learner(self)
     }

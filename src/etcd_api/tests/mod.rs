@@ -91,6 +91,10 @@ impl HealthSource for Node {
         self.has_leader.load(Ordering::Relaxed)
     }
 
+    fn is_taking_over(&self) -> bool {
+        false
+    }
+
     fn is_learner(&self) -> bool {
         self.is_learner.load(Ordering::Relaxed)
     }

@@ -96,7 +96,6 @@ impl Bootstrap {
             .into_iter()
             .map(|it| async move { (self.peers.probe(ANY_NODE, it.addr).await, it) });
         let (key, is_etcd_mode) = (self.node.config.initial_cluster_key(), self.node.config.etcd.is_some());
-        let restored = self.node.config.restored_data();
         for (response, ListedPeer { id, name, addr }) in join_all(probes).await {
             let mut peer = match response {
                 // With an id, the entry is another member, whose URL leads here by mistake.
@@ -119,10 +118,7 @@ impl Bootstrap {
             if is_formed(&peer) {
                 discovery.clustered.push(addr.to_owned());
             }
-            let blocker = restore_mismatch(&peer, restored, key.as_deref());
-            let blocker =
-                blocker.or_else(|| availability_blocker(&peer, id, key.as_deref().filter(|_| is_etcd_mode)));
-            if let Some(blocker) = blocker {
+            if let Some(blocker) = availability_blocker(&peer, id, key.as_deref().filter(|_| is_etcd_mode)) {
                 discovery.blockers.push(format!("{name} {blocker}"));
                 continue;
             }
@@ -151,10 +147,7 @@ impl Bootstrap {
             return Some([&blockers[..], &unreachable[..]].concat().join("; "));
         }
         let (needed, all) = discovery.quorum();
-        let init = if self.node.config.restored_cluster().is_some() {
-            "restore the others again with an --initial-cluster that lists only them, and add the missing member later with `etcdctl member add`"
-                .to_owned()
-        } else if self.node.config.etcd.is_some() {
+        let init = if self.node.config.etcd.is_some() {
             "start the others with an --initial-cluster that lists only them, and add the missing member later with `etcdctl member add`"
                 .to_owned()
         } else if voters.len() < needed {
@@ -208,13 +201,8 @@ impl Bootstrap {
 
     /// Returns the error message for a node that was admitted to `cluster` but has not heard from it since.
     pub(in crate::members) fn awaiting_leader_message(&self, cluster: ClusterId) -> String {
-        let remedy = if self.node.data.restored_files().is_some() {
-            "move its data directory away and restore the snapshot again for the remaining members"
-        } else {
-            "start this node with an empty data directory"
-        };
         format!(
-            "node {} belongs to cluster {cluster}, but no leader has sent it the membership yet; start the other members. If that cluster never formed because its bootstrap node is permanently lost, {remedy}",
+            "node {} belongs to cluster {cluster}, but no leader has sent it the membership yet; start the other members. If that cluster never formed because its bootstrap node is permanently lost, start this node with an empty data directory",
             self.node.id()
         )
     }
@@ -249,32 +237,6 @@ fn is_formed(peer: &HandshakeResponse) -> bool {
     peer.cluster_id.is_some() && (peer.initialized || !peer.join_granted)
 }
 
-/// Returns why `peer` is incompatible with this node, if either of them was restored. `restored` identifies
-/// this node's restored data, and `key` its initial cluster.
-fn restore_mismatch(peer: &HandshakeResponse, restored: Option<&str>, key: Option<&str>) -> Option<String> {
-    let difference = match (restored, peer.restored.as_deref()) {
-        (None, Some(_)) if is_formed(peer) => return None,
-        (Some(_), _) if is_formed(peer) => {
-            let cluster = peer.cluster_id.as_deref().unwrap_or_default();
-            return Some(format!(
-                "belongs to cluster {cluster}, which this restored node will not join: stop that member and restore it from the same snapshot; or, to discard the restored data, start this node with an empty data directory"
-            ));
-        }
-        (Some(_), None) => "has no restored data, but this node does".to_owned(),
-        (None, Some(_)) => "has restored data, and this node has none".to_owned(),
-        (Some(own), Some(other)) if own != other => {
-            format!("was restored to {other}, and this node to {own}")
-        }
-        (Some(_), Some(_)) if peer.initial_cluster_key.as_deref() != key => {
-            "was restored for another cluster".to_owned()
-        }
-        (None, None) | (Some(_), Some(_)) => return None,
-    };
-    Some(format!(
-        "{difference}: restore the same snapshot into a new data directory on every member, with the same --initial-cluster and --initial-cluster-token"
-    ))
-}
-
 /// Returns why `peer` cannot join a new cluster, if there is a reason. With etcd's `--initial-cluster`, the
 /// peer must also match `id` and the initial cluster's `key`.
 fn availability_blocker(peer: &HandshakeResponse, id: Option<NodeId>, key: Option<&str>) -> Option<String> {
@@ -285,6 +247,10 @@ fn availability_blocker(peer: &HandshakeResponse, id: Option<NodeId>, key: Optio
             "this node joins it as soon as it has a leader"
         };
         return Some(format!("belongs to cluster {cluster}, which already exists: {advice}"));
+    }
+    if peer.takeover.is_some() {
+        let why = "has data of etcd, and this node has none; run etcd on all members until this one has caught up, or restore the same snapshot on all of them";
+        return Some(why.to_owned());
     }
     if peer.lost_data_dir {
         let why = "is a member of another cluster and has lost its data directory; wait for that \
@@ -333,29 +299,6 @@ mod tests {
         ] {
             let found = blocker(more).unwrap();
             assert!(found.contains(expected), "{found}");
-        }
-    }
-
-    #[test]
-    fn restored_node_matches_only_identically_restored_peers() {
-        for (own, more, expected) in [
-            (None, json!({}), None),
-            (Some("a"), json!({ "restored": "a" }), None),
-            (Some("a"), json!({ "restored": "a", "cluster_id": "7", "join_granted": true }), None),
-            (None, json!({ "restored": "a", "cluster_id": "7" }), None),
-            (Some("a"), json!({ "restored": "a", "cluster_id": "7" }), Some("belongs to cluster 7")),
-            (Some("a"), json!({ "restored": "b" }), Some("was restored to b, and this node to a")),
-            (
-                Some("a"),
-                json!({ "restored": "a", "initial_cluster_key": "l" }),
-                Some("was restored for another cluster"),
-            ),
-            (Some("a"), json!({}), Some("has no restored data, but this node does")),
-            (None, json!({ "restored": "a" }), Some("has restored data, and this node has none")),
-        ] {
-            let found = restore_mismatch(&handshake(1, &more), own, Some("k"));
-            assert_eq!(found.is_some(), expected.is_some(), "{more}: {found:?}");
-            assert!(found.unwrap_or_default().starts_with(expected.unwrap_or_default()), "{more}");
         }
     }
 

@@ -1,9 +1,11 @@
 //! Bootstrap: how a node with an empty data directory discovers its peers, and then creates a cluster or
-//! joins one.
+//! joins one, and how the members of an etcd cluster create one from its data.
 
 pub(crate) mod discovery;
 pub(crate) mod join;
 mod new_cluster;
+#[cfg(not(feature = "simulation"))]
+pub(crate) mod takeover;
 
 use std::sync::{Arc, OnceLock};
 

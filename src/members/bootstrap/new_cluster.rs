@@ -5,10 +5,6 @@
 //! know the cluster id. A data directory from `kvorum restore` bootstraps a cluster by itself, so only one
 //! member of an etcd-style initial cluster may start from one.
 //!
-//! If etcd's tools restored all members (`backups/etcd_import/`), the bootstrap node's state already contains
-//! the data and the membership. It sends join grants to the others, joins last, and sends them its state once
-//! they have elected it. They cannot campaign until they have that state, so every leader has it.
-//!
 //! A cluster has a random 64-bit id. Each initial member writes it to its `IDENTITY` before Raft is
 //! initialized, and rejects every other cluster from then on.
 
@@ -34,8 +30,8 @@ impl Bootstrap {
     /// the list is reachable. [`Error::Invalid`] if the member list is invalid.
     pub(crate) async fn init(&self, given: Vec<(NodeId, String)>) -> Result<(), Error> {
         self.ensure_unclaimed().await?;
-        if self.node.config.restored_cluster().is_some() {
-            let message = "this node was restored, and bootstraps its cluster once all members are running with the same data; its log lists the missing members";
+        if self.node.config.takeover().is_some() {
+            let message = "this node takes over etcd's data, and bootstraps its cluster once all members are running; its log says what it waits for";
             return Err(Error::Conflict { code: "already_initialized", message: message.to_owned() });
         }
         let discovery = self.discover().await;
@@ -137,17 +133,9 @@ impl Bootstrap {
         let cluster_id =
             pending_id.map_or_else(ClusterId::random, Ok).map_err(|error| self.node.internal(error))?;
         let cluster_id = *self.cluster_id.get_or_init(|| cluster_id);
-        let restored = self.node.config.restored_data();
-        let is_restored = restored.is_some();
-        if is_restored && !self.node.data.needs_force_new_cluster() {
-            let message = "this node was restored, but another member was supposed to bootstrap its cluster; restore all members again";
-            return Err(Error::Invalid(message.to_owned()));
-        }
         // Go in id order, so that of two concurrent attempts one wins the first node and the other fails
-        // there. A restored bootstrap node goes last, because its own step makes it a member.
-        let mut order: Vec<_> = members.iter().collect();
-        order.sort_by_key(|(id, _)| is_restored && **id == own_id);
-        for (id, member) in order {
+        // there.
+        for (id, member) in &members {
             if *id == own_id {
                 self.node.data.bootstrap(cluster_id).map_err(|error| {
                     let has_cluster = matches!(error, DataDirError::OtherCluster { .. });
@@ -159,26 +147,16 @@ impl Bootstrap {
                     .probe(*id, &member.addr)
                     .await
                     .map_err(|error| handshake_error(*id, &error))?;
-                if peer.restored.as_deref() != restored {
-                    let advice = "restore the same snapshot on all members, or on none";
-                    return Err(Error::Invalid(format!(
-                        "node {id} has different data from this node; {advice}"
-                    )));
-                }
                 self.peers.grant_join(&peer, &member.addr, cluster_id, None).await?;
             }
         }
-        if is_restored {
-            self.node.vote_guard.update_campaigning();
-        } else {
-            self.node.raft.initialize(members).await.map_err(|error| match error {
-                RaftError::APIError(InitializeError::NotAllowed(_)) => self.already_initialized_error(),
-                RaftError::APIError(
-                    error @ (InitializeError::NotInMembers(_) | InitializeError::InvalidMembership(_)),
-                ) => Error::Invalid(error.to_string()),
-                RaftError::Fatal(fatal) => self.node.internal(fatal),
-            })?;
-        }
+        self.node.raft.initialize(members).await.map_err(|error| match error {
+            RaftError::APIError(InitializeError::NotAllowed(_)) => self.already_initialized_error(),
+            RaftError::APIError(
+                error @ (InitializeError::NotInMembers(_) | InitializeError::InvalidMembership(_)),
+            ) => Error::Invalid(error.to_string()),
+            RaftError::Fatal(fatal) => self.node.internal(fatal),
+        })?;
         tracing::info!(%cluster_id, "initialized a new cluster");
         self.await_first_entry().await;
         Ok(())

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use serde::{Deserialize, Serialize};
 
 use super::Peers;
-use crate::config::JoinAs;
+use crate::config::{EtcdPosition, JoinAs};
 use crate::deadline::millis;
 use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIMEOUT, PeerError, Purpose};
@@ -95,9 +95,9 @@ pub struct HandshakeResponse {
     /// Identifies the initial cluster that it was started with, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initial_cluster_key: Option<String>,
-    /// Identifies the restored data that the initial cluster starts from, if any.
+    /// Its progress in taking over etcd's data. Absent once that is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restored: Option<String>,
+    pub takeover: Option<TakeoverStatus>,
     /// Whether a cluster lists it as a member although it has lost its data directory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost_data_dir: bool,
@@ -131,6 +131,19 @@ impl HandshakeResponse {
                 .expect("it serializes to JSON"),
         )
     }
+}
+
+/// A node's progress in taking over etcd's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeoverStatus {
+    /// The position of etcd's data, which cannot change during this incarnation.
+    pub position: EtcdPosition,
+    /// The size of the state in bytes, from the import until its cluster is bootstrapped.
+    pub imported_bytes: Option<u64>,
+    /// Free disk space beyond the reserve, in bytes.
+    pub available_bytes: u64,
+    /// Whether etcd can no longer start on the node's data directory.
+    pub is_locked_out: bool,
 }
 
 /// The source of a restored or recovered cluster.
@@ -186,6 +199,8 @@ impl Peers {
 
     /// Builds this node's handshake response.
     pub(crate) async fn handshake_response(&self, knows_secret: bool) -> Result<HandshakeResponse, Error> {
+        // In this order, a node that is bootstrapping reports its import or its cluster, and never neither.
+        let takeover = self.takeover_status();
         let initialized = self.node.is_initialized().await?;
         let cluster_state = self.node.data.cluster_state();
         let network = &self.node.config.network;
@@ -212,7 +227,7 @@ impl Peers {
                 .filter(|_| knows_secret || !self.node.state_machine.auth_store().is_enabled())
                 .map(|_| CachedMembership::from_membership(&self.consensus.raft_status().membership)),
             initial_cluster_key: self.node.config.initial_cluster_key(),
-            restored: self.node.config.restored_data().map(str::to_owned),
+            takeover,
             lost_data_dir: self.node.vote_guard.claimed_by().is_some(),
             // A grant for a cluster that already has a log includes the log's end.
             join_granted: !initialized && cluster_state.is_some_and(|it| it.vote_after.is_none()),
@@ -227,6 +242,21 @@ impl Peers {
                 self.node.state_machine.auth_store().peer_key().map(|key| response.proof_with(key));
         }
         Ok(response)
+    }
+
+    fn takeover_status(&self) -> Option<TakeoverStatus> {
+        let node = &self.node;
+        let (_, position) = node.config.takeover().filter(|_| node.data.etcd_files().is_taking_over())?;
+        let disk = node.space.refresh().unwrap_or_else(|_| node.space.usage());
+        Some(TakeoverStatus {
+            position,
+            imported_bytes: node
+                .data
+                .needs_force_new_cluster()
+                .then(|| node.state_machine.mvcc().disk_bytes()),
+            available_bytes: disk.free.saturating_sub(node.space.reserve()),
+            is_locked_out: node.data.etcd_files().is_locked_out(),
+        })
     }
 
     /// Returns the clusters that this node's has replaced, if the state is readable.

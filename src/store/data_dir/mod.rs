@@ -17,7 +17,8 @@
 //! DATA/corrupt/          the files from before the repair, if disk space allowed
 //! DATA/tls/              self-signed certificates, if enabled
 //! DATA/revision-times    when the node reached each revision; advisory
-//! DATA/member.restored/  etcd's restored files until the node is a member; then `member.imported/`
+//! DATA/TAKEOVER          present while the node takes over etcd's data; `import-requested` likewise
+//! DATA/member.imported/  etcd's files after a takeover
 //! DATA/log/              the Raft log (RocksDB), or a symlink to it (`wal_dir.rs`)
 //! DATA/state/CURRENT     name of the current generation
 //! DATA/state/gen-N/      the state machine (RocksDB)
@@ -32,7 +33,7 @@
 //! create.
 //!
 //! `identity.rs` handles `IDENTITY`, `cluster_state.rs` the node's cluster membership, `lock.rs` `LOCK`,
-//! `marker.rs` the marker files, `fence.rs` fencing, `etcd_files.rs` the files of an etcd restore, and
+//! `marker.rs` the marker files, `fence.rs` fencing, `etcd_files.rs` the files of etcd, and
 //! `atomic_write.rs` the crash-safe creation of files and directories.
 
 mod atomic_write;
@@ -57,7 +58,7 @@ pub use self::atomic_write::{
 };
 use self::atomic_write::{create_root, create_subdirs, ensure_no_unrelated_files};
 pub use self::cluster_state::claim_restored;
-pub use self::etcd_files::{lock_out_etcd, move_restored_into};
+pub use self::etcd_files::{EtcdFiles, IMPORTED, LOCK_OUT, TAKEOVER, move_restored_into};
 pub use self::fence::Fence;
 pub use self::identity::{ClusterId, ClusterState, LogPosition, force_new_cluster_at_start};
 use self::identity::{Identity, read_identity, write_identity};
@@ -249,6 +250,7 @@ pub struct DataDir {
     force_new_cluster: bool,
     /// Whether a recovery was in progress when the directory was opened.
     recovery_in_progress: bool,
+    etcd_files: EtcdFiles,
     /// The lock is released when the file is closed.
     _lock: File,
 }
@@ -341,6 +343,7 @@ impl DataDir {
             caught_up_to: Mutex::new(None),
             force_new_cluster: identity.force_new_cluster,
             recovery_in_progress: identity.recovery_in_progress,
+            etcd_files: EtcdFiles::new(root),
             _lock: lock,
         })
     }
@@ -348,6 +351,11 @@ impl DataDir {
     /// Returns the directory's path.
     pub fn root(&self) -> &Path {
         &self.root
+    }
+
+    /// Returns the files of etcd around the directory.
+    pub fn etcd_files(&self) -> &EtcdFiles {
+        &self.etcd_files
     }
 
     /// Writes the operator token to a file that only the node's OS user can read.

@@ -18,8 +18,7 @@ use std::path::{Path, PathBuf};
 
 use super::atomic_write::{create_root, ensure_writable, sync_dir, write_atomically};
 use super::identity::Identity;
-use super::{DataDirError, WalDirError};
-use crate::config::ETCD_RESTORED_DIR;
+use super::{DataDirError, TAKEOVER, WalDirError};
 use crate::error::StorageError;
 
 const PREFIX: &str = "kvorum-";
@@ -49,7 +48,7 @@ pub(super) fn link(root: &Path, identity: &Identity, wal_dir: Option<&Path>) -> 
         return Err(WalDirError::NotMoved { current: link, wanted: wal_dir.join(name) }.into());
     }
     // A restored node forms a new cluster, and the old log stays with the old data directory.
-    if !identity.force_new_cluster && !root.join(ETCD_RESTORED_DIR).exists() {
+    if !identity.force_new_cluster && !root.join(TAKEOVER).exists() {
         ensure_unused(root, &wal_dir)?;
     }
     ensure_writable(&wal_dir)?;

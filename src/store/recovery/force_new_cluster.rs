@@ -5,8 +5,8 @@
 //! member, at its configured address. Its log starts after the state, so nodes that join later need a
 //! snapshot.
 //!
-//! The bootstrap node of a cluster restored by etcd's tools does the same with all of its members, and
-//! assigns the cluster id only after they have agreed (`members/bootstrap/new_cluster.rs`).
+//! The node that imports etcd's data in a takeover does the same with all of its members, and
+//! assigns the cluster id only after they have agreed (`members/bootstrap/takeover.rs`).
 //!
 //! The procedure is crash-safe. While the flag is set, each start repeats it with whatever is in the
 //! directory. The flag is cleared, by recording the new cluster, only once state and log are durable. The new

@@ -1,17 +1,17 @@
-//! Inspects `--data-dir`: where the node's files belong, and whether etcd's files are the output of a snapshot
-//! restore. Any other etcd data is rejected. Nothing is modified here.
+//! Inspects `--data-dir`: where the node's files belong, and whether there is data of etcd to take over. Nothing is
+//! modified here.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kvorum::config::{ETCD_IMPORTED_DIR, ETCD_MEMBER_DIR, ETCD_NODE_DIR, ETCD_RESTORED_DIR};
-use kvorum::store::data_dir::RESTORING;
-use kvorum_etcd_snapshot::Restored;
+use kvorum::config::{ETCD_MEMBER_DIR, ETCD_NODE_DIR};
+use kvorum::store::data_dir::{IMPORTED, LOCK_OUT, RESTORING, TAKEOVER};
+use kvorum_etcd_snapshot::{DirError, EtcdDir};
 
 use super::FlagError;
 
 /// Entries of `--data-dir` that need no warning.
-const EXPECTED_ENTRIES: [&str; 4] = [ETCD_MEMBER_DIR, "fixtures", "secret", "lost+found"];
+const EXPECTED_ENTRIES: [&str; 5] = [ETCD_MEMBER_DIR, LOCK_OUT, "fixtures", "secret", "lost+found"];
 /// Maximum number of other entries that the warning names.
 const MAX_NAMED_ENTRIES: usize = 10;
 
@@ -26,14 +26,14 @@ pub(super) struct Inspection {
     /// Whether `kvorum restore` wrote it, and no node has bootstrapped from it yet. A directory from
     /// `kvorum recover` does not count, because it was already chosen from among the surviving nodes.
     pub(super) is_from_backup: bool,
-    /// The restore by etcd's tools, if there is one and its node is not yet a member.
-    pub(super) restored: Option<Restored>,
+    /// The data of etcd, unless its takeover is complete.
+    pub(super) etcd_dir: Option<EtcdDir>,
 }
 
 /// Inspects `dir`, and adds warnings to `notes`. `log` is `--wal-dir`.
 ///
 /// # Errors
-/// [`FlagError`] if etcd has run in the directory, or it holds the data of two nodes.
+/// [`FlagError`] if etcd's files are unreadable, or the directory holds the data of two nodes.
 pub(super) fn inspect(
     dir: &Path,
     log: Option<&Path>,
@@ -49,7 +49,7 @@ pub(super) fn inspect(
     let current = if is_flat { dir } else { &nested };
     let identity = read_identity(current);
     let is_from_backup = identity.force_new_cluster && !current.join("IDENTITY.old").exists();
-    let restored = restored(dir, current, log)?;
+    let etcd_dir = read_etcd_dir(dir, current, log, identity.cluster_id.is_some())?;
     // A node that has run keeps its place, because its log may be a mount point.
     let has_run = is_flat && (!is_from_backup || dir.join("log").exists());
     let stays = has_run || (!is_flat && dir.join(RESTORING).exists());
@@ -66,45 +66,42 @@ pub(super) fn inspect(
         has_identity,
         has_cluster: identity.cluster_id.is_some() || (identity.force_new_cluster && !is_from_backup),
         is_from_backup,
-        restored,
+        etcd_dir,
     })
 }
 
-/// Reads the restore by etcd's tools in `dir`, whose node is in `root`.
-fn restored(dir: &Path, root: &Path, log: Option<&Path>) -> Result<Option<Restored>, FlagError> {
-    let (path, member, moved) = (dir.display(), dir.join(ETCD_MEMBER_DIR), root.join(ETCD_RESTORED_DIR));
-    let has_moved = has_entries(&moved.join("snap"));
-    let files = if ["snap", "wal"].iter().any(|name| has_entries(&member.join(name))) {
-        let own = ["IDENTITY", "log", "state", "snapshots", ETCD_IMPORTED_DIR];
-        // Ignoring either would silently lose data.
-        if has_moved || own.iter().any(|name| root.join(name).exists()) {
-            return Err(FlagError::failure(format!(
-                "{path} contains both etcd's data, in `member/snap` and `member/wal`, and Kvorum's, in {}. Move Kvorum's away to start from a restore, or etcd's to continue as before",
-                root.display()
-            )));
-        }
-        member
-    } else if has_moved {
-        moved.clone()
-    } else {
+/// Reads the data of etcd in `dir`, whose node is in `root`.
+fn read_etcd_dir(
+    dir: &Path,
+    root: &Path,
+    log: Option<&Path>,
+    has_cluster: bool,
+) -> Result<Option<EtcdDir>, FlagError> {
+    let (path, member) = (dir.display(), dir.join(ETCD_MEMBER_DIR));
+    let is_taking_over = root.join(TAKEOVER).exists();
+    // The node was interrupted while it moved etcd's files aside.
+    let is_taken_over = !is_taking_over && has_cluster && dir.join(LOCK_OUT).is_file();
+    if is_taken_over || !["snap", "wal"].iter().any(|name| has_entries(&member.join(name))) {
         return Ok(None);
-    };
-    // An interrupted start may have moved only the WAL.
-    let log = log.filter(|log| has_etcd_wal(log)).map_or_else(|| moved.join("wal"), Path::to_owned);
-    Restored::read(&files, Some(&log)).map(Some).map_err(|why| {
-        FlagError::failure(format!(
-            "{path} contains etcd data, which is accepted only as written by `etcdutl snapshot restore`, but {why}. Nothing was changed. Save a snapshot of the running etcd with `etcdctl snapshot save FILE`, and restore it into a new directory on every member; if the restore used --wal-dir, pass it here too. If etcd is no longer running, restore {} from the member that stopped last, with --skip-hash-check. To copy a running cluster, see `kvorum migrate --help`",
-            Restored::database(&files).display()
-        ))
+    }
+    // Ignoring either would silently lose data.
+    if !is_taking_over
+        && ["IDENTITY", "log", "state", "snapshots", IMPORTED].iter().any(|name| root.join(name).exists())
+    {
+        return Err(FlagError::failure(format!(
+            "{path} contains both etcd's data, in `member/snap` and `member/wal`, and Kvorum's, in {}. Move Kvorum's away to start from etcd's, or etcd's to continue as before",
+            root.display()
+        )));
+    }
+    EtcdDir::read(dir, log).map(Some).map_err(|error| {
+        let advice = match error {
+            DirError::NoWal(_) => "if etcd or the restore used --wal-dir, pass it here too",
+            DirError::Unreadable { .. } => {
+                "start etcd, and stop it with SIGTERM once it has caught up. If that does not help, replace this member in etcd, or restore a snapshot"
+            }
+        };
+        FlagError::failure(format!("cannot take over etcd's data: {error}; {advice}. etcd's files are unchanged"))
     })
-}
-
-fn has_etcd_wal(dir: &Path) -> bool {
-    fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .any(|it| it.path().extension().is_some_and(|end| end == "wal"))
 }
 
 fn has_entries(dir: &Path) -> bool {

@@ -9,6 +9,9 @@ pub(super) const USAGE: &str = "Usage:
   etcd [flags]
     Run a node with etcd's options.
 
+  etcd check-takeover [flags]
+    Check that the data of the etcd with these flags can be taken over. Changes nothing.
+
   etcd gateway start [flags]
     Forward client connections to the members; --help lists its flags.
 

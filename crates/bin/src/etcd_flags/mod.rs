@@ -32,11 +32,13 @@ use std::path::Path;
 pub(crate) use self::error::FlagError;
 use self::flags::{FLAGS, Flag, FlagSupport, Kind};
 pub(crate) use self::gateway::GatewayOptions;
-pub(crate) use self::settings::{Launch, add_restored_data};
+pub(crate) use self::settings::Launch;
 use kvorum::config::{ETCD_VERSION, ServeArgs};
 
 /// A variable that many container images set for their own use, and that would otherwise map to `--version`.
 const VERSION_VARIABLE: &str = "ETCD_VERSION";
+/// A variable that the entry script of Bitnami's image sets.
+const BITNAMI_VARIABLE: &str = "ETCD_DAEMON_USER";
 
 /// The configured values, by flag name.
 type FlagValues = BTreeMap<&'static str, String>;
@@ -46,6 +48,8 @@ type FlagValues = BTreeMap<&'static str, String>;
 pub(crate) enum Action {
     /// Run a node.
     Run(Box<Launch>),
+    /// Report whether a node could take over etcd's data, and exit.
+    CheckTakeover(Box<Launch>),
     /// Run a TCP gateway instead of a node.
     Gateway(GatewayOptions),
     /// Print this text and exit.
@@ -69,6 +73,7 @@ pub(crate) fn read(
             read => read.map(Action::Gateway),
         };
     }
+    let only_checks = arguments.next_if(|first| first == "check-takeover").is_some();
     let Some(mut values) = parse(arguments)? else { return Ok(Action::Print(help::text())) };
     if values.get("version").is_some_and(|version| version == "true") {
         let version = env!("CARGO_PKG_VERSION");
@@ -91,7 +96,9 @@ pub(crate) fn read(
         add_variables(&mut values, &environment, &mut warnings)?;
     }
     let values = resolve(&values, &mut warnings)?;
-    settings::launch(&values, own, warnings).map(|launch| Action::Run(Box::new(launch)))
+    let has_bitnami_script = environment.iter().any(|(name, _)| name == BITNAMI_VARIABLE);
+    let launch = Box::new(settings::launch(&values, own, has_bitnami_script, warnings)?);
+    Ok(if only_checks { Action::CheckTakeover(launch) } else { Action::Run(launch) })
 }
 
 /// Parses the command line. Returns `None` if it asks for help.
@@ -144,6 +151,7 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Option<FlagVal
 fn unexpected_argument(argument: &str) -> FlagError {
     let advice = match argument {
         "gateway" => "; it must come first, as in `etcd gateway start`",
+        "check-takeover" => "; it must come before the flags",
         "grpc-proxy" => {
             "; Kvorum has no gRPC proxy. Run the same command with etcd's own binary, which works in \
              front of Kvorum, or use `etcd gateway start --endpoints=…` if clients only need a single \

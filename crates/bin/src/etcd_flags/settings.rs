@@ -8,11 +8,10 @@ use std::time::Duration;
 use kvorum::NodeId;
 use kvorum::command::{MemberAttributes, member_id};
 use kvorum::config::{
-    ClientListener, Config, ConfigError, EtcdClientSettings, EtcdNode, EtcdPeerSettings, InitialCluster,
-    InitialMember, ListenAddr, LogFormat, Options, PeerListener, ServeArgs, etcd_data_dir,
+    ClientListener, Config, ConfigError, EtcdClientSettings, EtcdNode, EtcdPeerSettings, EtcdPosition,
+    InitialCluster, InitialMember, ListenAddr, LogFormat, Options, PeerListener, ServeArgs, etcd_data_dir,
 };
-use kvorum::node::with_liveness;
-use kvorum_etcd_snapshot::Restored;
+use kvorum_etcd_snapshot::{EtcdDir, Member};
 use sha2::{Digest as _, Sha256};
 
 use super::data_dir::Inspection;
@@ -51,28 +50,8 @@ pub(crate) struct Launch {
     pub notes: Vec<String>,
     /// Whether the node leaves its cluster and forms a new single-member cluster from its data.
     pub forces_new_cluster: bool,
-    /// The restore by etcd's tools from which it starts. It must be passed to [`add_restored_data`].
-    pub restored: Option<Restored>,
-}
-
-/// Makes the initial cluster in `config` depend on the `restored` data, so that only members with the same data form it.
-///
-/// This reads the whole database. It is therefore a step of its own, which runs once probes can be served.
-///
-/// # Errors
-/// [`FlagError`] if the database is corrupt.
-pub(crate) fn add_restored_data(config: &mut Config, restored: &Restored) -> Result<(), FlagError> {
-    let digest = with_liveness(config, "reading the restored data", || restored.digest()).map_err(|why| {
-        FlagError::failure(format!(
-            "{why}. Nothing was changed. Restore the snapshot again, into a new directory"
-        ))
-    })?;
-    let data = format!("revision {} with digest {digest:016x}", restored.revision);
-    if let Some(cluster) = config.etcd.as_mut().and_then(|etcd| etcd.initial_cluster.as_mut()) {
-        cluster.key = cluster_key(&cluster.members, &format!("{:x} {data}", restored.cluster_id));
-        cluster.restored = Some(data);
-    }
-    Ok(())
+    /// The data of etcd that it takes over.
+    pub etcd_dir: Option<EtcdDir>,
 }
 
 /// A node's listen and advertise URLs.
@@ -139,6 +118,7 @@ fn initial_cluster<'a>(values: &'a Values<'_>) -> Option<&'a str> {
 pub(super) fn launch(
     given: &FlagValues,
     own: &ServeArgs,
+    has_bitnami_script: bool,
     mut notes: Vec<String>,
 ) -> Result<Launch, FlagError> {
     let values = Values(given);
@@ -156,18 +136,18 @@ pub(super) fn launch(
     let dir = data_dir::inspect(&dir, wal_dir.as_deref(), &mut notes)?;
     check_discovery(&values, &dir, &mut notes)?;
     let discovered = discover_if_needed(&values, &dir, &urls.advertise_peers)?;
-    let (own_urls, initial_cluster) = match &dir.restored {
-        Some(restored) => cluster_from_restored_dir(&values, restored, &urls.advertise_peers, &mut notes)?,
+    let (own_urls, initial_cluster) = match &dir.etcd_dir {
+        Some(etcd_dir) => cluster_from_etcd_dir(&values, etcd_dir, &urls.advertise_peers, &mut notes)?,
         None => cluster_from_flags(&values, &dir, name, &urls.advertise_peers, discovered.as_ref())?,
     };
     let mut listed_peer_urls = listed_peer_urls(&values, discovered);
-    let restored_members = dir.restored.iter().flat_map(|restored| &restored.members);
-    listed_peer_urls.extend(restored_members.map(|it| (member_id(&it.peer_urls), it.peer_urls.clone())));
+    let etcd_members = dir.etcd_dir.iter().flat_map(|etcd_dir| &etcd_dir.members);
+    listed_peer_urls.extend(etcd_members.map(|it| (member_id(&it.peer_urls), it.peer_urls.clone())));
     let derived = member_id(&url_strings(&own_urls));
 
     let mut options = Options {
         // Peers know this member by the derived id, not by the id that the restore chose.
-        id: dir.is_from_backup.then_some(derived),
+        id: (dir.is_from_backup || dir.etcd_dir.is_some()).then_some(derived),
         data_dir: Some(dir.root),
         peer_addr: peers.first().map(|listener| listener.addr.clone()),
         advertise_addr: Some(advertise_addr(&own_urls)),
@@ -211,6 +191,7 @@ pub(super) fn launch(
             .duration("watch-progress-notify-interval")
             .map(|time| time.max(MIN_PROGRESS_INTERVAL)),
         reuses_ports: values.boolean("socket-reuse-port") == Some(true),
+        has_bitnami_script,
         client: client_settings(&values),
         peer: EtcdPeerSettings {
             listed_urls: listed_peer_urls,
@@ -220,7 +201,7 @@ pub(super) fn launch(
             skips_san_check: values.boolean("peer-skip-client-san-verification") == Some(true),
         },
     });
-    Ok(Launch { config, outputs: outputs(&values)?, notes, forces_new_cluster, restored: dir.restored })
+    Ok(Launch { config, outputs: outputs(&values)?, notes, forces_new_cluster, etcd_dir: dir.etcd_dir })
 }
 
 fn client_settings(values: &Values<'_>) -> EtcdClientSettings {
@@ -248,7 +229,7 @@ fn validate_choices(values: &Values<'_>) -> Result<(), FlagError> {
 fn check_discovery(values: &Values<'_>, dir: &Inspection, notes: &mut Vec<String>) -> Result<(), FlagError> {
     for Flag { name, support, .. } in FLAGS {
         if let (FlagSupport::Rejected(why), Some(value)) = (support, values.text(name)) {
-            if dir.restored.is_none() && (!dir.has_identity || dir.is_from_backup) {
+            if dir.etcd_dir.is_none() && (!dir.has_identity || dir.is_from_backup) {
                 return Err(FlagError::failure(format!("--{name}={value} is not supported: {why}")));
             }
             notes.push(format!("--{name} has no effect: the data directory defines the members"));
@@ -265,7 +246,7 @@ fn discover_if_needed(
 ) -> Result<Option<Discovered>, FlagError> {
     // A cluster id is recorded before bootstrap has finished, so only the cached membership proves that it has.
     let is_member = dir.has_cluster && dir.root.join("membership.json").exists();
-    let is_needed = !is_member && dir.restored.is_none();
+    let is_needed = !is_member && dir.etcd_dir.is_none();
     let Some(domain) = values.text("discovery-srv").filter(|_| is_needed) else { return Ok(None) };
     if dir.has_cluster {
         return Ok(discover(values, domain, advertised).ok());
@@ -318,7 +299,7 @@ fn cluster_from_flags(
             .any(|it| matches!(it.support, FlagSupport::Rejected(_)) && values.text(it.name).is_some());
     let initial_cluster = members.ok().filter(|_| is_new && (discovered.is_some() || !uses_discovery));
     let initial_cluster = initial_cluster
-        .map(|members| build_initial_cluster(&members, values.text("initial-cluster-token")))
+        .map(|members| build_initial_cluster(&Vec::from_iter(members), values.text("initial-cluster-token")))
         .transpose()?;
     // Every directory created by `kvorum restore` bootstraps its own cluster, so only one member may start
     // from one. Pick the first by name, as an operator would.
@@ -331,37 +312,56 @@ fn cluster_from_flags(
     Ok((own_urls, initial_cluster))
 }
 
-/// Returns this member's peer URLs and the initial cluster, as recorded in a data directory restored by
-/// etcd's tools. As in etcd, `--initial-cluster` and its state and token are then ignored.
-fn cluster_from_restored_dir(
+/// Returns this member's peer URLs and the initial cluster, as recorded in a data directory of etcd. As in etcd,
+/// `--initial-cluster` and its state and token are then ignored.
+fn cluster_from_etcd_dir(
     values: &Values<'_>,
-    restored: &Restored,
+    dir: &EtcdDir,
     advertised: &[Url],
     notes: &mut Vec<String>,
 ) -> Result<(Vec<Url>, Option<InitialCluster>), FlagError> {
-    let Restored { own, members: listed, .. } = restored;
+    let Some(own) = dir.members.iter().find(|member| member.id == dir.member_id) else {
+        return Err(FlagError::failure(format!(
+            "cannot take over etcd's data: member {:x} has been removed from its cluster, or has not caught up yet; check `etcdctl member list`, and run etcd here if it is listed. etcd's files are unchanged",
+            dir.member_id
+        )));
+    };
+    let name = |member: &Member| {
+        if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
+    };
     let mut own_urls = parse_urls(&own.peer_urls.join(","))?;
-    let mut members = BTreeMap::new();
-    if listed.len() > 1 && values.boolean("force-new-cluster") != Some(true) {
-        for member in listed {
-            members.insert(member.name.clone(), parse_urls(&member.peer_urls.join(","))?);
+    let mut members = Vec::new();
+    if dir.members.len() > 1 && values.boolean("force-new-cluster") != Some(true) {
+        for member in &dir.members {
+            members.push((name(member), parse_urls(&member.peer_urls.join(","))?));
         }
     } else {
-        // A restore with default flags records localhost, which members added later could not reach.
+        // Default flags record localhost, which members added later could not reach.
         if values.text("initial-advertise-peer-urls").is_some() {
             own_urls = advertised.to_vec();
         }
-        members.insert(own.name.clone(), own_urls.clone());
+        members.push((name(own), own_urls.clone()));
     }
     let list = members.iter().map(|(name, urls)| format!("{name}={}", url_strings(urls).join(",")));
     let list: BTreeSet<_> = list.collect();
     if values.list("initial-cluster").is_some_and(|given| BTreeSet::from_iter(given) != list) {
         notes.push(format!(
-            "ignoring --initial-cluster: the restored data directory defines the members as {}",
+            "ignoring --initial-cluster: etcd's data directory defines the members as {}",
             Vec::from_iter(list).join(",")
         ));
     }
-    Ok((own_urls, Some(build_initial_cluster(&members, None)?)))
+    // A member that was replaced at the same URL differs only in etcd's ID.
+    let etcd_ids = dir.members.iter().map(|member| member.id).chain([dir.cluster_id]);
+    let token = etcd_ids.map(|id| format!("{id:x}")).collect::<Vec<_>>().join(" ");
+    let cluster = build_initial_cluster(&members, Some(&token))?;
+    if cluster.members.len() != members.len() {
+        return Err(FlagError::failure(
+            "cannot take over etcd's data: two members have the same peer address; remove one in etcd. etcd's files are unchanged",
+        ));
+    }
+    let EtcdDir { applied_index, last_change, revision, .. } = *dir;
+    let position = EtcdPosition { applied_index, last_change, revision, restored_digest: None };
+    Ok((own_urls, Some(InitialCluster { etcd_data: Some(position), ..cluster })))
 }
 
 /// Returns the error for a restored data directory on any member other than `first`. Each such member would
@@ -489,21 +489,22 @@ fn resolve_to_same_addrs(one: &[Url], other: &[Url]) -> bool {
 
 /// Builds the initial cluster that `members` bootstrap together.
 fn build_initial_cluster(
-    members: &BTreeMap<String, Vec<Url>>,
+    members: &[(String, Vec<Url>)],
     token: Option<&str>,
 ) -> Result<InitialCluster, FlagError> {
-    let undialable = members.values().find(|urls| urls.iter().all(|url| url.dial_addr().is_none()));
+    let undialable =
+        members.iter().map(|(_, urls)| urls).find(|urls| urls.iter().all(|url| url.dial_addr().is_none()));
     if let Some(urls) = undialable.filter(|_| members.len() > 1) {
         let url = url_strings(urls).join(",");
         let reason = "unix://, unixs:// and port 0 are not supported in peer URLs";
         return Err(FlagError::failure(format!("peers cannot connect to the member at {url}: {reason}")));
     }
-    let initial_member = |(name, urls): (&String, &Vec<Url>)| {
+    let initial_member = |(name, urls): &(String, Vec<Url>)| {
         (member_id(&url_strings(urls)), InitialMember { name: name.clone(), addr: advertise_addr(urls) })
     };
     let members: BTreeMap<_, _> = members.iter().map(initial_member).collect();
     let key = cluster_key(&members, token.unwrap_or("etcd-cluster"));
-    Ok(InitialCluster { members, key, restored: None })
+    Ok(InitialCluster { members, key, etcd_data: None })
 }
 
 /// Returns the [key](InitialCluster::key) of a cluster.

@@ -305,14 +305,14 @@ fn invalid_settings_are_rejected_with_etcd_messages() {
 }
 
 #[test]
-fn etcd_data_dir_is_rejected_with_migration_hint() {
+fn etcd_data_is_rejected_if_unreadable_or_beside_a_node() {
     let dir = tempfile::tempdir().unwrap();
     let flags = ["--data-dir", dir.path().to_str().unwrap()];
     fs::create_dir_all(dir.path().join("member/snap")).unwrap();
     launch(&flags);
     fs::write(dir.path().join("member/snap/db"), "").unwrap();
     let (code, message) = rejection(&Env::default(), &flags);
-    assert!(code == 1 && message.contains("etcdctl snapshot save") && message.contains("kvorum migrate"));
+    assert!(code == 1 && message.contains("member/snap/db") && message.contains("restore a snapshot"));
     for root in [dir.path().join("member/kvorum"), dir.path().to_owned()] {
         fs::create_dir_all(&root).unwrap();
         fs::write(root.join("IDENTITY"), r#"{"format":1,"node_id":7}"#).unwrap();

@@ -12,7 +12,7 @@
 //!   and applies the rest of its log. `data_loss.rs` decides whether acknowledged writes may be missing,
 //!   and `quorum_check.rs` whether the quorum is lost at all.
 //! - `unfence.rs` lets a member of the cluster that a recovery has replaced start again.
-//! - `backups/etcd_import/restored_dir.rs` runs at node startup, on a directory restored by etcd's own tools.
+//! - `node/takeover.rs` runs at node startup, on a directory restored by etcd's own tools.
 //! - `archive_reader.rs` opens stored states in a temporary directory for `kvorum undo`, `diff` and `history`.
 //! - A new cluster's revision is bumped far above any that clients can have seen, and everything before it is
 //!   compacted. Otherwise revisions would be reused, and a watcher resuming from a remembered revision would
@@ -42,8 +42,8 @@ mod tests;
 mod unfence;
 
 use kvorum::backups::etcd_import::ENGINE_OPTIONS;
-use kvorum::backups::etcd_import::restored_dir::take_over_restored;
 use kvorum::config::Config;
+use kvorum::node::takeover;
 use kvorum::store::data_dir::{DataDir, DataDirError};
 
 use self::report::{FAILED, Failure, USAGE, report};
@@ -89,7 +89,7 @@ pub(crate) fn unfence(args: &UnfenceArgs) -> u8 {
 /// # Errors
 /// A message with the cause and what to do.
 pub(crate) fn force_new_cluster(config: &Config) -> Result<(), String> {
-    take_over_restored(config)?;
+    takeover::prepare(config).map_err(|error| error.to_string())?;
     // Find the log first. The recovery handles or reports any other problem.
     if let Some(wal_dir) = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref())
         && let Err(DataDirError::WalDir(error)) =

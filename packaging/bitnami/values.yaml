@@ -1,0 +1,26 @@
+# Values for Bitnami's etcd chart, with which Kvorum takes over the volumes of an existing release.
+# Follow docs/how-to/take-over-etcd.md. For a subchart, nest all of this under `etcd:`.
+#
+# - NEVER RUN `helm rollback` once a pod has logged `locked etcd out`, and never upgrade with --atomic or
+#   --rollback-on-failure. Bitnami's entry script DELETES A MEMBER'S DATA when etcd fails to start.
+# - A NEW INSTALLATION HAS NO AUTHENTICATION, whatever `auth.rbac` says: that script created the root user.
+# - Turn off the cron jobs first (`disasterRecovery`, `defrag`). Scaling needs `etcdctl member`.
+
+# Name your copy of Kvorum's `etcd` image. A digest would override the tag.
+image: {registry: registry.example.com, repository: kvorum/etcd, tag: 0.1.0, digest: ""}
+# The chart otherwise rejects images that are not Bitnami's.
+global: {security: {allowInsecureImages: true}}
+command: [etcd]
+
+# With client TLS, add `scheme: HTTPS`. With client certificates, probe a port of ETCD_LISTEN_METRICS_URLS.
+customStartupProbe: {httpGet: {path: /livez, port: 2379}, timeoutSeconds: 5, failureThreshold: 180}
+customLivenessProbe: {httpGet: {path: /livez, port: 2379}, timeoutSeconds: 5}
+customReadinessProbe: {httpGet: {path: /readyz, port: 2379}, timeoutSeconds: 5}
+
+# Without a partition, a pod that is deleted during the rollout can come back with the old image.
+updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
+
+# This job runs a script from Bitnami's image.
+preUpgradeJob: {enabled: false}
+# Before chart 11, set this in an earlier upgrade too. Otherwise each old pod removes its member when it stops.
+removeMemberOnContainerTermination: false

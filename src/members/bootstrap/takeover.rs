@@ -1,0 +1,262 @@
+//! Takeover: the members of a stopped or freshly restored etcd cluster bootstrap a cluster from its data.
+//!
+//! In each round, a node collects the handshakes of **all** members, and derives its next step from them alone:
+//!
+//! 1. The source is the member with the most advanced database. That database has every acknowledged write if a majority
+//!    has no change in its WAL beyond it, because each such write is in the WAL of a majority.
+//! 2. The source restarts to import its database.
+//! 3. Once it has, every member locks etcd out.
+//! 4. Once all have, the source sends the join grants and joins last. The others cannot campaign until they have received
+//!    its state, so every leader has it.
+//!
+//! etcd may run and commit between any two rounds, as long as a quorum is not locked out. Every round therefore repeats the
+//! proof, including that of step 4, in which no position can change any more. A grant is valid only for the incarnation
+//! that reported the position. An import or a grant that a round finds stale is discarded.
+
+use std::cmp::Reverse;
+
+use futures_util::future::join_all;
+
+use super::Bootstrap;
+use crate::NodeId;
+use crate::config::{EtcdPosition, InitialCluster, InitialMember};
+use crate::error::Error;
+use crate::members::peers::handshake::{HandshakeResponse, TakeoverStatus};
+use crate::openraft_network::transport::{ANY_NODE, PeerError};
+use crate::store::data_dir::ClusterId;
+
+const RESTORE_ADVICE: &str = "restore the same snapshot into a new data directory on every member, with the same --initial-cluster and --initial-cluster-token";
+
+/// What a node does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Import its database, which takes a restart.
+    Import,
+    /// Discard its stale import or join grant, which takes a restart.
+    Discard,
+    LockOut,
+    Bootstrap,
+}
+
+/// A member that takes over the same cluster as this node.
+#[derive(Debug, Clone)]
+struct Participant {
+    member: InitialMember,
+    handshake: HandshakeResponse,
+    status: TakeoverStatus,
+}
+
+impl Participant {
+    fn id(&self) -> NodeId {
+        self.handshake.node_id
+    }
+
+    fn has_import(&self) -> bool {
+        self.status.imported_bytes.is_some()
+    }
+
+    fn has_grant(&self) -> bool {
+        self.handshake.cluster_id.is_some()
+    }
+}
+
+impl Bootstrap {
+    /// Runs one round of the takeover of `cluster`, and returns the step that it has taken or prepared.
+    ///
+    /// # Errors
+    /// A message that says what this node waits for, and what to do.
+    pub(crate) async fn advance_takeover(&self, cluster: &InitialCluster) -> Result<Step, String> {
+        let all = self.participants(cluster).await?;
+        let own = all.iter().find(|it| it.id() == self.node.id()).ok_or("this node is not a member")?;
+        let step = next_step(own, &all)?;
+        let files = self.node.data.etcd_files();
+        match step {
+            Step::Import => files.request_import().map_err(|error| error.to_string())?,
+            Step::Discard => files.abandon().map_err(|error| error.to_string())?,
+            Step::LockOut => files.lock_out().map_err(|error| error.to_string())?,
+            Step::Bootstrap => self.bootstrap_from_import(&all).await.map_err(|error| error.to_string())?,
+        }
+        Ok(step)
+    }
+
+    /// Returns all members, or what is wrong with some. No handshake is older than this node's own.
+    async fn participants(&self, cluster: &InitialCluster) -> Result<Vec<Participant>, String> {
+        let own = &self.peers.handshake_response(true).await.map_err(|error| error.to_string())?;
+        let probes = cluster.members.iter().map(|(id, member)| async move {
+            let response = if *id == own.node_id {
+                Ok(own.clone())
+            } else {
+                self.peers.probe(ANY_NODE, &member.addr).await
+            };
+            let named = |blocker| format!("{} at {} {blocker}", member.name, member.addr);
+            let handshake = response.map_err(|error| named(describe_failure(&error)))?;
+            let status = check_peer(own, *id, &handshake).map_err(named)?;
+            Ok(Participant { member: member.clone(), handshake, status })
+        });
+        let results: Vec<Result<_, String>> = join_all(probes).await;
+        let blockers: Vec<_> = results.iter().filter_map(|result| result.as_ref().err().cloned()).collect();
+        if blockers.is_empty() { results.into_iter().collect() } else { Err(blockers.join(". ")) }
+    }
+
+    async fn bootstrap_from_import(&self, all: &[Participant]) -> Result<(), Error> {
+        // An interrupted attempt may have sent some of the grants.
+        let granted = all.iter().find_map(|it| it.handshake.cluster_id.as_ref()?.parse().ok());
+        let cluster_id =
+            granted.map_or_else(ClusterId::random, Ok).map_err(|error| self.node.internal(error))?;
+        let cluster_id = *self.cluster_id.get_or_init(|| cluster_id);
+        for peer in all.iter().filter(|it| it.id() != self.node.id()) {
+            self.peers.grant_join(&peer.handshake, &peer.member.addr, cluster_id, None).await?;
+        }
+        self.node.data.bootstrap(cluster_id).map_err(|error| self.node.internal(error))?;
+        self.node.vote_guard.update_campaigning();
+        tracing::info!(%cluster_id, "initialized a new cluster");
+        // No other member can campaign, so the election timeout would only prolong the outage.
+        self.node.raft.trigger().elect(false).await.map_err(|fatal| self.node.internal(fatal))
+    }
+}
+
+/// Returns whether node `id`, whose data is at `position`, is the source if the takeover of `cluster` succeeds at all. It can
+/// then import without asking the others.
+pub(crate) fn is_known_source(cluster: &InitialCluster, id: NodeId, position: EtcdPosition) -> bool {
+    let all_tie = cluster.members.len() == 1 || position.restored_digest.is_some();
+    all_tie && cluster.members.keys().next() == Some(&id) && position.last_change <= position.applied_index
+}
+
+fn describe_failure(error: &PeerError) -> String {
+    match error {
+        PeerError::Rejected { status, code: None, .. } if status.as_u16() == 404 => {
+            "still runs etcd; the takeover begins once all members run Kvorum".to_owned()
+        }
+        PeerError::Rejected { .. }
+        | PeerError::Unreachable { .. }
+        | PeerError::Broken { .. }
+        | PeerError::Timeout { .. } => format!(
+            "is unreachable ({}), as it is while it imports; otherwise start Kvorum on it, or if it is lost, remove it in etcd or restore without it",
+            error.reason()
+        ),
+    }
+}
+
+/// Returns the status of `peer`, which should be node `id`, if it takes part in the same takeover as this node.
+fn check_peer(
+    own: &HandshakeResponse,
+    id: NodeId,
+    peer: &HandshakeResponse,
+) -> Result<TakeoverStatus, String> {
+    let restored = |status: TakeoverStatus| {
+        let EtcdPosition { revision, restored_digest, .. } = status.position;
+        restored_digest.map(|digest| format!("was restored to revision {revision} with digest {digest:016x}"))
+    };
+    let own_restore = own.takeover.and_then(restored);
+    let advice = if own_restore.is_some() {
+        RESTORE_ADVICE
+    } else {
+        "run etcd on all members until they have caught up"
+    };
+    let Some(status) = peer.takeover else {
+        return Err(match &peer.cluster_id {
+            None => format!("has no data of etcd; check its --data-dir, or {advice}"),
+            Some(_) if peer.cluster_id == own.cluster_id => {
+                "has completed the takeover, and this node waits for the state".to_owned()
+            }
+            Some(cluster) => format!(
+                "belongs to cluster {cluster}, which this node will not join; to join it, move this node's data directory aside and set --initial-cluster-state=existing, or to replace it, {RESTORE_ADVICE}"
+            ),
+        });
+    };
+    if restored(status) != own_restore {
+        let [theirs, ours] =
+            [restored(status), own_restore].map(|it| it.unwrap_or_else(|| "has run etcd".to_owned()));
+        return Err(format!("{theirs}, but this node {ours}; {RESTORE_ADVICE}"));
+    }
+    if peer.initial_cluster_key != own.initial_cluster_key {
+        return Err(format!("has the data of another etcd cluster, or lists other members; {advice}"));
+    }
+    if peer.node_id != id {
+        return Err(
+            "has the data directory of another member; check its address and its --data-dir".to_owned()
+        );
+    }
+    Ok(status)
+}
+
+/// Returns the names of the members that satisfy `condition`, if there are any.
+fn names(all: &[Participant], condition: impl Fn(&Participant) -> bool) -> Option<String> {
+    let names: Vec<_> = all.iter().filter(|it| condition(it)).map(|it| it.member.name.as_str()).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// Returns the member whose database has every acknowledged write, or why that cannot be proved of any.
+fn prove(all: &[Participant]) -> Result<&Participant, String> {
+    let rank =
+        |it: &&Participant| (it.status.position.applied_index, it.status.position.revision, Reverse(it.id()));
+    let source = all.iter().max_by_key(rank).ok_or("the cluster has no members")?;
+    let EtcdPosition { applied_index, revision, .. } = source.status.position;
+    let goes_further = |it: &Participant| it.status.position.last_change > applied_index;
+    let witnesses = all.iter().filter(|it| !goes_further(it)).count();
+    if 2 * witnesses <= all.len() {
+        return Err(format!(
+            "acknowledged writes may be only in the WAL of {}, because no database goes beyond entry {applied_index}; start etcd on all members, stop its clients, write one key, and stop it with SIGTERM",
+            names(all, goes_further).unwrap_or_default()
+        ));
+    }
+    match names(all, |it| it.status.position.revision > revision) {
+        Some(ahead) => Err(format!(
+            "etcd's members have diverged: {} has applied more entries than {ahead}, but has a lower revision; start etcd, and replace the member whose data is wrong",
+            source.member.name
+        )),
+        None => Ok(source),
+    }
+}
+
+/// Returns the next step of the member `own`, or what it waits for.
+fn next_step(own: &Participant, all: &[Participant]) -> Result<Step, String> {
+    // All had a grant before Raft started, so those without one were returned to etcd. While a quorum has its grant, the
+    // cluster may begin to serve at any moment, and etcd cannot have committed.
+    let granted = all.iter().filter(|it| it.has_grant()).count();
+    if own.handshake.initialized && 2 * granted <= all.len() {
+        return Ok(Step::Discard);
+    }
+    if all.iter().any(|it| it.handshake.initialized) {
+        return Err("waiting for the imported state to reach the members".to_owned());
+    }
+    let source = prove(all)?;
+    let is_source = own.id() == source.id();
+    let is_stale = |it: &Participant| {
+        (it.has_import() && it.id() != source.id()) || (it.has_grant() && !source.has_import())
+    };
+    if is_stale(own) {
+        return Ok(Step::Discard);
+    }
+    if let Some(stale) = names(all, is_stale) {
+        return Err(format!("waiting for {stale} to discard an earlier attempt"));
+    }
+    let Some(state_bytes) = source.status.imported_bytes else {
+        return if is_source {
+            Ok(Step::Import)
+        } else {
+            Err(format!("waiting for {} to import its database", source.member.name))
+        };
+    };
+    let lacks_space =
+        |it: &Participant| it.status.available_bytes <= if it.has_import() { 0 } else { state_bytes };
+    if let Some(full) = names(all, lacks_space) {
+        return Err(format!(
+            "the disk of {full} cannot hold the state of {state_bytes} bytes and the disk reserve; free some space"
+        ));
+    }
+    if !own.status.is_locked_out {
+        return Ok(Step::LockOut);
+    }
+    if let Some(unlocked) = names(all, |it| !it.status.is_locked_out) {
+        return Err(format!("waiting for {unlocked} to lock etcd out; see the log there"));
+    }
+    if is_source {
+        Ok(Step::Bootstrap)
+    } else {
+        Err(format!("waiting for {} to bootstrap the cluster", source.member.name))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,117 @@
+//! Tests the decisions of a takeover. `tests/etcd/takeover.sh` runs it against etcd.
+
+use serde_json::json;
+
+use super::Step::{Bootstrap, Discard, Import, LockOut};
+use super::*;
+
+/// Returns members 1, 2, … with these applied indexes and last changes.
+fn members(positions: &[(u64, u64)]) -> Vec<Participant> {
+    let member = |(id, &(applied_index, last_change)): (NodeId, _)| {
+        let position = EtcdPosition { applied_index, last_change, revision: 5, restored_digest: None };
+        let status =
+            TakeoverStatus { position, imported_bytes: None, available_bytes: 100, is_locked_out: false };
+        let handshake = json!({
+            "node_id": id, "initialized": false, "feature_level": 1, "incarnation": "i", "takeover": status,
+        });
+        let member = InitialMember { name: format!("n{id}"), addr: String::new() };
+        Participant { member, handshake: serde_json::from_value(handshake).unwrap(), status }
+    };
+    (1..).zip(positions).map(member).collect()
+}
+
+/// Returns three members that are locked out, of which the first has imported.
+fn locked_out() -> Vec<Participant> {
+    let mut all = members(&[(9, 9); 3]);
+    all[0].status.imported_bytes = Some(10);
+    for member in &mut all {
+        member.status.is_locked_out = true;
+    }
+    all
+}
+
+fn steps(all: &[Participant]) -> Vec<Option<Step>> {
+    all.iter().map(|own| next_step(own, all).ok()).collect()
+}
+
+#[test]
+fn proof_needs_a_majority_without_changes_beyond_the_best_database() {
+    for (positions, source) in [
+        (&[(9, 9)][..], Some(1)),
+        (&[(9, 10)], None),
+        (&[(7, 9), (9, 9), (9, 9)], Some(2)),
+        (&[(7, 30), (8, 8), (9, 9)], Some(3)),
+        (&[(9, 9), (8, 10), (8, 10)], None),
+        (&[(9, 9), (9, 9), (9, 9), (9, 10), (9, 10)], Some(1)),
+        (&[(9, 9), (9, 9), (9, 10), (9, 10), (9, 10)], None),
+    ] {
+        assert_eq!(prove(&members(positions)).ok().map(Participant::id), source, "{positions:?}");
+    }
+    let mut diverged = members(&[(9, 9), (8, 8), (8, 8)]);
+    diverged[1].status.position.revision += 1;
+    assert!(prove(&diverged).unwrap_err().contains("diverged"));
+}
+
+#[test]
+fn lock_out_follows_the_import_and_precedes_the_bootstrap() {
+    let mut all = members(&[(9, 9); 3]);
+    assert_eq!(steps(&all), [Some(Import), None, None]);
+    all[0].status.imported_bytes = Some(1_000);
+    assert_eq!(steps(&all), [None; 3], "the others have no room for the state");
+    all[0].status.imported_bytes = Some(10);
+    assert_eq!(steps(&all), [Some(LockOut); 3]);
+    let mut all = locked_out();
+    assert_eq!(steps(&all), [Some(Bootstrap), None, None]);
+    all[2].status.is_locked_out = false;
+    assert_eq!(steps(&all), [None, None, Some(LockOut)]);
+}
+
+#[test]
+fn proof_is_repeated_after_the_last_lock_out() {
+    let mut all = locked_out();
+    all[1].status.position.last_change = 10;
+    all[2].status.position.last_change = 10;
+    assert_eq!(steps(&all), [None; 3]);
+}
+
+#[test]
+fn stale_import_and_its_grants_are_discarded_before_the_next_import() {
+    let mut all = locked_out();
+    all[1].handshake.cluster_id = Some("7".to_owned());
+    assert_eq!(steps(&all), [Some(Bootstrap), None, None]);
+    all[2].status.position.applied_index = 10;
+    assert_eq!(steps(&all), [Some(Discard), Some(Discard), None]);
+}
+
+#[test]
+fn bootstrapped_cluster_is_discarded_only_if_no_quorum_has_its_grant() {
+    let mut all = locked_out();
+    for member in &mut all {
+        member.handshake.cluster_id = Some("7".to_owned());
+    }
+    all[0].handshake.initialized = true;
+    all[0].status.imported_bytes = None;
+    assert_eq!(steps(&all), [None; 3]);
+    all[2].handshake.cluster_id = None;
+    assert_eq!(steps(&all), [None; 3]);
+    all[1].handshake.cluster_id = None;
+    assert_eq!(steps(&all), [Some(Discard), None, None]);
+}
+
+#[test]
+fn peer_must_have_the_data_of_the_same_cluster() {
+    let all = members(&[(9, 9), (7, 7)]);
+    let blocker = |change: fn(&mut HandshakeResponse)| {
+        let mut peer = all[1].handshake.clone();
+        change(&mut peer);
+        check_peer(&all[0].handshake, 2, &peer).err().unwrap_or_default()
+    };
+    assert_eq!(blocker(|_| {}), "");
+    assert!(blocker(|peer| peer.takeover = None).starts_with("has no data"));
+    assert!(blocker(|peer| peer.node_id = 1).contains("another member"));
+    assert!(blocker(|peer| peer.initial_cluster_key = Some("k".to_owned())).contains("lists other members"));
+    assert!(
+        blocker(|peer| peer.takeover.as_mut().unwrap().position.restored_digest = Some(1))
+            .starts_with("was restored")
+    );
+}

@@ -1,0 +1,119 @@
+//! The steps of a takeover that precede the start of a node: the checks, and the import. The running node takes the others
+//! (`members/bootstrap/takeover.rs`).
+
+use std::path::PathBuf;
+
+use kvorum_etcd_snapshot::EtcdDir;
+
+use super::startup_probes::with_liveness;
+use super::tls::check_certificates;
+use super::{StartError, file_system};
+use crate::backups::etcd_import::takeover::{DatabaseReport, import, scan};
+use crate::config::{Config, EtcdPosition, etcd_data_dir};
+use crate::error::StorageError;
+use crate::members::bootstrap::takeover::is_known_source;
+use crate::store::DiskSpace;
+use crate::store::data_dir::{DataDir, EtcdFiles, move_restored_into};
+use crate::store::recovery::force_new_cluster::clear;
+
+/// How often the database of a running etcd is scanned before a failure counts.
+const LIVE_SCAN_ATTEMPTS: usize = 5;
+
+pub(super) fn database_path(config: &Config) -> PathBuf {
+    EtcdDir::database_path(etcd_data_dir(&config.data_dir))
+}
+
+/// Prepares the data directory of a node that starts on the data of etcd, or with etcd's flags on the output of `kvorum
+/// restore`. Any other directory is left alone. Idempotent.
+///
+/// The caller must have locked etcd's database since it read the position in `config`.
+///
+/// # Errors
+/// [`StartError::Takeover`] if the data cannot be taken over, and another [`StartError`] if the directory is unusable.
+pub fn prepare(config: &Config) -> Result<(), StartError> {
+    if config.etcd.is_some() {
+        move_restored_into(&config.data_dir)?;
+    }
+    let files = EtcdFiles::new(&config.data_dir);
+    let Some((cluster, position)) = config.takeover() else {
+        if !files.is_taking_over() {
+            return Ok(());
+        }
+        let dir = etcd_data_dir(&config.data_dir).display();
+        return Err(StartError::Takeover(vec![format!(
+            "the takeover of {dir} is not complete; start it with `kvorum etcd`, and with etcd's files in place"
+        )]));
+    };
+    let EtcdPosition { applied_index, last_change, revision, .. } = position;
+    tracing::info!(
+        members = cluster.members.len(),
+        applied_index,
+        last_change,
+        revision,
+        "taking over etcd's data"
+    );
+    let is_restored = position.restored_digest.is_some();
+    let fingerprint =
+        serde_json::json!({ "cluster": cluster.key, "node": config.id, "position": position }).to_string();
+    if !files.resume(&fingerprint)? {
+        if !is_restored {
+            let refusals = with_liveness(config, "checking etcd's data", || refusals(config, false));
+            if !refusals.is_empty() {
+                return Err(StartError::Takeover(refusals));
+            }
+        }
+        files.begin(config.id, &fingerprint)?;
+    }
+    let wal_dir = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref());
+    let data = DataDir::open_with_wal_dir(&config.data_dir, config.id, wal_dir)?;
+    let is_source = files.take_import_request() || is_known_source(cluster, config.id, position);
+    if data.cluster_state().is_some() || data.needs_force_new_cluster() {
+        return Ok(());
+    }
+    // An interrupted import leaves part of a state.
+    clear(&data.state())?;
+    if !is_source {
+        return Ok(());
+    }
+    file_system::check(&data)?;
+    let work = || import(&data, &database_path(config), config.storage.host.memory);
+    with_liveness(config, "importing etcd's data", work).map_err(|reason| StartError::Takeover(vec![reason]))
+}
+
+/// Returns what prevents a takeover in the certificates, etcd's database and the disk, each with what to do. It changes
+/// nothing, and also works while etcd `is_running`.
+pub fn refusals(config: &Config, is_running: bool) -> Vec<String> {
+    let mut refusals = check_certificates(config);
+    let database = database_path(config);
+    let retries = if is_running { LIVE_SCAN_ATTEMPTS - 1 } else { 0 };
+    let early = (0..retries).find_map(|_| scan(&database, is_running).ok());
+    match early.map_or_else(|| scan(&database, is_running), Ok) {
+        Ok(DatabaseReport { refusals: found, state_bytes }) => {
+            refusals.extend(found);
+            refusals
+                .extend(space_refusal(config, state_bytes).unwrap_or_else(|error| Some(error.to_string())));
+        }
+        Err(error) => {
+            let advice = if is_running {
+                "etcd may be compacting it, so try again"
+            } else {
+                "replace this member in etcd, or restore a snapshot"
+            };
+            refusals.push(format!("cannot read {}: {error}; {advice}", database.display()));
+        }
+    }
+    refusals
+}
+
+fn space_refusal(config: &Config, state_bytes: u64) -> Result<Option<String>, StorageError> {
+    let dir = etcd_data_dir(&config.data_dir);
+    let disk = DiskSpace::open(dir, config.storage.disk_reserve_bytes)?;
+    disk.fit_reserve(state_bytes);
+    Ok((state_bytes >= disk.surplus_bytes()).then(|| format!(
+        "the disk of {} has {} MiB free, too little for a copy of the data ({} MiB) and one and a half times the disk reserve ({} MiB); enlarge it, or compact and defragment etcd",
+        dir.display(),
+        disk.usage().free >> 20,
+        state_bytes.div_ceil(1 << 20),
+        disk.reserve() >> 20,
+    )))
+}
