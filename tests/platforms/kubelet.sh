@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Creates a three-node kubeadm cluster with Kvorum as its etcd, and follows docs/getting-started/kubernetes.md on it.
-# Both use the release's images.
+# It also takes over a StatefulSet of etcd, as in docs/how-to/take-over-etcd.md. All use the release's images.
 
 # shellcheck source=tests/platforms/lib.sh
 source "$(dirname "$0")/lib.sh" || exit
@@ -12,6 +12,7 @@ show_logs() {
     on kv1 tail -n 5 /var/log/kubelet.log
     kubectl get pods --all-namespaces
     kubectl logs --selector app.kubernetes.io/name=kvorum --prefix --tail 15
+    kubectl logs --selector app=etcd --prefix --tail 30
 }
 
 # A port-forward ends with its pod.
@@ -26,6 +27,8 @@ export_images() {
     docker build -t $REGISTRY/pause:local - <<<$'FROM debian:bookworm-slim\nENTRYPOINT ["sleep", "infinity"]'
     docker build -t $REGISTRY/coredns:local -f - /downloads/bin \
         <<<$'FROM debian:bookworm-slim\nCOPY coredns /\nENTRYPOINT ["/coredns"]'
+    docker build -t $REGISTRY/etcd:local -f - /lab/bin \
+        <<<$'FROM debian:bookworm-slim\nCOPY etcd etcdctl /usr/bin/\nENTRYPOINT ["/usr/bin/etcd"]'
     for name in apiserver controller-manager scheduler; do
         docker tag debian:bookworm-slim "$REGISTRY/kube-$name:$(kubeadm version -o short)"
     done
@@ -37,7 +40,7 @@ export_images() {
 # There is no provisioner, so each node offers a few local volumes. Unlike hostPath, these get the pod's fsGroup.
 add_volumes() {
     local name
-    for name in kv{1,2,3}-{a..e}; do
+    for name in kv{1,2,3}-{a..f}; do
         on "${name%-*}" install -d -m 700 "/var/volumes/$name/lost+found"
         cat <<END
 --- # $name
@@ -85,6 +88,27 @@ delete_old_data() {
     follow kubernetes 'rm -r old'
 }
 
+# etcdctl_in POD ARGUMENT...: runs etcdctl against that pod's member.
+etcdctl_in() {
+    kubectl exec "$1" -- etcdctl --dial-timeout 30s --command-timeout 30s "${@:2}"
+}
+
+# contents POD: prints the revision and all keys.
+contents() {
+    etcdctl_in "$1" --user "root:$PASSWORD" get --prefix '' -w json | jq -cS '.header.revision, .kvs[]'
+}
+
+# pod_is POD IMAGE READY: succeeds if the pod runs that image, has passed its startup probe, and has that readiness.
+pod_is() {
+    kubectl get pod "$1" -o json |
+        jq -r '[.spec.containers[0].image, (.status.containerStatuses[0] | .started, .ready)] | join(" ")' |
+        diff - <(echo "$REGISTRY/$2 true $3")
+}
+
+takeover_waits() {
+    follow take-over-etcd 'kubectl logs etcd-2' | grep 'still runs etcd'
+}
+
 part 'kubeadm creates a cluster with Kvorum as its etcd'
 export_images
 for number in 1 2 3; do
@@ -106,6 +130,37 @@ for machine in kv{2,3}; do
     on "$machine" sh -c "$(kubeadm token create --print-join-command) --skip-phases preflight"
 done
 add_volumes
+
+part "StatefulSet of etcd is taken over with the values for Bitnami's chart"
+kubectl create namespace takeover
+kubectl config set-context --current --namespace takeover
+CHART=/lab/tests/bitnami CHART_VERSION=1.0.0 PASSWORD=takeover-password
+helm install etcd $CHART --version $CHART_VERSION
+for pod in etcd-{0,1,2}; do retry pod_is "$pod" etcd:local true; done
+for key in a b c a; do retry etcdctl_in etcd-0 put "$key" "$RANDOM"; done
+etcdctl_in etcd-0 user add "root:$PASSWORD"
+etcdctl_in etcd-0 auth enable
+follow take-over-etcd 'port-forward etcd-0' 's/^etcdctl/retry &/'
+kill $! || true
+follow take-over-etcd 'helm upgrade etcd'
+retry pod_is etcd-2 "kvorum/etcd:$VERSION" false
+retry takeover_waits
+# The last pod's database lacks this write.
+retry etcdctl_in etcd-0 --user "root:$PASSWORD" put stalled value
+contents etcd-0 >/lab/etcd-contents
+for pod in etcd-{0,1}; do retry pod_is "$pod" etcd:local true; done
+pod_is etcd-2 "kvorum/etcd:$VERSION" false
+follow take-over-etcd 'delete pod etcd-1' 's/rollout status/& --timeout 3m/'
+for pod in etcd-{0,1,2}; do
+    retry pod_is "$pod" "kvorum/etcd:$VERSION" true
+    contents "$pod" | diff /lab/etcd-contents -
+    { etcdctl_in "$pod" get a 2>&1 || true; } | grep 'user name is empty'
+done
+etcdctl_in etcd-2 --user "root:$PASSWORD" put taken-over value
+kubectl config set-context --current --namespace default
+kubectl delete namespace takeover --timeout 3m
+# The released volumes are not used again, and their files occupy memory.
+for machine in kv{1,2,3}; do on "$machine" sh -c 'rm -rf /var/volumes/*/data'; done
 
 part 'chart bootstraps a secured cluster'
 follow kubernetes 'create namespace'
