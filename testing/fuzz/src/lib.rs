@@ -37,6 +37,24 @@ pub mod store {
         pub mod codec;
     }
 
+    /// A stand-in, because the real module manages the files of snapshots.
+    pub mod partial_snapshot {
+        use serde::{Deserialize, Serialize};
+
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+        pub struct ReusableFile {
+            pub name: String,
+            pub size: u64,
+            pub checksum: u32,
+        }
+
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+        pub struct ReusableFiles {
+            pub origin: String,
+            pub files: Vec<ReusableFile>,
+        }
+    }
+
     /// A stand-in, because the real module measures a disk.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct SpaceReport {
