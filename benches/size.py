@@ -128,7 +128,7 @@ class Node:
             with socket.create_server(("127.0.0.1", 0)) as listener:
                 self.address = f"127.0.0.1:{listener.getsockname()[1]}"
         options = {"id": self.id, "data-dir": self.data, "http-addr": self.address, "max-txn-ops": BATCH_KEYS,
-                   "request-timeout-ms": 120_000, "snapshot-rate-bytes-per-second": 0}
+                   "request-timeout": "2m", "snapshot-rate-bytes-per-second": 0}
         command = [self.binary, "serve", *(f"--{name}={value}" for name, value in options.items()), *flags]
         with self.log.open("ab") as log:
             self.cgroup.spawn(command, stdout=log, stderr=log)

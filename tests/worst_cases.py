@@ -57,7 +57,7 @@ class Node:
     def spawn(self):
         options = {"id": 1, "data-dir": self.disk / "data", "http-addr": f"127.0.0.1:{self.port}",
                    "disk-reserve-bytes": RESERVE, "max-key-bytes": MAX_KEY_BYTES, "max-txn-ops": MAX_OPS,
-                   "request-timeout-ms": 120_000}
+                   "request-timeout": "2m"}
         with self.log.open("ab") as log:
             command = [self.binary, "serve", *(f"--{name}={value}" for name, value in options.items())]
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env={})

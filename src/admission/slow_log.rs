@@ -31,7 +31,7 @@ const MAX_RECENT: usize = 100;
 const MAX_LINES: u64 = 10;
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// A read or write that took longer than `slow_request_ms`.
+/// A read or write that took longer than `slow_request`.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct SlowRequest {
     /// When it ended, in Unix milliseconds.
@@ -133,11 +133,7 @@ impl SlowRequests {
 
     /// Adds the number of slow requests, and the times of their stages, to `out`.
     pub(crate) fn collect_metrics(&self, out: &mut MetricSet) {
-        out.counter(
-            "slow_requests",
-            "Reads and writes that took longer than slow_request_ms",
-            self.count.get(),
-        );
+        out.counter("slow_requests", "Reads and writes that took longer than slow_request", self.count.get());
         let stages = STAGE_NAMES.into_iter().zip(&self.stage_times);
         out.histograms(
             "slow_request_stage_seconds",

@@ -116,16 +116,16 @@ fn consequence(setting: &str) -> &'static str {
     match setting {
         ARCHIVE_URL => "only the leader archives, so an election can stop or redirect continuous backup",
         "archive_key_file" => "a leader cannot continue an archive that is encrypted with another key",
-        "archive_retention_days" => "a leader with a shorter retention deletes older backups",
+        "archive_retention" => "a leader with a shorter retention deletes older backups",
         "auto_compaction_retention" => "a leader with a shorter retention compacts older history",
-        "election_timeout_max_ms" | "election_timeout_min_ms" => {
+        "election_timeout_max" | "election_timeout_min" => {
             "a voter with a longer timeout (etcd's --election-timeout) can delay every failover"
         }
-        "heartbeat_interval_ms" => "a follower with a shorter interval can take a healthy leader for lost",
+        "heartbeat_interval" => "a follower with a shorter interval can take a healthy leader for lost",
         "quota_bytes" => {
             "writes stop for the whole cluster when any node reaches its quota (0 means no quota)"
         }
-        "auth_token" | "idempotency_ttl_ms" => "clients see different behavior on different nodes",
+        "auth_token" | "idempotency_ttl" => "clients see different behavior on different nodes",
         _ => "the leader's value applies",
     }
 }

@@ -419,7 +419,7 @@ fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
     };
     // A validated configuration always passes; a hand-built one may not.
     raft.validate().map_err(|_| {
-        let order = "heartbeat_interval_ms, election_timeout_min_ms and election_timeout_max_ms must each be \
+        let order = "heartbeat_interval, election_timeout_min and election_timeout_max must each be \
                      more than the one before";
         StartError::Config(order.to_owned())
     })

@@ -129,7 +129,7 @@ restore_matches() {
 # ---- the parts
 
 serves_without_s3() {
-    start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES" --archive-url "$ARCHIVE" --archive-interval-seconds 1 &&
+    start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES" --archive-url "$ARCHIVE" --archive-interval 1s &&
         until_true 'an archiving attempt has failed' failed_since 0 && change early && save_state early
 }
 
@@ -163,7 +163,7 @@ encrypted_archive() {
     ENDPOINTS=127.0.0.1:$((ENCRYPTED_PORT + 10)) ARCHIVE=s3://backups/encrypted KEY_OPTIONS=(--key-file "$ETCD_WORK/key")
     head -c 32 /dev/urandom | sha256sum | cut -c 1-64 >"$ETCD_WORK/key"
     start_kvorum encrypted "$BINARY" "$ENCRYPTED_PORT" 1 --archive-url "$ARCHIVE" --archive-key-file "$ETCD_WORK/key" \
-        --archive-interval-seconds 1 || return
+        --archive-interval 1s || return
     until_true 'the node accepts writes' change secret && save_state secret &&
         until_true 'the archive has caught up' is_archived secret && restore_matches secret || return
     KEY_OPTIONS=()

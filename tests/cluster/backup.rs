@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use kvorum::config::Seconds;
+use kvorum::config::TimeSpan;
 use kvorum::mvcc::{EngineOptions, Store};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -87,7 +87,8 @@ async fn key_file_starts_encrypted_archive_and_unencrypted_restore_needs_opt_in(
     let [target, key] = ["archive", "key"].map(|name| dir.path().join(name).to_str().unwrap().to_owned());
     fs::write(&key, "7".repeat(64)).unwrap();
     let builder = Builder::new().options(|options| {
-        (options.archive_url, options.archive_interval_seconds) = (Some(target.clone()), Some(Seconds(1)));
+        (options.archive_url, options.archive_interval) =
+            (Some(target.clone()), Some(TimeSpan::from_secs(1)));
     });
     let mut cluster = builder.bootstrap(1).await;
     let cli = Cli::new(&cluster);
@@ -148,7 +149,7 @@ async fn data_files_are_accessible_only_to_owner() {
         shell
     };
     let serve = format!("serve --id 1 --http-addr {addr} --data-dir data --archive-url . 2>/dev/null");
-    let _node = command(&format!("{serve} --archive-interval-seconds 1")).spawn().unwrap();
+    let _node = command(&format!("{serve} --archive-interval 1s")).spawn().unwrap();
     for line in [
         "init",
         "put k v",

@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use kvorum::config::{ByteSize, Millis};
+use kvorum::config::{ByteSize, TimeSpan};
 use kvorum_client::NodeRole;
 
 use crate::support::cluster::{Builder, TestCluster};
@@ -120,7 +120,7 @@ async fn log_is_purged_during_slow_snapshot_transfer() {
         options.snapshot_log_bytes = Some(ByteSize(1 << 20));
         options.raft_log_bytes_to_keep = Some(ByteSize(0));
         options.raft_log_entries_to_keep = Some(0);
-        options.learner_catch_up_timeout_ms = Some(Millis(600_000));
+        options.learner_catch_up_timeout = Some(TimeSpan::from_secs(600));
     };
     let mut cluster = Builder::new().options(slow).bootstrap(1).await;
     for nth in 0..12 {
@@ -158,7 +158,7 @@ async fn log_is_purged_during_slow_snapshot_transfer() {
 async fn interrupted_transfer_reuses_the_intact_files_after_both_nodes_restart() {
     let slow = |options: &mut kvorum::config::Options| {
         options.snapshot_rate_bytes_per_second = Some(ByteSize(256 << 10));
-        options.learner_catch_up_timeout_ms = Some(Millis(600_000));
+        options.learner_catch_up_timeout = Some(TimeSpan::from_secs(600));
         options.disk_reserve_bytes = Some(ByteSize(0));
     };
     let mut cluster = Builder::new().options(slow).bootstrap(1).await;

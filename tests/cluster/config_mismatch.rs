@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::process::Stdio;
 
-use kvorum::config::{ByteSize, Millis, Seconds};
+use kvorum::config::{ByteSize, TimeSpan};
 use tokio::process::{Child, Command};
 
 use crate::cli::Cli;
@@ -87,8 +87,7 @@ async fn cluster_with_backup() -> (SetupCluster, String) {
     cluster.operator.set("KVORUM_PASSWORD", printed.lines().last().unwrap().trim());
     let [archive, access] = ["archive", "access.log"].map(|name| cluster.operator.path(name));
     for id in 1..=3 {
-        let added =
-            format!("archive_url = '{archive}'\narchive_interval_seconds = 1\naccess_log = '{access}'\n");
+        let added = format!("archive_url = '{archive}'\narchive_interval = '1s'\naccess_log = '{access}'\n");
         cluster.edit_config(id, |config| config + &added);
         cluster.start(id);
     }
@@ -109,11 +108,7 @@ async fn replaced_node_inherits_backup_and_one_without_it_is_reported_everywhere
 
     // Replace the node as the manual describes.
     cluster
-        .until(
-            "kvorum setup --nodes kv4=127.0.0.4",
-            true,
-            "access_log, archive_interval_seconds, archive_url",
-        )
+        .until("kvorum setup --nodes kv4=127.0.0.4", true, "access_log, archive_interval, archive_url")
         .await;
     cluster.start(4);
     cluster.until(&format!("kvorum member replace 3 127.0.0.4:{peer}"), true, "").await;
@@ -176,8 +171,8 @@ async fn backup_status_fails_at_every_node_while_target_or_leader_is_lost() {
     let dir = tempfile::tempdir().unwrap();
     let [target, moved] = ["archive", "away"].map(|name| dir.path().join(name));
     let builder = Builder::new().options(|options| {
-        (options.archive_url, options.archive_interval_seconds) =
-            (Some(target.display().to_string()), Some(Seconds(1)));
+        (options.archive_url, options.archive_interval) =
+            (Some(target.display().to_string()), Some(TimeSpan::from_secs(1)));
     });
     let mut cluster = builder.bootstrap(3).await;
     until_backup_status(&cluster, &[1, 2, 3], 0, "restorable from").await;
@@ -253,13 +248,13 @@ async fn backup_status_fails_when_peers_are_unreachable() {
 async fn election_timeout_mismatch_is_logged_everywhere_and_shown_in_status() {
     let mut cluster = Builder::new().bootstrap(3).await;
     cluster.node(3).kill();
-    cluster.node(3).options_mut().election_timeout_max_ms = Some(Millis(5_000));
+    cluster.node(3).options_mut().election_timeout_max = Some(TimeSpan::from_secs(5));
     cluster.node(3).start().await;
-    let values = "3000 on nodes 1, 2; 5000 on node 3";
+    let values = "3s on nodes 1, 2; 5s on node 3";
     for id in 1..=3 {
         wait_for_log(&cluster, id, values).await;
     }
-    let expected = format!("election_timeout_max_ms differs between nodes: {values}");
+    let expected = format!("election_timeout_max differs between nodes: {values}");
     eventually("the status shows the mismatch", async || {
         let status = String::from_utf8(Cli::new(&cluster).output(&["status"], b"").await.stdout).unwrap();
         if status.contains(&expected) { Ok(()) } else { Err(status) }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum::config::{Millis, Options, Seconds};
+use kvorum::config::{Options, TimeSpan};
 use kvorum::mvcc::{EngineOptions, Store};
 use kvorum::service::Status;
 use kvorum_rocksdb_manifest::{CURRENT, data_files, manifest_name};
@@ -23,8 +23,8 @@ use crate::support::load::{Acknowledged, Load};
 /// Returns a builder for nodes with frequent hash checks and scrubs.
 fn frequent_checks() -> Builder {
     Builder::new().options(|options: &mut Options| {
-        options.corrupt_check_interval_ms = Some(Millis(200));
-        options.scrub_interval_seconds = Some(Seconds(1));
+        options.corrupt_check_interval = Some(TimeSpan::from_millis(200));
+        options.scrub_interval = Some(TimeSpan::from_secs(1));
     })
 }
 
@@ -217,7 +217,7 @@ async fn last_copy_remembers_corruption_across_restarts_and_keeps_its_log() {
         cluster.node(1).terminate().await;
 
         let logged = cluster.nodes[&1].log().len();
-        cluster.node(1).options_mut().scrub_interval_seconds = Some(Seconds(0));
+        cluster.node(1).options_mut().scrub_interval = Some(TimeSpan::from_secs(0));
         cluster.node(1).start().await;
         cluster.http.post(cluster.addr(1), "/v1/snapshot", &json!({})).await.error(409, "conflict");
         eventually("the node has scrubbed", async || {
@@ -318,7 +318,7 @@ async fn two_corrupt_nodes_keep_serving_while_third_lags() {
 /// and snapshot of the leader, node 1. With `is_one_down`, node 3 misses all writes.
 async fn cluster_with_latent_corruption(is_one_down: bool) -> (TestCluster, BTreeMap<String, Acknowledged>) {
     let builder = Builder::new().options(|options| {
-        options.corrupt_check_interval_ms = Some(Millis(200));
+        options.corrupt_check_interval = Some(TimeSpan::from_millis(200));
         options.raft_log_entries_to_keep = Some(0);
     });
     let mut cluster = builder.bootstrap(3).await;

@@ -8,7 +8,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvorum::NodeId;
-use kvorum::config::{Options, Seconds};
+use kvorum::config::{Options, TimeSpan};
 use serde_json::json;
 
 use crate::docs::{Operator, parse_transcript};
@@ -229,7 +229,7 @@ async fn undo_and_point_in_time_recovery_revert_accidental_writes() {
     let archive = tempfile::tempdir().unwrap();
     let archived = |options: &mut Options| {
         options.archive_url = Some(archive.path().to_str().unwrap().to_owned());
-        options.archive_interval_seconds = Some(Seconds(1));
+        options.archive_interval = Some(TimeSpan::from_secs(1));
     };
     let mut cluster = Builder::new().options(archived).secret(SECRET).bootstrap(3).await;
     let mut operator = Operator::with_secret(SECRET);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvorum::config::Millis;
+use kvorum::config::TimeSpan;
 
 use crate::support::cluster::Builder;
 use crate::support::eventually;
@@ -173,7 +173,7 @@ async fn rolling_restart_under_load_loses_no_acknowledged_write() {
 async fn forwarded_requests_do_not_hang_on_silent_leader() {
     let mut cluster = Builder::new()
         .default_election_timeouts()
-        .options(|options| options.request_timeout_ms = Some(Millis(600_000)))
+        .options(|options| options.request_timeout = Some(TimeSpan::from_secs(600)))
         .bootstrap(3)
         .await;
     let old = cluster.leader().await;

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
 use kvorum::NodeId;
-use kvorum::config::{ByteSize, Options, Seconds};
+use kvorum::config::{ByteSize, Options, TimeSpan};
 use serde_json::json;
 
 use crate::docs::Operator;
@@ -247,7 +247,7 @@ async fn separate_log_disk_outlasts_an_archive_outage_and_has_an_alarm_and_a_bal
     let [archive_disk, log_disk] = [&archive, &wal].map(|path| SmallDisk::mount(path, 64 * MIB).unwrap());
     let archived = |options: &mut Options| {
         options.archive_url = Some(archive.to_str().unwrap().to_owned());
-        options.archive_interval_seconds = Some(Seconds(1));
+        options.archive_interval = Some(TimeSpan::from_secs(1));
     };
     let mut cluster = Builder::new().options(archived).bootstrap(1).await;
     cluster.node(1).terminate().await;

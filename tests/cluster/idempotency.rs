@@ -120,7 +120,7 @@ async fn rust_client_hides_failover_without_duplicate_writes() {
 async fn nospace_from_stored_responses_clears_when_they_expire() {
     let builder = Builder::new().options(|options| {
         options.quota_bytes = Some(kvorum::config::ByteSize(16 << 20));
-        options.idempotency_ttl_ms = Some(kvorum::config::Millis(15_000));
+        options.idempotency_ttl = Some(kvorum::config::TimeSpan::from_secs(15));
     });
     let cluster = builder.bootstrap(1).await;
     let value: Vec<_> = (0..).flat_map(crate::support::load::noise).take(60_000).collect();

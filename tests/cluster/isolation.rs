@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{StreamExt as _, stream};
-use kvorum::config::{ByteSize, Millis};
+use kvorum::config::{ByteSize, TimeSpan};
 use kvorum_etcd_proto::etcdserverpb::watch_client::WatchClient;
 use kvorum_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use kvorum_etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -147,7 +147,7 @@ impl SharedNode {
         let builder =
             Builder::new().secret("the-secret-of-the-cluster").open_files(OPEN_FILES).options(|options| {
                 options.grpc_addr = Some("127.0.0.1:0".to_owned());
-                options.request_timeout_ms = Some(Millis(60_000));
+                options.request_timeout = Some(TimeSpan::from_secs(60));
                 options.max_txn_ops = Some(4_096);
                 options.max_inflight_requests = Some(SLOTS as u64);
                 options.max_inflight_bytes = Some(ByteSize(MEMORY as u64));

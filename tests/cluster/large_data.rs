@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use futures_util::stream;
-use kvorum::config::{ByteSize, Millis, Options};
+use kvorum::config::{ByteSize, Options, TimeSpan};
 use kvorum_client::{Client, WatchMessage, WatchOptions};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
@@ -34,7 +34,7 @@ async fn small_node() -> (TestCluster, String) {
         options.max_page_bytes = Some(ByteSize(200 << 10));
         options.max_inflight_bytes = Some(ByteSize(BUDGET as u64));
         // Requests wait for memory within this timeout, however slow the machine is.
-        options.request_timeout_ms = Some(Millis(60_000));
+        options.request_timeout = Some(TimeSpan::from_secs(60));
     };
     let cluster = Builder::new().options(small).bootstrap(1).await;
     for number in 0..KEYS {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use kvorum::NodeId;
-use kvorum::config::Millis;
+use kvorum::config::TimeSpan;
 use kvorum_client::{Client, Operation, PermissionType, Range, Txn};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -109,7 +109,7 @@ async fn wait_for_stamps(cluster: &TestCluster) -> String {
 
 /// Returns a builder for clusters whose idempotency keys expire immediately.
 fn short_idempotency_ttl() -> Builder {
-    Builder::new().options(|options| options.idempotency_ttl_ms = Some(Millis(1)))
+    Builder::new().options(|options| options.idempotency_ttl = Some(TimeSpan::from_millis(1)))
 }
 
 fn new_client(cluster: &TestCluster) -> Client {

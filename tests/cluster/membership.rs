@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvorum::config::Millis;
+use kvorum::config::TimeSpan;
 use serde_json::json;
 
 use crate::support::cluster::{Builder, TestCluster};
@@ -228,7 +228,7 @@ async fn removed_node_rejoins_under_same_id_with_empty_data_dir() {
 async fn add_learner_times_out_while_catch_up_continues() {
     let mut cluster = Builder::new()
         .options(|options| {
-            options.learner_catch_up_timeout_ms = Some(Millis(500));
+            options.learner_catch_up_timeout = Some(TimeSpan::from_millis(500));
             options.snapshot_rate_bytes_per_second = Some("160KiB".parse().unwrap());
         })
         .bootstrap(1)
@@ -299,7 +299,7 @@ async fn leader_deposed_while_removing_itself_reports_success() {
 async fn cluster_with_wiped_voter() -> TestCluster {
     let slow = Builder::new().options(|options| {
         options.snapshot_rate_bytes_per_second = Some(kvorum::config::ByteSize(64 << 10));
-        options.learner_catch_up_timeout_ms = Some(Millis(500));
+        options.learner_catch_up_timeout = Some(TimeSpan::from_millis(500));
     });
     let mut cluster = slow.bootstrap(3).await;
     for number in 0..10 {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream;
-use kvorum::config::Millis;
+use kvorum::config::TimeSpan;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use kvorum_etcd_proto::etcdserverpb::lease_client::LeaseClient;
@@ -89,8 +89,8 @@ async fn watchers(channel: &Channel, slow: &Channel) {
 #[tokio::test(flavor = "multi_thread")]
 async fn ordinary_loads_are_served_alone_and_beside_a_second_user() {
     let builder = Builder::new().options(|options| {
-        (options.grpc_addr, options.request_timeout_ms) =
-            (Some("127.0.0.1:0".to_owned()), Some(Millis(60_000)));
+        (options.grpc_addr, options.request_timeout) =
+            (Some("127.0.0.1:0".to_owned()), Some(TimeSpan::from_secs(60)));
     });
     let cluster = builder.bootstrap(1).await;
     let endpoint =

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use kvorum::config::Millis;
+use kvorum::config::TimeSpan;
 
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
 fn partitionable() -> Builder {
-    Builder::new().with_links().options(|options| options.request_timeout_ms = Some(Millis(1_500)))
+    Builder::new()
+        .with_links()
+        .options(|options| options.request_timeout = Some(TimeSpan::from_millis(1_500)))
 }
 
 fn isolate(cluster: &TestCluster, id: u64) -> Vec<u64> {
@@ -57,7 +59,7 @@ async fn rejoining_isolated_follower_does_not_depose_leader() {
     // With the default timeouts, it campaigns before a request to it times out.
     cluster.node(follower).terminate().await;
     let options = cluster.node(follower).options_mut();
-    (options.election_timeout_min_ms, options.election_timeout_max_ms) = (None, None);
+    (options.election_timeout_min, options.election_timeout_max) = (None, None);
     cluster.node(follower).start().await;
     cluster.converge().await;
     let majority = isolate(&cluster, follower);
@@ -124,9 +126,9 @@ async fn slow_links_only_increase_latency() {
 async fn leader_keeps_quorum_when_round_trip_exceeds_heartbeat_interval() {
     // Three times the defaults, so that a busy machine does not cause an election.
     let scaled = Builder::new().with_links().options(|options| {
-        options.heartbeat_interval_ms = Some(Millis(300));
-        options.election_timeout_min_ms = Some(Millis(1_200));
-        options.election_timeout_max_ms = Some(Millis(1_800));
+        options.heartbeat_interval = Some(TimeSpan::from_millis(300));
+        options.election_timeout_min = Some(TimeSpan::from_millis(1_200));
+        options.election_timeout_max = Some(TimeSpan::from_millis(1_800));
     });
     let cluster = scaled.bootstrap(3).await;
     let leader = cluster.leader().await;

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use kvorum::NodeId;
-use kvorum::config::Millis;
+use kvorum::config::TimeSpan;
 use kvorum_client::NodeRole;
 use serde_json::json;
 
@@ -105,7 +105,7 @@ async fn old_leader_serves_no_stale_read_when_followers_forget_its_lease() {
     let mut cluster = Builder::new()
         .default_election_timeouts()
         .with_links()
-        .options(|options| options.request_timeout_ms = Some(Millis(1_000)))
+        .options(|options| options.request_timeout = Some(TimeSpan::from_secs(1)))
         .bootstrap(3)
         .await;
     for round in 0..3 {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use kvorum::config::{Millis, Options, Seconds};
+use kvorum::config::{Options, TimeSpan};
 use serde_json::{Value, json};
 
 use crate::cli::Cli;
@@ -104,8 +104,8 @@ async fn stopping_all_nodes_archives_every_acknowledged_write() {
         let from = archive.path().to_str().unwrap();
         let archived = |options: &mut Options| {
             options.archive_url = Some(from.to_owned());
-            options.archive_interval_seconds = Some(Seconds(3_600));
-            options.shutdown_timeout_ms = Some(Millis(50_000));
+            options.archive_interval = Some(TimeSpan::from_secs(3_600));
+            options.shutdown_timeout = Some(TimeSpan::from_secs(50));
         };
         let mut cluster = Builder::new().options(archived).bootstrap(1).await;
         // The interval never ends, so only a shutdown archives anything. This one uploads the base backup.
@@ -135,8 +135,9 @@ async fn shutdown_archives_writes_that_change_no_key() {
     let archive = tempfile::tempdir().unwrap();
     let from = archive.path().to_str().unwrap();
     let archived = |options: &mut Options| {
-        (options.archive_url, options.archive_interval_seconds) = (Some(from.to_owned()), Some(Seconds(1)));
-        options.shutdown_timeout_ms = Some(Millis(50_000));
+        (options.archive_url, options.archive_interval) =
+            (Some(from.to_owned()), Some(TimeSpan::from_secs(1)));
+        options.shutdown_timeout = Some(TimeSpan::from_secs(50));
     };
     let mut cluster = Builder::new().options(archived).bootstrap(1).await;
     let (cli, data) = (Cli::new(&cluster), cluster.nodes[&1].data_dir());

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum::config::{ByteSize, Millis};
+use kvorum::config::{ByteSize, TimeSpan};
 use serde_json::json;
 
 use crate::cli::Cli;
@@ -74,7 +74,7 @@ async fn idle_leader_resyncs_rolled_back_follower_even_over_slow_link() {
 async fn rolled_back_follower_neither_votes_nor_confirms_reads_until_caught_up() {
     let slow = Builder::new().options(|options| {
         options.snapshot_rate_bytes_per_second = Some(ByteSize(64 << 10));
-        options.request_timeout_ms = Some(Millis(2_000));
+        options.request_timeout = Some(TimeSpan::from_secs(2));
     });
     let mut cluster = stable_cluster(slow).await;
     let copy = take_copy(&mut cluster, 3).await;

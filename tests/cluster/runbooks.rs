@@ -69,7 +69,7 @@ impl Site {
         let setup = format!(
             "kvorum setup --nodes kv1=10.0.0.1,kv2=10.0.0.2,kv3=10.0.0.3 --http-port {http} --peer-port {peer} \
              --grpc-port {grpc} --days 30 --archive-url s3://backups/kvorum --archive-key-file backup.key \
-             --archive-interval-seconds 1"
+             --archive-interval 1s"
         );
         site.password = site.ok(&setup).await.lines().last().unwrap().trim().to_owned();
         site.operator.set("KVORUM_PASSWORD", &site.password);
@@ -142,11 +142,7 @@ impl Site {
             &format!("{home}/data"),
         ]);
         // A busy test machine must not cause elections, or a shortage of disk space.
-        node.args([
-            "--election-timeout-min-ms=2000",
-            "--election-timeout-max-ms=3000",
-            "--disk-reserve-bytes=1MiB",
-        ]);
+        node.args(["--election-timeout-min=2s", "--election-timeout-max=3s", "--disk-reserve-bytes=1MiB"]);
         let node = node
             .env_clear()
             .envs(node_environment())

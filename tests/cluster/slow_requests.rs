@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum::config::Millis;
+use kvorum::config::TimeSpan;
 use serde_json::Value;
 
 use crate::support::cluster::{Builder, TestCluster};
@@ -24,7 +24,8 @@ async fn latest(cluster: &TestCluster, id: NodeId) -> (Value, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_requests_have_their_stages_and_a_failure_is_not_a_slow_apply() {
     let builder = Builder::new().with_links().without_election_timeouts();
-    let cluster = builder.options(|options| options.slow_request_ms = Some(Millis(1))).bootstrap(3).await;
+    let cluster =
+        builder.options(|options| options.slow_request = Some(TimeSpan::from_millis(1))).bootstrap(3).await;
     let leader = cluster.leader().await;
     let followers: Vec<_> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
     // This makes every request slow.

@@ -12,7 +12,7 @@ import * as sample from './sample.mjs';
 
 const archive = join(WORK, 'operations archive');
 const cluster = await Cluster.start('operations', {
-  flags: ['--console', 'full', '--archive-url', archive, '--archive-interval-seconds', '1', '--slow-request-ms', '1'],
+  flags: ['--console', 'full', '--archive-url', archive, '--archive-interval', '1s', '--slow-request', '1ms'],
 });
 await sample.fill(cluster);
 

@@ -12,7 +12,7 @@ import { CLUSTER_NAME, LOGIN, SCREENS, WORDS, enableAuth, fill } from './sample.
 const archive = join(WORK, 'screens-archive');
 const cluster = await Cluster.start('screens', {
   clusterName: CLUSTER_NAME,
-  flags: ['--console', 'full', '--archive-url', archive, '--archive-interval-seconds', '1', '--bcrypt-cost', '4', '--slow-request-ms', '1'],
+  flags: ['--console', 'full', '--archive-url', archive, '--archive-interval', '1s', '--bcrypt-cost', '4', '--slow-request', '1ms'],
 });
 await fill(cluster);
 await enableAuth(cluster);

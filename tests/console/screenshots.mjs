@@ -62,7 +62,7 @@ function mockHistory() {
 }
 
 const cluster = await Cluster.start('pictures', {
-  clusterName: CLUSTER_NAME, flags: ['--archive-url', join(WORK, 'archive'), '--archive-interval-seconds', '1', '--console', 'full'],
+  clusterName: CLUSTER_NAME, flags: ['--archive-url', join(WORK, 'archive'), '--archive-interval', '1s', '--console', 'full'],
 });
 await fill(cluster, 1_100);
 await enableAuth(cluster);

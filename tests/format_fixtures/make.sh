@@ -25,7 +25,7 @@ export KVORUM_ENDPOINTS=$addr
 start() {
     # shellcheck disable=SC2016  # expanded by the inner shell
     unshare --uts sh -c 'hostname kvorum; exec "$0" "$@"' "$binary" serve --id 1 --data-dir "$work/data" \
-        --http-addr "$addr" --archive-interval-seconds 1 "$@" 2>>"$work/log" &
+        --http-addr "$addr" --archive-interval 1s "$@" 2>>"$work/log" &
     node=$!
 }
 # stop_when_archived RESTORE-OPTION...

@@ -29,7 +29,7 @@ PARTS=(
 for variable in "${!KVORUM_@}"; do unset "$variable"; done
 unset RUST_LOG http_proxy HTTP_PROXY https_proxy HTTPS_PROXY all_proxy ALL_PROXY
 # The machine may be busy compiling. This is still below the timeout of each request.
-export KVORUM_REQUEST_TIMEOUT_MS=15000
+export KVORUM_REQUEST_TIMEOUT=15s
 
 WORK=$(mktemp -d)
 declare -A PIDS=()

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum::config::{Millis, Options};
+use kvorum::config::{Options, TimeSpan};
 use kvorum::service::{ClusterStatus, Status};
 use kvorum_client::{MemberRole, NodeRole};
 use serde_json::json;
@@ -17,7 +17,7 @@ use super::http::{Http, TestResponse};
 use super::links::Links;
 use super::load::Acknowledged;
 use super::node::{Mode, TestNode, free_addr};
-use super::{BCRYPT_COST, REQUEST_TIMEOUT_MS, eventually};
+use super::{BCRYPT_COST, REQUEST_TIMEOUT, eventually};
 
 /// Limits concurrent clusters, regardless of the number of test threads. More would starve each other on a
 /// small machine.
@@ -43,9 +43,9 @@ impl Builder {
         let options = Options {
             raft_workers: Some(1),
             http_workers: Some(1),
-            election_timeout_min_ms: Some(Millis(2_000)),
-            election_timeout_max_ms: Some(Millis(3_000)),
-            request_timeout_ms: Some(Millis(REQUEST_TIMEOUT_MS)),
+            election_timeout_min: Some(TimeSpan::from_secs(2)),
+            election_timeout_max: Some(TimeSpan::from_secs(3)),
+            request_timeout: Some(REQUEST_TIMEOUT),
             bcrypt_cost: Some(BCRYPT_COST),
             auto_leader_transfer: Some(false),
             ..Options::default()
@@ -77,21 +77,21 @@ impl Builder {
     /// tolerate additional elections.
     pub(crate) fn default_election_timeouts(self) -> Self {
         self.options(|options| {
-            (options.election_timeout_min_ms, options.election_timeout_max_ms) = (None, None);
+            (options.election_timeout_min, options.election_timeout_max) = (None, None);
         })
     }
 
     /// Uses election timeouts that are longer than any test waits.
     pub(crate) fn without_election_timeouts(self) -> Self {
         self.options(|options| {
-            options.election_timeout_min_ms = Some(Millis(300_000));
-            options.election_timeout_max_ms = Some(Millis(400_000));
+            options.election_timeout_min = Some(TimeSpan::from_secs(300));
+            options.election_timeout_max = Some(TimeSpan::from_secs(400));
         })
     }
 
     /// Uses the server's default request timeout, for tests in which it must expire.
     pub(crate) fn default_request_timeout(self) -> Self {
-        self.options(|options| options.request_timeout_ms = None)
+        self.options(|options| options.request_timeout = None)
     }
 
     /// Snapshots often and retains few log entries, so that a lagging node needs a snapshot to catch up.

@@ -13,12 +13,14 @@ pub(crate) mod node;
 
 use std::time::{Duration, Instant};
 
+use kvorum::config::TimeSpan;
+
 /// Timeout for waiting on a condition. It is generous because it only costs time when a test fails.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The request timeout of the nodes, unless a test of a timeout sets its own. It is long enough for a busy machine,
 /// and leaves [`eventually`] time to retry.
-pub(crate) const REQUEST_TIMEOUT_MS: u64 = 40_000;
+pub(crate) const REQUEST_TIMEOUT: TimeSpan = TimeSpan::from_secs(40);
 
 /// The lowest cost that bcrypt supports.
 pub(crate) const BCRYPT_COST: u32 = 4;
@@ -38,12 +40,9 @@ pub(crate) async fn eventually<T>(what: &str, mut probe: impl AsyncFnMut() -> Re
     }
 }
 
-/// Returns the environment for a node that a test starts itself. It sets [`REQUEST_TIMEOUT_MS`] and [`BCRYPT_COST`].
+/// Returns the environment for a node that a test starts itself. It sets [`REQUEST_TIMEOUT`] and [`BCRYPT_COST`].
 pub(crate) fn node_environment() -> [(&'static str, String); 2] {
-    [
-        ("KVORUM_REQUEST_TIMEOUT_MS", REQUEST_TIMEOUT_MS.to_string()),
-        ("KVORUM_BCRYPT_COST", BCRYPT_COST.to_string()),
-    ]
+    [("KVORUM_REQUEST_TIMEOUT", REQUEST_TIMEOUT.to_string()), ("KVORUM_BCRYPT_COST", BCRYPT_COST.to_string())]
 }
 
 /// Returns the root of the repository. These tests belong to the package in `crates/bin`.

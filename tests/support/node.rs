@@ -160,11 +160,10 @@ impl TestNode {
         }
         // A shell command carries its own configuration, but its election timeouts must match the cluster's.
         if self.shell_command.is_some()
-            && let Some((min, max)) =
-                self.options.election_timeout_min_ms.zip(self.options.election_timeout_max_ms)
+            && let Some((min, max)) = self.options.election_timeout_min.zip(self.options.election_timeout_max)
         {
-            command.env("KVORUM_ELECTION_TIMEOUT_MIN_MS", min.0.to_string());
-            command.env("KVORUM_ELECTION_TIMEOUT_MAX_MS", max.0.to_string());
+            command.env("KVORUM_ELECTION_TIMEOUT_MIN", min.to_string());
+            command.env("KVORUM_ELECTION_TIMEOUT_MAX", max.to_string());
         }
         if let Some(secret) = self.secret.as_ref().filter(|_| self.shell_command.is_none()) {
             command.env("KVORUM_CLUSTER_SECRET", secret);

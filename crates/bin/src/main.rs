@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, Parser};
-use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs};
+use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs, Spelling, reject_former_name};
 use kvorum::exit::{exit_immediately, exit_with_signal, reset_signal};
 use kvorum::node::sd_notify::{self, Notification};
 use kvorum::node::{StartError, with_liveness};
@@ -125,7 +125,10 @@ fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
     usage::parse(words.to_vec()).map_err(|error| {
         let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
         let (flag, suggested) = (text(ContextKind::InvalidArg), text(ContextKind::SuggestedArg));
-        let is_renamed =
+        if let Some(renamed) = former_name_error(words, &flag) {
+            return clap::Error::raw(ErrorKind::UnknownArgument, format!("{renamed}\n"));
+        }
+        let is_similar =
             !suggested.is_empty() && (suggested.starts_with(&flag) || flag.starts_with(&suggested));
         let is_etcds = error.kind() == ErrorKind::UnknownArgument
             && flag.strip_prefix("--").is_some_and(|name| name != "version" && etcd_flags::is_flag(name));
@@ -140,13 +143,23 @@ fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
             Some(flag) if is_member("update") => {
                 (flag, "use `etcdctl member update`, or `kvorum member update ID HOST:PORT`")
             }
-            _ if words.get(1).is_some_and(|it| it == "serve") && is_etcds && !is_renamed => {
+            _ if words.get(1).is_some_and(|it| it == "serve") && is_etcds && !is_similar => {
                 (&*flag, "`kvorum etcd` takes etcd's flags; `kvorum serve --help` lists its own")
             }
             _ => return error,
         };
         clap::Error::raw(ErrorKind::UnknownArgument, format!("`{flag}` is a flag of etcd\nhint: {hint}\n"))
     })
+}
+
+/// Returns an error if `flag` is the former name of a flag of the command in `words`.
+fn former_name_error(words: &[OsString], flag: &str) -> Option<ConfigError> {
+    let error = reject_former_name(flag, Spelling::Flag).err()?;
+    let ConfigError::Renamed { current, .. } = &error else { return None };
+    let root = Cli::command();
+    let command = root.find_subcommand(words.get(1)?)?;
+    let has_flag = command.get_arguments().any(|argument| argument.get_long() == current.strip_prefix("--"));
+    has_flag.then_some(error)
 }
 
 fn bench(mut args: kvorum_bench::Args, context: Option<String>) -> u8 {
@@ -528,13 +541,30 @@ mod tests {
             ("member add four --endpoints a:1 --peer-urls=http://a:1", "`kvorum member add ID"),
             ("--json member add --learner four", "`etcdctl member add`"),
             ("member update 8e9e --peer-urls http://a:1", "`kvorum member update ID"),
-            ("serve --heartbeat-interval 100", "'--heartbeat-interval-ms'"),
+            ("serve --heartbeat-interval 100", "has no unit; write 100ms"),
+            ("serve --election-timeout 1000", "'--election-timeout-m"),
             ("serve --data-dri d", "'--data-dir'"),
         ] {
             let words: Vec<_> = format!("kvorum {line}").split(' ').map(OsString::from).collect();
             let error = parse(&words).err().unwrap().to_string();
             assert!(error.contains(hint), "{line}: {error}");
         }
+    }
+
+    #[test]
+    fn former_flag_is_an_error_that_names_the_current_one() {
+        let error = |line: &str| {
+            let words: Vec<_> = format!("kvorum {line}").split(' ').map(OsString::from).collect();
+            parse(&words).err().unwrap().to_string()
+        };
+        for (line, current) in [
+            ("serve --request-timeout-ms 5000", "--request-timeout"),
+            ("serve --id 1 --learner-catch-up-timeout-ms=1m", "--learner-catch-up-timeout"),
+            ("setup --archive-retention-days 7", "--archive-retention"),
+        ] {
+            assert!(error(line).contains(&format!("renamed to {current},")), "{line}: {}", error(line));
+        }
+        assert!(!error("setup --request-timeout-ms 5000").contains("renamed"));
     }
 
     #[test]

@@ -59,7 +59,7 @@ pub struct SetupArgs {
         value_name = "[NAME=]HOST,…",
         value_delimiter = ',',
         value_parser = parse_machine,
-        required_unless_present_any = ["remove", "standby", "renew", "url", "interval_seconds", "retention_days", "key_file"]
+        required_unless_present_any = ["remove", "standby", "renew", "url", "interval", "retention", "key_file"]
     )]
     nodes: Vec<Machine>,
     /// Nodes to leave out of the join lists and of later runs; this does not change the cluster's membership

@@ -16,7 +16,7 @@ pub(crate) const HELP: &str = help!(
     "  kvorum slow
   kvorum slow --limit 100 -o json
 
-Each node keeps its last 100 reads and writes that took longer than --slow-request-ms. The command
+Each node keeps its last 100 reads and writes that took longer than --slow-request. The command
 asks every node in --endpoints, and needs no quorum. STAGES names those that took at least a tenth
 of the time:
 

@@ -187,7 +187,7 @@ impl Builder {
     }
 
     /// Sets the request timeout, including retries and backoff. The default is [`DEFAULT_TIMEOUT`]. Keep it
-    /// below the nodes' `idempotency_ttl_ms` (ten minutes by default): a write retried later than that fails
+    /// below the nodes' `idempotency_ttl` (ten minutes by default): a write retried later than that fails
     /// with [`Error::OutcomeUnknown`].
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {

@@ -50,7 +50,7 @@ pub struct PutOptions {
     pub condition: Option<Condition>,
     /// A key of 1 to 256 visible ASCII bytes, unique to this write, that lets it be retried without being
     /// applied twice. The client generates one by default; supply one to retry a write across calls. Nodes
-    /// recognise a key for `idempotency_ttl_ms`. The key in [`Error::OutcomeUnknown`] also carries the
+    /// recognise a key for `idempotency_ttl`. The key in [`Error::OutcomeUnknown`] also carries the
     /// write's stamp, after `.kvorum-stamp-`, and never applies twice.
     pub idempotency_key: Option<String>,
     /// The lease to attach the key to.

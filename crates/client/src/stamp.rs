@@ -80,7 +80,7 @@ impl Client {
         }
         let message = format!(
             "{} rejected a new stamp as stale, and the write was not executed; check that \
-             idempotency_ttl_ms is longer than a write takes",
+             idempotency_ttl is longer than a write takes",
             endpoint.authority()
         );
         Attempt::Rejected { error: Error::unavailable(message), retry_after: None }

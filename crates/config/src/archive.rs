@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use kvorum_archive::{Key, Target};
 
-use super::{ConfigError, Options, UNSET, named};
-
-const DAY_SECONDS: u64 = 24 * 3_600;
+use super::named_value::{DAY, HOUR, SECOND};
+use super::{ConfigError, Options, TimeSpan, UNSET, named};
 
 /// Settings for continuous archiving.
 #[derive(Debug, Clone)]
@@ -30,8 +29,8 @@ impl ArchiveConfig {
     /// Returns the archive settings, or `None` if archiving is off. Reads the key file, but does not access
     /// the target.
     pub(super) fn from_options(options: &Options) -> Result<Option<Self>, ConfigError> {
-        let seconds = named!(options.archive_interval_seconds).within(1..=3_600)?;
-        let days = named!(options.archive_retention_days).within(1..=36_500)?;
+        let interval = named!(options.archive_interval).duration(SECOND..=HOUR)?;
+        let retention = named!(options.archive_retention).duration(DAY..=36_500 * DAY)?;
         let Some(target) = &options.archive_url else {
             return match &options.archive_key_file {
                 Some(path) => {
@@ -49,9 +48,9 @@ impl ArchiveConfig {
         };
         Ok(Some(Self {
             target: target.clone(),
-            interval: Duration::from_secs(seconds),
-            retention: Duration::from_secs(days * DAY_SECONDS),
-            check_interval: Duration::from_secs(DAY_SECONDS),
+            interval,
+            retention,
+            check_interval: DAY,
             key: key_file.as_ref().map(read).transpose()?,
             key_file,
         }))
@@ -69,8 +68,8 @@ impl ArchiveConfig {
         [
             ("archive_url", Target::redact(&target)),
             ("archive_key_file", key.unwrap_or_else(|| UNSET.to_owned())),
-            ("archive_retention_days", (self.retention.as_secs() / DAY_SECONDS).to_string()),
-            ("archive_interval_seconds", self.interval.as_secs().to_string()),
+            ("archive_retention", TimeSpan(self.retention).to_string()),
+            ("archive_interval", TimeSpan(self.interval).to_string()),
         ]
     }
 }

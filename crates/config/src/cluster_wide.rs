@@ -4,9 +4,8 @@
 //! the leader's value applies. Options that size or tune one node do not.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use super::{ByteSize, Config, HistoryRetention};
+use super::{ByteSize, Config, HistoryRetention, TimeSpan};
 
 /// The value of an option that is not set.
 pub const UNSET: &str = "unset";
@@ -18,10 +17,10 @@ impl Config {
         let mut settings = vec![
             ("auth_token", token_kind(&self.security.auth_token)),
             ("auto_compaction_retention", retention(self.storage.history_retention)),
-            ("election_timeout_max_ms", self.raft.election_timeout_max.as_millis().to_string()),
-            ("election_timeout_min_ms", self.raft.election_timeout_min.as_millis().to_string()),
-            ("heartbeat_interval_ms", self.raft.heartbeat_interval.as_millis().to_string()),
-            ("idempotency_ttl_ms", self.serving.idempotency_ttl.as_millis().to_string()),
+            ("election_timeout_max", TimeSpan(self.raft.election_timeout_max).to_string()),
+            ("election_timeout_min", TimeSpan(self.raft.election_timeout_min).to_string()),
+            ("heartbeat_interval", TimeSpan(self.raft.heartbeat_interval).to_string()),
+            ("idempotency_ttl", TimeSpan(self.serving.idempotency_ttl).to_string()),
             ("quota_bytes", ByteSize(self.storage.quota_bytes).to_string()),
         ];
         match &self.archive {
@@ -44,18 +43,9 @@ fn retention(kept: Option<HistoryRetention>) -> String {
     match kept {
         None => "0".to_owned(),
         Some(HistoryRetention::DEFAULT) => UNSET.to_owned(),
-        Some(HistoryRetention { time, revisions: 0 }) => duration(time),
+        Some(HistoryRetention { time, revisions: 0 }) => TimeSpan(time).to_string(),
         Some(HistoryRetention { revisions, .. }) => format!("{revisions} revisions"),
     }
-}
-
-/// Formats a duration in the largest unit that divides it.
-fn duration(time: Duration) -> String {
-    let millis = time.as_millis();
-    let units = [("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
-    let (unit, factor) =
-        units.into_iter().find(|(_, factor)| millis.is_multiple_of(*factor)).unwrap_or(("ms", 1));
-    format!("{}{unit}", millis / factor)
 }
 
 #[cfg(test)]
@@ -73,15 +63,16 @@ mod tests {
         for (one, other) in [
             ("quota_bytes = '1GiB'", "quota_bytes = 1073741824"),
             ("quota_bytes = 0", ""),
+            ("idempotency_ttl = '1m30s'", "idempotency_ttl = '90000ms'"),
             ("auto_compaction_retention = 8", "auto_compaction_retention = '7h60m'"),
             ("auto_compaction_retention = '1.1h'", "auto_compaction_retention = '66m'"),
             (
                 "auto_compaction_retention = '0h'",
                 "auto_compaction_retention = 0\nauto_compaction_mode = 'revision'",
             ),
-            ("archive_url = 's3://b/p/'", "archive_url = 's3://b/p'\narchive_retention_days = 14"),
+            ("archive_url = 's3://b/p/'", "archive_url = 's3://b/p'\narchive_retention = '2w'"),
             ("archive_url = 'file:///mnt/b/'", "archive_url = '/mnt//./b'"),
-            ("archive_retention_days = 3", ""),
+            ("archive_retention = '3d'", ""),
         ] {
             assert_eq!(settings(one), settings(other), "{one}");
         }
@@ -93,11 +84,11 @@ mod tests {
             ("", "archive_url", UNSET),
             ("", "auto_compaction_retention", UNSET),
             ("quota_bytes = 2147483648", "quota_bytes", "2GiB"),
-            ("election_timeout_max_ms = 3000", "election_timeout_max_ms", "3000"),
-            ("election_timeout_min_ms = 500", "election_timeout_min_ms", "500"),
-            ("heartbeat_interval_ms = 50", "heartbeat_interval_ms", "50"),
-            ("idempotency_ttl_ms = 5", "idempotency_ttl_ms", "5"),
-            ("auto_compaction_retention = 24", "auto_compaction_retention", "24h"),
+            ("election_timeout_max = '3s'", "election_timeout_max", "3s"),
+            ("election_timeout_min = '500ms'", "election_timeout_min", "500ms"),
+            ("heartbeat_interval = '50ms'", "heartbeat_interval", "50ms"),
+            ("idempotency_ttl = '5ms'", "idempotency_ttl", "5ms"),
+            ("auto_compaction_retention = 24", "auto_compaction_retention", "1d"),
             ("auto_compaction_retention = 0", "auto_compaction_retention", "0"),
             (
                 "auto_compaction_retention = 24\nauto_compaction_mode = 'revision'",
@@ -105,8 +96,8 @@ mod tests {
                 "24 revisions",
             ),
             ("archive_url = '/b'", "archive_key_file", UNSET),
-            ("archive_url = '/b'\narchive_retention_days = 3", "archive_retention_days", "3"),
-            ("archive_url = '/b'\narchive_interval_seconds = 9", "archive_interval_seconds", "9"),
+            ("archive_url = '/b'\narchive_retention = '3d'", "archive_retention", "3d"),
+            ("archive_url = '/b'\narchive_interval = '9s'", "archive_interval", "9s"),
             ("archive_url = 's3://id:pass/word@b/p'", "archive_url", "s3://***@b/p"),
         ] {
             assert_eq!(settings(file)[name], value, "{file}");

@@ -6,9 +6,8 @@ use std::time::Duration;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize};
 
+use super::named_value::HOUR;
 use super::{ConfigError, Options};
-
-const HOUR: Duration = Duration::from_secs(3_600);
 
 /// History retained by auto-compaction: everything newer than `time`, and at least the last `revisions`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

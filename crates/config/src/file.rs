@@ -8,7 +8,7 @@ use serde::Deserialize as _;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
-use super::{ConfigError, Options};
+use super::{ConfigError, Options, Spelling, reject_former_name};
 
 /// TOML tables that group options by name prefix: `url` in `[archive]` is `archive_url`.
 const TABLES: [&str; 1] = ["archive"];
@@ -31,7 +31,7 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
             Some((unknown, _)) => format!("{unknown}; --help lists the options"),
             None => match text.lines().nth(line - 1) {
                 // A line may hold the secret, so only its key is shown.
-                Some(at) => format!("{}: {message}", at.split('=').next().unwrap_or_default().trim()),
+                Some(at) => with_key(at.split('=').next().unwrap_or_default().trim(), &message),
                 None => message.clone(),
             },
         };
@@ -54,6 +54,11 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
     Ok(options)
 }
 
+/// Prefixes `message` with `key`, unless it starts with that already.
+fn with_key(key: &str, message: &str) -> String {
+    if message.starts_with(&format!("{key} ")) { message.to_owned() } else { format!("{key}: {message}") }
+}
+
 fn parse(text: &str) -> Result<Options, ParseError> {
     let parse_error = |error: toml::de::Error| {
         let start = error.span().map_or(0, |span| span.start);
@@ -73,6 +78,10 @@ fn parse(text: &str) -> Result<Options, ParseError> {
             }
             options.insert(Spanned::new(key.span(), Cow::Owned(name)), value);
         }
+    }
+    for key in options.keys() {
+        reject_former_name(key.get_ref(), Spelling::FileKey)
+            .map_err(|error| (key.span().start, error.to_string()))?;
     }
     Options::deserialize(Deserializer::from(root)).map_err(parse_error)
 }

@@ -22,6 +22,7 @@ mod named_value;
 mod network;
 mod options;
 mod raft;
+mod renamed;
 mod security;
 mod storage;
 mod tls;
@@ -53,13 +54,14 @@ pub use kvorum_core::overload_limit::RequestClass;
 pub use limits::{
     EACH_USER, KEY_BYTES_CEILING, Limits, REQUEST_BYTES_CEILING, RateLimit, VALUE_BYTES_CEILING,
 };
-use named_value::{HOUR_MS, Named, named};
+use named_value::{HOUR, MILLISECOND, Named, named};
 pub use network::{ANY, NetworkConfig, ServingConfig};
 pub use options::{
-    ByteSize, ConsoleMode, Days, JoinAs, LogFormat, Millis, Options, PeerEncoding, Seconds, Secret,
-    ServeArgs, TlsVersion, Years,
+    ByteSize, ConsoleMode, JoinAs, LogFormat, Options, PeerEncoding, Seconds, Secret, ServeArgs, TimeSpan,
+    TlsVersion, Years,
 };
 pub use raft::RaftConfig;
+pub use renamed::{Spelling, reject_former_name};
 pub use security::SecurityConfig;
 pub use storage::{MIN_QUOTA_BYTES, StorageConfig};
 pub use tls::{Tls, TlsIdentity, TlsSide};
@@ -100,6 +102,16 @@ pub enum ConfigError {
          in the configuration file; to try Kvorum out, run `kvorum local`"
     )]
     Unconfigured,
+    /// An option is given by its former name, which had a unit.
+    #[error("{former} has been renamed to {current}, whose value needs a unit, such as {example}")]
+    Renamed {
+        /// The name that was given.
+        former: String,
+        /// The name to use.
+        current: String,
+        /// A valid value.
+        example: &'static str,
+    },
     /// An option has an invalid value.
     #[error("{option} is {value}: {requirement}")]
     Value {
@@ -176,7 +188,7 @@ impl LoggingConfig {
             log_filter: named!(options.log_filter)
                 .validated_by(|filter| EnvFilter::builder().parse(filter))?,
             access_log: options.access_log.clone(),
-            slow_request: named!(options.slow_request_ms).millis(1..=HOUR_MS)?,
+            slow_request: named!(options.slow_request).duration(MILLISECOND..=HOUR)?,
             slow_unary_request: None,
         })
     }
@@ -283,6 +295,9 @@ fn rust_log() -> Option<String> {
 
 /// Merges the options from all sources.
 fn effective(args: ServeArgs, rust_log: Option<String>) -> Result<Options, ConfigError> {
+    for (variable, _) in std::env::vars_os() {
+        reject_former_name(&variable.to_string_lossy(), Spelling::Variable)?;
+    }
     let mut overrides = args.options;
     if overrides.log_filter.is_none() {
         overrides.log_filter = rust_log;

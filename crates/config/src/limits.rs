@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::named_value::HOUR_MS;
+use super::named_value::{HOUR, MILLISECOND};
 use super::{ByteSize, ConfigError, Host, Options, named};
 use kvorum_core::overload_limit::RequestClass;
 
@@ -69,7 +69,7 @@ impl Limits {
             max_user_inflight_bytes: named!(options.max_user_inflight_bytes).size(0..=1 << 40)?,
             max_streams: host.max_streams(),
             rates: options.rate_limit.clone().unwrap_or_default(),
-            request_timeout: named!(options.request_timeout_ms).millis(1..=HOUR_MS)?,
+            request_timeout: named!(options.request_timeout).duration(MILLISECOND..=HOUR)?,
         };
         limits.validate().map(|()| limits)
     }

@@ -5,10 +5,13 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::{ByteSize, ConfigError};
+use super::{ByteSize, ConfigError, TimeSpan};
 
-/// One hour in milliseconds, for writing the ranges of duration options.
-pub(super) const HOUR_MS: u64 = 3_600_000;
+// Units for writing the ranges of duration options.
+pub(super) const MILLISECOND: Duration = Duration::from_millis(1);
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(super) const HOUR: Duration = Duration::from_secs(3_600);
+pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
 /// A named option that may be unset.
 pub(super) struct Named<T> {
@@ -47,6 +50,20 @@ impl Named<String> {
     }
 }
 
+impl Named<TimeSpan> {
+    /// Returns a duration within `bounds`.
+    pub(super) fn duration(self, bounds: RangeInclusive<Duration>) -> Result<Duration, ConfigError> {
+        let option = self.option;
+        let value = self.required()?;
+        if bounds.contains(&value.0) {
+            return Ok(value.0);
+        }
+        let requirement =
+            format!("must be from {} to {}", TimeSpan(*bounds.start()), TimeSpan(*bounds.end()));
+        Err(ConfigError::value(option, value, requirement))
+    }
+}
+
 impl<T: Into<u64>> Named<T> {
     pub(super) fn within(self, bounds: RangeInclusive<u64>) -> Result<u64, ConfigError> {
         self.between(bounds, |requirement| requirement)
@@ -55,11 +72,6 @@ impl<T: Into<u64>> Named<T> {
     /// Returns a count within `bounds`, as a `usize`.
     pub(super) fn count(self, bounds: RangeInclusive<u64>) -> Result<usize, ConfigError> {
         self.within(bounds).map(saturated)
-    }
-
-    /// Returns a duration within `bounds`, given in milliseconds.
-    pub(super) fn millis(self, bounds: RangeInclusive<u64>) -> Result<Duration, ConfigError> {
-        self.within(bounds).map(Duration::from_millis)
     }
 
     /// Returns a byte size within `bounds`. Errors show the bounds with units.

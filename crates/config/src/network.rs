@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::named_value::HOUR_MS;
+use super::named_value::{DAY, HOUR, MILLISECOND};
 use super::{ConfigError, ConsoleMode, Host, JoinAs, Options, named};
 
 /// The wildcard that matches every host or origin.
@@ -121,8 +121,8 @@ impl ServingConfig {
             allowed_hosts: options.allowed_hosts.clone().unwrap_or_default(),
             allowed_origins: options.allowed_origins.clone().unwrap_or_default(),
             console: named!(options.console).required()?,
-            shutdown_timeout: named!(options.shutdown_timeout_ms).millis(1..=HOUR_MS)?,
-            idempotency_ttl: named!(options.idempotency_ttl_ms).millis(1..=30 * 24 * HOUR_MS)?,
+            shutdown_timeout: named!(options.shutdown_timeout).duration(MILLISECOND..=HOUR)?,
+            idempotency_ttl: named!(options.idempotency_ttl).duration(MILLISECOND..=30 * DAY)?,
             http_workers: named!(options.http_workers).zero_is(host.http_workers()).count(1..=1_024)?,
             extensive_metrics: named!(options.extensive_metrics).required()?,
         };

@@ -3,10 +3,14 @@
 //! One struct serves as the command line, the environment and the configuration file, so the three cannot
 //! drift apart. It holds raw values in the units that users write; [`super::Config`] interprets and validates
 //! them.
+//!
+//! An option with `hide = true` is unstable: it is left out of the help, the sample file and the compatibility policy.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use serde::de::{self, Deserializer, Visitor};
@@ -153,9 +157,9 @@ options! {
     #[arg(env = "KVORUM_AUTO_FINALIZE", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
     auto_finalize: bool = Some(true);
 
-    /// Time allowed at shutdown for draining requests and transferring leadership (default 8000)
-    #[arg(env = "KVORUM_SHUTDOWN_TIMEOUT_MS", value_name = "MS", help_heading = NODE)]
-    shutdown_timeout_ms: Millis = Some(Millis(8_000));
+    /// Time allowed at shutdown for draining requests and transferring leadership (default 8s)
+    #[arg(env = "KVORUM_SHUTDOWN_TIMEOUT", value_name = "DURATION", help_heading = NODE)]
+    shutdown_timeout: TimeSpan = Some(TimeSpan::from_secs(8));
 
     /// Server certificate for clients (PEM), followed by its CA chain; enables TLS
     #[arg(env = "KVORUM_CERT_FILE", value_name = "FILE", help_heading = TLS)]
@@ -198,7 +202,7 @@ options! {
     peer_trusted_ca_file: PathBuf = None;
 
     /// Require a certificate from connecting peers; implied by `peer_trusted_ca_file` (default false)
-    #[arg(env = "KVORUM_PEER_CLIENT_CERT_AUTH", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = TLS)]
+    #[arg(env = "KVORUM_PEER_CLIENT_CERT_AUTH", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide = true)]
     peer_client_cert_auth: bool = Some(false);
 
     /// Certificate revocation list for peers (PEM)
@@ -222,7 +226,7 @@ options! {
     tls_min_version: TlsVersion = Some(TlsVersion::Tls12);
 
     /// Validity of self-signed certificates, in years (default 1)
-    #[arg(env = "KVORUM_SELF_SIGNED_CERT_VALIDITY", value_name = "YEARS", help_heading = TLS)]
+    #[arg(env = "KVORUM_SELF_SIGNED_CERT_VALIDITY", value_name = "YEARS", hide = true)]
     self_signed_cert_validity: Years = Some(Years(1));
 
     /// Also accept plaintext clients, while migrating them to TLS (default false)
@@ -246,12 +250,12 @@ options! {
     #[arg(env = "KVORUM_ACCESS_LOG", value_name = "FILE", help_heading = LOGGING)]
     access_log: PathBuf = None;
 
-    /// Latency above which a read or write is logged as slow, with its keys (default 100)
-    #[arg(env = "KVORUM_SLOW_REQUEST_MS", value_name = "MS", help_heading = LOGGING)]
-    slow_request_ms: Millis = Some(Millis(100));
+    /// Latency above which a read or write is logged as slow, with its keys (default 100ms)
+    #[arg(env = "KVORUM_SLOW_REQUEST", value_name = "DURATION", help_heading = LOGGING)]
+    slow_request: TimeSpan = Some(TimeSpan::from_millis(100));
 
     /// Add request latencies to the metrics on etcd's port, like etcd's --metrics=extensive (default false)
-    #[arg(env = "KVORUM_EXTENSIVE_METRICS", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = LOGGING)]
+    #[arg(env = "KVORUM_EXTENSIVE_METRICS", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide = true)]
     extensive_metrics: bool = Some(false);
 
     /// Maximum key size (default 4096)
@@ -271,11 +275,11 @@ options! {
     max_txn_ops: u64 = Some(128);
 
     /// Maximum number of keys in one page of a listing (default 10000)
-    #[arg(env = "KVORUM_MAX_PAGE_KEYS", value_name = "N", help_heading = LIMITS)]
+    #[arg(env = "KVORUM_MAX_PAGE_KEYS", value_name = "N", hide = true)]
     max_page_keys: u64 = Some(10_000);
 
     /// Maximum size of one page of a listing (default 4MiB)
-    #[arg(env = "KVORUM_MAX_PAGE_BYTES", value_name = "BYTES", help_heading = LIMITS)]
+    #[arg(env = "KVORUM_MAX_PAGE_BYTES", value_name = "BYTES", hide = true)]
     max_page_bytes: ByteSize = Some(ByteSize(4 << 20));
 
     /// Maximum number of requests in flight; further ones are rejected as overload (default 16384)
@@ -301,9 +305,9 @@ options! {
     #[arg(env = "KVORUM_RATE_LIMIT", value_name = "LIMIT;…", value_delimiter = ';', help_heading = LIMITS)]
     rate_limit: Vec<RateLimit> = None;
 
-    /// Request timeout (default 5000)
-    #[arg(env = "KVORUM_REQUEST_TIMEOUT_MS", value_name = "MS", help_heading = LIMITS)]
-    request_timeout_ms: Millis = Some(Millis(5_000));
+    /// Request timeout (default 5s)
+    #[arg(env = "KVORUM_REQUEST_TIMEOUT", value_name = "DURATION", help_heading = LIMITS)]
+    request_timeout: TimeSpan = Some(TimeSpan::from_secs(5));
 
     /// Auth token type, as in etcd: simple, or jwt,priv-key=FILE,pub-key=FILE,sign-method=RS256,ttl=5m
     /// (default simple)
@@ -318,25 +322,25 @@ options! {
     #[arg(env = "KVORUM_BCRYPT_COST", value_name = "N", help_heading = LIMITS)]
     bcrypt_cost: u32 = Some(10);
 
-    /// How long the outcome of a write with an idempotency key is remembered (default 600000)
-    #[arg(env = "KVORUM_IDEMPOTENCY_TTL_MS", value_name = "MS", help_heading = LIMITS)]
-    idempotency_ttl_ms: Millis = Some(Millis(600_000));
+    /// How long the outcome of a write with an idempotency key is remembered (default 10m)
+    #[arg(env = "KVORUM_IDEMPOTENCY_TTL", value_name = "DURATION", help_heading = LIMITS)]
+    idempotency_ttl: TimeSpan = Some(TimeSpan::from_secs(600));
 
-    /// How long adding a learner waits for it to catch up (default 60000)
-    #[arg(env = "KVORUM_LEARNER_CATCH_UP_TIMEOUT_MS", value_name = "MS", help_heading = LIMITS)]
-    learner_catch_up_timeout_ms: Millis = Some(Millis(60_000));
+    /// How long adding a learner waits for it to catch up (default 1m)
+    #[arg(env = "KVORUM_LEARNER_CATCH_UP_TIMEOUT", value_name = "DURATION", hide = true)]
+    learner_catch_up_timeout: TimeSpan = Some(TimeSpan::from_secs(60));
 
-    /// Interval between leader heartbeats (default 100)
-    #[arg(env = "KVORUM_HEARTBEAT_INTERVAL_MS", value_name = "MS", help_heading = RAFT)]
-    heartbeat_interval_ms: Millis = Some(Millis(100));
+    /// Interval between leader heartbeats (default 100ms)
+    #[arg(env = "KVORUM_HEARTBEAT_INTERVAL", value_name = "DURATION", help_heading = RAFT)]
+    heartbeat_interval: TimeSpan = Some(TimeSpan::from_millis(100));
 
-    /// Minimum election timeout: time without hearing from the leader before a node campaigns (default 400)
-    #[arg(env = "KVORUM_ELECTION_TIMEOUT_MIN_MS", value_name = "MS", help_heading = RAFT)]
-    election_timeout_min_ms: Millis = Some(Millis(400));
+    /// Minimum election timeout: time without hearing from the leader before a node campaigns (default 400ms)
+    #[arg(env = "KVORUM_ELECTION_TIMEOUT_MIN", value_name = "DURATION", help_heading = RAFT)]
+    election_timeout_min: TimeSpan = Some(TimeSpan::from_millis(400));
 
-    /// Maximum election timeout; each node picks a random one in the range (default 600)
-    #[arg(env = "KVORUM_ELECTION_TIMEOUT_MAX_MS", value_name = "MS", help_heading = RAFT)]
-    election_timeout_max_ms: Millis = Some(Millis(600));
+    /// Maximum election timeout; each node picks a random one in the range (default 600ms)
+    #[arg(env = "KVORUM_ELECTION_TIMEOUT_MAX", value_name = "DURATION", help_heading = RAFT)]
+    election_timeout_max: TimeSpan = Some(TimeSpan::from_millis(600));
 
     /// Transfer leadership automatically when this node's disk is much slower than the others', or a quorum cannot connect to it (default true)
     #[arg(env = "KVORUM_AUTO_LEADER_TRANSFER", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = RAFT)]
@@ -368,7 +372,7 @@ options! {
     snapshot_rate_bytes_per_second: ByteSize = Some(ByteSize(32 << 20));
 
     /// Cache size for recent Raft log entries, used by replication and apply (default 8MiB)
-    #[arg(env = "KVORUM_RAFT_LOG_CACHE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
+    #[arg(env = "KVORUM_RAFT_LOG_CACHE_BYTES", value_name = "BYTES", hide = true)]
     raft_log_cache_bytes: ByteSize = Some(ByteSize(8 << 20));
 
     /// Read cache size for the state; a quarter of it holds recently written records (default 128MiB)
@@ -403,14 +407,14 @@ options! {
     #[arg(env = "KVORUM_AUTO_REPAIR", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = RESOURCES)]
     auto_repair: bool = Some(true);
 
-    /// Interval between checks of this node's state hash against the other members'; 0 disables the periodic check, but not the repair of files that fail their checksums (default 30000)
-    #[arg(env = "KVORUM_CORRUPT_CHECK_INTERVAL_MS", value_name = "MS", help_heading = RESOURCES)]
-    corrupt_check_interval_ms: Millis = Some(Millis(30_000));
+    /// Interval between checks of this node's state hash against the other members'; 0 disables the periodic check, but not the repair of files that fail their checksums (default 30s)
+    #[arg(env = "KVORUM_CORRUPT_CHECK_INTERVAL", value_name = "DURATION", help_heading = RESOURCES)]
+    corrupt_check_interval: TimeSpan = Some(TimeSpan::from_secs(30));
 
-    /// Seconds between scrubs, which read all state files to detect corruption while other members still have
-    /// intact copies; 0 disables periodic scrubs (default 86400)
-    #[arg(env = "KVORUM_SCRUB_INTERVAL_SECONDS", value_name = "S", help_heading = RESOURCES)]
-    scrub_interval_seconds: Seconds = Some(Seconds(86_400));
+    /// Interval between scrubs, which read all state files to detect corruption while other members still have
+    /// intact copies; 0 disables periodic scrubs (default 1d)
+    #[arg(env = "KVORUM_SCRUB_INTERVAL", value_name = "DURATION", help_heading = RESOURCES)]
+    scrub_interval: TimeSpan = Some(TimeSpan::from_secs(86_400));
 
     /// Number of HTTP worker threads, with as many again for etcd's port; 0 is the number of cores minus one,
     /// or fewer if the host limits memory, file descriptors or tasks (default 0)
@@ -419,7 +423,7 @@ options! {
 
     /// Number of Raft threads, separate from those that serve clients; 0 is one, or two with three or more
     /// cores (default 0)
-    #[arg(env = "KVORUM_RAFT_WORKERS", value_name = "N", help_heading = RESOURCES)]
+    #[arg(env = "KVORUM_RAFT_WORKERS", value_name = "N", hide = true)]
     raft_workers: u64 = Some(0);
 
     /// Target of continuous archiving for point-in-time recovery: a bucket (`s3://BUCKET/PREFIX`) or a
@@ -427,13 +431,13 @@ options! {
     #[arg(env = "KVORUM_ARCHIVE_URL", value_name = "TARGET", help_heading = BACKUPS)]
     archive_url: String = None;
 
-    /// Seconds between uploads to the archive, which is how much data is lost if the cluster is (default 5)
-    #[arg(env = "KVORUM_ARCHIVE_INTERVAL_SECONDS", value_name = "S", help_heading = BACKUPS)]
-    archive_interval_seconds: Seconds = Some(Seconds(5));
+    /// Interval between uploads to the archive, which is how much data is lost if the cluster is (default 5s)
+    #[arg(env = "KVORUM_ARCHIVE_INTERVAL", value_name = "DURATION", help_heading = BACKUPS)]
+    archive_interval: TimeSpan = Some(TimeSpan::from_secs(5));
 
-    /// Days for which point-in-time recovery from the archive stays possible (default 14)
-    #[arg(env = "KVORUM_ARCHIVE_RETENTION_DAYS", value_name = "DAYS", help_heading = BACKUPS)]
-    archive_retention_days: Days = Some(Days(14));
+    /// Period for which point-in-time recovery from the archive stays possible (default 14d)
+    #[arg(env = "KVORUM_ARCHIVE_RETENTION", value_name = "DURATION", help_heading = BACKUPS)]
+    archive_retention: TimeSpan = Some(TimeSpan::from_secs(14 * 86_400));
 
     /// File with the archive's encryption key, as 64 hexadecimal digits; keep a copy outside the cluster
     #[arg(env = "KVORUM_ARCHIVE_KEY_FILE", value_name = "FILE", help_heading = BACKUPS)]
@@ -565,11 +569,53 @@ impl Serialize for ByteSize {
 
 impl<'de> Deserialize<'de> for ByteSize {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(NumberOrText("a number of bytes such as 4096 or \"64MiB\"", Self))
+        deserializer.deserialize_any(NumberOrText::expecting("a number of bytes such as 4096 or \"64MiB\""))
     }
 }
 
-/// Declares the types of the options that hold a duration as a whole number of one unit.
+/// A duration of whole milliseconds, written with its unit, such as `500ms` or `1m30s`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimeSpan(pub Duration);
+
+impl TimeSpan {
+    /// Creates a time span of `millis` milliseconds.
+    pub const fn from_millis(millis: u64) -> Self {
+        Self(Duration::from_millis(millis))
+    }
+
+    /// Creates a time span of `seconds` seconds.
+    pub const fn from_secs(seconds: u64) -> Self {
+        Self(Duration::from_secs(seconds))
+    }
+}
+
+impl FromStr for TimeSpan {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        kvorum_units::explicit_duration(text).map(Self)
+    }
+}
+
+impl fmt::Display for TimeSpan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&kvorum_units::format_duration(self.0))
+    }
+}
+
+impl Serialize for TimeSpan {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for TimeSpan {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(NumberOrText::expecting("a duration in quotes, such as \"500ms\""))
+    }
+}
+
+/// Declares the types of the options that etcd also has, with a whole number of one unit as their value.
 macro_rules! durations {
     ($($name:ident: $unit:literal, $parse:path;)+) => {$(
         #[doc = concat!("A duration in whole ", $unit, ", written as a bare number or with units.")]
@@ -588,36 +634,43 @@ macro_rules! durations {
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 let expected = concat!("a number of ", $unit, ", or a duration with units in quotes");
-                deserializer.deserialize_any(NumberOrText(expected, Self))
+                deserializer.deserialize_any(NumberOrText::expecting(expected))
             }
         }
     )+};
 }
 
 durations! {
-    Millis: "milliseconds", kvorum_units::millis;
     Seconds: "seconds", kvorum_units::seconds;
-    Days: "days", kvorum_units::days;
     Years: "years", kvorum_units::years;
 }
 
-/// Deserializes a `T` from an integer or from a string with units. Holds the description of what is
-/// expected, and the constructor for an integer.
-struct NumberOrText<T>(&'static str, fn(u64) -> T);
+/// Deserializes a `T` from an integer or a string, by the rules of the command line.
+struct NumberOrText<T> {
+    /// Describes the accepted values, for the error about any other type.
+    expected: &'static str,
+    value: PhantomData<T>,
+}
+
+impl<T> NumberOrText<T> {
+    fn expecting(expected: &'static str) -> Self {
+        Self { expected, value: PhantomData }
+    }
+}
 
 impl<T: FromStr<Err = String>> Visitor<'_> for NumberOrText<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0)
+        f.write_str(self.expected)
     }
 
     fn visit_i64<E: de::Error>(self, number: i64) -> Result<T, E> {
-        u64::try_from(number).map(self.1).map_err(|_| E::invalid_value(de::Unexpected::Signed(number), &self))
+        self.visit_str(&number.to_string())
     }
 
     fn visit_u64<E: de::Error>(self, number: u64) -> Result<T, E> {
-        Ok(self.1(number))
+        self.visit_str(&number.to_string())
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {

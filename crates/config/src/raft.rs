@@ -3,8 +3,8 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use super::named_value::HOUR_MS;
-use super::{ByteSize, ConfigError, Options, PeerEncoding, named};
+use super::named_value::{DAY, MILLISECOND, SECOND};
+use super::{ByteSize, ConfigError, Options, PeerEncoding, TimeSpan, named};
 
 /// The limits on the log before a snapshot, where they are unset.
 const ENTRIES_TO_KEEP: u64 = 20_000;
@@ -51,17 +51,17 @@ impl RaftConfig {
     }
 
     pub(super) fn from_options(options: &Options, cores: usize) -> Result<Self, ConfigError> {
-        let heartbeat = named!(options.heartbeat_interval_ms).within(10..=60_000)?;
-        let min = named!(options.election_timeout_min_ms).required()?.0;
+        let heartbeat = named!(options.heartbeat_interval).duration(10 * MILLISECOND..=60 * SECOND)?;
+        let min = named!(options.election_timeout_min).required()?;
         // Otherwise a single late heartbeat would trigger an election.
-        if min < 2 * heartbeat {
-            let requirement = format!("must be at least twice heartbeat_interval_ms ({heartbeat})");
-            return Err(ConfigError::value("election_timeout_min_ms", min, requirement));
+        if min.0 < 2 * heartbeat {
+            let requirement = format!("must be at least twice heartbeat_interval ({})", TimeSpan(heartbeat));
+            return Err(ConfigError::value("election_timeout_min", min, requirement));
         }
         // Without jitter, all nodes would campaign at the same time.
-        if let Some(max) = options.election_timeout_max_ms.map(u64::from).filter(|max| *max <= min) {
-            let requirement = format!("must be more than election_timeout_min_ms ({min})");
-            return Err(ConfigError::value("election_timeout_max_ms", max, requirement));
+        if let Some(max) = options.election_timeout_max.filter(|max| max.0 <= min.0) {
+            let requirement = format!("must be more than election_timeout_min ({min})");
+            return Err(ConfigError::value("election_timeout_max", max, requirement));
         }
         let rate = named!(options.snapshot_rate_bytes_per_second).required()?.0;
         if rate != 0 && !(64 << 10..=1 << 40).contains(&rate) {
@@ -70,10 +70,11 @@ impl RaftConfig {
         }
         Ok(Self {
             peer_encoding: named!(options.peer_encoding).required()?,
-            learner_catch_up_timeout: named!(options.learner_catch_up_timeout_ms).millis(1..=24 * HOUR_MS)?,
-            heartbeat_interval: Duration::from_millis(heartbeat),
-            election_timeout_min: Duration::from_millis(min),
-            election_timeout_max: named!(options.election_timeout_max_ms).millis(1..=600_000)?,
+            learner_catch_up_timeout: named!(options.learner_catch_up_timeout).duration(MILLISECOND..=DAY)?,
+            heartbeat_interval: heartbeat,
+            election_timeout_min: min.0,
+            election_timeout_max: named!(options.election_timeout_max)
+                .duration(MILLISECOND..=600 * SECOND)?,
             auto_leader_transfer: options.auto_leader_transfer != Some(false),
             leader_priority: u8::try_from(named!(options.leader_priority).within(0..=255)?)
                 .unwrap_or(u8::MAX),

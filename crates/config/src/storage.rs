@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::named_value::HOUR_MS;
+use super::named_value::{DAY, HOUR};
 use super::{ByteSize, ConfigError, HistoryRetention, Host, Options, named};
 
 /// Minimum nonzero quota, since even an empty state takes some space.
@@ -41,7 +41,6 @@ impl StorageConfig {
             let requirement = format!("must be 0 (no quota) or at least {}", ByteSize(MIN_QUOTA_BYTES));
             return Err(ConfigError::value("quota_bytes", quota_bytes, requirement));
         }
-        let scrub_seconds = named!(options.scrub_interval_seconds).within(0..=365 * 24 * 3_600)?;
         // Zero disables the task.
         let unless_zero = |interval: Duration| Some(interval).filter(|interval| !interval.is_zero());
         Ok(Self {
@@ -57,9 +56,9 @@ impl StorageConfig {
             history_retention: HistoryRetention::from_options(options)?,
             auto_repair: options.auto_repair != Some(false),
             corrupt_check_interval: unless_zero(
-                named!(options.corrupt_check_interval_ms).millis(0..=HOUR_MS)?,
+                named!(options.corrupt_check_interval).duration(Duration::ZERO..=HOUR)?,
             ),
-            scrub_interval: unless_zero(Duration::from_secs(scrub_seconds)),
+            scrub_interval: unless_zero(named!(options.scrub_interval).duration(Duration::ZERO..=365 * DAY)?),
         })
     }
 }

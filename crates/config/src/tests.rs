@@ -75,6 +75,13 @@ fn file_keys() -> BTreeSet<String> {
     keys.split(", ").map(|key| key.trim_matches('`').to_owned()).collect()
 }
 
+/// Returns the file keys of the options that the help hides.
+fn unstable_keys() -> BTreeSet<String> {
+    let command = command();
+    let hidden = command.get_arguments().filter(|argument| argument.is_hide_set());
+    hidden.map(|argument| argument.get_id().to_string()).collect()
+}
+
 /// Returns the sample with its commented-out options (`#` without a space) enabled.
 fn uncommented_sample() -> String {
     let lines = SAMPLE.lines().filter(|line| !line.starts_with("# "));
@@ -101,16 +108,21 @@ fn every_option_is_a_flag_an_environment_variable_and_a_file_key() {
 }
 
 #[test]
-fn sample_file_holds_every_option_at_its_default() {
+fn sample_file_holds_every_stable_option_at_its_default() {
     let sample: Options = toml::from_str(SAMPLE).expect("the sample parses");
     // Setting an option whose default follows the host would pin it.
     let for_host = Host::UNLIMITED.defaults(None);
-    assert_eq!(for_host.clone().or(sample.clone()), Options::defaults());
+    let stable = |options: Options| {
+        let mut table = toml::Table::try_from(options).expect("options are TOML");
+        table.retain(|key, _| !unstable_keys().contains(key));
+        table
+    };
+    assert_eq!(stable(for_host.or(sample.clone())), stable(Options::defaults()));
     let small = Host { memory: 0, ..Host::UNLIMITED }.defaults(None);
     assert_eq!(sample.clone().or(small.clone()), small.or(sample));
 
     let all: toml::Table = toml::from_str(&uncommented_sample()).expect("the sample parses without comments");
-    assert_eq!(all.keys().cloned().collect::<BTreeSet<_>>(), file_keys());
+    assert_eq!(all.keys().cloned().collect::<BTreeSet<_>>(), &file_keys() - &unstable_keys());
     toml::from_str::<Options>(&uncommented_sample()).expect("the commented-out options are valid");
 }
 
@@ -133,16 +145,94 @@ fn help_and_manual_name_every_default() {
 }
 
 #[test]
-fn durations_take_a_bare_number_or_units_in_flags_and_in_the_file() {
-    let expected = load(&["--request-timeout-ms", "90000", "--auth-token-ttl", "5400"]).expect("valid");
-    let flags = load(&["--request-timeout-ms", "1m30s", "--auth-token-ttl", "1.5h"]).expect("valid");
-    let (_dir, path) = file("request_timeout_ms = \"1m30s\"\nauth_token_ttl = 5400\n");
+fn durations_need_a_unit_in_flags_and_in_the_file() {
+    let expected = load(&["--request-timeout", "90000ms"]).expect("valid");
     assert_eq!(expected.limits.request_timeout, Duration::from_secs(90));
-    assert_eq!(flags, expected);
+    let (_dir, path) = file("request_timeout = '1m30s'\n");
+    assert_eq!(load(&["--config", &path]).expect("valid"), expected);
+
+    let error = command().try_get_matches_from(["serve", "--request-timeout", "90"]).expect_err("no unit");
+    assert!(error.to_string().contains("\"90\" has no unit; write 90ms, 90s"), "{error}");
+    for bare in ["request_timeout = 90", "request_timeout = '90'"] {
+        let (_dir, path) = file(bare);
+        let message = load_error(&["--config", &path]);
+        assert!(message.contains("line 1: request_timeout: \"90\" has no unit"), "{message}");
+    }
+}
+
+#[test]
+fn zero_interval_needs_no_unit_and_disables_the_task() {
+    let (_dir, path) = file("scrub_interval = 0\n");
+    let storage = load(&["--config", &path, "--corrupt-check-interval", "0"]).expect("valid").storage;
+    assert_eq!((storage.scrub_interval, storage.corrupt_check_interval), (None, None));
+}
+
+#[test]
+fn auth_token_ttl_takes_bare_seconds_as_in_etcd() {
+    let expected = load(&["--auth-token-ttl", "1.5h"]).expect("valid");
+    assert_eq!(load(&["--auth-token-ttl", "5400"]).expect("valid"), expected);
+    let (_dir, path) = file("auth_token_ttl = 5400\n");
     assert_eq!(load(&["--config", &path]).expect("valid"), expected);
 
     let (_dir, path) = file("auth_token_ttl = \"1.5s\"\n");
     assert!(load_error(&["--config", &path]).contains("not a whole number of seconds"));
+}
+
+#[test]
+fn former_key_is_an_error_that_names_the_current_one() {
+    for former in [
+        "archive_interval_seconds",
+        "archive_retention_days",
+        "corrupt_check_interval_ms",
+        "election_timeout_max_ms",
+        "election_timeout_min_ms",
+        "heartbeat_interval_ms",
+        "idempotency_ttl_ms",
+        "learner_catch_up_timeout_ms",
+        "request_timeout_ms",
+        "scrub_interval_seconds",
+        "shutdown_timeout_ms",
+        "slow_request_ms",
+    ] {
+        let (current, _unit) = former.rsplit_once('_').expect("the name ends with a unit");
+        let (_dir, path) = file(&format!("id = 1\n{former} = 1\n"));
+        let message = load_error(&["--config", &path]);
+        assert!(message.contains(&format!("line 2: {former} has been renamed to {current},")), "{message}");
+
+        let (_, example) = message.rsplit_once("such as ").expect("the error has an example");
+        let (_dir, path) = file(&format!("{current} = '{example}'"));
+        load(&["--config", &path]).expect("the example is valid");
+    }
+    let (_dir, path) = file("[archive]\nretention_days = 3\n");
+    assert!(load_error(&["--config", &path]).contains("renamed to archive_retention,"));
+}
+
+#[test]
+fn former_variable_is_an_error_and_unknown_variables_are_not() {
+    let child = std::process::Command::new(std::env::current_exe().expect("the test binary has a path"))
+        .args(["--exact", "--ignored", "tests::environment_in_child"])
+        .env_clear()
+        .env("KVORUM_REQUEST_TIMEOUT_MS", "5000")
+        .output()
+        .expect("the test binary starts");
+    let output = String::from_utf8_lossy(&child.stdout);
+    assert!(output.contains("renamed to KVORUM_REQUEST_TIMEOUT,"), "{output}");
+
+    for injected in ["KVORUM_SERVICE_HOST", "KVORUM_PORT", "KVORUM_PORT_2379_TCP", "KVORUM_OTHER_MS"] {
+        reject_former_name(injected, Spelling::Variable).expect("Kubernetes sets such variables");
+    }
+}
+
+#[test]
+fn unstable_options_are_hidden_from_the_help_and_listed_apart_in_the_manual() {
+    let help = command().render_long_help().to_string();
+    let (_, section) = MANUAL.split_once("## Unstable options").expect("the manual has the section");
+    assert_eq!(unstable_keys().len(), 8);
+    for key in unstable_keys() {
+        let flag = format!("--{}", key.replace('_', "-"));
+        assert!(!help.contains(&flag), "{flag}");
+        assert!(section.contains(&format!("| `{flag}` |")), "{flag}");
+    }
 }
 
 #[test]
@@ -187,7 +277,8 @@ fn environment_wins_over_file_and_loses_to_flag() {
 #[ignore = "runs as a child process of the previous test"]
 fn environment_in_child() {
     let matches = command().get_matches_from(["serve", "--data-dir", "/flag"]);
-    let config = Config::load(ServeArgs::from_arg_matches(&matches).expect("valid")).expect("valid");
+    let config = Config::load(ServeArgs::from_arg_matches(&matches).expect("valid"));
+    let config = config.unwrap_or_else(|error| panic!("{error}"));
     assert_eq!((config.id, config.data_dir.to_str()), (5, Some("/flag")));
     assert_eq!(config.limits.max_page_keys, 9);
 }
@@ -277,7 +368,7 @@ fn value_out_of_bounds_names_option_value_and_bound() {
             "18446744073709551615",
             "max_page_keys is 18446744073709551615: must be from 1 to 1000000",
         ),
-        ("--request-timeout-ms", "0", "request_timeout_ms is 0: must be from 1 to 3600000"),
+        ("--request-timeout", "0", "request_timeout is 0: must be from 1ms to 1h"),
         ("--raft-workers", "257", "raft_workers is 257: must be from 1 to 256"),
         ("--raft-log-cache-bytes", "1KiB", "raft_log_cache_bytes is 1024: must be from 1MiB to 1024GiB"),
         ("--snapshot-rate-bytes-per-second", "1", "must be 0 (unlimited) or from 64KiB to 1024GiB"),
@@ -300,12 +391,12 @@ fn value_out_of_bounds_names_option_value_and_bound() {
 fn related_options_are_checked_together() {
     for (flags, expected) in [
         (
-            ["--election-timeout-min-ms", "150"].as_slice(),
-            "election_timeout_min_ms is 150: must be at least twice heartbeat_interval_ms (100)",
+            ["--election-timeout-min", "150ms"].as_slice(),
+            "election_timeout_min is 150ms: must be at least twice heartbeat_interval (100ms)",
         ),
         (
-            &["--election-timeout-max-ms", "400"],
-            "election_timeout_max_ms is 400: must be more than election_timeout_min_ms (400)",
+            &["--election-timeout-max", "400ms"],
+            "election_timeout_max is 400ms: must be more than election_timeout_min (400ms)",
         ),
         (
             &["--max-request-bytes", "1MiB"],
@@ -512,9 +603,9 @@ fn archive_options_work_flat_and_in_a_table() {
     assert_eq!((found.interval, found.retention), (Duration::from_secs(5), Duration::from_secs(14 * 86_400)));
     assert!(found.key.is_none());
     for text in [
-        "archive_url = \"/mnt/backups\"\narchive_retention_days = 30\n",
-        "archive.url = \"/mnt/backups\"\narchive.retention_days = 30\n",
-        "[archive]\nurl = \"/mnt/backups\"\nretention_days = 30\n",
+        "archive_url = \"/mnt/backups\"\narchive_retention = \"30d\"\n",
+        "archive.url = \"/mnt/backups\"\narchive.retention = \"30d\"\n",
+        "[archive]\nurl = \"/mnt/backups\"\nretention = \"30d\"\n",
     ] {
         let (_dir, path) = file(text);
         let found = archive(&["--config", &path]).expect("there is one");
@@ -528,7 +619,7 @@ fn archive_options_work_flat_and_in_a_table() {
     }
     for (text, expected) in [
         ("id = 1\n[archive]\ntoo = 1\n", ", line 3: unknown field `archive_too`"),
-        ("[archive]\nretention_days = \"ten\"\n", ", line 2: retention_days: "),
+        ("[archive]\nretention = \"ten\"\n", ", line 2: retention: "),
         ("archive_url = \"/a\"\n[archive]\nurl = \"/b\"\n", ", line 3: url: archive_url is set twice"),
         ("archive = 1\n", ", line 1: unknown field `archive`"),
     ] {

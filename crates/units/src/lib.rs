@@ -1,8 +1,8 @@
 //! Parsers for the durations and sizes in Kvorum's options.
 //!
 //! Flags, environment variables and the configuration file share one syntax. A duration is one or more
-//! numbers with units, such as `500ms`, `1.5s`, `1h30m` or `2 days`; each option chooses the unit of a bare
-//! number. A size is a whole number of bytes, or of binary units, such as `64MiB` or `1 TiB`.
+//! numbers with units, such as `500ms`, `1.5s`, `1h30m` or `2 days`; an option either requires the unit or
+//! chooses that of a bare number. A size is a whole number of bytes, or of binary units, such as `64MiB` or `1 TiB`.
 //!
 //! Errors are messages for the user, so the parsers can be passed to clap's `value_parser`.
 
@@ -17,12 +17,41 @@ pub fn duration_with_unit(text: &str) -> Option<Duration> {
     humantime::parse_duration(text).ok().or_else(go)
 }
 
+/// Parses a duration of whole milliseconds that states its unit. Only zero needs none.
+///
+/// # Errors
+/// If `text` is a bare number, is malformed, negative or too large, or has a fraction of a millisecond.
+pub fn explicit_duration(text: &str) -> Result<Duration, String> {
+    if text != "0" && !text.is_empty() && is_bare_number(text) {
+        return Err(format!("{text:?} has no unit; write {text}ms, {text}s, {text}m, {text}h or {text}d"));
+    }
+    millis(text).map(Duration::from_millis)
+}
+
+/// Formats a duration in the largest unit that divides it, such as `90s` or `14d`, so that equal durations give equal
+/// text. Fractions of a millisecond are dropped.
+pub fn format_duration(duration: Duration) -> String {
+    const UNITS: [(&str, u128); 4] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
+    let millis = duration.as_millis();
+    if millis == 0 {
+        return "0".to_owned();
+    }
+    match UNITS.into_iter().find(|(_, factor)| millis.is_multiple_of(*factor)) {
+        Some((unit, factor)) => format!("{}{unit}", millis / factor),
+        None => format!("{millis}ms"),
+    }
+}
+
+fn is_bare_number(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
+}
+
 /// Parses a duration. A bare number, which may have a fraction, is a multiple of `unit`.
 ///
 /// # Errors
 /// If `text` is malformed, negative or too large.
 pub fn duration(text: &str, unit: Duration) -> Result<Duration, String> {
-    let parsed = if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+    let parsed = if is_bare_number(text) {
         let scaled = |number: f64| Duration::try_from_secs_f64(number * unit.as_secs_f64()).ok();
         text.parse().ok().and_then(scaled)
     } else {
@@ -178,6 +207,24 @@ mod tests {
         assert_eq!(duration_with_unit("8"), None);
         assert_eq!([millis("300"), seconds("300"), minutes("300"), days("300")], [const { Ok(300_u64) }; 4]);
         assert_eq!(millis("18446744073709551615"), Ok(u64::MAX));
+    }
+
+    #[test]
+    fn explicit_duration_requires_a_unit_except_for_zero() {
+        assert_eq!(explicit_duration("1m30s"), Ok(90 * SECOND));
+        assert_eq!(explicit_duration("0"), Ok(Duration::ZERO));
+        for text in ["5000", "1.5"] {
+            assert!(explicit_duration(text).unwrap_err().contains("has no unit"), "{text}");
+        }
+        assert!(explicit_duration("1500us").unwrap_err().contains("whole number of milliseconds"));
+        assert!(explicit_duration("").unwrap_err().contains("is not a duration"));
+    }
+
+    #[test]
+    fn formatted_durations_parse_to_the_same_value() {
+        for text in ["0", "1ms", "1500ms", "90s", "10m", "36h", "14d"] {
+            assert_eq!(format_duration(explicit_duration(text).unwrap()), text);
+        }
     }
 
     #[test]

@@ -137,7 +137,7 @@ pub(in crate::network) async fn history(ctx: HttpRequestContext) -> Result<HttpR
         Some(limit) => usize::try_from(limit)
             .ok()
             .filter(|limit| *limit <= max)
-            .ok_or_else(|| HttpError::invalid(format!("limit must be at most {max} (max_page_keys)")))?,
+            .ok_or_else(|| HttpError::invalid(format!("limit must be at most {max}")))?,
     };
     let request = VersionsQuery { key, before: query.number("before", 1)?, limit, max_bytes, without_values };
     let permit = ctx.reserve_page(Request::ReadKey(&request.key), max_bytes).await?;

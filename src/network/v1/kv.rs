@@ -441,7 +441,7 @@ impl ListParams {
             Some(limit) => usize::try_from(limit)
                 .ok()
                 .filter(|limit| *limit <= max)
-                .ok_or_else(|| HttpError::invalid(format!("limit must be at most {max} (max_page_keys)")))?,
+                .ok_or_else(|| HttpError::invalid(format!("limit must be at most {max}")))?,
         };
         let keys_only = query.flag("keys_only")?;
         let count_only = query.flag("count_only")?;

@@ -2,7 +2,7 @@
 //! whether to log in again or fail.
 
 use futures_util::future::join_all;
-use kvorum::config::Millis;
+use kvorum::config::TimeSpan;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -338,7 +338,7 @@ async fn invalid_auth_token_option_fails_startup_like_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_quorum_anonymous_requests_fail_fast_and_logins_fail() {
     let mut cluster = fast_auth_cluster()
-        .options(|options| options.request_timeout_ms = Some(Millis(3_000)))
+        .options(|options| options.request_timeout = Some(TimeSpan::from_secs(3)))
         .bootstrap(2)
         .await;
     let callers = enable_auth(&cluster).await;

@@ -10,7 +10,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::{join_all, select_all};
 use http_body_util::{BodyExt as _, Full};
-use kvorum::config::Millis;
+use kvorum::config::TimeSpan;
 use kvorum_etcd_proto::etcdserverpb::PutRequest;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use serde_json::json;
@@ -244,7 +244,7 @@ async fn idle_connections_on_either_port_are_evicted_immediately_without_auth() 
 async fn stalled_upload_counts_against_user_limit() {
     let cluster = fast_auth_cluster().options(|options| {
         options.max_user_inflight_requests = Some(1);
-        options.request_timeout_ms = Some(Millis(60_000));
+        options.request_timeout = Some(TimeSpan::from_secs(60));
     });
     let cluster = cluster.bootstrap(1).await;
     let (callers, [http, etcd]) = (enable_auth(&cluster).await, ports(&cluster).await);

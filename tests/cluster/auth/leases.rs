@@ -2,7 +2,7 @@
 //! their lifetime.
 
 use futures_util::stream;
-use kvorum::config::{Millis, Options};
+use kvorum::config::{Options, TimeSpan};
 use kvorum_etcd_proto::etcdserverpb::LeaseKeepAliveRequest;
 use kvorum_etcd_proto::etcdserverpb::lease_client::LeaseClient;
 use serde_json::{Value, json};
@@ -129,7 +129,7 @@ async fn lease_keepalive_stream_checks_write_permission_on_each_renewal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_that_is_behind_renews_leases_by_the_permissions_of_the_leader() {
     // It considers itself isolated after ten heartbeats.
-    let slow_heartbeats = |options: &mut Options| options.heartbeat_interval_ms = Some(Millis(5_000));
+    let slow_heartbeats = |options: &mut Options| options.heartbeat_interval = Some(TimeSpan::from_secs(5));
     let cluster = fast_auth_cluster()
         .without_election_timeouts()
         .options(slow_heartbeats)

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use kvorum::config::{
-    ByteSize, CompactionMode, KEY_BYTES_CEILING, KeepAlive, MIN_QUOTA_BYTES, Millis, Options,
-    REQUEST_BYTES_CEILING, Seconds, VALUE_BYTES_CEILING, Years,
+    ByteSize, CompactionMode, KEY_BYTES_CEILING, KeepAlive, MIN_QUOTA_BYTES, Options, REQUEST_BYTES_CEILING,
+    Seconds, TimeSpan, VALUE_BYTES_CEILING, Years,
 };
 use kvorum_units::go_duration_nanos;
 
@@ -30,7 +30,9 @@ pub(super) fn defaults(values: &Values<'_>) -> Options {
     let election = values.number("election-timeout").unwrap_or(ELECTION_TIMEOUT_MS);
     Options {
         // A request must outlast an election, which takes up to two election timeouts.
-        request_timeout_ms: Some(Millis(REQUEST_BASE_MS + 2 * election.min(MAX_ELECTION_TIMEOUT_MS))),
+        request_timeout: Some(TimeSpan::from_millis(
+            REQUEST_BASE_MS + 2 * election.min(MAX_ELECTION_TIMEOUT_MS),
+        )),
         // A program written for etcd may read any revision that it has not compacted.
         auto_compaction_retention: Some("0".to_owned().into()),
         max_key_bytes: Some(ByteSize(KEY_BYTES_CEILING as u64)),
@@ -87,11 +89,12 @@ pub(super) fn add_timing(
     }
     let heartbeat = clamp("heartbeat-interval", heartbeat, 10..=u64::MAX, notes);
     let election = clamp("election-timeout", election, 5 * heartbeat..=u64::MAX, notes);
-    options.heartbeat_interval_ms = Some(Millis(heartbeat));
+    options.heartbeat_interval = Some(TimeSpan::from_millis(heartbeat));
     // A follower waits for the leader's lease, which is the maximum, and then for a random time in this range.
     // As in etcd, it thus campaigns no earlier than one election timeout after the last heartbeat.
-    (options.election_timeout_min_ms, options.election_timeout_max_ms) =
-        (Some(Millis(election * 2 / 5)), Some(Millis(election - election * 2 / 5)));
+    let min_timeout = election * 2 / 5;
+    options.election_timeout_min = Some(TimeSpan::from_millis(min_timeout));
+    options.election_timeout_max = Some(TimeSpan::from_millis(election - min_timeout));
     Ok(())
 }
 

@@ -433,7 +433,7 @@ fn request_timeout_follows_election_timeout_unless_set() {
     let seconds = |env: &Env, flags: &[&str]| env.launch(flags).config.limits.request_timeout.as_secs();
     assert_eq!(seconds(&Env::default(), &[]), 7);
     assert_eq!(seconds(&Env::default(), &["--election-timeout=5000"]), 15);
-    let (_dir, path) = file("request_timeout_ms = 2000");
+    let (_dir, path) = file("request_timeout = '2s'");
     let env = Env { own: ServeArgs { config: Some(path.into()), ..ServeArgs::default() }, ..Env::default() };
     assert_eq!(seconds(&env, &["--election-timeout=5000"]), 2);
 }

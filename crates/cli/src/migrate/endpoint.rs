@@ -266,7 +266,7 @@ impl Side {
                 outcome => return outcome,
             }
         }
-        Err(Status::aborted("a new stamp was rejected as stale; raise the cluster's --idempotency-ttl-ms"))
+        Err(Status::aborted("a new stamp was rejected as stale; raise the cluster's --idempotency-ttl"))
     }
 
     /// Returns a stamp received less than `max_age` ago, or `None` if the cluster issues none.

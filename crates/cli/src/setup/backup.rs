@@ -1,10 +1,12 @@
 //! The backup options of `setup`, which it writes to the configuration of every node.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
 use kvorum_archive::{Key, Target};
-use kvorum_units::{bounded, days, seconds};
+use kvorum_units::{explicit_duration, format_duration};
 use serde_json::json;
 
 use super::config_text::Settings;
@@ -14,6 +16,9 @@ use crate::failure::Failure;
 /// File name of the encryption key in each node's directory and in `admin`.
 const KEY_FILE: &str = "backup.key";
 const KEY_OPTION: &str = "archive_key_file";
+/// The values that a node accepts for `archive_interval` and `archive_retention`.
+const INTERVALS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(1);
+const RETENTIONS: RangeInclusive<Duration> = Duration::from_hours(24)..=Duration::from_hours(36_500 * 24);
 
 /// The continuous backup options of `kvorum serve`.
 #[derive(Debug, Args)]
@@ -21,12 +26,12 @@ pub(super) struct BackupArgs {
     /// Back up continuously to this bucket (`s3://BUCKET/PREFIX`), or to a directory shared by all nodes
     #[arg(long = "archive-url", value_name = "TARGET")]
     url: Option<String>,
-    /// Seconds between writes to the archive (default 5)
-    #[arg(long = "archive-interval-seconds", value_name = "S", value_parser = bounded(seconds::<u64>, 1..=3_600))]
-    interval_seconds: Option<u64>,
-    /// Point-in-time recovery window in days (default 14)
-    #[arg(long = "archive-retention-days", value_name = "DAYS", value_parser = bounded(days::<u64>, 1..=36_500))]
-    retention_days: Option<u64>,
+    /// Interval between writes to the archive (default 5s)
+    #[arg(long = "archive-interval", value_name = "DURATION", value_parser = duration_within(INTERVALS))]
+    interval: Option<Duration>,
+    /// Point-in-time recovery window (default 14d)
+    #[arg(long = "archive-retention", value_name = "DURATION", value_parser = duration_within(RETENTIONS))]
+    retention: Option<Duration>,
     /// Encrypt the archive with the key in this file (`openssl rand -hex 32`), which is copied to each node
     #[arg(long = "archive-key-file", value_name = "FILE")]
     key_file: Option<PathBuf>,
@@ -41,8 +46,8 @@ impl BackupArgs {
     pub(super) fn apply(&self, inherited: &mut Inherited, dirs: &[PathBuf]) -> Result<bool, Failure> {
         let given = [
             ("archive_url", self.url.as_deref().map(target).transpose()?.map(|target| json!(target))),
-            ("archive_interval_seconds", self.interval_seconds.map(|seconds| json!(seconds))),
-            ("archive_retention_days", self.retention_days.map(|days| json!(days))),
+            ("archive_interval", self.interval.map(|interval| json!(format_duration(interval)))),
+            ("archive_retention", self.retention.map(|retention| json!(format_duration(retention)))),
             (KEY_OPTION, self.key_file.as_ref().map(|_| json!(KEY_FILE))),
         ];
         let given = given.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_string())));
@@ -64,6 +69,18 @@ impl BackupArgs {
 /// Returns whether `name` is a backup option or their table.
 pub(super) fn is_backup_option(name: &str) -> bool {
     name == "archive" || name.starts_with("archive_")
+}
+
+/// Returns a parser for a duration that has a unit and is within `bounds`.
+fn duration_within(bounds: RangeInclusive<Duration>) -> impl Fn(&str) -> Result<Duration, String> + Clone {
+    move |text| match explicit_duration(text)? {
+        duration if bounds.contains(&duration) => Ok(duration),
+        _ => Err(format!(
+            "must be from {} to {}",
+            format_duration(*bounds.start()),
+            format_duration(*bounds.end())
+        )),
+    }
 }
 
 fn target(text: &str) -> Result<String, Failure> {

@@ -99,13 +99,13 @@ mod tests {
     #[test]
     fn backup_options_are_found_in_every_toml_form() {
         for text in [
-            "archive_url = '/a#b,c' # why\narchive_retention_days=3",
-            "\u{feff}\"archive_url\" = \"/a#b,c\"\r\n#archive_key_file = 'k'\r\narchive_retention_days = 0x3\r\n",
-            "archive.url = '/a#b,c'\narchive . retention_days = 3\n",
-            "archive = { url = '/a#b,c', retention_days = 3 }\n",
-            "[ archive ] # it's here\n  url = '/a#b,c'\n\nretention_days = 3\n",
+            "archive_url = '/a#b,c' # why\narchive_retention=3",
+            "\u{feff}\"archive_url\" = \"/a#b,c\"\r\n#archive_key_file = 'k'\r\narchive_retention = 0x3\r\n",
+            "archive.url = '/a#b,c'\narchive . retention = 3\n",
+            "archive = { url = '/a#b,c', retention = 3 }\n",
+            "[ archive ] # it's here\n  url = '/a#b,c'\n\nretention = 3\n",
         ] {
-            let expected = settings([("archive_url", "\"/a#b,c\""), ("archive_retention_days", "3")]);
+            let expected = settings([("archive_url", "\"/a#b,c\""), ("archive_retention", "3")]);
             assert_eq!(parse(text).settings(), expected, "{text}");
             let new = settings([("archive_url", "\"/new\"")]);
             let replaced = parse(text).replace(|name| name.starts_with("archive"), &new).unwrap();

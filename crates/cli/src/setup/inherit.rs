@@ -12,7 +12,7 @@ use super::config_text::Settings;
 
 /// Name prefixes of the cluster-wide settings that are inherited even from a single node. Options that share a
 /// prefix depend on each other, so they are taken from the same file.
-const CLUSTER_WIDE: [&str; 4] = ["archive_", "auto_compaction_", "quota_bytes", "idempotency_ttl_ms"];
+const CLUSTER_WIDE: [&str; 4] = ["archive_", "auto_compaction_", "quota_bytes", "idempotency_ttl"];
 /// The options that identify a node, or that `setup` maintains itself.
 const PER_NODE: [&str; 16] = [
     "advertise_addr",

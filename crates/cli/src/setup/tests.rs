@@ -114,7 +114,7 @@ async fn invalid_cluster_is_rejected_before_any_write() {
         ("--nodes a=10.0.0.1,b=10.0.0.1", "a and b are both at 10.0.0.1"),
         ("--nodes a=10.0.0.1,a=10.0.0.2", "its address cannot be changed"),
         ("--nodes a=10.0.0.1 --peer-port 2379", "must all be different"),
-        ("--nodes a=10.0.0.1 --archive-retention-days 3", "need a target"),
+        ("--nodes a=10.0.0.1 --archive-retention 3d", "need a target"),
         ("--nodes a=10.0.0.1 --archive-url gs://b", "s3://BUCKET/PREFIX"),
         ("--nodes a=10.0.0.1 --archive-url s3://", "names no bucket"),
         ("--nodes a=10.0.0.1 --archive-url s3://id:secret@b", "is s3://***@b,"),
@@ -149,34 +149,33 @@ async fn backup_options_reach_every_node_and_survive_reruns() {
     let (out, key) = (dir.path(), keys.path().join("key"));
     fs::write(&key, "7".repeat(64)).unwrap();
     let options =
-        format!("--archive-url s3://b/kv/ --archive-retention-days 30 --archive-key-file {}", key.display());
+        format!("--archive-url s3://b/kv/ --archive-retention 30d --archive-key-file {}", key.display());
     let (exit, captured) = run(out, &format!("--nodes a=10.0.0.1,b=10.0.0.2 {options}")).await;
     assert_eq!((exit, captured.err()), (Exit::Done, ""));
-    let has_backup = |node: &str, days: &str| {
+    let has_backup = |node: &str, retention: &str| {
         let found = settings(out, node);
-        let found =
-            ["archive_url", "archive_key_file", "archive_retention_days"].map(|name| found[name].clone());
-        assert_eq!(found, ["\"s3://b/kv\"", "\"backup.key\"", days], "{node}");
+        let found = ["archive_url", "archive_key_file", "archive_retention"].map(|name| found[name].clone());
+        assert_eq!(found, ["\"s3://b/kv\"", "\"backup.key\"", &format!("{retention:?}")], "{node}");
         assert_eq!(fs::read_to_string(out.join(node).join("backup.key")).unwrap(), "7".repeat(64));
     };
     run(out, "--renew").await;
     run(out, "--nodes c=10.0.0.3").await;
     for node in ["a", "b", "c"] {
-        has_backup(node, "30");
+        has_backup(node, "30d");
     }
 
     let before = files(out);
-    let (_, captured) = run(out, "--archive-retention-days 7").await;
+    let (_, captured) = run(out, "--archive-retention 7d").await;
     assert!(captured.out().contains("restart the nodes one at a time"), "{}", captured.out());
     assert_eq!(changed(&before, &files(out)), "a/kvorum.toml admin/cluster.json b/kvorum.toml c/kvorum.toml");
-    has_backup("a", "7");
+    has_backup("a", "7d");
 
     // The directories were moved to their machines.
     for node in ["a", "b", "c"] {
         fs::remove_dir_all(out.join(node)).unwrap();
     }
     run(out, "--nodes d=10.0.0.4").await;
-    has_backup("d", "7");
+    has_backup("d", "7d");
 
     fs::write(&key, "8".repeat(64)).unwrap();
     let (before, (exit, rejected)) = (files(out), run(out, &options).await);

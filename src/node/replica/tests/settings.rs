@@ -10,13 +10,15 @@ use super::*;
 use crate::config::{ConfigError, Limits, Options, ServeArgs};
 
 const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// Every numeric option, and its valid range when the other options are compatible.
+/// Every numeric option, and its valid range when the other options are compatible. Those that need a unit are in
+/// milliseconds.
 const NUMBERS: [(&str, RangeInclusive<u64>); 37] = [
     ("leader_priority", 0..=255),
-    ("heartbeat_interval_ms", 10..=60_000),
-    ("election_timeout_min_ms", 20..=599_999),
-    ("election_timeout_max_ms", 21..=600_000),
+    ("heartbeat_interval", 10..=60_000),
+    ("election_timeout_min", 20..=599_999),
+    ("election_timeout_max", 21..=600_000),
     ("max_key_bytes", 1..=64 << 10),
     ("max_value_bytes", 1..=32 << 20),
     ("max_request_bytes", 2..=62 << 20),
@@ -27,11 +29,11 @@ const NUMBERS: [(&str, RangeInclusive<u64>); 37] = [
     ("max_inflight_requests", 1..=1_000_000),
     ("max_user_inflight_requests", 0..=1_000_000),
     ("max_user_inflight_bytes", 0..=1 << 40),
-    ("request_timeout_ms", 1..=HOUR_MS),
-    ("shutdown_timeout_ms", 1..=HOUR_MS),
-    ("slow_request_ms", 1..=HOUR_MS),
-    ("idempotency_ttl_ms", 1..=30 * 24 * HOUR_MS),
-    ("learner_catch_up_timeout_ms", 1..=24 * HOUR_MS),
+    ("request_timeout", 1..=HOUR_MS),
+    ("shutdown_timeout", 1..=HOUR_MS),
+    ("slow_request", 1..=HOUR_MS),
+    ("idempotency_ttl", 1..=30 * 24 * HOUR_MS),
+    ("learner_catch_up_timeout", 1..=24 * HOUR_MS),
     ("snapshot_log_entries", 1..=1_000_000_000),
     ("raft_log_entries_to_keep", 0..=1_000_000_000),
     ("snapshot_log_bytes", 1 << 20..=1 << 40),
@@ -46,18 +48,27 @@ const NUMBERS: [(&str, RangeInclusive<u64>); 37] = [
     ("auth_token_ttl", 1..=30 * 24 * 3_600),
     ("bcrypt_cost", 4..=31),
     ("self_signed_cert_validity", 1..=100),
-    ("archive_interval_seconds", 1..=3_600),
-    ("archive_retention_days", 1..=36_500),
-    ("corrupt_check_interval_ms", 0..=HOUR_MS),
-    ("scrub_interval_seconds", 0..=365 * 24 * 3_600),
+    ("archive_interval", 1_000..=HOUR_MS),
+    ("archive_retention", DAY_MS..=36_500 * DAY_MS),
+    ("corrupt_check_interval", 0..=HOUR_MS),
+    ("scrub_interval", 0..=365 * DAY_MS),
 ];
 /// Like [`NUMBERS`], for the one option where zero additionally means unlimited.
 const RATE: (&str, RangeInclusive<u64>) = ("snapshot_rate_bytes_per_second", 64 << 10..=1 << 40);
 
 type Numbers = BTreeMap<&'static str, u64>;
 
+fn needs_unit(option: &str) -> bool {
+    let suffixes = ["_interval", "_timeout", "_timeout_min", "_timeout_max"];
+    suffixes.iter().any(|suffix| option.ends_with(suffix))
+        || ["slow_request", "idempotency_ttl", "archive_retention"].contains(&option)
+}
+
 fn load(numbers: &Numbers, data: &str) -> Result<Config, ConfigError> {
-    let lines = numbers.iter().map(|(option, number)| format!("{option} = {number}\n"));
+    let lines = numbers.iter().map(|(option, number)| match *option {
+        option if needs_unit(option) => format!("{option} = '{number}ms'\n"),
+        option => format!("{option} = {number}\n"),
+    });
     let text = format!("id = 1\ndata_dir = {data:?}\n{}", lines.collect::<String>());
     let options: Options = toml::from_str(&text).unwrap();
     Config::load(ServeArgs { options, ..ServeArgs::default() })
@@ -66,13 +77,13 @@ fn load(numbers: &Numbers, data: &str) -> Result<Config, ConfigError> {
 /// Adjusts the options that depend on others until all of them are compatible.
 fn make_compatible(mut numbers: Numbers) -> Numbers {
     let at = |numbers: &Numbers, option| numbers[option];
-    let heartbeat = at(&numbers, "heartbeat_interval_ms");
-    let min = at(&numbers, "election_timeout_min_ms").max(2 * heartbeat);
-    let max = at(&numbers, "election_timeout_max_ms").max(min + 1);
+    let heartbeat = at(&numbers, "heartbeat_interval");
+    let min = at(&numbers, "election_timeout_min").max(2 * heartbeat);
+    let max = at(&numbers, "election_timeout_max").max(min + 1);
     let entry = at(&numbers, "max_key_bytes") + at(&numbers, "max_value_bytes");
     let request = at(&numbers, "max_request_bytes").max(entry);
     let inflight = at(&numbers, "max_inflight_bytes").max(request);
-    numbers.extend([("election_timeout_min_ms", min), ("election_timeout_max_ms", max)]);
+    numbers.extend([("election_timeout_min", min), ("election_timeout_max", max)]);
     numbers.extend([("max_request_bytes", request), ("max_inflight_bytes", inflight)]);
     if (1..4 << 10).contains(&at(&numbers, "quota_bytes")) {
         numbers.insert("quota_bytes", 4 << 10);
@@ -132,7 +143,8 @@ fn listed_ranges_match_validation() {
     };
     let defaults = toml::Table::try_from(defaults).unwrap();
     let bytes = |name: &str| name.contains("_bytes");
-    let numeric = defaults.iter().filter(|(name, value)| value.is_integer() || bytes(name));
+    let numeric =
+        defaults.iter().filter(|(name, value)| value.is_integer() || bytes(name) || needs_unit(name));
     let mut known: Vec<_> = NUMBERS.iter().map(|(option, _)| *option).chain([RATE.0]).collect();
     known.sort_unstable();
     assert_eq!(numeric.map(|(name, _)| name.as_str()).collect::<Vec<_>>(), known);

@@ -84,8 +84,8 @@ fn settings(series: &Series, dir: &Path, seed: u64, ports: Range<u16>) -> Settin
         .option("block-cache-bytes", &"4MiB")
         .option("disk-reserve-bytes", &0)
         .option("auto-repair", &true)
-        .option("corrupt-check-interval-ms", &1_000)
-        .option("scrub-interval-seconds", &3);
+        .option("corrupt-check-interval", &"1s")
+        .option("scrub-interval", &"3s");
     Settings { ports, seed, is_supervised: true, ..settings }
 }
 

@@ -60,8 +60,8 @@ impl Settings {
             ("disk-reserve-bytes", "2GiB"),
             ("raft-workers", "1"),
             ("http-workers", "1"),
-            ("request-timeout-ms", "2000"),
-            ("learner-catch-up-timeout-ms", "10000"),
+            ("request-timeout", "2s"),
+            ("learner-catch-up-timeout", "10s"),
             // The harness must detect divergence between nodes before they can repair it.
             ("auto-repair", "false"),
         ];
@@ -106,7 +106,7 @@ impl Settings {
     /// symbolic links.
     #[must_use]
     pub fn with_archive(self, dir: PathBuf) -> Self {
-        let settings = self.option("archive-url", &dir.display()).option("archive-interval-seconds", &1);
+        let settings = self.option("archive-url", &dir.display()).option("archive-interval", &"1s");
         Self { archive: Some(dir), ..settings }
     }
 

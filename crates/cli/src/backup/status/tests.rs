@@ -134,7 +134,7 @@ async fn missing_archive_explains_how_to_enable_one() {
 
 #[tokio::test]
 async fn mismatch_fails_only_if_it_affects_backups() {
-    for (setting, expected) in [("archive_retention_days", Exit::Failed), ("quota_bytes", Exit::Done)] {
+    for (setting, expected) in [("archive_retention", Exit::Failed), ("quota_bytes", Exit::Done)] {
         let mut status = healthy();
         let message = format!("{setting} differs");
         status["mismatches"] =
