@@ -6,7 +6,7 @@
 
 Only the text between a page's two marker comments is generated. It comes from `--help`, from
 `serve --print-config`, and from scraping a temporary cluster on four loopback ports that start at
-REFERENCE_BASE_PORT.
+REFERENCE_BASE_PORT. A metric is marked as stable if the alerts or the dashboard query it.
 """
 
 import difflib
@@ -255,15 +255,29 @@ def scrape(binary):
             cluster.wait()
 
 
+def stable_metrics():
+    """Returns the names in the queries of the alerts and the dashboard, with and without a histogram's suffix."""
+    monitoring = PAGES.parent / "monitoring"
+    alerts = (monitoring / "alerts.yml").read_text(encoding="utf-8")
+    dashboard = (monitoring / "dashboard.json").read_text(encoding="utf-8")
+    # A YAML value continues on the lines that are indented more than its key.
+    queries = [match[2] for match in re.finditer(r"^( +)expr:(.*(?:\n\1 .*)*)", alerts, re.M)]
+    queries += re.findall(r'"(?:expr|query)": "(.*)"', dashboard)
+    names = set(re.findall(r"\b[a-z]+(?:_[a-z0-9]+)+", " ".join(queries)))
+    return names | {re.sub(r"_(bucket|count|sum)$", "", name) for name in names}
+
+
 def metrics_reference(binary):
     text = scrape(binary)
+    stable = stable_metrics()
     descriptions = dict(re.findall(r"^# HELP (\S+) (.*)$", text, re.M))
     rows = []
     for name, kind in sorted(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.M)):
         sample = re.search(rf"^{name}{'_count' if kind == 'histogram' else ''}(\{{.*\}})? ", text, re.M)
         labels = ",".join(re.findall(r'(\w+)="(?:[^"\\]|\\.)*"', sample[1] or ""))
-        rows.append([f"`{name}{{{labels}}}`" if labels else f"`{name}`", kind, sentence(escape(descriptions[name]))])
-    yield table(["Metric", "Type", "Description"], rows)
+        series = f"`{name}{{{labels}}}`" if labels else f"`{name}`"
+        rows.append([series, kind, "Yes" if name in stable else "No", sentence(escape(descriptions[name]))])
+    yield table(["Metric", "Type", "Stable", "Description"], rows)
 
 
 def main():

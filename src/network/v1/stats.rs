@@ -51,6 +51,8 @@ pub(in crate::network) struct LoadResponse<'a> {
 ///
 /// Reports the reads and writes that this node's clients made in the last hour, for the prefixes that the
 /// caller has permission to read.
+///
+/// Unstable: this endpoint exists for the web console, and any release may change or remove it.
 #[utoipa::path(
     get,
     path = "/v1/load",
@@ -84,6 +86,8 @@ pub(in crate::network) struct MetricsHistoryResponse {
 ///
 /// Returns cluster-wide rates, latencies and node readiness for the last hour. Every node stores the metrics
 /// of all members, and responds even without a quorum.
+///
+/// Unstable: this endpoint exists for the web console, and any release may change or remove it.
 #[utoipa::path(
     get,
     path = "/v1/metrics/history",
