@@ -10,7 +10,7 @@ use openraft::raft::{WriteOption, WriteResult};
 use tokio::time::Instant;
 
 use super::idempotency_clock::IdempotencyClock;
-use super::raft_status::leader_of;
+use super::raft_status::{describe_fatal, leader_of};
 use super::space_limits::SpaceLimits;
 use super::write_queue::{BatchLimits, Responders, WriteQueue};
 use crate::admission::stages::CommitTimes;
@@ -60,7 +60,7 @@ async fn propose(
     let (entries, counts): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
     match raft.client_write_many(entries, WriteOption::default()).await {
         Ok(written) => respond_all(written, &counts, waiters, fullest, times, until, timeout).await,
-        Err(fatal) => waiters.fail(&ForwardError::Unknown(fatal.to_string())),
+        Err(fatal) => waiters.fail(&ForwardError::Unknown(describe_fatal(&fatal))),
     }
 }
 
@@ -103,7 +103,7 @@ async fn respond_all(
                 (0..*count).for_each(|_| waiters.respond(Err(failure.clone()), CommitTimes::default()));
             }
             // The stream has ended in both cases, and must not be polled again.
-            Ok(Some(Err(fatal))) => return waiters.fail(&ForwardError::Unknown(fatal.to_string())),
+            Ok(Some(Err(fatal))) => return waiters.fail(&ForwardError::Unknown(describe_fatal(&fatal))),
             Ok(None) => return waiters.fail(&ForwardError::Unknown("the leader is stopping".to_owned())),
             // Stop waiting, so that this batch does not block later ones forever.
             Err(_) => {

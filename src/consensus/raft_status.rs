@@ -6,7 +6,7 @@ use std::sync::Arc;
 use openraft::ServerState;
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::errors::ForwardToLeader;
+use openraft::errors::{Fatal, ForwardToLeader};
 use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 
@@ -79,6 +79,16 @@ pub(super) fn no_leader_reason(status: &RaftStatus, node: NodeId) -> String {
             "no leader is known; a majority of the voters must be running and reachable".to_owned()
         }
     }
+}
+
+/// Explains to a client why the leader's Raft no longer runs. The node logs the details of a failure as it exits.
+pub(super) fn describe_fatal(fatal: &Fatal<TypeConfig>) -> String {
+    let reason = if matches!(fatal, Fatal::Stopped) {
+        "the leader is stopping"
+    } else {
+        "the leader has failed; see its log"
+    };
+    reason.to_owned()
 }
 
 pub(crate) fn leader_of(forward: ForwardToLeader<TypeConfig>) -> Option<(NodeId, String)> {

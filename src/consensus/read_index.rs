@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use super::forwarder::{to_forward_error, unless_deposed};
 use super::metrics::ConsensusCounters;
 use super::quorum_check::{QuorumCheck, QuorumCheckError};
-use super::raft_status::RaftStatus;
+use super::raft_status::{RaftStatus, describe_fatal};
 use crate::context::NodeContext;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
@@ -331,7 +331,7 @@ impl ReadIndex {
             Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(missing)))) => {
                 Err(no_quorum_error(self.inner.transport.node_id(), missing.got))
             }
-            Ok(Err(RaftError::Fatal(fatal))) => Err(ForwardError::Unavailable(fatal.to_string())),
+            Ok(Err(RaftError::Fatal(fatal))) => Err(ForwardError::Unavailable(describe_fatal(&fatal))),
             Err(_) => Err(ForwardError::Unavailable(format!(
                 "no quorum confirmed the leader within {:?}",
                 self.inner.timeout

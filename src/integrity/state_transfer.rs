@@ -91,7 +91,9 @@ impl Integrity {
             let copy = state_machine.copy()?;
             Ok::<_, crate::error::StorageError>((copy.files.meta()?, copy))
         });
-        let copied = copying.await.map_err(|error| Error::unavailable(error.to_string()))?;
+        let copied = copying
+            .await
+            .map_err(|error| Error::unavailable(format!("copying the state was interrupted: {error}")))?;
         let (meta, copy) = copied.map_err(|error| Error::unavailable(error.to_string()))?;
         tracing::info!(to, log_id = ?meta.last_log_id, "sending state to a corrupt member");
         let snapshot = Snapshot { meta, snapshot: copy.files.clone() };

@@ -10,6 +10,7 @@ mod pool;
 
 use hyper::{Request, Response};
 use kvorum_tls::WrongPort;
+pub(super) use kvorum_tls::describe_network_error;
 
 use super::transport::{PeerBody, Purpose};
 
@@ -55,12 +56,11 @@ mod real {
     use std::io;
     use std::sync::Arc;
 
-    use kvorum_tls::{ConnectError, PortInfo, PortKind, certificate_rejection};
+    use kvorum_tls::{ConnectError, PortInfo, PortKind, certificate_rejection, describe_network_error};
     use parking_lot::Mutex;
     use tokio::runtime::{self, Handle};
-    use tokio::time::error::Elapsed;
 
-    use super::dial::{CONNECT_TIMEOUT, DialOptions, Dialer};
+    use super::dial::{DialOptions, Dialer};
     use super::pool::{Pool, PoolError};
     use super::{PeerBody, Purpose, Request, Response, SendError};
 
@@ -149,18 +149,13 @@ mod real {
                 let connection_refused =
                     cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
                 let is_wrong_port = matches!(cause.downcast_ref(), Some(ConnectError::WrongPort(_)));
-                let reason = if cause.is::<Elapsed>() {
-                    format!("no connection within {CONNECT_TIMEOUT:?}")
-                } else {
-                    cause.to_string()
-                };
                 SendError {
                     not_delivered: matches!(error, PoolError::Connect(_)),
                     lacks_secret,
                     is_wrong_port,
                     connection_refused,
                     own_cert_expired: false,
-                    reason,
+                    reason: describe_network_error(&error),
                 }
             };
             let response = pool.send(request).await.map_err(to_send_error)?;
@@ -218,6 +213,42 @@ mod tests {
     use tokio::runtime::{Builder, Runtime};
 
     use super::*;
+
+    async fn failure_of_request_to(addr: std::net::SocketAddr) -> SendError {
+        let request = Request::post(format!("http://{addr}/")).body(PeerBody::default()).unwrap();
+        PeerHttpClient::default().send(Purpose::Heartbeat, request).await.unwrap_err()
+    }
+
+    #[tokio::test]
+    async fn unanswered_connection_is_reported_as_a_timeout() {
+        // Once the backlog is full, the kernel drops connection attempts, as if the machine were gone.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let addr = listener.local_addr().unwrap();
+        let mut backlog = Vec::new();
+        while let Ok(queued) = std::net::TcpStream::connect_timeout(&addr, Duration::from_millis(500)) {
+            backlog.push(queued);
+        }
+
+        let error = failure_of_request_to(addr).await;
+        assert_eq!(error.reason, "connection timed out");
+        assert!(error.not_delivered);
+    }
+
+    #[tokio::test]
+    async fn close_without_a_response_is_reported_in_plain_words() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = listener.local_addr().unwrap();
+        let peer = std::thread::Builder::new().spawn(move || {
+            let (mut socket, _) = listener.accept().unwrap();
+            let _ = socket.read(&mut [0; 4_096]).unwrap();
+        });
+        let error = failure_of_request_to(addr).await;
+        peer.unwrap().join().unwrap();
+        assert_eq!(error.reason, "the connection was closed");
+        assert!(!error.not_delivered);
+    }
 
     #[test]
     fn connection_outlives_runtime_of_its_first_caller() {

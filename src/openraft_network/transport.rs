@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
 pub use super::http_client::PeerResponseBody;
-use super::http_client::{Authentication, PeerHttpClient, SendError, WRONG_PORT};
+use super::http_client::{Authentication, PeerHttpClient, SendError, WRONG_PORT, describe_network_error};
 use super::metrics::{PeerCounters, PeerMetrics, PeerTraffic};
 use super::peer_key;
 use super::peer_status::PeerStatus;
@@ -485,7 +485,7 @@ impl Transport {
         let (code, message) =
             match Limited::new(response.into_body(), MAX_SMALL_RESPONSE_BYTES).collect().await {
                 Ok(body) => parse_error_body(&body.to_bytes()),
-                Err(error) => (None, error.to_string()),
+                Err(error) => (None, describe_network_error(&*error)),
             };
         inner.peer_status.record_rejection(target, code.as_deref());
         Err(PeerError::Rejected { target, addr: addr.to_owned(), status, code, message })
@@ -554,7 +554,11 @@ impl Transport {
             };
             let body =
                 Limited::new(response.into_body(), MAX_FRAME_BYTES).collect().await.map_err(|error| {
-                    PeerError::Broken { target, addr: addr.to_owned(), reason: error.to_string() }
+                    PeerError::Broken {
+                        target,
+                        addr: addr.to_owned(),
+                        reason: describe_network_error(&*error),
+                    }
                 })?;
             let body = body.to_bytes();
             counters.received(body.len());

@@ -113,7 +113,8 @@ impl EventPages {
             .page_reads
             .run(&runtime, caller, move |_| revision.read_page(number, with_previous))
             .await;
-        read.map_err(|error| error.to_string())?.map_err(|error| match error {
+        let page = read.map_err(|error| format!("reading the events was interrupted: {error}"))?;
+        page.map_err(|error| match error {
             ReadError::Storage(error) => {
                 self.hub.history.record_failure(&error);
                 error.to_string()

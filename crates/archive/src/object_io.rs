@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use kvorum_client_tls::describe_network_error;
 use object_store::path::Path as ObjectPath;
 use object_store::{GetOptions, MultipartUpload, ObjectMeta, ObjectStore, PutMode, PutMultipartOptions};
 
@@ -32,6 +33,11 @@ const DIR_LISTING_BYTES: u64 = 32 << 20;
 
 /// Text of the `object_store` error for a server that responds to a range request with 200 instead of 206.
 const NON_PARTIAL_RESPONSE: &str = "non-partial response";
+/// How `object_store` starts its messages about a failed request, and about an error response. Their types are private.
+const FAILED_REQUEST: &str = "Error performing ";
+const ERROR_RESPONSE: &str = "Server returned non-2xx status code: ";
+/// Marks its messages about a failed connection, as in the middle of a response.
+const HTTP_ERROR: &str = "HTTP error: ";
 const RANGE_REQUEST_REMEDY: &str = "use a server that responds to range requests with 206; until then, you can \
                             copy the bucket to a directory and restore from there, since everything was \
                             written correctly";
@@ -363,13 +369,43 @@ fn format_error(error: &object_store::Error) -> String {
     } else {
         error.to_string()
     };
-    let mut cause: &dyn Error = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    let cause = cause.to_string();
-    if !reason.contains(&cause) {
-        reason = format!("{reason}: {cause}");
+    // A listing has the prefix twice. The method and the URL follow the last.
+    let failed_request = reason.rsplit_once(FAILED_REQUEST).and_then(|(_, rest)| rest.split_once(" in "));
+    if let Some((request, _)) = failed_request {
+        // The rest of that message is the retry policy, which would bury the cause.
+        let cause = describe_network_error(error);
+        reason = format!("{request}: {}", describe_response(&cause).unwrap_or(cause));
+    } else if reason.contains(HTTP_ERROR) {
+        reason = describe_network_error(error);
+    } else {
+        let mut cause: &dyn Error = error;
+        while let Some(source) = cause.source() {
+            cause = source;
+        }
+        let cause = cause.to_string();
+        if !reason.contains(&cause) {
+            reason = format!("{reason}: {cause}");
+        }
     }
     reason.replace(['\r', '\n'], " ")
+}
+
+/// Reduces `object_store`'s message about an error response to the status, and S3's error code and message.
+/// Returns `None` if `message` is about anything else.
+fn describe_response(message: &str) -> Option<String> {
+    let (status, body) = message.strip_prefix(ERROR_RESPONSE)?.split_once(": ")?;
+    let code = between(body, "<Code>", "</Code>");
+    let explanation = between(body, "<Message>", "</Message>");
+    let details = match (code, explanation) {
+        (Some(code), Some(explanation)) => format!(" ({code}: {explanation})"),
+        _ if body.is_empty() => String::new(),
+        _ => format!(" ({body})"),
+    };
+    Some(format!("the server responded with {status}{details}"))
+}
+
+/// Returns the text between the first `start` and the next `end`.
+fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
+    let (_, rest) = text.split_once(start)?;
+    rest.split_once(end).map(|(found, _)| found)
 }

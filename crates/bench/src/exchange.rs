@@ -11,7 +11,7 @@ use http::{HeaderValue, Method, Request, Response, request};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use kvorum_client_tls::TlsFault;
+use kvorum_client_tls::{TlsFault, describe_network_error};
 use tokio::time::{Instant, Sleep};
 
 use crate::client::OpOutcome;
@@ -23,15 +23,15 @@ const MAX_BODY_BYTES: usize = 1 << 30;
 /// Why a request got no valid response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    #[error("connect: {0}")]
+    #[error("connect: {}", describe_network_error(.0))]
     Connect(io::Error),
-    #[error("transport: {0}")]
+    #[error("transport: {}", describe_network_error(.0))]
     Transport(io::Error),
     #[error("request timed out")]
     Timeout,
     #[error("the response is not a valid status")]
     InvalidStatus,
-    #[error("HTTP: {0}")]
+    #[error("HTTP: {}", describe_network_error(.0))]
     Http(hyper::Error),
     #[error("{fault}; {}", .fault.hint())]
     Tls { fault: TlsFault },
@@ -43,13 +43,22 @@ impl Failure {
     /// Returns the short name under which this failure is counted.
     pub(crate) fn kind(&self) -> String {
         match self {
-            Self::Connect(error) => format!("connect: {}", error.kind()),
-            Self::Transport(error) => format!("transport: {}", error.kind()),
+            Self::Connect(error) => format!("connect: {}", describe_kind(error)),
+            Self::Transport(error) => format!("transport: {}", describe_kind(error)),
             Self::InvalidStatus | Self::InvalidMessage => "malformed response".to_owned(),
             Self::Http(_) => "transport: HTTP".to_owned(),
             Self::Tls { .. } => "connect: TLS".to_owned(),
             Self::Timeout => "timeout".to_owned(),
         }
+    }
+}
+
+/// Names the kind of `error`, unless the standard library's name would tell a user nothing.
+fn describe_kind(error: &io::Error) -> String {
+    let kind = error.kind().to_string();
+    match kind.as_str() {
+        "uncategorized error" | "other error" | "unexpected end of file" => describe_network_error(error),
+        _ => kind,
     }
 }
 

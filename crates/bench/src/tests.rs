@@ -224,7 +224,7 @@ async fn timed_run_excludes_warmup_and_lasts_its_duration() {
 async fn failed_writes_are_counted_and_retried() {
     for (fault, kind) in [
         (Fault::Reject { retry_after: "0" }, "status 503 unavailable"),
-        (Fault::Disconnect, "transport: unexpected end of file"),
+        (Fault::Disconnect, "transport: the connection was closed"),
     ] {
         let (fake, addr) = serve(Fake::failing(10, fault)).await;
         let run = bench(&[addr], &["--workload", "load", "--clients", "3"]).await.unwrap();

@@ -10,6 +10,7 @@ use rustls::{AlertDescription, CertificateError, ClientConnection, InvalidMessag
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::network_error::causes;
 use crate::{CertLint, PortInfo, PortKind, Usage, WrongPort};
 
 /// Timeout for a server's reply to a `ClientHello` probe.
@@ -156,15 +157,6 @@ impl TlsFault {
             alert => return Self::Other(format!("it closed the connection with {alert:?}")),
         })
     }
-}
-
-/// Iterates over an error and its source chain.
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |&error| {
-        // `io::Error::source` skips the error that it wraps.
-        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-        inner.map(|inner| inner as &(dyn Error + 'static)).or_else(|| error.source())
-    })
 }
 
 /// Formats the host names and IP addresses among the certificate names in a rustls error.

@@ -5,12 +5,13 @@
 //! system's CAs are loaded only if needed.
 //!
 //! Nodes, which are clients of each other, share the [`provider`], [`TrustStore`], [`AnyServer`],
-//! [`CertLint`] and [`host_names`].
+//! [`CertLint`], [`host_names`] and [`describe_network_error`].
 
 mod cert_lint;
 mod client_cert;
 mod handshake_error;
 mod insecure_verifier;
+mod network_error;
 #[cfg(feature = "options")]
 mod options;
 mod trust_store;
@@ -28,6 +29,7 @@ use rustls::{ClientConfig, RootCertStore};
 pub use cert_lint::CertLint;
 pub use handshake_error::{TlsFault, host_names, probe_tls};
 pub use insecure_verifier::AnyServer;
+pub use network_error::describe_network_error;
 #[cfg(feature = "options")]
 pub use options::Options;
 pub use trust_store::{TrustStore, Usage};

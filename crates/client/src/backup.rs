@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::ArchiveStatus;
 use bytes::Bytes;
+use kvorum_client_tls::describe_network_error;
 
 use crate::credentials::AuthScope;
-use crate::error::root_cause;
 use crate::request::{ApiRequest, StreamingReply};
 use crate::{Client, Consistency, Error};
 
@@ -55,7 +55,7 @@ impl Backup {
         };
         match tokio::time::timeout(IDLE_TIMEOUT, self.stream.response.chunk()).await {
             Ok(Ok(chunk)) => Ok(chunk),
-            Ok(Err(error)) => Err(interrupted(root_cause(&error))),
+            Ok(Err(error)) => Err(interrupted(describe_network_error(&error))),
             Err(_) => Err(interrupted(format!("no data received for {IDLE_TIMEOUT:.0?}"))),
         }
     }

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvorum_client_tls::{PortInfo, PortKind, TlsFault, probe_tls};
+use kvorum_client_tls::{PortInfo, PortKind, TlsFault, describe_network_error, probe_tls};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use crate::cluster_id_check::{CLUSTER, WRONG_CLUSTER};
 use crate::credentials::AuthScope;
 use crate::endpoint::{Endpoint, Scheme};
-use crate::error::{ErrorBody, ErrorParts, STORAGE_CORRUPT, find_cause, protocol_error, root_cause};
+use crate::error::{ErrorBody, ErrorParts, STORAGE_CORRUPT, find_cause, protocol_error};
 use crate::etcd_error;
 use crate::kv::new_idempotency_key;
 use crate::ping::INITIAL_PING_TIMEOUT;
@@ -252,8 +252,9 @@ impl FromResponse for Reply {
 
 impl Reply {
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        serde_json::from_slice(&self.body)
-            .map_err(|error| protocol_error(&self.endpoint, format!("cannot decode the response: {error}")))
+        serde_json::from_slice(&self.body).map_err(|error| {
+            protocol_error(&self.endpoint, format!("its response is not the expected JSON ({error})"))
+        })
     }
 
     /// Parses an integer header, with or without the quotes of an `ETag`.
@@ -643,19 +644,27 @@ fn classify_transport_error<T>(
 ) -> Attempt<T> {
     let name = endpoint.authority();
     if error.is_connect() {
-        let message = format!("{name}: {}", root_cause(error));
+        // Reqwest's own timeout has a private type, which only this method recognizes.
+        let cause = if error.is_timeout() {
+            "connection timed out".to_owned()
+        } else {
+            describe_network_error(error)
+        };
+        let message = format!("{name}: {cause}");
         return Attempt::Rejected { error: Error::Transport { message, tls: None }, retry_after: None };
     }
     if error.is_timeout() {
         return timed_out(request, endpoint, limit);
     }
-    let cause = format!("the connection to {name} was lost: {}", root_cause(error));
+    let cause = format!("the request to {name} was interrupted: {}", describe_network_error(error));
     let error = if request.effect.is_write() { outcome_unknown(&cause) } else { Error::unavailable(cause) };
     Attempt::Ambiguous { error, retry_after: None }
 }
 
 /// Classifies an attempt that timed out.
 fn timed_out<T>(request: &ApiRequest, endpoint: &Endpoint, limit: Duration) -> Attempt<T> {
+    // What is left of a timeout of one second would otherwise be shown as 1000.0ms.
+    let limit = Duration::from_millis(limit.as_micros().div_ceil(1_000) as u64);
     let cause = format!("{} did not respond within {limit:.1?}", endpoint.authority());
     let error = if request.effect.is_write() {
         outcome_unknown(&cause)

@@ -389,8 +389,8 @@ impl Connection {
                 Ok(Ok(Some(chunk))) => chunk,
                 Ok(Ok(None)) => return Err(unavailable(format!("{endpoint} closed the watch stream"))),
                 Ok(Err(error)) => {
-                    let cause = crate::error::root_cause(&error);
-                    return Err(unavailable(format!("the connection to {endpoint} was lost: {cause}")));
+                    let cause = kvorum_client_tls::describe_network_error(&error);
+                    return Err(unavailable(format!("the watch on {endpoint} was interrupted: {cause}")));
                 }
                 Err(_) => {
                     return Err(unavailable(format!("{endpoint} sent nothing for {IDLE_TIMEOUT:.0?}")));

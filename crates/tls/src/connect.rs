@@ -10,7 +10,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvorum_client_tls::{CertLint, PortInfo, PortKind, WrongPort, host_names};
+use kvorum_client_tls::{CertLint, PortInfo, PortKind, WrongPort, describe_network_error, host_names};
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error, InvalidMessage};
 use tokio::net::TcpStream;
@@ -42,7 +42,7 @@ pub enum ConnectError {
     #[error(
         "it was started without a cluster secret, or only one of the two nodes has peer certificates; \
          start all nodes with the same --cluster-secret-file, and with --peer-allow-plaintext until all have \
-         certificates"
+         certificates. If it is not a Kvorum node, correct the address"
     )]
     NoSecret,
     /// The peer failed to authenticate with this node's cluster secret.
@@ -194,8 +194,8 @@ fn explain(error: &io::Error, tls: Option<&Tls>, host: &str) -> String {
             _ => HandshakeError::from_io_error(error).explain(Some(settings)),
         },
         (Some(Error::InvalidCertRevocationList(_)), settings) => HandshakeError::RevocationList.explain(settings),
-        (Some(other), _) => other.to_string(),
-        (None, _) => format!("the connection closed during the handshake: {error}"),
+        (Some(other), _) => format!("the TLS handshake failed: {other}"),
+        (None, _) => format!("the handshake was interrupted: {}", describe_network_error(error)),
     }
 }
 

@@ -35,7 +35,9 @@ pub use accept::{Accepted, Acceptor, Policy};
 pub use connect::{CertificateRejection, ConnectError, Connector, certificate_rejection};
 pub use files::{CertificateKind, Error, Expiry, Files};
 pub use handshake_error::HandshakeError;
-pub use kvorum_client_tls::{AnyServer, CertLint, PortInfo, PortKind, WrongPort, provider};
+pub use kvorum_client_tls::{
+    AnyServer, CertLint, PortInfo, PortKind, WrongPort, describe_network_error, provider,
+};
 pub use peer_names::PeerNameRules;
 pub use rejections::HandshakeFailures;
 pub use secret::ClusterSecret;

@@ -304,13 +304,11 @@ impl Changes {
             }
             ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
-            ) => in_progress(),
+            )
+            | ClientWriteError::PreconditionFailed(_) => in_progress(),
             ClientWriteError::ChangeMembershipError(error) => Error::Invalid(error.to_string()),
             ClientWriteError::LogEntryDiscarded(_) => {
                 Error::Unknown { reason: "the leader changed during the membership change".to_owned() }
-            }
-            ClientWriteError::PreconditionFailed(error) => {
-                Error::Conflict { code: "membership_change_in_progress", message: error.to_string() }
             }
         }
     }

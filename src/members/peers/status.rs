@@ -47,7 +47,8 @@ impl Peers {
             None if matches!(error, PeerError::Unreachable { .. }) => error.reason(),
             Some(_) | None => error.to_string(),
         })?;
-        let status: Status = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+        let status: Status = serde_json::from_slice(&body)
+            .map_err(|error| format!("its status cannot be decoded: {error}"))?;
         self.client_addrs.record(&status);
         Ok((status, body))
     }

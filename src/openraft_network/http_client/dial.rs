@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tower_service::Service;
 
 /// Timeout for establishing a TCP connection.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a dial keeps its slot while it waits for the TCP connection.
 const NEARBY_CONNECT_TIME: Duration = Duration::from_millis(20);
 /// How long a slot is held at most. A partition may interrupt a handshake, which then lasts until its timeout.

@@ -90,6 +90,22 @@ async fn unreachable_server_error_includes_cause() {
     let error = target(&addr).clusters().await.unwrap_err();
     assert!(matches!(error, ArchiveError::Store { .. }), "{error:?}");
     assert!(error.to_string().contains("refused"), "{error}");
+    for noise in ["max_retries", "Error performing"] {
+        assert!(!error.to_string().contains(noise), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn error_response_is_reduced_to_its_status_code_and_message() {
+    let body =
+        "<?xml version=\"1.0\"?>\n<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>";
+    let server = MockServer::start(move |_| Step::reply(403, body)).await;
+    let error = target(server.addr()).probe().await.unwrap_err().to_string();
+    assert!(error.contains(&format!("PUT http://{}/backups/kv/probe-", server.addr())), "{error}");
+    assert!(
+        error.contains(": the server responded with 403 Forbidden (AccessDenied: Access Denied)"),
+        "{error}"
+    );
 }
 
 #[test]

@@ -47,7 +47,9 @@ fn archive_end(config: &ArchiveConfig, cluster: ClusterId) -> Result<Position, B
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let end = runtime.block_on(async {
         let archive = Target::open(&config.target, config.key.clone())?.archive(&cluster.to_string());
-        match tokio::time::timeout(ARCHIVE_TIMEOUT, replay::end_of(&archive)).await?? {
+        let read = tokio::time::timeout(ARCHIVE_TIMEOUT, replay::end_of(&archive)).await;
+        let found = read.map_err(|_| format!("it did not respond within {ARCHIVE_TIMEOUT:?}"))?;
+        match found? {
             (Some(end), None) => Ok(end),
             (_, error) => Err(error.unwrap_or_else(|| "it has no backup of this cluster".to_owned()).into()),
         }

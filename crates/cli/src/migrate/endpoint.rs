@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use kvorum_client::new_idempotency_key;
-use kvorum_client_tls::{PortInfo, Tls, TlsFault};
+use kvorum_client_tls::{PortInfo, Tls, TlsFault, describe_network_error};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
@@ -386,8 +386,7 @@ impl Side {
     /// Converts the status of a failed request into a [`Failure`] with a hint.
     pub(super) fn failure(&self, status: &Status) -> Failure {
         let fault = TlsFault::from_error(status);
-        let reason = fault.as_ref().map_or_else(|| status.message().to_owned(), ToString::to_string);
-        let message = format!("{} at {}: {reason}", self.name, self.node().0);
+        let message = format!("{} at {}: {}", self.name, self.node().0, describe_status(status));
         if let Some(fault) = fault {
             let hint = if matches!(fault, TlsFault::CertificateRequired | TlsFault::CertificateRejected(_)) {
                 "pass a client certificate for the old cluster with --from-cert and --from-key, and for the new one with --cert and --key"
@@ -406,6 +405,14 @@ impl Side {
         }
         let failure = Failure::failed(MIGRATION, message);
         if status.message().contains("compacted") { failure.hint(RESTART_HINT) } else { failure }
+    }
+}
+
+/// Returns the server's message, or the cause of a transport error, for which Tonic's message is "transport error".
+pub(super) fn describe_status(status: &Status) -> String {
+    match std::error::Error::source(status) {
+        Some(cause) => describe_network_error(cause),
+        None => status.message().to_owned(),
     }
 }
 

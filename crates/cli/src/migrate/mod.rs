@@ -378,7 +378,7 @@ impl Run<'_> {
         let without_password = migrated.unwrap_or_else(|status| {
             // Keys matter most now, and users can be fixed later.
             io.clear_progress();
-            let reason = status.message();
+            let reason = endpoint::describe_status(&status);
             io.notice(&format!("warning: not all users and roles were migrated: {reason}"));
             Vec::new()
         });
