@@ -79,10 +79,10 @@ addTexts('node.', {
   lost: ['Node {id} is not responding', '节点 {id} 无响应'],
 });
 addTexts('write.', {
-  on: ['Writes enabled', '写入已开启'],
-  off: ['Writes disabled', '写入已关闭'],
+  on: ['Disable editing', '停用编辑'],
+  off: ['Enable editing', '启用编辑'],
   never: ['Read-only', '只读'],
-  how: ['To enable writes, start all nodes with --console full', '若要在此写入，请以 --console full 启动所有节点'],
+  how: ['To enable editing, start all nodes with --console full', '若要在此编辑，请以 --console full 启动所有节点'],
 });
 addTexts('scheme.', {
   auto: ['System theme', '跟随系统'],
@@ -154,7 +154,7 @@ addTexts('archive.', {
 addTexts('error.', {
   unreachable: ['No node is responding', '没有节点响应'],
   older: ['The node runs an older version that does not support this. Finish the upgrade.', '节点版本较旧，不支持此功能。请完成升级。'],
-  read_only: ['Writes are disabled', '写入已关闭'],
+  read_only: ['Editing is disabled in this console', '此控制台未启用编辑'],
   lost: ['No response received. The change may have been applied; check before retrying.', '未收到响应，变更可能已生效，请确认后再重试'],
   unauthenticated: ['Authentication required', '需要身份认证'],
   wrong_password: ['Invalid username or password', '用户名或密码错误'],

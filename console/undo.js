@@ -66,7 +66,7 @@ addTexts('undo.', {
   left: [' Skipped because another client modified them: {n}.', '{n} 个键已被其他客户端修改，已跳过。'],
   bare: [' Keys whose lease has expired are restored without a lease, and never expire: {n}.', '{n} 个键的租约已过期，恢复后不带租约，永不过期。'],
   singly: [' This is not atomic: Kubernetes needs a revision for each key.', '此操作不是原子的：Kubernetes 要求每个键单独占用一个修订版本。'],
-  on: ['Enable writes', '开启写入'],
+  on: ['Enable editing', '启用编辑'],
   off: [' to undo this here, or run:', ' 以在此撤销，或运行：'],
   never: ['This console is read-only. To undo here, start the nodes with --console full. Or run:', '控制台为只读。以 --console full 启动节点即可在此撤销，或运行：'],
   run: ['To undo this, run:', '若要撤销，请运行：'],

@@ -128,8 +128,8 @@ export const go = (page, target) => page.evaluate((hash) => location.assign(hash
 
 // Enables writes, as a user must before making changes.
 export async function allowWriting(page) {
-  await press(page, 'Writes disabled');
-  await waitForText(page, 'Writes enabled');
+  await press(page, 'Enable editing');
+  await waitForText(page, 'Disable editing');
 }
 
 export async function logIn(page, name, password) {

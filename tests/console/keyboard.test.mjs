@@ -50,9 +50,9 @@ test('key is found and edited by keyboard', () => withPage(cluster, '', async (p
   const first = await tabTo(page, 'Cluster');
   assert.deepEqual(first.map((name) => name.split('\n')[0].trim()), ['Skip to content', 'Kvorum', 'Cluster'], 'the tab order starts at the top');
   assert.deepEqual(await tabTo(page, 'Load'), ['Cluster', 'Keys', 'History', 'Live', 'Leases', 'Users', 'Backups', 'Load']);
-  await tabTo(page, 'Writes disabled');
+  await tabTo(page, 'Enable editing');
   await page.keyboard.press('Enter');
-  await waitForText(page, 'Writes enabled');
+  await waitForText(page, 'Disable editing');
 
   await page.keyboard.type('gk');
   await waitForScreen(page, 'Key prefix');

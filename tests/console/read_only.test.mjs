@@ -17,7 +17,7 @@ after(() => cluster.stop());
 test('read-only console offers no writes', () => withPage(cluster, '', async (page) => {
   await waitForText(page, 'The cluster is healthy', 'Read-only');
   await press(page, 'Read-only');
-  await waitForText(page, 'To enable writes, start all nodes with --console full');
+  await waitForText(page, 'To enable editing, start all nodes with --console full');
   for (const screen of SCREEN_NAMES) {
     await go(page, SCREENS[screen][0]);
     await waitForText(page, { users: 'Authentication is disabled', backups: 'No archive is configured', live: 'Live from node' }[screen] ?? SCREENS[screen][1]);

@@ -117,7 +117,7 @@ test('dialogs are translated and accessible', () => withPage(cluster, '#/keys/co
   await waitForText(page, '"owner": "web"');
   await press(page, '快捷键');
   await check('启用快捷键');
-  await press(page, '写入已关闭');
+  await press(page, '启用编辑');
   await press(page, '编辑');
   await check('或从文件读取值');
   await press(page, '新建键');

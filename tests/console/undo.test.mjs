@@ -38,8 +38,8 @@ test('deleted prefix is found and restored, except for keys written since', asyn
     await page.locator('summary').click();
     await waitForText(page, 'was 0');
     assert.deepEqual(await a11yViolations(page), []);
-    await press(page, 'Enable writes');
-    await waitForText(page, 'Writes enabled');
+    await page.locator('main ::-p-aria(Enable editing)').click();
+    await waitForText(page, 'Disable editing');
     await press(page, 'Undo 100 changes');
     await cluster.put('shop/prices/2', 'written during the confirmation');
     await press(page, 'Undo');
