@@ -319,12 +319,13 @@ fn next_steps(
             "The directories are ready. Copy each to its machine:".to_owned(),
             copies.collect::<Vec<_>>().join("\n"),
             "If a trial node has run there, run `sudo systemctl stop kvorum` and then empty /var/lib/kvorum.\n\
-             Start the node there, with the Debian package or without it:".to_owned(),
+             With the Debian package, start the node there:".to_owned(),
             format!(
                 "  sudo install -m 600 -o kvorum {name}/* /etc/kvorum/ &&\n    \
-                 sudo systemctl enable kvorum && sudo systemctl restart kvorum\n  \
-                 kvorum serve --config {name}/kvorum.toml --data-dir {name}/data"
+                 sudo systemctl enable kvorum && sudo systemctl restart kvorum"
             ),
+            "Or, without the package:".to_owned(),
+            format!("  kvorum serve --config {name}/kvorum.toml --data-dir {name}/data"),
         ]);
     }
     if !changes.added.is_empty() {

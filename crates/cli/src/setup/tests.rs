@@ -144,6 +144,14 @@ fn settings(out: &Path, node: &str) -> super::Settings {
 }
 
 #[tokio::test]
+async fn each_way_to_start_a_node_has_its_own_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, captured) = run(dir.path(), "--nodes a=10.0.0.1").await;
+    let block = captured.out().split("\n\n").find(|block| block.contains("kvorum serve")).unwrap();
+    assert_eq!(block, "  kvorum serve --config a/kvorum.toml --data-dir a/data");
+}
+
+#[tokio::test]
 async fn backup_options_reach_every_node_and_survive_reruns() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (out, key) = (dir.path(), keys.path().join("key"));
