@@ -21,6 +21,7 @@ kvorum compact REVISION {cluster}      # the revision printed by the delete
 # compaction discards the history before that revision, so this deletion cannot be undone";
 const REMOVE_FILES: &str =
     "df -h   # on its machine; remove the files of other programs, or enlarge the disk";
+const RENEW_LOCAL: &str = "# restart `kvorum local`, which issues new certificates at each start";
 
 /// How urgent a problem is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -168,8 +169,18 @@ sudo -u kvorum kvorum recover --data-dir /var/lib/kvorum   # or wherever its dat
         report("too_few_can_vote", &rest, &[&self.start("on the other machines"), &recover])
     }
 
+    fn is_on_loopback(&self) -> bool {
+        self.members.iter().all(|member| member.addr.starts_with("127.0.0.1:"))
+    }
+
+    /// Returns whether the cluster looks like one of `kvorum local`, for which `kvorum setup` would generate another
+    /// cluster. Unlike `kvorum setup`, that command does not name its nodes.
+    fn is_local(&self) -> bool {
+        self.is_on_loopback() && self.members.iter().all(|member| member.name.is_none())
+    }
+
     fn start(&self, location: &str) -> String {
-        if self.members.iter().all(|member| member.addr.starts_with("127.0.0.1:")) {
+        if self.is_on_loopback() {
             return "# to start a node again, run the command that `kvorum local` printed".to_owned();
         }
         format!("sudo systemctl start kvorum   # {location}, or however you start it")
@@ -208,6 +219,10 @@ sudo -u kvorum kvorum recover --data-dir /var/lib/kvorum   # or wherever its dat
             if self.leader.is_none() {
                 return report("unreachable", Severity::Warning, &text, &[]);
             }
+            let start = self.start("on its machine");
+            if self.is_local() {
+                return report("unreachable", Severity::Warning, &text, &[&start]);
+            }
             let lost = self.members.iter().filter(|it| it.status.is_none() && it.id <= member.id).count();
             let next = self.members.iter().map(|other| other.id).max()?.saturating_add(lost as u64);
             let remove = member.name.as_deref().map(|name| format!(" --remove {}", word(name, "OLD-NAME")));
@@ -218,7 +233,6 @@ kvorum member replace {} NEW-HOST:{port} {{cluster}}",
                 remove.unwrap_or_default(),
                 member.id
             );
-            let start = self.start("on its machine");
             return report("unreachable", Severity::Warning, &text, &[&start, &replace]);
         };
         if let (Some(reason), MemberRole::Voter) = (&status.cannot_vote, member.role) {
@@ -269,12 +283,13 @@ kvorum member replace {} NEW-HOST:{port} {{cluster}}",
 sudo install -m 600 -o kvorum node.crt node.key /etc/kvorum/   # on its machine; no restart is needed",
                 host_and_port(member).0
             );
+            let renew = if self.is_local() { RENEW_LOCAL } else { &renew };
             let (severity, text) = match days {
                 ..=-1 => (Severity::Error, "has an expired certificate".to_owned()),
                 1 => (Severity::Warning, "has a certificate that expires in 1 day".to_owned()),
                 _ => (Severity::Warning, format!("has a certificate that expires in {days} days")),
             };
-            report("certificate_expiry", severity, &text, &[&renew]);
+            report("certificate_expiry", severity, &text, &[renew]);
         }
         for disk in &status.low_disks {
             let [free, reserve, used, own] =

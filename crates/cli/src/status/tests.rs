@@ -280,6 +280,18 @@ async fn rendered(members: &Value) -> String {
 }
 
 #[tokio::test]
+async fn local_cluster_is_not_advised_to_run_setup() {
+    let mut body = three(2);
+    for member in body["members"].as_array_mut().unwrap() {
+        member["addr"] = json!(format!("127.0.0.1:2100{}", member["id"]));
+    }
+    body["members"][0]["status"]["cert_expires_in_days"] = json!(1);
+    let out = rendered(&body).await;
+    assert!(out.contains("the command that `kvorum local` printed"), "{out}");
+    assert!(out.contains("restart `kvorum local`") && !out.contains("kvorum setup"), "{out}");
+}
+
+#[tokio::test]
 async fn advice_reports_fault_tolerance_and_recovery_steps() {
     let healthy = rendered(&three(3)).await;
     assert!(healthy.ends_with("0.1.0\n3 of 3 voters ready: 1 can fail without an outage\n"), "{healthy}");
