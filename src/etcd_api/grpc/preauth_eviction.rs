@@ -1,4 +1,4 @@
-//! Eviction of unauthenticated HTTP/2 requests without closing their connection (`admission/connections.rs`).
+//! Eviction of unauthenticated HTTP/2 requests without closing their connection (`admission/connections/`).
 //!
 //! The interceptor ends an evicted request with a status, but that requires a client that reads. The
 //! request's task is therefore cancelled as well, which resets the stream and frees everything it holds.
