@@ -9,6 +9,21 @@
 //! 5. `fencing`: what a node does about another cluster at the addresses of its peers.
 //!
 //! `state` combines what they know into the node's state, and `config_check` compares the members' settings.
+//!
+//! # Lock order
+//!
+//! A task that needs several of these locks takes them in this order. Each is held across awaits, and excludes only
+//! the tasks of this node.
+//!
+//! 1. `Changes::change_lock` admits one requested change. Nothing waits for it: a second request is rejected.
+//! 2. `Leadership::membership_lock` keeps the membership stable between a check and its action. Requests, promotions
+//!    and admissions wait for it. Periodic checks only try it, and skip a round if it is taken. The completion of a
+//!    joint configuration or of an address update does not take it, and a proposed change may outlive it.
+//! 3. `Leadership::transfer_lock` is held while a successor takes over. A shutdown or a fault takes it without the
+//!    other two, so that it does not wait for a slow membership change.
+//!
+//! `Bootstrap::lock` is never held together with those. The synchronous mutexes in this module are never held across
+//! an await, or while another of them is taken.
 
 #[cfg_attr(feature = "simulation", expect(dead_code, reason = "only a real node has a peer list"))]
 pub(crate) mod bootstrap;

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use super::Bootstrap;
 use crate::NodeId;
 use crate::members::peers::handshake::HandshakeResponse;
-use crate::openraft_network::transport::ANY_NODE;
+use crate::openraft_network::transport::{ANY_NODE, PeerError};
 use crate::store::data_dir::ClusterId;
 
 /// The result of one round of discovery.
@@ -57,6 +57,15 @@ impl DiscoveryResult {
         (all / 2 + 1, all)
     }
 
+    /// Records that the node `name` has not responded.
+    fn record_failure(&mut self, name: &str, error: &PeerError) {
+        match error.wrong_port() {
+            // The list is wrong and the node is not down, so this must block `init` too.
+            Some(wrong) => self.blockers.push(format!("{wrong}; correct this node's list of peers")),
+            None => self.unreachable.push(format!("{name} is unreachable: {}", error.reason())),
+        }
+    }
+
     /// Records an available node.
     fn record(&mut self, peer: HandshakeResponse, name: &str) {
         // The list may name one node twice.
@@ -90,46 +99,20 @@ impl Bootstrap {
             Ok(own) => discovery.record(own, "this node"),
             Err(blocker) => discovery.blockers.push(blocker),
         }
-        // Accept any id, so that a node with an unexpected id still reports its state.
-        let probes = self
-            .listed_peers()
-            .into_iter()
-            .map(|it| async move { (self.peers.probe(ANY_NODE, it.addr).await, it) });
-        let (key, is_etcd_mode) = (self.node.config.initial_cluster_key(), self.node.config.etcd.is_some());
-        for (response, ListedPeer { id, name, addr }) in join_all(probes).await {
-            let mut peer = match response {
-                // With an id, the entry is another member, whose URL leads here by mistake.
-                Ok(peer) if id.is_none() && peer.incarnation == self.node.vote_guard.incarnation() => {
-                    continue;
-                }
-                Ok(peer) => peer,
-                Err(error) => {
-                    match error.wrong_port() {
-                        Some(wrong) => {
-                            discovery.blockers.push(format!("{wrong}; correct this node's list of peers"));
-                        }
-                        None => {
-                            discovery.unreachable.push(format!("{name} is unreachable: {}", error.reason()));
-                        }
-                    }
-                    continue;
-                }
-            };
-            if is_formed(&peer) {
-                discovery.clustered.push(addr.to_owned());
+
+        let probes = self.listed_peers().into_iter().map(|listed| async move {
+            // Accept any id, so that a node with an unexpected id still reports its state.
+            let response = self.peers.probe(ANY_NODE, listed.addr).await;
+            (listed, response)
+        });
+        for (listed, response) in join_all(probes).await {
+            match response {
+                Ok(peer) => self.record_response(&mut discovery, &listed, peer),
+                Err(error) => discovery.record_failure(&listed.name, &error),
             }
-            if let Some(blocker) = availability_blocker(&peer, id, key.as_deref().filter(|_| is_etcd_mode)) {
-                discovery.blockers.push(format!("{name} {blocker}"));
-                continue;
-            }
-            if peer.initial_cluster_key != key {
-                discovery.mismatched.push(name.clone());
-            }
-            if is_etcd_mode {
-                peer.bootstrap_addr = Some(addr.to_owned());
-            }
-            discovery.record(peer, &name);
         }
+
+        // A node accepts only one cluster, so none of these can be completed with all nodes.
         if discovery.pending_clusters.len() > 1 {
             let clusters =
                 discovery.pending_clusters.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
@@ -138,6 +121,42 @@ impl Bootstrap {
             ));
         }
         discovery
+    }
+
+    /// Adds what the `listed` peer has responded to `discovery`.
+    fn record_response(
+        &self,
+        discovery: &mut DiscoveryResult,
+        listed: &ListedPeer<'_>,
+        mut peer: HandshakeResponse,
+    ) {
+        // `--join` may name this node by another address. With an id, the entry is another member, whose URL leads here
+        // by mistake.
+        let is_this_node = peer.incarnation == self.node.vote_guard.incarnation();
+        if is_this_node && listed.id.is_none() {
+            return;
+        }
+        if is_formed(&peer) {
+            discovery.clustered.push(listed.addr.to_owned());
+        }
+
+        // Another `--initial-cluster` is an error. Another `--join` only prevents an automatic bootstrap.
+        let is_etcd_mode = self.node.config.etcd.is_some();
+        let own_key = self.node.config.initial_cluster_key();
+        let required_key = own_key.as_deref().filter(|_| is_etcd_mode);
+        if let Some(blocker) = availability_blocker(&peer, listed.id, required_key) {
+            discovery.blockers.push(format!("{} {blocker}", listed.name));
+            return;
+        }
+        if peer.initial_cluster_key != own_key {
+            discovery.mismatched.push(listed.name.clone());
+        }
+
+        // As in etcd, `--initial-cluster` decides the members' addresses.
+        if is_etcd_mode {
+            peer.bootstrap_addr = Some(listed.addr.to_owned());
+        }
+        discovery.record(peer, &listed.name);
     }
 
     /// Returns why the discovered nodes cannot bootstrap automatically and what to do, or `None` if they can.

@@ -58,6 +58,20 @@ impl Participant {
     fn has_grant(&self) -> bool {
         self.handshake.cluster_id.is_some()
     }
+
+    /// Returns whether it holds anything from an attempt other than the current one of `source`.
+    fn is_stale(&self, source: &Self) -> bool {
+        let has_foreign_import = self.has_import() && self.id() != source.id();
+        // A source sends grants only after its import.
+        let has_foreign_grant = self.has_grant() && !source.has_import();
+        has_foreign_import || has_foreign_grant
+    }
+
+    /// Returns whether its disk reserve stays free once it holds a state of `state_bytes`.
+    fn has_space_for(&self, state_bytes: u64) -> bool {
+        let needed = if self.has_import() { 0 } else { state_bytes };
+        self.status.available_bytes > needed
+    }
 }
 
 impl Bootstrap {
@@ -214,33 +228,34 @@ fn next_step(own: &Participant, all: &[Participant]) -> Result<Step, String> {
     // All had a grant before Raft started, so those without one were returned to etcd. While a quorum has its grant, the
     // cluster may begin to serve at any moment, and etcd cannot have committed.
     let granted = all.iter().filter(|it| it.has_grant()).count();
-    if own.handshake.initialized && 2 * granted <= all.len() {
+    let quorum_has_grant = 2 * granted > all.len();
+    if own.handshake.initialized && !quorum_has_grant {
         return Ok(Step::Discard);
     }
     if all.iter().any(|it| it.handshake.initialized) {
         return Err("waiting for the imported state to reach the members".to_owned());
     }
+
+    // Step 1. etcd may have run since an earlier round, whose source may then have been another member.
     let source = prove(all)?;
     let is_source = own.id() == source.id();
-    let is_stale = |it: &Participant| {
-        (it.has_import() && it.id() != source.id()) || (it.has_grant() && !source.has_import())
-    };
-    if is_stale(own) {
+    if own.is_stale(source) {
         return Ok(Step::Discard);
     }
-    if let Some(stale) = names(all, is_stale) {
+    if let Some(stale) = names(all, |it| it.is_stale(source)) {
         return Err(format!("waiting for {stale} to discard an earlier attempt"));
     }
+
+    // Step 2.
     let Some(state_bytes) = source.status.imported_bytes else {
-        return if is_source {
-            Ok(Step::Import)
-        } else {
-            Err(format!("waiting for {} to import its database", source.member.name))
-        };
+        if is_source {
+            return Ok(Step::Import);
+        }
+        return Err(format!("waiting for {} to import its database", source.member.name));
     };
-    let lacks_space =
-        |it: &Participant| it.status.available_bytes <= if it.has_import() { 0 } else { state_bytes };
-    if let Some(full) = names(all, lacks_space) {
+
+    // Step 3. A full disk is found before it, while etcd can still start without an operator's undo.
+    if let Some(full) = names(all, |it| !it.has_space_for(state_bytes)) {
         return Err(format!(
             "the disk of {full} cannot hold the state of {state_bytes} bytes and the disk reserve; free some space"
         ));
@@ -251,11 +266,12 @@ fn next_step(own: &Participant, all: &[Participant]) -> Result<Step, String> {
     if let Some(unlocked) = names(all, |it| !it.status.is_locked_out) {
         return Err(format!("waiting for {unlocked} to lock etcd out; see the log there"));
     }
+
+    // Step 4. No member can run etcd any more, so this round's proof stays true.
     if is_source {
-        Ok(Step::Bootstrap)
-    } else {
-        Err(format!("waiting for {} to bootstrap the cluster", source.member.name))
+        return Ok(Step::Bootstrap);
     }
+    Err(format!("waiting for {} to bootstrap the cluster", source.member.name))
 }
 
 #[cfg(test)]

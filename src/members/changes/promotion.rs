@@ -30,31 +30,77 @@ const MAX_READINESS_DELAY: Duration = Duration::from_secs(10);
 
 /// Promotes learners while node `id` leads, and times its own wait while it is one. Runs until Raft stops.
 pub(super) async fn run(changes: Weak<Changes>, id: NodeId, mut raft_status: watch::Receiver<RaftStatus>) {
-    let has_work = |status: &RaftStatus| {
-        status
-            .membership
-            .membership()
-            .non_write_voter_ids()
-            .any(|it| it == id || status.state == ServerState::Leader)
-    };
-    // The wait is counted in checks, so a pause of the process does not count.
-    let (mut waited, mut logged) = (Duration::ZERO, None);
-    while raft_status.wait_for(|status| has_work(status) || !waited.is_zero()).await.is_ok() {
-        sleep(CHECK_INTERVAL + if logged.is_some() { RETRY_BACKOFF } else { Duration::ZERO }).await;
+    let mut own_wait = OwnWait::default();
+    let mut promoter = Promoter::default();
+    loop {
+        // A wait that has begun needs another check to end it, even if no learner is left.
+        let is_waiting = own_wait.has_begun();
+        if raft_status.wait_for(|status| is_waiting || has_work(status, id)).await.is_err() {
+            return;
+        }
+        sleep(CHECK_INTERVAL + promoter.backoff).await;
+
         let Some(changes) = changes.upgrade() else { return };
+        own_wait.count_check(&changes);
+        promoter.promote_next(&changes).await;
+    }
+}
+
+/// Returns whether node `id` is a learner, or leads a cluster that has one.
+fn has_work(status: &RaftStatus, id: NodeId) -> bool {
+    let is_leader = status.state == ServerState::Leader;
+    let mut learners = status.membership.membership().non_write_voter_ids();
+    learners.any(|learner| is_leader || learner == id)
+}
+
+/// The learner's side: how long this node has waited for a promotion that only another voter can be delaying.
+#[derive(Default)]
+struct OwnWait {
+    /// Counted in checks, so that a pause of the process does not count.
+    waited: Duration,
+}
+
+impl OwnWait {
+    fn has_begun(&self) -> bool {
+        !self.waited.is_zero()
+    }
+
+    /// Counts one check, and defers the promotion once the wait has reached [`MAX_READINESS_DELAY`].
+    fn count_check(&mut self, changes: &Changes) {
         let voters = target_voters(&changes.consensus.raft_status().membership);
+        // A sole voter is the leader, which is not missing. See `check_promotion` for the other condition.
+        let needs_other_voters = voters.len() > 1 && raises_quorum(&voters);
         let has_caught_up = changes.consensus.probe_failure().is_none() && changes.node.is_healthy();
         if !changes.has_intent() {
-            waited = Duration::ZERO;
-        } else if voters.len() > 1 && raises_quorum(&voters) && has_caught_up {
-            waited += CHECK_INTERVAL;
+            self.waited = Duration::ZERO;
+        } else if needs_other_voters && has_caught_up {
+            self.waited += CHECK_INTERVAL;
         }
-        changes.is_promotion_deferred.store(waited >= MAX_READINESS_DELAY, Ordering::Relaxed);
-        let blocker = changes.promote_next().await.err().map(|error| error.to_string());
-        if let Some(reason) = blocker.as_ref().filter(|_| blocker != logged) {
+        changes.is_promotion_deferred.store(self.waited >= MAX_READINESS_DELAY, Ordering::Relaxed);
+    }
+}
+
+/// The leader's side: attempts promotions, and logs what blocks them.
+#[derive(Default)]
+struct Promoter {
+    /// Additional delay before the next attempt.
+    backoff: Duration,
+    /// Why the last attempt failed, so that a lasting blocker is logged once.
+    last_blocker: Option<String>,
+}
+
+impl Promoter {
+    async fn promote_next(&mut self, changes: &Changes) {
+        let Err(error) = changes.promote_next().await else {
+            *self = Self::default();
+            return;
+        };
+        let reason = error.to_string();
+        if self.last_blocker.as_ref() != Some(&reason) {
             tracing::info!(reason, "learner not promoted yet; retrying");
         }
-        logged = blocker;
+        self.last_blocker = Some(reason);
+        self.backoff = RETRY_BACKOFF;
     }
 }
 

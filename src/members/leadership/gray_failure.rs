@@ -37,52 +37,83 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(4);
 /// Minimum time between two transfers by this node.
 const COOLDOWN: Duration = Duration::from_secs(10);
 
+/// A fault of the leader.
+struct Fault {
+    reason: Reason,
+    /// For the log.
+    description: &'static str,
+    /// The voters that may take over.
+    candidates: BTreeSet<NodeId>,
+}
+
+/// Why the monitoring of a term has ended.
+enum TermEnd {
+    GaveWay,
+    /// The leader is being replaced without this task.
+    Replaced,
+    NodeDropped,
+}
+
 /// Monitors this node whenever it leads, until Raft stops.
 pub(super) async fn run(leadership: Weak<Leadership>, mut raft_status: watch::Receiver<RaftStatus>) {
     while raft_status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {
-        let (vote, started) = (raft_status.borrow().vote, Instant::now());
-        let (mut disk, mut retry_at) = (SlowDiskDetector::default(), started);
-        loop {
-            sleep(SAMPLE_INTERVAL).await;
-            let Some(leadership) = leadership.upgrade() else { return };
-            // A leader that has lost its quorum, or is transferring leadership, is replaced anyway.
-            if raft_status.borrow().vote != vote || !leadership.consensus.has_quorum() {
-                break;
-            }
-            let faster = leadership.sample_disk(&mut disk);
-            if Instant::now() < retry_at {
-                continue;
-            }
-            let (fault, reason) = if faster.is_some() {
-                (Reason::SlowDisk, "its Raft log fsyncs are much slower than those of a quorum")
-            } else if started.elapsed() > NEW_LEADER_GRACE && leadership.is_quorum_silent() {
-                (Reason::BlockedPort, "a quorum cannot connect to its peer address")
-            } else if leadership.is_short_of_space() {
-                (Reason::LowDisk, "its disk is nearly full")
-            } else {
-                continue;
-            };
-            if let Ok(to) =
-                leadership.choose(fault, faster.unwrap_or_else(|| leadership.other_voters())).await
-            {
-                tracing::warn!(
-                    code = "gray_failure",
-                    to,
-                    reason,
-                    "transferring leadership away from this node"
-                );
-                if leadership.give_way(to).await {
-                    drop(leadership);
-                    sleep(COOLDOWN).await;
-                    break;
-                }
-            }
-            retry_at = Instant::now() + RETRY_BACKOFF;
+        match monitor_term(&leadership, &raft_status).await {
+            TermEnd::GaveWay => sleep(COOLDOWN).await,
+            TermEnd::Replaced => {}
+            TermEnd::NodeDropped => return,
         }
     }
 }
 
+async fn monitor_term(leadership: &Weak<Leadership>, raft_status: &watch::Receiver<RaftStatus>) -> TermEnd {
+    let vote = raft_status.borrow().vote;
+    let elected_at = Instant::now();
+    let mut disk = SlowDiskDetector::default();
+    let mut retry_at = elected_at;
+    loop {
+        sleep(SAMPLE_INTERVAL).await;
+        let Some(leadership) = leadership.upgrade() else { return TermEnd::NodeDropped };
+        // A leader that has lost its quorum, or is transferring leadership, is replaced anyway.
+        if raft_status.borrow().vote != vote || !leadership.consensus.has_quorum() {
+            return TermEnd::Replaced;
+        }
+
+        // The detector counts samples, so it gets them during a backoff too.
+        let faster_voters = leadership.sample_disk(&mut disk);
+        if Instant::now() < retry_at {
+            continue;
+        }
+        let Some(fault) = leadership.diagnose(faster_voters, elected_at) else { continue };
+
+        if let Ok(to) = leadership.choose(fault.reason, fault.candidates).await {
+            let reason = fault.description;
+            tracing::warn!(code = "gray_failure", to, reason, "transferring leadership away from this node");
+            if leadership.give_way(to).await {
+                return TermEnd::GaveWay;
+            }
+        }
+        retry_at = Instant::now() + RETRY_BACKOFF;
+    }
+}
+
 impl Leadership {
+    /// Returns this leader's most urgent fault, if it has any. `faster_voters` is the result of [`Self::sample_disk`].
+    fn diagnose(&self, faster_voters: Option<BTreeSet<NodeId>>, elected_at: Instant) -> Option<Fault> {
+        if let Some(candidates) = faster_voters {
+            let description = "its Raft log fsyncs are much slower than those of a quorum";
+            return Some(Fault { reason: Reason::SlowDisk, description, candidates });
+        }
+        if elected_at.elapsed() > NEW_LEADER_GRACE && self.is_quorum_silent() {
+            let description = "a quorum cannot connect to its peer address";
+            return Some(Fault { reason: Reason::BlockedPort, description, candidates: self.other_voters() });
+        }
+        if self.is_short_of_space() {
+            let description = "its disk is nearly full";
+            return Some(Fault { reason: Reason::LowDisk, description, candidates: self.other_voters() });
+        }
+        None
+    }
+
     /// Takes a sample. Returns the voters with faster disks if this node's is too slow.
     fn sample_disk(&self, detector: &mut SlowDiskDetector) -> Option<BTreeSet<NodeId>> {
         let index = |log_id: Option<LogId>| log_id.map_or(0, |it| it.index);

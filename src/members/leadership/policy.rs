@@ -48,9 +48,28 @@ pub(crate) struct View {
     pub(super) matched: BTreeMap<NodeId, u64>,
 }
 
+/// How good a successor is. Earlier fields outrank later ones.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Without this or the next, a successor would soon have to give way in turn.
+    has_valid_certificate: bool,
+    has_disk_space: bool,
+    /// The match index, capped so that all that have caught up tie.
+    progress: Option<u64>,
+    /// Whether its data is intact, and its disk is not slow.
+    is_healthy: bool,
+    priority: u8,
+    /// Breaks the remaining ties.
+    match_index: Option<u64>,
+}
+
 /// Returns whether a certificate with `remaining` seconds of validity is valid for `seconds`. `None` never expires.
 pub(super) fn is_valid_for(remaining: Option<i64>, seconds: i64) -> bool {
     remaining.is_none_or(|remaining| remaining >= seconds)
+}
+
+fn require(condition: bool, otherwise: &str) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(otherwise.to_owned()) }
 }
 
 impl View {
@@ -60,20 +79,26 @@ impl View {
     /// # Errors
     /// Why none may.
     pub(super) fn choose(&self, reason: Reason, index: Option<u64>) -> Result<NodeId, String> {
-        let fit = self.peers.iter().filter(|(id, _)| self.check(**id, reason).is_ok());
-        let best = fit.max_by_key(|(id, it)| {
-            let matched = self.matched.get(id).copied();
-            let lasts = (is_valid_for(it.cert_expires_in_seconds, 0), !it.low_on_disk);
-            let is_healthy = it.log_progress.is_some() && !self.has_slower_disk(it);
-            (lasts, matched.min(index), is_healthy, it.leader_priority, matched)
-        });
-        best.map(|(id, _)| *id).ok_or_else(|| {
-            let unfit = self
-                .peers
-                .keys()
-                .find_map(|id| Some(format!("node {id} {}", self.check(*id, reason).err()?)));
-            unfit.unwrap_or_else(|| "no other voter is reachable and able to vote".to_owned())
-        })
+        let eligible = self.peers.iter().filter(|(id, _)| self.check(**id, reason).is_ok());
+        if let Some((best, _)) = eligible.max_by_key(|(id, node)| self.rank(**id, node, index)) {
+            return Ok(*best);
+        }
+        for &id in self.peers.keys() {
+            self.check(id, reason).map_err(|blocker| format!("node {id} {blocker}"))?;
+        }
+        Err("no other voter is reachable and able to vote".to_owned())
+    }
+
+    fn rank(&self, id: NodeId, node: &HandshakeResponse, caught_up_index: Option<u64>) -> Rank {
+        let match_index = self.matched.get(&id).copied();
+        Rank {
+            has_valid_certificate: is_valid_for(node.cert_expires_in_seconds, 0),
+            has_disk_space: !node.low_on_disk,
+            progress: match_index.min(caught_up_index),
+            is_healthy: node.log_progress.is_some() && !self.has_slower_disk(node),
+            priority: node.leader_priority,
+            match_index,
+        }
     }
 
     /// Checks that node `id` may take over for `reason`, and returns its handshake response.
@@ -81,19 +106,10 @@ impl View {
     /// # Errors
     /// Why it may not, as a predicate whose subject is the node.
     pub(crate) fn check(&self, id: NodeId, reason: Reason) -> Result<&HandshakeResponse, String> {
-        let require = |holds: bool, otherwise: &str| if holds { Ok(()) } else { Err(otherwise.to_owned()) };
         let node = self.peers.get(&id).ok_or("is unreachable, cannot vote yet, or has a stalled disk")?;
         require(!self.quarantined.contains(&id), "is quarantined")?;
-        let is_optional = matches!(reason, Reason::Switchover(_) | Reason::Priority(_));
-        let is_no_worse = !is_optional && !is_valid_for(self.cert_expires_in_seconds, 0);
-        require(is_valid_for(node.cert_expires_in_seconds, 0) || is_no_worse, "has an expired certificate")?;
-        require(node.log_progress.is_some() || reason == Reason::Resignation, "may have corrupt data")?;
-        let needs_room = is_optional || reason == Reason::LowDisk;
-        require(!(needs_room && node.low_on_disk), "is low on disk space, or over its quota")?;
-        let connected = self.select(|peer| {
-            let is_cut_off = node.unreachable.contains(&peer.node_id) || peer.unreachable.contains(&id);
-            !(is_cut_off || (peer.low_on_disk && reason == Reason::LowDisk))
-        });
+        self.check_health(node, reason)?;
+
         match reason {
             Reason::Resignation => {}
             Reason::ExpiredCertificate => {
@@ -101,25 +117,65 @@ impl View {
                 require(is_valid, "has a certificate that is about to expire")?;
             }
             Reason::BlockedPort if self.is_reachable() => return Err("is not needed".to_owned()),
-            // The leader does not count, because it may be unable to vote.
             Reason::SlowDisk | Reason::LowDisk | Reason::BlockedPort => {
-                require(is_quorum(&self.membership, &connected), "is not connected to a quorum")?;
+                // The leader does not count, because it may be unable to vote.
+                let supporters = self.supporters(id, node, reason);
+                require(is_quorum(&self.membership, &supporters), "is not connected to a quorum")?;
             }
             Reason::Switchover(index) | Reason::Priority(index) => {
-                if let Some(peer) = self.peers.keys().find(|peer| !connected.contains(peer)) {
-                    return Err(format!("is not connected to node {peer} in both directions"));
-                }
-                let applied = node.log_progress.map_or(0, |it| it.applied);
-                require(
-                    applied >= index,
-                    &format!("has not caught up (it has applied entry {applied} of {index})"),
-                )?;
-                let is_slow = reason == Reason::Priority(index) && self.has_slower_disk(node);
-                require(!is_slow, &format!("has a slow disk: its last fsync took {} ms", node.fsync_ms))?;
-                require(!node.unreachable.contains(&self.id), "cannot connect to the leader")?;
+                self.check_planned_transfer(id, node, reason, index)?;
             }
         }
         Ok(node)
+    }
+
+    /// Checks the certificate, the data and the disk space of `node`.
+    fn check_health(&self, node: &HandshakeResponse, reason: Reason) -> Result<(), String> {
+        let is_planned = matches!(reason, Reason::Switchover(_) | Reason::Priority(_));
+
+        // A leader that must go may exchange an expired certificate for another, but never a valid one.
+        let has_valid_certificate = is_valid_for(node.cert_expires_in_seconds, 0);
+        let is_own_expired = !is_valid_for(self.cert_expires_in_seconds, 0);
+        require(has_valid_certificate || (is_own_expired && !is_planned), "has an expired certificate")?;
+
+        // For a stop or an operator's request, a doubtful successor is better than none.
+        let is_intact = node.log_progress.is_some();
+        require(is_intact || reason == Reason::Resignation, "may have corrupt data")?;
+
+        let needs_disk_space = is_planned || reason == Reason::LowDisk;
+        require(!(needs_disk_space && node.low_on_disk), "is low on disk space, or over its quota")
+    }
+
+    /// Checks the conditions of a transfer that can wait, and therefore must not make anything worse.
+    fn check_planned_transfer(
+        &self,
+        id: NodeId,
+        node: &HandshakeResponse,
+        reason: Reason,
+        index: u64,
+    ) -> Result<(), String> {
+        let supporters = self.supporters(id, node, reason);
+        if let Some(peer) = self.peers.keys().find(|peer| !supporters.contains(peer)) {
+            return Err(format!("is not connected to node {peer} in both directions"));
+        }
+        let applied = node.log_progress.map_or(0, |progress| progress.applied);
+        if applied < index {
+            return Err(format!("has not caught up (it has applied entry {applied} of {index})"));
+        }
+        // Its slow disk would make it give way again. A switchover names its voters, whatever their disks.
+        if matches!(reason, Reason::Priority(_)) && self.has_slower_disk(node) {
+            return Err(format!("has a slow disk: its last fsync took {} ms", node.fsync_ms));
+        }
+        require(!node.unreachable.contains(&self.id), "cannot connect to the leader")
+    }
+
+    /// Returns the candidates on which node `id` could count as a leader.
+    fn supporters(&self, id: NodeId, node: &HandshakeResponse, reason: Reason) -> BTreeSet<NodeId> {
+        self.select(|peer| {
+            let is_cut_off = node.unreachable.contains(&peer.node_id) || peer.unreachable.contains(&id);
+            let shares_fault = reason == Reason::LowDisk && peer.low_on_disk;
+            !is_cut_off && !shares_fault
+        })
     }
 
     /// Returns whether the last fsync of `node` was slow, also compared with the leader's.
