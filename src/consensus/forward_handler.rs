@@ -6,12 +6,13 @@ use openraft::ServerState;
 use tokio::time::Instant;
 
 use super::{Consensus, timeout_error};
-use crate::LogId;
 use crate::admission::stages::CommitTimes;
 use crate::command::{OpOutcome, Outcome, OutcomeResult, Proposal, Rejection, TxnOutcome, Write};
 use crate::memory_budget::FlowKey;
 use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse, LeaderCommit};
 use crate::openraft_network::inbound::Sender;
+use crate::store::SpaceReport;
+use crate::{LogId, NodeId};
 
 /// Maximum bytes of transaction responses in one reply to a forwarding node. The rest of the message limit is
 /// left for all other outcomes.
@@ -21,53 +22,70 @@ impl Consensus {
     /// Executes a request forwarded by a peer. Never forwards it again.
     pub async fn handle_forwarded(&self, sender: Sender, request: ForwardRequest) -> ForwardResponse {
         match request {
-            ForwardRequest::Write(proposals) => {
-                let mut times = CommitTimes::default();
-                let results = if let Some(reason) = self.node.health.quarantine_reason() {
-                    // The outcomes would be computed from this node's untrusted data.
-                    vec![Err(ForwardError::Unavailable(reason)); proposals.len()]
-                } else if self.is_non_member(sender) {
-                    vec![Err(ForwardError::NotMember); proposals.len()]
-                } else {
-                    self.propose_forwarded(sender, proposals, &mut times).await
-                };
-                // Read it after all outcomes are in, so that it covers all of these writes.
-                let applied = self.node.state_machine.applied_log_id();
-                let commit = applied.and_then(|committed| {
-                    let vote = self.node.log.vote().filter(|vote| vote.leader_id == committed.leader_id)?;
-                    (vote.leader_id.node_id == self.node.id()).then_some(LeaderCommit { vote, committed })
-                });
-                ForwardResponse::Write {
-                    results,
-                    applied_index: applied.map_or(0, |it| it.index),
-                    times,
-                    commit,
-                }
-            }
+            ForwardRequest::Write(proposals) => self.write_for(sender, proposals).await,
             ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.read_index_for(sender).await),
             ForwardRequest::Committed(space) => {
-                let committed = self.read_index.unconfirmed_commit_index();
-                let is_non_member = committed.is_ok() && self.is_non_member(sender);
-                let is_voter =
-                    |node: &_| self.raft_status.borrow().membership.voter_ids().any(|id| id == *node);
-                if let Some(node) = sender.node.filter(is_voter) {
-                    let metrics = self.node.metrics();
-                    let matched =
-                        metrics.replication.and_then(|all| *all.get(&node)?).map_or(0, |it| it.index);
-                    let needs_snapshot =
-                        metrics.purged.is_some_and(|it| it.index > matched.max(space.applied));
-                    self.space_limits.record(node, space, needs_snapshot);
-                }
-                if let Some(node) = sender.node.filter(|_| committed.is_ok() && !is_non_member) {
-                    self.probed_at.lock().insert(node, Instant::now());
-                }
-                ForwardResponse::Committed(if is_non_member {
-                    Err(ForwardError::NotMember)
-                } else {
-                    committed
-                })
+                ForwardResponse::Committed(self.commit_index_for(sender, space))
             }
         }
+    }
+
+    /// Executes a peer's writes.
+    async fn write_for(&self, sender: Sender, proposals: Vec<Proposal>) -> ForwardResponse {
+        let mut times = CommitTimes::default();
+        let results = if let Some(reason) = self.node.health.quarantine_reason() {
+            // The outcomes would be computed from this node's untrusted data.
+            vec![Err(ForwardError::Unavailable(reason)); proposals.len()]
+        } else if self.is_non_member(sender) {
+            vec![Err(ForwardError::NotMember); proposals.len()]
+        } else {
+            self.propose_forwarded(sender, proposals, &mut times).await
+        };
+
+        // Read it after all outcomes are in, so that it covers all of these writes.
+        let applied = self.node.state_machine.applied_log_id();
+        let applied_index = applied.map_or(0, |log_id| log_id.index);
+        let commit = applied.and_then(|committed| self.leader_commit(committed));
+        ForwardResponse::Write { results, applied_index, times, commit }
+    }
+
+    /// Returns this leader's statement that `committed` is committed, unless that entry is of another term or leader.
+    /// The sender treats the statement like an append, which only the holder of the vote may send.
+    fn leader_commit(&self, committed: LogId) -> Option<LeaderCommit> {
+        let vote = self.node.log.vote()?;
+        let is_own_vote = vote.leader_id.node_id == self.node.id();
+        let is_own_entry = vote.leader_id == committed.leader_id;
+        (is_own_vote && is_own_entry).then_some(LeaderCommit { vote, committed })
+    }
+
+    /// Serves a peer's readiness probe, which also reports its free disk `space`.
+    fn commit_index_for(&self, sender: Sender, space: SpaceReport) -> Result<u64, ForwardError> {
+        let mut committed = self.read_index.unconfirmed_commit_index();
+        // A leader without a quorum may have an outdated membership, and must not tell a node that it was removed.
+        if committed.is_ok() && self.is_non_member(sender) {
+            committed = Err(ForwardError::NotMember);
+        }
+        let Some(node) = sender.node else { return committed };
+
+        self.record_space(node, space);
+        if committed.is_ok() {
+            self.probed_at.lock().insert(node, Instant::now());
+        }
+        committed
+    }
+
+    /// Records the free disk `space` of `node` if it is a voter. A learner's disk does not limit writes.
+    fn record_space(&self, node: NodeId, space: SpaceReport) {
+        let is_voter = self.raft_status.borrow().membership.voter_ids().any(|voter| voter == node);
+        if !is_voter {
+            return;
+        }
+        let metrics = self.node.metrics();
+        let matched = metrics.replication.and_then(|followers| *followers.get(&node)?);
+        // A new leader has no match index yet, but the node's log reaches at least what it has applied.
+        let log_end = matched.map_or(0, |log_id| log_id.index).max(space.applied);
+        let needs_snapshot = metrics.purged.is_some_and(|purged| purged.index > log_end);
+        self.space_limits.record(node, space, needs_snapshot);
     }
 
     /// Serves a peer's read index request.

@@ -50,29 +50,41 @@ fn set_heartbeats(raft: &Raft, transport: &Transport, enabled: bool) {
     transport.peer_status().is_suppressed.send_replace(!enabled);
 }
 
+/// Alternates between heartbeats and silence while no quorum responds to the leader with `vote`. Never returns.
 async fn monitor_quorum(raft: &Raft, transport: &Transport, vote: Vote) {
-    let (config, peers) = (raft.config(), transport.peer_status());
-    let lease = Duration::from_millis(config.election_timeout_max);
+    let peers = transport.peer_status();
+    let check_interval = Duration::from_millis(raft.config().heartbeat_interval);
+    let lease = Duration::from_millis(raft.config().election_timeout_max);
+    let heartbeat_period = lease + STALL_TOLERANCE;
     // A follower campaigns after the lease and an election timeout, and a heartbeat would cancel its pre-vote.
-    let period = 2 * lease + MAX_ROUND_TRIP;
+    let silent_period = 2 * lease + MAX_ROUND_TRIP;
+
+    let mut sends_heartbeats = true;
+    let mut period_start = Instant::now();
     // The first acknowledgement takes as long as a vote: a new connection, and an fsync.
-    let mut timeout = (lease + STALL_TOLERANCE).max(ELECTION_RPC_TIMEOUT);
-    let (mut since, mut sends_heartbeats) = (Instant::now(), true);
+    let mut period = heartbeat_period.max(ELECTION_RPC_TIMEOUT);
     loop {
-        sleep(Duration::from_millis(config.heartbeat_interval)).await;
-        let mut responders = peers.followers.responders(vote, since);
+        sleep(check_interval).await;
+        let mut responders = peers.followers.responders(vote, period_start);
         responders.insert(transport.node_id());
         let has_quorum =
             is_quorum(raft.metrics().borrow_watched().membership_config.membership(), &responders);
-        if has_quorum {
+
+        let should_send = if has_quorum {
             peers.record_leader_contact(vote.leader_id.term, lease);
-        } else if peers.pauses.running_time(since) < timeout {
+            true
+        } else if peers.pauses.running_time(period_start) >= period {
+            !sends_heartbeats
+        } else {
             continue;
-        }
-        if !has_quorum || !sends_heartbeats {
-            sends_heartbeats = !sends_heartbeats;
+        };
+        if should_send != sends_heartbeats {
+            sends_heartbeats = should_send;
             set_heartbeats(raft, transport, sends_heartbeats);
         }
-        (since, timeout) = (Instant::now(), if sends_heartbeats { lease + STALL_TOLERANCE } else { period });
+
+        // Earlier responses do not count for the next period, or one quorum would be enough for ever.
+        period_start = Instant::now();
+        period = if sends_heartbeats { heartbeat_period } else { silent_period };
     }
 }

@@ -314,11 +314,14 @@ impl Consensus {
         F: Future<Output = Result<T, ForwardError>>,
     {
         let mut status = self.raft_status.clone();
-        let (mut failure, mut backoff) = (None, MIN_RETRY_BACKOFF);
+        let mut last_failure: Option<String> = None;
+        let mut backoff = MIN_RETRY_BACKOFF;
         loop {
             // Fail fast, so that the client can try another node.
             self.node.ensure_not_diverged()?;
             self.readiness.ensure_not_isolated()?;
+
+            // Marked before the leader is read, so that any later change ends the backoff below.
             status.borrow_and_update();
             // Until a takeover is complete, an operator may still return to etcd's data.
             let is_taking_over = self.node.data.etcd_files().is_taking_over();
@@ -326,33 +329,48 @@ impl Consensus {
             if !has_leader && let Some(reason) = self.bootstrap_blocker() {
                 return Err(Error::unavailable(reason).without_cluster(true));
             }
+
             // An attempt that starts too late to get a response could only turn "not executed" into
             // "unknown".
             if deadline.has_passed() {
-                let reason = failure.or_else(|| (!has_leader).then(|| self.describe_missing_leader()));
-                return Err(Error::unavailable(
-                    reason.as_deref().unwrap_or("the deadline passed before the first attempt"),
-                ));
+                let reason = match last_failure {
+                    Some(failure) => failure,
+                    None if has_leader => "the deadline passed before the first attempt".to_owned(),
+                    None => self.describe_missing_leader(),
+                };
+                return Err(Error::unavailable(reason));
             }
-            failure = Some(if has_leader {
+
+            let failure = if has_leader {
                 match attempt().await {
                     Ok(value) => return Ok(value),
-                    Err(ForwardError::Unknown(reason)) => return Err(Error::Unknown { reason }),
-                    Err(ForwardError::NotLeader { .. }) if self.is_leader() => format!(
-                        "node {} is the leader but has lost its quorum; a majority of the voters must be running and reachable",
-                        self.node.id()
-                    ),
-                    Err(ForwardError::NotLeader { .. }) => "the leader is changing".to_owned(),
-                    Err(error @ ForwardError::NotMember) => error.to_string(),
-                    Err(ForwardError::Unavailable(reason)) => reason,
+                    Err(error) => self.retryable_failure(error)?,
                 }
             } else {
                 self.describe_missing_leader()
-            });
-            backoff = wait_to_retry(&mut status, backoff, deadline.at).await.ok_or_else(|| {
-                let reason = "the node is stopping".to_owned();
-                Error::unavailable(reason)
-            })?;
+            };
+            last_failure = Some(failure);
+            let Some(next_backoff) = wait_to_retry(&mut status, backoff, deadline.at).await else {
+                return Err(Error::unavailable("the node is stopping"));
+            };
+            backoff = next_backoff;
+        }
+    }
+
+    /// Describes why an attempt was not executed.
+    ///
+    /// # Errors
+    /// [`Error::Unknown`] if it may have been, in which case a retry could apply a write twice (I8).
+    fn retryable_failure(&self, error: ForwardError) -> Result<String, Error> {
+        match error {
+            ForwardError::Unknown(reason) => Err(Error::Unknown { reason }),
+            ForwardError::NotLeader { .. } if self.is_leader() => Ok(format!(
+                "node {} is the leader but has lost its quorum; a majority of the voters must be running and reachable",
+                self.node.id()
+            )),
+            ForwardError::NotLeader { .. } => Ok("the leader is changing".to_owned()),
+            ForwardError::NotMember => Ok(error.to_string()),
+            ForwardError::Unavailable(reason) => Ok(reason),
         }
     }
 

@@ -17,6 +17,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use openraft::raft::AppendEntriesRequest;
@@ -27,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::openraft_network::Transport;
 use crate::openraft_network::log_loss_detector::is_own_later_term;
-use crate::openraft_network::transport::{PeerError, Purpose};
+use crate::openraft_network::transport::Purpose;
 use crate::openraft_network::wire::AppendRejection::{Conflict, HigherVote};
 use crate::openraft_network::wire::AppendResponse::{self, Rejected, Success};
 use crate::openraft_network::wire::Message;
@@ -59,6 +60,28 @@ pub(super) enum QuorumCheckError {
         /// The voters that confirmed, including this node.
         confirmed: BTreeSet<NodeId>,
     },
+}
+
+/// One attempt to confirm leadership.
+struct Round<'a> {
+    vote: Vote,
+    membership: &'a Membership,
+    /// The encoded heartbeat.
+    body: Bytes,
+    timeout: Duration,
+    /// Cancelled once the round needs no more replies.
+    decided: CancellationToken,
+}
+
+/// What a voter's response to a heartbeat proves.
+enum Reply {
+    /// This voter has not voted for a newer leader.
+    Confirmed(NodeId),
+    /// The voter has seen a newer leader or candidate.
+    Deposed,
+    /// Nothing: the request failed, the response is malformed, or it has a term that this node has forgotten in a
+    /// rollback.
+    Inconclusive,
 }
 
 /// Confirms this node's leadership with the other voters.
@@ -93,76 +116,86 @@ impl QuorumCheck {
         membership: &Membership,
         timeout: Duration,
     ) -> Result<(), QuorumCheckError> {
-        let transport = &self.transport;
-        let me = transport.node_id();
-        let request = AppendEntriesRequest::<TypeConfig> {
+        let me = self.transport.node_id();
+        let heartbeat = AppendEntriesRequest::<TypeConfig> {
             vote,
             prev_log_id: None,
             entries: Vec::new(),
             leader_commit: None,
         };
-        let body = request.encode(transport.encoding());
-        let mut confirmed = BTreeSet::from([me]);
-        let decided = CancellationToken::new();
-        let _decided_on_return = decided.drop_guard_ref();
-        let send_heartbeat = |voter: NodeId| {
-            let addr = membership.get_node(&voter).map(|node| node.addr.clone()).unwrap_or_default();
-            let (transport, body, latencies) = (transport.clone(), body.clone(), Arc::clone(&self.latencies));
-            let turn = self.wait_for_turn(voter, &decided);
-            async move {
-                let Some(_unanswered) = turn.await else {
-                    return (voter, Err(PeerError::Timeout { target: voter, addr, after: Duration::ZERO }));
-                };
-                let started = Instant::now();
-                let response =
-                    transport.call(Purpose::Confirmation, voter, &addr, "/append", body, timeout).await;
-                let response =
-                    response.map(|response| AppendResponse::decode(transport.encoding(), response));
-                latencies.lock().record(voter, matches!(response, Ok(Ok(_))).then(|| started.elapsed()));
-                (voter, response)
-            }
-        };
-        let (first, mut others) = self.latencies.lock().partition(membership, me);
-        let mut responses: FuturesUnordered<_> = first.iter().copied().map(send_heartbeat).collect();
+        let body = heartbeat.encode(self.transport.encoding());
+        let round = Round { vote, membership, body, timeout, decided: CancellationToken::new() };
+        let _decided_on_return = round.decided.drop_guard_ref();
+        let send = |voter| self.send_heartbeat(voter, &round);
+
+        let (fastest, mut uncontacted) = self.latencies.lock().partition(membership, me);
+        let mut replies: FuturesUnordered<_> = fastest.iter().copied().map(send).collect();
         let mut hedge_timer = pin!(tokio::time::sleep(HEDGE_DELAY));
+        let mut confirmed = BTreeSet::from([me]);
         while !is_quorum(membership, &confirmed) {
             // `None` if the contacted voters have all responded, or the hedge delay has passed.
-            let next = tokio::select! {
+            let reply = tokio::select! {
                 biased;
-                next = responses.next() => next,
-                () = &mut hedge_timer, if !others.is_empty() => {
+                reply = replies.next() => reply,
+                () = &mut hedge_timer, if !uncontacted.is_empty() => {
                     // Deprioritize them for the next round; their latency is recorded if they respond.
-                    let silent = first.iter().filter(|voter| !confirmed.contains(voter));
+                    let silent = fastest.iter().filter(|voter| !confirmed.contains(voter));
                     silent.for_each(|voter| self.latencies.lock().record(*voter, None));
                     None
                 }
             };
-            match next {
-                Some((_, Ok(Ok(Rejected(HigherVote(theirs)))))) if !is_own_later_term(&vote, &theirs) => {
-                    return Err(QuorumCheckError::Deposed);
-                }
-                Some((voter, Ok(Ok(Success | Rejected(Conflict { .. }))))) => {
+            match reply {
+                Some(Reply::Confirmed(voter)) => {
                     confirmed.insert(voter);
                 }
-                None if others.is_empty() => return Err(QuorumCheckError::NoQuorum { confirmed }),
-                // A failed or malformed response confirms nothing, and neither does a term that this node has
-                // forgotten in a rollback. Contact the remaining voters.
-                Some((_, Ok(Ok(Rejected(HigherVote(_))) | Err(_)) | Err(_))) | None => {
-                    responses.extend(others.drain(..).map(send_heartbeat));
-                }
+                Some(Reply::Deposed) => return Err(QuorumCheckError::Deposed),
+                None if uncontacted.is_empty() => return Err(QuorumCheckError::NoQuorum { confirmed }),
+                Some(Reply::Inconclusive) | None => replies.extend(uncontacted.drain(..).map(send)),
             }
         }
-        // Dropping a request closes its connection, which the next round would have to reopen. So let
-        // stragglers finish, but only a limited number, in case a voter never responds.
-        if !responses.is_empty()
-            && let Ok(permit) = Arc::clone(&self.stragglers).try_acquire_owned()
-        {
-            self.runtime.spawn(async move {
-                while responses.next().await.is_some() {}
-                drop(permit);
-            });
-        }
+        self.finish_in_background(replies);
         Ok(())
+    }
+
+    /// Sends the heartbeat of `round` to `voter`, and records its latency. The future may outlive the round.
+    fn send_heartbeat(&self, voter: NodeId, round: &Round<'_>) -> impl Future<Output = Reply> + use<> {
+        let Round { vote, timeout, .. } = *round;
+        let addr = round.membership.get_node(&voter).map(|node| node.addr.clone()).unwrap_or_default();
+        let body = round.body.clone();
+        let transport = self.transport.clone();
+        let latencies = Arc::clone(&self.latencies);
+        let turn = self.wait_for_turn(voter, &round.decided);
+        async move {
+            let Some(_unanswered) = turn.await else { return Reply::Inconclusive };
+            let started = Instant::now();
+            let received =
+                transport.call(Purpose::Confirmation, voter, &addr, "/append", body, timeout).await;
+            let response =
+                received.ok().and_then(|bytes| AppendResponse::decode(transport.encoding(), bytes).ok());
+            latencies.lock().record(voter, response.is_some().then(|| started.elapsed()));
+            match response {
+                // A conflict is about the log. The voter has accepted the vote before it got that far.
+                Some(Success | Rejected(Conflict { .. })) => Reply::Confirmed(voter),
+                Some(Rejected(HigherVote(theirs))) if !is_own_later_term(&vote, &theirs) => Reply::Deposed,
+                Some(Rejected(HigherVote(_))) | None => Reply::Inconclusive,
+            }
+        }
+    }
+
+    /// Lets the outstanding requests of a decided round finish. Dropping one closes its connection, which the next
+    /// round would have to reopen. Their number is limited, in case a voter never responds.
+    fn finish_in_background(
+        &self,
+        mut replies: FuturesUnordered<impl Future<Output = Reply> + Send + 'static>,
+    ) {
+        if replies.is_empty() {
+            return;
+        }
+        let Ok(permit) = Arc::clone(&self.stragglers).try_acquire_owned() else { return };
+        self.runtime.spawn(async move {
+            while replies.next().await.is_some() {}
+            drop(permit);
+        });
     }
 
     /// Returns the guard of a request to `voter` once that may be sent, or `None` if its round is `decided` first.

@@ -202,37 +202,55 @@ impl ReadinessProbe {
                 },
                 state = self.probe(&latest, was_removed, &mut lag) => state,
             };
+
             // The streams that open right after a takeover must not be closed for the time that it took.
             if state.has_leader() || self.transport.is_taking_over() {
                 last_had_leader = Instant::now();
             }
             let leaderless_for = self.pauses().running_time(last_had_leader);
-            // Its request may have timed out during a pause.
-            let was_paused = started_at.elapsed() > self.pauses().running_time(started_at) + PROBE_TIMEOUT;
-            if was_paused && !state.has_leader() && leaderless_for < self.leader_loss_timeout() {
+            // A request that has timed out during a pause says nothing about the leader, so it is repeated at once. A
+            // process that is paused all the time still reports the loss of its leader in the end.
+            let is_inconclusive = !state.has_leader() && self.was_paused_since(started_at);
+            if is_inconclusive && leaderless_for < self.leader_loss_timeout() {
                 continue;
             }
+
             logger.log_readiness(&state, &latest, leaderless_for);
-            let current = match state {
-                // Its watchers would receive no more events, stuck at revisions that diverge from the
-                // cluster's.
-                _ if self.vote_guard.ensure_not_diverged().is_err() => Connectivity::Isolated,
-                _ if leaderless_for < self.leader_loss_timeout() => Connectivity::Connected,
-                ReadinessState::Isolated(_) | ReadinessState::Removed => Connectivity::Isolated,
-                ReadinessState::Ready | ReadinessState::Behind { .. } | ReadinessState::NoLeader(_) => {
-                    Connectivity::Leaderless
-                }
-            };
+            let current = self.connectivity(&state, leaderless_for);
             connectivity.send_if_modified(|connectivity| std::mem::replace(connectivity, current) != current);
             let interval =
                 if state == ReadinessState::Ready { PROBE_INTERVAL } else { NOT_READY_PROBE_INTERVAL };
             let current_at = lag.current_at(*self.applied.borrow());
             reports.send_replace(ProbeReport { state, vote: latest.vote, started_at, current_at });
+
             tokio::select! {
                 biased;
                 changed = status.changed() => if changed.is_err() { return },
                 () = probe_requested.notified() => {}
                 () = tokio::time::sleep(interval) => {}
+            }
+        }
+    }
+
+    /// Returns whether this process has been paused for longer than a probe may take since `start`.
+    fn was_paused_since(&self, start: Instant) -> bool {
+        start.elapsed() > self.pauses().running_time(start) + PROBE_TIMEOUT
+    }
+
+    /// Derives the connectivity from the latest `state`, and from how long the node has had no leader.
+    fn connectivity(&self, state: &ReadinessState, leaderless_for: Duration) -> Connectivity {
+        // Its watchers would receive no more events, stuck at revisions that diverge from the cluster's.
+        if self.vote_guard.ensure_not_diverged().is_err() {
+            return Connectivity::Isolated;
+        }
+        // An ordinary election must not close any stream.
+        if leaderless_for < self.leader_loss_timeout() {
+            return Connectivity::Connected;
+        }
+        match state {
+            ReadinessState::Isolated(_) | ReadinessState::Removed => Connectivity::Isolated,
+            ReadinessState::Ready | ReadinessState::Behind { .. } | ReadinessState::NoLeader(_) => {
+                Connectivity::Leaderless
             }
         }
     }
