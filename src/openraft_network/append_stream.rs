@@ -117,38 +117,81 @@ pub(super) async fn send_responses(
     responses: &mpsc::Sender<Bytes>,
 ) {
     let mut results = pin!(results);
-    let (mut last_matched, mut pending, mut flush_at) = (None, Vec::new(), Instant::now());
-    let (mut has_ended, mut is_reported_watched) = (false, true);
-    let encode = |frame| encode_frame(&frame, encoding);
-    while !has_ended {
-        tokio::select! {
+    let mut outbox = Outbox::new(encoding);
+    loop {
+        let is_due = tokio::select! {
             biased;
-            true = watched.wait_for(|it| *it).map(|it| it.is_ok()), if !is_reported_watched => {
-                is_reported_watched = true;
-                pending.extend_from_slice(&encode(FollowerFrame::Watched(true)));
+            // Urgent, because the leader may be deferring a commit that the new watcher waits for.
+            true = watched.wait_for(|it| *it).map(|it| it.is_ok()), if !outbox.is_reported_watched => {
+                outbox.report_watched(true);
+                true
             }
-            next = results.next() => if let Some(result) = next {
-                if pending.is_empty() {
-                    flush_at = Instant::now() + COALESCE_DELAY;
-                }
-                let is_progress = !result.as_ref().is_ok_and(|it| last_matched.replace(*it) == Some(*it));
-                pending.extend_from_slice(&encode(FollowerFrame::Response(result)));
+            next = results.next() => {
+                let Some(result) = next else { break };
+                let is_progress = outbox.add_response(result);
                 // This is not urgent, so it gets no message of its own.
-                if is_reported_watched && !*watched.borrow() {
-                    is_reported_watched = false;
-                    pending.extend_from_slice(&encode(FollowerFrame::Watched(false)));
+                if outbox.is_reported_watched && !*watched.borrow() {
+                    outbox.report_watched(false);
                 }
-                if !is_progress && pending.len() < MAX_COALESCED_BYTES {
-                    continue;
-                }
-            } else {
-                has_ended = true;
-            },
-            () = sleep_until(flush_at), if !pending.is_empty() => {}
-        }
-        if !pending.is_empty() && responses.send(mem::take(&mut pending).into()).await.is_err() {
+                is_progress || outbox.frames.len() >= MAX_COALESCED_BYTES
+            }
+            () = sleep_until(outbox.flush_at), if !outbox.frames.is_empty() => true,
+        };
+        if is_due && !outbox.flush(responses).await {
             return;
         }
+    }
+    outbox.flush(responses).await;
+}
+
+/// The frames that a follower has not sent yet, and what it has told the leader.
+struct Outbox {
+    encoding: Encoding,
+    frames: Vec<u8>,
+    /// When the oldest of the frames must be sent.
+    flush_at: Instant,
+    last_success: Option<StreamResponse>,
+    /// A leader assumes watchers until it is told otherwise.
+    is_reported_watched: bool,
+}
+
+impl Outbox {
+    fn new(encoding: Encoding) -> Self {
+        Self {
+            encoding,
+            frames: Vec::new(),
+            flush_at: Instant::now(),
+            last_success: None,
+            is_reported_watched: true,
+        }
+    }
+
+    /// Adds the response to an append. Returns whether it is a rejection or a new match index, for which the leader
+    /// may be waiting.
+    fn add_response(&mut self, response: StreamResponse) -> bool {
+        if self.frames.is_empty() {
+            self.flush_at = Instant::now() + COALESCE_DELAY;
+        }
+        let is_repeated = self.last_success.as_ref() == Some(&response);
+        if let Ok(matched) = response {
+            self.last_success = Some(Ok(matched));
+        }
+        self.add(&FollowerFrame::Response(response));
+        !is_repeated
+    }
+
+    fn report_watched(&mut self, is_watched: bool) {
+        self.is_reported_watched = is_watched;
+        self.add(&FollowerFrame::Watched(is_watched));
+    }
+
+    fn add(&mut self, frame: &FollowerFrame) {
+        self.frames.extend_from_slice(&encode_frame(frame, self.encoding));
+    }
+
+    /// Sends the frames as one message. Returns `false` if the exchange has ended.
+    async fn flush(&mut self, responses: &mpsc::Sender<Bytes>) -> bool {
+        self.frames.is_empty() || responses.send(mem::take(&mut self.frames).into()).await.is_ok()
     }
 }
 

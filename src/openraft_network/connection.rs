@@ -78,6 +78,24 @@ impl HeartbeatWindow {
     }
 }
 
+/// Counts the failed transfers of the last snapshot that had any.
+#[derive(Debug, Clone, Default)]
+struct SnapshotFailures {
+    snapshot_id: String,
+    count: u32,
+}
+
+impl SnapshotFailures {
+    /// Records a failure, and returns how many that snapshot has had.
+    fn record(&mut self, snapshot_id: String) -> u32 {
+        if self.snapshot_id != snapshot_id {
+            *self = Self { snapshot_id, count: 0 };
+        }
+        self.count += 1;
+        self.count
+    }
+}
+
 /// One of Openraft's network clients for a peer.
 #[derive(Debug, Clone)]
 pub struct Peer {
@@ -87,8 +105,7 @@ pub struct Peer {
     addr: String,
     append_purpose: Purpose,
     rate: SnapshotRate,
-    /// ID of the last snapshot whose transfer failed, and its failure count.
-    failed_snapshot: (String, u32),
+    snapshot_failures: SnapshotFailures,
     /// The entry at which a heartbeat conflicted, until it is reported to Openraft.
     unreported_conflict: Arc<Mutex<Option<LogId>>>,
     /// The higher vote with which the peer has rejected a heartbeat.
@@ -114,7 +131,7 @@ impl Peer {
             addr,
             append_purpose,
             rate,
-            failed_snapshot: Default::default(),
+            snapshot_failures: SnapshotFailures::default(),
             unreported_conflict: Arc::default(),
             higher_vote: Arc::default(),
             unreported_ack: Arc::default(),
@@ -346,36 +363,38 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let (id, started) = (snapshot.snapshot.id(), Instant::now());
+        let snapshot_id = snapshot.snapshot.id();
+        let last_log_id = snapshot.meta.last_log_id;
+        let started = Instant::now();
         let mut cancel = pin!(cancel);
-        let (transport, target, addr, rate) = (&self.transport, self.target, self.addr(), self.rate);
-        let (mut tracker, last) =
-            (transport.peer_status().followers.track(target, vote), snapshot.meta.last_log_id);
-        tracker.record_sent(last);
-        let sending = snapshot_sender::send(transport, target, &addr, vote, snapshot, rate, cancel.as_mut());
-        let error = match sending.await {
-            Err(error)
-                if !matches!(error, StreamingError::Closed(_))
-                    && transport.peer_status().is_reachable(target) =>
-            {
-                error
-            }
+        let target = self.target;
+        let addr = self.addr();
+        let mut tracker = self.transport.peer_status().followers.track(target, vote);
+
+        tracker.record_sent(last_log_id);
+        let sent =
+            snapshot_sender::send(&self.transport, target, &addr, vote, snapshot, self.rate, cancel.as_mut())
+                .await;
+        let error = match sent {
             Ok(response) => {
-                check_term(&response.vote)
-                    .map_err(|invalid| StreamingError::Network(NetworkError::new(&invalid)))?;
-                tracker
-                    .check_vote(&response.vote)
-                    .map_err(|own| StreamingError::Network(NetworkError::new(&own)))?;
+                check_term(&response.vote).map_err(|invalid| NetworkError::new(&invalid))?;
+                tracker.check_vote(&response.vote).map_err(|own| NetworkError::new(&own))?;
+                // With any other vote, the follower has rejected the snapshot.
                 if response.vote == vote {
-                    tracker.record_acknowledged(last);
+                    tracker.record_acknowledged(last_log_id);
                 }
                 return Ok(response);
             }
-            // An unreachable peer is retried with Openraft's normal backoff.
-            Err(error) => return Err(error),
+            Err(error) => error,
         };
-        let failures = if self.failed_snapshot.0 == id { self.failed_snapshot.1 + 1 } else { 1 };
-        self.failed_snapshot = (id, failures);
+
+        // An unreachable peer is retried with Openraft's normal backoff. That is too short for a reachable one, to which
+        // each attempt may send the whole state again.
+        let is_cancelled = matches!(error, StreamingError::Closed(_));
+        if is_cancelled || !self.transport.peer_status().is_reachable(target) {
+            return Err(error);
+        }
+        let failures = self.snapshot_failures.record(snapshot_id);
         let backoff = snapshot_backoff(failures, started.elapsed());
         tracing::warn!(
             code = "snapshot_send_failed",

@@ -104,28 +104,22 @@ pub async fn receive(
     proceed: oneshot::Receiver<()>,
 ) -> Result<Received, ReceiveError> {
     let mut frames = Frames { chunks, decoder: FrameDecoder::new(encoding) };
-    let (resumed, begin) = match frames.next().await? {
-        SnapshotFrame::Resume(reused) => (Some(reused), frames.next().await?),
-        first @ (SnapshotFrame::Begin { .. } | SnapshotFrame::Chunk { .. } | SnapshotFrame::End { .. }) => {
-            (None, first)
-        }
-    };
-    let mut total = Checksum::new(&begin);
-    let SnapshotFrame::Begin { vote, meta, files } = begin else {
-        return Err(invalid("it does not start with the begin frame"));
-    };
+    let Preamble { resumed, vote, meta, files, mut stream_checksum } = frames.preamble().await?;
     if announced.send(vote).is_err() || proceed.await.is_err() {
         return Err(invalid("the snapshot is no longer needed"));
     }
-    let reused = resumed.as_ref().map_or(&[][..], |reused| &reused.files);
+
+    let reused = resumed.as_ref().map_or(&[][..], |resumed| &resumed.files);
     check_names(files.iter().map(|file| &file.name).chain(reused.iter().map(|file| &file.name)))?;
     let dir = SnapshotDir::incoming(snapshots, name)?;
     // This comes before the space check, because it deletes the files that are of no use.
     match &resumed {
-        Some(reused) => partial.reuse(reused, dir.path())?,
+        Some(resumed) => partial.reuse(resumed, dir.path())?,
         None => partial.discard(),
     }
     check_disk_space(&files, DiskUsage::query(snapshots)?.free).inspect_err(|_| partial.discard())?;
+
+    // The reused files were read when they were offered, and need not be read again.
     let mut verifier = StreamVerifier::default();
     for file in reused {
         verifier.add_verified(&file.name, file.checksum);
@@ -135,45 +129,57 @@ pub async fn receive(
         verifier.begin(&file.name);
         let mut target = TargetFile::create(dir.path(), file)?;
         while target.remaining > 0 {
-            let SnapshotFrame::Chunk { checksum, data } = frames.next().await? else {
-                return Err(invalid("a file is shorter than announced"));
-            };
-            if XxHash3_64::oneshot(&data) != checksum {
-                return Err(invalid("a chunk was corrupted in transit"));
-            }
-            total.add(checksum);
+            let data = frames.chunk(&mut stream_checksum).await?;
             verifier.add(&data);
             target.write(&data)?;
         }
         fsync_time += target.finish()?;
+        // The file is durable now, so the next transfer can reuse it if this one fails.
         if let Some(ReusableFiles { origin, .. }) = &resumed {
             let complete =
                 ReusableFile { name: file.name.clone(), size: file.size, checksum: verifier.checksum() };
             partial.keep(origin, &complete, dir.path());
         }
     }
-    let SnapshotFrame::End { checksum } = frames.next().await? else {
-        return Err(invalid("there is more data than announced"));
-    };
-    if checksum != u64::from(total) {
-        return Err(invalid(
-            "chunks are missing or out of order, or the begin frame was corrupted in transit",
-        ));
-    }
+    frames.end(stream_checksum).await?;
+
     // If the files are rejected below, the next transfer must not depend on any of them.
     partial.discard();
     sync_dir(dir.path())?;
+    verify_contents(&dir, verifier, &meta)?;
+    Ok(Received { vote, meta, dir, fsync_time })
+}
+
+/// Checks that the files in `dir` are those that their MANIFEST lists, and hold the `announced` state.
+fn verify_contents(
+    dir: &SnapshotDir,
+    mut verifier: StreamVerifier,
+    announced: &SnapshotMeta,
+) -> Result<(), ReceiveError> {
     if !Mutant::UnverifiedTransfer.is_active() {
         verifier.finish().map_err(|fault| match fault {
+            // The transport checksums have matched, so the files were already corrupt on the sender's disk.
             ManifestError::Corrupt { .. } => ReceiveError::Corrupt(fault.to_string()),
             ManifestError::Unknown { .. } => StorageError::from_manifest_error(dir.path(), &fault).into(),
         })?;
     }
     let found = dir.meta().map_err(|error| ReceiveError::Invalid(error.to_string()))?;
-    if found != meta {
-        return Err(ReceiveError::Invalid(format!("it was announced as {meta:?} but holds {found:?}")));
+    if found != *announced {
+        return Err(ReceiveError::Invalid(format!("it was announced as {announced:?} but holds {found:?}")));
     }
-    Ok(Received { vote, meta, dir, fsync_time })
+    Ok(())
+}
+
+/// What a sender announces before the first chunk.
+struct Preamble {
+    /// The files of an earlier transfer that are not sent again; `None` if this transfer is not resumable.
+    resumed: Option<ReusableFiles>,
+    vote: Vote,
+    meta: SnapshotMeta,
+    /// The files that follow, in order.
+    files: Vec<SnapshotFile>,
+    /// Covers the begin frame, and each chunk once that has been read.
+    stream_checksum: Checksum,
 }
 
 /// Decodes frames from a stream of chunks.
@@ -183,6 +189,46 @@ struct Frames {
 }
 
 impl Frames {
+    /// Reads the optional resume frame and the begin frame.
+    async fn preamble(&mut self) -> Result<Preamble, ReceiveError> {
+        let mut resumed = None;
+        let mut frame = self.next().await?;
+        if let SnapshotFrame::Resume(files) = frame {
+            resumed = Some(files);
+            frame = self.next().await?;
+        }
+        let stream_checksum = Checksum::new(&frame);
+        let SnapshotFrame::Begin { vote, meta, files } = frame else {
+            return Err(invalid("it does not start with the begin frame"));
+        };
+        Ok(Preamble { resumed, vote, meta, files, stream_checksum })
+    }
+
+    /// Reads and verifies a chunk, and adds it to `stream_checksum`.
+    async fn chunk(&mut self, stream_checksum: &mut Checksum) -> Result<Bytes, ReceiveError> {
+        let SnapshotFrame::Chunk { checksum, data } = self.next().await? else {
+            return Err(invalid("a file is shorter than announced"));
+        };
+        if XxHash3_64::oneshot(&data) != checksum {
+            return Err(invalid("a chunk was corrupted in transit"));
+        }
+        stream_checksum.add(checksum);
+        Ok(data)
+    }
+
+    /// Reads the end frame, and compares the sender's checksum with `stream_checksum`.
+    async fn end(&mut self, stream_checksum: Checksum) -> Result<(), ReceiveError> {
+        let SnapshotFrame::End { checksum } = self.next().await? else {
+            return Err(invalid("there is more data than announced"));
+        };
+        if checksum != u64::from(stream_checksum) {
+            return Err(invalid(
+                "chunks are missing or out of order, or the begin frame was corrupted in transit",
+            ));
+        }
+        Ok(())
+    }
+
     async fn next(&mut self) -> Result<SnapshotFrame, ReceiveError> {
         loop {
             if let Some(frame) = self.decoder.next_frame()? {

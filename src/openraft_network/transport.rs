@@ -14,6 +14,7 @@ use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -426,30 +427,52 @@ impl Transport {
         content_type: &'static str,
         body: PeerBody,
     ) -> Result<Response<PeerResponseBody>, PeerError> {
-        let inner = &self.inner;
-        let broken = |reason: String| PeerError::Broken { target, addr: addr.to_owned(), reason };
         let (url, attempt) = self.url(target, addr).await;
-        let mut request = Request::builder()
+        let request = Request::builder()
             .method(Method::POST)
             .uri(format!("{url}{path}"))
-            .header(CONTENT_TYPE, content_type)
-            .header(HEADER_FROM, self.node_id());
+            .header(CONTENT_TYPE, content_type);
+        let request = self.with_peer_headers(request, purpose, target, path).body(body).map_err(|error| {
+            PeerError::Broken { target, addr: addr.to_owned(), reason: error.to_string() }
+        })?;
+
+        let sent = self.inner.client.send(purpose, request).await;
+        let response = sent.map_err(|error| self.record_send_error(target, addr, error))?;
+        self.inner.peer_status.record_reachable(target, addr, Ok(()));
+        if response.status() != StatusCode::OK {
+            return Err(self.record_rejection(target, addr, response).await);
+        }
+        // Only now, because a rejection may come from another node that listens at this URL.
+        attempt.succeed();
+        Ok(response)
+    }
+
+    /// Adds the headers by which `target` checks the sender, and those that accompany an append.
+    fn with_peer_headers(
+        &self,
+        mut request: Builder,
+        purpose: Purpose,
+        target: NodeId,
+        path: &str,
+    ) -> Builder {
+        let inner = &self.inner;
+        request = request.header(HEADER_FROM, self.node_id());
         if target != ANY_NODE {
             request = request.header(HEADER_TO, target);
         }
         if let Some(cluster_state) = inner.data.cluster_state() {
             request = request.header(HEADER_CLUSTER, cluster_state.cluster_id.to_string());
         }
-        if let Some(own) = inner.addr.get().filter(|_| purpose == Purpose::Append) {
-            request = request.header(HEADER_ADDR, own);
+        if let Some(own_addr) = inner.addr.get().filter(|_| purpose == Purpose::Append) {
+            request = request.header(HEADER_ADDR, own_addr);
         }
-        if purpose == Purpose::Confirmation && path == "/append" {
-            request = request.header(HEADER_CONFIRM, "1");
-        }
-        if path == "/append"
-            && let Some(end) = inner.peer_status.followers.refill_to(target)
-        {
-            request = request.header(HEADER_REFILL, format!("{}/{}", end.term, end.index));
+        if path == "/append" {
+            if purpose == Purpose::Confirmation {
+                request = request.header(HEADER_CONFIRM, "1");
+            }
+            if let Some(end) = inner.peer_status.followers.refill_to(target) {
+                request = request.header(HEADER_REFILL, format!("{}/{}", end.term, end.index));
+            }
         }
         // The recipient of a handshake is not yet known, so it gets no credentials.
         if path != HANDSHAKE_PATH
@@ -457,38 +480,53 @@ impl Transport {
         {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let request = request.body(body).map_err(|error| broken(error.to_string()))?;
-        let response = inner.client.send(purpose, request).await.map_err(|error| {
-            self.counters(target).failed();
-            let SendError { not_delivered, lacks_secret, is_wrong_port, own_cert_expired, reason, .. } =
-                error;
-            if !not_delivered {
-                return broken(reason);
-            }
-            inner.peer_status.record_reachable(target, addr, Err(&reason));
-            let (addr, status) = (addr.to_owned(), StatusCode::UNAUTHORIZED);
-            if is_wrong_port {
-                let (status, code) = (StatusCode::BAD_REQUEST, Some(WRONG_PORT.to_owned()));
-                PeerError::Rejected { target, addr, status, code, message: reason }
-            } else if lacks_secret {
-                PeerError::Rejected { target, addr, status, code: None, message: reason }
-            } else {
-                PeerError::Unreachable { target, addr, reason, own_cert_expired }
-            }
-        })?;
-        inner.peer_status.record_reachable(target, addr, Ok(()));
-        if response.status() == StatusCode::OK {
-            attempt.succeed();
-            return Ok(response);
+        request
+    }
+
+    /// Records that a request to `target` got no response, and classifies the failure.
+    fn record_send_error(&self, target: NodeId, addr: &str, error: SendError) -> PeerError {
+        self.counters(target).failed();
+        let SendError { not_delivered, lacks_secret, is_wrong_port, own_cert_expired, reason, .. } = error;
+        let addr = addr.to_owned();
+        // The peer may have executed the request, so callers must not take it for unreachable and retry.
+        if !not_delivered {
+            return PeerError::Broken { target, addr, reason };
         }
-        let status = response.status();
-        let (code, message) =
-            match Limited::new(response.into_body(), MAX_SMALL_RESPONSE_BYTES).collect().await {
-                Ok(body) => parse_error_body(&body.to_bytes()),
-                Err(error) => (None, describe_network_error(&*error)),
+        self.inner.peer_status.record_reachable(target, &addr, Err(&reason));
+
+        // These two come from a running node, and only an operator can fix them.
+        if is_wrong_port {
+            let code = Some(WRONG_PORT.to_owned());
+            return PeerError::Rejected {
+                target,
+                addr,
+                status: StatusCode::BAD_REQUEST,
+                code,
+                message: reason,
             };
-        inner.peer_status.record_rejection(target, code.as_deref());
-        Err(PeerError::Rejected { target, addr: addr.to_owned(), status, code, message })
+        }
+        if lacks_secret {
+            let status = StatusCode::UNAUTHORIZED;
+            return PeerError::Rejected { target, addr, status, code: None, message: reason };
+        }
+        PeerError::Unreachable { target, addr, reason, own_cert_expired }
+    }
+
+    /// Reads and records the error `response` of `target`.
+    async fn record_rejection(
+        &self,
+        target: NodeId,
+        addr: &str,
+        response: Response<PeerResponseBody>,
+    ) -> PeerError {
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_SMALL_RESPONSE_BYTES).collect().await;
+        let (code, message) = match body {
+            Ok(body) => parse_error_body(&body.to_bytes()),
+            Err(error) => (None, describe_network_error(&*error)),
+        };
+        self.inner.peer_status.record_rejection(target, code.as_deref());
+        PeerError::Rejected { target, addr: addr.to_owned(), status, code, message }
     }
 
     /// Sends `request` as JSON and reads the whole response, both within `deadline`.
