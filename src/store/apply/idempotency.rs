@@ -58,102 +58,164 @@ pub(super) fn execute_idempotent(
     if idempotency.stamp.is_some_and(|stamp| stamp >= context.index) {
         return Ok(rejected(session, Rejection::StaleStamp));
     }
-    let last_use = idempotency.stamp.map(|_| Bytes::from(versioned(FORMAT_VERSION, &context.index)));
     let mut table = IdempotencyTable::load(session)?;
     // The replicated clock is monotonic, regardless of the proposer's clock.
     table.clock = table.clock.max(idempotency.proposed_at_ms);
     table.clear_expired(session, CLEARED_PER_COMMAND)?;
-    let lifetime = idempotency.expires_at_ms.saturating_sub(idempotency.proposed_at_ms);
-    let expires_at = table.clock.saturating_add(lifetime);
 
-    let fingerprint = context.proposal.fingerprint();
-    let scoped_key = scoped_key(&command.principal, &idempotency.key);
-    let record_key = Bytes::from([&[RECORD], scoped_key.as_ref()].concat());
-    if let Some(stored) = session.idempotency_get(&record_key)? {
-        let cached =
+    let attempt = Attempt::new(command, idempotency, context, table.clock);
+    let outcome = match attempt.find_record(session, &mut table)? {
+        Some(record) => attempt.repeat(session, record)?,
+        None => attempt.execute(session, auth, &mut table)?,
+    };
+    // The clock and the count may have changed even if the command was rejected.
+    table.save(session);
+    Ok(outcome)
+}
+
+/// One arrival of a command with an idempotency key, which may be the first or a retry.
+struct Attempt<'a> {
+    command: &'a Command,
+    context: Context<'a>,
+    stamp: Option<u64>,
+    scoped_key: Bytes,
+    fingerprint: u64,
+    /// When a record that is written now expires, by the replicated clock.
+    expires_at: u64,
+}
+
+impl<'a> Attempt<'a> {
+    fn new(command: &'a Command, idempotency: &Idempotency, context: Context<'a>, clock: u64) -> Self {
+        let lifetime = idempotency.expires_at_ms.saturating_sub(idempotency.proposed_at_ms);
+        Self {
+            command,
+            context,
+            stamp: idempotency.stamp,
+            scoped_key: scoped_key(&command.principal, &idempotency.key),
+            fingerprint: context.proposal.fingerprint(),
+            expires_at: clock.saturating_add(lifetime),
+        }
+    }
+
+    /// Returns the record of an earlier attempt, unless it has expired.
+    fn find_record(
+        &self,
+        session: &mut WriteSession<'_>,
+        table: &mut IdempotencyTable,
+    ) -> Result<Option<IdempotencyRecord>, StorageError> {
+        let Some(stored) = session.idempotency_get(&self.record_key())? else { return Ok(None) };
+        let record =
             IdempotencyRecord::decode(stored).map_err(|source| corrupt("an idempotency record", source))?;
-        let key = expiry_key(cached.expires_at, &scoped_key);
-        if cached.expires_at > table.clock {
-            if let Some((stamp, last_use)) = idempotency.stamp.zip(last_use)
-                && !is_used_after(session, &key, stamp)?
-            {
-                // Another attempt may still carry this newer stamp. Extend the record to a full lifetime from
-                // now: if it were evicted sooner, the horizon would overtake other clients' fresh stamps.
-                let expires_at = expires_at.max(cached.expires_at);
-                session.idempotency_delete(key);
-                session.idempotency_put(expiry_key(expires_at, &scoped_key), last_use);
-                session.idempotency_put(
-                    record_key,
-                    IdempotencyRecord { expires_at, outcome: cached.outcome.clone(), ..cached }
-                        .encode()
-                        .into(),
-                );
-            }
-            table.save(session);
-            return Ok(if cached.fingerprint == fingerprint {
-                cached.outcome
-            } else {
-                rejected(session, Rejection::IdempotencyMismatch)
-            });
+        if record.expires_at > table.clock {
+            return Ok(Some(record));
         }
         // Remove both entries of the expired record, even if no new record replaces it.
+        let key = expiry_key(record.expires_at, &self.scoped_key);
         let last_use = session.idempotency_get(&key)?.unwrap_or_default();
-        let (expires_at, idempotency_key) = (cached.expires_at, scoped_key.clone());
-        table.evict(session, Expiry { key, expires_at, idempotency_key, last_use })?;
+        let idempotency_key = self.scoped_key.clone();
+        table.evict(session, Expiry { key, expires_at: record.expires_at, idempotency_key, last_use })?;
+        Ok(None)
     }
-    if let Some(stamp) = idempotency.stamp
-        && stamp < horizon(session)?
-        && !Mutant::LateDuplicate.is_active()
-    {
-        table.save(session);
-        return Ok(rejected(session, Rejection::StaleStamp));
-    }
-    // Not cached, so that the write can be retried once the alarm is disarmed.
-    if let Some(rejection) = alarm_rejection(session, &command.write) {
-        table.save(session);
-        return Ok(rejected(session, rejection));
-    }
-    // Evict only now: a retry must not evict its own record.
-    table.evict_if_full(session)?;
 
-    // The cached outcome must not depend on whether a client is waiting. So the response is always built, and
-    // the size of the budget does not affect whether it is cached.
-    let max_bytes = context.max_response_bytes.unwrap_or(0).max(CACHED_RESPONSE_BUDGET);
-    let mut budget = ResponseBudget::new(max_bytes);
-    let outcome = execute(
-        session,
-        auth,
-        command,
-        Context { max_response_bytes: Some(max_bytes), ..context },
-        &mut budget,
-    )?;
-    if matches!(
+    /// Returns the outcome in the `record` of an earlier attempt, if that was the same command.
+    fn repeat(
+        &self,
+        session: &mut WriteSession<'_>,
+        mut record: IdempotencyRecord,
+    ) -> Result<Outcome, StorageError> {
+        let expiry_key = expiry_key(record.expires_at, &self.scoped_key);
+        if let Some(stamp) = self.stamp
+            && !is_used_after(session, &expiry_key, stamp)?
+        {
+            // Another attempt may still carry this newer stamp. Extend the record to a full lifetime from
+            // now: if it were evicted sooner, the horizon would overtake other clients' fresh stamps.
+            record.expires_at = record.expires_at.max(self.expires_at);
+            session.idempotency_delete(expiry_key);
+            self.put_record(session, &record);
+        }
+        if record.fingerprint != self.fingerprint {
+            return Ok(rejected(session, Rejection::IdempotencyMismatch));
+        }
+        Ok(record.outcome)
+    }
+
+    /// Executes the command, whose key has no record, and caches its outcome.
+    fn execute(
+        &self,
+        session: &mut WriteSession<'_>,
+        auth: &mut AuthBatch,
+        table: &mut IdempotencyTable,
+    ) -> Result<Outcome, StorageError> {
+        // The record of an earlier attempt may have been evicted.
+        if let Some(stamp) = self.stamp
+            && stamp < horizon(session)?
+            && !Mutant::LateDuplicate.is_active()
+        {
+            return Ok(rejected(session, Rejection::StaleStamp));
+        }
+        // Not cached, so that the write can be retried once the alarm is disarmed.
+        if let Some(rejection) = alarm_rejection(session, &self.command.write) {
+            return Ok(rejected(session, rejection));
+        }
+        // Evict only now: a retry must not evict its own record.
+        table.evict_if_full(session)?;
+
+        // The cached outcome must not depend on whether a client is waiting. So the response is always built, and
+        // the size of the budget does not affect whether it is cached.
+        let max_bytes = self.context.max_response_bytes.unwrap_or(0).max(CACHED_RESPONSE_BUDGET);
+        let mut budget = ResponseBudget::new(max_bytes);
+        let context = Context { max_response_bytes: Some(max_bytes), ..self.context };
+        let outcome = execute(session, auth, self.command, context, &mut budget)?;
+        // Not cached, as with alarms, so that the write can be retried once there is space.
+        if is_rejected_for_space(&outcome) {
+            return Ok(outcome);
+        }
+
+        let cached = cacheable_outcome(session, &outcome, &budget);
+        let record =
+            IdempotencyRecord { fingerprint: self.fingerprint, expires_at: self.expires_at, outcome: cached };
+        self.put_record(session, &record);
+        table.count += 1;
+        Ok(outcome)
+    }
+
+    /// Writes `record` and its entry in the expiry index, which holds this log index if the attempt has a stamp.
+    fn put_record(&self, session: &mut WriteSession<'_>, record: &IdempotencyRecord) {
+        let last_use = match self.stamp {
+            Some(_) => versioned(FORMAT_VERSION, &self.context.index).into(),
+            None => Bytes::new(),
+        };
+        session.idempotency_put(self.record_key(), record.encode().into());
+        session.idempotency_put(expiry_key(record.expires_at, &self.scoped_key), last_use);
+    }
+
+    fn record_key(&self) -> Bytes {
+        [&[RECORD], self.scoped_key.as_ref()].concat().into()
+    }
+}
+
+fn is_rejected_for_space(outcome: &Outcome) -> bool {
+    matches!(
         outcome.result,
         OutcomeResult::Rejected(
             Rejection::QuotaExceeded { .. }
                 | Rejection::InsufficientSpace { .. }
                 | Rejection::TooManyLeases { .. }
         )
-    ) {
-        // Not cached, as with alarms, so that the write can be retried once there is space.
-        table.save(session);
-        return Ok(outcome);
+    )
+}
+
+/// Returns `outcome` if it is small enough to cache. Otherwise a retry learns only the revision of the write.
+fn cacheable_outcome(session: &WriteSession<'_>, outcome: &Outcome, budget: &ResponseBudget) -> Outcome {
+    let is_out_of_space = session.alarm_of(AlarmKind::NoSpace).is_some();
+    let max_bytes = if is_out_of_space { MAX_CACHED_BYTES_WITHOUT_SPACE } else { MAX_CACHED_BYTES };
+    // Beyond that budget, a replica without a waiting client has not built the whole response (I3).
+    let is_complete_everywhere = !budget.used_more_than(CACHED_RESPONSE_BUDGET);
+    if is_complete_everywhere && outcome.encode().len() <= max_bytes {
+        return outcome.clone();
     }
-    let max_cached =
-        session.alarm_of(AlarmKind::NoSpace).map_or(MAX_CACHED_BYTES, |_| MAX_CACHED_BYTES_WITHOUT_SPACE);
-    let is_small = !budget.used_more_than(CACHED_RESPONSE_BUDGET) && outcome.encode().len() <= max_cached;
-    let cached_outcome = if is_small {
-        outcome.clone()
-    } else {
-        let rejection = Rejection::ResponseUnavailable { revision: outcome.revision };
-        Outcome { revision: outcome.revision, result: OutcomeResult::Rejected(rejection) }
-    };
-    let idempotency_key = IdempotencyRecord { fingerprint, expires_at, outcome: cached_outcome };
-    session.idempotency_put(record_key, idempotency_key.encode().into());
-    session.idempotency_put(expiry_key(expires_at, &scoped_key), last_use.unwrap_or_default());
-    table.count += 1;
-    table.save(session);
-    Ok(outcome)
+    let rejection = Rejection::ResponseUnavailable { revision: outcome.revision };
+    Outcome { revision: outcome.revision, result: OutcomeResult::Rejected(rejection) }
 }
 
 /// Advances the clock to `now`, and removes up to [`EXPIRED_PER_COMMAND`] expired records.

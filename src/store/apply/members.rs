@@ -69,71 +69,143 @@ pub(super) fn change(
     change: &MemberChange,
     Context { membership, term: entry_term, .. }: Context<'_>,
 ) -> Result<OutcomeResult, StorageError> {
-    let mut by_member = decode(session.idempotency_get(ATTRIBUTES_KEY)?)?;
-    let has_joined = |id| membership.get_node(id).is_some();
-    let exists = |id| has_joined(id) || by_member.contains_key(id);
-    let reject = |rejection| Ok(OutcomeResult::Rejected(rejection));
-    match change {
-        MemberChange::Remove { term, .. } | MemberChange::SetIntent { term, .. } if *term != entry_term => {}
-        MemberChange::Add { id, attributes } => {
-            let other = other_member_at(&attributes.peer_urls, *id, membership, &by_member);
-            if let Some(id) = exists(id).then_some(*id).or(other) {
-                return reject(Rejection::MemberExists { id });
-            }
-            by_member.insert(*id, MemberAttributes::clone(attributes));
+    let by_member = decode(session.idempotency_get(ATTRIBUTES_KEY)?)?;
+    let mut members = Members { membership, by_member };
+    let result = match change {
+        // The leader that has checked this change is deposed, so its checks may no longer hold.
+        MemberChange::Remove { term, .. } | MemberChange::SetIntent { term, .. } if *term != entry_term => {
+            Ok(())
         }
-        MemberChange::Remove { id, .. } | MemberChange::SetPeerUrls { id, .. } if !exists(id) => {
-            return reject(Rejection::MemberNotFound { id: *id });
+        MemberChange::Add { id, attributes } => members.add_pending(*id, attributes),
+        MemberChange::Remove { id, .. } => members.remove_pending(*id),
+        MemberChange::SetPeerUrls { id, urls } => members.set_peer_urls(*id, urls),
+        // A removed member must neither leave attributes behind, nor change those of a pending member with its id.
+        MemberChange::Publish { id, .. } | MemberChange::Unpublish { id } if !members.has_joined(*id) => {
+            Ok(())
         }
-        MemberChange::Remove { id, .. } if has_joined(id) => {
-            return reject(Rejection::MemberExists { id: *id });
-        }
-        MemberChange::Publish { id, .. } | MemberChange::Unpublish { id } if !has_joined(id) => {}
-        MemberChange::Remove { id, .. } | MemberChange::Unpublish { id } => drop(by_member.remove(id)),
         MemberChange::Publish { id, attributes } => {
-            let stored = by_member.entry(*id).or_default();
+            let stored = members.by_member.entry(*id).or_default();
             *stored = published(attributes, stored);
+            Ok(())
         }
-        MemberChange::SetPeerUrls { id, urls } => {
-            if let Some(id) = other_member_at(urls, *id, membership, &by_member) {
-                return reject(Rejection::MemberExists { id });
-            }
-            let stored = by_member.entry(*id).or_default();
-            let replaced = std::mem::replace(&mut stored.peer_urls, urls.clone());
-            if has_joined(id) {
-                stored.former_peer_urls.retain(|url| !replaced.contains(url));
-                stored.former_peer_urls.extend(replaced);
-                // The member is most likely still at the oldest.
-                stored.former_peer_urls.truncate(MAX_FORMER_URLS);
-            }
+        MemberChange::Unpublish { id } => {
+            members.by_member.remove(id);
+            Ok(())
         }
         MemberChange::ConfirmPeerUrls { id, urls } => {
-            if let Some(stored) = by_member.get_mut(id).filter(|stored| stored.peer_urls == *urls) {
-                stored.former_peer_urls.clear();
-            }
+            members.confirm_peer_urls(*id, urls);
+            Ok(())
         }
-        MemberChange::SetIntent { id, votes, .. } => {
-            if !has_vote(membership, *id) {
-                update_intents(session, |intents| {
-                    if *votes {
-                        intents.insert(*id);
-                    } else if !has_joined(id) {
-                        intents.remove(id);
-                    }
-                })?;
-            }
-            return Ok(OutcomeResult::Nothing);
-        }
+        // These two are stored under other keys, and leave the attributes alone.
+        MemberChange::SetIntent { id, votes, .. } => return set_intent(session, membership, *id, *votes),
         MemberChange::UpdateAddress { expected, next } => {
-            if decode_address_update(session.idempotency_get(ADDRESS_UPDATE_KEY)?)? == *expected {
+            let stored = decode_address_update(session.idempotency_get(ADDRESS_UPDATE_KEY)?)?;
+            if stored == *expected {
                 session
                     .idempotency_put(Bytes::from_static(ADDRESS_UPDATE_KEY), versioned(VERSION, next).into());
             }
             return Ok(OutcomeResult::Nothing);
         }
+    };
+    if let Err(rejection) = result {
+        return Ok(OutcomeResult::Rejected(rejection));
     }
-    session.idempotency_put(Bytes::from_static(ATTRIBUTES_KEY), encode(&by_member).into());
+    session.idempotency_put(Bytes::from_static(ATTRIBUTES_KEY), encode(&members.by_member).into());
     Ok(OutcomeResult::Nothing)
+}
+
+/// Records whether node `id` is to vote.
+fn set_intent(
+    session: &mut WriteSession<'_>,
+    membership: &Membership,
+    id: NodeId,
+    votes: bool,
+) -> Result<OutcomeResult, StorageError> {
+    // No promotion would ever end the intent of a voter.
+    if has_vote(membership, id) {
+        return Ok(OutcomeResult::Nothing);
+    }
+    // Only an intent that a failed addition has left can be withdrawn.
+    let has_joined = membership.get_node(&id).is_some();
+    update_intents(session, |intents| {
+        if votes {
+            intents.insert(id);
+        } else if !has_joined {
+            intents.remove(&id);
+        }
+    })?;
+    Ok(OutcomeResult::Nothing)
+}
+
+/// The members as of one log entry. A pending member has attributes, but is not in Raft's membership.
+struct Members<'a> {
+    membership: &'a Membership,
+    by_member: AttributesByMember,
+}
+
+impl Members<'_> {
+    fn has_joined(&self, id: NodeId) -> bool {
+        self.membership.get_node(&id).is_some()
+    }
+
+    fn exists(&self, id: NodeId) -> bool {
+        self.has_joined(id) || self.by_member.contains_key(&id)
+    }
+
+    fn add_pending(&mut self, id: NodeId, attributes: &MemberAttributes) -> Result<(), Rejection> {
+        if self.exists(id) {
+            return Err(Rejection::MemberExists { id });
+        }
+        self.require_unused(&attributes.peer_urls, id)?;
+        self.by_member.insert(id, attributes.clone());
+        Ok(())
+    }
+
+    fn remove_pending(&mut self, id: NodeId) -> Result<(), Rejection> {
+        // It has joined since the request was checked, and now only a membership change can remove it.
+        if self.has_joined(id) {
+            return Err(Rejection::MemberExists { id });
+        }
+        match self.by_member.remove(&id) {
+            Some(_) => Ok(()),
+            None => Err(Rejection::MemberNotFound { id }),
+        }
+    }
+
+    fn set_peer_urls(&mut self, id: NodeId, urls: &[String]) -> Result<(), Rejection> {
+        if !self.exists(id) {
+            return Err(Rejection::MemberNotFound { id });
+        }
+        self.require_unused(urls, id)?;
+
+        let has_joined = self.has_joined(id);
+        let stored = self.by_member.entry(id).or_default();
+        let replaced = std::mem::replace(&mut stored.peer_urls, urls.to_vec());
+        // A running member listens at its former URLs until it restarts.
+        if has_joined {
+            stored.former_peer_urls.retain(|url| !replaced.contains(url));
+            stored.former_peer_urls.extend(replaced);
+            // The member is most likely still at the oldest.
+            stored.former_peer_urls.truncate(MAX_FORMER_URLS);
+        }
+        Ok(())
+    }
+
+    fn confirm_peer_urls(&mut self, id: NodeId, urls: &[String]) {
+        let Some(stored) = self.by_member.get_mut(&id) else { return };
+        // After another update, the confirmed URLs are themselves former ones.
+        if stored.peer_urls == urls {
+            stored.former_peer_urls.clear();
+        }
+    }
+
+    /// Checks that no member other than `id` has the address of one of `urls`.
+    fn require_unused(&self, urls: &[String], id: NodeId) -> Result<(), Rejection> {
+        match other_member_at(urls, id, self.membership, &self.by_member) {
+            Some(other) => Err(Rejection::MemberExists { id: other }),
+            None => Ok(()),
+        }
+    }
 }
 
 /// Returns a member other than `id` that has the address of one of `urls`.

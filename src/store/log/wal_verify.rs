@@ -55,54 +55,75 @@ pub(in crate::store) fn verify_wal(
     flushed: Option<Flushed>,
     synced: Option<u64>,
 ) -> Result<(), StorageError> {
-    let (mut before, files): (Option<End>, _) = (None, files(dir)?);
-    // Entries are flushed long before the vote, so no gap in the sequence numbers shows that the oldest file is gone.
-    let oldest = flushed.zip(read_first_wal(dir)?).map(|(flushed, first)| flushed.oldest.max(first));
-    let missing = oldest.filter(|oldest| files.iter().all(|(number, _)| number != oldest));
+    let files = files(dir)?;
+    let missing_oldest = missing_oldest_file(dir, flushed, &files)?;
+    let mut end: Option<End> = None;
     for (number, path) in files {
-        if flushed.is_some_and(|flushed| number < flushed.oldest) {
+        let is_obsolete = flushed.is_some_and(|flushed| number < flushed.oldest);
+        if is_obsolete {
             continue;
         }
         let scan = FileScan::from_file(&path, number)?;
+        // A crash tears only the last batch.
         if let Some(later) = scan.later {
             let why = format!("a later batch is intact at byte {later}");
             return Err(StorageError::CorruptLog { path, at: scan.stop, why });
         }
-        if let Some(first) = scan.first {
+
+        // A file without batches does not prove a loss: a start may have crashed before it recorded its first file.
+        if let Some(first_sequence) = scan.first {
             if flushed.is_none() {
                 let why = "the accompanying file CURRENT is missing".to_owned();
                 return Err(StorageError::CorruptLog { path, at: 0, why });
             }
-            // Without batches, this may be a start that crashed before it recorded its first file.
-            if let Some(missing) = missing {
+            if let Some(missing) = missing_oldest {
+                let path = dir.join(format!("{missing:06}.log"));
                 let why = format!("the file is missing, but the log continues in {number:06}.log");
-                return Err(StorageError::CorruptLog {
-                    path: dir.join(format!("{missing:06}.log")),
-                    at: 0,
-                    why,
-                });
+                return Err(StorageError::CorruptLog { path, at: 0, why });
             }
-            if let Some(end) = before.as_ref().filter(|end| end.next.is_none_or(|next| next < first)) {
-                let why =
-                    format!("the log continues in {number:06}.log, but the records in between are missing");
-                return Err(StorageError::CorruptLog { path: end.path.clone(), at: end.stop, why });
+            if let Some(end) = &end {
+                end.check_continues_at(first_sequence, number)?;
             }
         }
+
         // An empty file after the end was created but never written. The oldest file always counts: RocksDB
         // writes batches to a later file only once that one has some, or is obsolete.
-        if scan.is_nonempty || before.is_none() {
-            let next = scan.next.or(before.and_then(|end| end.next));
-            before = Some(End { path, stop: scan.stop, next });
+        if scan.is_nonempty || end.is_none() {
+            let next = scan.next.or(end.and_then(|end| end.next));
+            end = Some(End { path, stop: scan.stop, next });
         }
     }
-    let (Some(synced), Some(flushed)) = (synced, flushed) else { return Ok(()) };
-    let next = before.as_ref().and_then(|end| end.next).unwrap_or_default();
-    if next.max(flushed.sequence + 1) > synced {
+    match (flushed, synced) {
+        (Some(flushed), Some(synced)) => check_reaches(dir, end, flushed, synced),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the number of the oldest WAL file that is needed, if it is not among `files`. Entries are flushed long before
+/// the vote, so no gap in the sequence numbers would show that this file is gone.
+fn missing_oldest_file(
+    dir: &Path,
+    flushed: Option<Flushed>,
+    files: &[(u64, PathBuf)],
+) -> Result<Option<u64>, StorageError> {
+    let (Some(flushed), Some(first_of_last_start)) = (flushed, read_first_wal(dir)?) else { return Ok(None) };
+    let oldest = flushed.oldest.max(first_of_last_start);
+    let exists = files.iter().any(|(number, _)| *number == oldest);
+    Ok((!exists).then_some(oldest))
+}
+
+/// Checks that the write with the sequence number `synced` is in the WAL, which stops at `end`, or in an SST file.
+fn check_reaches(dir: &Path, end: Option<End>, flushed: Flushed, synced: u64) -> Result<(), StorageError> {
+    let is_in_wal = end.as_ref().and_then(|end| end.next).is_some_and(|next| synced < next);
+    let is_flushed = synced <= flushed.sequence;
+    if is_in_wal || is_flushed {
         return Ok(());
     }
-    let (path, at) = before.map_or_else(|| (dir.to_owned(), 0), |end| (end.path, end.stop));
     let why = "the log ends there, but later records had been fsynced".to_owned();
-    Err(StorageError::CorruptLog { path, at, why })
+    Err(match end {
+        Some(End { path, stop, .. }) => StorageError::CorruptLog { path, at: stop, why },
+        None => StorageError::CorruptLog { path: dir.to_owned(), at: 0, why },
+    })
 }
 
 /// Records the WAL file that RocksDB has just created in opening `dir`, so that [`verify_wal`] can require it.
@@ -126,40 +147,56 @@ pub(in crate::store) fn visit_puts(
     flushed: Flushed,
     visit: Visit<'_>,
 ) -> Result<(), StorageError> {
-    let mut scan = FileScan { next: Some(flushed.sequence + 1), ..FileScan::default() };
-    for (number, path) in files(dir)?.into_iter().filter(|(number, _)| *number >= flushed.oldest) {
-        let (mut blocks, log) = (Blocks::open(&path)?, number as u32);
-        // The batch being reassembled; `None` if one of its fragments is corrupt.
-        let mut batch: Option<Vec<u8>> = None;
-        loop {
-            let mut next = Some(0);
-            while let Some(at) = next.filter(|at| at + HEADER <= BLOCK) {
-                let Some((kind, payload)) = fragment(&blocks.block, at, log) else {
-                    (batch, next) = (None, skip_corrupt(&blocks.block, at, log));
-                    continue;
-                };
-                next = Some(at + HEADER + payload.len());
-                if kind.begins() {
-                    batch = Some(Vec::new());
-                }
-                if let Some(batch) = &mut batch {
-                    batch.extend_from_slice(payload);
-                }
-                if let Some(batch) = batch.take_if(|_| kind.ends()) {
-                    if batch.first_chunk().map(|sequence| u64::from_le_bytes(*sequence)) > scan.next {
-                        visit(None);
-                    }
-                    scan.count(&batch);
-                    let mut rest = batch.get(BATCH_HEADER..).unwrap_or_default();
-                    while next_operation(&mut rest, visit).is_some() {}
-                }
-            }
-            if !blocks.advance()? {
-                break;
-            }
+    let mut progress = FileScan { next: Some(flushed.sequence + 1), ..FileScan::default() };
+    for (number, path) in files(dir)? {
+        if number < flushed.oldest {
+            continue;
         }
+        visit_intact_batches(&path, number, |batch| {
+            // Sequence numbers are consecutive, so a jump means that a batch was unreadable.
+            let sequence = batch.first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
+            if sequence > progress.next {
+                visit(None);
+            }
+            progress.count(batch);
+            let mut operations = batch.get(BATCH_HEADER..).unwrap_or_default();
+            while next_operation(&mut operations, visit).is_some() {}
+        })?;
     }
     Ok(())
+}
+
+/// Visits each batch of the WAL file `number` whose fragments are all intact.
+fn visit_intact_batches(path: &Path, number: u64, mut visit: impl FnMut(&[u8])) -> Result<(), StorageError> {
+    let mut blocks = Blocks::open(path)?;
+    let log = number as u32;
+    // The batch being reassembled; `None` between batches, and after a corrupt fragment.
+    let mut batch: Option<Vec<u8>> = None;
+    loop {
+        let mut at = 0;
+        while at + HEADER <= BLOCK {
+            let Some((kind, payload)) = fragment(&blocks.block, at, log) else {
+                batch = None;
+                // No fragment crosses a block boundary, so the next block is always a safe place to resume.
+                let Some(next) = skip_corrupt(&blocks.block, at, log) else { break };
+                at = next;
+                continue;
+            };
+            at += HEADER + payload.len();
+            if kind.begins() {
+                batch = Some(Vec::new());
+            }
+            if let Some(batch) = &mut batch {
+                batch.extend_from_slice(payload);
+            }
+            if let Some(complete) = batch.take_if(|_| kind.ends()) {
+                visit(&complete);
+            }
+        }
+        if !blocks.advance()? {
+            return Ok(());
+        }
+    }
 }
 
 /// Consumes one operation from the `rest` of a batch, and visits it if it is a put. Returns `None` at the
@@ -191,6 +228,17 @@ struct End {
     stop: u64,
     /// The next sequence number, if known.
     next: Option<u64>,
+}
+
+impl End {
+    /// Checks that no batch is missing before the file `number`, which starts at `first_sequence`.
+    fn check_continues_at(&self, first_sequence: u64, number: u64) -> Result<(), StorageError> {
+        if self.next.is_some_and(|next| next >= first_sequence) {
+            return Ok(());
+        }
+        let why = format!("the log continues in {number:06}.log, but the records in between are missing");
+        Err(StorageError::CorruptLog { path: self.path.clone(), at: self.stop, why })
+    }
 }
 
 /// Lists the WAL files, sorted by number.

@@ -2,11 +2,12 @@
 //!
 //! Everything here blocks, so it runs in steps on blocking threads.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use kvorum_archive::{Position, Segment};
+use kvorum_archive::{Position, Segment, SegmentHeader};
 use kvorum_backup_format::{Decoder, Extractor, FormatError, Header, Part};
 
 use super::{Object, ReplayError};
@@ -132,35 +133,64 @@ impl Player {
         checksum: String,
         wanted: Option<i64>,
     ) -> Result<(Self, bool), ReplayError> {
-        let (header, cluster_id) = (&segment.header, self.cluster_id.clone());
-        let object = Object::Segment(header.begin);
-        let bad_object = |reason: &dyn fmt::Display| ReplayError::bad_object(&cluster_id, object, reason);
-        let mut before = self.ends.iter().filter(|(end, _)| *end == header.begin).peekable();
-        if !header.previous.is_empty()
-            && before.peek().is_some()
-            && before.all(|(_, checksum)| *checksum != header.previous)
-        {
-            return Err(bad_object(&"it does not follow the preceding segment in the archive"));
-        }
-        let store = self.store.clone();
+        let header = &segment.header;
+        self.check_follows(header)?;
         let mut entries = Reader::new(segment.entries.clone());
+        self.apply_entries(header, &mut entries, wanted)?;
+
+        let is_fully_read = entries.remaining() == 0;
+        let next = next_index(&self.applied);
+        let end = header.end.index;
+        if is_fully_read && next < end {
+            return Err(
+                self.bad_segment(header, format!("it ends before log entry {next}, but should reach {end}"))
+            );
+        }
+        // The header describes only the state at the segment's end. Where two chains overlap, the store may be beyond that.
+        let is_at_end = is_fully_read && next == end;
+        if is_at_end {
+            self.check(Object::Segment(header.begin), (header.end.revision, header.state_hash))?;
+        }
+
+        // The ends up to this segment's beginning have been followed or passed.
+        self.ends.retain(|(end, _)| *end > header.begin);
+        self.ends.push((header.end, checksum));
+        Ok((self, is_at_end))
+    }
+
+    /// Checks that a segment that names its predecessor follows one that was applied. There is nothing to compare if none
+    /// ends where it begins, as after a base backup.
+    fn check_follows(&self, header: &SegmentHeader) -> Result<(), ReplayError> {
+        let predecessors = self.ends.iter().filter(|(end, _)| *end == header.begin);
+        let checksums: Vec<_> = predecessors.map(|(_, checksum)| checksum).collect();
+        let is_comparable = !header.previous.is_empty() && !checksums.is_empty();
+        if is_comparable && !checksums.contains(&&header.previous) {
+            return Err(self.bad_segment(header, "it does not follow the preceding segment in the archive"));
+        }
+        Ok(())
+    }
+
+    /// Applies the `entries` that the store does not have yet, up to the one that reaches the revision `wanted`.
+    fn apply_entries(
+        &mut self,
+        header: &SegmentHeader,
+        entries: &mut Reader,
+        wanted: Option<i64>,
+    ) -> Result<(), ReplayError> {
+        // A batch borrows its store, while `write` changes the player.
+        let store = self.store.clone();
         let mut batch = EntryBatch::new(&store, self.applied.clone(), Arc::clone(&self.auth_store));
         let mut batched = 0;
-        let mut is_reached = false;
-        while entries.remaining() > 0 && !is_reached {
-            let entry = read_entry(&mut entries).map_err(|error| bad_object(&error))?;
-            let (index, next) = (entry.log_id.index, next_index(&batch.applied));
-            if index < next {
-                continue;
+        while entries.remaining() > 0 {
+            let entry = read_entry(entries).map_err(|error| self.bad_segment(header, error))?;
+            let next = next_index(&batch.applied);
+            match entry.log_id.index.cmp(&next) {
+                // The base backup or an overlapping segment had it.
+                Ordering::Less => continue,
+                Ordering::Greater => return Err(self.missing_entry(header, next)),
+                Ordering::Equal => {}
             }
-            if index > next && self.ends.is_empty() {
-                // Blame the base backup, because an earlier one may work.
-                let reason = format!("the log after it is missing entry {next}");
-                return Err(ReplayError::bad_object(&cluster_id, Object::Base(self.begin), reason));
-            }
-            if index > next {
-                return Err(bad_object(&format!("it is missing log entry {next}")));
-            }
+
             let commands = decode_commands(&entry)?;
             if batch.is_full_for(&commands) || batched >= ENTRIES_PER_BATCH {
                 self.write(batch)?;
@@ -169,21 +199,27 @@ impl Player {
             }
             batch.apply(&entry, &commands, None, drop)?;
             batched += 1;
-            is_reached = wanted.is_some_and(|wanted| batch.session.revision() >= wanted);
+            // An entry may hold several commands, and so overshoot. `finish` rewinds those.
+            if wanted.is_some_and(|wanted| batch.session.revision() >= wanted) {
+                break;
+            }
         }
-        self.write(batch)?;
-        let (next, end) = (next_index(&self.applied), header.end.index);
-        if entries.remaining() == 0 && next < end {
-            return Err(bad_object(&format!("it ends before log entry {next}, but should reach {end}")));
+        Ok(self.write(batch)?)
+    }
+
+    /// Returns the error for a segment that skips the entry `index`.
+    fn missing_entry(&self, header: &SegmentHeader, index: u64) -> ReplayError {
+        let is_first_segment = self.ends.is_empty();
+        if is_first_segment {
+            // Blame the base backup, because an earlier one may work.
+            let reason = format!("the log after it is missing entry {index}");
+            return ReplayError::bad_object(&self.cluster_id, Object::Base(self.begin), reason);
         }
-        // Where two chains overlap, a segment may contain nothing new.
-        let is_verified = entries.remaining() == 0 && next == end;
-        if is_verified {
-            self.check(object, (header.end.revision, header.state_hash))?;
-        }
-        self.ends.retain(|(end, _)| *end > header.begin);
-        self.ends.push((header.end, checksum));
-        Ok((self, is_verified))
+        self.bad_segment(header, format!("it is missing log entry {index}"))
+    }
+
+    fn bad_segment(&self, header: &SegmentHeader, reason: impl fmt::Display) -> ReplayError {
+        ReplayError::bad_object(&self.cluster_id, Object::Segment(header.begin), reason)
     }
 
     fn write(&mut self, batch: EntryBatch<'_>) -> Result<(), StorageError> {
