@@ -285,77 +285,112 @@ impl Progress {
     /// Deletes the changes below `compacted`, with their history entries and large values. Returns `false` if
     /// it was stopped early.
     fn reclaim(&self, db: &Db, compacted: i64) -> Result<bool, StorageError> {
-        let (changes, history, values) = (db.family(CHANGES), db.family(HISTORY), db.family(VALUES));
-        let mut from = Vec::new();
-        let (mut batches, done) = (0, self.state.lock().done);
-        let mut stored_key = Vec::new();
-        let (mut pacer, written) = (Pacer::default(), self.written.get());
-        loop {
-            if self.is_stopping() {
-                return Ok(false);
-            }
-            let (mut batch, started) = (Batch::new(), Instant::now());
-            let (mut seen, mut value_bytes) = (0, 0);
-            // Include the compacted revision: the records that it replaced served only earlier reads. Its
-            // changes stay, for watches that start there.
-            let end = schema::change_key(compacted.saturating_add(1), 0);
-            let scan = Scan {
-                start: Some(from.clone()),
-                end: Some(end.to_vec()),
-                bypass_cache: true,
-                max_skipped: None,
-            };
-            let mut cursor = db.cursor(changes, scan);
-            cursor.first()?;
-            while let Some((key, value)) = cursor.entry()
-                && seen < CHANGES_PER_BATCH
-                && batch.size_in_bytes() < BATCH_BYTES
-            {
-                let stored = StoredChange::decode(value).map_err(corrupt_change)?;
-                let Change { main, sub, kind, key: name, .. } =
-                    Change::from_stored(key, &stored).map_err(corrupt_change)?;
-                if let Some(replaced) = stored.replaced {
-                    // The changes at the previous compaction's revision are still stored, and were already
-                    // counted.
-                    if main > done {
-                        self.versions.add(1 + usize::from(kind == ChangeKind::Delete));
-                    }
-                    let (record, value) = Record::decode(replaced).map_err(corrupt_record)?;
-                    if let StoredValue::Separate(length) = value {
-                        value_bytes += length as u64;
-                        batch.delete(values, &schema::value_key(record.mod_revision, &name));
-                    }
-                    if history::is_indexed(kind, sub, &record) {
-                        stored_key.clear();
-                        schema::history_key(&mut stored_key, &name, main);
-                        batch.delete(history, &stored_key);
-                    }
-                }
-                seen += 1;
-                from.clear();
-                from.extend_from_slice(key);
-                // The smallest key after this one.
-                from.push(0);
-                cursor.step()?;
-            }
-            let is_last = cursor.entry().is_none();
-            drop(cursor);
-            if !batch.is_empty() {
-                self.replace_values(|| db.write(batch).map(|()| value_bytes))?;
+        let previously_done = self.state.lock().done;
+        let written_at_start = self.written.get();
+        let mut pacer = Pacer::default();
+        let mut batches = 0;
+        // The key of the next change to scan.
+        let mut position = Vec::new();
+        while !self.is_stopping() {
+            let started = Instant::now();
+            let garbage = self.collect_garbage(db, &mut position, compacted, previously_done)?;
+            if !garbage.deletions.is_empty() {
+                self.replace_values(|| db.write(garbage.deletions).map(|()| garbage.value_bytes))?;
                 self.has_removed.store(true, Ordering::Relaxed);
             }
             batches += 1;
-            if is_last || batches % BATCHES_PER_RANGE == 0 {
-                let removed = from.as_slice().min(schema::change_key(compacted, 0).as_slice()).to_vec();
-                remove_changes(db, &removed)?;
+
+            // A change is deleted after what it refers to, so that a restart finds whatever is left. Those of the
+            // compacted revision stay, for watches that start there.
+            if garbage.is_last || batches % BATCHES_PER_RANGE == 0 {
+                let first_retained = schema::change_key(compacted, 0);
+                remove_changes(db, position.as_slice().min(first_retained.as_slice()))?;
             }
-            if is_last {
+            if garbage.is_last {
                 return Ok(true);
             }
+
             if !cfg!(feature = "simulation") {
-                std::thread::sleep(pacer.pause(seen, self.written.get() - written, started, Instant::now()));
+                let written = self.written.get() - written_at_start;
+                std::thread::sleep(pacer.pause(garbage.changes, written, started, Instant::now()));
             }
         }
+        Ok(false)
+    }
+
+    /// Scans one batch of changes from `position` on, and advances it past them.
+    fn collect_garbage(
+        &self,
+        db: &Db,
+        position: &mut Vec<u8>,
+        compacted: i64,
+        previously_done: i64,
+    ) -> Result<Garbage, StorageError> {
+        // Include the compacted revision: the records that it replaced served only earlier reads.
+        let end = schema::change_key(compacted.saturating_add(1), 0);
+        let scan = Scan {
+            start: Some(position.clone()),
+            end: Some(end.to_vec()),
+            bypass_cache: true,
+            max_skipped: None,
+        };
+        let mut cursor = db.cursor(db.family(CHANGES), scan);
+        cursor.first()?;
+
+        let history = db.family(HISTORY);
+        let values = db.family(VALUES);
+        let mut garbage = Garbage { deletions: Batch::new(), value_bytes: 0, changes: 0, is_last: false };
+        let mut history_key = Vec::new();
+        while let Some((change_key, encoded)) = cursor.entry()
+            && !garbage.is_full()
+        {
+            let stored = StoredChange::decode(encoded).map_err(corrupt_change)?;
+            let Change { main, sub, kind, key, .. } =
+                Change::from_stored(change_key, &stored).map_err(corrupt_change)?;
+            // The creation of a key has replaced nothing, and is not indexed.
+            if let Some(replaced) = stored.replaced {
+                // The changes at the previous compaction's revision are still stored, and were already counted.
+                if main > previously_done {
+                    self.versions.add(1 + usize::from(kind == ChangeKind::Delete));
+                }
+                let (record, value) = Record::decode(replaced).map_err(corrupt_record)?;
+                if let StoredValue::Separate(length) = value {
+                    garbage.value_bytes += length as u64;
+                    garbage.deletions.delete(values, &schema::value_key(record.mod_revision, &key));
+                }
+                if history::is_indexed(kind, sub, &record) {
+                    history_key.clear();
+                    schema::history_key(&mut history_key, &key, main);
+                    garbage.deletions.delete(history, &history_key);
+                }
+            }
+            garbage.changes += 1;
+
+            // The smallest key after this one.
+            change_key.clone_into(position);
+            position.push(0);
+            cursor.step()?;
+        }
+        garbage.is_last = cursor.entry().is_none();
+        Ok(garbage)
+    }
+}
+
+/// What one batch of compacted changes refers to.
+struct Garbage {
+    /// Deletes their history entries and large values.
+    deletions: Batch,
+    /// Size of those values.
+    value_bytes: u64,
+    /// Number of changes that were scanned.
+    changes: usize,
+    /// Whether no compacted change follows.
+    is_last: bool,
+}
+
+impl Garbage {
+    fn is_full(&self) -> bool {
+        self.changes >= CHANGES_PER_BATCH || self.deletions.size_in_bytes() >= BATCH_BYTES
     }
 }
 

@@ -135,54 +135,68 @@ impl Dump<'_> {
         mut next: impl FnMut() -> Result<Option<DumpedVersion>, E>,
         mut visit: impl FnMut(DumpedChange) -> Result<(), E>,
     ) -> Result<(), E> {
-        let view @ View { shared, db, head, .. } = &self.view;
-        let (mut reached, mut ahead, mut last) = (self.base_revision()?, next()?, (0, 0));
-        while let Some(DumpedVersion { revision: main, key, stored }) =
-            ahead.take_if(|it| it.revision <= reached)
-        {
-            // The sub revisions of compacted changes are no longer known, and do not matter.
-            last = (main, if last.0 == main { last.1 + 1 } else { 0 });
-            visit(DumpedChange { main, sub: last.1, record: Some(read_record(view, &key, &stored)?), key })?;
-            ahead = next()?;
+        let base_revision = self.base_revision()?;
+        let mut upcoming = next()?;
+
+        // The sub revisions of compacted changes are no longer known, and do not matter.
+        let mut previous_revision = 0;
+        let mut sub = 0;
+        while let Some(version) = upcoming.take_if(|version| version.revision <= base_revision) {
+            sub = if version.revision == previous_revision { sub + 1 } else { 0 };
+            previous_revision = version.revision;
+            let record = read_record(&self.view, &version.key, &version.stored)?;
+            visit(DumpedChange { main: version.revision, sub, key: version.key, record: Some(record) })?;
+            upcoming = next()?;
         }
-        let (mut changes, mut written) =
-            (db.cursor(shared.family(CHANGES), head.changes_after(reached)), Vec::new());
+
+        let View { shared, db, head, .. } = &self.view;
+        let mut changes = db.cursor(shared.family(CHANGES), head.changes_after(base_revision));
         changes.first()?;
+        let mut revision = base_revision;
+        // The versions that `revision` wrote, by key.
+        let mut written = Vec::new();
         while let Some((position, stored)) = changes.entry() {
-            let Change { main, sub, kind, key, .. } =
-                Change::decode(position, stored).map_err(corrupt_change)?;
-            if main == reached + 1 {
-                reached = main;
+            let change = Change::decode(position, stored).map_err(corrupt_change)?;
+            if change.main == revision + 1 {
+                revision = change.main;
                 written.clear();
-                while let Some(version) = ahead.take_if(|it| it.revision == main) {
+                while let Some(version) = upcoming.take_if(|version| version.revision == revision) {
                     written.push(version);
-                    ahead = next()?;
+                    upcoming = next()?;
                 }
-            } else if main != reached {
+            } else if change.main != revision {
                 break;
             }
-            let version = written.binary_search_by(|it| it.key.cmp(&key)).ok().and_then(|at| written.get(at));
-            match (kind, version) {
-                (ChangeKind::Delete, _) => visit(DumpedChange { main, sub, key, record: None })?,
-                (ChangeKind::Put, Some(version)) => {
-                    let record = Some(read_record(view, &key, &version.stored)?);
-                    visit(DumpedChange { main, sub, key, record })?;
-                }
-                // The same revision has deleted it, so the compaction has removed its record.
-                (ChangeKind::Put, None) if main == head.compacted => {}
-                (ChangeKind::Put, None) => {
-                    return Err(
-                        missing_data(format!("no record is stored for a change at revision {main}")).into()
-                    );
-                }
+            if let Some(joined) = self.join(change, &written)? {
+                visit(joined)?;
             }
             changes.step()?;
         }
-        if reached == self.revision() {
-            return Ok(());
+
+        // A dump without one of its revisions would look like a different history.
+        if revision != self.revision() {
+            return Err(missing_data(format!("no change is stored for revision {}", revision + 1)).into());
         }
-        // A dump without that revision would look like a different history.
-        Err(missing_data(format!("no change is stored for revision {}", reached + 1)).into())
+        Ok(())
+    }
+
+    /// Joins `change` with its record, which is among those that its revision has `written`. Returns `None` if a
+    /// compaction has removed that record.
+    fn join(&self, change: Change, written: &[DumpedVersion]) -> Result<Option<DumpedChange>, StorageError> {
+        let Change { main, sub, kind, key, .. } = change;
+        if kind == ChangeKind::Delete {
+            return Ok(Some(DumpedChange { main, sub, key, record: None }));
+        }
+        let position = written.binary_search_by(|version| version.key.cmp(&key)).ok();
+        match position.and_then(|position| written.get(position)) {
+            Some(version) => {
+                let record = read_record(&self.view, &key, &version.stored)?;
+                Ok(Some(DumpedChange { main, sub, key, record: Some(record) }))
+            }
+            // The same revision has deleted it, so the compaction has removed its record.
+            None if main == self.view.head.compacted => Ok(None),
+            None => Err(missing_data(format!("no record is stored for a change at revision {main}"))),
+        }
     }
 
     /// Returns the revision after which all changes are stored. A watch may start at the compacted revision, so its

@@ -51,6 +51,21 @@ struct OpenPage {
 }
 
 impl OpenPage {
+    fn starting_at(change: &Change) -> Self {
+        Self { subs: change.sub..change.sub, min: change.key.clone(), max: change.key.clone(), bytes: 0 }
+    }
+
+    /// Adds the next change, whose event takes `bytes`. A transaction may change its keys in any order.
+    fn add(&mut self, change: Change, bytes: usize) {
+        self.subs.end = change.sub + 1;
+        self.bytes += bytes;
+        if change.key < self.min {
+            self.min = change.key;
+        } else if change.key > self.max {
+            self.max = change.key;
+        }
+    }
+
     fn close(self) -> Page {
         let bound = |key: &Bytes| Bytes::copy_from_slice(key.get(..MAX_BOUND_BYTES).unwrap_or(key));
         let keys = KeyRange::from_bounds(bound(&self.min), KeyRange::prefix(bound(&self.max)).end());
@@ -67,43 +82,36 @@ impl LargeRevision {
         pinned.with(|view| {
             check_retained(&view.head, from)?;
             let mut changes = changes_from(view, from, 0)?;
-            let (mut revision, mut pages, mut open, mut has_puts) =
-                (None, Vec::new(), None::<OpenPage>, false);
-            while let Some((position, stored)) = changes.entry() {
-                let stored = StoredChange::decode(stored).map_err(corrupt_change)?;
-                let Change { main, sub, kind, key, .. } =
-                    Change::from_stored(position, &stored).map_err(corrupt_change)?;
-                if *revision.get_or_insert(main) != main {
+            let mut revision = None;
+            let mut has_puts = false;
+            let mut pages = Vec::new();
+            let mut open: Option<OpenPage> = None;
+            while let Some((position, encoded)) = changes.entry() {
+                let stored = StoredChange::decode(encoded).map_err(corrupt_change)?;
+                let change = Change::from_stored(position, &stored).map_err(corrupt_change)?;
+                // After a revision bump, the first revision may be later than `from`.
+                let first_revision = *revision.get_or_insert(change.main);
+                if change.main != first_revision {
                     break;
                 }
-                let mut bytes = stored.event_bytes();
-                if kind == ChangeKind::Put {
-                    has_puts = true;
-                    bytes +=
-                        history::stored_at(view, &key, main)?.as_deref().map_or(0, schema::size_with_value);
+                has_puts |= change.kind == ChangeKind::Put;
+
+                let bytes = event_bytes(view, &change, &stored)?;
+                if let Some(full) = open.take_if(|page| page.bytes + bytes > PAGE_BYTES) {
+                    pages.push(full.close());
                 }
-                pages.extend(open.take_if(|page| page.bytes + bytes > PAGE_BYTES).map(OpenPage::close));
-                let page = open.get_or_insert_with(|| OpenPage {
-                    subs: sub..sub,
-                    min: key.clone(),
-                    max: key.clone(),
-                    bytes: 0,
-                });
-                (page.subs.end, page.bytes) = (sub + 1, page.bytes + bytes);
-                if key < page.min {
-                    page.min = key;
-                } else if key > page.max {
-                    page.max = key;
-                }
+                // A new page takes its first change whatever its size.
+                open.get_or_insert_with(|| OpenPage::starting_at(&change)).add(change, bytes);
                 changes.step()?;
             }
             pages.extend(open.map(OpenPage::close));
+
+            let Some(revision) = revision else { return Ok(None) };
             let mut keys = KeySet::default();
             for page in &pages {
                 keys.add(&page.keys);
             }
-            let view = Mutex::new(Some(pinned.clone()));
-            Ok(revision.map(|revision| Self { revision, view, pages, keys, has_puts }))
+            Ok(Some(Self { revision, view: Mutex::new(Some(pinned.clone())), pages, keys, has_puts }))
         })
     }
 
@@ -170,6 +178,16 @@ impl LargeRevision {
         let bounds = |page: &Page| 2 * page.keys.start().len();
         PAGE_BYTES + self.pages.iter().map(|page| size_of::<Page>() + bounds(page)).sum::<usize>()
     }
+}
+
+/// Returns the memory that the event of `change` takes, without loading a large value.
+fn event_bytes(view: &View<'_>, change: &Change, stored: &StoredChange<'_>) -> Result<usize, ReadError> {
+    // A change holds only the record that it replaced.
+    let written = match change.kind {
+        ChangeKind::Put => history::stored_at(view, &change.key, change.main)?,
+        ChangeKind::Delete => None,
+    };
+    Ok(stored.event_bytes() + written.as_deref().map_or(0, schema::size_with_value))
 }
 
 /// Returns a cursor over the view's changes from `(main, sub)` on.

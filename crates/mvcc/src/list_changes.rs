@@ -76,7 +76,8 @@ impl ChangesQuery {
         scan_budget: &ScanBudget<'_>,
     ) -> Result<ChangePage, ReadError> {
         let view = View::new(&store.shared)?;
-        let (revision, oldest) = (view.head.revision, view.head.oldest());
+        let revision = view.head.revision;
+        let oldest = view.head.oldest();
         let mut page = ChangePage { revision, oldest, items: Vec::new(), next: None };
         let first = self.after.clamp(oldest, revision) + 1;
         let before = self.before.unwrap_or(i64::MAX).clamp(first, revision + 1);
@@ -86,53 +87,77 @@ impl ChangesQuery {
         let [start, end] = [first, before].map(|main| Some(schema::change_key(main, 0).to_vec()));
         let mut changes = view.cursor(CHANGES, Scan { start, end, bypass_cache: true, max_skipped: None });
         changes.last()?;
-        let (mut at, mut seen, mut bytes) = (before, 0, 0);
-        while let Some((position, stored)) = changes.entry() {
-            let change = StoredChange::decode(stored).map_err(corrupt_change)?;
-            let Change { main, kind, key, .. } =
-                Change::from_stored(position, &change).map_err(corrupt_change)?;
-            let is_full =
-                seen >= MAX_SCANNED_CHANGES || page.items.len() >= self.limit || bytes >= self.max_bytes;
-            if main != at && is_full {
-                page.next = Some(at);
+
+        let mut last_scanned_revision = before;
+        let mut scanned = 0;
+        let mut key_bytes = 0;
+        while let Some((position, encoded)) = changes.entry() {
+            let stored = StoredChange::decode(encoded).map_err(corrupt_change)?;
+            let change = Change::from_stored(position, &stored).map_err(corrupt_change)?;
+            let main = change.main;
+            // A page ends only between revisions, because the next one resumes by revision.
+            let is_full = scanned >= MAX_SCANNED_CHANGES
+                || page.items.len() >= self.limit
+                || key_bytes >= self.max_bytes;
+            if is_full && main != last_scanned_revision {
+                page.next = Some(last_scanned_revision);
                 break;
             }
-            scan_budget.count(stored.len())?;
-            (at, seen) = (main, seen + 1);
+            scan_budget.count(encoded.len())?;
+            last_scanned_revision = main;
+            scanned += 1;
+
             // Check permissions first. Otherwise response timing would reveal which hidden keys have the
             // prefix.
-            let is_wanted = is_visible(&key) && (kind == ChangeKind::Delete || !self.deletions);
-            // Only a revision bump has an empty key.
-            if is_wanted && !key.is_empty() && key.starts_with(&self.prefix) {
-                if page.items.last().is_none_or(|last| last.revision != main) {
-                    bytes += key.len();
-                    page.items.push(ChangedKeys {
-                        revision: main,
-                        count: 0,
-                        prefix: key.clone(),
-                        keys: vec![],
-                        author: None,
-                    });
-                }
-                let item = page.items.last_mut().expect("the revision's item was just pushed");
-                item.count += 1;
-                item.prefix.truncate(item.prefix.iter().zip(&key).take_while(|(a, b)| a == b).count());
-                let is_exact = key == self.prefix;
-                if is_exact {
-                    item.keys.truncate(self.max_keys.saturating_sub(1));
-                }
-                if item.keys.len() < self.max_keys && (is_exact || bytes < self.max_bytes) {
-                    bytes += key.len();
-                    item.keys.push(key);
-                }
+            if is_visible(&change.key) && self.matches(&change) {
+                self.add_change(&mut page.items, change, &mut key_bytes);
             }
-            // The first change has the author, also if its own key is hidden.
+            // The first change of a revision, which is scanned last, has the author, also if its own key is hidden.
             if let Some(item) = page.items.last_mut().filter(|item| item.revision == main) {
-                item.author = schema::decode_author(change.author).map_err(corrupt_change)?;
+                item.author = schema::decode_author(stored.author).map_err(corrupt_change)?;
             }
             changes.step_back()?;
         }
-        page.items.iter_mut().for_each(|item| item.keys.sort());
+        for item in &mut page.items {
+            item.keys.sort();
+        }
         Ok(page)
+    }
+
+    fn matches(&self, change: &Change) -> bool {
+        let is_wanted_kind = change.kind == ChangeKind::Delete || !self.deletions;
+        // Only a revision bump has an empty key.
+        is_wanted_kind && !change.key.is_empty() && change.key.starts_with(&self.prefix)
+    }
+
+    /// Adds `change` to the item of its revision, and the size of the keys that are kept to `key_bytes`.
+    fn add_change(&self, items: &mut Vec<ChangedKeys>, change: Change, key_bytes: &mut usize) {
+        let Change { main: revision, key, .. } = change;
+        let begins_revision = items.last().is_none_or(|last| last.revision != revision);
+        if begins_revision {
+            *key_bytes += key.len();
+            items.push(ChangedKeys {
+                revision,
+                count: 0,
+                prefix: key.clone(),
+                keys: Vec::new(),
+                author: None,
+            });
+        }
+        let item = items.last_mut().expect("the revision has an item");
+        item.count += 1;
+        let common_length = item.prefix.iter().zip(&key).take_while(|(one, other)| one == other).count();
+        item.prefix.truncate(common_length);
+
+        // A client that follows one key must find it, so that key displaces another and ignores the size limit.
+        let is_followed = key == self.prefix;
+        if is_followed {
+            item.keys.truncate(self.max_keys.saturating_sub(1));
+        }
+        let fits_page = is_followed || *key_bytes < self.max_bytes;
+        if fits_page && item.keys.len() < self.max_keys {
+            *key_bytes += key.len();
+            item.keys.push(key);
+        }
     }
 }

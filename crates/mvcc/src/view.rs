@@ -273,48 +273,79 @@ impl<'a> View<'a> {
         max_bytes: usize,
         keys: Option<&KeySet>,
     ) -> Result<Vec<RevisionEvents>, ReadError> {
+        let (run, last_scanned) = self.scan_revisions(from, limit, max_bytes, keys)?;
+
+        // The scan cannot count the new values, so `max_bytes` is applied here, as they are loaded.
         let mut revisions: Vec<RevisionEvents> = Vec::new();
         let mut bytes = 0;
+        for records in run.into_records() {
+            let revision = records.change.main;
+            if records.change.is_bump() {
+                revisions.push(RevisionEvents::new(revision, Vec::new()));
+                continue;
+            }
+            // A watcher receives whole revisions (I9), and at least one.
+            let follows_whole_revision = revisions.last().is_some_and(|last| last.revision != revision);
+            if follows_whole_revision && bytes >= max_bytes {
+                return Ok(revisions);
+            }
+            let event = self.event(&records)?;
+            bytes += event.bytes();
+            RevisionEvents::append(&mut revisions, revision, event);
+        }
+
+        // An empty revision lets the caller resume after the changes of other keys, instead of scanning them again.
+        let last_returned = revisions.last().map(|events| events.revision);
+        if let Some(revision) = last_scanned
+            && last_returned < last_scanned
+        {
+            revisions.push(RevisionEvents::new(revision, Vec::new()));
+        }
+        Ok(revisions)
+    }
+
+    /// Collects the changes to `keys` for [`Self::events`], as whole revisions. Also returns the last revision that it
+    /// has scanned completely, which may have none of those changes.
+    fn scan_revisions(
+        &self,
+        from: i64,
+        limit: usize,
+        max_bytes: usize,
+        keys: Option<&KeySet>,
+    ) -> Result<(ChangeRun, Option<i64>), ReadError> {
+        let max_revision_bytes = max_bytes.max(crate::MAX_EVENT_BYTES);
         let mut run = ChangeRun::default();
-        let (mut previous, mut current, mut current_bytes, mut skipped) = (None, None, 0, 0);
+        let mut skipped = 0;
+        let mut previous_revision = None;
+        let mut revision = None;
+        let mut revision_bytes = 0;
+        let mut is_too_large = false;
         self.visit_changes(from, usize::MAX, |change, stored| {
-            if current != Some(change.main) {
+            let begins_revision = revision != Some(change.main);
+            if begins_revision {
                 if run.len() >= limit || skipped >= crate::MAX_SKIPPED_CHANGES {
                     return ControlFlow::Break(());
                 }
-                (previous, current, current_bytes) = (current, Some(change.main), 0);
+                previous_revision = revision;
+                revision = Some(change.main);
+                revision_bytes = 0;
             }
             if keys.is_some_and(|keys| !keys.contains(&change.key)) {
                 skipped += 1;
                 return ControlFlow::Continue(());
             }
-            current_bytes += stored.event_bytes();
-            if current_bytes > max_bytes.max(crate::MAX_EVENT_BYTES) {
+            // A revision that does not fit in memory is left out whole, for the caller to read page by page.
+            revision_bytes += stored.event_bytes();
+            is_too_large = revision_bytes > max_revision_bytes;
+            if is_too_large {
                 run.remove_last(change.main);
-                current = previous;
                 return ControlFlow::Break(());
             }
             run.push(change, stored);
             ControlFlow::Continue(())
         })?;
-        for change_records in run.into_records() {
-            let change = &change_records.change;
-            if change.is_bump() {
-                revisions.push(RevisionEvents::new(change.main, Vec::new()));
-                continue;
-            }
-            let continues_revision = revisions.last().is_some_and(|last| last.revision == change.main);
-            if !continues_revision && !revisions.is_empty() && bytes >= max_bytes {
-                current = None;
-                break;
-            }
-            let event = self.event(&change_records)?;
-            bytes += event.bytes();
-            RevisionEvents::append(&mut revisions, change_records.change.main, event);
-        }
-        let last = current.filter(|last| revisions.last().is_none_or(|events| events.revision < *last));
-        revisions.extend(last.map(|last| RevisionEvents::new(last, Vec::new())));
-        Ok(revisions)
+        let last_complete = if is_too_large { previous_revision } else { revision };
+        Ok((run, last_complete))
     }
 
     /// Builds the event for a change from its previous and new records.
@@ -547,61 +578,75 @@ impl<'a> View<'a> {
     ) -> Result<(), ReadError> {
         let mut current = self.current(bounds)?;
         let mut history = self.history(bounds)?;
-        let mut changed = Vec::new();
-        let mut bound = Vec::new();
+        // The key at which `history` stands, and a position in the history index. Both buffers are reused.
+        let mut indexed_key = Vec::new();
+        let mut seek_key = Vec::new();
         loop {
+            // A key may be in either or both. A deleted key is only in the index, and a key without an indexed change
+            // is only among the current ones.
             let order = match (history.key(), current.key()) {
                 (None, None) => return Ok(()),
                 (None, Some(_)) => Ordering::Greater,
-                (Some(stored), latest) => {
-                    schema::split_history_key(stored, &mut changed).map_err(corrupt_history_key)?;
-                    latest.map_or(Ordering::Less, |latest| changed.as_slice().cmp(latest))
+                (Some(entry_key), current_key) => {
+                    schema::split_history_key(entry_key, &mut indexed_key).map_err(corrupt_history_key)?;
+                    current_key.map_or(Ordering::Less, |current_key| indexed_key.as_slice().cmp(current_key))
                 }
             };
-            let mut later = None;
-            if order.is_le() {
-                bound.clear();
-                schema::history_key(&mut bound, &changed, at + 1);
-                advance_to(&mut history, &bound)?;
-                bound.clear();
-                schema::escape_key_end(&mut bound, &changed);
-                if let Some((stored, encoded_sub)) =
-                    history.entry().filter(|(key, _)| *key < bound.as_slice())
-                {
-                    let revision =
-                        schema::split_history_key(stored, &mut changed).map_err(corrupt_history_key)?;
-                    later = Some(LaterChange::from_index(revision, encoded_sub)?);
-                }
-            }
-            let latest = if order.is_ge() { current.entry() } else { None };
-            let key = latest.map_or(changed.as_slice(), |(key, _)| key);
-            let record =
-                latest.map(|(_, stored)| Record::decode(stored)).transpose().map_err(corrupt_record)?;
-            let record = record.map(|(record, _)| record);
-            let found = match (latest, &record) {
-                (Some((_, stored)), Some(record)) if record.mod_revision <= at => Some(Cow::Borrowed(stored)),
-                _ => {
-                    let later =
-                        later.or(record.as_ref().and_then(|record| LaterChange::from_record(record, at)));
-                    let (found, lookups) = history::follow_chain(self, key, at, later)?;
-                    scan_budget.count_keys(lookups)?;
-                    found.map(Cow::Owned)
-                }
+            let is_indexed = order.is_le();
+            let is_current = order.is_ge();
+
+            let indexed_change = if is_indexed {
+                first_change_after(&mut history, &indexed_key, at, &mut seek_key)?
+            } else {
+                None
             };
-            let stored = found.as_deref().or(latest.map(|(_, stored)| stored));
-            scan_budget.count(key.len() + stored.map_or(0, schema::size_with_value))?;
+            let (key, latest) = match current.entry().filter(|_| is_current) {
+                Some((key, latest)) => (key, Some(latest)),
+                None => (indexed_key.as_slice(), None),
+            };
+            let found = self.version_at(key, latest, indexed_change, at, scan_budget)?;
+
+            // A key that was absent at `at` has cost a read too.
+            let read = found.as_deref().or(latest);
+            scan_budget.count(key.len() + read.map_or(0, schema::size_with_value))?;
             if let Some(stored) = found
                 && visit(key, &stored)?.is_break()
             {
                 return Ok(());
             }
-            if order.is_le() {
-                advance_to(&mut history, &bound)?;
+
+            if is_indexed {
+                seek_key.clear();
+                schema::escape_key_end(&mut seek_key, &indexed_key);
+                advance_to(&mut history, &seek_key)?;
             }
-            if order.is_ge() {
+            if is_current {
                 current.step()?;
             }
         }
+    }
+
+    /// Returns the encoded record of `key` at revision `at`, given its `latest` one and its first indexed change after `at`.
+    fn version_at<'r>(
+        &self,
+        key: &[u8],
+        latest: Option<&'r [u8]>,
+        indexed_change: Option<LaterChange>,
+        at: i64,
+        scan_budget: &ScanBudget<'_>,
+    ) -> Result<Option<Cow<'r, [u8]>>, ReadError> {
+        let mut latest_change = None;
+        if let Some(stored) = latest {
+            let (record, _) = Record::decode(stored).map_err(corrupt_record)?;
+            if record.mod_revision <= at {
+                return Ok(Some(Cow::Borrowed(stored)));
+            }
+            latest_change = LaterChange::from_record(&record, at);
+        }
+        // The indexed change is not later than the latest, so its chain is shorter, and crosses no deletion.
+        let (found, lookups) = history::follow_chain(self, key, at, indexed_change.or(latest_change))?;
+        scan_budget.count_keys(lookups)?;
+        Ok(found.map(Cow::Owned))
     }
 
     fn current(&self, bounds: &Bounds) -> Result<GapCursor<'_, impl Fn(&[u8]) -> bool>, StorageError> {
@@ -685,6 +730,29 @@ type Entry<'a> = (&'a [u8], &'a [u8]);
 /// The accounted size of an entry, whether its value is inline or stored separately.
 fn entry_bytes((key, stored): Entry<'_>) -> usize {
     key.len() + schema::size_with_value(stored)
+}
+
+/// Advances `history` to the first indexed change of `key` after revision `at`, and returns it if there is one.
+/// `scratch` is overwritten.
+fn first_change_after(
+    history: &mut GapCursor<'_, impl Fn(&[u8]) -> bool>,
+    key: &[u8],
+    at: i64,
+    scratch: &mut Vec<u8>,
+) -> Result<Option<LaterChange>, StorageError> {
+    scratch.clear();
+    schema::history_key(scratch, key, at + 1);
+    advance_to(history, scratch)?;
+
+    let Some((entry_key, encoded_sub)) = history.entry() else { return Ok(None) };
+    scratch.clear();
+    schema::escape_key_end(scratch, key);
+    let is_of_later_key = entry_key >= scratch.as_slice();
+    if is_of_later_key {
+        return Ok(None);
+    }
+    let revision = schema::split_history_key(entry_key, scratch).map_err(corrupt_history_key)?;
+    LaterChange::from_index(revision, encoded_sub).map(Some)
 }
 
 /// Advances to the first entry at or after `key`.

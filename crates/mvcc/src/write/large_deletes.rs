@@ -165,40 +165,53 @@ impl WriteSession<'_> {
     /// the adjacent ones, so adjacency must not depend on what has been committed (I3).
     fn lease_chunk(&self, id: i64, start: &Bytes) -> Result<Chunk, StorageError> {
         let keys = self.lease_keys_from(id, start, CHUNK_KEYS)?;
-        let (mut items, Some((first, last))) = (Vec::new(), keys.first().zip(keys.last())) else {
-            return Ok(Chunk::default());
-        };
+        let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return Ok(Chunk::default()) };
         let end = successor(last);
         let next = (keys.len() == CHUNK_KEYS).then(|| end.clone());
-        if start.is_empty() && keys.len() == 1 {
-            items.extend(self.overlay.peek(first)?.map(|record| Item {
+        let is_first_chunk = start.is_empty();
+
+        // A single key is not worth a cursor.
+        if is_first_chunk && keys.len() == 1 {
+            let item = self.overlay.peek(first)?.map(|record| Item {
                 key: first.clone(),
                 record,
                 is_adjacent: false,
-            }));
-            return Ok(Chunk { items, next });
+            });
+            return Ok(Chunk { items: item.into_iter().collect(), next });
         }
-        // Stepping is several times as fast as a lookup of each key.
-        let start = if start.is_empty() { first } else { start }.clone();
-        let (mut from, bounds) =
-            (Bound::Included(start.clone()), Bounds { start, end: Some(end), bypass_cache: true });
-        let (gaps, is_deleted) =
-            (Some(&self.overlay.gaps.current), |key: &[u8]| self.overlay.is_deleted(key));
+        // A later chunk starts right after the previous one, so that it sees any key between the two.
+        let start = if is_first_chunk { first } else { start };
+        let bounds = Bounds { start: start.clone(), end: Some(end), bypass_cache: true };
+        Ok(Chunk { items: self.read_items(keys, &bounds)?, next })
+    }
+
+    /// Reads the records of `keys`, which are in order and within `bounds`. Stepping through the stored keys is several
+    /// times as fast as a lookup of each, and finds those in between.
+    fn read_items(&self, keys: Vec<Bytes>, bounds: &Bounds) -> Result<Vec<Item>, StorageError> {
+        let gaps = Some(&self.overlay.gaps.current);
+        let is_deleted = |key: &[u8]| self.overlay.is_deleted(key);
         let mut stored = GapCursor::open(self.shared, CURRENT, bounds.scan(), gaps, is_deleted)?;
+        let mut after_previous = Bound::Included(bounds.start.clone());
+        let mut items = Vec::new();
         for key in keys {
-            let is_adjacent = stored.key().is_none_or(|other| other >= &*key)
-                && self.overlay.records.range((from, Bound::Excluded(key.clone()))).next().is_none();
+            // A key in between is stored on one replica and still in the session on another, so both are checked.
+            let has_stored_between = stored.key().is_some_and(|other| other < &*key);
+            let between = (after_previous, Bound::Excluded(key.clone()));
+            let is_adjacent = !has_stored_between && self.overlay.records.range(between).next().is_none();
+            after_previous = Bound::Excluded(key.clone());
+
             advance_to(&mut stored, &key)?;
-            let mut record = None;
-            if let Some((_, bytes)) = stored.entry().filter(|(found, _)| *found == key) {
-                record = Some(LazyRecord::decode(bytes)?);
+            let mut stored_record = None;
+            if let Some((_, encoded)) = stored.entry().filter(|(found, _)| *found == key) {
+                stored_record = Some(LazyRecord::decode(encoded)?);
                 stored.step()?;
             }
-            from = Bound::Excluded(key.clone());
-            let record = self.overlay.records.get(&key).cloned().or(record);
-            items.extend(record.map(|record| Item { key, record, is_adjacent }));
+            // The session may have replaced the stored record.
+            if let Some(record) = self.overlay.records.get(&key).cloned().or(stored_record) {
+                items.push(Item { key, record, is_adjacent });
+            }
         }
-        Ok(Chunk { items, next })
+        Ok(items)
     }
 
     /// Deletes the next key of `run`, whose first `min_points` keys get point tombstones.
