@@ -110,11 +110,7 @@ impl ConnectionState {
         if self.is_authenticated() {
             return true;
         }
-        if self.close.is_cancelled()
-            || (clients.by_id.len() >= self.limiter.fd_budget.clients
-                && !self.limiter.evict_idle_client(&mut clients)
-                && (self.owner.get() == FlowKey::default() || !clients.preempt_for(self.caller())))
-        {
+        if self.close.is_cancelled() || !self.find_slot(&mut clients) {
             return false;
         }
         self.last_used.store(self.limiter.now(), Relaxed);
@@ -122,6 +118,17 @@ impl ConnectionState {
         self.leave_preauth();
         clients.by_id.insert(self.id, Arc::clone(self));
         true
+    }
+
+    /// Returns whether a slot is free for this connection, after evicting another if necessary.
+    fn find_slot(&self, clients: &mut Clients) -> bool {
+        let has_free_slot = clients.by_id.len() < self.limiter.fd_budget.clients;
+        if has_free_slot || self.limiter.evict_idle_client(clients) {
+            return true;
+        }
+        // Shares are per caller, so a connection can claim one only once a request has named its caller.
+        let is_caller_known = self.owner.get() != FlowKey::default();
+        is_caller_known && clients.preempt_for(self.caller())
     }
 
     /// Returns a guard that keeps the connection from counting as idle during a request.

@@ -87,11 +87,7 @@ impl Connections {
                     return free.ok();
                 }
                 let should_wait = may_wait && self.is_shortage_new();
-                let (pool, evict_idle) =
-                    (self.pool_to_evict_from(), || self.evict_idle_client(&mut self.clients.lock()));
-                if ((is_unsecured || pool.weight() == 0) && evict_idle())
-                    || if should_wait { pool.evict_one_older_than(MIN_IDLE_TIME) } else { pool.evict_one() }
-                {
+                if self.evict_for_descriptor(is_unsecured, should_wait) {
                     // Wait until the evicted connection is closed, or a flood could use up the descriptors
                     // reserved for files.
                     return freed.await.ok();
@@ -102,6 +98,17 @@ impl Connections {
             }
             tokio::time::sleep(MIN_IDLE_TIME / 10).await;
         }
+    }
+
+    /// Closes one connection, and returns `false` if there is none to close. If the caller `will_wait`, it spares the
+    /// unauthenticated connections that have only just arrived.
+    fn evict_for_descriptor(&self, is_unsecured: bool, will_wait: bool) -> bool {
+        let pool = self.pool_to_evict_from();
+        let prefers_idle_client = is_unsecured || pool.weight() == 0;
+        if prefers_idle_client && self.evict_idle_client(&mut self.clients.lock()) {
+            return true;
+        }
+        if will_wait { pool.evict_one_older_than(MIN_IDLE_TIME) } else { pool.evict_one() }
     }
 
     /// Records a descriptor shortage, and returns `true` during its first [`SHORTAGE_WAIT_TIMEOUT`]. A flood
