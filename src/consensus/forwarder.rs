@@ -52,7 +52,8 @@ pub(super) fn start(
     budget: Arc<MemoryBudget>,
 ) -> WriteQueue {
     WriteQueue::start(runtime, BATCH_LIMITS, move |proposals, waiters| {
-        let (transport, budget) = (transport.clone(), Arc::clone(&budget));
+        let transport = transport.clone();
+        let budget = Arc::clone(&budget);
         send(proposals, waiters, raft_status.clone(), transport, local.clone(), timeout, budget)
     })
 }

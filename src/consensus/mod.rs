@@ -128,7 +128,8 @@ impl Consensus {
             inbound,
         };
         let [forwarder, renewal_forwarder] = [Some(local), None].map(|local| {
-            let (timeout, memory) = (node.request_timeout(), Arc::clone(admission.memory()));
+            let timeout = node.request_timeout();
+            let memory = Arc::clone(admission.memory());
             forwarder::start(transport.clone(), status.clone(), local, runtime, timeout, memory)
         });
         let read_index = ReadIndex::new(node, status.clone(), Arc::clone(&counters));
@@ -300,7 +301,8 @@ impl Consensus {
         principal: Principal,
     ) -> Result<Outcome, Error> {
         let proposal = Command::new(Write::LeaseRenew { ids }).with_principal(principal).encode();
-        let (timer, progress) = (StageTimer::start(), || self.node.state_machine.mvcc().deletion_progress());
+        let timer = StageTimer::start();
+        let progress = || self.node.state_machine.mvcc().deletion_progress();
         let attempt = |deadline| {
             self.commit_through(&self.renewal_forwarder, FlowKey::default(), &proposal, deadline, &timer)
         };
@@ -481,7 +483,8 @@ async fn retry<T, F: Future<Output = Result<T, Error>>>(
     deletion_progress: impl Fn() -> u64,
     attempt: impl Fn(Deadline) -> F,
 ) -> Result<T, Error> {
-    let (mut deadline, mut seen) = (new_deadline(), deletion_progress());
+    let mut deadline = new_deadline();
+    let mut seen = deletion_progress();
     loop {
         match attempt(deadline).await {
             Err(Error::Unknown { .. } | Error::Unavailable { .. }) if deletion_progress() != seen => {

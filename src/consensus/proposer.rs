@@ -41,8 +41,8 @@ pub(super) fn start(
             |proposal: &Proposal| space_limits.select(*limits.get_or_init(|| space_limits.get()), proposal);
         let complete = |proposal: Proposal| proposal.proposed_at(now).with_space_limit(limit);
         let proposals: Vec<_> = proposals.into_iter().map(complete).collect();
-        let (entries, fullest) =
-            (Proposal::batch_entries(proposals), limits.get().map_or(0, |it| it.fullest));
+        let entries = Proposal::batch_entries(proposals);
+        let fullest = limits.get().map_or(0, |it| it.fullest);
         propose(raft.clone(), Arc::clone(&timeline), entries, waiters, fullest, timeout)
     })
 }
@@ -55,7 +55,8 @@ async fn propose(
     fullest: NodeId,
     timeout: Duration,
 ) {
-    let (started, until) = (std::time::Instant::now(), Instant::now() + timeout);
+    let started = std::time::Instant::now();
+    let until = Instant::now() + timeout;
     let times = |index| timeline.commit_times(index, started, std::time::Instant::now());
     let (entries, counts): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
     match raft.client_write_many(entries, WriteOption::default()).await {

@@ -112,7 +112,8 @@ struct RoundOwner(ReadIndex, QueueKind);
 impl RoundOwner {
     /// Runs a round, and returns the ownership unless no reader was waiting or the round was slow.
     async fn run_round(self) -> Option<Self> {
-        let (this, kind) = (self.0.clone(), self.1);
+        let this = self.0.clone();
+        let kind = self.1;
         this.collect_readers(kind).await;
         let (waiting, slow_rounds) = {
             let mut queue = this.queue(kind).lock();
@@ -136,7 +137,8 @@ impl RoundOwner {
 
 impl Drop for RoundOwner {
     fn drop(&mut self) {
-        let (this, kind) = (self.0.clone(), self.1);
+        let this = self.0.clone();
+        let kind = self.1;
         if !this.try_go_idle(kind) {
             // The task creates its own owner, since a runtime that has stopped drops new tasks at once.
             self.0.inner.runtime.spawn(async move {
@@ -200,7 +202,8 @@ impl ReadIndex {
     }
 
     async fn join(&self, kind: QueueKind, reader: Reader) -> Confirmation {
-        let (mut latest, mut earlier) = (self.enqueue(kind, reader), Vec::new());
+        let mut latest = self.enqueue(kind, reader);
+        let mut earlier = Vec::new();
         let mut response = tokio::time::timeout(RETRY_INTERVAL, &mut latest).await;
         loop {
             if let Ok(result) = response {
@@ -249,7 +252,8 @@ impl ReadIndex {
 
     /// Runs one confirmation round for the `waiting` readers.
     async fn round(&self, kind: QueueKind, waiting: Vec<oneshot::Sender<Confirmation>>) {
-        let (counters, started) = (&self.inner.counters, Instant::now());
+        let counters = &self.inner.counters;
+        let started = Instant::now();
         counters.read_index_rounds.increment();
         let result = match kind {
             QueueKind::Local => self.request_from_leader().await,
@@ -411,7 +415,8 @@ impl ReadIndex {
     /// The request continues if the caller gives up. Cancelling it would close its connection, and on a long link
     /// every readiness probe would time out while it reconnects.
     pub(super) async fn request_commit_index(&self, leader: NodeId, addr: &str) -> Committed {
-        let (this, addr) = (self.clone(), addr.to_owned());
+        let this = self.clone();
+        let addr = addr.to_owned();
         let request = ForwardRequest::Committed(self.inner.space.report());
         let request = async move { this.send_request(&request, leader, &addr).await };
         let response = self.inner.runtime.spawn(request).await;

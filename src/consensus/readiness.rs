@@ -103,7 +103,8 @@ pub(super) struct ReadinessProbe {
 impl Readiness {
     /// Spawns the probe task, which exits when Raft stops.
     pub(super) fn start(probe: ReadinessProbe, runtime: &Handle) -> Self {
-        let (node, status) = (probe.node, probe.status.clone());
+        let node = probe.node;
+        let status = probe.status.clone();
         let state = ReadinessState::NoLeader("the node has just started".to_owned());
         let first = ProbeReport {
             state,

@@ -86,8 +86,8 @@ impl Limits {
             voters.iter().map(|it| (field(&it.report).max(floor(it)), it.id)).min().unwrap_or_default()
         };
         let of_quorum = |field: fn(&SpaceReport) -> u64| {
-            let (mut running, mut ids) =
-                (voters.iter().filter(|it| !it.is_stale).collect::<Vec<_>>(), BTreeSet::new());
+            let mut running = voters.iter().filter(|it| !it.is_stale).collect::<Vec<_>>();
+            let mut ids = BTreeSet::new();
             running.sort_by_key(|it| Reverse(field(&it.report)));
             let last = running.iter().find(|it| ids.insert(it.id) && is_quorum(membership, &ids));
             let limit = last.map_or_else(|| lowest(field).0, |it| field(&it.report));
@@ -104,7 +104,8 @@ impl Limits {
 
 impl SpaceLimits {
     pub(super) fn new(node: &NodeContext, status: watch::Receiver<RaftStatus>) -> Self {
-        let (state_machine, transport) = (node.state_machine.clone(), node.transport.clone());
+        let state_machine = node.state_machine.clone();
+        let transport = node.transport.clone();
         Self {
             own: Arc::clone(&node.space),
             state_machine,
@@ -118,7 +119,8 @@ impl SpaceLimits {
     /// Records the report of `member`. If it `needs_snapshot`, it does not apply all that it is behind by, and so
     /// limits nothing.
     pub(super) fn record(&self, member: NodeId, mut report: SpaceReport, needs_snapshot: bool) {
-        let (mut others, at) = (self.others.lock(), Instant::now());
+        let mut others = self.others.lock();
+        let at = Instant::now();
         let previous = others.remove(&member);
         if previous.as_ref().map_or(Level::Ample, |it| it.report.level()) != report.level() {
             self.level_changed.notify_one();
@@ -133,7 +135,8 @@ impl SpaceLimits {
 
     /// Returns the reports of this node, and of the other voters in `membership` that have sent one.
     pub(crate) fn voters(&self, membership: &Membership) -> Vec<VoterSpace> {
-        let (mut others, pauses) = (self.others.lock(), &self.transport.peer_status().pauses);
+        let mut others = self.others.lock();
+        let pauses = &self.transport.peer_status().pauses;
         let is_voter = |id: &NodeId| membership.get_joint_config().iter().any(|voters| voters.contains(id));
         others.retain(|id, it| is_voter(id) && !pauses.exceeds(it.at.elapsed(), MAX_AGE));
         let others = others.iter().map(|(id, it)| VoterSpace {
@@ -148,8 +151,10 @@ impl SpaceLimits {
 
     /// Returns the current limits.
     pub(crate) fn get(&self) -> Limits {
-        let (store, membership) = (self.state_machine.mvcc(), Arc::clone(&self.status.borrow().membership));
-        let (mut voters, alarms) = (self.voters(membership.membership()), store.alarms());
+        let store = self.state_machine.mvcc();
+        let membership = Arc::clone(&self.status.borrow().membership);
+        let mut voters = self.voters(membership.membership());
+        let alarms = store.alarms();
         for alarm in alarms.iter().filter(|alarm| AlarmKind::AUTOMATIC.contains(&alarm.kind)) {
             if voters.iter().all(|it| it.id != alarm.member) {
                 let report = SpaceReport { limit: 0, background_limit: 0, ..SpaceReport::UNLIMITED };

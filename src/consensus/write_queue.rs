@@ -219,7 +219,8 @@ impl Batches {
         let PendingBatch { limits, state, .. } = &*self.0;
         let mut state = state.lock();
         let expected = state.jobs.len().min(limits.writes);
-        let (mut proposals, mut responders) = (Vec::with_capacity(expected), Vec::with_capacity(expected));
+        let mut proposals = Vec::with_capacity(expected);
+        let mut responders = Vec::with_capacity(expected);
         let mut bytes = 0;
         while proposals.len() < limits.writes
             && bytes < limits.bytes

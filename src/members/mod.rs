@@ -61,7 +61,8 @@ impl Members {
         let changes = changes::Changes::start(&peers, &leadership);
         let bootstrap = bootstrap::Bootstrap::new(Arc::clone(&peers));
         let fencing = fencing::Fencing::start(Arc::clone(&peers), bootstrap.listed_addrs());
-        let (node, consensus) = (Arc::clone(&consensus.node), Arc::clone(consensus));
+        let node = Arc::clone(&consensus.node);
+        let consensus = Arc::clone(consensus);
         let is_stopping = AtomicBool::new(false);
         Arc::new(Self { node, consensus, peers, leadership, changes, bootstrap, fencing, is_stopping })
     }

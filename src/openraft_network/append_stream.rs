@@ -66,7 +66,8 @@ where
 {
     let encoding = transport.encoding();
     let inflight = Arc::new(Mutex::new(Inflight::default()));
-    let (sending, sender) = (Arc::clone(&inflight), transport.clone());
+    let sending = Arc::clone(&inflight);
+    let sender = transport.clone();
     let exchange = transport.counters(target);
     let send_metrics = Arc::clone(&exchange);
     let source =
@@ -198,7 +199,8 @@ impl Outbox {
 /// Follower side: returns a function to call whenever another part of an incomplete append has arrived.
 pub(super) fn keep_alive_sender(encoding: Encoding, responses: &mpsc::Sender<Bytes>) -> impl FnMut() + use<> {
     // The requests may outlive the responses, and must not keep them open.
-    let (responses, mut due_at) = (responses.downgrade(), Instant::now());
+    let responses = responses.downgrade();
+    let mut due_at = Instant::now();
     move || {
         if Instant::now() >= due_at
             && let Some(responses) = responses.upgrade()

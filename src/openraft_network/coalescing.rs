@@ -85,7 +85,8 @@ impl Coalescer {
         let flush = Arc::clone(&state.flush);
         self.followers.lock().insert(follower, state);
         self.thrifty.reset(follower);
-        let (coalescer, requests) = (self.clone(), requests.fuse());
+        let coalescer = self.clone();
+        let requests = requests.fuse();
         let appends = Appends { coalescer, follower, requests, flush, last_entries_at: None, is_busy: false };
         stream::unfold(appends, async |mut appends| Some((appends.next().await?, appends)))
     }

@@ -157,7 +157,9 @@ impl Peer {
         request: &Q,
         deadline: Duration,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let (transport, target, encoding) = (&self.transport, self.target, self.transport.encoding());
+        let transport = &self.transport;
+        let target = self.target;
+        let encoding = self.transport.encoding();
         let body = request.encode(encoding);
         let response = match transport.call(purpose, target, &self.addr(), path, body, deadline).await {
             Ok(response) => response,
@@ -261,9 +263,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         // it would close its connection, and a late response counts once, for a later heartbeat that gets none
         // in time. No read depends on the acknowledgement time that Openraft derives from this: see
         // `consensus/quorum_check.rs`.
-        let (prev, ttl) = (rpc.prev_log_id, option.hard_ttl());
-        let (peer, is_heartbeat) =
-            (self.clone(), self.append_purpose == Purpose::Heartbeat && rpc.entries.is_empty());
+        let prev = rpc.prev_log_id;
+        let ttl = option.hard_ttl();
+        let peer = self.clone();
+        let is_heartbeat = self.append_purpose == Purpose::Heartbeat && rpc.entries.is_empty();
         let late_ack = async {
             tokio::time::sleep(ttl / 2).await;
             self.unreported_ack.notified().await;

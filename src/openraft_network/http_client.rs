@@ -110,7 +110,8 @@ mod real {
 
         /// Returns the current runtime's pool, or `None` if too many other runtimes have one.
         fn current_runtime_pool(&self) -> Option<Arc<Pool>> {
-            let (current, mut pools) = (Handle::current().id(), self.runtime_pools.lock());
+            let current = Handle::current().id();
+            let mut pools = self.runtime_pools.lock();
             if pools.len() < MAX_RUNTIME_POOLS && pools.iter().all(|(runtime, _)| *runtime != current) {
                 pools.push((current, Arc::new(Pool::new(Purpose::Confirmation, &self.dialer))));
             }

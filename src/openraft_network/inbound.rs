@@ -286,7 +286,8 @@ impl Inbound {
         if *self.inner.closed.borrow() {
             return Err(PeerRejection::Stopped("shutdown was requested".to_owned()));
         }
-        let (mine, intended) = (self.inner.data.node_id(), to.map(|to| to.parse().unwrap_or(0)));
+        let mine = self.inner.data.node_id();
+        let intended = to.map(|to| to.parse().unwrap_or(0));
         match intended {
             Some(intended) if intended != mine => Err(PeerRejection::WrongNode { mine, intended }),
             Some(_) | None => Ok(()),
@@ -398,7 +399,9 @@ impl Inbound {
         let request = limit_commit(AppendEntriesRequest::decode(encoding, body)?);
         self.check_append(sender, &request)?;
         self.record_leader_contact(request.vote);
-        let (is_empty, vote, prev) = (request.entries.is_empty(), request.vote, request.prev_log_id);
+        let is_empty = request.entries.is_empty();
+        let vote = request.vote;
+        let prev = request.prev_log_id;
         let raft = self.inner.raft.clone();
         let mut response = Box::pin(async move { raft.append_entries(request).await });
         // Raft waits while the log's queue is full. On slow disks the leader would lose its quorum meanwhile,
@@ -502,12 +505,14 @@ impl Inbound {
         self.check_initialized(sender)?;
         self.inner.vote_guard.ensure_not_diverged()?;
         let (responses, receiver) = mpsc::channel(STREAM_WINDOW);
-        let (this, raft, transport) = (self.clone(), self.inner.raft.clone(), self.inner.transport.clone());
-        let (mut closed, watched) =
-            (self.inner.closed.subscribe(), self.inner.state_machine.recent().watch_enabled());
+        let this = self.clone();
+        let raft = self.inner.raft.clone();
+        let transport = self.inner.transport.clone();
+        let mut closed = self.inner.closed.subscribe();
+        let watched = self.inner.state_machine.recent().watch_enabled();
         self.inner.runtime.spawn(async move {
-            let (mut decoder, mut keep_alive) =
-                (FrameDecoder::new(encoding), keep_alive_sender(encoding, &responses));
+            let mut decoder = FrameDecoder::new(encoding);
+            let mut keep_alive = keep_alive_sender(encoding, &responses);
             let requests = poll_fn(move |context| {
                 this.next_request(sender, &mut decoder, &mut chunks, &mut keep_alive, context)
             });

@@ -109,7 +109,8 @@ pub(super) struct OwnLaterTerm(u64);
 /// Returns whether a follower's vote `theirs` names the sender of `ours` as the leader of a later term. The
 /// sender has either forgotten that term in a rollback or won it since, so no other node has deposed it.
 pub(crate) fn is_own_later_term(ours: &Vote, theirs: &Vote) -> bool {
-    let (sender, leader) = (ours.leader_id, theirs.leader_id);
+    let sender = ours.leader_id;
+    let leader = theirs.leader_id;
     theirs.is_committed() && leader.node_id == sender.node_id && leader.term > sender.term
 }
 

@@ -169,7 +169,8 @@ impl UrlList {
         else {
             return;
         };
-        let (list, prober) = (Arc::clone(self), prober.clone());
+        let list = Arc::clone(self);
+        let prober = prober.clone();
         runtime.spawn(async move {
             let found = select(&list.urls, id, prober.own_id(), |url| prober.node_at(url)).await;
             let url = found.cloned().or_else(|| list.selected()).or_else(|| list.urls.first().cloned());
@@ -210,7 +211,9 @@ async fn select<'a, Probe: Future<Output = Option<NodeId>>>(
     own: NodeId,
     node_at: impl Fn(&'a str) -> Probe,
 ) -> Option<&'a String> {
-    let (mut rest, mut probes, mut other) = (urls.iter(), FuturesUnordered::new(), None);
+    let mut rest = urls.iter();
+    let mut probes = FuturesUnordered::new();
+    let mut other = None;
     loop {
         if let Some(url) = rest.next() {
             let probe = node_at(url);

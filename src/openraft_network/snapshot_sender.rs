@@ -106,7 +106,8 @@ pub async fn send(
         let error = io::Error::other("this node's data is corrupt; another node must take over leadership");
         return Err(StreamingError::Unreachable(Unreachable::new(&error)));
     }
-    let (encoding, files) = (transport.encoding(), snapshot.snapshot.clone());
+    let encoding = transport.encoding();
+    let files = snapshot.snapshot.clone();
     let mut cancel = pin!(cancel);
     let reused = tokio::select! {
         biased;

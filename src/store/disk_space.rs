@@ -255,10 +255,12 @@ impl DiskSpace {
     /// # Errors
     /// [`StorageError`] if the file system cannot be queried.
     pub fn refresh_report(&self, state_machine: &StateMachineStore) -> Result<(), StorageError> {
-        let (store, applied) = (state_machine.mvcc(), state_machine.applied_index().load(Ordering::Acquire));
+        let store = state_machine.mvcc();
+        let applied = state_machine.applied_index().load(Ordering::Acquire);
         self.log.as_deref().map(Self::refresh).transpose()?;
         // In this order, data that is written or flushed meanwhile counts twice instead of not at all.
-        let (copied, unflushed) = (store.copied_bytes(), store.memory_bytes().write_buffers);
+        let copied = store.copied_bytes();
+        let unflushed = store.memory_bytes().write_buffers;
         let free = self.refresh()?.free;
         let state_bytes = store.disk_bytes();
         self.disks().for_each(|disk| disk.refit_reserve(state_bytes));
@@ -322,7 +324,8 @@ impl DiskSpace {
     /// Returns the space that the ballast and the files in `dirs` take on this disk. Hard links count once.
     fn allocated_bytes(&self, dirs: &[PathBuf]) -> u64 {
         let device = fs::metadata(&self.dir).map(|it| it.dev()).ok();
-        let (mut paths, mut blocks) = ([dirs, &[self.ballast()]].concat(), BTreeMap::new());
+        let mut paths = [dirs, &[self.ballast()]].concat();
+        let mut blocks = BTreeMap::new();
         while let Some(path) = paths.pop() {
             // Files disappear meanwhile.
             let Some(file) = fs::metadata(&path).ok().filter(|it| Some(it.dev()) == device) else { continue };
@@ -401,7 +404,9 @@ impl DiskSpace {
     }
 
     fn ensure_ballast_with(&self, allocate: fn(&File, u64) -> io::Result<()>) -> Result<(), StorageError> {
-        let (free, path, bytes) = (self.usage().free, self.ballast(), self.ballast_bytes());
+        let free = self.usage().free;
+        let path = self.ballast();
+        let bytes = self.ballast_bytes();
         let create_range = self.reserve().saturating_mul(2)..=self.reserve().saturating_mul(8);
         let can_allocate = self.can_allocate.load(Ordering::Relaxed);
         if bytes == 0 || !can_allocate || !create_range.contains(&free) || path.exists() {

@@ -110,7 +110,8 @@ impl<'a> EntryBatch<'a> {
         mut on_outcome: impl FnMut(Outcome),
     ) -> Result<(), StorageError> {
         let Self { session, auth, applied, has_membership } = self;
-        let (term, index) = (entry.log_id.committed_leader_id().term, entry.log_id.index);
+        let term = entry.log_id.committed_leader_id().term;
+        let index = entry.log_id.index;
         for (proposal, command) in commands {
             on_outcome(match command {
                 Ok(command) => apply::apply(

@@ -135,7 +135,8 @@ impl RecentEvents {
 
     /// Retains `view`, of the state before a compaction, if the cache is enabled.
     pub fn retain_view(&self, view: PinnedView) {
-        let (ring, mut views) = (self.ring.lock(), self.views.lock());
+        let ring = self.ring.lock();
+        let mut views = self.views.lock();
         let is_newer = views.back().is_none_or(|last| last.revisions().end() < view.revisions().end());
         if ring.is_enabled && is_newer && views.len() < MAX_RETAINED_VIEWS {
             views.push_back(view);

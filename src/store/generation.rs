@@ -41,7 +41,8 @@ impl Generation {
     fn open(state: &Path, number: u64, options: &EngineOptions) -> Result<Self, StorageError> {
         let path = dir(state, number);
         let store = Store::open(&path, options)?;
-        let (retired, removals) = (AtomicBool::new(false), Arc::default());
+        let retired = AtomicBool::new(false);
+        let removals = Arc::default();
         Ok(Self { store: Some(store), number, path, retired, removals })
     }
 
@@ -55,7 +56,8 @@ impl Generation {
         options: &EngineOptions,
     ) -> Result<Self, StorageError> {
         let path = dir(state, number);
-        let (retired, removals) = (AtomicBool::new(true), Arc::clone(&self.removals));
+        let retired = AtomicBool::new(true);
+        let removals = Arc::clone(&self.removals);
         let mut generation = Self { store: None, number, path, retired, removals };
         link_files(snapshot, &generation.path)?;
         generation.store = Some(Store::open(&generation.path, options)?);
@@ -200,7 +202,8 @@ pub(super) fn open_placeholder(state: &Path, options: &EngineOptions) -> Result<
     let path = state.join("no-state");
     remove_dir(&path)?;
     let store = Store::open(&path, options)?;
-    let (retired, removals) = (AtomicBool::new(true), Arc::default());
+    let retired = AtomicBool::new(true);
+    let removals = Arc::default();
     Ok(Generation { store: Some(store), number: 0, path, retired, removals })
 }
 

@@ -113,7 +113,8 @@ impl LeaseTable {
             return;
         }
         let mut inner = self.inner.write();
-        let (was_empty, had_ending) = (inner.leases.is_empty(), !inner.ending.is_empty());
+        let was_empty = inner.leases.is_empty();
+        let had_ending = !inner.ending.is_empty();
         for change in changes {
             match change {
                 LeaseChange::Set(lease) => inner.set(*lease),

@@ -56,7 +56,8 @@ impl SnapshotDir {
     }
 
     fn with(path: PathBuf, is_retired: bool) -> Self {
-        let (retired, is_copied) = (AtomicBool::new(is_retired), AtomicBool::new(false));
+        let retired = AtomicBool::new(is_retired);
+        let is_copied = AtomicBool::new(false);
         Self { inner: Arc::new(Inner { path, retired, is_copied }) }
     }
 
@@ -120,7 +121,8 @@ impl SnapshotDir {
     /// Returns the size of all table files, and of those with no other hard link.
     fn table_bytes(&self) -> Result<(u64, u64), StorageError> {
         let failed = |error: std::io::Error| StorageError::file("reading the directory", self.path(), &error);
-        let (mut all, mut own) = (0, 0);
+        let mut all = 0;
+        let mut own = 0;
         for entry in fs::read_dir(self.path()).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             if is_table(&entry.file_name()) {
@@ -360,7 +362,8 @@ pub(super) fn link_files(source: &SnapshotDir, target: &Path) -> Result<(), Stor
     fs::create_dir_all(target)
         .map_err(|error| StorageError::file("creating the directory", target, &error))?;
     for (name, _) in source.files()? {
-        let (from, to) = (source.path().join(&name), target.join(&name));
+        let from = source.path().join(&name);
+        let to = target.join(&name);
         let linked = is_table(name.as_ref()) && fs::hard_link(&from, &to).is_ok();
         if !linked {
             fs::copy(&from, &to).map_err(|error| StorageError::file("copying", &from, &error))?;

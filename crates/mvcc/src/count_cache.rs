@@ -140,8 +140,8 @@ impl CountCache {
     /// Caches the number of keys in `bounds` at the past revision `at`.
     pub(super) fn insert_past(&self, bounds: &Bounds, at: i64, keys: u64) {
         // Copy the keys so that they do not pin the whole request.
-        let (start, end) =
-            (Bytes::copy_from_slice(&bounds.start), bounds.end.as_deref().map(Bytes::copy_from_slice));
+        let start = Bytes::copy_from_slice(&bounds.start);
+        let end = bounds.end.as_deref().map(Bytes::copy_from_slice);
         let bytes = PAST_COUNT_BYTES + start.len() + end.as_ref().map_or(0, Bytes::len);
         let mut past = self.past.lock();
         if past.bytes + bytes > MAX_PAST_BYTES {
@@ -193,7 +193,8 @@ impl CountGuard<'_> {
     pub(super) fn next(&self, bounds: &Bounds, at: i64) -> Step {
         let inner = self.counts.inner.lock();
         let mut usable = inner.usable_spans(bounds, at).peekable();
-        let (mut keys, mut next) = (0, &bounds.start);
+        let mut keys = 0;
+        let mut next = &bounds.start;
         while let Some((_, span)) = usable.next_if(|(start, _)| *start == next) {
             keys += span.keys;
             next = &span.end;

@@ -204,7 +204,8 @@ impl Defragmentation {
 
 /// Plans the compaction of the compacted changes, and of each column family with many tombstones.
 fn plan_others(store: &Store) -> Result<Vec<Step>, StorageError> {
-    let (db, mut steps) = (&store.shared.db, Vec::new());
+    let db = &store.shared.db;
+    let mut steps = Vec::new();
     let compacted_bytes = compacted_change_bytes(store);
     if compacted_bytes >= MIN_GARBAGE_BYTES {
         let end = schema::change_key(store.compacted_revision(), 0).to_vec();
@@ -235,7 +236,9 @@ fn compactions(
     let total: u64 = files().map(|file| file.bytes).sum();
     let largest = files().map(|file| file.bytes).max().unwrap_or(0);
     let space = total.saturating_sub(dropped_bytes).min(UPPER_LEVEL_BYTES + COMPACTED_PER_STEP + 2 * largest);
-    let (mut steps, mut start, mut bytes) = (Vec::new(), None, 0);
+    let mut steps = Vec::new();
+    let mut start = None;
+    let mut bytes = 0;
     for file in files() {
         if bytes >= COMPACTED_PER_STEP {
             let end = Some(file.first_key.clone());

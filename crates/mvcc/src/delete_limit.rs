@@ -124,7 +124,8 @@ impl<'a> DeleteTally<'a> {
     }
 
     fn add(&mut self, key: &[u8], value: StoredValue<'_>, memory_bytes: u64) -> bool {
-        let (key_bytes, value_bytes) = (key.len() as u64, value.len() as u64);
+        let key_bytes = key.len() as u64;
+        let value_bytes = value.len() as u64;
         // The change holds the key and a small value. The history index and two tombstones hold the key again.
         let disk_bytes = 4 * key_bytes + 100 + if value.len() < LARGE_VALUE_BYTES { value_bytes } else { 0 };
         let one = DeleteLimit { keys: 1, key_bytes, value_bytes, memory_bytes, disk_bytes };

@@ -69,7 +69,8 @@ impl Store {
     /// # Errors
     /// [`StorageError`] if the storage fails.
     pub fn dump(&self) -> Result<Dump<'_>, StorageError> {
-        let (since, mut view) = (self.contiguous_since(), View::new(&self.shared)?);
+        let since = self.contiguous_since();
+        let mut view = View::new(&self.shared)?;
         view.head.compacted = view.head.compacted.max(since);
         Ok(Dump { view })
     }

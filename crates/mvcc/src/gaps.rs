@@ -134,7 +134,8 @@ impl<'a, F: Fn(&[u8]) -> bool> GapCursor<'a, F> {
         gaps: Option<&'a Gaps>,
         is_dead: F,
     ) -> Result<Self, StorageError> {
-        let (start, end) = (scan.start.clone().unwrap_or_default(), scan.end.clone().map(Bytes::from));
+        let start = scan.start.clone().unwrap_or_default();
+        let end = scan.end.clone().map(Bytes::from);
         let short = entries.cursor(family, Scan { max_skipped: gaps.map(Gaps::max_skipped), ..scan });
         let position = Position::Short;
         let mut cursor = Self { entries, family, end, gaps, is_dead, short, position, from: Vec::new() };

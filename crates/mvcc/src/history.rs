@@ -62,7 +62,8 @@ impl LaterChange {
         key: &[u8],
         at: i64,
     ) -> Result<Option<Self>, StorageError> {
-        let (mut seek_key, mut end) = (Vec::new(), Vec::new());
+        let mut seek_key = Vec::new();
+        let mut end = Vec::new();
         schema::history_key(&mut seek_key, key, at + 1);
         schema::escape_key_end(&mut end, key);
         let mut history = entries.cursor(HISTORY, Scan { end: Some(end), ..Scan::default() });
@@ -94,7 +95,8 @@ impl LaterChange {
         key: &[u8],
         at: i64,
     ) -> Result<Option<Self>, StorageError> {
-        let (mut start, mut seek_key) = (Vec::new(), Vec::new());
+        let mut start = Vec::new();
+        let mut seek_key = Vec::new();
         schema::history_key(&mut start, key, 0);
         schema::history_key(&mut seek_key, key, at);
         let mut history = entries.cursor(HISTORY, Scan { start: Some(start), ..Scan::default() });

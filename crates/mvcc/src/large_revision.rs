@@ -148,8 +148,8 @@ impl LargeRevision {
         }
         let pinned = self.view.lock().clone().ok_or(ReadError::Stopped)?;
         let events = pinned.with(|view| -> Result<Vec<Event>, ReadError> {
-            let (mut changes, mut run) =
-                (changes_from(view, self.revision, subs.start)?, ChangeRun::default());
+            let mut changes = changes_from(view, self.revision, subs.start)?;
+            let mut run = ChangeRun::default();
             while let Some((position, stored)) = changes.entry().filter(|_| run.len() < subs.len()) {
                 let stored = StoredChange::decode(stored).map_err(corrupt_change)?;
                 run.push(Change::from_stored(position, &stored).map_err(corrupt_change)?, &stored);
@@ -157,8 +157,8 @@ impl LargeRevision {
             }
             let with_previous = with_previous && self.revision > view.head.compacted;
             let event = |records: history::ChangeRecords| {
-                let (record, previous) =
-                    (records.after(view)?, if with_previous { records.before(view)? } else { None });
+                let record = records.after(view)?;
+                let previous = if with_previous { records.before(view)? } else { None };
                 Ok(Event { kind: records.change.kind, key: records.change.key, record, previous })
             };
             run.into_records().map(event).collect()

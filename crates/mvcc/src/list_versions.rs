@@ -132,7 +132,9 @@ impl<'a, 'v> VersionIter<'a, 'v> {
 
     /// Returns the next older version.
     fn next(&mut self) -> Result<Option<Step>, StorageError> {
-        let (view, key, oldest) = (self.view, self.key, self.view.head.oldest());
+        let view = self.view;
+        let key = self.key;
+        let oldest = self.view.head.oldest();
         while let Some(at) = self.at.take() {
             let stored = self.stored.take();
             let record = stored.as_deref().map(Record::decode).transpose().map_err(corrupt_record)?;

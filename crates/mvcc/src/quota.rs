@@ -64,7 +64,8 @@ impl Quota {
     fn decode(stored: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(stored);
         r.version("quota", QUOTA_VERSION)?;
-        let (limit, used) = (r.u64("limit")?, r.u64("used bytes")?);
+        let limit = r.u64("limit")?;
+        let used = r.u64("used bytes")?;
         let next = r.option("next key", |r| r.bytes("next key"))?;
         r.finish()?;
         Ok(Self { limit, used, next })

@@ -185,7 +185,8 @@ impl<'a> UndoBatch<'a> {
     fn into_batch(self) -> Result<Batch, StorageError> {
         let Self { store, mut batch, keys, .. } = self;
         let shared = &*store.shared;
-        let (current, lease_keys) = (shared.family(CURRENT), shared.family(LEASE_KEYS));
+        let current = shared.family(CURRENT);
+        let lease_keys = shared.family(LEASE_KEYS);
         for (key, RestoredKey { lease: before, record }) in keys {
             let lease = match &record {
                 None => {

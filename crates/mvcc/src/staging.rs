@@ -85,10 +85,12 @@ pub(super) fn discard(db: &Db, revision: i64) -> Result<(), StorageError> {
     if db.get(db.family(META), STAGED_KEY)?.is_none() {
         return Ok(());
     }
-    let (changes, history) = (db.family(CHANGES), db.family(HISTORY));
+    let changes = db.family(CHANGES);
+    let history = db.family(HISTORY);
     let mut staged = db.cursor(changes, Scan { bypass_cache: true, ..Scan::default() });
     staged.seek(&schema::change_key(revision + 1, 0))?;
-    let (mut batch, mut index_key) = (Batch::new(), Vec::new());
+    let mut batch = Batch::new();
+    let mut index_key = Vec::new();
     while let Some((position, stored)) = staged.entry() {
         let change = Change::decode(position, stored).map_err(corrupt_change)?;
         index_key.clear();

@@ -304,9 +304,12 @@ impl WriteSession<'_> {
             }
         }
         for keys in &deleted.parts {
-            let (mut is_accepted, mut positions) = (true, 0..);
+            let mut is_accepted = true;
+            let mut positions = 0..;
             let walked = self.walk(keys, None, true, &ScanBudget::unlimited(), &mut |found| {
-                let (key, value, lease) = (found.key, found.value, found.header.lease);
+                let key = found.key;
+                let value = found.value;
+                let lease = found.header.lease;
                 is_accepted = accept(Deleted { key, value, lease, position: positions.next() });
                 Ok(if is_accepted { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
             });

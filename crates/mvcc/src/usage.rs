@@ -128,7 +128,8 @@ impl UsageQuery {
     /// [`ReadError::Stopped`] if `scan_budget` stops the read, and [`ReadError::Storage`] if the storage fails.
     pub fn read(&self, store: &Store, scan_budget: &ScanBudget<'_>) -> Result<UsagePage, ReadError> {
         let view = View::new(&store.shared)?;
-        let (revision, oldest) = (view.head.revision, view.head.oldest());
+        let revision = view.head.revision;
+        let oldest = view.head.oldest();
         let UsageCursor { position, large_values } = self.cursor.clone().unwrap_or(UsageCursor {
             position: UsagePosition::Key(Bytes::new()),
             large_values: LargeValueBytes::default(),
@@ -159,7 +160,8 @@ impl FileUsage {
     /// Estimates what the files of `store` hold. `large_values` must come from a measurement of all keys, and divides
     /// the files of large values between state and history, as if both compressed equally well.
     pub fn estimate(store: &Store, large_values: LargeValueBytes) -> Self {
-        let (db, total) = (&store.shared.db, store.disk_bytes());
+        let db = &store.shared.db;
+        let total = store.disk_bytes();
         let live = |name| db.live_file_bytes(store.shared.family(name));
         let compacted = crate::store::compacted_change_bytes(store);
         let values = live(VALUES).saturating_sub(store.obsolete_bytes().saturating_sub(compacted));

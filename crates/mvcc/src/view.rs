@@ -245,7 +245,8 @@ impl<'a> View<'a> {
         if from < oldest {
             return Err(ReadError::Compacted { requested: from, oldest });
         }
-        let (mut visited, mut last) = (0, None);
+        let mut visited = 0;
+        let mut last = None;
         let mut cursor = self.db.cursor(self.shared.family(CHANGES), Scan::default());
         cursor.seek(&schema::change_key(from, 0))?;
         while let Some((key, value)) = cursor.entry() {
@@ -374,7 +375,8 @@ impl<'a> View<'a> {
         scan_budget: &ScanBudget<'_>,
         page: &mut Page,
     ) -> Result<(), ReadError> {
-        let (mut remaining_bytes, mut bounds) = (query.max_bytes, Bounds::from_query(query));
+        let mut remaining_bytes = query.max_bytes;
+        let mut bounds = Bounds::from_query(query);
         let values = ScanValues::new(self, &bounds, page.at);
         loop {
             let mut resume_at = None;

@@ -128,7 +128,8 @@ pub(super) struct Families<'a> {
 
 impl<'a> WriteSession<'a> {
     pub(super) fn new(shared: &'a Shared) -> Self {
-        let (mut hints, mut overlay) = (shared.write_lock.lock(), Overlay::new(shared));
+        let mut hints = shared.write_lock.lock();
+        let mut overlay = Overlay::new(shared);
         overlay.gaps.lease_keys = std::mem::take(&mut hints.lease_key_gaps);
         Self {
             shared,

@@ -120,7 +120,8 @@ fn address_mismatch_advice(membership: &StoredMembership, node: NodeId, advertis
 
 /// Formats the voters and the learners, each with its address.
 fn format_members(membership: &StoredMembership) -> (String, String) {
-    let (mut voters, mut learners) = (String::new(), String::new());
+    let mut voters = String::new();
+    let mut learners = String::new();
     for (id, member) in membership.nodes() {
         let list = if membership.voter_ids().any(|voter| voter == *id) { &mut voters } else { &mut learners };
         let comma = if list.is_empty() { "" } else { ", " };

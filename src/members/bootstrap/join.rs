@@ -65,7 +65,8 @@ impl Bootstrap {
         let failed = |reason: String| JoinRejected::Failed { addr: addr.to_owned(), reason };
         let peer = self.peers.probe(ANY_NODE, addr).await.map_err(|error| failed(describe(&error)))?;
         let id = peer.node_id;
-        let (own_id, own_addr) = (self.node.id(), self.node.addrs.advertise.clone());
+        let own_id = self.node.id();
+        let own_addr = self.node.addrs.advertise.clone();
         let request = JoinRequest { id: own_id, addr: own_addr.clone(), votes };
         let rpc =
             self.node.transport.call_json(Purpose::Forward, id, addr, JOIN_PATH, &request, JOIN_TIMEOUT);

@@ -166,8 +166,8 @@ impl Bootstrap {
     /// join grants and would be stuck if the bootstrap node lost its data directory. The cluster is
     /// initialized even if this times out.
     async fn await_first_entry(&self) {
-        let (mut status, mut applied) =
-            (self.peers.consensus.raft_status.clone(), self.node.state_machine.watch_applied());
+        let mut status = self.peers.consensus.raft_status.clone();
+        let mut applied = self.node.state_machine.watch_applied();
         let settled = async {
             let _ = status.wait_for(|status| status.leader.is_some()).await;
             // Wait for the leader's first entry, which follows the membership entry.

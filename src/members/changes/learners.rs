@@ -86,7 +86,8 @@ impl Changes {
         addr: &str,
         handshake: &HandshakeResponse,
     ) -> Result<(), Error> {
-        let (ours, level) = (self.node.cluster_id(), self.node.feature_level());
+        let ours = self.node.cluster_id();
+        let level = self.node.feature_level();
         let HandshakeResponse { cluster_id, feature_level, .. } = handshake;
         let blocker = match cluster_id {
             Some(theirs) if *cluster_id != ours => {
@@ -106,7 +107,8 @@ impl Changes {
     /// # Errors
     /// [`Error::Conflict`], with instructions for updating the address.
     pub(crate) async fn require_own_addr(&self) -> Result<(), Error> {
-        let (id, advertised) = (self.node.id(), &self.node.addrs.advertise);
+        let id = self.node.id();
+        let advertised = &self.node.addrs.advertise;
         let listed = self.peers.addr_of(id);
         let Some(listed) = listed.filter(|listed| listed != advertised) else { return Ok(()) };
         // A host name and an IP address may both refer to this node.

@@ -39,7 +39,8 @@ pub struct Changes {
 
 impl Changes {
     pub(super) fn start(peers: &Arc<Peers>, leadership: &Arc<Leadership>) -> Arc<Self> {
-        let (node, status) = (&peers.node, || peers.consensus.raft_status.clone());
+        let node = &peers.node;
+        let status = || peers.consensus.raft_status.clone();
         let changes = Arc::new(Self {
             node: Arc::clone(&peers.node),
             consensus: Arc::clone(&peers.consensus),

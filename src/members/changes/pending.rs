@@ -45,7 +45,8 @@ impl Changes {
             if peer.has_served && peer.cluster_id == self.node.cluster_id() {
                 continue;
             }
-            let (id, addr) = (pending.id, self.node.transport.selected_addr(&pending.addr));
+            let id = pending.id;
+            let addr = self.node.transport.selected_addr(&pending.addr);
             let Err(error) = self.admit(&pending, peer.node_id, &addr).await else { continue };
             if logged.insert(id, error.to_string()) != Some(error.to_string()) {
                 tracing::warn!(code = "member_admission_failed", addr, %error, "failed to admit pending member");

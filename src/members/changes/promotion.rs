@@ -149,7 +149,8 @@ impl Changes {
     /// # Errors
     /// [`Error::Conflict`] with `no_quorum` if it waits for a voter, and [`Error::StillRunning`] on timeout.
     pub(super) async fn wait_until_promoted(&self, id: NodeId) -> Result<(), Error> {
-        let (started, timeout) = (Instant::now(), self.node.request_timeout());
+        let started = Instant::now();
+        let timeout = self.node.request_timeout();
         while !self.node.state_machine.has_voter(id) {
             self.require_addition(id, true)?;
             let voters = target_voters(&self.consensus.raft_status().membership);

@@ -34,7 +34,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Processes address updates until Raft stops or the node is dropped.
 pub(super) async fn run(changes: Weak<Changes>, mut raft_status: watch::Receiver<RaftStatus>) {
-    let (mut found, mut logged) = (Vec::new(), BTreeMap::new());
+    let mut found = Vec::new();
+    let mut logged = BTreeMap::new();
     while !matches!(tokio::time::timeout(PROBE_INTERVAL, raft_status.changed()).await, Ok(Err(_))) {
         let Some(changes) = changes.upgrade() else { return };
         changes.node.transport.set_peer_urls(&changes.member_attributes());
@@ -101,7 +102,8 @@ impl Changes {
 
     /// Returns all pending updates, at most one for each member.
     pub(crate) fn pending_address_updates(&self) -> Vec<AddressUpdate> {
-        let (stored, mut attributes) = (self.pending_address_update(), self.member_attributes());
+        let stored = self.pending_address_update();
+        let mut attributes = self.member_attributes();
         attributes.retain(|id, _| stored.as_ref().is_none_or(|stored| stored.id != *id));
         attributes.iter().filter_map(|(id, it)| self.update_for_urls(*id, it)).chain(stored).collect()
     }

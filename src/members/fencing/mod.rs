@@ -68,7 +68,8 @@ pub(crate) struct Fencing {
 
 impl Fencing {
     pub(super) fn start(peers: Arc<Peers>, listed: Vec<String>) -> Arc<Self> {
-        let (node, status) = (Arc::clone(&peers.node), peers.consensus.raft_status.clone());
+        let node = Arc::clone(&peers.node);
+        let status = peers.consensus.raft_status.clone();
         let fencing = Arc::new(Self { node, peers, listed, fenced: watch::Sender::new(None) });
         fencing.node.runtime.spawn(run(Arc::downgrade(&fencing), fencing.node.transport.clone(), status));
         fencing
@@ -77,7 +78,8 @@ impl Fencing {
     /// Probes each address once and records the result. Returns how long the next check can wait.
     async fn check_for_other_clusters(&self) -> Duration {
         let Some(own) = self.node.cluster_id() else { return Duration::ZERO };
-        let (membership, listed) = (self.peers.consensus.raft_status().membership, &self.listed);
+        let membership = self.peers.consensus.raft_status().membership;
+        let listed = &self.listed;
         let others = membership.nodes().filter(|(id, _)| **id != self.node.id());
         let addrs: BTreeSet<_> =
             others.map(|(_, member)| member.addr.as_str()).chain(listed.iter().map(String::as_str)).collect();
@@ -160,7 +162,8 @@ impl Fencing {
         let other = peer.cluster_id.as_deref().unwrap_or_default();
         let is_replaced =
             self.peers.origin().is_some_and(|origin| replaces((own, &origin), (other, peer.origin.as_ref())));
-        let (node, relation) = (self.node.id(), if is_replaced { "that it replaces" } else { "instead" });
+        let node = self.node.id();
+        let relation = if is_replaced { "that it replaces" } else { "instead" };
         SplitBrain {
             description: format!(
                 "split brain: node {node} belongs to cluster {own}, but its peer at {addr} serves the cluster {other} \

@@ -117,7 +117,8 @@ impl Leadership {
     /// Takes a sample. Returns the voters with faster disks if this node's is too slow.
     fn sample_disk(&self, detector: &mut SlowDiskDetector) -> Option<BTreeSet<NodeId>> {
         let index = |log_id: Option<LogId>| log_id.map_or(0, |it| it.index);
-        let (end, durable) = (index(self.node.log.end()), index(*self.node.log.durable().borrow()));
+        let end = index(self.node.log.end());
+        let durable = index(*self.node.log.durable().borrow());
         detector.sample(end, durable, |wanted| {
             let metrics = self.node.metrics();
             let matched = metrics.replication.unwrap_or_default();

@@ -63,7 +63,8 @@ impl Leadership {
 
 /// Runs the periodic checks until the node is dropped.
 async fn run(leadership: Weak<Leadership>) {
-    let (mut logged, mut history) = (None, priority::History::default());
+    let mut logged = None;
+    let mut history = priority::History::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(leadership) = leadership.upgrade() else { return };

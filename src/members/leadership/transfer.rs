@@ -60,7 +60,8 @@ impl Leadership {
             let message = "there is no other voter to transfer leadership to".to_owned();
             return Err(Error::Conflict { code: "not_a_voter", message });
         }
-        let (end, deadline) = (self.node.metrics().last_log_index, Instant::now() + CATCH_UP_GRACE);
+        let end = self.node.metrics().last_log_index;
+        let deadline = Instant::now() + CATCH_UP_GRACE;
         let mut view = self.view(candidates).await;
         loop {
             // A follower that steadily lags reaches any fixed index, but would not be ready to lead.

@@ -22,7 +22,8 @@ impl Peers {
     /// Returns whether member `id` confirms that its data is corrupt. Its handshake does not tell that from a hash
     /// mismatch that is still undecided.
     pub(crate) async fn is_corrupt(&self, id: NodeId) -> bool {
-        let (request, addr) = (ManageRequest::Fingerprint { at: None }, self.addr_of(id).unwrap_or_default());
+        let request = ManageRequest::Fingerprint { at: None };
+        let addr = self.addr_of(id).unwrap_or_default();
         let response = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.manage_remote(&request, id, &addr)).await;
         matches!(response, Ok(Ok(ManageResponse::Fingerprint(it))) if !it.is_healthy)
     }

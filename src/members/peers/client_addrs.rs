@@ -68,7 +68,8 @@ impl ClientAddrs {
     /// Returns whether any of `members` has no cached address and was not queried recently. Marks those as queried,
     /// and evicts nodes that are no longer members.
     pub(super) fn is_due(&self, members: &[NodeId], now: Instant) -> bool {
-        let (mut cached, mut is_due) = (self.members.lock(), false);
+        let mut cached = self.members.lock();
+        let mut is_due = false;
         cached.retain(|id, _| members.contains(id));
         for id in members {
             let cached = cached.entry(*id).or_default();

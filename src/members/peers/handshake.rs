@@ -305,7 +305,8 @@ impl Peers {
         cluster_id: ClusterId,
         log_end: Option<LogPosition>,
     ) -> Result<(), Error> {
-        let (id, cluster_id) = (peer.node_id, cluster_id.to_string());
+        let id = peer.node_id;
+        let cluster_id = cluster_id.to_string();
         let grant = JoinGrant { cluster_id, log_end, incarnation: peer.incarnation.clone() };
         let result = send_handshake(&self.node.transport, id, addr, Some(grant)).await;
         result.map(drop).map_err(|error| handshake_error(id, &error))

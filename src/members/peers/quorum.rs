@@ -40,12 +40,14 @@ impl Unavailable {
     /// Checks that a quorum of `voters` can vote. With `force`, unreachable voters are expected back soon, but
     /// only if no voter waits for a refill.
     fn require_quorum(&self, voters: &BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
-        let (cannot_vote, unreachable) = (&self.cannot_vote & voters, &self.unreachable & voters);
+        let cannot_vote = &self.cannot_vote & voters;
+        let unreachable = &self.unreachable & voters;
         let voting = voters.len() - cannot_vote.len() - unreachable.len();
         if voting > voters.len() / 2 || (force && cannot_vote.is_empty()) {
             return Ok(());
         }
-        let (cannot_vote, unreachable) = (Vec::from_iter(cannot_vote), Vec::from_iter(unreachable));
+        let cannot_vote = Vec::from_iter(cannot_vote);
+        let unreachable = Vec::from_iter(unreachable);
         let message = if cannot_vote.is_empty() {
             format!(
                 "of the voters {voters:?}, nodes {unreachable:?} are unreachable, so the new configuration would have no quorum; start them first, or override with --force (?force=true)"

@@ -24,7 +24,8 @@ pub(crate) type Statuses = BTreeMap<NodeId, Result<Status, String>>;
 impl Peers {
     /// Fetches the statuses of all other members, on the connections for `purpose`.
     pub(crate) async fn fetch_statuses(&self, purpose: Purpose) -> Statuses {
-        let (membership, request) = (self.consensus.raft_status().membership, serde_json::json!({}));
+        let membership = self.consensus.raft_status().membership;
+        let request = serde_json::json!({});
         let others: Vec<_> =
             membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.node.id()).collect();
         let fetch =
@@ -39,7 +40,8 @@ impl Peers {
         id: NodeId,
         request: &(impl Serialize + Sync),
     ) -> Result<(Status, Bytes), String> {
-        let (transport, addr) = (&self.node.transport, self.addr_of(id).unwrap_or_default());
+        let transport = &self.node.transport;
+        let addr = self.addr_of(id).unwrap_or_default();
         let rpc = transport.call_json(purpose, id, &addr, "/peer-status", request, HANDSHAKE_TIMEOUT);
         let body = rpc.await.map_err(|error| match error.code() {
             Some(PeerRejection::CORRUPT_LOG) => error.reason(),
@@ -56,7 +58,8 @@ impl Peers {
     /// Returns the HTTP address of member `id`, whose peer address is `addr`. A member with no cached address is
     /// assumed to be configured like this node.
     pub(crate) fn http_addr(&self, id: NodeId, addr: &str) -> String {
-        let (advertised, own) = (&self.node.addrs.advertise, self.node.addrs.http.to_string());
+        let advertised = &self.node.addrs.advertise;
+        let own = self.node.addrs.http.to_string();
         if id == self.node.id() {
             return client_addr(advertised, &own);
         }
@@ -78,7 +81,8 @@ impl Peers {
     /// Queries the members in the background if one has no cached address. The future waits briefly for that.
     pub(crate) fn discover_client_addrs(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {
         let ids: Vec<_> = self.consensus.raft_status().membership.nodes().map(|(id, _)| *id).collect();
-        let (own, peers) = (&self.node.addrs, Arc::clone(self));
+        let own = &self.node.addrs;
+        let peers = Arc::clone(self);
         self.client_addrs.insert(
             self.node.id(),
             &own.advertise,

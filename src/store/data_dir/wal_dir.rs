@@ -60,7 +60,8 @@ pub(super) fn link(root: &Path, identity: &Identity, wal_dir: Option<&Path>) -> 
 fn rename_for_new_cluster(root: &Path, log: &Path) -> Result<(), DataDirError> {
     let failed = |error: io::Error| StorageError::file("renaming", log, &error);
     ensure_not_shared(root, log)?;
-    let (wal_dir, name) = (log.with_file_name(""), new_name().map_err(failed)?);
+    let wal_dir = log.with_file_name("");
+    let name = new_name().map_err(failed)?;
     fs::rename(log, wal_dir.join(&name)).map_err(failed)?;
     // It is harmless if it stays.
     let _ = fs::remove_file(log.with_extension("owner"));

@@ -181,7 +181,8 @@ impl RocksLogStore {
     /// that is already `recorded`. It needs no fsync, so a power loss may drop it.
     #[cfg(not(feature = "simulation"))]
     pub(crate) async fn record_idle_commit(&self, recorded: &mut Option<LogId>) {
-        let (committed, shared) = (self.committed(), Arc::clone(&self.shared));
+        let committed = self.committed();
+        let shared = Arc::clone(&self.shared);
         if let Some(id) = committed.filter(|_| committed > *recorded && committed == *shared.durable.borrow())
         {
             let written =
@@ -195,7 +196,8 @@ impl RocksLogStore {
     /// Deletes the files of the purged entries, unless they end at `dropped`. Each file can take as long as many fsyncs,
     /// so the writer must not do this.
     pub(crate) async fn drop_purged_files(&self, dropped: &mut u64) {
-        let (upto, shared) = (self.shared.durably_purged.load(Ordering::Acquire), Arc::clone(&self.shared));
+        let upto = self.shared.durably_purged.load(Ordering::Acquire);
+        let shared = Arc::clone(&self.shared);
         if std::mem::replace(dropped, upto) < upto
             && let Ok(Err(error)) =
                 crate::tasks::spawn_blocking(move || shared.with_db(|db| db.drop_files(upto))).await

@@ -80,7 +80,8 @@ impl Shared {
         let db = LogDb::open(dir, options.write_buffer_bytes)?;
         let Extent { vote, committed, purged, first, last } = db.load()?;
         let next = last.map_or(0, |last| last.index() + 1);
-        let (cache, sizes) = (TailCache::new(next, options.cache_bytes), LogSizes::from_files(db.files()?));
+        let cache = TailCache::new(next, options.cache_bytes);
+        let sizes = LogSizes::from_files(db.files()?);
         let first = first.unwrap_or(next);
         Ok(Self {
             tail: Mutex::new(Tail {

@@ -375,7 +375,10 @@ impl<P: Probe> Writer<P> {
         self.probe.after_sync()?;
         self.shared.counters.record_batch(effects.entries, effects.bytes as u64, took);
         if let Some(slow) = self.slow.record(took, Instant::now()) {
-            let (count, longest, entries, bytes) = (slow.count, slow.longest, effects.entries, effects.bytes);
+            let count = slow.count;
+            let longest = slow.longest;
+            let entries = effects.entries;
+            let bytes = effects.bytes;
             tracing::warn!(
                 code = "slow_fsync",
                 ?took,

@@ -227,7 +227,8 @@ pub fn complete_state(state: &Path) -> Result<(), StorageError> {
 /// [`StorageError`] if storage fails.
 pub fn bump_revision(store: &Store, committed: i64, revision: i64) -> Result<i64, StorageError> {
     store.bump_with_gap(committed, revision)?;
-    let (clock, mut after) = (store.lease_clock()?, i64::MIN);
+    let clock = store.lease_clock()?;
+    let mut after = i64::MIN;
     loop {
         let leases = store.leases(after, LEASES_PER_BATCH)?;
         let Some(last) = leases.last() else { return Ok(revision) };
@@ -258,7 +259,8 @@ pub struct LeasedKeys {
 pub fn leased_keys(store: &Store) -> Result<LeasedKeys, StorageError> {
     /// Maximum number of expired keys that are named.
     const MAX_NAMED: usize = 10;
-    let (mut found, mut after) = (LeasedKeys::default(), i64::MIN);
+    let mut found = LeasedKeys::default();
+    let mut after = i64::MIN;
     loop {
         let leases = store.leases(after, LEASES_PER_BATCH)?;
         let Some(last) = leases.last() else { return Ok(found) };

@@ -175,7 +175,8 @@ impl StorageHealth {
         if !self.is_quarantined() {
             return None;
         }
-        let (node, findings) = (self.node, self.findings.lock());
+        let node = self.node;
+        let findings = self.findings.lock();
         let corruption = findings.corruption.as_deref().unwrap_or_default();
         Some(match &findings.repair_blocker {
             None => format!(

@@ -198,8 +198,8 @@ impl DataDirReport {
         else {
             return Ok(());
         };
-        let (state, copy) =
-            (generation::dir(&data.state(), number), SnapshotDir::incoming(&data.snapshots(), "repaired")?);
+        let state = generation::dir(&data.state(), number);
+        let copy = SnapshotDir::incoming(&data.snapshots(), "repaired")?;
         if !state.exists() {
             return Ok(());
         }

@@ -218,7 +218,8 @@ fn advance(
     entries: impl FnOnce(u64, Apply<'_>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     let store = Store::open(dir, options)?;
-    let (applied, auth_store) = (Applied::load(&store)?, Arc::new(load_auth_store(&store)?));
+    let applied = Applied::load(&store)?;
+    let auth_store = Arc::new(load_auth_store(&store)?);
     let next = applied.log_id.map_or(0, |last| last.index + 1);
     let write = |batch: EntryBatch<'_>| {
         let EntryBatch { mut session, auth, applied, has_membership } = batch;
@@ -226,7 +227,8 @@ fn advance(
         session.commit()?;
         Ok::<_, StorageError>((applied, auth.auth_store))
     };
-    let (mut batch, mut batched) = (Some(EntryBatch::new(&store, applied, auth_store)), 0);
+    let mut batch = Some(EntryBatch::new(&store, applied, auth_store));
+    let mut batched = 0;
     entries(next, &mut |entry| {
         let commands = decode_commands(entry)?;
         if let Some(full) =

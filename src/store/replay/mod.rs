@@ -106,7 +106,8 @@ pub async fn replay_with_fallback(
     options: &EngineOptions,
     progress: &(dyn Fn(u64, u64) + Send + Sync),
 ) -> Result<(Replayed, Store, Vec<ReplayError>), ReplayError> {
-    let (mut avoided, mut errors) = (BTreeSet::new(), Vec::new());
+    let mut avoided = BTreeSet::new();
+    let mut errors = Vec::new();
     loop {
         let failure = match replay_avoiding(archive, until, dir, options, &avoided, progress).await {
             Ok((replayed, store)) => return Ok((replayed, store, errors)),
@@ -203,10 +204,14 @@ async fn replay_avoiding(
     let total = base.bytes + segments.iter().map(|segment| segment.bytes).sum::<u64>();
     let header = download_base(archive, &base.begin, dir, |read| progress(read, total)).await?;
     let mut player = {
-        let (dir, options, cluster_id) = (dir.to_owned(), options.clone(), cluster_id.clone());
+        let dir = dir.to_owned();
+        let options = options.clone();
+        let cluster_id = cluster_id.clone();
         blocking(move || Player::open(&dir, &options, &cluster_id, base.begin, &header)).await?
     };
-    let (mut reached, mut verified_segments, mut read) = (base.begin, 0, base.bytes);
+    let mut reached = base.begin;
+    let mut verified_segments = 0;
+    let mut read = base.bytes;
     let mut times = Times::default();
     let mut prefetcher = Prefetcher::new(archive.clone(), segments);
     while let Some((stored, segment, checksum)) = prefetcher.next().await? {
@@ -220,7 +225,8 @@ async fn replay_avoiding(
         progress(read, total);
     }
     let finished = {
-        let (dir, options) = (dir.to_owned(), options.clone());
+        let dir = dir.to_owned();
+        let options = options.clone();
         blocking(move || player.finish(wanted, &dir, &options)).await?
     };
     let (newest, end_error, time_ms) = if until == Until::Newest {

@@ -99,10 +99,13 @@ impl Player {
         header: &Header,
     ) -> Result<Self, ReplayError> {
         let store = Store::open(dir, options)?;
-        let (applied, auth_store) = (Applied::load(&store)?, Arc::new(load_auth_store(&store)?));
-        let (cluster_id, ends) = (cluster_id.to_owned(), Vec::new());
+        let applied = Applied::load(&store)?;
+        let auth_store = Arc::new(load_auth_store(&store)?);
+        let cluster_id = cluster_id.to_owned();
+        let ends = Vec::new();
         let player = Self { cluster_id, begin, store, applied, auth_store, ends };
-        let (next, revision) = (next_index(&player.applied), player.store.revision());
+        let next = next_index(&player.applied);
+        let revision = player.store.revision();
         if (next, revision) != (begin.index, begin.revision) {
             let reason = format!("it actually precedes log entry {next}, at revision {revision}");
             return Err(ReplayError::bad_object(&player.cluster_id, Object::Base(begin), reason));

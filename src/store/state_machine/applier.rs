@@ -72,7 +72,8 @@ impl Applier {
         applied: u64,
     ) -> Self {
         let replayed_to = durable_log.borrow().map_or(0, |end| end.index);
-        let (slow, has_applied) = (Mutex::new(SlowWarning::above(SLOW_APPLY)), AtomicBool::new(applied == 0));
+        let slow = Mutex::new(SlowWarning::above(SLOW_APPLY));
+        let has_applied = AtomicBool::new(applied == 0);
         Self {
             log: OnceLock::new(),
             durable_log,
@@ -164,13 +165,16 @@ impl StateMachineStore {
             return Ok(());
         };
         self.shared.applier.wait_until_durable(&last).await?;
-        let (entries, bytes, started) = (batch.len(), payload_bytes(&batch), Instant::now());
+        let entries = batch.len();
+        let bytes = payload_bytes(&batch);
+        let started = Instant::now();
         self.record_hash_point(entries, bytes);
         let is_disk_bound = self.mvcc().last_writer_wait().is_some_and(|at| at.elapsed() < DISK_BOUND_PERIOD);
         run_blocking(is_disk_bound || is_large(&batch), || self.commit_batch(batch))?;
         let took = started.elapsed();
         if let Some(slow) = self.shared.applier.slow.lock().record(took, Instant::now()) {
-            let (count, longest) = (slow.count, slow.longest);
+            let count = slow.count;
+            let longest = slow.longest;
             tracing::warn!(
                 code = "slow_apply",
                 %last,

@@ -25,7 +25,8 @@ pub(crate) struct ApplyTimer(Mutex<BTreeMap<u64, Weak<Measurement>>>);
 impl ApplyTimer {
     /// Measures `proposal`, a transaction or a lease revocation, for as long as the result is held.
     pub(crate) fn measure(&self, proposal: &Proposal) -> Arc<Measurement> {
-        let (fingerprint, mut wanted) = (proposal.fingerprint(), self.0.lock());
+        let fingerprint = proposal.fingerprint();
+        let mut wanted = self.0.lock();
         if wanted.len().is_multiple_of(PRUNE_INTERVAL) {
             wanted.retain(|_, measurement| measurement.strong_count() > 0);
         }
@@ -39,10 +40,12 @@ impl ApplyTimer {
         let is_timed = |(_, command): &&Decoded| {
             matches!(command, Ok(Command { write: Write::Txn(_) | Write::LeaseRevoke { .. }, .. }))
         };
-        let (mut commands, mut started) = (commands.iter().peekable(), Instant::now());
+        let mut commands = commands.iter().peekable();
+        let mut started = Instant::now();
         move || {
             if let Some((proposal, _)) = commands.next().filter(is_timed) {
-                let (took, fingerprint) = (started.elapsed(), proposal.fingerprint());
+                let took = started.elapsed();
+                let fingerprint = proposal.fingerprint();
                 if let Some(measurement) = self.0.lock().get(&fingerprint).and_then(Weak::upgrade) {
                     *measurement.lock() = Some(took);
                 }

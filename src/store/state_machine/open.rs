@@ -90,7 +90,8 @@ impl StateMachineStore {
         leases.load(generation.mvcc())?;
         let auth_store = ArcSwap::from_pointee(apply::load_auth_store(generation.mvcc())?);
         let recent = RecentEvents::new(generation.mvcc().revision(), EVENT_CACHE_BYTES);
-        let (index, generation) = (applied.index(), ArcSwap::from_pointee(generation));
+        let index = applied.index();
+        let generation = ArcSwap::from_pointee(generation);
         let unverified = Marker::load(data, "state-unverified");
         let shared = Shared {
             state: State { dir: data.state(), options: options.clone(), generation, unverified },

@@ -48,7 +48,8 @@ impl Snapshots {
         let current = snapshot::recover(&dir)?;
         let last = current.as_ref().and_then(|(_, dir)| dir.id().rsplit_once('-')?.1.parse::<u64>().ok());
         let sequence = AtomicU64::new(last.map_or(0, |last| last + 1));
-        let (current, building) = (Mutex::new(current), Mutex::new(()));
+        let current = Mutex::new(current);
+        let building = Mutex::new(());
         let partial = Arc::new(PartialSnapshot::open(&dir));
         Ok(Self {
             dir,

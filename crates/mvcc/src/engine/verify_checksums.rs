@@ -96,7 +96,8 @@ impl FileVerifier {
 /// # Errors
 /// As for [`check_files`], if the corruption is of any other kind.
 pub fn correct_single_bit(dir: &Path) -> Result<Vec<String>, StorageError> {
-    let (mut repaired, progress) = (Vec::new(), &mut |_| ControlFlow::Continue(()));
+    let mut repaired = Vec::new();
+    let progress = &mut |_| ControlFlow::Continue(());
     for file in data_files(dir)? {
         let Err(corruption) = check_file(dir, &file, progress) else { continue };
         let path = dir.join(&file.name);
@@ -132,7 +133,8 @@ pub fn check_file(
     };
     let mut source = open_uncached(&path).map_err(failed("opening"))?;
     let mut chunk = vec![0; CHUNK_BYTES];
-    let (mut checksum, mut read) = (0, 0);
+    let mut checksum = 0;
+    let mut read = 0;
     loop {
         let bytes = match source.read(&mut chunk) {
             Ok(0) => break,

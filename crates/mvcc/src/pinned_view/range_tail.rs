@@ -232,8 +232,10 @@ impl RangeTail {
         &self,
         scan_budget: &ScanBudget<'_>,
     ) -> Result<(Vec<KeyValue>, Option<Self>), ReadError> {
-        let (request, mut rest) = (&self.request, self.clone());
-        let (mut page, mut page_bytes) = (Vec::new(), 0);
+        let request = &self.request;
+        let mut rest = self.clone();
+        let mut page = Vec::new();
+        let mut page_bytes = 0;
         let mut add = |found: &ScanItem<'_>| {
             if !is_wanted(request, found) {
                 return Ok(ControlFlow::Continue(()));
@@ -265,7 +267,8 @@ impl RangeTail {
 
     /// Returns the bytes that `found` takes in memory and encoded, without loading its value.
     fn measure(&self, found: &ScanItem<'_>) -> (usize, usize) {
-        let (key, value) = (found.key.len(), if self.request.keys_only { 0 } else { found.value.len() });
+        let key = found.key.len();
+        let value = if self.request.keys_only { 0 } else { found.value.len() };
         (key + value + ITEM_BYTES, (self.paging.item_len)(&found.header, key, value))
     }
 }

@@ -95,7 +95,9 @@ pub(crate) fn next_readable_key<E>(
     mut attempt: impl FnMut(&[u8]) -> Result<Probe, E>,
 ) -> Result<Option<Vec<u8>>, E> {
     // Invariant: a read from `corrupt` fails, and a read from `intact` succeeds or finds nothing.
-    let (mut corrupt, mut intact, mut found) = (from.to_vec(), end.map(<[u8]>::to_vec), None);
+    let mut corrupt = from.to_vec();
+    let mut intact = end.map(<[u8]>::to_vec);
+    let mut found = None;
     let mut max_len = from.len();
     // Probe from near to far, to skip as little as possible.
     for start in successors(from) {
@@ -141,7 +143,8 @@ fn between(low: &[u8], mut high: Option<&[u8]>, max_len: usize) -> Option<Vec<u8
     let mut middle = Vec::new();
     while middle.len() < max_len {
         let offset = middle.len();
-        let (low_rank, high_rank) = (rank(low.get(offset)), high.map_or(257, |high| rank(high.get(offset))));
+        let low_rank = rank(low.get(offset));
+        let high_rank = high.map_or(257, |high| rank(high.get(offset)));
         if high_rank > low_rank + 1 {
             middle.push(u8::try_from(low_rank.midpoint(high_rank) - 1).ok()?);
             return Some(middle);

@@ -84,7 +84,8 @@ impl WriteSession<'_> {
         if let KeyRange::One(key) = range {
             return Ok(self.remove(key.clone())?.map_or(0, |_| 1));
         }
-        let (mut next, mut run) = (Some(range.start().clone()), Run::default());
+        let mut next = Some(range.start().clone());
+        let mut run = Run::default();
         while let Some(start) = next {
             let chunk = self.range_chunk(&KeyRange::from_bounds(start, range.end()))?;
             next = chunk.next;
@@ -100,12 +101,14 @@ impl WriteSession<'_> {
     /// # Errors
     /// [`StorageError`] if the storage fails.
     pub fn plan_lease_deletion(&self, id: i64, limit: DeleteLimit) -> Result<LeaseDeletion, StorageError> {
-        let (first, mut tally) = (self.lease_chunk(id, &Bytes::new())?, DeleteTally::new(self.shared, limit));
+        let first = self.lease_chunk(id, &Bytes::new())?;
+        let mut tally = DeleteTally::new(self.shared, limit);
         let mut add = |chunk: &Chunk| {
             let mut items = chunk.items.iter();
             items.all(|item| tally.add_key(&item.key, item.record.value(), item.is_adjacent))
         };
-        let (mut is_complete, mut next) = (add(&first), first.next.clone());
+        let mut is_complete = add(&first);
+        let mut next = first.next.clone();
         while let Some(start) = next.filter(|_| is_complete) {
             let chunk = self.lease_chunk(id, &start)?;
             (is_complete, next) = (add(&chunk), chunk.next);
@@ -120,7 +123,8 @@ impl WriteSession<'_> {
     /// [`StorageError`] if the storage fails. The session must then be dropped.
     pub fn delete_lease_keys(&mut self, plan: LeaseDeletion) -> Result<(), StorageError> {
         let LeaseDeletion { size, is_complete, id, first: mut chunk } = plan;
-        let (mut remaining, mut run) = (size.keys as usize, Run::default());
+        let mut remaining = size.keys as usize;
+        let mut run = Run::default();
         self.op_counts().deletes += remaining;
         self.meta.copied_bytes = self.meta.copied_bytes.saturating_add(size.disk_bytes);
         self.at_one_revision(|session| {
@@ -145,7 +149,8 @@ impl WriteSession<'_> {
     }
 
     fn range_chunk(&self, keys: &KeyRange) -> Result<Chunk, StorageError> {
-        let (mut chunk, mut bytes) = (Chunk::default(), 0);
+        let mut chunk = Chunk::default();
+        let mut bytes = 0;
         let walked = self.walk(keys, None, true, &ScanBudget::unlimited(), &mut |found| {
             let key = Bytes::copy_from_slice(found.key);
             if bytes >= CHUNK_BYTES {

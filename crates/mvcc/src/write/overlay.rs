@@ -122,7 +122,8 @@ impl<'a> Overlay<'a> {
         let upper = bounds.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let mut changed = self.records.range((Bound::Included(bounds.start.clone()), upper)).peekable();
         // If a deleted key is put again, its stored record is still irrelevant, so the gap remains valid.
-        let (gaps, is_deleted) = (Some(&self.gaps.current), |key: &[u8]| self.is_deleted(key));
+        let gaps = Some(&self.gaps.current);
+        let is_deleted = |key: &[u8]| self.is_deleted(key);
         let mut stored = GapCursor::open(self.shared, schema::CURRENT, bounds.scan(), gaps, is_deleted)?;
         loop {
             // The session's record takes precedence over the stored one.

@@ -49,7 +49,9 @@ impl WriteSession<'_> {
             Some(end) => KeyRange::Between { start, end },
             None => KeyRange::From(start),
         };
-        let (mut remaining, mut counted, mut next) = (max, 0, None);
+        let mut remaining = max;
+        let mut counted = 0;
+        let mut next = None;
         let walked = self.walk(&keys, None, true, &ScanBudget::unlimited(), &mut |found| {
             let bytes = found.key.len() + found.value.len();
             if remaining.take(bytes) || counted == 0 {

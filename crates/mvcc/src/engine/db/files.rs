@@ -84,7 +84,9 @@ impl Db {
         keys: &mut impl Iterator<Item = Vec<u8>>,
         max_bytes: usize,
     ) -> Result<u64, StorageError> {
-        let (mut batch, mut uncached, mut bytes) = (Batch::new(), ReadOptions::default(), 0);
+        let mut batch = Batch::new();
+        let mut uncached = ReadOptions::default();
+        let mut bytes = 0;
         uncached.fill_cache(false);
         while bytes < max_bytes
             && let Some(key) = keys.next()
@@ -128,7 +130,8 @@ impl Db {
 fn read_keys(opened: File, file: &BlobFile) -> io::Result<Vec<Vec<u8>>> {
     let mut reader = BufReader::new(opened);
     reader.seek_relative(FILE_HEADER_BYTES)?;
-    let (mut keys, mut remaining) = (Vec::new(), file.bytes);
+    let mut keys = Vec::new();
+    let mut remaining = file.bytes;
     for _ in 0..file.records {
         let mut header = [[0; 8]; 4];
         reader.read_exact(header.as_flattened_mut())?;
