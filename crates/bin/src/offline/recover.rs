@@ -106,6 +106,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     let (mut all, mut lines) = (Vec::new(), Vec::new());
     for dir in &args.data_dirs {
         let data = DataDir::open_stopped(&locate_data_dir(dir))?;
+        ensure_not_taking_over(&data, dir)?;
         if data.needs_force_new_cluster() {
             return finish_interrupted(&data, args.yes);
         }
@@ -350,6 +351,19 @@ fn ensure_no_duplicates(dirs: &[PathBuf]) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Rejects a directory whose takeover of etcd's data is not complete. Its import would pass for an interrupted
+/// recovery, and its next start would continue the takeover whatever a recovery had changed.
+fn ensure_not_taking_over(data: &DataDir, dir: &Path) -> Result<(), Failure> {
+    if !data.etcd_files().is_taking_over() {
+        return Ok(());
+    }
+    let message = format!("the takeover of etcd's data in {} is not complete", dir.display());
+    Err(Failure::new("data_dir", message).hint(
+        "start all members to finish it. If some are lost, recover from one that has finished it. If there is \
+         none, see \"The way back\" in docs/how-to/take-over-etcd.md, and run etcd with --force-new-cluster",
+    ))
 }
 
 /// Completes a recovery that was interrupted in its last steps, which the node would also perform at startup.

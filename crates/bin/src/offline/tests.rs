@@ -13,7 +13,7 @@ use clap::Command as Line;
 use kvorum::command::Command;
 use kvorum::mvcc::{Lease, Store};
 use kvorum::service::Consistency;
-use kvorum::store::data_dir::{ClusterId, DataDir, LogPosition, force_new_cluster_at_start};
+use kvorum::store::data_dir::{ClusterId, DataDir, EtcdFiles, LogPosition, force_new_cluster_at_start};
 use kvorum::store::log::codec::{LeaderId, Payload};
 use kvorum::store::recovery::force_new_cluster::{adopt_state, former_archive, initial_store_dir};
 use kvorum::store::{FatalHook, LogOptions, RocksLogStore};
@@ -410,4 +410,25 @@ fn recover_rejects_directories_of_different_clusters() {
     let indirect = data_dirs[0].join("../one");
     let twice = recovered(&["--data-dir", text(&data_dirs[0]), "--data-dir", text(&indirect)]).unwrap_err();
     assert!(twice.message.ends_with("is given twice"), "{}", twice.message);
+}
+
+#[test]
+fn recover_rejects_an_unfinished_takeover_and_keeps_its_log() {
+    for is_importer in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("member/kvorum");
+        EtcdFiles::new(&root).begin(1, "fingerprint").unwrap();
+        if is_importer {
+            force_new_cluster_at_start(&root, 1).unwrap();
+            let data = DataDir::open(&root, 1).unwrap();
+            fs::write(data.log().join("CURRENT"), "MANIFEST-000001\n").unwrap();
+        } else {
+            make_member(&root, 1, 5, None);
+        }
+        let log_files = names(&root.join("log"));
+
+        let refusal = recovered(&["--data-dir", text(dir.path()), "--yes"]).unwrap_err();
+        assert!(refusal.message.starts_with("the takeover of etcd's data"), "{}", refusal.message);
+        assert_eq!(names(&root.join("log")), log_files);
+    }
 }
