@@ -6,7 +6,7 @@ usage() {
     cat <<'TEXT'
 Usage: testing/fuzz/fuzz.sh [--seconds N] [TARGET...]
 
-Builds the fuzz targets and runs each one, or only those named, on one core for N seconds
+Builds and runs each fuzz target, or only those named, on one core for N seconds
 [default: 60]. The corpus is kept in testing/fuzz/corpus and reused by the next run. Failing
 inputs are saved in testing/fuzz/artifacts; the script runs the remaining targets, then fails.
 TEXT
@@ -23,7 +23,7 @@ while (($#)); do
 done
 
 cd "$(dirname "${BASH_SOURCE[0]}")"
-command -v cargo-fuzz >/dev/null || { echo "cargo-fuzz is required: cargo install cargo-fuzz" >&2; exit 1; }
+command -v cargo-fuzz >/dev/null || { echo "cargo-fuzz is required: cargo install --locked cargo-fuzz" >&2; exit 1; }
 # The fuzzer's instrumentation is unstable. Without a nightly toolchain, enable it on the default one.
 CARGO=(cargo)
 if rustup toolchain list 2>/dev/null | grep -q '^nightly'; then CARGO+=(+nightly); else export RUSTC_BOOTSTRAP=1; fi
@@ -31,8 +31,10 @@ if rustup toolchain list 2>/dev/null | grep -q '^nightly'; then CARGO+=(+nightly
 if ((${#TARGETS[@]} == 0)); then
     listed=$("${CARGO[@]}" fuzz list --fuzz-dir .)
     mapfile -t TARGETS <<<"$listed"
+    "${CARGO[@]}" fuzz build --fuzz-dir .
+else
+    for target in "${TARGETS[@]}"; do "${CARGO[@]}" fuzz build --fuzz-dir . "$target"; done
 fi
-"${CARGO[@]}" fuzz build --fuzz-dir .
 
 FAILED=()
 for target in "${TARGETS[@]}"; do
