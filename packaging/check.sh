@@ -5,7 +5,7 @@
 #
 #   packaging/check.sh BINARY
 #
-# BINARY is the server just built by `./run.sh build`. PACKAGES_BASE_PORT is the first of six loopback ports.
+# BINARY is a server built from this checkout. PACKAGES_BASE_PORT is the first of six loopback ports.
 set -euo pipefail
 
 BASE_PORT=${PACKAGES_BASE_PORT:-27700}

@@ -43,8 +43,13 @@ jobs:
       - run: packaging/release.sh --maintainer "$MAINTAINER" /tmp/dist
         env:
           MAINTAINER: ${{ vars.RELEASE_MAINTAINER }}
-      - if: runner.arch == 'X64'
-        run: ./test.sh packages
+      # Each profile yields another binary, which no other workflow has run.
+      - name: Test the released binary
+        if: runner.arch == 'X64'
+        run: |
+          tar --extract --file /tmp/dist/kvorum-*-linux-x86_64.tar.gz --directory /tmp --strip-components 1 --wildcards '*/kvorum'
+          tests/scenario/cluster.sh /tmp/kvorum
+          packaging/check.sh /tmp/kvorum
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
           name: dist-${{ runner.arch }}
