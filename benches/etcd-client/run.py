@@ -3,7 +3,8 @@
 
 Usage: benches/etcd-client/run.py KVORUM ETCD [ROUNDS] [WORKLOAD,...]
 
-ROUNDS defaults to 3, and each takes about three minutes. Workloads are selected by substring.
+ROUNDS defaults to 3, and each takes about three minutes. Workloads are selected by substring, and all by default.
+`million` selects those on five million keys, which take 20 minutes more and, for etcd, 18 GB of memory.
 The client is built with Cargo and protoc, unless LOADGEN names its binary.
 Needs an idle Linux machine, and the ports 19001 to 19003 and 19011 to 19013.
 """
@@ -39,6 +40,15 @@ WORKLOADS = [
     ("Fixed rate: lease renewal", 200, "--mode renew --rate 200"),
     ("Put, 64 KiB", 32, "--mode put --value 65536 --keys 2000"),
 ]
+LARGE_KEYS, BATCH = 5_000_000, 128
+# The load takes minutes, so it runs once, and all rounds of the other workloads share its keys.
+LARGE_LOAD = (f"Load of 5 million keys, transactions of {BATCH}", 16, f"--load {LARGE_KEYS} --batch {BATCH}")
+LARGE_WORKLOADS = [
+    ("Linearizable read, 5 million keys", 256, f"--mode get --keys {LARGE_KEYS}"),
+    ("Put, 5 million keys", 256, f"--mode put --keys {LARGE_KEYS}"),
+]
+# The time that both stores get for their background work after that load.
+SETTLE_SECONDS = 30
 
 
 def output_of(*command):
@@ -109,8 +119,11 @@ def cpu_seconds(nodes):
     return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
 
 
-def measure(client, nodes, arguments):
-    """Returns the rate, p50 and p99 in ms, the servers' CPU per request in µs, and the number of errors."""
+def measure(client, nodes, arguments, count=None):
+    """Returns the rate, p50 and p99 in ms, the servers' CPU per request in µs, and the number of errors.
+
+    `count` is the number of requests of a workload that does not end after a fixed time.
+    """
     command = f"--target grpc --endpoints {endpoints_leader_first()} --secs {SECONDS} --warmup {WARMUP} {arguments}"
     before = cpu_seconds(nodes)
     output = output_of(client, *command.split())
@@ -118,7 +131,7 @@ def measure(client, nodes, arguments):
     print(output, end="", file=sys.stderr)
     requests = re.search(r"ops/s=(\d+) p50=(\d+) .*?p99=(\d+).*?errors=(\d+)", output)
     shown = re.search(r"events/s=(\d+) p50=(\d+) p99=(\d+)", output) or requests
-    count = max(1, int(requests[1]) * (SECONDS + WARMUP))
+    count = count or max(1, int(requests[1]) * (SECONDS + WARMUP))
     return int(shown[1]), int(shown[2]) / 1e3, int(shown[3]) / 1e3, cpu / count * 1e6, int(requests[4])
 
 
@@ -132,31 +145,51 @@ def report(workloads, samples, memory):
         errors = " / ".join(str(sum(sample[-1] for sample in rounds)) for rounds in runs)
         print(f"| {workload[0]} | {workload[1]} | {etcd[0]:,.0f} | {kvorum[0]:,.0f} "
               f"| {kvorum[0] / max(1, etcd[0]):.2f} | {pairs} | {errors} |")
-    print("\nPairs are etcd / Kvorum. Errors are totals; all other figures are medians.")
-    for store, rounds in memory.items():
+    print("\nPairs are etcd / Kvorum. Errors are totals. The load and its memory are single runs; the rest are medians.")
+    for (store, keys), rounds in memory.items():
         empty, peak = map(statistics.median, zip(*rounds))
-        print(f"The largest {store} node had {empty:.0f} MiB resident when empty, and {peak:.0f} MiB at its peak.")
+        print(f"The largest {store} node had {empty:.0f} MiB resident when empty, "
+              f"and {peak:.0f} MiB at its peak with {keys:,} keys.")
 
 
 def main(kvorum, etcd, rounds="3", selection=""):
     client = os.environ.get("LOADGEN") or build_client()
-    workloads = [it for it in WORKLOADS if any(part in it[0].lower() for part in selection.lower().split(","))]
+    parts = selection.lower().split(",")
+    small = [it for it in WORKLOADS if any(part in it[0].lower() for part in parts)]
+    large = LARGE_WORKLOADS if not selection or "million" in parts else []
     versions = [output_of(binary, "--version").splitlines()[0] for binary in (kvorum, etcd)]
     stores, samples, memory = [("Kvorum", kvorum), ("etcd", etcd)], {}, {}
-    for number in range(1, int(rounds) + 1):
+
+    def run(store, nodes, workload, count=None):
+        _, clients, arguments = workload
+        sample = measure(client, nodes, f"--clients {clients} {arguments}", count)
+        samples.setdefault((store, workload), []).append(sample)
+
+    @contextlib.contextmanager
+    def measured_cluster(store, binary, keys):
+        with cluster(store, binary) as nodes:
+            endpoints_leader_first()
+            empty = memory_mib(nodes, "VmRSS")
+            yield nodes
+            memory.setdefault((store, keys), []).append((empty, memory_mib(nodes, "VmHWM")))
+
+    for number in range(1, int(rounds) + 1) if small else []:
         for store, binary in stores:
             print(f"{store}, round {number} of {rounds}", file=sys.stderr)
-            with cluster(store, binary) as nodes:
-                endpoints_leader_first()
-                empty = memory_mib(nodes, "VmRSS")
+            with measured_cluster(store, binary, KEYS) as nodes:
                 measure(client, nodes, f"--clients 64 --load {KEYS}")
-                for workload in workloads:
-                    sample = measure(client, nodes, f"--clients {workload[1]} {workload[2]}")
-                    samples.setdefault((store, workload), []).append(sample)
-                memory.setdefault(store, []).append((empty, memory_mib(nodes, "VmHWM")))
+                for workload in small:
+                    run(store, nodes, workload)
         stores.reverse()
+    for store, binary in stores if large else []:
+        print(f"{store}, {LARGE_KEYS:,} keys", file=sys.stderr)
+        with measured_cluster(store, binary, LARGE_KEYS) as nodes:
+            run(store, nodes, LARGE_LOAD, count=LARGE_KEYS / BATCH)
+            time.sleep(SETTLE_SECONDS)
+            for workload in large * int(rounds):
+                run(store, nodes, workload)
     print(f"{time.strftime('%F')}; {'; '.join(versions)}; {os.cpu_count()} cores; {rounds} rounds of {SECONDS} s\n")
-    report(workloads, samples, memory)
+    report(small + ([LARGE_LOAD] if large else []) + large, samples, memory)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,11 @@ use etcd_client::{
 use hdrhistogram::Histogram;
 use http_body_util::{BodyExt, Full};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use std::ops::Range;
 use std::time::{Duration, Instant};
+
+/// The number of errors after which a client stops retrying a scattered load.
+const MAX_LOAD_ERRORS: u64 = 1000;
 
 #[derive(Clone, Copy, PartialEq, ValueEnum, Debug)]
 enum Target {
@@ -71,6 +75,9 @@ struct Args {
     /// write keys 0..N once, in order, instead of a timed run
     #[arg(long)]
     load: Option<u64>,
+    /// with --load: write the keys in scattered order, this many per transaction, and retry failures
+    #[arg(long, requires = "load", value_parser = clap::value_parser!(u64).range(1..))]
+    batch: Option<u64>,
 }
 
 /// What a client remembers between its calls.
@@ -78,6 +85,8 @@ struct Args {
 struct Own {
     n: u64,
     revision: i64,
+    /// The first position of a batch that has failed, and the start of its first attempt.
+    failed_batch: Option<(u64, Instant)>,
     renewals: Option<(etcd_client::LeaseKeeper, etcd_client::LeaseKeepAliveStream)>,
 }
 
@@ -227,6 +236,17 @@ fn key(i: u64) -> String {
     format!("bench/key-{i:012}")
 }
 
+/// Writes the keys at `positions` in a permutation of `0..keys`, in one transaction.
+async fn put_scattered(conn: &Conn, positions: Range<u64>, keys: u64, values: &[&str]) -> Result<()> {
+    /// Multiplication by a prime that exceeds `keys` permutes them.
+    const PRIME: u64 = 2_654_435_761;
+    let Conn::Grpc(client) = conn else { bail!("--batch needs gRPC") };
+    let put = |(position, value): (u64, &&str)| TxnOp::put(key(position * PRIME % keys), *value, None);
+    let puts: Vec<_> = positions.zip(values).map(put).collect();
+    client.kv_client().txn(Txn::new().and_then(puts)).await?;
+    Ok(())
+}
+
 #[tokio::main]
 async fn main() -> Result<()> {
     let a = Args::parse();
@@ -318,7 +338,21 @@ async fn main() -> Result<()> {
                 }
                 let at = rng.random_range(0..text.len() - a.value);
                 let v = &text[at..at + a.value];
-                let r = if let Some(n) = a.load {
+                let r = if let (Some(keys), Some(batch)) = (a.load, a.batch) {
+                    let claim = || (next.fetch_add(batch, std::sync::atomic::Ordering::Relaxed), t);
+                    let (first, started) = own.failed_batch.unwrap_or_else(claim);
+                    // The latency includes the failed attempts.
+                    t = started;
+                    if first >= keys {
+                        break;
+                    }
+                    let offsets = (0..batch).map(|_| rng.random_range(0..text.len() - a.value));
+                    let values: Vec<_> = offsets.map(|at| &text[at..at + a.value]).collect();
+                    let result = put_scattered(&conn, first..keys.min(first + batch), keys, &values).await;
+                    own.failed_batch = result.is_err().then_some((first, started));
+                    assert!(errs < MAX_LOAD_ERRORS, "the load has failed too often: {last}");
+                    result
+                } else if let Some(n) = a.load {
                     let i = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                     if i >= n {
                         break;
