@@ -1,6 +1,9 @@
 //! Tests migration between two Kvorum clusters. `tests/etcd/migrate.sh` tests migration from and back to a
 //! real etcd.
 
+mod cutover;
+mod proxy;
+
 use serde_json::{Value, json};
 
 use crate::cli::Cli;

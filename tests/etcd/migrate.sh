@@ -32,6 +32,11 @@ state() {
         jq -c '.kvs[] | select(.lease == null) | [.key, .value, .create_revision, .mod_revision, .version]'
 }
 
+# leases PORT: prints every key that has a lease, with the lease.
+leases() {
+    ctl "$1" get '' --from-key -w fields | awk '$1 == "\"Key\"" { key = $3 } $1 == "\"Lease\"" && $3 != 0 { print key, $3 }'
+}
+
 # fill PORT PREFIX: makes every kind of change, ending with the revocation of a lease that has many keys.
 fill() {
     local lease number puts=''
@@ -66,6 +71,7 @@ finish_migration() {
     wait_groups || fail 'the migration failed'
     diff <(ctl "$2" lease timetolive "$LEASE_ID" --keys | sed 's/remaining([0-9]*s)//') \
         <(printf 'lease %s granted with TTL(900s), , attached keys([kept])\n' "$LEASE_ID") || fail 'the lease differs'
+    diff <(leases "$2") - <<<"$LEASES" || fail 'the leases of the keys differ'
     if ctl "$1" put late x; then fail 'the old cluster still accepts writes'; fi
 }
 
@@ -80,6 +86,10 @@ migrate_from_etcd() {
     start_migration "$(endpoints "$OLD" "$2")" "$NEW" "$ETCD_WORK/old.db"
     fill "$OLD" meanwhile
     ctl "$OLD" user add eve:eve
+    # etcdctl cannot choose an ID.
+    http_ok POST "127.0.0.1:$OLD/v3/lease/grant" '{"ID": -7, "TTL": 900}'
+    ctl "$OLD" put negative v --lease=-7
+    LEASES=$(leases "$OLD")
     # Compact the snapshot's revision before the migration starts to watch from it.
     ctl "$OLD" compact "$(ctl "$OLD" get none -w json | jq .header.revision)"
     spawn_group write_until_frozen "$OLD"

@@ -43,6 +43,7 @@ impl Saved {
         let path = shell_quote(&path.to_string_lossy());
         format!(
             "{path}: revision {revision}, {}\n\
+             It has no leases, so it is not a backup: only the cutover makes leased keys expire again.\n\
              Create the new cluster from it, for Kvorum:\n  \
              kvorum restore --from {path} --data-dir DIR --keep-revisions\n\
              or for etcd:\n  \

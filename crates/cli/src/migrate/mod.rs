@@ -15,14 +15,16 @@ mod change_feed;
 mod connect;
 mod copy;
 mod endpoint;
+mod leased_keys;
 mod leases;
 mod replay;
+mod summary;
 mod verify;
 mod write_freeze;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args};
 use kvorum_client_tls::Options as TlsOptions;
@@ -31,8 +33,10 @@ use tonic::Status;
 
 use self::change_feed::Feed;
 use self::endpoint::{Login, MIGRATION, RESTART_HINT, RETRY_TIMEOUT, Side};
+use self::leases::Lease;
 use self::replay::Replay;
-use self::verify::{Comparison, count_keys};
+use self::summary::Summary;
+use self::verify::{Comparison, KeyCount, check_count, count_keys};
 use self::write_freeze::WriteFreeze;
 use crate::args::{OutputArgs, help, read_secret};
 use crate::credential_args::{Credentials, LoginArgs, no_password};
@@ -44,6 +48,8 @@ use crate::signals::StopSignals;
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum lag, in revisions, at which the old cluster is frozen. Replaying that many is quick.
 const MAX_CUTOVER_LAG: i64 = 100;
+/// Maximum number of leases that the message about differing leases names.
+const MAX_NAMED_LEASES: usize = 10;
 const NO_PANIC: &str = "the lock is never held across a panic";
 
 pub(crate) const HELP: &str = help!(
@@ -60,7 +66,9 @@ until Ctrl-C; the next run resumes from there. No other client may write to the 
 With --cutover, once both are equal, it freezes the old cluster with the alarms NOSPACE and
 CORRUPT, copies the last changes, users, roles and leases, and leaves the old cluster frozen.
 Then point clients to the new one. Revisions are preserved, so no client has to reload its
-keys. If the cutover fails, the old cluster is unfrozen and continues as before.
+keys; only leased keys get a new version and mod revision. If the cutover fails, the old cluster
+is unfrozen and continues as before. If only the final check of the leases fails, it stays
+frozen, and the command shows how to go on or back.
 
 Clients that still use the old cluster then get `etcdserver: corrupt cluster`. Nothing is
 corrupt: that is etcd's message for the alarm. With --no-alarms, you must stop all writers
@@ -121,15 +129,32 @@ impl MigrateArgs {
     fn interrupted(&self, phase: Phase) -> Result<(), Failure> {
         let resume_hint =
             Some("the new cluster keeps the replayed changes, and the next run resumes from there");
+        let ways_out = self.ways_out();
         let (missing, hint) = match phase {
             Phase::Follow => return Ok(()),
             Phase::GrantLeases => ("all leases were granted", Some(RESTART_HINT)),
+            Phase::VerifyLeases => ("the leases were verified", Some(ways_out.as_str())),
             Phase::Sync if self.to.is_empty() => ("the snapshot was complete", None),
             Phase::Sync if self.cutover => ("the cutover was complete", resume_hint),
             Phase::Sync => ("both clusters were equal", resume_hint),
         };
         let failure = Failure::failed("interrupted", format!("interrupted before {missing}"));
         Err(if let Some(hint) = hint { failure.hint(hint) } else { failure })
+    }
+
+    /// Returns the hint for a cutover that has granted all leases, but could not verify them.
+    fn ways_out(&self) -> String {
+        let go_on = "To go on, compare `etcdctl lease timetolive ID --keys` in both clusters, attach what is \
+                     missing in the new one with `etcdctl put KEY --lease ID --ignore-value`, and point the \
+                     clients to it";
+        let go_back = "To go back, delete the new cluster and";
+        if self.no_alarms {
+            return format!(
+                "keep the writers stopped for now. {go_on}. {go_back} let the writers use the old one"
+            );
+        }
+        let disarm = format!("etcdctl --endpoints {} alarm disarm", self.from.join(","));
+        format!("the old cluster stays frozen. {go_on}. {go_back} run `{disarm}`")
     }
 
     /// Returns clients for the old cluster and, if given, the new one.
@@ -209,14 +234,8 @@ enum Phase {
     Follow,
     /// Granting leases in the new cluster, which a later run cannot resume.
     GrantLeases,
-}
-
-/// The result of a completed cutover.
-struct Cutover {
-    revision: i64,
-    keys: u64,
-    leases: u64,
-    without_password: Vec<String>,
+    /// Verifying the leases. The old cluster stays frozen, whatever happens.
+    VerifyLeases,
 }
 
 /// A migration in progress.
@@ -250,14 +269,14 @@ impl Run<'_> {
         let revision = self.old_revision().await?;
         replay.replay_until(revision, &mut feed, io).await?;
         io.stage("comparing all keys");
-        self.compare(Comparison::full(), &mut replay, &mut feed, io).await?;
+        self.compare(&mut replay, &mut feed, io).await?;
         let revision = self.catch_up(&mut replay, &mut feed, io).await?;
         if self.args.cutover {
-            let done = self.cut_over(&mut replay, &mut feed, io).await?;
+            let summary = self.cut_over(&mut replay, &mut feed, io).await?;
             io.clear_progress();
-            return self.print_summary(&done, io);
+            return io.done(&summary.text(&self.args.to, self.freeze.raises_alarms), &summary);
         }
-        let keys = count_keys(new, revision).await?;
+        let keys = count_keys(new, Some(revision)).await?.keys;
         io.clear_progress();
         let text = format!("equal at revision {revision}: {}", pluralize(keys, "key"));
         io.done(&text, &json!({ "verified_revision": revision, "keys": keys }))?;
@@ -307,13 +326,10 @@ impl Run<'_> {
         }
         let reached = self.old_revision().await?;
         if revision > reached {
-            let positions =
-                format!("the new cluster is at revision {revision}, and the old one at {reached}");
-            let message = format!("{positions}: another client has written to the new one");
-            return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(RESTART_HINT));
+            return Err(foreign_write(revision, reached));
         }
         // The first keys and the total key count identify a copy.
-        let mut first = Comparison::full();
+        let mut first = Comparison::new();
         while first.keys == 0
             && let Some(page) = first.fetch_page(self.old, Some(revision)).await?
         {
@@ -322,20 +338,25 @@ impl Run<'_> {
         Ok(Replay::new(new, revision))
     }
 
-    /// Compares all keys while both clusters keep running, and returns the finished comparison.
+    /// Compares all keys while both clusters keep running, and records their leases.
     async fn compare(
         &mut self,
-        mut comparison: Comparison,
         replay: &mut Replay<'_>,
         feed: &mut Feed,
         io: &mut Io<'_>,
-    ) -> Result<Comparison, Failure> {
+    ) -> Result<(), Failure> {
+        let mut comparison = Comparison::new();
         while let Some(page) = comparison.fetch_page(self.old, None).await? {
+            // The replay may go past the page's revision, and its later leases must win.
+            for kv in page.kvs() {
+                replay.leased.record(kv);
+            }
             replay.replay_until(page.revision, feed, io).await?;
+
             comparison.check(page, replay.new).await?;
             io.detail(&format!("{} so far", pluralize(comparison.keys, "key")));
         }
-        Ok(comparison)
+        Ok(())
     }
 
     /// Replays the old cluster's changes until the lag is small or stops shrinking, since that lag is what
@@ -364,16 +385,14 @@ impl Run<'_> {
         replay: &mut Replay<'_>,
         feed: &mut Feed,
         io: &mut Io<'_>,
-    ) -> Result<Cutover, Failure> {
+    ) -> Result<Summary, Failure> {
         let old: &Side = self.old;
         let new = replay.new;
-        let old_error = |status: Status| old.failure(&status);
+
         io.stage("freezing the old cluster");
-        let revision = self.freeze.block_puts(old).await.map_err(old_error)?;
-        replay.replay_until(revision, feed, io).await?;
-        io.stage("comparing all keys again");
-        let comparison = self.compare(Comparison::without_values(), replay, feed, io).await?;
-        let leases = leases::read(old, comparison.leased).await.map_err(old_error)?;
+        let last = self.freeze_and_catch_up(replay, feed, io).await?;
+        let leases =
+            leases::read(old, replay.leased.by_lease()).await.map_err(|status| old.failure(&status))?;
         let migrated = auth::sync(old, new).await;
         let without_password = migrated.unwrap_or_else(|status| {
             // Keys matter most now, and users can be fixed later.
@@ -382,6 +401,39 @@ impl Run<'_> {
             io.notice(&format!("warning: not all users and roles were migrated: {reason}"));
             Vec::new()
         });
+
+        io.stage("granting leases");
+        self.enter(Phase::GrantLeases);
+        let grant_began = Instant::now();
+        let granted = leases::grant(new, &leases, last.revision).await;
+        granted.map_err(|status| new.failure(&status).hint(RESTART_HINT))?;
+
+        // No run can resume from here, and the new cluster may well be usable, so the operator must choose.
+        self.freeze.make_permanent();
+        io.stage("verifying leases");
+        self.enter(Phase::VerifyLeases);
+        let verified = self.verify_leases(new, &leases, grant_began).await;
+        let first_revision_with_leases = verified.map_err(|failure| failure.hint(self.args.ways_out()))?;
+        Ok(Summary::new(&last, first_revision_with_leases, &leases, without_password))
+    }
+
+    /// Freezes the old cluster and replays its last changes. Returns its final revision and number of keys.
+    async fn freeze_and_catch_up(
+        &mut self,
+        replay: &mut Replay<'_>,
+        feed: &mut Feed,
+        io: &mut Io<'_>,
+    ) -> Result<KeyCount, Failure> {
+        let old: &Side = self.old;
+        let old_error = |status: Status| old.failure(&status);
+
+        // Kvorum serves no range once all changes are blocked, so count the keys before that.
+        self.freeze.block_puts(old).await.map_err(old_error)?;
+        let in_old = count_keys(old, None).await?;
+        replay.replay_until(in_old.revision, feed, io).await?;
+        check_count(&in_old, replay.new).await?;
+
+        // Deletes and lease expiry were still possible.
         let revision = self.freeze.block_changes(old).await.map_err(old_error)?;
         replay.replay_until(revision, feed, io).await?;
         if !self.freeze.raises_alarms && self.old_revision().await? != revision {
@@ -389,37 +441,42 @@ impl Run<'_> {
             return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message)
                 .hint("stop all its writers, or omit --no-alarms"));
         }
-        // Deletes were still possible during the comparison.
-        let keys = count_keys(new, revision).await?;
-        io.stage("granting leases");
-        self.enter(Phase::GrantLeases);
-        let count = leases.len() as u64;
-        leases::grant(new, leases).await.map_err(|status| new.failure(&status).hint(RESTART_HINT))?;
-        self.freeze.make_permanent();
-        Ok(Cutover { revision, keys, leases: count, without_password })
+
+        // The replay notices a foreign write only at the next revision, and none follows.
+        let last = count_keys(replay.new, None).await?;
+        if last.revision != revision {
+            return Err(foreign_write(last.revision, revision));
+        }
+        Ok(last)
     }
 
-    fn print_summary(&self, done: &Cutover, io: &mut Io<'_>) -> Result<(), Failure> {
-        let Cutover { revision, keys, leases, without_password } = done;
-        let endpoints = self.args.to.join(",");
-        let (key_count, lease_count) = (pluralize(*keys, "key"), pluralize(*leases, "lease"));
-        let mut lines = vec![
-            format!("cut over at revision {revision}: {key_count}, {lease_count}"),
-            format!("Point all clients to {endpoints}; the revisions that they have seen remain valid."),
-        ];
-        if self.freeze.raises_alarms {
-            let rollback = "until the new one is written to, you can roll back with `etcdctl alarm disarm` on the old one";
-            lines.push(format!("The old cluster now rejects writes; {rollback}."));
+    /// Verifies the granted leases, and returns a revision of the new cluster at which all are attached.
+    async fn verify_leases(
+        &self,
+        new: &Side,
+        leases: &[Lease],
+        grant_began: Instant,
+    ) -> Result<i64, Failure> {
+        let revision = new.revision(RETRY_TIMEOUT).await.map_err(|status| new.failure(&status))?;
+        let differences = leases::verify(self.old, new, leases, grant_began).await?;
+        if differences.is_empty() {
+            return Ok(revision);
         }
-        if !without_password.is_empty() {
-            lines.push(format!("These users are new and need a password: {}", without_password.join(", ")));
+
+        let all: Vec<_> = differences.iter().map(ToString::to_string).collect();
+        let mut named: Vec<_> = all.iter().take(MAX_NAMED_LEASES).cloned().collect();
+        if all.len() > named.len() {
+            named.push(format!("and {} more", all.len() - named.len()));
         }
-        let json = json!({
-            "cutover_revision": revision,
-            "keys": keys,
-            "leases": leases,
-            "users_without_password": without_password,
-        });
-        io.done(&lines.join("\n"), &json)
+        let message = format!("the leases differ after the cutover: {}", named.join("; "));
+        Err(Failure::failed(MIGRATION, message).with_details(json!({ "differences": all })))
     }
+}
+
+/// Returns the failure for a new cluster that is ahead of the old one.
+fn foreign_write(new_revision: i64, old_revision: i64) -> Failure {
+    let positions =
+        format!("the new cluster is at revision {new_revision}, and the old one at {old_revision}");
+    let message = format!("{positions}: another client has written to the new one");
+    Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(RESTART_HINT)
 }

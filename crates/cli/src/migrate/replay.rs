@@ -20,6 +20,7 @@ use tonic::Status;
 
 use super::change_feed::{Change, Feed};
 use super::endpoint::{MIGRATION, RESTART_HINT, Side, revision_of};
+use super::leased_keys::LeasedKeys;
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
 
@@ -40,6 +41,8 @@ pub(super) struct Replay<'a> {
     pub(super) revision: i64,
     /// Revisions waiting to be replayed.
     steps: Vec<Step>,
+    /// The leases that the replay has left out.
+    pub(super) leased: LeasedKeys,
 }
 
 /// The transaction that replays one revision.
@@ -72,7 +75,7 @@ impl Step {
 
 impl<'a> Replay<'a> {
     pub(super) fn new(new: &'a Side, revision: i64) -> Self {
-        Self { new, revision, steps: Vec::new() }
+        Self { new, revision, steps: Vec::new(), leased: LeasedKeys::default() }
     }
 
     /// Replays all changes up to at least `revision`.
@@ -151,6 +154,9 @@ impl<'a> Replay<'a> {
                 let message =
                     format!("the old cluster skipped from revision {reached} to {}", change.revision);
                 return Err(Failure::failed(MIGRATION, message).hint(RESTART_HINT));
+            }
+            for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
+                self.leased.record(kv);
             }
             self.steps.push(Step::new(change));
         }

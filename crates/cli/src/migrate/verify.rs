@@ -5,8 +5,6 @@
 //! in between are replayed key by key, and cannot make two equal ranges differ. Keys, values, versions,
 //! revisions and the count of remaining keys are compared. Leases are not, since they are migrated last.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::mvccpb::KeyValue;
@@ -16,18 +14,12 @@ use super::endpoint::{MIGRATION, RESTART_HINT, Side, first_key, revision_of, unb
 use crate::failure::{Exit, Failure};
 use crate::output::escape;
 
-/// Number of keys in the first page with values, which may be large.
+/// Number of keys in the first page, whose values may be large.
 const FIRST_PAGE_KEYS: i64 = 32;
 /// Maximum number of keys per page.
 const MAX_PAGE_KEYS: i64 = 20_000;
 /// Target size of a page.
 const PAGE_BYTES: usize = 4 << 20;
-
-/// A key that has a lease in the old cluster.
-pub(super) struct Leased {
-    pub(super) key: Bytes,
-    pub(super) mod_revision: i64,
-}
 
 /// A page from the old cluster, to be compared with the new one.
 pub(super) struct Page {
@@ -35,33 +27,25 @@ pub(super) struct Page {
     pub(super) revision: i64,
 }
 
+impl Page {
+    pub(super) fn kvs(&self) -> &[KeyValue] {
+        &self.range.kvs
+    }
+}
+
 /// The state of a paginated comparison.
 pub(super) struct Comparison {
     /// The first key that has not been compared yet; `None` at the end.
     next: Option<Bytes>,
-    with_values: bool,
     /// Number of keys in the next page.
     limit: i64,
     /// Number of keys compared so far.
     pub(super) keys: u64,
-    /// The keys attached to each lease.
-    pub(super) leased: BTreeMap<i64, Vec<Leased>>,
 }
 
 impl Comparison {
-    /// Starts a full comparison, including values.
-    pub(super) fn full() -> Self {
-        Self::new(true, FIRST_PAGE_KEYS)
-    }
-
-    /// Starts a comparison without values. It is fast, and sufficient once the values have been compared,
-    /// because every put changes the key's revision.
-    pub(super) fn without_values() -> Self {
-        Self::new(false, MAX_PAGE_KEYS)
-    }
-
-    fn new(with_values: bool, limit: i64) -> Self {
-        Self { next: Some(first_key()), with_values, limit, keys: 0, leased: BTreeMap::new() }
+    pub(super) fn new() -> Self {
+        Self { next: Some(first_key()), limit: FIRST_PAGE_KEYS, keys: 0 }
     }
 
     /// Reads the next page from the old cluster, at `revision` or the latest. Returns `None` at the end.
@@ -98,10 +82,9 @@ impl Comparison {
             Err(status) => return Err(new.failure(&status)),
         };
         if let Some(difference) = difference(&page.range, &in_new) {
-            let message = format!("the clusters differ at revision {}: {difference}", page.revision);
-            return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(RESTART_HINT));
+            return Err(clusters_differ(page.revision, &difference));
         }
-        self.advance(page.range);
+        self.advance(&page.range);
         Ok(())
     }
 
@@ -113,7 +96,6 @@ impl Comparison {
             limit: self.limit,
             // Revision 0 means the latest.
             revision: revision.unwrap_or_default(),
-            keys_only: !self.with_values,
             ..Default::default()
         })
     }
@@ -128,38 +110,58 @@ impl Comparison {
     }
 
     /// Advances past a page that matched.
-    fn advance(&mut self, page: pb::RangeResponse) {
+    fn advance(&mut self, page: &pb::RangeResponse) {
         // The smallest key after the last one.
         let last = page.kvs.last().filter(|_| page.more);
         self.next = last.map(|last| [&last.key[..], b"\0"].concat().into());
         self.keys += page.kvs.len() as u64;
-        if self.with_values {
-            let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-            let each = (bytes / page.kvs.len().max(1)).max(1);
-            self.limit = i64::try_from(PAGE_BYTES / each).unwrap_or(MAX_PAGE_KEYS).clamp(1, MAX_PAGE_KEYS);
-        }
-        for KeyValue { key, mod_revision, lease, .. } in page.kvs {
-            if lease != 0 {
-                self.leased.entry(lease).or_default().push(Leased { key, mod_revision });
-            }
-        }
+
+        let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        let each = (bytes / page.kvs.len().max(1)).max(1);
+        self.limit = i64::try_from(PAGE_BYTES / each).unwrap_or(MAX_PAGE_KEYS).clamp(1, MAX_PAGE_KEYS);
     }
 }
 
-/// Returns the number of keys at `revision`. It may differ from the number compared, since keys were created
-/// and deleted during the comparison.
+/// The number of keys in a cluster.
+pub(super) struct KeyCount {
+    pub(super) keys: u64,
+    pub(super) revision: i64,
+}
+
+/// Counts the keys at `revision` or the latest, without reading their values.
 ///
 /// # Errors
 /// A [`Failure`] if the cluster cannot be read.
-pub(super) async fn count_keys(side: &Side, revision: i64) -> Result<u64, Failure> {
+pub(super) async fn count_keys(side: &Side, revision: Option<i64>) -> Result<KeyCount, Failure> {
     let all = pb::RangeRequest {
         key: first_key(),
         range_end: unbounded_end(),
-        revision,
+        revision: revision.unwrap_or_default(),
         count_only: true,
         ..Default::default()
     };
-    Ok(side.range(all).await.map_err(|status| side.failure(&status))?.count as u64)
+    let response = side.range(all).await.map_err(|status| side.failure(&status))?;
+    let current = revision_of(response.header).map_err(|status| side.failure(&status))?;
+    Ok(KeyCount { keys: response.count as u64, revision: revision.unwrap_or(current) })
+}
+
+/// Compares the old cluster's number of keys with that of the new one, which must have reached its revision.
+///
+/// # Errors
+/// A [`Failure`] if they differ, or the new cluster cannot be read.
+pub(super) async fn check_count(in_old: &KeyCount, new: &Side) -> Result<(), Failure> {
+    let in_new = count_keys(new, Some(in_old.revision)).await?;
+    if in_new.keys == in_old.keys {
+        return Ok(());
+    }
+    let difference =
+        format!("the number of keys is {} in the old one and {} in the new one", in_old.keys, in_new.keys);
+    Err(clusters_differ(in_old.revision, &difference))
+}
+
+fn clusters_differ(revision: i64, difference: &str) -> Failure {
+    let message = format!("the clusters differ at revision {revision}: {difference}");
+    Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(RESTART_HINT)
 }
 
 /// Describes the first difference between two pages.
@@ -222,14 +224,12 @@ mod tests {
 
     #[test]
     fn next_page_follows_last_key_and_adapts_to_value_size() {
-        let mut comparison = Comparison::full();
-        let large = KeyValue { value: vec![0; 1 << 20].into(), lease: 7, ..item("b", 4) };
-        comparison.advance(page(&[item("a", 3), large], 9));
+        let mut comparison = Comparison::new();
+        let large = KeyValue { value: vec![0; 1 << 20].into(), ..item("b", 4) };
+        comparison.advance(&page(&[item("a", 3), large], 9));
         assert_eq!((comparison.next.as_deref(), comparison.keys), (Some(&b"b\0"[..]), 2));
         assert!((4..=8).contains(&comparison.limit), "{}", comparison.limit);
-        let leased: Vec<_> = comparison.leased[&7].iter().map(|leased| &leased.key[..]).collect();
-        assert_eq!(leased, [b"b"]);
-        comparison.advance(page(&[item("c", 5)], 1));
+        comparison.advance(&page(&[item("c", 5)], 1));
         assert!(comparison.request(None).is_none() && comparison.limit == MAX_PAGE_KEYS);
     }
 }

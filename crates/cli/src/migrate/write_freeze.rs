@@ -65,9 +65,9 @@ impl WriteFreeze {
         Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(hint))
     }
 
-    /// Blocks puts in the old cluster. Returns its revision at that point, or a later one.
-    pub(super) async fn block_puts(&mut self, old: &Side) -> Result<i64, Status> {
-        self.raise(old, AlarmType::Nospace).await
+    /// Blocks puts in the old cluster.
+    pub(super) async fn block_puts(&mut self, old: &Side) -> Result<(), Status> {
+        self.raise(old, AlarmType::Nospace).await.map(drop)
     }
 
     /// Blocks all changes in the old cluster. Returns its final revision.
@@ -88,7 +88,7 @@ impl WriteFreeze {
         }
     }
 
-    /// Leaves the old cluster frozen permanently, after a successful cutover.
+    /// Leaves the old cluster frozen when the command ends, even if it fails.
     pub(super) fn make_permanent(&mut self) {
         self.is_frozen = false;
     }

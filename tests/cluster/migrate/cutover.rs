@@ -1,0 +1,239 @@
+//! Tests that a cutover is complete or says what it lacks (I16), with a proxy in front of the old cluster.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use kvorum_etcd_proto::etcdserverpb as pb;
+use pb::alarm_request::AlarmAction;
+use pb::kv_client::KvClient;
+use serde_json::{Value, json};
+use tonic::transport::Endpoint;
+
+use super::proxy::{self, Call};
+use super::{etcd_addr, with_grpc};
+use crate::cli::Cli;
+use crate::support::cluster::TestCluster;
+
+/// A cluster, and a second one that was created from its snapshot.
+struct Migration {
+    old: TestCluster,
+    new: TestCluster,
+    from: String,
+    to: String,
+}
+
+/// The result of `migrate --cutover`.
+#[derive(Debug)]
+struct Outcome {
+    code: Option<i32>,
+    stdout: String,
+    stderr: String,
+}
+
+impl Outcome {
+    #[track_caller]
+    fn summary(&self) -> Value {
+        assert_eq!(self.code, Some(0), "{self:?}");
+        serde_json::from_str(&self.stdout).unwrap()
+    }
+}
+
+impl Migration {
+    /// Runs the `commands` on a cluster, and then creates the second one.
+    async fn after(commands: &[&str]) -> Self {
+        let old = Box::pin(with_grpc().bootstrap(1)).await;
+        let cli = Cli::new(&old);
+        run(&cli, commands).await;
+
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("old.db");
+        let file = file.to_str().unwrap();
+        let from = etcd_addr(&old).await;
+        cli.ok(&["migrate", "--from", &from, "--save", file]).await;
+
+        let mut new = Box::pin(with_grpc().second_cluster().start(0)).await;
+        new.prepare_node(1);
+        let data = new.nodes[&1].data_dir();
+        cli.ok(&["restore", "--from", file, "--data-dir", data.to_str().unwrap(), "--keep-revisions"]).await;
+        Box::pin(new.node(1).start()).await;
+        new.leader().await;
+        let to = etcd_addr(&new).await;
+        Self { old, new, from, to }
+    }
+
+    /// Cuts over through a proxy that passes each call to the old cluster through `hook`.
+    async fn cut_over<F>(&self, options: &[&str], hook: impl Fn(Call) -> F + Send + Sync + 'static) -> Outcome
+    where
+        F: Future<Output = Call> + Send + 'static,
+    {
+        let from = proxy::start(&self.from, hook).await;
+        let args = [&["migrate", "--from", &from, "--to", &self.to, "--cutover"], options].concat();
+        let output = Cli::new(&self.old).output(&args, b"").await;
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        Outcome { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
+    }
+
+    /// Returns each key of the new cluster as `KEY:LEASE`.
+    async fn leases_of_keys(&self) -> Vec<String> {
+        let channel = Endpoint::from_shared(format!("http://{}", self.to)).unwrap().connect_lazy();
+        let mut kv = KvClient::new(channel);
+        let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let kvs = kv.range(all).await.unwrap().into_inner().kvs;
+        kvs.iter().map(|kv| format!("{}:{}", String::from_utf8_lossy(&kv.key), kv.lease)).collect()
+    }
+
+    async fn is_frozen(&self) -> bool {
+        !(200..300).contains(&self.old.put_once(1, "probe", "v").await.status)
+    }
+}
+
+/// Runs commands whose arguments are separated by spaces.
+async fn run(cli: &Cli, commands: &[&str]) {
+    for command in commands {
+        cli.ok(&command.split(' ').collect::<Vec<_>>()).await;
+    }
+}
+
+/// Returns whether the call has raised `alarm`.
+fn raises(call: &Call, alarm: pb::AlarmType) -> bool {
+    if call.method != "Alarm" {
+        return false;
+    }
+    let request: pb::AlarmRequest = call.request();
+    (request.action(), request.alarm()) == (AlarmAction::Activate, alarm)
+}
+
+fn omit_leases(response: &mut pb::RangeResponse) {
+    for kv in &mut response.kvs {
+        kv.lease = 0;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_keeps_leases_that_a_keys_only_range_omits_and_reads_no_key_while_frozen() {
+    let migration = Migration::after(&[
+        "lease grant 10m --id 1",
+        "lease grant 10m --id 2",
+        "lease grant 10m --id 3",
+        "lease grant 10m --id 4",
+        "put before v --lease 1",
+        "put moved v --lease 1",
+        "put detached v --lease 1",
+        "put unlocked v --lease 1",
+        "put revoked v --lease 3",
+    ])
+    .await;
+    let cli = Arc::new(Cli::new(&migration.old));
+    run(&cli, &["put after v --lease 2"]).await;
+
+    let is_compared = Arc::new(AtomicBool::new(false));
+    let is_frozen = Arc::new(AtomicBool::new(false));
+    let read_while_frozen = Arc::new(Mutex::new(0));
+    let state = (cli, is_compared, is_frozen, Arc::clone(&read_while_frozen));
+    let hook = move |mut call: Call| {
+        let (cli, is_compared, is_frozen, read_while_frozen) = state.clone();
+        async move {
+            if raises(&call, pb::AlarmType::Nospace) {
+                is_frozen.store(true, Ordering::Relaxed);
+                run(&cli, &["del unlocked", "lease revoke 3"]).await;
+            }
+            if call.method != "Range" {
+                return call;
+            }
+            let request: pb::RangeRequest = call.request();
+            // etcd 3.7 answers such a range from its index, which has no leases.
+            if request.keys_only {
+                call.edit_response(omit_leases);
+            }
+            if request.count_only {
+                return call;
+            }
+            if is_frozen.load(Ordering::Relaxed) {
+                *read_while_frozen.lock().unwrap() += 1;
+            } else if request.revision == 0 && !is_compared.swap(true, Ordering::Relaxed) {
+                // Only the watch reports these, because the page has been read.
+                run(&cli, &["put moved v --lease 2", "put detached v", "put late v --lease 1"]).await;
+            }
+            call
+        }
+    };
+    let summary = migration.cut_over(&["--json"], hook).await.summary();
+
+    assert_eq!(migration.leases_of_keys().await, ["after:2", "before:1", "detached:0", "late:1", "moved:2"]);
+    assert_eq!(*read_while_frozen.lock().unwrap(), 0);
+    assert_eq!([&summary["keys"], &summary["leases"], &summary["leased_keys"]], [5, 3, 4]);
+    assert_eq!(Cli::new(&migration.new).code(&["lease", "show", "3"]).await, Some(3));
+    assert_eq!(summary["first_revision_with_leases"], migration.new.converge().await.revision);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_fails_and_stays_frozen_if_a_lease_lacks_keys() {
+    let migration = Migration::after(&["lease grant 10m --id 31", "put lock v --lease 31"]).await;
+    let hook = async |mut call: Call| {
+        if call.method == "Range" {
+            call.edit_response(omit_leases);
+        }
+        call
+    };
+    let outcome = migration.cut_over(&[], hook).await;
+
+    assert_eq!((outcome.code, outcome.stdout.as_str()), (Some(1), ""), "{outcome:?}");
+    for expected in
+        ["lease 1f has 1 key in the old cluster and 0 in the new one", "--ignore-value", "alarm disarm"]
+    {
+        assert!(outcome.stderr.contains(expected), "{outcome:?}");
+    }
+    assert!(migration.is_frozen().await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_deletes_the_keys_of_a_lease_that_ends_after_the_last_revision() {
+    let commands = ["lease grant 10m --id 1", "put ended v --lease 1", "put plain v"];
+    let migration = Migration::after(&commands).await;
+    let cli = Arc::new(Cli::new(&migration.old));
+    let hook = move |call: Call| {
+        let cli = Arc::clone(&cli);
+        async move {
+            if call.method == "LeaseLeases" {
+                run(&cli, &["lease revoke 1"]).await;
+            }
+            call
+        }
+    };
+    let outcome = migration.cut_over(&["--no-alarms"], hook).await;
+
+    assert_eq!(outcome.code, Some(0), "{outcome:?}");
+    assert_eq!(migration.leases_of_keys().await, ["plain:0"]);
+    for expected in ["Deleted 1 key whose lease had ended: ended", "can restore a released lock"] {
+        assert!(outcome.stdout.contains(expected), "{outcome:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_accepts_a_lease_that_expires_before_it_is_verified() {
+    let mut migration = Migration::after(&["lease grant 10m --id 1", "put short v --lease 1"]).await;
+    let cli = Arc::new(Cli::new(&migration.new));
+    let direct = migration.to.clone();
+    let await_expiry = move |call: Call| {
+        let cli = Arc::clone(&cli);
+        async move {
+            if call.method == "Txn" {
+                while cli.code(&["lease", "show", "1"]).await != Some(3) {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            }
+            call
+        }
+    };
+    migration.to = proxy::start(&direct, await_expiry).await;
+    let shorten = async |mut call: Call| {
+        if call.method == "LeaseTimeToLive" {
+            call.edit_response(|response: &mut pb::LeaseTimeToLiveResponse| response.granted_ttl = 2);
+        }
+        call
+    };
+
+    assert_eq!(migration.cut_over(&["--json"], shorten).await.summary()["expired_keys"], json!([]));
+    assert!(migration.leases_of_keys().await.is_empty());
+}
