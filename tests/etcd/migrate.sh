@@ -116,6 +116,8 @@ state "$NEW" >"$ETCD_WORK/expected"
 token=$ETCD_WORK/new-0/operator-token
 KVORUM_TOKEN_FILE=$token start_migration "127.0.0.1:$NEW" "$BACK" "$ETCD_WORK/new.db" --from-token-file "$token"
 ctl "$NEW" put last value
+"$BINARY" user add watcher --no-password --endpoints "127.0.0.1:$((NEW + 10))" --token-file "$token"
+ctl "$NEW" user grant-role watcher kvorum:monitoring
 peers=http://127.0.0.1:$((BACK + 10))
 "$(etcd_path 3.5 etcdutl)" snapshot restore "$ETCD_WORK/new.db" --name n0 --data-dir "$ETCD_WORK/back-0" \
     --initial-cluster "n0=$peers" --initial-advertise-peer-urls "$peers"
@@ -123,5 +125,6 @@ start_etcd back 3.5 "$BACK" 1
 finish_migration "$NEW" "$BACK"
 diff "$ETCD_WORK/expected" <(state "$BACK" | grep -v "\"$(printf last | base64)\"") || fail 'the keys differ after migrating back to etcd'
 [[ $(ctl "$BACK" get last --print-value-only) == value ]] || fail 'the last change is missing'
+ctl "$BACK" user get watcher | grep 'Roles: kvorum:monitoring' || fail 'the new user or its role is missing'
 ! grep -qF -f "$token" "$ETCD_WORK/back-0.log" || fail 'the token was sent to etcd'
 say 'round trip preserved all keys, revisions, leases and users'

@@ -17,6 +17,7 @@ mod compact;
 mod contexts;
 mod credential_args;
 mod du;
+mod etcd_permissions;
 mod export;
 mod failure;
 pub mod history;

@@ -1,6 +1,6 @@
 //! Tests that a cutover is complete or says what it lacks (I16), with a proxy in front of the old cluster.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use kvorum_etcd_proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 use pb::kv_client::KvClient;
 use serde_json::{Value, json};
+use tonic::Status;
 use tonic::transport::Endpoint;
 
 use super::proxy::{self, Call};
@@ -236,4 +237,104 @@ async fn cutover_accepts_a_lease_that_expires_before_it_is_verified() {
 
     assert_eq!(migration.cut_over(&["--json"], shorten).await.summary()["expired_keys"], json!([]));
     assert!(migration.leases_of_keys().await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_syncs_roles_once_more_and_then_aborts() {
+    let migration = Migration::after(&["role add app"]).await;
+    let cli = Arc::new(Cli::new(&migration.old));
+    // A frozen Kvorum would reject a change, so the proxy adds permissions as a frozen etcd would report them.
+    let cut_over = async |max_changes: usize| {
+        let is_frozen = Arc::new(AtomicBool::new(false));
+        let changes = Arc::new(AtomicUsize::new(0));
+        let hook = move |mut call: Call| {
+            is_frozen.fetch_or(raises(&call, pb::AlarmType::Corrupt), Ordering::Relaxed);
+            if call.method == "RoleGet" && is_frozen.load(Ordering::Relaxed) {
+                let change = changes.fetch_add(1, Ordering::Relaxed).min(max_changes - 1);
+                let key = format!("key-{change}-of-{max_changes}").into();
+                let permission = kvorum_etcd_proto::authpb::Permission { key, ..Default::default() };
+                call.edit_response(|response: &mut pb::AuthRoleGetResponse| response.perm.push(permission));
+            }
+            async { call }
+        };
+        migration.cut_over(&[], hook).await
+    };
+
+    run(&cli, &["user add bob --no-password"]).await;
+    let aborted = cut_over(2).await;
+    assert_eq!(aborted.code, Some(4), "{aborted:?}");
+    for expected in ["first at role app", "accepts writes again", "`etcdctl user passwd`: bob"] {
+        assert!(aborted.stderr.contains(expected), "{aborted:?}");
+    }
+    assert!(!migration.is_frozen().await);
+
+    let completed = cut_over(1).await;
+    assert_eq!(completed.code, Some(0), "{completed:?}");
+    let role = Cli::new(&migration.new).ok(&["role", "get", "app"]).await;
+    assert!(role.contains("key-0-of-1") && !role.contains("of-2"), "{role}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_gives_each_new_user_a_random_password() {
+    let mut migration = Migration::after(&[]).await;
+    let commands =
+        ["user add ann --no-password", "user add bob --no-password", "user grant bob kvorum:monitoring"];
+    run(&Cli::new(&migration.old), &commands).await;
+    let passwords = Arc::new(Mutex::new(Vec::new()));
+    let sent = Arc::clone(&passwords);
+    let record = move |call: Call| {
+        if call.method == "UserAdd" {
+            sent.lock().unwrap().push(call.request::<pb::AuthUserAddRequest>().password);
+        }
+        async { call }
+    };
+    migration.to = proxy::start(&migration.to, record).await;
+    let outcome = migration.cut_over(&["--json"], async |call| call).await;
+
+    assert_eq!(outcome.summary()["users_without_password"], json!(["ann", "bob"]));
+    assert!(outcome.stdout.contains("Only the snapshot had passwords"), "{outcome:?}");
+    let passwords = passwords.lock().unwrap();
+    assert!(passwords.len() == 2 && passwords[0] != passwords[1], "{passwords:?}");
+    for password in passwords.iter() {
+        assert!(password.len() >= 32 && !format!("{outcome:?}").contains(password), "{password:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_is_refused_before_the_freeze_if_authentication_was_enabled_meanwhile() {
+    let migration = Migration::after(&["put secret v"]).await;
+    run(
+        &Cli::new(&migration.old),
+        &["auth enable --allow-unauthenticated-peers --new-password first-password"],
+    )
+    .await;
+    let login = ["--from-user", "root:first-password"];
+    let froze = Arc::new(AtomicBool::new(false));
+    let source = |has_auth_status: bool| {
+        let froze = Arc::clone(&froze);
+        move |mut call: Call| {
+            froze.fetch_or(raises(&call, pb::AlarmType::Nospace), Ordering::Relaxed);
+            if call.method == "AuthStatus" && !has_auth_status {
+                call.response = Err(Status::unimplemented("as in etcd 3.4"));
+            }
+            async { call }
+        }
+    };
+
+    for has_auth_status in [true, false] {
+        let outcome = migration.cut_over(&login, source(has_auth_status)).await;
+        assert_eq!(outcome.code, Some(4), "{outcome:?}");
+        assert!(outcome.stderr.contains("enabled in the old cluster, but not in the new one"), "{outcome:?}");
+    }
+    assert!(!froze.load(Ordering::Relaxed));
+
+    // The hint helps.
+    run(
+        &Cli::new(&migration.new),
+        &["auth enable --allow-unauthenticated-peers --new-password second-password"],
+    )
+    .await;
+    let logins = [&login[..], &["--user", "root:second-password"]].concat();
+    let outcome = migration.cut_over(&logins, source(false)).await;
+    assert_eq!(outcome.code, Some(0), "{outcome:?}");
 }

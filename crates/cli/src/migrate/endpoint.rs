@@ -167,6 +167,8 @@ impl Side {
         KvClient.range: RangeRequest, RangeResponse;
         LeaseClient.lease_leases: LeaseLeasesRequest, LeaseLeasesResponse;
         LeaseClient.lease_time_to_live: LeaseTimeToLiveRequest, LeaseTimeToLiveResponse;
+        AuthClient.auth_status: AuthStatusRequest, AuthStatusResponse;
+        AuthClient.authenticate: AuthenticateRequest, AuthenticateResponse;
         AuthClient.user_list: AuthUserListRequest, AuthUserListResponse;
         AuthClient.user_get: AuthUserGetRequest, AuthUserGetResponse;
         AuthClient.role_list: AuthRoleListRequest, AuthRoleListResponse;
@@ -409,7 +411,7 @@ impl Side {
 }
 
 /// Returns the server's message, or the cause of a transport error, for which Tonic's message is "transport error".
-pub(super) fn describe_status(status: &Status) -> String {
+fn describe_status(status: &Status) -> String {
     match std::error::Error::source(status) {
         Some(cause) => describe_network_error(cause),
         None => status.message().to_owned(),

@@ -3,9 +3,9 @@
 //! Both sides are accessed through etcd's API, so the same code works in either direction. That API cannot
 //! write history, so the new cluster starts from a snapshot of the old one, which [`copy`] saves. It then
 //! replays the old cluster's changes, revision by revision ([`change_feed`], [`replay`]), until all keys are
-//! verified to be equal ([`verify`]). At the cutover, writes to the old cluster are frozen
-//! ([`write_freeze`]), and the rest follows: the last changes, users and roles ([`auth`]), and leases
-//! ([`leases`]).
+//! verified to be equal ([`verify`]). The cutover copies users and roles ([`auth`]), freezes writes to the old
+//! cluster ([`write_freeze`]), replays the last changes, and grants the leases ([`leases`]). Its [`summary`]
+//! names whatever is not as it was (I16).
 //!
 //! No key of the old cluster is ever written. If the command ends before the cutover is complete, the old
 //! cluster keeps serving, and the next run resumes from where the new one is.
@@ -31,6 +31,7 @@ use kvorum_client_tls::Options as TlsOptions;
 use serde_json::json;
 use tonic::Status;
 
+use self::auth::AuthSync;
 use self::change_feed::Feed;
 use self::endpoint::{Login, MIGRATION, RESTART_HINT, RETRY_TIMEOUT, Side};
 use self::leases::Lease;
@@ -144,9 +145,9 @@ impl MigrateArgs {
 
     /// Returns the hint for a cutover that has granted all leases, but could not verify them.
     fn ways_out(&self) -> String {
-        let go_on = "To go on, compare `etcdctl lease timetolive ID --keys` in both clusters, attach what is \
-                     missing in the new one with `etcdctl put KEY --lease ID --ignore-value`, and point the \
-                     clients to it";
+        let go_on = "To go on, list each lease's keys with `etcdctl lease timetolive ID --keys` in the old \
+                     cluster. Attach them in the new one with `etcdctl put KEY --lease ID --ignore-value`, or \
+                     delete them if the lease has expired there, and point the clients to it";
         let go_back = "To go back, delete the new cluster and";
         if self.no_alarms {
             return format!(
@@ -212,7 +213,8 @@ pub(crate) async fn migrate(args: MigrateArgs, io: &mut Io<'_>) -> Result<(), Fa
     let mut stop = StopSignals::new()?;
     let mut freeze = WriteFreeze::new(!args.no_alarms);
     let phase = Mutex::new(Phase::Sync);
-    let run = Run { args: &args, old: &old, freeze: &mut freeze, phase: &phase };
+    let mut auth = AuthSync::default();
+    let run = Run { args: &args, old: &old, freeze: &mut freeze, auth: &mut auth, phase: &phase };
     let result = tokio::select! {
         biased;
         _ = stop.next() => args.interrupted(*phase.lock().expect(NO_PANIC)),
@@ -221,6 +223,10 @@ pub(crate) async fn migrate(args: MigrateArgs, io: &mut Io<'_>) -> Result<(), Fa
     io.clear_progress();
     if result.is_err() {
         freeze.release(&old, io).await;
+        // The next run will find these users in both clusters, and cannot name them.
+        if let Some(notice) = auth.new_users_notice() {
+            io.notice(&notice);
+        }
     }
     result
 }
@@ -243,12 +249,13 @@ struct Run<'a> {
     args: &'a MigrateArgs,
     old: &'a Arc<Side>,
     freeze: &'a mut WriteFreeze,
+    auth: &'a mut AuthSync,
     phase: &'a Mutex<Phase>,
 }
 
 impl Run<'_> {
     async fn execute(mut self, new: Option<&Side>, io: &mut Io<'_>) -> Result<(), Failure> {
-        let old_id = WriteFreeze::ensure_not_frozen(self.old, FIRST_REQUEST_TIMEOUT).await?;
+        let old_id = WriteFreeze::ensure_not_frozen(self.old, FIRST_REQUEST_TIMEOUT, io).await?;
         let (mut feed, mut saved_revision) = (None, None);
         if let Some(path) = &self.args.save {
             // Start the feed before the snapshot, so that there is no gap between them.
@@ -270,12 +277,12 @@ impl Run<'_> {
         replay.replay_until(revision, &mut feed, io).await?;
         io.stage("comparing all keys");
         self.compare(&mut replay, &mut feed, io).await?;
-        let revision = self.catch_up(&mut replay, &mut feed, io).await?;
         if self.args.cutover {
             let summary = self.cut_over(&mut replay, &mut feed, io).await?;
             io.clear_progress();
-            return io.done(&summary.text(&self.args.to, self.freeze.raises_alarms), &summary);
+            return io.done(&summary.text(&self.args.to, self.freeze.raises_alarms), &summary.json());
         }
+        let revision = self.catch_up(&mut replay, &mut feed, io).await?;
         let keys = count_keys(new, Some(revision)).await?.keys;
         io.clear_progress();
         let text = format!("equal at revision {revision}: {}", pluralize(keys, "key"));
@@ -389,18 +396,16 @@ impl Run<'_> {
         let old: &Side = self.old;
         let new = replay.new;
 
+        // What is done now does not prolong the freeze, and what fails now does not begin one.
+        io.stage("copying users and roles");
+        self.auth.sync(old, new).await?;
+        self.catch_up(replay, feed, io).await?;
+
         io.stage("freezing the old cluster");
         let last = self.freeze_and_catch_up(replay, feed, io).await?;
         let leases =
             leases::read(old, replay.leased.by_lease()).await.map_err(|status| old.failure(&status))?;
-        let migrated = auth::sync(old, new).await;
-        let without_password = migrated.unwrap_or_else(|status| {
-            // Keys matter most now, and users can be fixed later.
-            io.clear_progress();
-            let reason = endpoint::describe_status(&status);
-            io.notice(&format!("warning: not all users and roles were migrated: {reason}"));
-            Vec::new()
-        });
+        self.auth.verify(old, new).await?;
 
         io.stage("granting leases");
         self.enter(Phase::GrantLeases);
@@ -414,7 +419,7 @@ impl Run<'_> {
         self.enter(Phase::VerifyLeases);
         let verified = self.verify_leases(new, &leases, grant_began).await;
         let first_revision_with_leases = verified.map_err(|failure| failure.hint(self.args.ways_out()))?;
-        Ok(Summary::new(&last, first_revision_with_leases, &leases, without_password))
+        Ok(Summary::new(&last, first_revision_with_leases, &leases, self.auth.clone()))
     }
 
     /// Freezes the old cluster and replays its last changes. Returns its final revision and number of keys.

@@ -1,10 +1,12 @@
 //! The summary of a cutover: what was copied, and everything that is not as it was in the old cluster.
 
 use serde::Serialize;
+use serde_json::json;
 
+use super::auth::AuthSync;
 use super::leases::Lease;
 use super::verify::KeyCount;
-use crate::output::{escape, pluralize};
+use crate::output::{Object, escape, pluralize};
 
 /// Maximum number of deleted keys that the text names.
 const MAX_NAMED_KEYS: usize = 10;
@@ -22,7 +24,8 @@ pub(super) struct Summary {
     first_revision_with_leases: i64,
     /// The keys that were deleted because their lease had ended.
     expired_keys: Vec<String>,
-    users_without_password: Vec<String>,
+    #[serde(flatten)]
+    auth: AuthSync,
 }
 
 impl Summary {
@@ -30,7 +33,7 @@ impl Summary {
         last: &KeyCount,
         first_revision_with_leases: i64,
         leases: &[Lease],
-        users_without_password: Vec<String>,
+        auth: AuthSync,
     ) -> Self {
         let (ended, granted): (Vec<_>, Vec<_>) = leases.iter().partition(|lease| lease.has_ended());
         let expired_keys = ended.iter().flat_map(|lease| &lease.keys).map(|leased| escape(&leased.key));
@@ -41,7 +44,7 @@ impl Summary {
             leased_keys: granted.iter().map(|lease| lease.keys.len() as u64).sum(),
             first_revision_with_leases,
             expired_keys: expired_keys.collect(),
-            users_without_password,
+            auth,
         }
     }
 
@@ -60,7 +63,18 @@ impl Summary {
             let rollback = "until the new one is written to, you can roll back with `etcdctl alarm disarm` on the old one";
             lines.push(format!("The old cluster now rejects writes; {rollback}."));
         }
+        lines.extend(self.changes());
+        lines.join("\n")
+    }
 
+    /// Returns the summary as JSON.
+    pub(super) fn json(&self) -> Object {
+        Object::new(json!(self)).with("changes", self.changes())
+    }
+
+    /// Describes what is not as it was in the old cluster.
+    fn changes(&self) -> Vec<String> {
+        let mut lines = Vec::new();
         if self.leased_keys > 0 {
             let keys = pluralize(self.leased_keys, "leased key");
             lines.push(format!(
@@ -79,10 +93,18 @@ impl Summary {
             self.first_revision_with_leases
         ));
 
-        if !self.users_without_password.is_empty() {
-            let users = self.users_without_password.join(", ");
-            lines.push(format!("These users are new and need a password: {users}"));
+        if self.auth.users > 0 {
+            lines.push(
+                "Only the snapshot had passwords. Set those again that were added or changed since."
+                    .to_owned(),
+            );
         }
-        lines.join("\n")
+        lines.extend(self.auth.new_users_notice());
+        if !self.auth.incomplete_roles.is_empty() {
+            let roles = self.auth.incomplete_roles.iter().cloned().collect::<Vec<_>>().join(", ");
+            lines
+                .push(format!("These roles lack permissions that are not valid in the new cluster: {roles}"));
+        }
+        lines
     }
 }

@@ -31,19 +31,31 @@ impl WriteFreeze {
         Self { raises_alarms, is_frozen: false }
     }
 
-    /// Checks that the old cluster was not frozen by an earlier run, which may have cut over. Returns its
-    /// cluster ID.
+    /// Checks that the old cluster was not frozen by an earlier run, which may have cut over, and warns of its
+    /// other alarms. Returns its cluster ID.
     ///
     /// # Errors
     /// A [`Failure`] if it is frozen, or its alarms cannot be listed.
-    pub(super) async fn ensure_not_frozen(old: &Side, timeout: Duration) -> Result<u64, Failure> {
+    pub(super) async fn ensure_not_frozen(
+        old: &Side,
+        timeout: Duration,
+        io: &mut Io<'_>,
+    ) -> Result<u64, Failure> {
         let response = old.alarms(timeout).await.map_err(|status| old.failure(&status))?;
-        if response.alarms.iter().all(|alarm| alarm.member_id != ALARM_MEMBER_ID) {
-            return Ok(cluster_id(&response));
+        if response.alarms.iter().any(|alarm| alarm.member_id == ALARM_MEMBER_ID) {
+            let message = "the old cluster was frozen by an earlier run, and rejects writes";
+            let hint = "if the new one is not in use yet, `etcdctl alarm disarm` unfreezes the old one";
+            return Err(Failure::failed(MIGRATION, message).hint(hint));
         }
-        let message = "the old cluster was frozen by an earlier run, and rejects writes";
-        let hint = "if the new one is not in use yet, `etcdctl alarm disarm` unfreezes the old one";
-        Err(Failure::failed(MIGRATION, message).hint(hint))
+
+        for alarm in &response.alarms {
+            io.notice(&format!(
+                "warning: member {:x} of the old cluster has the alarm {}, which is not migrated",
+                alarm.member_id,
+                alarm.alarm().as_str_name()
+            ));
+        }
+        Ok(cluster_id(&response))
     }
 
     /// Checks that the new cluster accepts writes, and is not the old one, which would be frozen for nothing.
