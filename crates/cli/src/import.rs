@@ -33,13 +33,14 @@ Each line sets one key, as written by `kvorum export`: {\"key\":\"k\",\"value\":
 and expires after that many seconds. Other fields are ignored, and other keys are unchanged.
 An import is not atomic: clients see the keys imported so far, and these
 remain if the import fails. It reports where it stopped; resume from there, or start
-over, which is safe because an import is idempotent. After Ctrl-C or a timeout, the last
+over, which is safe because importing keys is idempotent. After Ctrl-C or a timeout, the last
 batch may still be applied, also when a hung node resumes.
 
-From an etcd snapshot (`etcdctl snapshot save`, or the file db of a data directory), the
-keys at its last revision are imported, with its users, roles and raised alarms. If etcd had
-authentication enabled, it is enabled here too. History is not imported. A leased key gets a
-new lease with the same TTL. Keys of locks and elections, and those whose lease has ended, are skipped.
+From an etcd snapshot (`etcdctl snapshot save`), the keys at its last revision are imported,
+with its users, roles and raised alarms. A user or role that already exists is left unchanged,
+and named. If etcd had authentication enabled, it is enabled here too. History is not imported.
+A leased key gets a new lease with the same TTL, which no client renews. Keys of locks and
+elections, and those whose lease has ended, are skipped.
 All keys are held in memory during the import, but not their values.
 
 Clients of that etcd remember its revisions, and would silently wait for them. So the cluster's
@@ -65,6 +66,10 @@ pub struct ImportArgs {
     /// Bump the revision this far past the snapshot's; 0 disables the bump [default: 1000000000]
     #[arg(long, value_name = "N", requires = "etcd_snapshot", conflicts_with_all = ["file", "from_line"], value_parser = clap::value_parser!(i64).range(0..))]
     bump_revision: Option<i64>,
+    /// Accept an etcd snapshot with a missing or wrong checksum, such as a copy of etcd's database file or
+    /// one that `etcdutl hashkv` has written to
+    #[arg(long, requires = "etcd_snapshot", conflicts_with_all = ["file", "from_line"])]
+    skip_hash_check: bool,
     /// Skip the lines before this one
     #[arg(long, value_name = "N", default_value_t = 1, hide_default_value = true, value_parser = clap::value_parser!(u64).range(1..))]
     from_line: u64,
@@ -110,7 +115,8 @@ struct ImportProgress {
 pub(crate) async fn import(args: ImportArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
     if let Some(path) = &args.etcd_snapshot {
-        return snapshot::import(&client, path, args.bump_revision, args.one_per_revision, io).await;
+        let reader = snapshot::open(path, args.skip_hash_check, io)?;
+        return snapshot::import(&client, &reader, path, args.bump_revision, args.one_per_revision, io).await;
     }
     let path = args.file.filter(|path| *path != *"-");
     let file =

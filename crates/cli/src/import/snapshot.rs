@@ -27,18 +27,45 @@ const DEFAULT_REVISION_BUMP: i64 = 1_000_000_000;
 /// The revision of the last put of each live key.
 type LiveKeys = HashMap<Box<[u8]>, Revision>;
 
+/// Opens the snapshot at `path`, and verifies its checksum.
+///
+/// # Errors
+/// A [`Failure`] if it is unreadable, or has no valid checksum and `skip_hash_check` is not set.
+pub(super) fn open(path: &Path, skip_hash_check: bool, io: &mut Io<'_>) -> Result<Reader, Failure> {
+    let file = || File::open(path).map_err(|error| Failure::cannot_read(path, error));
+    let name = path.display();
+    let (problem, hint) = match Reader::open(file()?) {
+        Ok(reader) if reader.has_checksum() => return Ok(reader),
+        Ok(_) => (
+            format!("{name} has no snapshot checksum, and a member's snap/db can lack acknowledged writes"),
+            "save a snapshot with `etcdctl snapshot save`, or add --skip-hash-check to import this file anyway",
+        ),
+        Err(ReadError::Checksum) => (
+            format!("the SHA-256 at the end of {name} does not match its content"),
+            "use another copy, or add --skip-hash-check if `etcdutl hashkv` has written to this one",
+        ),
+        Err(error) => return Err(Failure::cannot_read(path, error)),
+    };
+    if !skip_hash_check {
+        return Err(Failure::failed("input", problem).hint(hint));
+    }
+
+    io.notice(&format!("warning: {problem}"));
+    Reader::open_unchecked(file()?).map_err(|error| Failure::cannot_read(path, error))
+}
+
+/// Imports the snapshot that `reader` has opened at `path`.
 pub(super) async fn import(
     client: &Client,
+    reader: &Reader,
     path: &Path,
     bump: Option<i64>,
     one_per_revision: OnePerRevision,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     let read_error = |error: ReadError| Failure::cannot_read(path, error);
-    let file = File::open(path).map_err(|error| Failure::cannot_read(path, error))?;
-    let reader = Reader::open(file).map_err(read_error)?;
     let revision = reader.revision().map_err(read_error)?;
-    let live = live_keys(&reader).map_err(read_error)?;
+    let live = live_keys(reader).map_err(read_error)?;
     let ttls = reader.leases().map(|lease| lease.map(|lease| (lease.id, lease.ttl.try_into().unwrap_or(0))));
     let ttls = ttls.collect::<Result<_, _>>().map_err(read_error)?;
 
@@ -51,7 +78,7 @@ pub(super) async fn import(
     let mut imported = run(client, &mut source, 0, one_per_revision, io).await?;
     imported.revision = imported.revision.or(bumped);
     let (expired, locks) = (source.expired, source.locks);
-    let auth_summary = auth::import_auth(client, &reader, io).await?;
+    let auth_summary = auth::import_auth(client, reader, io).await?;
     if io.is_json() {
         let done = json!({
             "imported": imported.keys, "revision": imported.revision, "etcd_revision": revision,

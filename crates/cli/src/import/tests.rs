@@ -294,6 +294,28 @@ async fn etcd_snapshot_imports_latest_keys_with_new_leases() {
 }
 
 #[tokio::test]
+async fn etcd_snapshot_without_valid_checksum_needs_override() {
+    let saved = tempfile::NamedTempFile::new().unwrap();
+    write_snapshot(saved.path());
+    let intact = std::fs::read(saved.path()).unwrap();
+    let (database, checksum) = intact.split_at(intact.len() - 32);
+    let wrong_checksum = [database, &[!checksum[0]], &checksum[1..]].concat();
+    for (contents, problem) in [(database, "can lack acknowledged writes"), (&wrong_checksum, "SHA-256")] {
+        std::fs::write(saved.path(), contents).unwrap();
+        let file = saved.path().to_str().unwrap();
+        let (node, batches) = node(|_| None).await;
+
+        let (exit, rejected) = import(&node, "", &["--etcd-snapshot", file]).await;
+        assert_eq!((exit, node.requests().len()), (Exit::Failed, 0));
+        assert!(rejected.err().contains(problem) && rejected.err().contains("--skip-hash-check"));
+
+        let (exit, accepted) = import(&node, "", &["--etcd-snapshot", file, "--skip-hash-check"]).await;
+        assert_eq!((exit, sizes(&batches)), (Exit::Done, vec![2]));
+        assert!(accepted.err().starts_with("warning: ") && accepted.err().contains(problem));
+    }
+}
+
+#[tokio::test]
 async fn revision_is_bumped_before_keys_are_imported() {
     let path = std::env::temp_dir().join(format!("kvorum-import-bumped-{}", std::process::id()));
     write_snapshot(&path);
