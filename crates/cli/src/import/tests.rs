@@ -367,7 +367,10 @@ fn write_auth_snapshot(path: &Path) {
         options: Some(UserOptions { no_password }),
     };
     let permission = Permission { kind: Permission::WRITE, key: "a".into(), range_end: "b".into() };
-    let role = |name: &'static str| Role { name: name.into(), permissions: vec![permission.clone()] };
+    let empty_range = Permission { key: "c".into(), ..permission.clone() };
+    let unknown_type = Permission { kind: 7, ..permission.clone() };
+    let permissions = vec![permission, empty_range, unknown_type];
+    let role = |name: &'static str| Role { name: name.into(), permissions: permissions.clone() };
     let auth = Auth {
         enabled: true,
         revision: 5,
@@ -398,6 +401,7 @@ async fn etcd_auth_and_alarms_are_imported_unless_cluster_has_other_users() {
     let expected = "imported 2 users, 2 roles and 1 alarms; authentication is now enabled\n";
     assert!(captured.out().ends_with(expected), "{}", captured.out());
     assert!(captured.err().contains("NOSPACE") && captured.err().contains("kvorum:monitoring"));
+    assert!(captured.err().contains("skipped 2 invalid permissions of the role r"), "{}", captured.err());
     let writes = |node: &MockServer| -> Vec<_> {
         let requests = node.requests().into_iter().filter(|request| request.target.starts_with("/v3/"));
         let parsed = requests.map(|request| {
@@ -422,7 +426,39 @@ async fn etcd_auth_and_alarms_are_imported_unless_cluster_has_other_users() {
     assert_eq!(writes(&other), [("maintenance/alarm".to_owned(), alarm)]);
     assert!(rejected.err().contains("the cluster has eve"), "{}", rejected.err());
     let shown: Value = serde_json::from_str(rejected.out()).unwrap();
-    assert_eq!(shown["access"], json!({ "users": 0, "roles": 0, "alarms": 1, "auth_enabled": false }));
+    let expected = json!({ "users": 0, "roles": 0, "alarms": 1, "auth_enabled": false,
+                           "unchanged_users": ["bob", "root"], "unchanged_roles": ["kvorum:monitoring", "r"] });
+    assert_eq!(shown["access"], expected);
+    assert!(rejected.err().contains("does not enable it"), "{}", rejected.err());
+}
+
+#[tokio::test]
+async fn existing_users_and_roles_are_left_unchanged_and_named() {
+    let saved = tempfile::NamedTempFile::new().unwrap();
+    write_auth_snapshot(saved.path());
+    let node = MockServer::start(|request: &Request| {
+        let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
+        match (request.target.as_str(), body["name"].as_str()) {
+            ("/v3/auth/user/add", Some("root")) => Step::error(409, "user_exists"),
+            ("/v3/auth/role/add", Some("r")) => Step::error(409, "role_exists"),
+            _ => revisions(request, 1).unwrap_or_else(|| Step::reply(200, "{}")),
+        }
+    })
+    .await;
+    let (exit, captured) =
+        import(&node, "", &["--etcd-snapshot", saved.path().to_str().unwrap(), "--json"]).await;
+
+    assert_eq!(exit, Exit::Done, "{}", captured.err());
+    let shown: Value = serde_json::from_str(captured.out()).unwrap();
+    let expected = json!({ "users": 1, "roles": 1, "alarms": 1, "auth_enabled": true,
+                           "unchanged_users": ["root"], "unchanged_roles": ["r"] });
+    assert_eq!(shown["access"], expected);
+    for warning in ["the user root already exists", "the role r already exists"] {
+        assert!(captured.err().contains(warning), "{}", captured.err());
+    }
+    let grants = node.requests().into_iter().filter(|request| request.target.ends_with("/grant"));
+    let grants: Vec<Value> = grants.map(|request| serde_json::from_slice(&request.body).unwrap()).collect();
+    assert_eq!(grants, [json!({ "user": "bob", "role": "r" })]);
 }
 
 #[tokio::test]
