@@ -28,10 +28,10 @@ pub(crate) const HELP: &str = help!(
   kvorum export --endpoints a:21001 | kvorum import --endpoints b:21001 -
 
 Each line is one key: {\"key\":\"k\",\"value\":\"v\"}, with \"key_base64\" or \"value_base64\"
-for bytes that are not UTF-8. All keys are read at the same revision. Revisions and
-versions are not exported. A key with a lease has its TTL in \"ttl\", and expires that many
-seconds after it is imported. Keys of locks and elections, and those whose lease has ended,
-are skipped.
+for bytes that are not UTF-8. All keys are read at the same revision. Revisions,
+versions, history, users, roles and quotas are not exported; `kvorum backup` has them. A key
+with a lease has its TTL in \"ttl\", and expires that many seconds after it is imported. Keys
+of locks and elections, and those whose lease has ended, are skipped.
 
 Keys that are corrupt on all nodes are omitted and reported; the exit code is then 4."
 );
@@ -107,16 +107,19 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
         // Stdout carries only keys, so that it can be piped.
         io.notice(&summary);
     }
-    if leased > 0 && !io.is_json() {
+
+    // Only the summary of an export to a file has these counts as JSON.
+    let is_reported = args.out.is_some() && io.is_json();
+    if leased > 0 && !is_reported {
         io.notice(&format!(
             "{} had a lease, and will expire after an import",
             crate::pluralize(leased, "key")
         ));
     }
-    if expired > 0 && !io.is_json() {
+    if expired > 0 && !is_reported {
         io.notice(&format!("skipped {} whose lease has ended", crate::pluralize(expired, "key")));
     }
-    if locks > 0 && !io.is_json() {
+    if locks > 0 && !is_reported {
         io.notice(&format!("skipped {} of locks and elections", crate::pluralize(locks, "key")));
     }
     if gaps.is_empty() { Ok(()) } else { Err(incomplete(&gaps)) }

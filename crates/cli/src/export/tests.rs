@@ -83,6 +83,14 @@ async fn export_skips_keys_of_locks_and_ended_leases_and_writes_ttl_of_others() 
 }
 
 #[tokio::test]
+async fn export_to_standard_output_reports_skipped_keys_with_json_too() {
+    let node = MockServer::steps([page(&[("lock/1f", Some(31))], None)]).await;
+    let mut captured = Captured::default();
+    assert_eq!(captured.run(&node, &["export", "--json"]).await, Exit::Done);
+    assert_eq!((captured.out(), captured.err()), ("", "skipped 1 key of locks and elections\n"));
+}
+
+#[tokio::test]
 async fn file_appears_only_when_complete() {
     let dir = path("whole");
     let path = dir.join("f");
