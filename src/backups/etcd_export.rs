@@ -283,13 +283,16 @@ fn write(
     let mut writer = etcd::Writer::new(snapshot, info)?;
     writer.auth(auth_store_in_dump(dump)?.to_etcd())?;
     writer.alarms(dump.alarms()?.into_iter().map(alarm).collect());
-    dump.leases(|lease, remaining_ms| {
-        check(0)?;
-        if let Some(lease) = etcd_lease(lease, remaining_ms) {
-            writer.lease(&lease)?;
-        }
-        Ok::<_, ExportError>(())
-    })?;
+    // The dump has negative IDs first, and a snapshot has them last.
+    for is_negative in [false, true] {
+        dump.leases(|lease, remaining_ms| {
+            if lease.id.is_negative() == is_negative {
+                check(0)?;
+                writer.lease(&etcd_lease(lease, remaining_ms))?;
+            }
+            Ok::<_, ExportError>(())
+        })?;
+    }
     let mut next = sorter.finish()?;
     dump.changes(
         || Ok(next()?),
@@ -314,8 +317,7 @@ fn put(item: KeyValue) -> etcd::Event {
         mod_revision: record.mod_revision,
         version: record.version,
         value: record.value,
-        // etcd has no negative ids. The key keeps a positive one, so that a restore does not make it permanent.
-        lease: record.lease & i64::MAX,
+        lease: record.lease,
     })
 }
 
@@ -328,15 +330,12 @@ fn alarm(raised: Alarm) -> etcd::Alarm {
     etcd::Alarm { member_id: raised.member, kind }
 }
 
-/// Converts a lease to etcd's format; `None` if its id is not positive, as etcd requires. An expired lease
-/// whose keys are still being deleted gets the minimum TTL, so that it expires promptly in etcd.
-fn etcd_lease(lease: Lease, remaining_ms: u64) -> Option<etcd::Lease> {
-    if lease.id <= 0 {
-        return None;
-    }
+/// Converts a lease to etcd's format. An expired lease whose keys are still being deleted gets the minimum TTL,
+/// so that it expires promptly in etcd.
+fn etcd_lease(lease: Lease, remaining_ms: u64) -> etcd::Lease {
     let ttl = lease.ttl.max(1);
     let remaining = if lease.ending { 0 } else { i64::try_from(remaining_ms / 1_000).unwrap_or(i64::MAX) };
-    Some(etcd::Lease { id: lease.id, ttl, remaining_ttl: remaining.clamp(1, ttl) })
+    etcd::Lease { id: lease.id, ttl, remaining_ttl: remaining.clamp(1, ttl) }
 }
 
 #[cfg(test)]

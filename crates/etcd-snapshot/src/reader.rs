@@ -182,7 +182,7 @@ impl Reader {
         records.filter_map(|record| record.and_then(|record| event(&record)).transpose())
     }
 
-    /// Iterates over all leases in ascending id order.
+    /// Iterates over all leases, ordered by their ids as unsigned numbers.
     pub fn leases(&self) -> impl Iterator<Item = Result<Lease, ReadError>> {
         self.decoded(LEASE_BUCKET, |record| decode("lease", record))
     }

@@ -339,12 +339,12 @@ fn writer_rejects_invalid_records() {
     assert!(!change(&|put| put.create_revision = 6));
     assert!(!change(&|put| put.create_revision = 0));
     assert!(!change(&|put| put.version = 0));
-    assert!(!change(&|put| put.lease = -1));
+    assert!(change(&|put| put.lease = -1));
     assert!(!change(&|put| put.key = Bytes::new()));
 
     let lease = |id, ttl, remaining_ttl| writer(info()).lease(&Lease { id, ttl, remaining_ttl }).is_ok();
-    assert!(lease(1, 1, 0));
-    assert!(!lease(0, 1, 0) && !lease(-1, 1, 0) && !lease(1, 0, 0) && !lease(1, 1, -1));
+    assert!(lease(1, 1, 0) && lease(-1, 1, 0));
+    assert!(!lease(0, 1, 0) && !lease(1, 0, 0) && !lease(1, 1, -1));
 }
 
 #[test]
@@ -356,9 +356,9 @@ fn writer_rejects_out_of_order_records() {
         assert!(matches!(writer.push(earlier, &delete), Err(WriteError::OutOfOrder { .. })));
         writer.push(at(5, 2), &delete).unwrap();
     }
-    for earlier in [5, 4] {
+    for (first, earlier) in [(5, 5), (5, 4), (-1, 5), (-1, -2)] {
         let mut writer = writer(info());
-        writer.lease(&Lease { id: 5, ttl: 1, remaining_ttl: 0 }).unwrap();
+        writer.lease(&Lease { id: first, ttl: 1, remaining_ttl: 0 }).unwrap();
         let lease = Lease { id: earlier, ttl: 1, remaining_ttl: 0 };
         assert!(matches!(writer.lease(&lease), Err(WriteError::OutOfOrder { .. })));
     }
@@ -398,8 +398,11 @@ fn events() -> impl Strategy<Value = Events> {
 }
 
 fn leases() -> impl Strategy<Value = Vec<Lease>> {
-    proptest::collection::btree_map(1..i64::MAX, (1..i64::MAX, 0..i64::MAX), 0..300).prop_map(|leases| {
-        leases.into_iter().map(|(id, (ttl, remaining_ttl))| Lease { id, ttl, remaining_ttl }).collect()
+    proptest::collection::btree_map(1..u64::MAX, (1..i64::MAX, 0..i64::MAX), 0..300).prop_map(|leases| {
+        leases
+            .into_iter()
+            .map(|(id, (ttl, remaining_ttl))| Lease { id: id.cast_signed(), ttl, remaining_ttl })
+            .collect()
     })
 }
 

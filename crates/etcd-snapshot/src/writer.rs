@@ -158,17 +158,17 @@ impl Writer {
         Ok(())
     }
 
-    /// Appends a lease. Ids must be strictly increasing. Every lease that a key refers to must be appended,
-    /// or etcd detaches the key from it.
+    /// Appends a lease. Ids must be strictly increasing as unsigned numbers, so negative ones come last. Every
+    /// lease that a key refers to must be appended, or etcd detaches the key from it.
     ///
     /// # Errors
     /// `OutOfOrder`; `Invalid` if etcd could not have granted the lease; `Io`, after which the file is
     /// unusable.
     pub fn lease(&mut self, lease: &Lease) -> Result<(), WriteError> {
-        if lease.id <= 0 || lease.ttl <= 0 || lease.remaining_ttl < 0 {
+        if lease.id == 0 || lease.ttl <= 0 || lease.remaining_ttl < 0 {
             return Err(invalid("lease", format!("{lease:?}")));
         }
-        if let Some(last) = self.last_lease.filter(|last| *last >= lease.id) {
+        if let Some(last) = self.last_lease.filter(|last| last.cast_unsigned() >= lease.id.cast_unsigned()) {
             let format_id = |id: i64| format!("{id:016x}");
             return Err(WriteError::OutOfOrder {
                 what: "lease",
@@ -316,8 +316,7 @@ fn check_event(revision: Revision, event: &Event) -> Result<(), WriteError> {
     if let Event::Put(put) = event {
         let is_valid = put.mod_revision == revision.main
             && (1..=revision.main).contains(&put.create_revision)
-            && put.version > 0
-            && put.lease >= 0;
+            && put.version > 0;
         if !is_valid {
             let history = format!(
                 "created {}, modified {}, version {}, at revision {}",

@@ -144,12 +144,12 @@ fn leases_are_exported_with_remaining_ttl() {
     let reader = export(&store);
     let leases: Vec<_> =
         reader.leases().map(Result::unwrap).map(|it| (it.id, it.ttl, it.remaining_ttl)).collect();
-    assert_eq!(leases, [(4, 60, 30), (5, 60, 1)]);
+    assert_eq!(leases, [(4, 60, 30), (5, 60, 1), (-6, 60, 40)]);
     let attached = reader.keys().map(|event| match event.unwrap().1 {
         Event::Put(put) => put.lease,
         Event::Delete { .. } => panic!("nothing was deleted"),
     });
-    assert_eq!(attached.collect::<Vec<_>>(), [4, 5, i64::MAX - 5]);
+    assert_eq!(attached.collect::<Vec<_>>(), [4, 5, -6]);
 }
 
 #[test]
