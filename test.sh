@@ -44,7 +44,8 @@
 #
 # Each step prints a line when it starts and when it finishes. Its output is shown if it fails or if VERBOSE is set.
 # It times out after STEP_TIMEOUT seconds (default 1200), or three times that for builds and the longest suites.
-# TEST_SEED (default 1) seeds the unit tests and the comparison with etcd.
+# TEST_SEED (default 1) seeds the unit tests and the comparison with etcd. OTHER_ETCDS adds releases of etcd to
+# `compare` and `etcd`: directories with etcd, etcdctl and etcdutl, separated by colons.
 #
 # The short suite sees only the programs that a fresh machine has after this script has installed its packages.
 # EXTRA_PROGRAMS names any others that your Cargo configuration needs, such as "sccache mold".

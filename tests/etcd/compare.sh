@@ -2,10 +2,11 @@
 # Runs the same etcdctl commands against three-node clusters of etcd and Kvorum, and compares the
 # transcripts section by section.
 #
-#   tests/etcd/compare.sh BINARY [3.4|3.5] [--by-flags]
+#   tests/etcd/compare.sh BINARY [VERSION] [--by-flags]
 #
-# The version selects both etcd and etcdctl, which lib.sh installs. BINARY may be etcd-3.4 or etcd-3.5, to
-# compare two etcd versions. expected-differences.txt lists the allowed differences and their reasons.
+# The version selects both etcd and etcdctl: 3.4 or 3.5, which lib.sh installs, or one in OTHER_ETCDS (see run.sh).
+# BINARY may be etcd-3.4 or etcd-3.5, to compare two etcd versions.
+# expected-differences.txt lists the allowed differences and their reasons.
 #
 # With --by-flags, both clusters are started with identical etcd flags: mTLS for clients and peers, with the
 # client certificate's common name as the user name.
@@ -19,7 +20,7 @@ BASE_PORT=${ETCD_BASE_PORT:-27000}
 # shellcheck source=tests/etcd/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-BINARY=${1:?usage: compare.sh BINARY [3.4|3.5] [--by-flags]}
+BINARY=${1:?usage: compare.sh BINARY [VERSION] [--by-flags]}
 VERSION=${2:-3.4}
 BY_FLAGS=${3-}
 

@@ -82,7 +82,7 @@ normalise() {
         s/^((?:member (?:promote|remove|update)|move-leader) )[0-9a-f]{1,16}(?= |$)/$1HEX/;
         s/^(Leadership transferred from )[0-9a-f]{1,16} to [0-9a-f]{1,16}$/$1HEX to HEX/;
         s/^(Member) +[0-9a-f]{1,16}(?= )/$1 HEX/;
-        s/^(127\.0\.0\.1:\d+, )\d+$/$1HASH/;
+        s/^(127\.0\.0\.1:\d+, )\d+(?=$|, \d+$)/$1HASH/;
         s/("name":)"[^"]*"/$1"NAME"/g if /"peerURLs"/;
         s/ *\b[0-9a-f]{13,16}\b/ HEX/g;
         # Which error is returned depends on whether a second has passed.
@@ -92,7 +92,7 @@ normalise() {
         s/(attached keys\(\[)([^\]]*)/$1 . join(" ", sort split(" ", $2))/ge;
         s/("keys":\[)([^\]]*)/$1 . join(",", sort split(",", $2))/ge;
         s/("members":\[)(.*)(\]\})/$1 . join(",", sort($2 =~ m{\{[^{}]*\}}g)) . $3/ge;
-        s/took = ?[\d.]+(?:ns|µs|ms|s)/took TIME/g;
+        s/took (?:= ?)?[\d.]+(?:ns|µs|ms|s)/took TIME/g;
         s/\(took [^)]*\)/(took TIME)/g;
         s/"took":"[^"]*"/"took":"TIME"/g;
         s/127\.0\.0\.1:\d+/HOST/g;

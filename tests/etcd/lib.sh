@@ -44,12 +44,35 @@ install_debian_etcd() {
     install_system_packages etcd-server etcd-client jq perl
 }
 
-# etcd_path 3.4|3.5 PROGRAM: prints the path of etcd, etcdctl or etcdutl.
+# The directory of each further release of etcd to test with, by version such as 3.7. OTHER_ETCDS lists the
+# directories, separated by colons. Each holds etcd, etcdctl and etcdutl.
+declare -A OTHER_ETCD_DIRS=()
+OTHER_VERSIONS=()
+
+find_other_etcds() {
+    local dirs dir version
+    IFS=: read -ra dirs <<<"${OTHER_ETCDS-}"
+    for dir in "${dirs[@]}"; do
+        [[ -x $dir/etcd && -x $dir/etcdctl && -x $dir/etcdutl ]] || die "OTHER_ETCDS: $dir lacks etcd, etcdctl or etcdutl"
+        version=$("$dir/etcd" --version | sed -En 's/^etcd Version: ([0-9]+\.[0-9]+).*/\1/p')
+        OTHER_ETCD_DIRS[$version]=$(absolute "$dir")
+        # Another build of 3.4 or 3.5 replaces the one that is installed here.
+        [[ $version == 3.[45] ]] || OTHER_VERSIONS+=("$version")
+    done
+}
+find_other_etcds
+
+# etcd_path VERSION PROGRAM: prints the path of etcd, etcdctl or etcdutl. VERSION is 3.4, 3.5, or that of an etcd in
+# OTHER_ETCDS.
 etcd_path() {
+    if [[ -n ${OTHER_ETCD_DIRS[$1]-} ]]; then
+        printf '%s/%s\n' "${OTHER_ETCD_DIRS[$1]}" "$2"
+        return
+    fi
     case $1 in
         3.4) command -v "$2" ;;
         3.5) printf '%s/etcd-3.5/usr/bin/%s\n' "$ETCD_CACHE" "$2" ;;
-        *) die "unsupported etcd version: $1" ;;
+        *) die "there is no etcd $1; add its directory to OTHER_ETCDS" ;;
     esac
 }
 

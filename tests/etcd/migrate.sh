@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Tests `kvorum migrate` with cutover: from etcd 3.4 to Kvorum, from a three-member etcd 3.5 to Kvorum, and
-# from that Kvorum back to etcd. Keys must keep their revisions.
+# Tests `kvorum migrate` with cutover: from etcd 3.4 to Kvorum, from a three-member etcd to Kvorum, and
+# from that Kvorum back to etcd. Keys must keep their revisions and leases.
 #
-#   tests/etcd/migrate.sh BINARY
+#   tests/etcd/migrate.sh BINARY [VERSION]
 #
+# VERSION is that of the latter two: 3.5, or one in OTHER_ETCDS (see run.sh).
 # ETCD_BASE_PORT is the first of 60 ports.
 set -euo pipefail
 
@@ -12,7 +13,8 @@ BASE_PORT=${ETCD_BASE_PORT:-27000}
 # shellcheck source=tests/etcd/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-BINARY=${1:?usage: migrate.sh BINARY}
+BINARY=${1:?usage: migrate.sh BINARY [VERSION]}
+VERSION=${2:-3.5}
 OLD=$BASE_PORT NEW=$((BASE_PORT + 20)) BACK=$((BASE_PORT + 40))
 
 fail() {
@@ -108,7 +110,7 @@ install_etcd_distro
 migrate_from_etcd 3.4 1
 stop_all
 rm -r "$ETCD_WORK"/{old-0,old.db,new-0}
-migrate_from_etcd 3.5 3
+migrate_from_etcd "$VERSION" 3
 
 fill "$NEW" here
 state "$NEW" >"$ETCD_WORK/expected"
@@ -119,9 +121,9 @@ ctl "$NEW" put last value
 "$BINARY" user add watcher --no-password --endpoints "127.0.0.1:$((NEW + 10))" --token-file "$token"
 ctl "$NEW" user grant-role watcher kvorum:monitoring
 peers=http://127.0.0.1:$((BACK + 10))
-"$(etcd_path 3.5 etcdutl)" snapshot restore "$ETCD_WORK/new.db" --name n0 --data-dir "$ETCD_WORK/back-0" \
+"$(etcd_path "$VERSION" etcdutl)" snapshot restore "$ETCD_WORK/new.db" --name n0 --data-dir "$ETCD_WORK/back-0" \
     --initial-cluster "n0=$peers" --initial-advertise-peer-urls "$peers"
-start_etcd back 3.5 "$BACK" 1
+start_etcd back "$VERSION" "$BACK" 1
 finish_migration "$NEW" "$BACK"
 diff "$ETCD_WORK/expected" <(state "$BACK" | grep -v "\"$(printf last | base64)\"") || fail 'the keys differ after migrating back to etcd'
 [[ $(ctl "$BACK" get last --print-value-only) == value ]] || fail 'the last change is missing'

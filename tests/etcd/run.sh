@@ -12,6 +12,9 @@
 # CONFORMANCE is the path of the differential tester (default: next to BINARY), and SAMPLE that of the
 # example that writes snapshot files (default: in examples/ next to BINARY).
 #
+# OTHER_ETCDS may list directories, separated by colons, that each hold etcd, etcdctl and etcdutl of a further release.
+# The comparisons, the migrations and the takeovers then run with those too.
+#
 # ETCD_RESULTS may name a file that receives one line per part: result, seconds, name.
 # ETCD_BASE_PORT is the first of 440 ports. The default is below the ephemeral port range, so that outgoing
 # connections can't take one of them.
@@ -50,6 +53,10 @@ compare_etcdctl() {
         base=$((base + 60))
     done
     ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/compare.sh" "$BINARY" 3.5 --by-flags || failed=1
+    for version in "${OTHER_VERSIONS[@]}"; do
+        ETCD_BASE_PORT=$base LONG=$LONG run_interruptible "$ETCD_TESTS/compare.sh" "$BINARY" "$version" || failed=1
+        ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/compare.sh" "$BINARY" "$version" --by-flags || failed=1
+    done
 }
 
 # ---- third-party clients ----
@@ -99,10 +106,10 @@ run_clients() {
 
 # ---- differential testing against etcd ----
 
-# One node on each side. Sequences that share a store also share its revisions.
+# random_requests VERSION: runs one node on each side. Sequences that share a store also share its revisions.
 random_requests() {
-    start_etcd reference 3.5 $((BASE_PORT + 240)) 1 --bcrypt-cost 4 &&
-        start_cluster random "$BINARY" $((BASE_PORT + 260)) 1 --bcrypt-cost 4 &&
+    start_etcd "reference-$1" "$1" $((BASE_PORT + 240)) 1 --bcrypt-cost 4 &&
+        start_cluster "random-$1" "$BINARY" $((BASE_PORT + 260)) 1 --bcrypt-cost 4 &&
         run_interruptible "$CONFORMANCE" --left "127.0.0.1:$((BASE_PORT + 240))" --right "127.0.0.1:$((BASE_PORT + 260))" \
             --sequences "$SEQUENCES" --seed "$SEED" --differences 3
 }
@@ -149,7 +156,7 @@ snapshot_files() {
 # ---- migrations ----
 
 migrations() {
-    ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/migrate.sh" "$BINARY"
+    ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/migrate.sh" "$BINARY" "$1"
 }
 
 restored_data_dirs() {
@@ -157,7 +164,7 @@ restored_data_dirs() {
 }
 
 takeovers() {
-    ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/takeover.sh" "$BINARY"
+    RELEASE=$1 ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/takeover.sh" "$BINARY"
 }
 
 # ---- DNS discovery ----
@@ -175,15 +182,21 @@ say "comparing with $("$(etcd_path 3.5 etcd)" --version | sed -n 1p)"
 compare_etcdctl
 ETCD_BASE_PORT=$((BASE_PORT + 160)) part 'etcdctl over TLS' run_interruptible "$ETCD_TESTS/etcdctl_tls.sh" "$BINARY" ||
     failed=1
-part "generated requests (seed $SEED)" random_requests || failed=1
-stop_all
+for version in 3.5 "${OTHER_VERSIONS[@]}"; do
+    part "generated requests, with etcd $version (seed $SEED)" random_requests "$version" || failed=1
+    stop_all
+done
 [[ -z $COMPARE_ONLY ]] || exit "$failed"
 run_clients
 part "watch guarantees (seed $SEED)" watch_guarantees || failed=1
 stop_all
 part 'snapshot files' snapshot_files || failed=1
-[[ $BINARY == etcd-* ]] || part 'migration from etcd and back' migrations || failed=1
-[[ $BINARY == etcd-* ]] || part 'data directories restored by etcd' restored_data_dirs || failed=1
-[[ $BINARY == etcd-* ]] || part "takeover of etcd's data directories" takeovers || failed=1
-[[ $BINARY == etcd-* ]] || dns_discovery || failed=1
+if [[ $BINARY != etcd-* ]]; then
+    for version in 3.5 "${OTHER_VERSIONS[@]}"; do
+        part "migration from etcd $version and back" migrations "$version" || failed=1
+        part "takeover of the data directories of etcd $version" takeovers "$version" || failed=1
+    done
+    part 'data directories restored by etcd' restored_data_dirs || failed=1
+    dns_discovery || failed=1
+fi
 ((failed == 0))
