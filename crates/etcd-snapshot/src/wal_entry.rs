@@ -157,10 +157,17 @@ fn harmless_effect(data: &Bytes) -> Option<Effect> {
     }
 }
 
-/// Returns the effect of a v2 write to a known path, or `None` for anything else. Keys are under `/1`.
+/// Returns the effect of a v2 read, or of a write to a known path, or `None` for anything else. Keys are under `/1`.
 fn v2_effect(data: &Bytes) -> Option<Effect> {
+    // Only a read can lack a path, so otherwise field 2 is a nested request.
     let outer = V2Request::decode(data.clone()).ok()?;
-    let request = if outer.path.is_empty() { V2Request::decode(outer.method).ok()? } else { outer };
+    let is_nested = outer.path.is_empty() && outer.method != "QGET";
+    let request = if is_nested { V2Request::decode(outer.method).ok()? } else { outer };
+
+    // etcd 3.4 logs such a read for every request to `/health`.
+    if request.method == "QGET" {
+        return Some(Effect::Harmless);
+    }
     if !matches!(&*request.method, b"PUT" | b"POST") {
         return None;
     }
@@ -207,7 +214,9 @@ mod tests {
             ("PUT", "/0/version", Effect::Harmless),
             ("POST", "/1/queue", Effect::V2Write),
             ("DELETE", "/0/version", Effect::Change),
-            ("QGET", "", Effect::Change),
+            ("QGET", "", Effect::Harmless),
+            ("QGET", "/1/key", Effect::Harmless),
+            ("SYNC", "", Effect::Change),
         ] {
             let request = [field(2, method), field(3, path), field(4, r#"{"name":"a"}"#)];
             assert_eq!(effect(&request), expected);
