@@ -13,7 +13,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 KVORUM=$(as_etcd "${1:?usage: takeover.sh BINARY [SCENARIO...]}")
 SCENARIOS=("${@:2}")
-((${#SCENARIOS[@]})) || SCENARIOS=(rolling interleaved no_proof self_signed refusals crashes five_with_tls)
+((${#SCENARIOS[@]})) || SCENARIOS=(rolling interleaved no_proof two_members self_signed refusals crashes five_with_tls)
 install_debian_etcd
 install_etcd_distro
 VERSION=${RELEASE:-3.5}
@@ -212,6 +212,18 @@ no_proof() {
     stop TERM 0 1 2
     start "$KVORUM" 0 1 2
     expect_data 0 1 2
+}
+
+# The leader appends a write that cannot commit, because its only follower has stopped.
+two_members() {
+    local leader=1
+    new_etcd 2
+    if ctl 0 endpoint status -w json | jq -e '.[0].Status | .leader == .header.member_id'; then leader=0; fi
+    stop TERM $((1 - leader))
+    if ctl "$leader" put unacknowledged value --command-timeout 500ms; then fail 'one of two members has a quorum'; fi
+    stop TERM "$leader"
+    start "$KVORUM" 0 1
+    expect_data 0 1
 }
 
 # etcd's self-signed certificates are replaced only at the end. This member also has a --wal-dir.

@@ -64,7 +64,7 @@ pub(crate) fn check(launch: &Launch) -> Result<String, String> {
             refusals.push(format!("acknowledged writes may be only in the WAL; {advice}"));
         } else {
             lines.push(format!(
-                "warning: the WAL goes beyond the database; if that is so on all members, {advice}"
+                "warning: the WAL goes beyond the database; if that is so on most members, {advice}"
             ));
         }
     }

@@ -2,8 +2,9 @@
 //!
 //! In each round, a node collects the handshakes of **all** members, and derives its next step from them alone:
 //!
-//! 1. The source is the member with the most advanced database. That database has every acknowledged write if a majority
-//!    has no change in its WAL beyond it, because each such write is in the WAL of a majority.
+//! 1. The source is the member with the most advanced database. A witness is a member that has no change in its WAL
+//!    beyond that database. Each acknowledged write is in the WAL of a majority, so the database has all of them if every
+//!    majority contains a witness: if at least half of the members are witnesses.
 //! 2. The source restarts to import its database.
 //! 3. Once it has, every member locks etcd out.
 //! 4. Once all have, the source sends the join grants and joins last. The others cannot campaign until they have received
@@ -208,7 +209,7 @@ fn prove(all: &[Participant]) -> Result<&Participant, String> {
     let EtcdPosition { applied_index, revision, .. } = source.status.position;
     let goes_further = |it: &Participant| it.status.position.last_change > applied_index;
     let witnesses = all.iter().filter(|it| !goes_further(it)).count();
-    if 2 * witnesses <= all.len() {
+    if 2 * witnesses < all.len() {
         return Err(format!(
             "acknowledged writes may be only in the WAL of {}, because no database goes beyond entry {applied_index}; start etcd on all members, stop its clients, write one key, and stop it with SIGTERM",
             names(all, goes_further).unwrap_or_default()

@@ -35,7 +35,7 @@ fn steps(all: &[Participant]) -> Vec<Option<Step>> {
 }
 
 #[test]
-fn proof_needs_a_majority_without_changes_beyond_the_best_database() {
+fn proof_needs_members_without_changes_beyond_the_best_database() {
     for (positions, source) in [
         (&[(9, 9)][..], Some(1)),
         (&[(9, 10)], None),
@@ -50,6 +50,21 @@ fn proof_needs_a_majority_without_changes_beyond_the_best_database() {
     let mut diverged = members(&[(9, 9), (8, 8), (8, 8)]);
     diverged[1].status.position.revision += 1;
     assert!(prove(&diverged).unwrap_err().contains("diverged"));
+}
+
+#[test]
+fn proof_holds_exactly_if_every_majority_contains_a_witness() {
+    for size in 1..=6 {
+        // Each set of members is a bit mask.
+        let sets = 0..1_u32 << size;
+        let majorities: Vec<_> = sets.clone().filter(|set| 2 * set.count_ones() > size).collect();
+        for witnesses in sets {
+            let position = |member: u32| if witnesses & (1 << member) == 0 { (9, 10) } else { (9, 9) };
+            let positions: Vec<_> = (0..size).map(position).collect();
+            let is_safe = majorities.iter().all(|majority| majority & witnesses != 0);
+            assert_eq!(prove(&members(&positions)).is_ok(), is_safe, "{positions:?}");
+        }
+    }
 }
 
 #[test]
