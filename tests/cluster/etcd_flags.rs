@@ -9,6 +9,8 @@ use std::process::{ExitStatus, Stdio};
 use futures_util::{SinkExt as _, StreamExt as _};
 use kvorum::command::member_id;
 use kvorum_certs::{CertAndKey, CertificateAuthority};
+use kvorum_etcd_proto::etcdserverpb::PutRequest;
+use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -16,6 +18,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
+use tonic::Code;
+use tonic::transport::Endpoint;
 
 use super::support::http::Http;
 use super::support::node::{binary, free_addr};
@@ -954,6 +958,14 @@ async fn takeover_waits_if_a_write_is_only_in_the_wal() {
         let rejection = member.post(path, &json!({})).await.unwrap_err();
         assert!(rejection.contains("is taking over"), "{rejection}");
     }
+    // On any other message, etcd's Go client would fail a write instead of trying the next member.
+    let channel = Endpoint::from_shared(format!("http://{}", member.client_addr)).unwrap().connect_lazy();
+    let mut kv = KvClient::new(channel);
+    let rejection = kv.put(PutRequest { key: "k".into(), ..PutRequest::default() }).await.unwrap_err();
+    assert_eq!(
+        (rejection.code(), rejection.message()),
+        (Code::Unavailable, "there is no connection available")
+    );
     assert!(fs::read_to_string(member.log()).unwrap().contains("only in the WAL"));
     assert!(!member.data().join("proxy").exists());
 }

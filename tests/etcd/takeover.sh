@@ -139,6 +139,9 @@ rolling() {
     files=$(checksums "$(data 2)/member")
     start "$KVORUM" 2
     expect_waiting 2 'still runs etcd'
+    for _ in {1..30}; do
+        etcdctl --endpoints "$all" put other value >/dev/null || fail 'a write failed although etcd has a quorum'
+    done
     write 0 watched/before
     stop TERM 0 1
     renewals=$(wc -l <"$ETCD_WORK/renewals")

@@ -60,6 +60,10 @@ const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 /// The header with which a request requires a leader.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
+/// The exact message on which etcd's Go client retries a write, at its next endpoint. Use it only for a request
+/// that has not reached its service, or the write could execute twice.
+const NOT_EXECUTED: &str = "there is no connection available";
+
 /// A request in flight, recorded in the metrics when dropped.
 #[derive(Debug)]
 struct InFlightRequest {
@@ -243,6 +247,15 @@ impl Interceptor {
         }
     }
 
+    /// Returns the status for a request to a member that is taking over etcd's data, while others may serve.
+    /// It must not be "no leader", on which etcd's Go client gives up its watches and leases.
+    fn takeover_rejection(&self, is_streaming: bool) -> Status {
+        if is_streaming || self.is_gateway {
+            return Status::unavailable("etcdserver: this member is taking over etcd's data; see its log");
+        }
+        Status::unavailable(NOT_EXECUTED)
+    }
+
     /// Starts the metrics for a request, and its tracking if enabled.
     fn begin(
         &self,
@@ -378,8 +391,7 @@ impl Service<Request<Body>> for Interceptor {
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         self.metrics().record_client_version(is_streaming, request.headers());
         let available = if method.is_some() && (self.shared.is_taking_over)() {
-            // On "no leader", etcd's Go client would give up its watches and leases, even while other members serve.
-            Err(Status::unavailable("etcdserver: this member is taking over etcd's data; see its log"))
+            Err(self.takeover_rejection(is_streaming))
         } else {
             self.check_leader(is_streaming, request.headers())
         };
