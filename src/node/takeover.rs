@@ -97,7 +97,7 @@ pub fn refusals(config: &Config, is_running: bool) -> Vec<String> {
             let advice = if is_running {
                 "etcd may be compacting it, so try again"
             } else {
-                "replace this member in etcd, or restore a snapshot"
+                "replace this member in etcd; only if no other member is intact, restore a snapshot"
             };
             refusals.push(format!("cannot read {}: {error}; {advice}", database.display()));
         }

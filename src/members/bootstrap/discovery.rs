@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 
 use super::Bootstrap;
+use super::takeover::empty_member_advice;
 use crate::NodeId;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::openraft_network::transport::{ANY_NODE, PeerError};
@@ -267,9 +268,11 @@ fn availability_blocker(peer: &HandshakeResponse, id: Option<NodeId>, key: Optio
         };
         return Some(format!("belongs to cluster {cluster}, which already exists: {advice}"));
     }
-    if peer.takeover.is_some() {
-        let why = "has data of etcd, and this node has none; run etcd on all members until this one has caught up, or restore the same snapshot on all of them";
-        return Some(why.to_owned());
+    if let Some(takeover) = peer.takeover {
+        let advice = empty_member_advice(takeover.position.restored_digest.is_some());
+        return Some(format!(
+            "has data of etcd, and this node has none; check this node's --data-dir. {advice}"
+        ));
     }
     if peer.lost_data_dir {
         let why = "is a member of another cluster and has lost its data directory; wait for that \

@@ -26,7 +26,12 @@ use crate::members::peers::handshake::{HandshakeResponse, TakeoverStatus};
 use crate::openraft_network::transport::{ANY_NODE, PeerError};
 use crate::store::data_dir::ClusterId;
 
-const RESTORE_ADVICE: &str = "restore the same snapshot into a new data directory on every member, with the same --initial-cluster and --initial-cluster-token";
+/// How to restore a member so that it matches others that were restored.
+const RESTORE_ADVICE: &str = "restore the same snapshot into a new data directory, with the same --initial-cluster and --initial-cluster-token";
+
+/// How to go on without a member whose data is unusable. Starting etcd on that member would not do: it refuses a directory
+/// in which Kvorum has started empty, and can replay its log twice on one that was restored alone.
+const REMOVAL_ADVICE: &str = "stop Kvorum on all members, undo any lock-out, start etcd on the others, remove that member with `etcdctl member remove`, write one key, and repeat the takeover without it. If the others are no quorum, or one has completed the takeover, instead see \"Going on without a member\" in docs/how-to/take-over-etcd.md";
 
 /// What a node does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -146,7 +151,7 @@ fn describe_failure(error: &PeerError) -> String {
         | PeerError::Unreachable { .. }
         | PeerError::Broken { .. }
         | PeerError::Timeout { .. } => format!(
-            "is unreachable ({}), as it is while it imports; otherwise start Kvorum on it, or if it is lost, remove it in etcd or restore without it",
+            "is unreachable ({}), as it is while it imports; otherwise start Kvorum on it. If it is lost, {REMOVAL_ADVICE}",
             error.reason()
         ),
     }
@@ -158,41 +163,75 @@ fn check_peer(
     id: NodeId,
     peer: &HandshakeResponse,
 ) -> Result<TakeoverStatus, String> {
-    let restored = |status: TakeoverStatus| {
-        let EtcdPosition { revision, restored_digest, .. } = status.position;
-        restored_digest.map(|digest| format!("was restored to revision {revision} with digest {digest:016x}"))
-    };
-    let own_restore = own.takeover.and_then(restored);
-    let advice = if own_restore.is_some() {
-        RESTORE_ADVICE
-    } else {
-        "run etcd on all members until they have caught up"
-    };
+    let own_restore = own.takeover.and_then(describe_restore);
     let Some(status) = peer.takeover else {
-        return Err(match &peer.cluster_id {
-            None => format!("has no data of etcd; check its --data-dir, or {advice}"),
-            Some(_) if peer.cluster_id == own.cluster_id => {
-                "has completed the takeover, and this node waits for the state".to_owned()
-            }
-            Some(cluster) => format!(
-                "belongs to cluster {cluster}, which this node will not join; to join it, move this node's data directory aside and set --initial-cluster-state=existing, or to replace it, {RESTORE_ADVICE}"
-            ),
-        });
+        return Err(describe_outsider(own, peer, own_restore.is_some()));
     };
-    if restored(status) != own_restore {
-        let [theirs, ours] =
-            [restored(status), own_restore].map(|it| it.unwrap_or_else(|| "has run etcd".to_owned()));
-        return Err(format!("{theirs}, but this node {ours}; {RESTORE_ADVICE}"));
+
+    // A member that has run etcd may have writes that no snapshot has, so no advice discards its data by default.
+    let is_same_cluster = peer.initial_cluster_key == own.initial_cluster_key;
+    let mixed_advice = format!(
+        "for each restored member, {REMOVAL_ADVICE}. Only if you mean to discard the data of all members that have run etcd, restore those too"
+    );
+    match (describe_restore(status), own_restore) {
+        (Some(theirs), None) => return Err(format!("{theirs}, but this node has run etcd; {mixed_advice}")),
+        (None, Some(ours)) => return Err(format!("has run etcd, but this node {ours}; {mixed_advice}")),
+        (Some(theirs), Some(ours)) if theirs != ours => {
+            return Err(format!("{theirs}, but this node {ours}; on both, {RESTORE_ADVICE}"));
+        }
+        (Some(_), Some(_)) if !is_same_cluster => {
+            return Err(format!(
+                "was restored for another cluster, or lists other members; on both, {RESTORE_ADVICE}"
+            ));
+        }
+        (None, None) if !is_same_cluster => {
+            return Err(format!(
+                "has the data of another etcd cluster, or lists other members; check the --data-dir of both, and run etcd on all members until they have caught up. If one does not, {REMOVAL_ADVICE}"
+            ));
+        }
+        (Some(_), Some(_)) | (None, None) => {}
     }
-    if peer.initial_cluster_key != own.initial_cluster_key {
-        return Err(format!("has the data of another etcd cluster, or lists other members; {advice}"));
-    }
+
     if peer.node_id != id {
         return Err(
             "has the data directory of another member; check its address and its --data-dir".to_owned()
         );
     }
     Ok(status)
+}
+
+/// Describes the snapshot that a member was restored from, unless etcd has run on its data.
+fn describe_restore(status: TakeoverStatus) -> Option<String> {
+    let EtcdPosition { revision, restored_digest, .. } = status.position;
+    Some(format!("was restored to revision {revision} with digest {:016x}", restored_digest?))
+}
+
+/// Describes a `peer` that is not taking over any data, and what to do.
+fn describe_outsider(own: &HandshakeResponse, peer: &HandshakeResponse, is_restored: bool) -> String {
+    let Some(cluster) = &peer.cluster_id else {
+        return format!("has no data of etcd; check its --data-dir. {}", empty_member_advice(is_restored));
+    };
+    if peer.cluster_id == own.cluster_id {
+        return "has completed the takeover, and this node waits for the state".to_owned();
+    }
+
+    let join = format!(
+        "belongs to cluster {cluster}, which this node will not join; to join it, move this node's data directory aside and set --initial-cluster-state=existing"
+    );
+    if is_restored {
+        return format!(
+            "{join}. Only if you mean to discard that cluster's data, on each of its members {RESTORE_ADVICE}"
+        );
+    }
+    join
+}
+
+/// Returns what to do about a member without data, given whether another member was just restored.
+pub(super) fn empty_member_advice(is_restored: bool) -> String {
+    if is_restored {
+        return format!("If it is right, on the member without data {RESTORE_ADVICE}");
+    }
+    format!("If that member's data is lost, {REMOVAL_ADVICE}")
 }
 
 /// Returns the names of the members that satisfy `condition`, if there are any.

@@ -97,7 +97,7 @@ fn read_etcd_dir(
         let advice = match error {
             DirError::NoWal(_) => "if etcd or the restore used --wal-dir, pass it here too",
             DirError::Unreadable { .. } => {
-                "start etcd, and stop it with SIGTERM once it has caught up. If that does not help, replace this member in etcd, or restore a snapshot"
+                "start etcd, and stop it with SIGTERM once it has caught up. If that does not help, replace this member in etcd; only if no other member is intact, restore a snapshot"
             }
         };
         FlagError::failure(format!("cannot take over etcd's data: {error}; {advice}. etcd's files are unchanged"))

@@ -130,3 +130,28 @@ fn peer_must_have_the_data_of_the_same_cluster() {
             .starts_with("was restored")
     );
 }
+
+#[test]
+fn advice_is_to_restore_only_members_that_have_not_run_etcd() {
+    let handshake = |digest: Option<u64>| {
+        let mut handshake = members(&[(9, 9)]).remove(0).handshake;
+        handshake.takeover.as_mut().unwrap().position.restored_digest = digest;
+        handshake
+    };
+    let has_run = handshake(None);
+    let restored = handshake(Some(1));
+    let empty = HandshakeResponse { takeover: None, ..handshake(None) };
+    let serving = HandshakeResponse { cluster_id: Some("7".to_owned()), ..empty.clone() };
+    for (own, peer, restores, removes) in [
+        (&has_run, &restored, false, true),
+        (&restored, &has_run, false, true),
+        (&has_run, &empty, false, true),
+        (&has_run, &serving, false, false),
+        (&restored, &empty, true, false),
+        (&restored, &handshake(Some(2)), true, false),
+    ] {
+        let blocker = check_peer(own, 1, peer).unwrap_err();
+        let advice = (blocker.contains(RESTORE_ADVICE), blocker.contains(REMOVAL_ADVICE));
+        assert_eq!(advice, (restores, removes), "{blocker}");
+    }
+}
