@@ -58,6 +58,11 @@ pub(crate) fn check(launch: &Launch) -> Result<String, String> {
         dir.members.iter().map(|it| format!("member: {:x} {} {}", it.id, it.name, it.peer_urls.join(","))),
     );
     lines.extend(launch.notes.iter().map(|note| format!("warning: {note}")));
+    if launch.config.data_dir.is_relative() {
+        lines.push(format!(
+            "warning: the data directory {path} is relative; make --data-dir absolute, because Kvorum would start an empty cluster in another working directory, such as that of its image"
+        ));
+    }
     if !dir.is_running && dir.last_change > dir.applied_index {
         let advice = "start etcd, stop its clients, write one key, and stop it with SIGTERM";
         if dir.members.len() == 1 {
@@ -99,6 +104,14 @@ fn refusals(launch: &Launch, dir: &EtcdDir) -> Vec<String> {
     // A restored directory is a copy, and has no cluster to break away from.
     if dir.is_restored {
         return refusals;
+    }
+    // A member publishes its name when it first starts. Until then it counts towards the quorum, but passes health checks.
+    for member in dir.members.iter().filter(|it| it.name.is_empty() && !it.is_learner) {
+        refusals.push(format!(
+            "member {:x} at {} was added and has never started; start or remove it in etcd",
+            member.id,
+            member.peer_urls.join(",")
+        ));
     }
     if launch.config.etcd.as_ref().is_some_and(|etcd| etcd.has_bitnami_script) {
         refusals.push("ETCD_DAEMON_USER is set, and Bitnami's entry script deletes the data when etcd fails; run `etcd` directly, as packaging/bitnami/values.yaml does".to_owned());
