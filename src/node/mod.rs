@@ -11,6 +11,7 @@
 //! `shutdown_timeout` bounds the whole sequence, and hitting it loses no more than a crash would.
 
 mod bootstrap;
+pub mod etcd_hashes;
 mod file_system;
 mod listeners;
 mod repair;

@@ -249,6 +249,32 @@ pub(super) fn check_certificates(config: &Config) -> Vec<String> {
     all.into_iter().flatten().filter(|settings| settings.self_signed.is_none()).filter_map(check).collect()
 }
 
+/// Returns a client for the peer URLs of a running etcd, with the peer certificate in `config`. Writes nothing.
+///
+/// # Errors
+/// Why the certificate cannot be used.
+pub(super) fn etcd_peer_client(config: &Config) -> Result<PeerHttpClient, String> {
+    let dir = &config.data_dir;
+    let dialer =
+        dialer_settings(config, dir).or_else(|| settings(config, dir, "peers", &config.security.tls.peers));
+    let https = match dialer {
+        None => None,
+        Some(Settings { self_signed: Some(_), .. }) => {
+            return Err(
+                "the certificates from etcd's --peer-auto-tls use P-521, which Kvorum does not support"
+                    .to_owned(),
+            );
+        }
+        Some(settings) => {
+            let tls = Tls::load(settings).map_err(|error| error.to_string())?;
+            Some(Connector::new(Policy { tls: Some(tls), allows_plain_text: false }, None))
+        }
+    };
+
+    let local_addr = config.etcd.as_ref().and_then(|etcd| etcd.peer.local_addr);
+    Ok(PeerHttpClient::new(&DialOptions { http: Connector::default(), https, local_addr }))
+}
+
 /// Returns the TLS settings for dialing peers, if that has a certificate of its own.
 fn dialer_settings(config: &Config, data_dir: &Path) -> Option<Settings> {
     let identity = config.etcd.as_ref()?.peer.client_identity.clone();

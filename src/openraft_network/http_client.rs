@@ -119,7 +119,7 @@ mod real {
         }
 
         /// Sends a request and returns once the response headers have arrived.
-        pub(in crate::openraft_network) async fn send(
+        pub(crate) async fn send(
             &self,
             purpose: Purpose,
             request: Request<PeerBody>,

@@ -627,7 +627,8 @@ impl Prober for Transport {
     }
 }
 
-fn full_body(body: Bytes) -> PeerBody {
+/// Returns a request body that is already in memory.
+pub(crate) fn full_body(body: Bytes) -> PeerBody {
     Full::new(body).map_err(|never| match never {}).boxed_unsync()
 }
 

@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use kvorum::config::{Config, ETCD_MEMBER_DIR, etcd_data_dir};
+use kvorum::node::etcd_hashes::{HashComparison, compare_hashes};
 use kvorum::node::{StartError, takeover, with_liveness};
 use kvorum_etcd_snapshot::EtcdDir;
 
@@ -35,7 +36,7 @@ pub(crate) fn admit(launch: &mut Launch) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Runs all checks that need neither a write nor the other members, and returns the report.
+/// Runs all checks that need no write, and returns the report.
 ///
 /// # Errors
 /// A report of the refusals.
@@ -46,10 +47,12 @@ pub(crate) fn check(launch: &Launch) -> Result<String, String> {
             "{path} has no data of etcd that this user can read; pass etcd's flags and environment, and run as its user"
         ));
     };
+
     let mut refusals = refusals(launch, dir);
     if !dir.is_restored {
         refusals.extend(takeover::refusals(&launch.config, dir.is_running));
     }
+
     let mut lines = vec![format!(
         "{path}: member {:x} of cluster {:x}, at revision {}",
         dir.member_id, dir.cluster_id, dir.revision
@@ -63,6 +66,7 @@ pub(crate) fn check(launch: &Launch) -> Result<String, String> {
             "warning: the data directory {path} is relative; make --data-dir absolute, because Kvorum would start an empty cluster in another working directory, such as that of its image"
         ));
     }
+
     if !dir.is_running && dir.last_change > dir.applied_index {
         let advice = "start etcd, stop its clients, write one key, and stop it with SIGTERM";
         if dir.members.len() == 1 {
@@ -73,16 +77,39 @@ pub(crate) fn check(launch: &Launch) -> Result<String, String> {
             ));
         }
     }
+
+    // Restored members compare their data during the takeover.
+    if dir.members.len() > 1 && !dir.is_restored {
+        match compare_members(&launch.config, dir) {
+            HashComparison::Equal { revision } => {
+                lines.push(format!("All {} members have the same hash at revision {revision}.", dir.members.len()));
+            }
+            HashComparison::Different(refusal) => refusals.push(refusal),
+            HashComparison::Incomplete(reason) => lines.push(format!(
+                "warning: the members' data was not compared: {reason}. Run the check again, or compare the hashes from `etcdctl endpoint hashkv --cluster --rev REVISION`, with a recent revision such as {}",
+                dir.revision
+            )),
+        }
+    }
+
     lines.extend(refusals.iter().map(|refusal| format!("refusal: {refusal}")));
     if !refusals.is_empty() {
         return Err(lines.join("\n"));
     }
     lines.push("Nothing on this member prevents a takeover so far.".to_owned());
     lines.push(
-        "Not checked: the other members, the clients' certificates, hard links, and how etcd will stop.\n"
+        "Not checked: the other members' files, the clients' certificates, hard links, and how etcd will stop.\n"
             .to_owned(),
     );
     Ok(lines.join("\n"))
+}
+
+/// Compares the hashes of the members of `dir`, which must all run etcd.
+fn compare_members(config: &Config, dir: &EtcdDir) -> HashComparison {
+    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime.block_on(compare_hashes(config, dir)),
+        Err(error) => HashComparison::Incomplete(format!("cannot start a runtime: {error}")),
+    }
 }
 
 /// Returns what prevents a takeover in the options, the membership and the WAL, each with what to do.

@@ -1,0 +1,256 @@
+//! Compares the key hashes of the running members of an etcd cluster, before a takeover.
+//!
+//! A takeover copies one member's database to all, and bbolt has no checksums on values. During the outage it is too late
+//! to compare, because the members stop at different revisions.
+//!
+//! The request is that of etcd's own corruption check (`corrupt.go` in etcd 3.4 to 3.7). It goes to a peer URL, and so needs
+//! the peer certificate but no user.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use http_body_util::{BodyExt as _, Limited};
+use hyper::header::CONTENT_TYPE;
+use hyper::{Request, StatusCode};
+use kvorum_etcd_snapshot::{EtcdDir, Member};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::tls::etcd_peer_client;
+use crate::config::Config;
+use crate::openraft_network::PeerHttpClient;
+use crate::openraft_network::transport::{Purpose, full_body};
+
+/// Timeout for one hash, for which a member reads its whole database.
+const HASH_TIMEOUT: Duration = Duration::from_secs(120);
+/// Size limit for a response.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+/// How often the hashes are compared before a difference or a compaction counts.
+const ATTEMPTS: usize = 3;
+/// Time in which all members can apply a write or a compaction that one has applied.
+const CATCH_UP_TIME: Duration = Duration::from_millis(300);
+/// The revision that stands for a member's latest.
+const LATEST: i64 = 0;
+
+/// The result of comparing the members' hashes.
+#[derive(Debug, PartialEq, Eq)]
+pub enum HashComparison {
+    /// All members have the same keys and history.
+    Equal {
+        /// The revision up to which they were compared.
+        revision: i64,
+    },
+    /// Some members differ. The message names them, and says what to do.
+    Different(String),
+    /// No difference was found, but not all members could be compared, for this reason.
+    Incomplete(String),
+}
+
+/// A member's response. Go omits the fields that are zero.
+#[derive(Debug, Clone, Copy, Deserialize)]
+struct HashResponse {
+    header: ResponseHeader,
+    #[serde(default)]
+    hash: u32,
+    #[serde(default)]
+    compact_revision: i64,
+}
+
+#[derive(Debug, Clone, Copy, Deserialize)]
+struct ResponseHeader {
+    /// The member's latest revision, whichever was requested.
+    revision: i64,
+}
+
+/// A member's name, and its hash or why there is none.
+type MemberHash<'a> = (&'a str, Result<HashResponse, String>);
+
+/// Compares the hashes of the members in `dir`, with the peer certificate in `config`. Writes nothing.
+pub async fn compare_hashes(config: &Config, dir: &EtcdDir) -> HashComparison {
+    let client = match etcd_peer_client(config) {
+        Ok(client) => client,
+        Err(reason) => return HashComparison::Incomplete(reason),
+    };
+    let cluster = EtcdPeers { client, cluster_id: dir.cluster_id };
+
+    let mut members: Vec<_> = dir.members.iter().collect();
+    let mut hashes = cluster.hashes(&members, LATEST).await;
+    // Ask no member again that has failed, because each request may take until its timeout.
+    let failed: Vec<_> = hashes.extract_if(.., |(_, hash)| hash.is_err()).collect();
+    members.retain(|member| hashes.iter().any(|(name, _)| *name == member.name));
+
+    let mut result = cluster.compare_at_common_revision(&members, hashes).await;
+    for _ in 1..ATTEMPTS {
+        if matches!(result, HashComparison::Equal { .. }) {
+            break;
+        }
+        tokio::time::sleep(CATCH_UP_TIME).await;
+        let hashes = cluster.hashes(&members, LATEST).await;
+        let next = cluster.compare_at_common_revision(&members, hashes).await;
+        // A compaction does not refute a difference.
+        if !matches!((&result, &next), (HashComparison::Different(_), HashComparison::Incomplete(_))) {
+            result = next;
+        }
+    }
+
+    match describe_failures(&failed) {
+        Some(reason) if !matches!(result, HashComparison::Different(_)) => HashComparison::Incomplete(reason),
+        Some(_) | None => result,
+    }
+}
+
+/// A client for the peer URLs of one etcd cluster.
+struct EtcdPeers {
+    client: PeerHttpClient,
+    cluster_id: u64,
+}
+
+impl EtcdPeers {
+    /// Compares the `latest` hashes of `members`, or if their revisions differ, the hashes at the highest of them.
+    async fn compare_at_common_revision(
+        &self,
+        members: &[&Member],
+        latest: Vec<MemberHash<'_>>,
+    ) -> HashComparison {
+        let revisions = || latest.iter().filter_map(|(_, hash)| Some(hash.as_ref().ok()?.header.revision));
+        let highest = revisions().max().unwrap_or_default();
+
+        // Besides saving a scan, this works if that revision is compacted, which some releases then refuse to hash.
+        if revisions().all(|revision| revision == highest) {
+            return compare(&latest, highest);
+        }
+
+        // The lowest would need no wait, but would hide the extra revisions of a member that has diverged.
+        tokio::time::sleep(CATCH_UP_TIME).await;
+        compare(&self.hashes(members, highest).await, highest)
+    }
+
+    async fn hashes<'a>(&self, members: &[&'a Member], revision: i64) -> Vec<MemberHash<'a>> {
+        let hashes =
+            members.iter().map(async |member| (member.name.as_str(), self.hash(member, revision).await));
+        join_all(hashes).await
+    }
+
+    /// Returns the hash from the first peer URL of `member` that provides it.
+    async fn hash(&self, member: &Member, revision: i64) -> Result<HashResponse, String> {
+        let mut failure = "it has no peer URL".to_owned();
+        for url in &member.peer_urls {
+            match tokio::time::timeout(HASH_TIMEOUT, Box::pin(self.request_hash(url, revision))).await {
+                Ok(Ok(hash)) => return Ok(hash),
+                Ok(Err(reason)) => failure = format!("{url}: {reason}"),
+                Err(_) => failure = format!("{url}: no response within {HASH_TIMEOUT:?}"),
+            }
+        }
+        Err(failure)
+    }
+
+    async fn request_hash(&self, url: &str, revision: i64) -> Result<HashResponse, String> {
+        let request = Request::get(format!("{url}/members/hashkv"))
+            .header("x-etcd-cluster-id", format!("{:x}", self.cluster_id))
+            .header(CONTENT_TYPE, "application/json")
+            .body(full_body(json!({ "revision": revision }).to_string().into()))
+            .map_err(|error| error.to_string())?;
+        let response = self.client.send(Purpose::Snapshot, request).await.map_err(|error| error.reason)?;
+
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        let body = body.map_err(|error| error.to_string())?.to_bytes();
+        match status {
+            StatusCode::OK => {
+                serde_json::from_slice(&body).map_err(|error| format!("invalid response: {error}"))
+            }
+            StatusCode::NOT_FOUND => Err("it does not run etcd, or an etcd that is too old".to_owned()),
+            _ => Err(String::from_utf8_lossy(&body).trim().to_owned()),
+        }
+    }
+}
+
+/// Compares hashes that were computed at `revision`.
+fn compare(hashes: &[MemberHash<'_>], revision: i64) -> HashComparison {
+    // A hash covers the history since the compacted revision, so only those with the same one are comparable.
+    let mut comparable = BTreeMap::<i64, BTreeMap<u32, Vec<&str>>>::new();
+    for (name, response) in hashes {
+        if let Ok(HashResponse { hash, compact_revision, .. }) = response {
+            comparable.entry(*compact_revision).or_default().entry(*hash).or_default().push(name);
+        }
+    }
+
+    if let Some(by_hash) = comparable.values().find(|by_hash| by_hash.len() > 1) {
+        return HashComparison::Different(describe_difference(by_hash, revision));
+    }
+    if let Some(reason) = describe_failures(hashes) {
+        return HashComparison::Incomplete(reason);
+    }
+    if comparable.len() > 1 {
+        return HashComparison::Incomplete("they are compacted up to different revisions".to_owned());
+    }
+    HashComparison::Equal { revision }
+}
+
+/// Names the members that disagree with the majority of `by_hash`, or all if it has no majority.
+fn describe_difference(by_hash: &BTreeMap<u32, Vec<&str>>, revision: i64) -> String {
+    let sorted = |mut names: Vec<&str>| {
+        names.sort_unstable();
+        names.join(", ")
+    };
+    let all: Vec<_> = by_hash.values().flatten().copied().collect();
+    let advice = "remove it in etcd, and add it again with an empty data directory";
+    let Some(majority) = by_hash.values().find(|names| 2 * names.len() > all.len()) else {
+        return format!(
+            "the data of {} differs at revision {revision}, and no majority agrees; compare their keys to find the wrong member, {advice}",
+            sorted(all)
+        );
+    };
+
+    let others = all.into_iter().filter(|name| !majority.contains(name)).collect();
+    format!(
+        "the data of {} differs from that of {} at revision {revision}, and a takeover could copy it to all; {advice}",
+        sorted(others),
+        sorted(majority.clone())
+    )
+}
+
+/// Returns why some members have no hash, if there are any.
+fn describe_failures(hashes: &[MemberHash<'_>]) -> Option<String> {
+    let mut failures = Vec::new();
+    for (name, hash) in hashes {
+        if let Err(reason) = hash {
+            failures.push(format!("{name} at {reason}"));
+        }
+    }
+    if failures.is_empty() { None } else { Some(failures.join("; ")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Compares members `a`, `b`, … with these hashes and compacted revisions.
+    fn compared(members: &[Option<(u32, i64)>]) -> String {
+        let response = |member: &Option<(u32, i64)>| {
+            let (hash, compact_revision) = member.ok_or("url: down")?;
+            Ok(HashResponse { header: ResponseHeader { revision: 9 }, hash, compact_revision })
+        };
+        let hashes: Vec<_> = ["a", "b", "c", "d"].into_iter().zip(members.iter().map(response)).collect();
+        format!("{:?}", compare(&hashes, 9))
+    }
+
+    #[test]
+    fn hash_comparison_names_the_minority_and_ignores_other_compactions() {
+        let right = Some((1, 5));
+        let wrong = Some((2, 5));
+        let compacted = Some((3, 7));
+        for (members, expected) in [
+            (&[right, right, right][..], "Equal { revision: 9 }"),
+            (&[right, wrong, right], "Different(\"the data of b differs from that of a, c at revision 9"),
+            (&[wrong, None, right, right], "Different(\"the data of a differs from that of c, d"),
+            (&[right, wrong], "Different(\"the data of a, b differs at revision 9, and no majority"),
+            (&[right, compacted, wrong], "Different(\"the data of a, c differs at"),
+            (&[right, right, compacted], "Incomplete(\"they are compacted up to different"),
+            (&[right, None, right], "Incomplete(\"b at url: down"),
+        ] {
+            assert!(compared(members).starts_with(expected), "{members:?}: {}", compared(members));
+        }
+    }
+}
