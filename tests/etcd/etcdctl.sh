@@ -668,8 +668,9 @@ mirrors() {
     background mirror make-mirror "$FIRST_ENDPOINT" --prefix m/ --dest-prefix copy/ "${CERT_FLAGS[@]/#--/--dest-}"
     await 'make-mirror: existing keys are copied' has_keys copy/ 2
     quiet put m/3 three
-    quiet del m/1
+    # The mirror writes to the same store, so wait for it, or the order of the revisions would vary.
     await 'make-mirror: a put is mirrored' get_is copy/3 three
+    quiet del m/1
     await 'make-mirror: a delete is mirrored' has_no_keys copy/1
     finish mirror
     t get copy/ --prefix
