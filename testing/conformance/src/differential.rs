@@ -20,7 +20,7 @@ use crate::response::Reply;
 use crate::server::{Server, ServerError};
 use crate::step::Step;
 use crate::users::{Call, UserOp};
-use crate::versions::{Divergence, change_between, is_known_etcd_bug};
+use crate::versions::{Divergence, change_between, is_known_etcd_bug, is_unadopted_change};
 
 /// Two servers, or fakes of them in tests.
 pub trait Pair {
@@ -63,7 +63,9 @@ impl Pair for Servers {
         let (left, right) = ((self.left.version(), left), (self.right.version(), right));
         let (old, new) = if left.0 <= right.0 { (left, right) } else { (right, left) };
         let divergence = Divergence { call, old: old.1, new: new.1, auth_enabled };
-        is_known_etcd_bug(&divergence, old.0, new.0) || change_between(&divergence, old.0, new.0).is_some()
+        is_known_etcd_bug(&divergence, old.0, new.0)
+            || is_unadopted_change(&divergence, old.0, new.0)
+            || change_between(&divergence, old.0, new.0).is_some()
     }
 }
 

@@ -83,6 +83,18 @@ impl Reply {
             || matches!(self, Self::Watch { cancelled: Some(_), .. })
     }
 
+    /// Returns a copy in which no key in the response to a range has a lease.
+    #[must_use]
+    pub fn without_leases(&self) -> Self {
+        let mut reply = self.clone();
+        if let Self::Range(response) = &mut reply {
+            remove_leases(response);
+        } else if let Self::Txn(response) = &mut reply {
+            remove_nested_leases(response);
+        }
+        reply
+    }
+
     /// Removes what may differ between equivalent servers, making revisions relative to `base`.
     #[must_use]
     pub fn normalised(mut self, base: i64) -> Self {
@@ -154,6 +166,22 @@ fn txn(response: &mut pb::TxnResponse, base: i64) {
             Some(Response::ResponseDeleteRange(response)) => delete(response, base),
             Some(Response::ResponseTxn(response)) => txn(response, base),
             None => {}
+        }
+    }
+}
+
+fn remove_leases(response: &mut pb::RangeResponse) {
+    for kv in &mut response.kvs {
+        kv.lease = 0;
+    }
+}
+
+fn remove_nested_leases(response: &mut pb::TxnResponse) {
+    for operation in &mut response.responses {
+        match &mut operation.response {
+            Some(Response::ResponseRange(range)) => remove_leases(range),
+            Some(Response::ResponseTxn(txn)) => remove_nested_leases(txn),
+            Some(Response::ResponsePut(_) | Response::ResponseDeleteRange(_)) | None => {}
         }
     }
 }

@@ -19,6 +19,7 @@ use self::users::Logins;
 use crate::response::Reply;
 use crate::step::{Keys, Step};
 use crate::users::{Call, Caller};
+use crate::versions::{KVORUM, Version};
 
 /// Timeout for one call. A timeout counts as that call's response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -62,6 +63,18 @@ async fn connect(endpoint: &str) -> Result<Channel, ServerError> {
     address.connect().await.map_err(|source| ServerError::connect(endpoint, source))
 }
 
+/// Returns the major and minor version of an etcd, or [`KVORUM`].
+async fn read_version(channel: Channel) -> Result<Version, tonic::Status> {
+    let mut maintenance = MaintenanceClient::new(channel);
+    if maintenance.alarm(pb::AlarmRequest::default()).await?.metadata().contains_key("x-kvorum-stamp") {
+        return Ok(KVORUM);
+    }
+
+    let status = maintenance.status(pb::StatusRequest::default()).await?;
+    let mut numbers = status.get_ref().version.split('.').map(|part| part.parse().unwrap_or(0));
+    Ok((numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)))
+}
+
 /// One of the two servers that are compared.
 pub struct Server {
     endpoint: String,
@@ -85,12 +98,9 @@ impl Server {
     /// fails.
     pub async fn connect(endpoint: &str) -> Result<Self, ServerError> {
         let channel = connect(endpoint).await?;
-        let status = MaintenanceClient::new(channel.clone())
-            .status(pb::StatusRequest::default())
+        let version = read_version(channel.clone())
             .await
             .map_err(|status| ServerError::Prepare { endpoint: endpoint.to_owned(), status })?;
-        let mut numbers = status.get_ref().version.split('.').map(|part| part.parse().unwrap_or(0));
-        let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
         Ok(Self {
             endpoint: endpoint.to_owned(),
             version,
@@ -103,7 +113,7 @@ impl Server {
         })
     }
 
-    /// Returns the major and minor etcd version that the server reports.
+    /// Returns the major and minor etcd version that the server reports, or [`KVORUM`].
     pub fn version(&self) -> (u32, u32) {
         self.version
     }

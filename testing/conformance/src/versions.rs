@@ -11,6 +11,9 @@ use crate::users::{Call, Caller, RoleOp, UserOp};
 /// The major and minor version that a server reports.
 pub type Version = (u32, u32);
 
+/// The version that stands for Kvorum, which reports that of etcd 3.7.
+pub const KVORUM: Version = (3, u32::MAX);
+
 /// A call to which an older and a newer server responded differently.
 pub struct Divergence<'a> {
     /// The call.
@@ -118,7 +121,6 @@ pub const CHANGES: [Change; 8] = [
 ];
 
 /// Returns whether the divergence is explained by Kvorum enforcing a rule of etcd's that etcd itself misses.
-/// Kvorum is recognized by reporting a version that none of the other servers has.
 ///
 /// - A transaction must not change a key twice. etcd treats an open-ended delete as deleting nothing, and
 ///   does not check the keys of a nested transaction against later deletes; it then makes two changes at one
@@ -136,6 +138,23 @@ pub fn is_known_etcd_bug(divergence: &Divergence<'_>, old: Version, new: Version
     old != new && (changes_twice || empty_range_denied)
 }
 
+/// Returns whether the divergence is explained by a change in etcd 3.7 that Kvorum does not follow.
+///
+/// - A `keys_only` range omits the leases.
+/// - If a put lacks both its lease and the key that it needs, the error is that of the lease.
+pub fn is_unadopted_change(divergence: &Divergence<'_>, old: Version, new: Version) -> bool {
+    if (old, new) != ((3, 7), KVORUM) {
+        return false;
+    }
+    let Divergence { call, old: etcd, new: kvorum, .. } = divergence;
+    let is_keys_only = matches!(&call.step, Step::Range(range) if range.keys_only)
+        || matches!(&call.step, Step::Txn(txn) if txn.has_range(|range| range.keys_only));
+    let omits_leases = is_keys_only && etcd.without_leases() == kvorum.without_leases();
+    let checks_lease_first = etcd.is_error("etcdserver: requested lease not found")
+        && kvorum.is_error("etcdserver: key not found");
+    omits_leases || checks_lease_first
+}
+
 /// Returns the change between versions `old` and `new` that explains the divergence, if any.
 pub fn change_between(divergence: &Divergence<'_>, old: Version, new: Version) -> Option<&'static Change> {
     let between = |change: &&Change| old < change.since && change.since <= new;
@@ -148,7 +167,6 @@ mod tests {
     use crate::response::DENIED;
     use crate::step::{Delete, Keys, Op, Revision, Txn};
 
-    const KVORUM: (u32, u32) = (3, 7);
     const ETCD: (u32, u32) = (3, 5);
 
     fn rejected(message: &str) -> Reply {
@@ -199,6 +217,18 @@ mod tests {
             let step = Step::Txn(txn(&seen));
             assert!(!is_excused(&step, ETCD), "{step:?}");
         }
+    }
+
+    #[test]
+    fn put_error_order_may_differ_only_from_3_7() {
+        let call = Step::Txn(txn(&[put()])).into();
+        let no_lease = rejected("etcdserver: requested lease not found");
+        let no_key = rejected("etcdserver: key not found");
+        let excused = |version, old, new| {
+            is_unadopted_change(&Divergence { call: &call, old, new, auth_enabled: false }, version, KVORUM)
+        };
+        assert!(excused((3, 7), &no_lease, &no_key));
+        assert!(!excused((3, 7), &no_key, &no_lease) && !excused((3, 6), &no_lease, &no_key));
     }
 
     #[test]
