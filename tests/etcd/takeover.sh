@@ -253,7 +253,7 @@ restore() {
     "$(etcd_path "$VERSION" etcdutl)" snapshot restore "$ETCD_WORK/saved.db" "${arguments[@]}" 2>/dev/null
 }
 
-# The advice keeps all writes if a member is empty, or if etcd has not run on it since a restore.
+# The advice keeps all writes if a member is empty, has started alone, or has not run etcd since a restore.
 unusable_member() {
     local node
     new_etcd 3
@@ -261,6 +261,17 @@ unusable_member() {
     rm -r "$(data 2)"
     start "$KVORUM" 0 1 2
     expect_log 2 'start etcd on the others, remove that member'
+    go_on_without 2 0 1
+
+    new_etcd 3
+    stop TERM 0 1 2
+    rm -r "$(data 2)"
+    FLAGS=(--initial-cluster "n2=$(peer 2)")
+    start "$KVORUM" 2
+    await 'node 2 serves alone' ctl 2 get key
+    FLAGS=()
+    start "$KVORUM" 0 1
+    expect_log 0 "Otherwise it may lack etcd's data"
     go_on_without 2 0 1
 
     new_etcd 3

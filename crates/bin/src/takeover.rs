@@ -125,7 +125,7 @@ fn refusals(launch: &Launch, dir: &EtcdDir) -> Vec<String> {
         })
         .collect();
     if dir.has_v2_keys {
-        refusals.push("it has v2 keys, and Kvorum has no v2 API; delete them, and run etcd once with --snapshot-count=1 so that its files forget them".to_owned());
+        refusals.push("it has v2 keys, and Kvorum has no v2 API; delete them and their directories, and run etcd once with --snapshot-count=1 so that its files forget them".to_owned());
     }
     refusals.extend(["snap", "wal"].into_iter().filter_map(|name| layout_refusal(&launch.config, name)));
     // A restored directory is a copy, and has no cluster to break away from.

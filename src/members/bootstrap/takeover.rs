@@ -215,15 +215,24 @@ fn describe_outsider(own: &HandshakeResponse, peer: &HandshakeResponse, is_resto
         return "has completed the takeover, and this node waits for the state".to_owned();
     }
 
-    let join = format!(
-        "belongs to cluster {cluster}, which this node will not join; to join it, move this node's data directory aside and set --initial-cluster-state=existing"
-    );
+    // That cluster has this node's data only if it came from this takeover. It may as well be a member that started alone.
+    let join = "move this node's data directory aside and set --initial-cluster-state=existing";
+    let lists_this_node = peer.membership.as_ref().is_some_and(|it| it.addrs.contains_key(&own.node_id));
+    let advice = if lists_this_node {
+        format!("to join it, {join}")
+    } else {
+        format!(
+            "if `etcdctl member list` there shows this node, {join}. Otherwise it may lack etcd's data, so {REMOVAL_ADVICE}"
+        )
+    };
+
+    let blocker = format!("belongs to cluster {cluster}, which this node will not join; {advice}");
     if is_restored {
         return format!(
-            "{join}. Only if you mean to discard that cluster's data, on each of its members {RESTORE_ADVICE}"
+            "{blocker}. Only if you mean to discard that cluster's data, on each of its members {RESTORE_ADVICE}"
         );
     }
-    join
+    blocker
 }
 
 /// Returns what to do about a member without data, given whether another member was just restored.

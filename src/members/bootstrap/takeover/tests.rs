@@ -141,12 +141,20 @@ fn advice_is_to_restore_only_members_that_have_not_run_etcd() {
     let has_run = handshake(None);
     let restored = handshake(Some(1));
     let empty = HandshakeResponse { takeover: None, ..handshake(None) };
-    let serving = HandshakeResponse { cluster_id: Some("7".to_owned()), ..empty.clone() };
+    let serving = |listed: NodeId| HandshakeResponse {
+        cluster_id: Some("7".to_owned()),
+        membership: serde_json::from_value(
+            json!({ "voters": [], "addrs": { listed.to_string(): "" }, "index": 1 }),
+        )
+        .unwrap(),
+        ..empty.clone()
+    };
     for (own, peer, restores, removes) in [
         (&has_run, &restored, false, true),
         (&restored, &has_run, false, true),
         (&has_run, &empty, false, true),
-        (&has_run, &serving, false, false),
+        (&has_run, &serving(1), false, false),
+        (&has_run, &serving(2), false, true),
         (&restored, &empty, true, false),
         (&restored, &handshake(Some(2)), true, false),
     ] {
