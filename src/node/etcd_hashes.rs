@@ -23,7 +23,7 @@ use crate::openraft_network::PeerHttpClient;
 use crate::openraft_network::transport::{Purpose, full_body};
 
 /// Timeout for one hash, for which a member reads its whole database.
-const HASH_TIMEOUT: Duration = Duration::from_secs(120);
+const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size limit for a response.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// How often the hashes are compared before a difference or a compaction counts.
@@ -156,13 +156,15 @@ impl EtcdPeers {
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();
-        match status {
-            StatusCode::OK => {
-                serde_json::from_slice(&body).map_err(|error| format!("invalid response: {error}"))
-            }
-            StatusCode::NOT_FOUND => Err("it does not run etcd, or an etcd that is too old".to_owned()),
-            _ => Err(String::from_utf8_lossy(&body).trim().to_owned()),
+        if status == StatusCode::OK {
+            return serde_json::from_slice(&body).map_err(|error| format!("invalid response: {error}"));
         }
+
+        // etcd's errors are plain text, and those of a member that already runs Kvorum are JSON.
+        if status == StatusCode::NOT_FOUND || body.starts_with(b"{") {
+            return Err("it no longer runs etcd, or its etcd is too old".to_owned());
+        }
+        Err(String::from_utf8_lossy(&body).trim().to_owned())
     }
 }
 

@@ -414,6 +414,8 @@ different_data() {
     check | grep 'members have the same hash'
     stop TERM 1
     check | grep 'not compared: n1 at .*etcdctl endpoint hashkv --cluster --rev'
+    start "$KVORUM" 1
+    await 'the check finds Kvorum' check_reports 'no longer runs etcd'
 }
 
 any_exited() { has_exited 0 || has_exited 1 || has_exited 2; }
