@@ -235,7 +235,7 @@ async fn cutover_accepts_a_lease_that_expires_before_it_is_verified() {
         call
     };
 
-    assert_eq!(migration.cut_over(&["--json"], shorten).await.summary()["expired_keys"], json!([]));
+    assert_eq!(migration.cut_over(&["--json"], shorten).await.summary()["expired_leases"], 1);
     assert!(migration.leases_of_keys().await.is_empty());
 }
 

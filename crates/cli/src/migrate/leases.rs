@@ -7,6 +7,7 @@
 //! The keys to attach come from ranges and watches ([`super::leased_keys`]). The result is verified against
 //! `LeaseTimeToLive`, so that a source that omits leases from either cannot go unnoticed.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -62,6 +63,14 @@ pub(super) struct Difference {
     in_new: Option<usize>,
 }
 
+/// The result of verifying one lease.
+pub(super) enum Verdict {
+    Equal,
+    /// It has already expired in the new cluster, with all its keys.
+    Expired,
+    Different(Difference),
+}
+
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // This is the form that `etcdctl` accepts.
@@ -76,6 +85,8 @@ impl fmt::Display for Difference {
 }
 
 /// Reads the leases of `keys`, and all others of the old cluster. It must be frozen.
+///
+/// The shortest come last, because no client renews a lease in the new cluster until the cutover is complete.
 pub(super) async fn read(old: &Side, mut keys: BTreeMap<i64, Vec<LeasedKey>>) -> Result<Vec<Lease>, Status> {
     for listed in old.lease_leases(pb::LeaseLeasesRequest {}).await?.leases {
         keys.entry(listed.id).or_default();
@@ -85,7 +96,9 @@ pub(super) async fn read(old: &Side, mut keys: BTreeMap<i64, Vec<LeasedKey>>) ->
         let status = look_up(old, id).await?;
         Ok::<_, Status>(Lease { id, keys, status })
     });
-    leases.buffered(MAX_CONCURRENT_LEASES).try_collect().await
+    let mut leases: Vec<_> = leases.buffered(MAX_CONCURRENT_LEASES).try_collect().await?;
+    leases.sort_by_key(|lease| Reverse(lease.status.map(|status| status.ttl)));
+    Ok(leases)
 }
 
 /// Returns the status of a lease, or `None` if it does not exist.
@@ -183,41 +196,35 @@ pub(super) async fn verify(
     new: &Side,
     leases: &[Lease],
     grant_began: Instant,
-) -> Result<Vec<Difference>, Failure> {
+) -> Result<Vec<Verdict>, Failure> {
     let verified = stream::iter(leases).map(|lease| verify_one(old, new, lease, grant_began));
-    let verified: Vec<_> = verified.buffered(MAX_CONCURRENT_LEASES).try_collect().await?;
-    Ok(verified.into_iter().flatten().collect())
+    verified.buffered(MAX_CONCURRENT_LEASES).try_collect().await
 }
 
-async fn verify_one(
-    old: &Side,
-    new: &Side,
-    lease: &Lease,
-    grant_began: Instant,
-) -> Result<Option<Difference>, Failure> {
-    let Some(expected) = lease.status else { return Ok(None) };
+async fn verify_one(old: &Side, new: &Side, lease: &Lease, grant_began: Instant) -> Result<Verdict, Failure> {
+    let Some(expected) = lease.status else { return Ok(Verdict::Equal) };
     let key_count = async |side: &Side| match look_up(side, lease.id).await {
         Ok(status) => Ok(status.map(|status| status.key_count)),
         Err(status) => Err(side.failure(&status)),
     };
     if key_count(new).await? == Some(expected.key_count) {
-        return Ok(None);
+        return Ok(Verdict::Equal);
     }
 
     // Without the alarms, the lease may have been expiring in the old cluster while its keys were counted.
     if key_count(old).await?.is_none() {
-        return Ok(None);
+        return Ok(Verdict::Equal);
     }
 
-    // The same goes for the new cluster, so ask again. An expiry there has deleted only the known keys.
+    // The same goes for the new cluster, so ask again.
     let in_new = key_count(new).await?;
     let ttl = Duration::from_secs(expected.ttl.unsigned_abs());
     let has_expired = in_new.is_none() && grant_began.elapsed() >= ttl;
-    let in_new = if has_expired { Some(lease.keys.len()) } else { in_new };
-    if in_new == Some(expected.key_count) {
-        return Ok(None);
+    // An expiry has deleted only the keys that were attached.
+    if has_expired && lease.keys.len() == expected.key_count {
+        return Ok(Verdict::Expired);
     }
-    Ok(Some(Difference { id: lease.id, in_old: expected.key_count, in_new }))
+    Ok(Verdict::Different(Difference { id: lease.id, in_old: expected.key_count, in_new }))
 }
 
 #[cfg(test)]

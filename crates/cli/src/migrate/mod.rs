@@ -34,9 +34,9 @@ use tonic::Status;
 use self::auth::AuthSync;
 use self::change_feed::Feed;
 use self::endpoint::{Login, MIGRATION, RESTART_HINT, RETRY_TIMEOUT, Side};
-use self::leases::Lease;
+use self::leases::{Lease, Verdict};
 use self::replay::Replay;
-use self::summary::Summary;
+use self::summary::{Summary, VerifiedLeases};
 use self::verify::{Comparison, KeyCount, check_count, count_keys};
 use self::write_freeze::WriteFreeze;
 use crate::args::{OutputArgs, help, read_secret};
@@ -418,8 +418,8 @@ impl Run<'_> {
         io.stage("verifying leases");
         self.enter(Phase::VerifyLeases);
         let verified = self.verify_leases(new, &leases, grant_began).await;
-        let first_revision_with_leases = verified.map_err(|failure| failure.hint(self.args.ways_out()))?;
-        Ok(Summary::new(&last, first_revision_with_leases, &leases, self.auth.clone()))
+        let verified = verified.map_err(|failure| failure.hint(self.args.ways_out()))?;
+        Ok(Summary::new(&last, &leases, verified, self.auth.clone()))
     }
 
     /// Freezes the old cluster and replays its last changes. Returns its final revision and number of keys.
@@ -455,26 +455,33 @@ impl Run<'_> {
         Ok(last)
     }
 
-    /// Verifies the granted leases, and returns a revision of the new cluster at which all are attached.
+    /// Verifies the leases that were granted since `grant_began`.
     async fn verify_leases(
         &self,
         new: &Side,
         leases: &[Lease],
         grant_began: Instant,
-    ) -> Result<i64, Failure> {
+    ) -> Result<VerifiedLeases, Failure> {
         let revision = new.revision(RETRY_TIMEOUT).await.map_err(|status| new.failure(&status))?;
-        let differences = leases::verify(self.old, new, leases, grant_began).await?;
+        let mut expired_leases = 0;
+        let mut differences = Vec::new();
+        for verdict in leases::verify(self.old, new, leases, grant_began).await? {
+            match verdict {
+                Verdict::Equal => {}
+                Verdict::Expired => expired_leases += 1,
+                Verdict::Different(difference) => differences.push(difference.to_string()),
+            }
+        }
         if differences.is_empty() {
-            return Ok(revision);
+            return Ok(VerifiedLeases { first_revision_with_leases: revision, expired_leases });
         }
 
-        let all: Vec<_> = differences.iter().map(ToString::to_string).collect();
-        let mut named: Vec<_> = all.iter().take(MAX_NAMED_LEASES).cloned().collect();
-        if all.len() > named.len() {
-            named.push(format!("and {} more", all.len() - named.len()));
+        let mut named: Vec<_> = differences.iter().take(MAX_NAMED_LEASES).cloned().collect();
+        if differences.len() > named.len() {
+            named.push(format!("and {} more", differences.len() - named.len()));
         }
         let message = format!("the leases differ after the cutover: {}", named.join("; "));
-        Err(Failure::failed(MIGRATION, message).with_details(json!({ "differences": all })))
+        Err(Failure::failed(MIGRATION, message).with_details(json!({ "differences": differences })))
     }
 }
 

@@ -11,6 +11,15 @@ use crate::output::{Object, escape, pluralize};
 /// Maximum number of deleted keys that the text names.
 const MAX_NAMED_KEYS: usize = 10;
 
+/// What the verification of the leases has found in the new cluster.
+#[derive(Serialize)]
+pub(super) struct VerifiedLeases {
+    /// Earlier revisions lack leases.
+    pub(super) first_revision_with_leases: i64,
+    /// The number of leases that were granted, and have expired since.
+    pub(super) expired_leases: u64,
+}
+
 /// The result of a completed cutover. Its fields are those of the JSON output.
 #[derive(Serialize)]
 pub(super) struct Summary {
@@ -20,8 +29,8 @@ pub(super) struct Summary {
     leases: u64,
     /// The number of keys that got a new version and mod revision.
     leased_keys: u64,
-    /// Earlier revisions of the new cluster lack leases.
-    first_revision_with_leases: i64,
+    #[serde(flatten)]
+    verified: VerifiedLeases,
     /// The keys that were deleted because their lease had ended.
     expired_keys: Vec<String>,
     #[serde(flatten)]
@@ -29,12 +38,7 @@ pub(super) struct Summary {
 }
 
 impl Summary {
-    pub(super) fn new(
-        last: &KeyCount,
-        first_revision_with_leases: i64,
-        leases: &[Lease],
-        auth: AuthSync,
-    ) -> Self {
+    pub(super) fn new(last: &KeyCount, leases: &[Lease], verified: VerifiedLeases, auth: AuthSync) -> Self {
         let (ended, granted): (Vec<_>, Vec<_>) = leases.iter().partition(|lease| lease.has_ended());
         let expired_keys = ended.iter().flat_map(|lease| &lease.keys).map(|leased| escape(&leased.key));
         Self {
@@ -42,7 +46,7 @@ impl Summary {
             keys: last.keys,
             leases: granted.len() as u64,
             leased_keys: granted.iter().map(|lease| lease.keys.len() as u64).sum(),
-            first_revision_with_leases,
+            verified,
             expired_keys: expired_keys.collect(),
             auth,
         }
@@ -81,6 +85,12 @@ impl Summary {
                 "Leases restart with their full TTL, and {keys} got a new version and mod revision."
             ));
         }
+        if self.verified.expired_leases > 0 {
+            let leases = pluralize(self.verified.expired_leases, "short lease");
+            lines.push(format!(
+                "{leases} expired in the new cluster during the cutover, with all attached keys."
+            ));
+        }
         if !self.expired_keys.is_empty() {
             let keys = pluralize(self.expired_keys.len() as u64, "key");
             let named: Vec<_> = self.expired_keys.iter().take(MAX_NAMED_KEYS).map(String::as_str).collect();
@@ -90,7 +100,7 @@ impl Summary {
         lines.push(format!(
             "The history and the backups from before revision {} have no leases: `kvorum undo` to such a \
              revision can restore a released lock, which then never expires.",
-            self.first_revision_with_leases
+            self.verified.first_revision_with_leases
         ));
 
         if self.auth.users > 0 {
