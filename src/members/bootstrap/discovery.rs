@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 
 use super::Bootstrap;
-use super::takeover::empty_member_advice;
+use super::takeover_advice::empty_member_advice;
 use crate::NodeId;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::openraft_network::transport::{ANY_NODE, PeerError};

@@ -6,6 +6,7 @@ pub(crate) mod join;
 mod new_cluster;
 #[cfg(not(feature = "simulation"))]
 pub(crate) mod takeover;
+mod takeover_advice;
 
 use std::sync::{Arc, OnceLock};
 

@@ -19,19 +19,13 @@ use std::cmp::Reverse;
 use futures_util::future::join_all;
 
 use super::Bootstrap;
+use super::takeover_advice::{REMOVAL_ADVICE, RESTORE_ADVICE, empty_member_advice};
 use crate::NodeId;
 use crate::config::{EtcdPosition, InitialCluster, InitialMember};
 use crate::error::Error;
 use crate::members::peers::handshake::{HandshakeResponse, TakeoverStatus};
 use crate::openraft_network::transport::{ANY_NODE, PeerError};
 use crate::store::data_dir::ClusterId;
-
-/// How to restore a member so that it matches others that were restored.
-const RESTORE_ADVICE: &str = "restore the same snapshot into a new data directory, with the same --initial-cluster and --initial-cluster-token";
-
-/// How to go on without a member whose data is unusable. Starting etcd on that member would not do: it refuses a directory
-/// in which Kvorum has started empty, and can replay its log twice on one that was restored alone.
-const REMOVAL_ADVICE: &str = "stop Kvorum on all members, undo any lock-out, start etcd on the others, remove that member with `etcdctl member remove`, write one key, and repeat the takeover without it. If the others are no quorum, or one has completed the takeover, instead see \"Going on without a member\" in docs/how-to/take-over-etcd.md";
 
 /// What a node does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -233,14 +227,6 @@ fn describe_outsider(own: &HandshakeResponse, peer: &HandshakeResponse, is_resto
         );
     }
     blocker
-}
-
-/// Returns what to do about a member without data, given whether another member was just restored.
-pub(super) fn empty_member_advice(is_restored: bool) -> String {
-    if is_restored {
-        return format!("If it is right, on the member without data {RESTORE_ADVICE}");
-    }
-    format!("If that member's data is lost, {REMOVAL_ADVICE}")
 }
 
 /// Returns the names of the members that satisfy `condition`, if there are any.
