@@ -33,7 +33,7 @@ use crate::openraft_network::wire::AppendRejection::{Conflict, HigherVote};
 use crate::openraft_network::wire::AppendResponse::{self, Rejected, Success};
 use crate::openraft_network::wire::Message;
 use crate::raft_types::is_quorum;
-use crate::tasks::Handle;
+use crate::tasks::{self, Handle};
 use crate::{Membership, NodeId, TypeConfig, Vote};
 
 /// Maximum number of completed rounds that may still have responses outstanding.
@@ -192,7 +192,8 @@ impl QuorumCheck {
             return;
         }
         let Ok(permit) = Arc::clone(&self.stragglers).try_acquire_owned() else { return };
-        self.runtime.spawn(async move {
+        // Their timers belong to the runtime that has polled them. On another one, they would panic once that has shut down.
+        tasks::nearest(&self.runtime).spawn(async move {
             while replies.next().await.is_some() {}
             drop(permit);
         });
@@ -306,6 +307,21 @@ mod tests {
             let responses = [forgotten(), Rejected(HigherVote(later))];
             assert_eq!(confirm(responses).await, Err(QuorumCheckError::Deposed), "{later}");
         }
+    }
+
+    #[test]
+    fn outstanding_requests_stay_on_the_runtime_of_their_round() {
+        let [raft, api] = [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
+        let _entered = api.enter();
+        let dir = tempfile::tempdir().unwrap();
+        let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
+        let transport = Transport::new(PeerHttpClient::default(), data, Encoding::Binary);
+        let check = QuorumCheck::new(transport, raft.handle().clone());
+
+        let tasks_before = api.metrics().num_alive_tasks();
+        check.finish_in_background(FuturesUnordered::from_iter([std::future::pending()]));
+        assert_eq!(raft.metrics().num_alive_tasks(), 0);
+        assert_eq!(api.metrics().num_alive_tasks(), tasks_before + 1);
     }
 
     fn membership(configs: &[&[NodeId]]) -> Membership {
