@@ -3,9 +3,9 @@
 //! A point read first runs inline, on the caches alone. After a miss it runs again on a pool of blocking threads,
 //! which callers share fairly.
 //!
-//! The two context switches of that cost more than a read from the page cache. So misses run inline too while they
-//! are frequent, and none of the last few hundred has waited for the disk. The first one that does wait ends this
-//! for at least a second.
+//! The second lookup and the two context switches cost more than a read from the page cache. So once a few hundred
+//! misses in a row have not waited for the disk, each read runs inline and only once, for as long as reads are frequent.
+//! The first one that does wait ends this for at least a second.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ use crate::tasks::Handle;
 
 /// Number of consecutive misses that the page cache must serve before misses run inline.
 const INLINE_AFTER_HITS: u64 = 256;
-/// After a longer pause between two misses, the page cache may have changed, and the pool costs little anyway.
+/// After a longer pause between two reads, the page cache may have changed, and the pool costs little anyway.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// How long all misses go to the pool after one has waited inline. It bounds the share of time that a thread is held up
 /// if the page cache has nearly all of the store.
@@ -33,7 +33,7 @@ pub(crate) struct PointReads {
     page_cache: Mutex<HitStreak>,
 }
 
-/// The latest consecutive reads that the page cache has served.
+/// The latest consecutive reads that did not wait for the disk. Only misses of the block cache start a streak.
 #[derive(Default)]
 struct HitStreak {
     length: u64,
@@ -64,20 +64,20 @@ impl PointReads {
         Self { pool: FairPool::new(threads), page_cache: Mutex::default() }
     }
 
-    /// Runs `read` on this thread, once or twice. Returns `None` if it is likely to wait for the disk, and must be
-    /// passed to [`Self::run`].
+    /// Runs `read` on this thread. Returns `None` if it is likely to wait for the disk, and must be passed to
+    /// [`Self::run`].
     pub(crate) fn try_inline<T>(
         &self,
-        mut read: impl FnMut() -> Result<T, ReadError>,
+        read: impl FnOnce() -> Result<T, ReadError>,
     ) -> Option<Result<T, ReadError>> {
-        match cache_only(&mut read) {
-            Err(ReadError::Storage(StorageError::NotCached)) => {}
-            result => return Some(result),
-        }
         let now = Instant::now();
         if !self.page_cache.lock().allows_inline(now) {
-            return None;
+            return match cache_only(read) {
+                Err(ReadError::Storage(StorageError::NotCached)) => None,
+                result => Some(result),
+            };
         }
+
         let (result, has_waited) = detect_disk_wait(read);
         let mut streak = self.page_cache.lock();
         streak.record(has_waited, now);
@@ -117,29 +117,21 @@ mod tests {
 
     use super::*;
 
-    /// Returns a read that misses the block cache, and then sleeps for `wait`.
-    fn miss(wait: Duration) -> impl FnMut() -> Result<(), ReadError> {
-        let mut is_first = true;
-        move || {
-            if std::mem::take(&mut is_first) {
-                return Err(StorageError::NotCached.into());
-            }
-            std::thread::sleep(wait);
-            Ok(())
-        }
-    }
-
     #[test]
     fn miss_runs_inline_only_until_one_waits_for_the_disk() {
         let reads = PointReads::new(1);
         assert!(reads.try_inline(|| Ok(())).is_some());
-        assert!(reads.try_inline(miss(Duration::ZERO)).is_none());
+        assert!(reads.try_inline::<()>(|| Err(StorageError::NotCached.into())).is_none());
 
         let never_stale = Instant::now() + Duration::from_secs(3_600);
         let ends_streak = |_| {
             *reads.page_cache.lock() =
                 HitStreak { length: INLINE_AFTER_HITS, last_read: Some(never_stale), last_inline_wait: None };
-            reads.try_inline(miss(Duration::from_millis(10))).unwrap().unwrap();
+            let slow_miss = || {
+                std::thread::sleep(Duration::from_millis(10));
+                Ok(())
+            };
+            reads.try_inline(slow_miss).unwrap().unwrap();
             reads.page_cache.lock().length == 0
         };
         // A timer can expire before a preempted thread gets to sleep.

@@ -9,6 +9,7 @@ mod lifecycle;
 mod openraft_suite;
 mod power_loss;
 mod quorum_loss;
+mod read_cost;
 mod replay;
 mod snapshots;
 mod watch_hub;

@@ -65,6 +65,9 @@ impl Prefetcher {
     }
 
     /// Runs `lookup`, and also `prefetch` if the lookup needs the disk.
+    ///
+    /// A lookup that misses the block cache has searched the memtables and most filters by then. It therefore tries the
+    /// cache alone only while a wait is expected, which costs far more than the second search.
     pub(super) fn look_up<T>(
         &self,
         lookup: impl Fn() -> Result<T, StorageError>,
@@ -73,20 +76,22 @@ impl Prefetcher {
         if self.max_threads == 0 {
             return lookup();
         }
-        // Most lookups are cached, and should not pay for the system call that detects a wait.
-        match cache_only(&lookup) {
-            Err(StorageError::NotCached) => {}
-            result => return result,
-        }
+
         let expects_wait = self.last_wait.lock().is_some_and(|at| at.elapsed() < EAGER_PERIOD);
         if expects_wait {
+            match cache_only(&lookup) {
+                Err(StorageError::NotCached) => {}
+                result => return result,
+            }
             // A prefetch that includes this key saves a small batch one of its two waits.
             prefetch();
             return lookup();
         }
+
+        // The files of tests are always in the page cache, so there every miss of the block cache counts as a wait.
+        let is_assumed_wait = cfg!(test) && cache_only(&lookup).is_err();
         let (result, has_waited) = detect_disk_wait(lookup);
-        // The files of tests are always in the page cache.
-        if result.is_ok() && (has_waited || cfg!(test)) {
+        if result.is_ok() && (has_waited || is_assumed_wait) {
             prefetch();
             *self.last_wait.lock() = Some(Instant::now());
         }

@@ -6,11 +6,16 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// A shorter sleep costs no more than handing the read to another thread.
+/// A shorter wait costs no more than handing the read to another thread.
 const MIN_DISK_WAIT: Duration = Duration::from_micros(50);
+/// A sleep of this length is taken for a read from a file system that does not account for its input, such as FUSE.
+/// Waits for a lock are shorter.
+const MIN_UNACCOUNTED_WAIT: Duration = Duration::from_millis(1);
 
 thread_local! {
     static IS_CACHE_ONLY: Cell<bool> = const { Cell::new(false) };
+    /// This thread's usage after its last slow read.
+    static LAST_USAGE: Cell<ThreadUsage> = Cell::default();
 }
 
 /// Runs `read` without file I/O. Each lookup and each new cursor on this thread uses only the memtables and the block
@@ -33,30 +38,63 @@ pub(super) fn is_cache_only() -> bool {
     IS_CACHE_ONLY.get()
 }
 
-/// Runs `read`, and also returns whether the thread slept meanwhile, as it does for a disk read. Time spent computing or
-/// preempted does not count, so a busy CPU is not taken for a slow disk.
+/// Runs `read`, and also returns whether it waited for the disk. Time spent computing, preempted or briefly waiting for
+/// a lock does not count, so a busy CPU is not taken for a slow disk.
+///
+/// Only a slow read pays for a system call, and is compared with the thread's previous slow read. What the thread did in
+/// between counts too, so the result is reliable only in a series of slow reads, which is when it matters.
 pub fn detect_disk_wait<T>(read: impl FnOnce() -> T) -> (T, bool) {
-    let switches_before = voluntary_context_switches();
     let started = Instant::now();
     let result = read();
-    let may_have_slept = || switches_before.is_none() || voluntary_context_switches() != switches_before;
-    (result, started.elapsed() >= MIN_DISK_WAIT && may_have_slept())
+    let took = started.elapsed();
+    if took < MIN_DISK_WAIT {
+        return (result, false);
+    }
+
+    let Some(usage) = ThreadUsage::read() else { return (result, true) };
+    let before = LAST_USAGE.replace(usage);
+    (result, usage.shows_disk_wait(before, took))
 }
 
-/// Returns how often this thread has slept; see `getrusage(2)`.
-#[cfg(target_os = "linux")]
-#[expect(unsafe_code, reason = "neither the standard library nor rustix has `getrusage`")]
-fn voluntary_context_switches() -> Option<libc::c_long> {
-    // SAFETY: the struct has only integers, for which zero is valid.
-    let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: the pointer is to a whole `rusage` that outlives the call.
-    let status = unsafe { libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage) };
-    (status == 0).then_some(usage.ru_nvcsw)
+/// Cumulative counters of one thread; see `getrusage(2)`.
+#[derive(Debug, Clone, Copy, Default)]
+struct ThreadUsage {
+    /// Blocks that it has read from a device or a file server, and not from the page cache.
+    input_blocks: u64,
+    /// Voluntary context switches.
+    sleeps: u64,
+    /// Involuntary context switches.
+    preemptions: u64,
 }
 
-#[cfg(not(target_os = "linux"))]
-fn voluntary_context_switches() -> Option<libc::c_long> {
-    None
+impl ThreadUsage {
+    #[cfg(target_os = "linux")]
+    #[expect(unsafe_code, reason = "neither the standard library nor rustix has `getrusage`")]
+    fn read() -> Option<Self> {
+        // SAFETY: the struct has only integers, for which zero is valid.
+        let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
+        // SAFETY: the pointer is to a whole `rusage` that outlives the call.
+        let status = unsafe { libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage) };
+        if status != 0 {
+            return None;
+        }
+        Some(Self {
+            input_blocks: u64::try_from(usage.ru_inblock).ok()?,
+            sleeps: u64::try_from(usage.ru_nvcsw).ok()?,
+            preemptions: u64::try_from(usage.ru_nivcsw).ok()?,
+        })
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn read() -> Option<Self> {
+        None
+    }
+
+    /// Returns whether a slow read that `took` this long has waited for the disk, given the usage `before` it.
+    fn shows_disk_wait(self, before: Self, took: Duration) -> bool {
+        let has_only_slept = self.sleeps > before.sleeps && self.preemptions == before.preemptions;
+        self.input_blocks > before.input_blocks || (has_only_slept && took >= MIN_UNACCOUNTED_WAIT)
+    }
 }
 
 #[cfg(test)]
@@ -74,14 +112,27 @@ mod tests {
     }
 
     #[test]
+    fn disk_wait_needs_input_or_a_long_sleep() {
+        let is_disk_wait = |[input_blocks, sleeps, preemptions]: [u64; 3], micros| {
+            let usage = ThreadUsage { input_blocks, sleeps, preemptions };
+            usage.shows_disk_wait(ThreadUsage::default(), Duration::from_micros(micros))
+        };
+        assert!(is_disk_wait([8, 1, 1], 100), "a read from a device");
+        assert!(is_disk_wait([0, 1, 0], 2_000), "a read that is not accounted for");
+        assert!(!is_disk_wait([0, 1, 0], 300), "a wait for a lock");
+        assert!(!is_disk_wait([0, 1, 1], 2_000), "a preemption");
+        assert!(!is_disk_wait([0, 0, 0], 2_000), "a decompression");
+    }
+
+    #[test]
     #[cfg(target_os = "linux")]
-    fn sleeping_is_a_disk_wait_and_computing_is_not() {
+    fn long_sleep_is_a_disk_wait_and_computing_is_not() {
         let compute = || {
             let started = Instant::now();
             while started.elapsed() < 2 * MIN_DISK_WAIT {}
         };
         // A page fault can sleep too, and a timer can expire before a preempted thread gets to sleep.
         assert!((0..100).any(|_| !detect_disk_wait(compute).1));
-        assert!((0..100).any(|_| detect_disk_wait(|| std::thread::sleep(20 * MIN_DISK_WAIT)).1));
+        assert!((0..100).any(|_| detect_disk_wait(|| std::thread::sleep(MIN_UNACCOUNTED_WAIT)).1));
     }
 }
