@@ -20,7 +20,7 @@ use crate::engine::{BlobFile, Db, SstFile};
 use crate::schema::{self, CHANGES, FAMILIES, VALUES};
 use crate::store::compacted_change_bytes;
 
-/// A routine defragmentation leaves less garbage than this in blob files alone.
+/// A routine defragmentation leaves less garbage than this alone.
 const MIN_ROUTINE_BYTES: u64 = 8 * MIN_GARBAGE_BYTES;
 /// A blob file below this size is tiny. Every flush with a large value adds a file, however little it holds.
 const TINY_FILE_BYTES: u64 = MIN_GARBAGE_BYTES / 8;
@@ -40,7 +40,8 @@ const UPPER_LEVEL_BYTES: u64 = 512 << 20;
 /// How much garbage a defragmentation leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effort {
-    /// Up to a quarter of the blob files. Freeing a byte rewrites at most three. SST files are left to RocksDB.
+    /// Up to a quarter of the blob files, and of the changes. Freeing a byte rewrites at most three. Other SST files are left
+    /// to RocksDB.
     Routine,
     /// Up to an eighth of each blob file and each column family.
     Thorough,
@@ -96,6 +97,8 @@ enum Step {
     Relocate(BlobFile),
     /// Keeps the present files from being merged again. Values that compress very well stay in tiny files.
     FinishMerge,
+    /// Plans the compaction of the compacted changes.
+    PlanChanges,
     /// Plans the compaction of the other column families. It comes last, because it needs the most space.
     PlanOthers,
 }
@@ -104,7 +107,10 @@ impl Defragmentation {
     /// Prepares to free the space of the data that a store has reclaimed so far. Run only one at a time.
     pub fn new(effort: Effort) -> Self {
         let others = (effort == Effort::Thorough).then_some(Step::PlanOthers);
-        Self { effort, steps: [Step::Begin, Step::PlanRelocation].into_iter().chain(others).collect() }
+        Self {
+            effort,
+            steps: [Step::Begin, Step::PlanRelocation, Step::PlanChanges].into_iter().chain(others).collect(),
+        }
     }
 
     /// Does the next step if it fits in `free_bytes` of disk space. Blocks for up to a few seconds. `store` must be
@@ -157,7 +163,13 @@ impl Defragmentation {
                             || db.memtable_bytes(db.family(schema::IDEMPOTENCY)) >= MIN_ROUTINE_BYTES / 2
                     }
                 };
-                next.extend(is_due.then_some(Step::Flush));
+                if is_due {
+                    next.push(Step::Flush);
+                } else if are_changes_fragmented(store, self.effort) {
+                    // The changes too need a flush and the end of older views, but the values stay as they are.
+                    next.push(Step::PlanValues { sequence: db.sequence(), obsolete_bytes: 0 });
+                    db.flush()?;
+                }
             }
             Step::Flush => {
                 let obsolete_bytes = reclaimer.obsolete_bytes();
@@ -196,21 +208,42 @@ impl Defragmentation {
                         && reclaimer.obsolete_bytes() < RELOCATED_PER_COMPACTION.max(4 * key_bytes));
                 next.extend((!can_continue).then_some(Step::Flush));
             }
+            Step::PlanChanges => {
+                if are_changes_fragmented(store, self.effort) {
+                    let end = schema::change_key(store.compacted_revision(), 0).to_vec();
+                    next = compactions(
+                        CHANGES,
+                        &db.sst_files(CHANGES)?,
+                        Some(end),
+                        compacted_change_bytes(store),
+                    );
+                }
+            }
             Step::PlanOthers => next = plan_others(store)?,
         }
         Ok(next)
     }
 }
 
-/// Plans the compaction of the compacted changes, and of each column family with many tombstones.
+/// Returns whether the files hold enough compacted changes to be compacted themselves.
+///
+/// RocksDB drops those changes when their range tombstone reaches them, unless a view is open then. It does not try again.
+fn are_changes_fragmented(store: &Store, effort: Effort) -> bool {
+    let garbage = compacted_change_bytes(store);
+    match effort {
+        Effort::Routine => {
+            let is_deleted = store.reclaimed_revision() >= store.compacted_revision();
+            let total = store.shared.db.sst_bytes(store.shared.family(CHANGES));
+            is_deleted && garbage >= MIN_ROUTINE_BYTES && effort.is_worth_rewriting(garbage, total)
+        }
+        Effort::Thorough => garbage >= MIN_GARBAGE_BYTES,
+    }
+}
+
+/// Plans the compaction of each of the other column families that has many tombstones.
 fn plan_others(store: &Store) -> Result<Vec<Step>, StorageError> {
     let db = &store.shared.db;
     let mut steps = Vec::new();
-    let compacted_bytes = compacted_change_bytes(store);
-    if compacted_bytes >= MIN_GARBAGE_BYTES {
-        let end = schema::change_key(store.compacted_revision(), 0).to_vec();
-        steps = compactions(CHANGES, &db.sst_files(CHANGES)?, Some(end), compacted_bytes);
-    }
     for family in FAMILIES.iter().map(|family| family.name).filter(|name| ![VALUES, CHANGES].contains(name)) {
         let files = db.sst_files(family)?;
         let sum = |field: fn(&SstFile) -> u64| files.iter().map(field).sum::<u64>();

@@ -410,6 +410,14 @@ impl Db {
         self.inner.disable_file_deletions().expect("file deletion can be disabled");
     }
 
+    /// Waits until no flush or compaction is running or scheduled.
+    #[cfg(test)]
+    pub(crate) fn wait_for_background_work(&self) {
+        self.inner
+            .wait_for_compact(&rocksdb::WaitForCompactOptions::default())
+            .expect("background work succeeds");
+    }
+
     /// Skips the flush on drop, which may also discard flushed data. Use it for a database whose directory is
     /// about to be deleted.
     pub fn abandon(&self) {

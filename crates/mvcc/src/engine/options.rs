@@ -28,16 +28,24 @@ const ZSTD_LEVEL: i32 = 1;
 /// zlib's window size. The API requires it, but zlib is not used.
 const ZLIB_WINDOW_BITS: i32 = -14;
 
-/// Enables a CRC-32C per file. The `rocksdb` crate has no setter for this option.
+/// Enables a CRC-32C per file.
 const FILE_CHECKSUM_OPTION: &str = "file_checksum_gen_factory=FileChecksumGenCrc32cFactory";
 /// Evicts the blocks of deleted files from the cache. They would otherwise fill it, however small the store.
 const UNCACHE_OPTION: &str = "uncache_aggressiveness=300";
+/// Leaves the files of the last level alone for 30 days. Otherwise RocksDB rewrites each file that was moved there, only to
+/// clear its sequence numbers, as soon as any view is released. `defragment.rs` removes the garbage that a view has kept.
+const NO_BOTTOMMOST_REWRITE_OPTION: &str = "bottommost_file_compaction_delay=2592000";
 
 /// Returns options that record a checksum for each file written, for [`check_files`](super::check_files).
 pub fn options_with_checksums() -> Options {
-    Options::default()
-        .get_options_from_string(FILE_CHECKSUM_OPTION)
-        .expect("RocksDB supports this checksum option")
+    let mut options = Options::default();
+    set_by_name(&mut options, FILE_CHECKSUM_OPTION);
+    options
+}
+
+/// Sets an `option`, given as `name=value`, for which the `rocksdb` crate has no setter.
+fn set_by_name(options: &mut Options, option: &str) {
+    *options = options.get_options_from_string(option).expect("RocksDB supports this option");
 }
 
 /// A database's resource limits, and whether its files can be trusted for compaction. Every other setting has
@@ -205,9 +213,8 @@ impl Tuning {
 
     pub(super) fn family(&self, workload: Workload) -> Options {
         let mut table = self.table();
-        let mut options = Options::default()
-            .get_options_from_string(UNCACHE_OPTION)
-            .expect("RocksDB supports this cache option");
+        let mut options = Options::default();
+        set_by_name(&mut options, UNCACHE_OPTION);
         options.set_disable_auto_compactions(!self.auto_compaction);
         options.set_write_buffer_size(self.write_buffer_bytes / 2);
         options.set_max_write_buffer_number(3);
@@ -245,6 +252,7 @@ impl Tuning {
                 // Files written in key order do not overlap, so most are trivially moved down and later
                 // dropped without being rewritten. That needs the same compression on all levels.
                 options.set_compression_per_level(&[DBCompressionType::Lz4]);
+                set_by_name(&mut options, NO_BOTTOMMOST_REWRITE_OPTION);
                 options.set_compaction_pri(CompactionPri::OldestSmallestSeqFirst);
                 compact_tombstones(&mut options);
             }
@@ -253,6 +261,7 @@ impl Tuning {
                 table.set_bloom_filter(10.0, false);
                 // With the same compression on all levels, files can be trivially moved down.
                 options.set_compression_per_level(&[DBCompressionType::None]);
+                set_by_name(&mut options, NO_BOTTOMMOST_REWRITE_OPTION);
                 // Values stay in their blob files while their keys are compacted. RocksDB's garbage collection is
                 // off, because `defragment.rs` replaces it.
                 options.set_enable_blob_files(true);

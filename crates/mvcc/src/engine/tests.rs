@@ -336,3 +336,24 @@ fn durable_read_sees_only_flushed_data() {
     db.flush().unwrap();
     assert_eq!(durable(), None);
 }
+
+#[test]
+fn released_view_causes_no_rewrite_of_data_that_was_written_in_order() {
+    for workload in [Workload::Queue, Workload::Values] {
+        let dir = tempfile::tempdir().unwrap();
+        let db =
+            Db::open(dir.path(), &[ColumnFamilySpec { workload, ..LOG }], Wal::External, &small()).unwrap();
+        // Enough files for RocksDB to move them to the last level.
+        for file in 0..9 {
+            db.write(append(&db, 100 * file..100 * (file + 1))).unwrap();
+            db.flush().unwrap();
+        }
+        db.wait_for_background_work();
+        let sizes = || db.sst_files("log").unwrap().iter().map(|file| file.bytes).collect::<Vec<_>>();
+        let before = sizes();
+
+        drop(db.view());
+        db.wait_for_background_work();
+        assert_eq!(sizes(), before, "{workload:?}");
+    }
+}

@@ -153,6 +153,34 @@ fn defragmentation_waits_for_a_view_that_needs_the_garbage() {
 }
 
 #[test]
+fn routine_defragmentation_frees_the_changes_that_a_view_has_kept() {
+    let (_dir, store) = fresh();
+    for seed in 0..1_000 {
+        let mut session = store.begin();
+        session.put("small".into(), noise(seed, 800), 0).unwrap();
+        session.commit().unwrap();
+    }
+    for seed in 0..2 {
+        let mut session = store.begin();
+        session.put("large".into(), noise(seed, 2_000), 0).unwrap();
+        session.commit().unwrap();
+    }
+    let db = &store.shared.db;
+    let changes = db.family(schema::CHANGES);
+    let view = db.view();
+    delete_and_compact(&store, "none", |_| false);
+    db.compact_range(changes, None, None);
+
+    drop(view);
+    db.wait_for_background_work();
+    assert!(db.sst_bytes(changes) > 700_000, "RocksDB leaves the last level alone");
+    defragment(&store, Effort::Routine);
+    assert!(db.sst_bytes(changes) < 20_000, "{} bytes are left", db.sst_bytes(changes));
+    let obsolete_bytes = store.shared.reclaimer.as_ref().unwrap().obsolete_bytes();
+    assert!(obsolete_bytes > 0, "one obsolete value is no reason to rewrite the keys of all");
+}
+
+#[test]
 fn value_deleted_during_defragmentation_is_not_written_again() {
     let (_dir, store) = fresh();
     fill(&store, "k");
