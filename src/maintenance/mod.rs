@@ -1,8 +1,8 @@
 //! Background maintenance, which keeps a node's data small and intact.
 //!
 //! `disk_alarm` monitors free space, `snapshots` limits the log's length, `compactor` compacts old revisions,
-//! `defragmenter` frees their space, `quota` computes quota usage, `idempotency` expires stored responses, and
-//! `integrity` detects and repairs corruption.
+//! `defragmenter` frees their space, `quota` computes quota usage, `idempotency` expires stored responses, `memory`
+//! resizes the state's cache and write buffer, and `integrity` detects and repairs corruption.
 
 pub(crate) mod snapshots;
 
@@ -10,6 +10,9 @@ mod compactor;
 mod defragmenter;
 mod disk_alarm;
 mod idempotency;
+// The simulated database has neither a cache nor a write buffer.
+#[cfg(not(feature = "simulation"))]
+mod memory;
 mod quota;
 mod retention;
 
@@ -59,6 +62,8 @@ impl Maintenance {
         });
         let weak = || Arc::downgrade(&maintenance);
         node.runtime.spawn(disk_alarm::run(weak()));
+        #[cfg(not(feature = "simulation"))]
+        node.runtime.spawn(memory::run(weak()));
         node.runtime.spawn(snapshots::run(weak()));
         node.runtime.spawn(defragmenter::run(weak(), requests));
         node.runtime.spawn(quota::run(weak(), consensus.raft_status.clone()));

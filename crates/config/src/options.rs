@@ -375,7 +375,7 @@ options! {
     #[arg(env = "KVORUM_RAFT_LOG_CACHE_BYTES", value_name = "BYTES", hide = true)]
     raft_log_cache_bytes: ByteSize = Some(ByteSize(8 << 20));
 
-    /// Read cache size for the state; a quarter of it holds recently written records (default 128MiB)
+    /// Read cache size for the state; a quarter of it, up to 32MiB, holds recently written records (default 128MiB)
     #[arg(env = "KVORUM_BLOCK_CACHE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
     block_cache_bytes: ByteSize = Some(ByteSize(128 << 20));
 

@@ -15,7 +15,7 @@ pub struct StorageConfig {
     pub host: Host,
     /// Cache size for recent Raft log entries.
     pub raft_log_cache_bytes: usize,
-    /// Read cache size for the state; a quarter of it holds recently written records.
+    /// Maximum size of the read cache for the state; a quarter of it, up to 32 MiB, holds recently written records.
     pub block_cache_bytes: usize,
     /// Write buffer (memtable) size for the state.
     pub write_buffer_bytes: usize,

@@ -26,8 +26,6 @@ use crate::schema::{LARGE_VALUE_BYTES, RECORD_HEADER_BYTES, RecordCodec as _, St
 const ENTRY_BYTES: usize = 32;
 /// Bytes of capacity per set.
 const SET_BYTES: usize = 640;
-/// Maximum number of sets, which take 128 MiB.
-const MAX_SETS: usize = 2 << 20;
 /// Number of sets that are allocated together on first use, so that a store with few keys needs few.
 const PAGE_SETS: usize = 64;
 /// Maximum size of a cached key plus value. For larger ones, the lookup is cheap compared with the copy.
@@ -119,7 +117,7 @@ impl Set {
 impl RecordCache {
     /// Creates a cache that uses at most `bytes`.
     pub(super) fn new(bytes: usize) -> Self {
-        let sets = MAX_SETS.min(bytes / SET_BYTES);
+        let sets = bytes / SET_BYTES;
         let pages = (0..sets.div_ceil(PAGE_SETS)).map(|_| OnceLock::new()).collect();
         Self { pages, sets, max_bytes: bytes - sets * size_of::<CacheLine>(), eviction: Mutex::default() }
     }
@@ -228,9 +226,8 @@ mod tests {
     }
 
     #[test]
-    fn huge_capacity_preallocates_bounded_memory() {
-        let cache = RecordCache::new(1 << 40);
-        assert_eq!(cache.sets * size_of::<CacheLine>(), 128 << 20);
+    fn sets_are_allocated_on_first_use() {
+        let cache = RecordCache::new(32 << 20);
         update(&cache, "deleted", None);
         update(&cache, "k", Some(record("v".into(), 2)));
         assert_eq!(cache.pages.iter().filter_map(OnceLock::get).count(), 1);

@@ -36,7 +36,7 @@ pub(super) const LEASE_KEYS: &str = "lease_keys";
 pub(super) const META: &str = "meta";
 
 pub(super) const FAMILIES: [ColumnFamilySpec; 8] = [
-    ColumnFamilySpec { name: CURRENT, workload: Workload::Lookup },
+    ColumnFamilySpec { name: CURRENT, workload: Workload::HotLookup },
     ColumnFamilySpec { name: HISTORY, workload: Workload::Scan },
     ColumnFamilySpec { name: CHANGES, workload: Workload::Queue },
     ColumnFamilySpec { name: VALUES, workload: Workload::Values },

@@ -75,6 +75,7 @@ impl Store {
         let gaps = schema::decode_gaps(
             db.get(db.family(schema::META), schema::REVISION_GAPS_KEY)?.as_deref().unwrap_or_default(),
         );
+        db.fit_cache(db.family(schema::CURRENT));
         Ok(Self {
             shared: Arc::new(Shared {
                 reclaimer,
@@ -221,6 +222,21 @@ impl Store {
         self.shared.db.memory()
     }
 
+    /// Fits a block cache that [follows the data](EngineOptions::cache_follows_data) to the size of the store, and a large
+    /// write buffer to the `headroom_bytes` by which the store may still grow. Call it about once a second. Blocks.
+    ///
+    /// # Errors
+    /// [`StorageError::Database`] if RocksDB cannot save its options file. The new sizes apply nevertheless.
+    pub fn fit_memory(&self, headroom_bytes: u64) -> Result<(), StorageError> {
+        self.shared.db.fit_cache(self.shared.family(schema::CURRENT));
+        self.shared.db.fit_write_buffer(headroom_bytes)
+    }
+
+    /// Shrinks a large block cache for good. Use it for a store that has been replaced, but may still have readers.
+    pub fn shrink_cache(&self) {
+        self.shared.db.shrink_cache();
+    }
+
     /// Returns the earlier write error that poisoned the store, if any.
     pub fn poison(&self) -> Option<&StorageError> {
         self.shared.db.poison()
@@ -297,10 +313,12 @@ pub(super) fn compacted_change_bytes(store: &Store) -> u64 {
 
 /// The record cache gets one part in this many of the configured cache size.
 const RECORD_CACHE_DIVISOR: usize = 4;
+/// Its maximum size. The rest of a large cache gains more as blocks, which also serve scans and keys that are only read.
+const MAX_RECORD_CACHE_BYTES: usize = 32 << 20;
 
 /// Splits the cache size. Returns the database options and the record cache's capacity in bytes.
 fn split_cache(options: &EngineOptions) -> (EngineOptions, usize) {
-    let record_bytes = options.block_cache_bytes / RECORD_CACHE_DIVISOR;
+    let record_bytes = (options.block_cache_bytes / RECORD_CACHE_DIVISOR).min(MAX_RECORD_CACHE_BYTES);
     (
         EngineOptions { block_cache_bytes: options.block_cache_bytes - record_bytes, ..options.clone() },
         record_bytes,

@@ -241,6 +241,8 @@ impl StateMachineStore {
         // revision there.
         recent.reset(revision);
         progress.publish(applied);
+        // A pinned view can keep it open for an hour, beside the growing cache of its successor.
+        previous.mvcc().shrink_cache();
         previous.retire();
         drop(previous);
         counters.snapshots_installed.fetch_add(1, Ordering::Relaxed);

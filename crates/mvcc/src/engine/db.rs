@@ -2,6 +2,7 @@
 
 #[cfg_attr(feature = "simulation", path = "db/files_simulated.rs")]
 mod files;
+mod memory;
 
 use std::ffi::CStr;
 use std::path::Path;
@@ -47,6 +48,8 @@ pub struct Db {
     /// Names of the column families to flush: the caller's, and `RocksDB`'s mandatory `default`.
     families: Vec<&'static str>,
     tuning: Tuning,
+    /// The size of the write buffer that is in effect. Locked while it changes.
+    write_buffer_bytes: Mutex<usize>,
     wal: Wal,
     buffered: WriteOptions,
     synced: WriteOptions,
@@ -183,6 +186,7 @@ impl Db {
         let db = Self {
             inner,
             families: families.iter().map(|f| f.name).chain([DEFAULT_FAMILY]).collect(),
+            write_buffer_bytes: Mutex::new(tuning.write_buffer_bytes),
             tuning,
             wal,
             buffered,

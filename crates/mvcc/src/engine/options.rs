@@ -1,14 +1,31 @@
 //! `RocksDB` tuning, with the reason for each setting.
 
+use std::ops::RangeInclusive;
+
 use kvorum_core::fd_limit::FdBudget;
+use parking_lot::Mutex;
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, CompactionPri,
     DBCompressionType, DataBlockIndexType, InfoLogger, LogLevel, LruCacheOptions, Options,
+    WriteBufferManager,
 };
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
+
+/// A block cache of up to this size holds only what was read. A larger one also receives new blocks of
+/// [`Workload::HotLookup`], and can [grow with the data](EngineOptions::cache_follows_data).
+const SMALL_CACHE_BYTES: usize = 128 * MIB;
+/// A larger write buffer [shrinks to this](super::Db::fit_write_buffer) while space is short.
+pub(super) const SMALL_WRITE_BUFFER_BYTES: usize = 32 * MIB;
+/// Maximum target size of the level below L0. A compaction of L0 rewrites all of it, and meanwhile needs as much again on
+/// the disk and, uncompressed, in a large cache.
+const MAX_BASE_LEVEL_BYTES: usize = 256 * MIB;
+/// Maximum target size of a file in that level.
+const MAX_BASE_FILE_BYTES: usize = 16 * MIB;
+/// Size of a memtable's Bloom filter, relative to the memtable.
+const MEMTABLE_FILTER_RATIO: f64 = 0.02;
 
 /// Minimum size of a shard of the block cache. A block that exceeds its shard is read again for every use, however empty
 /// the cache is. This is several times the largest value that the default limits allow.
@@ -32,6 +49,9 @@ const ZLIB_WINDOW_BITS: i32 = -14;
 const FILE_CHECKSUM_OPTION: &str = "file_checksum_gen_factory=FileChecksumGenCrc32cFactory";
 /// Evicts the blocks of deleted files from the cache. They would otherwise fill it, however small the store.
 const UNCACHE_OPTION: &str = "uncache_aggressiveness=300";
+/// Inserts the blocks of new files into the cache. Every compaction would otherwise empty it of the keys that it rewrites.
+/// Until they are read, these blocks are evicted before those that have been.
+const PREPOPULATE_OPTION: &str = "block_based_table_factory={prepopulate_block_cache=kFlushAndCompaction}";
 /// Leaves the files of the last level alone for 30 days. Otherwise RocksDB rewrites each file that was moved there, only to
 /// clear its sequence numbers, as soon as any view is released. `defragment.rs` removes the garbage that a view has kept.
 const NO_BOTTOMMOST_REWRITE_OPTION: &str = "bottommost_file_compaction_delay=2592000";
@@ -52,8 +72,10 @@ fn set_by_name(options: &mut Options, option: &str) {
 /// one good value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineOptions {
-    /// Size of the cache for data blocks, indexes and filters.
+    /// Maximum size of the cache for data blocks, indexes and filters.
     pub block_cache_bytes: usize,
+    /// Whether a large cache starts small, and [grows](super::Db::fit_cache) with the database.
+    pub cache_follows_data: bool,
     /// Total memtable size across all column families before a flush. Usage can reach three times this while
     /// a flush is slow.
     pub write_buffer_bytes: usize,
@@ -73,6 +95,7 @@ impl EngineOptions {
     pub const fn new(block_cache_bytes: usize, write_buffer_bytes: usize) -> Self {
         Self {
             block_cache_bytes,
+            cache_follows_data: false,
             write_buffer_bytes,
             auto_compaction: true,
             prefetch_threads: 0,
@@ -89,7 +112,7 @@ impl EngineOptions {
 
 impl Default for EngineOptions {
     fn default() -> Self {
-        Self::new(128 * MIB, 32 * MIB)
+        Self::new(SMALL_CACHE_BYTES, SMALL_WRITE_BUFFER_BYTES)
     }
 }
 
@@ -108,6 +131,8 @@ pub enum Wal {
 pub enum Workload {
     /// Point lookups and scans. Bloom filters let a lookup skip files that do not contain its key.
     Lookup,
+    /// The same, of entries that are likely to be read after they were written.
+    HotLookup,
     /// Seeks and scans only.
     Scan,
     /// Appended in key order and deleted from the front.
@@ -141,18 +166,27 @@ pub struct ReadStats {
 /// The options and block cache shared by all column families.
 pub(super) struct Tuning {
     cache: Cache,
+    /// The bounds of the cache's capacity. Locked while it is resized.
+    cache_limits: Mutex<RangeInclusive<usize>>,
     /// Holds the statistics, which all copies of these options share.
     base: Options,
-    write_buffer_bytes: usize,
+    /// Flushes when all memtables together reach its size, which is at most `write_buffer_bytes`.
+    pub(super) write_buffer: WriteBufferManager,
+    pub(super) write_buffer_bytes: usize,
     auto_compaction: bool,
 }
 
 impl Tuning {
     pub(super) fn new(options: &EngineOptions) -> Self {
+        let max_cache_bytes = options.block_cache_bytes;
+        let min_cache_bytes =
+            if options.cache_follows_data { max_cache_bytes.min(SMALL_CACHE_BYTES) } else { max_cache_bytes };
+        let shards = (min_cache_bytes / MIN_SHARD_BYTES).clamp(1, MAX_SHARDS);
         let mut lru = LruCacheOptions::default();
-        lru.set_capacity(options.block_cache_bytes);
-        let shards = (options.block_cache_bytes / MIN_SHARD_BYTES).clamp(1, MAX_SHARDS);
+        lru.set_capacity(min_cache_bytes);
         lru.set_num_shard_bits(shards.ilog2().cast_signed());
+
+        let write_buffer_bytes = options.write_buffer_bytes.max(256 * KIB);
         let mut base = options_with_checksums();
         base.set_advise_random_on_open(!options.reads_ahead);
         base.enable_statistics();
@@ -160,7 +194,9 @@ impl Tuning {
         Self {
             base,
             cache: Cache::new_lru_cache_opts(&lru),
-            write_buffer_bytes: options.write_buffer_bytes.max(256 * KIB),
+            cache_limits: Mutex::new(min_cache_bytes..=max_cache_bytes),
+            write_buffer: WriteBufferManager::new_write_buffer_manager(write_buffer_bytes, false),
+            write_buffer_bytes,
             auto_compaction: options.auto_compaction,
         }
     }
@@ -170,7 +206,7 @@ impl Tuning {
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_atomic_flush(wal == Wal::External);
-        options.set_db_write_buffer_size(self.write_buffer_bytes);
+        options.set_write_buffer_manager(&self.write_buffer);
         options.set_max_background_jobs(2);
         // Each open file costs a descriptor and a few KiB of memory. Other files are reopened on demand.
         options.set_max_open_files(FdBudget::current().state as i32);
@@ -216,27 +252,29 @@ impl Tuning {
         let mut options = Options::default();
         set_by_name(&mut options, UNCACHE_OPTION);
         options.set_disable_auto_compactions(!self.auto_compaction);
-        options.set_write_buffer_size(self.write_buffer_bytes / 2);
+        options.set_write_buffer_size(memtable_bytes(self.write_buffer_bytes));
         options.set_max_write_buffer_number(3);
         // Each flush adds a small file to every column family, and each L0 compaction rewrites the level
         // below.
         options.set_level_zero_file_num_compaction_trigger(8);
         options.set_level_compaction_dynamic_level_bytes(true);
-        options.set_max_bytes_for_level_base(8 * self.write_buffer_bytes as u64);
+        options.set_max_bytes_for_level_base((8 * self.write_buffer_bytes).min(MAX_BASE_LEVEL_BYTES) as u64);
         // A compaction rewrites every file it touches, so keep files small in the first two levels. Below
         // those, grow them per level, or a large store would have more files than can be kept open.
-        options.set_target_file_size_base(self.write_buffer_bytes as u64 / 2);
+        options.set_target_file_size_base(
+            memtable_bytes(self.write_buffer_bytes).min(MAX_BASE_FILE_BYTES) as u64
+        );
         options.set_target_file_size_multiplier(4);
         // Freshly flushed data is rewritten soon, so compressing it would cost more than it saves.
         options.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
         match workload {
-            Workload::Lookup => {
+            Workload::Lookup | Workload::HotLookup => {
                 table.set_block_size(8 * KIB);
                 table.set_bloom_filter(10.0, false);
                 table.set_whole_key_filtering(true);
                 table.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
                 options.set_memtable_whole_key_filtering(true);
-                options.set_memtable_prefix_bloom_ratio(0.02);
+                options.set_memtable_prefix_bloom_ratio(self.memtable_filter_ratio());
                 compress_bottommost(&mut options);
                 options.set_compaction_pri(CompactionPri::MinOverlappingRatio);
                 compact_tombstones(&mut options);
@@ -280,7 +318,32 @@ impl Tuning {
             }
         }
         options.set_block_based_table_factory(&table);
+
+        // This modifies the table factory, so it comes last.
+        if workload == Workload::HotLookup && *self.cache_limits.lock().end() > SMALL_CACHE_BYTES {
+            set_by_name(&mut options, PREPOPULATE_OPTION);
+        }
         options
+    }
+
+    /// A memtable's filter is allocated at once, also in an empty store. So it does not grow with a large write buffer.
+    fn memtable_filter_ratio(&self) -> f64 {
+        let growth = self.write_buffer_bytes as f64 / SMALL_WRITE_BUFFER_BYTES as f64;
+        MEMTABLE_FILTER_RATIO / growth.max(1.0)
+    }
+
+    /// Sets the capacity of the cache to `extra_bytes` above its minimum, up to its maximum.
+    pub(super) fn resize_cache(&self, extra_bytes: usize) {
+        let limits = self.cache_limits.lock();
+        self.cache.clone().set_capacity(limits.start().saturating_add(extra_bytes).min(*limits.end()));
+    }
+
+    /// Shrinks a large cache for good.
+    pub(super) fn shrink_cache(&self) {
+        let mut limits = self.cache_limits.lock();
+        let bytes = SMALL_CACHE_BYTES.min(*limits.end());
+        *limits = bytes..=bytes;
+        self.cache.clone().set_capacity(bytes);
     }
 
     pub(super) fn read_stats(&self) -> ReadStats {
@@ -296,6 +359,11 @@ impl Tuning {
     pub(super) fn cache_bytes(&self) -> u64 {
         self.cache.get_usage() as u64
     }
+}
+
+/// Returns the size at which the memtable of one column family causes a flush.
+pub(super) fn memtable_bytes(write_buffer_bytes: usize) -> usize {
+    write_buffer_bytes / 2
 }
 
 /// Compresses the bottommost level with Zstandard's fastest level. In a small store it is the only level and

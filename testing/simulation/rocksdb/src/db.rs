@@ -383,6 +383,15 @@ impl DB {
     /// Does nothing: there is no background work.
     pub fn cancel_all_background_work(&self, _wait: bool) {}
 
+    /// Has no effect in the simulation.
+    pub fn set_options_cf(
+        &self,
+        _cf: &impl AsColumnFamilyRef,
+        _options: &[(&str, &str)],
+    ) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Drops a column family. Its entries merely become unreachable, which suffices because Kvorum only does
     /// this to a database whose directory it is about to remove.
     pub fn drop_cf(&mut self, name: &str) -> Result<(), Error> {

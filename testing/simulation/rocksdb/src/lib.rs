@@ -21,5 +21,5 @@ pub use db::{
 pub use options::{
     BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
     CompactionPri, DBCompressionType, DBRecoveryMode, DataBlockIndexType, FlushOptions, InfoLogger, LogLevel,
-    LruCacheOptions, Options, ReadOptions, ReadTier, WriteOptions,
+    LruCacheOptions, Options, ReadOptions, ReadTier, WriteBufferManager, WriteOptions,
 };

@@ -57,7 +57,7 @@ noop_options! {
         create_if_missing(bool);
         create_missing_column_families(bool);
         set_atomic_flush(bool);
-        set_db_write_buffer_size(usize);
+        set_write_buffer_manager(&WriteBufferManager);
         set_max_background_jobs(i32);
         set_max_open_files(i32);
         set_bytes_per_sync(u64);
@@ -133,10 +133,27 @@ impl Cache {
         Self
     }
 
+    /// Has no effect in the simulation.
+    pub fn set_capacity(&mut self, _capacity: usize) {}
+
     /// Returns the bytes in use, which is always 0.
     pub fn get_usage(&self) -> usize {
         0
     }
+}
+
+/// A limit on the memtables that never causes a flush.
+#[derive(Debug, Clone)]
+pub struct WriteBufferManager;
+
+impl WriteBufferManager {
+    /// Creates a manager.
+    pub fn new_write_buffer_manager(_buffer_size: usize, _allow_stall: bool) -> Self {
+        Self
+    }
+
+    /// Has no effect in the simulation.
+    pub fn set_buffer_size(&self, _new_size: usize) {}
 }
 
 /// A sink for RocksDB's info log.

@@ -1,0 +1,101 @@
+//! What a store does with a large block cache and a large write buffer.
+
+use super::read_cost::{bytes_read, scattered};
+use super::*;
+
+const MIB: u64 = 1 << 20;
+const LARGE: EngineOptions =
+    EngineOptions { cache_follows_data: true, ..EngineOptions::new(2 << 30, 128 << 20) };
+
+fn key(number: u64) -> Bytes {
+    scattered(number).to_vec().into()
+}
+
+fn put_all(store: &Store, numbers: std::ops::Range<u64>, value: &Bytes) {
+    let mut session = store.begin();
+    for number in numbers {
+        session.put(key(number), value.clone(), 0).unwrap();
+    }
+    session.commit().unwrap();
+}
+
+fn incompressible_mebibyte() -> Bytes {
+    (0..MIB / 8).flat_map(scattered).collect()
+}
+
+#[test]
+fn only_a_large_cache_receives_records_as_they_are_flushed_and_compacted() {
+    for (options, is_prepopulated) in [(LARGE, true), (EngineOptions::default(), false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path(), &options).unwrap();
+        let db = &store.shared.db;
+        let current = db.family(crate::schema::CURRENT);
+        let read_all =
+            || (0..1_000).for_each(|number| assert!(db.get(current, &key(number)).unwrap().is_some()));
+
+        put_all(&store, 0..1_000, &vec![7; 500].into());
+        store.flush().unwrap();
+        assert_eq!(bytes_read(&store, read_all) == 0, is_prepopulated);
+
+        db.compact_range(current, None, None);
+        assert_eq!(bytes_read(&store, read_all) == 0, is_prepopulated);
+    }
+}
+
+#[test]
+fn large_cache_grows_with_the_files_until_it_is_shrunk() {
+    const VALUES: u64 = 160;
+    let value = incompressible_mebibyte();
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), &LARGE).unwrap();
+    for number in 0..VALUES {
+        put_all(&store, number..number + 1, &value);
+    }
+    store.flush().unwrap();
+    let cached_mebibytes = || {
+        (0..VALUES).for_each(|number| drop(store.get(&key(number), None).unwrap()));
+        store.memory_bytes().block_cache / MIB
+    };
+
+    // It is still sized for an empty store.
+    assert!(cached_mebibytes() <= 128);
+    store.fit_memory(u64::MAX).unwrap();
+    assert!(cached_mebibytes() > 140);
+
+    store.shrink_cache();
+    store.fit_memory(u64::MAX).unwrap();
+    assert!(cached_mebibytes() <= 128);
+}
+
+#[test]
+fn large_write_buffer_is_flushed_early_while_space_is_short() {
+    let value = incompressible_mebibyte();
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), &LARGE).unwrap();
+    for (headroom, is_flushed) in [(900, false), (700, true), (900, true), (1_100, false)] {
+        store.flush().unwrap();
+        store.fit_memory(headroom * MIB).unwrap();
+        let before = store.disk_bytes();
+        for number in 0..20 {
+            put_all(&store, number..number + 1, &value);
+        }
+        store.shared.db.wait_for_background_work();
+        assert_eq!(store.disk_bytes() > before + MIB, is_flushed, "{headroom} MiB of headroom");
+    }
+}
+
+#[test]
+fn shrunk_write_buffer_limits_the_sum_of_the_column_families() {
+    let value = incompressible_mebibyte();
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), &LARGE).unwrap();
+    store.fit_memory(0).unwrap();
+    let before = store.disk_bytes();
+    // The records, their changes and the large values each take less than the 16 MiB of one memtable.
+    for _ in 0..12 {
+        put_all(&store, 0..1_000, &value.slice(..900));
+        put_all(&store, 1_000..1_001, &value);
+    }
+    store.shared.db.wait_for_background_work();
+    assert!(store.disk_bytes() > before + MIB);
+}
