@@ -182,8 +182,13 @@ def cli_reference(binary):
 
 
 def configuration_reference(binary):
-    printed = run(binary, "serve", "--print-config", "--id", "1", "--data-dir", "/nonexistent")
-    defaults = dict(re.findall(r'^(\w+) = "?(.*?)"?$', printed, re.M))
+    def print_config(*flags):
+        printed = run(binary, "serve", "--print-config", "--id", "1", "--data-dir", "/nonexistent", *flags)
+        return dict(re.findall(r'^(\w+) = "?(.*?)"?$', printed, re.M))
+
+    # With so many nodes on this machine, no default grows with its memory.
+    defaults = print_config("--nodes-on-host", "1024")
+    defaults["nodes_on_host"] = print_config()["nodes_on_host"]
     # These were given above or derived from other options.
     for key in ("id", "data_dir", "advertise_addr"):
         del defaults[key]

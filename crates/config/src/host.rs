@@ -11,6 +11,10 @@ use kvorum_core::fd_limit;
 
 /// The memory that the unscaled defaults are sized for.
 const FULL_MEMORY: u64 = 2 << 30;
+/// With more memory, the block cache takes this part of it.
+const BLOCK_CACHE_SHARE: Share = Share { divisor: 8, max_bytes: 2 << 30 };
+/// Likewise the write buffer. Every Raft snapshot flushes it, so a larger one would not fill.
+const WRITE_BUFFER_SHARE: Share = Share { divisor: 64, max_bytes: 128 << 20 };
 /// Memory for each worker thread that serves clients, with its stacks, buffers and share of the caches.
 const MEMORY_PER_WORKER: u64 = 64 << 20;
 /// Memory for each client connection: its buffers, and as much again for everything else.
@@ -25,6 +29,20 @@ const TASKS_PER_WORKER: u64 = 16;
 const MAX_DISK_READS: u64 = 32;
 /// Memory for each of those reads, in multiples of the largest value. A read holds up to three copies of its value.
 const VALUES_PER_DISK_READ: u64 = 10;
+
+/// A part of the memory.
+struct Share {
+    divisor: u64,
+    max_bytes: u64,
+}
+
+impl Share {
+    /// Returns this part of `memory` bytes, in whole mebibytes.
+    fn of(&self, memory: u64) -> ByteSize {
+        let bytes = (memory / self.divisor).min(self.max_bytes);
+        ByteSize(bytes >> 20 << 20)
+    }
+}
 
 /// The resources of this process. A limit is `u64::MAX` if there is none, or it is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,8 +89,22 @@ impl Host {
         full / 16 * sixteenths
     }
 
-    /// Returns the defaults of the options that depend on memory. `max_request_bytes` must always fit.
-    pub(super) fn defaults(&self, max_request_bytes: Option<ByteSize>) -> Options {
+    /// Returns the defaults of the options that depend on memory, beside those that are `given`.
+    pub(super) fn defaults(&self, given: &Options) -> Options {
+        let shrunk = self.shrunk_defaults(given.max_request_bytes);
+        let own_memory = self.memory / given.nodes_on_host.unwrap_or(1).max(1);
+        if self.memory == u64::MAX || own_memory <= FULL_MEMORY {
+            return shrunk;
+        }
+        Options {
+            block_cache_bytes: Some(BLOCK_CACHE_SHARE.of(own_memory)),
+            write_buffer_bytes: Some(WRITE_BUFFER_SHARE.of(own_memory)),
+            ..shrunk
+        }
+    }
+
+    /// Returns those defaults for up to [`FULL_MEMORY`]. `max_request_bytes` must always fit.
+    fn shrunk_defaults(&self, max_request_bytes: Option<ByteSize>) -> Options {
         let full = Options::defaults();
         let scaled = |size: Option<ByteSize>, min: u64| {
             size.map(|size| ByteSize((self.scaled(size.0 as usize) as u64).max(min)))
@@ -190,14 +222,27 @@ mod tests {
     #[test]
     fn sizes_shrink_with_memory_but_fit_the_largest_request() {
         let sizes = |memory: u64, request: u64| {
-            let options =
-                Host { memory: memory * MIB, ..Host::UNLIMITED }.defaults(Some(ByteSize(request * MIB)));
+            let given = Options { max_request_bytes: Some(ByteSize(request * MIB)), ..Options::default() };
+            let options = Host { memory: memory * MIB, ..Host::UNLIMITED }.defaults(&given);
             let sizes = [options.block_cache_bytes, options.write_buffer_bytes, options.max_inflight_bytes];
             sizes.map(|size| size.unwrap().0 / MIB)
         };
-        assert_eq!([sizes(65_536, 8), sizes(2_048, 8)], [[128, 32, 256]; 2]);
+        assert_eq!([sizes(65_536, 8), sizes(2_048, 8)], [[2_048, 128, 256], [128, 32, 256]]);
         assert_eq!([sizes(1_024, 8), sizes(256, 8), sizes(1, 8)], [[64, 16, 128], [16, 8, 32], [8, 8, 16]]);
         assert_eq!(sizes(256, 62), [16, 8, 62]);
+    }
+
+    #[test]
+    fn cache_and_write_buffer_grow_with_a_known_share_of_the_memory() {
+        let sizes = |memory: u64, nodes_on_host| {
+            let given = Options { nodes_on_host, ..Options::default() };
+            let options = Host { memory, ..Host::UNLIMITED }.defaults(&given);
+            [options.block_cache_bytes, options.write_buffer_bytes].map(|size| size.unwrap().0 / MIB)
+        };
+        let alone = [3, 4, 8, 16, 24].map(|gibibytes| sizes(gibibytes << 30, None));
+        assert_eq!(alone, [[384, 48], [512, 64], [1_024, 128], [2_048, 128], [2_048, 128]]);
+        assert_eq!([sizes(12 << 30, Some(3)), sizes(4 << 30, Some(3))], [[512, 64], [128, 32]]);
+        assert_eq!([sizes(u64::MAX, None), sizes(u64::MAX, Some(3))], [[128, 32]; 2]);
     }
 
     #[test]

@@ -201,13 +201,13 @@ impl Config {
     /// A [`ConfigError`] that names the option, its value and the accepted values, or the line of the
     /// configuration file.
     pub fn load(args: ServeArgs) -> Result<Self, ConfigError> {
-        Self::from_options(&effective(args, rust_log())?)
+        Self::from_given(given(args, rust_log())?)
     }
 
-    /// Returns the default configuration for this id and data directory.
+    /// Returns the default configuration on this host, for this id and data directory.
     pub fn with_defaults(id: NodeId, data_dir: impl Into<PathBuf>) -> Self {
         let options = Options { id: Some(id), data_dir: Some(data_dir.into()), ..Options::default() };
-        Self::from_options(&options.or(Options::defaults())).expect("the defaults are valid")
+        Self::from_given(options).expect("the defaults are valid")
     }
 
     /// Renders the configuration that [`Config::load`] would use as TOML, with secrets redacted.
@@ -215,7 +215,7 @@ impl Config {
     /// # Errors
     /// The same [`ConfigError`] as [`Config::load`].
     pub fn print(args: ServeArgs) -> Result<String, ConfigError> {
-        let mut options = effective(args, rust_log())?;
+        let mut options = effective(given(args, rust_log())?);
         let config = Self::from_options(&options)?;
         options.id = Some(config.id);
         options.advertise_addr = Some(config.network.advertise_addr);
@@ -250,6 +250,12 @@ impl Config {
         Some((cluster, cluster.etcd_data?))
     }
 
+    fn from_given(given: Options) -> Result<Self, ConfigError> {
+        let has_default_block_cache = given.block_cache_bytes.is_none();
+        let config = Self::from_options(&effective(given))?;
+        Ok(Self { storage: StorageConfig { has_default_block_cache, ..config.storage }, ..config })
+    }
+
     fn from_options(options: &Options) -> Result<Self, ConfigError> {
         if options.id.is_none() && options.data_dir.is_none() {
             return Err(ConfigError::Unconfigured);
@@ -257,6 +263,8 @@ impl Config {
         let (id, data_dir) = (node_id(options)?, named!(options.data_dir).required()?);
         let network = NetworkConfig::from_options(options)?;
         let host = Host::detect();
+        // It has had its effect on the defaults already.
+        named!(options.nodes_on_host).within(1..=1_024)?;
         Ok(Self {
             id,
             name: display_name("name", options.name.as_ref())?,
@@ -294,7 +302,7 @@ fn rust_log() -> Option<String> {
 }
 
 /// Merges the options from all sources.
-fn effective(args: ServeArgs, rust_log: Option<String>) -> Result<Options, ConfigError> {
+fn given(args: ServeArgs, rust_log: Option<String>) -> Result<Options, ConfigError> {
     for (variable, _) in std::env::vars_os() {
         reject_former_name(&variable.to_string_lossy(), Spelling::Variable)?;
     }
@@ -312,10 +320,14 @@ fn effective(args: ServeArgs, rust_log: Option<String>) -> Result<Options, Confi
         file.cluster_secret = None;
         file.cluster_secret_file = None;
     }
-    let given = overrides.or(file).or(args.defaults);
-    let for_host = Host::detect().defaults(given.max_request_bytes);
-    let options = given.or(for_host).or(Options::defaults());
+    let options = overrides.or(file).or(args.defaults);
     Ok(Options { data_dir: options.data_dir.as_deref().map(locate_data_dir), ..options })
+}
+
+/// Completes the options that were `given` with the defaults on this host.
+fn effective(given: Options) -> Options {
+    let for_host = Host::detect().defaults(&given);
+    given.or(for_host).or(Options::defaults())
 }
 
 /// Returns the node's id, which the operator always chooses. If the cluster assigned ids to joining nodes, a

@@ -375,11 +375,15 @@ options! {
     #[arg(env = "KVORUM_RAFT_LOG_CACHE_BYTES", value_name = "BYTES", hide = true)]
     raft_log_cache_bytes: ByteSize = Some(ByteSize(8 << 20));
 
-    /// Read cache size for the state; a quarter of it, up to 32MiB, holds recently written records (default 128MiB)
+    /// Number of nodes that share this host's memory; it limits how far the default cache sizes grow (default 1)
+    #[arg(env = "KVORUM_NODES_ON_HOST", value_name = "N", hide = true)]
+    nodes_on_host: u64 = Some(1);
+
+    /// Read cache size for the state; a quarter of it, up to 32MiB, holds recently written records. With enough memory, the default grows to 2GiB (default 128MiB)
     #[arg(env = "KVORUM_BLOCK_CACHE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
     block_cache_bytes: ByteSize = Some(ByteSize(128 << 20));
 
-    /// Write buffer (memtable) size for the state (default 32MiB)
+    /// Write buffer (memtable) size for the state. With enough memory, the default grows to 128MiB (default 32MiB)
     #[arg(env = "KVORUM_WRITE_BUFFER_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
     write_buffer_bytes: ByteSize = Some(ByteSize(32 << 20));
 

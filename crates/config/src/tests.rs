@@ -31,7 +31,7 @@ fn node(flags: &[&str]) -> ServeArgs {
 }
 
 fn load(flags: &[&str]) -> Result<Config, ConfigError> {
-    Config::from_options(&effective(node(flags), None)?)
+    Config::from_given(given(node(flags), None)?)
 }
 
 fn load_error(flags: &[&str]) -> String {
@@ -111,14 +111,14 @@ fn every_option_is_a_flag_an_environment_variable_and_a_file_key() {
 fn sample_file_holds_every_stable_option_at_its_default() {
     let sample: Options = toml::from_str(SAMPLE).expect("the sample parses");
     // Setting an option whose default follows the host would pin it.
-    let for_host = Host::UNLIMITED.defaults(None);
+    let for_host = Host::UNLIMITED.defaults(&Options::default());
     let stable = |options: Options| {
         let mut table = toml::Table::try_from(options).expect("options are TOML");
         table.retain(|key, _| !unstable_keys().contains(key));
         table
     };
     assert_eq!(stable(for_host.or(sample.clone())), stable(Options::defaults()));
-    let small = Host { memory: 0, ..Host::UNLIMITED }.defaults(None);
+    let small = Host { memory: 0, ..Host::UNLIMITED }.defaults(&Options::default());
     assert_eq!(sample.clone().or(small.clone()), small.or(sample));
 
     let all: toml::Table = toml::from_str(&uncommented_sample()).expect("the sample parses without comments");
@@ -227,7 +227,7 @@ fn former_variable_is_an_error_and_unknown_variables_are_not() {
 fn unstable_options_are_hidden_from_the_help_and_listed_apart_in_the_manual() {
     let help = command().render_long_help().to_string();
     let (_, section) = MANUAL.split_once("## Unstable options").expect("the manual has the section");
-    assert_eq!(unstable_keys().len(), 8);
+    assert_eq!(unstable_keys().len(), 9);
     for key in unstable_keys() {
         let flag = format!("--{}", key.replace('_', "-"));
         assert!(!help.contains(&flag), "{flag}");
@@ -287,7 +287,7 @@ fn environment_in_child() {
 fn rust_log_wins_over_file_and_loses_to_flag() {
     let (_dir, path) = file("log_filter = \"warn\"\n");
     let rust_log = Some("debug".to_owned());
-    let with = |flags: &[&str]| effective(node(flags), rust_log.clone()).expect("valid").log_filter;
+    let with = |flags: &[&str]| effective(given(node(flags), rust_log.clone()).expect("valid")).log_filter;
     assert_eq!(with(&["--config", &path]).as_deref(), Some("debug"));
     assert_eq!(with(&["--config", &path, "--log-filter", "error"]).as_deref(), Some("error"));
 }
@@ -751,7 +751,11 @@ fn printed_configuration_round_trips() {
     let printed = Config::print(node(&flags)).expect("valid");
     let (_dir, path) = file(&printed);
     let read = Config::load(args(&["--config", &path])).expect("the printed file is valid");
-    assert_eq!(read, Config::load(node(&flags)).expect("valid"));
+
+    // The file sets the size of the cache, which the flags left to the host.
+    let mut expected = Config::load(node(&flags)).expect("valid");
+    expected.storage.has_default_block_cache = false;
+    assert_eq!(read, expected);
 }
 
 #[test]
@@ -769,4 +773,14 @@ fn either_retention_option_keeps_the_log_from_growing_with_the_state() {
     assert_eq!(retention(&[]), (20_000, 64 << 20, true));
     assert_eq!(retention(&["--raft-log-entries-to-keep", "20000"]), (20_000, 64 << 20, false));
     assert_eq!(retention(&["--raft-log-bytes-to-keep", "1MiB"]), (20_000, 1 << 20, false));
+}
+
+#[test]
+fn explicit_block_cache_is_not_limited_to_the_size_of_the_state() {
+    let default = load(&[]).expect("valid").storage;
+    assert!(default.has_default_block_cache);
+    for bytes in [3 << 30, default.block_cache_bytes] {
+        let storage = load(&["--block-cache-bytes", &bytes.to_string()]).expect("valid").storage;
+        assert_eq!((storage.block_cache_bytes, storage.has_default_block_cache), (bytes, false));
+    }
 }

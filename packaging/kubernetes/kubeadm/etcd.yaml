@@ -54,6 +54,7 @@ spec:
         timeoutSeconds: 15
         failureThreshold: 24
       resources:
+        # As kubeadm sets them. Without a limit, the cache can grow to an eighth of the machine's memory, up to 2 GiB.
         requests: {cpu: 100m, memory: 100Mi}
       volumeMounts:
         - {name: etcd-data, mountPath: /var/lib/etcd}

@@ -101,6 +101,7 @@ impl NodeProcesses {
             let child = command
                 .args(["serve", "--id", &node.id.to_string(), "--http-addr", &node.addr])
                 .args(["--join", &plan.addrs().collect::<Vec<_>>().join(",")])
+                .args(["--nodes-on-host", &plan.nodes.len().to_string()])
                 .arg("--data-dir")
                 .arg(&node.data_dir)
                 .args(node.grpc_addr.iter().flat_map(|addr| ["--grpc-addr", addr]))

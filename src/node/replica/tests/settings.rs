@@ -14,7 +14,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// Every numeric option, and its valid range when the other options are compatible. Those that need a unit are in
 /// milliseconds.
-const NUMBERS: [(&str, RangeInclusive<u64>); 37] = [
+const NUMBERS: [(&str, RangeInclusive<u64>); 38] = [
     ("leader_priority", 0..=255),
     ("heartbeat_interval", 10..=60_000),
     ("election_timeout_min", 20..=599_999),
@@ -41,6 +41,7 @@ const NUMBERS: [(&str, RangeInclusive<u64>); 37] = [
     ("disk_reserve_bytes", 0..=1 << 50),
     ("quota_bytes", 0..=1 << 50),
     ("raft_log_cache_bytes", 1 << 20..=1 << 40),
+    ("nodes_on_host", 1..=1_024),
     ("block_cache_bytes", 1 << 20..=1 << 40),
     ("write_buffer_bytes", 1 << 20..=1 << 40),
     ("http_workers", 0..=1_024),
