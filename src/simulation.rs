@@ -30,6 +30,9 @@ pub trait World {
     /// Returns the latency of a Raft log fsync on `node`.
     fn sync_time(&self, node: NodeId) -> Duration;
 
+    /// Returns how long `node` takes to apply its next log entry.
+    fn apply_time(&self, node: NodeId) -> Duration;
+
     /// Returns how long a blocking job waits for a thread.
     fn job_time(&self, node: NodeId) -> Duration;
 

@@ -7,7 +7,8 @@
 //! large append takes longer than that on a slow link, so the follower sends keep-alive frames while it arrives.
 //!
 //! The leader merges appends where it can (`coalescing.rs`), for which the follower reports whether it has watchers.
-//! The follower sends its response to an empty append together with the next one.
+//! The follower sends its response to an empty append together with the next one, and holds its responses while
+//! it lags in applying entries (`flow_control.rs`).
 
 use std::collections::VecDeque;
 use std::pin::pin;

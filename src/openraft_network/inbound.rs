@@ -4,21 +4,28 @@
 //! unread. A node without a cluster accepts no Raft messages until it is admitted to one (`vote_guard.rs`).
 //! The HTTP layer only extracts headers and bodies.
 
+use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::Stream;
 use futures_util::stream::poll_fn;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
 };
 use openraft::storage::Snapshot;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
+use tokio_stream::StreamExt as _;
 
 use super::append_stream::{keep_alive_sender, send_responses};
 use super::connection::ELECTION_RPC_TIMEOUT;
+use super::flow_control::{FlowControl, hold_responses};
 use super::forward::LeaderCommit;
 use super::metrics::PeerCounters;
 use super::peer_key;
@@ -28,7 +35,9 @@ use super::validate::{
     InvalidMessage, check_append, check_snapshot, check_transfer, check_vote, limit_commit,
 };
 use super::vote_guard::VoteGuard;
-use super::wire::{AppendResponse, Encoding, FrameDecoder, Message, OfferResponse, WireError};
+use super::wire::{
+    AppendResponse, Encoding, FrameDecoder, Message, OfferResponse, StreamResponse, WireError,
+};
 use crate::raft_types::{can_share_log, with_raft_state};
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
 use crate::store::partial_snapshot::ReusableFiles;
@@ -203,6 +212,7 @@ struct Inner {
     vote_guard: VoteGuard,
     log: RocksLogStore,
     state_machine: StateMachineStore,
+    flow_control: FlowControl,
     /// Used for metrics and peer state, never for sending.
     transport: Transport,
     /// Whether peers must authenticate with the cluster secret.
@@ -225,8 +235,19 @@ impl Inbound {
         runtime: Handle,
     ) -> Self {
         let closed = watch::Sender::new(false);
-        let inner =
-            Inner { raft, data, vote_guard, log, state_machine, transport, requires_secret, runtime, closed };
+        let flow_control = FlowControl::new(data.node_id(), log.timeline(), state_machine.clone());
+        let inner = Inner {
+            raft,
+            data,
+            vote_guard,
+            log,
+            state_machine,
+            flow_control,
+            transport,
+            requires_secret,
+            runtime,
+            closed,
+        };
         Self { inner: Arc::new(inner) }
     }
 
@@ -506,27 +527,45 @@ impl Inbound {
         self.inner.vote_guard.ensure_not_diverged()?;
         let (responses, receiver) = mpsc::channel(STREAM_WINDOW);
         let this = self.clone();
-        let raft = self.inner.raft.clone();
-        let transport = self.inner.transport.clone();
         let mut closed = self.inner.closed.subscribe();
         let watched = self.inner.state_machine.recent().watch_enabled();
         self.inner.runtime.spawn(async move {
+            let reader = this.clone();
             let mut decoder = FrameDecoder::new(encoding);
             let mut keep_alive = keep_alive_sender(encoding, &responses);
             let requests = poll_fn(move |context| {
-                this.next_request(sender, &mut decoder, &mut chunks, &mut keep_alive, context)
+                reader.next_request(sender, &mut decoder, &mut chunks, &mut keep_alive, context)
             });
-            let results = raft.stream_append(requests);
-            // On a fatal error, end the stream; the leader then opens a new one.
-            let results =
-                tokio_stream::StreamExt::map_while(results, |it| Some(it.ok()?.map_err(Into::into)));
+
+            let results = pin!(this.append_all(requests));
+            let results = hold_responses(results, || this.inner.flow_control.hold());
             tokio::select! {
                 () = send_responses(results, watched, encoding, &responses) => {}
                 _ = closed.wait_for(|closed| *closed) => return,
             }
-            transport.peer_status().record_hangup();
+            this.inner.transport.peer_status().record_hangup();
         });
         Ok(receiver)
+    }
+
+    /// Passes `requests` to Raft, and returns each one's time of arrival with its response.
+    fn append_all(
+        &self,
+        requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
+    ) -> impl Stream<Item = (Instant, StreamResponse)> {
+        // Raft responds in order, and reads only a few dozen requests ahead.
+        let arrivals = Arc::new(Mutex::new(VecDeque::new()));
+        let new_arrivals = Arc::clone(&arrivals);
+        let requests = requests.map(move |request| {
+            new_arrivals.lock().push_back(Instant::now());
+            request
+        });
+
+        // On a fatal error, end the stream; the leader then opens a new one.
+        self.inner.raft.stream_append(requests).map_while(move |result| {
+            let response = result.ok()?.map_err(Into::into);
+            Some((arrivals.lock().pop_front()?, response))
+        })
     }
 
     /// Handles `/vote`.
@@ -690,6 +729,7 @@ impl Inbound {
         self.check_committed(&vote, meta.last_log_id)?;
         let snapshot = Snapshot { meta, snapshot: dir };
         let response = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
+        self.inner.flow_control.record_snapshot();
         Ok(response.encode(encoding))
     }
 
@@ -728,12 +768,19 @@ impl Inbound {
         sender: Sender,
         decoder: &mut FrameDecoder,
     ) -> Result<Option<AppendEntriesRequest<TypeConfig>>, PeerRejection> {
-        let request = decoder.next_frame()?.map(limit_commit);
-        if let Some(request) = &request {
-            self.check_append(sender, request)?;
-            self.record_leader_contact(request.vote);
+        let Some(request) = decoder.next_frame::<AppendEntriesRequest<TypeConfig>>()? else {
+            return Ok(None);
+        };
+        // The limited index would hide how much this node has to catch up on.
+        let leader_commit = request.leader_commit;
+        let request = limit_commit(request);
+        self.check_append(sender, &request)?;
+
+        self.record_leader_contact(request.vote);
+        if let Some(committed) = leader_commit {
+            self.inner.flow_control.record_leader_commit(committed.index);
         }
-        Ok(request)
+        Ok(Some(request))
     }
 }
 

@@ -12,6 +12,7 @@ pub mod append_stream;
 pub mod coalescing;
 pub mod connection;
 pub mod factory;
+mod flow_control;
 pub mod forward;
 pub mod http_client;
 pub mod inbound;

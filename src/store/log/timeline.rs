@@ -1,7 +1,8 @@
-//! When recent entries became durable and committed, which tells where a write has spent its time.
+//! When recent entries became durable and committed, which tells where a write has spent its time, and how far
+//! apply lags.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -42,6 +43,12 @@ impl Marks {
 }
 
 impl Timeline {
+    /// Returns for how long the entry at `index` has been committed on this node, or zero if it is not. The result is too
+    /// low if more commits have followed than are remembered.
+    pub(crate) fn time_since_commit(&self, index: u64) -> Duration {
+        self.committed.reached(index).map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
     /// Divides the wait for the entry at `index`, which began at `since` and ended at `until`.
     pub(crate) fn commit_times(&self, index: u64, since: Instant, until: Instant) -> CommitTimes {
         let reached = |marks: &Marks, after| marks.reached(index).unwrap_or(until).min(until).max(after);
@@ -53,8 +60,6 @@ impl Timeline {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

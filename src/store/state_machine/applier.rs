@@ -60,6 +60,8 @@ pub(super) struct Applier {
     inflight: Arc<MemoryBudget>,
     slow: Mutex<SlowWarning>,
     timer: ApplyTimer,
+    /// When an entry was last executed. A batch can take seconds on a starved node, although it keeps advancing.
+    advanced_at: Mutex<Instant>,
     /// Set once the `ApplyTwice` mutant has nothing left to apply twice.
     has_applied: AtomicBool,
 }
@@ -81,7 +83,24 @@ impl Applier {
             inflight,
             slow,
             timer: ApplyTimer::default(),
+            advanced_at: Mutex::new(Instant::now()),
             has_applied,
+        }
+    }
+
+    fn record_progress(&self) {
+        *self.advanced_at.lock() = Instant::now();
+    }
+
+    /// Spends the time that the simulation charges for executing `entries`.
+    #[cfg(feature = "simulation")]
+    async fn simulate_execution(&self, entries: usize) {
+        for _ in 0..entries {
+            let time = crate::simulation::world().apply_time(crate::simulation::current_node());
+            if !time.is_zero() {
+                tokio::time::sleep(time).await;
+                self.record_progress();
+            }
         }
     }
 
@@ -138,6 +157,11 @@ impl StateMachineStore {
         &self.shared.applier.timer
     }
 
+    /// Returns how long ago this node last executed an entry, or else started.
+    pub(crate) fn time_since_apply(&self) -> Duration {
+        self.shared.applier.advanced_at.lock().elapsed()
+    }
+
     /// Applies all `entries`, batching those that are immediately available.
     pub(super) async fn apply_all(
         &self,
@@ -166,6 +190,8 @@ impl StateMachineStore {
         };
         self.shared.applier.wait_until_durable(&last).await?;
         let entries = batch.len();
+        #[cfg(feature = "simulation")]
+        self.shared.applier.simulate_execution(entries).await;
         let bytes = payload_bytes(&batch);
         let started = Instant::now();
         self.record_hash_point(entries, bytes);
@@ -255,6 +281,7 @@ impl StateMachineStore {
                 pending.batch.auth.logins.clear();
             }
             pending.entries += 1;
+            self.shared.applier.record_progress();
             if let Some(responder) = responder {
                 pending.responses.push((responder, Outcomes(outcomes)));
             }

@@ -38,7 +38,7 @@ const FAULT_TIME: Duration = Duration::from_secs(20);
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 /// How long a node that is restarted stays down.
 const OUTAGE: Duration = Duration::from_secs(2);
-/// TTL of the clients' leases, in seconds.
+/// Default TTL of the clients' leases, in seconds.
 const LEASE_TTL: i64 = 10;
 /// Amount of data that a follower misses before [`Fault::ThinLink`].
 const BACKLOG_MEGABYTES: usize = 6;
@@ -85,6 +85,12 @@ enum Fault {
     AllFsync(u64),
     /// One fsync takes this long on the leader, every three seconds.
     LeaderFsyncStalls(u64),
+    /// Applying each entry takes this long on all followers.
+    FollowersApply(u64),
+    /// Likewise on the follower with the highest id.
+    FollowerApply(u64),
+    /// Likewise, after that follower was down for ten seconds. Another follower's process is killed at its return.
+    ReturningFollowerApply(u64),
     /// Another program nearly fills the disk that holds the log of this node.
     LowDisk(NodeId),
     /// This node can open connections, but accept none.
@@ -150,6 +156,13 @@ pub(crate) struct Scenario {
     power_loss: Option<(Vec<NodeId>, u64)>,
     /// Nodes that are paused repeatedly from the start of the fault. Node 1 leads then.
     pauses: Option<Pauses>,
+    /// Followers that are down from before the clients start, and have no clients.
+    down: Vec<NodeId>,
+    /// Nodes that take longer for one entry, as for a large deletion, and how many milliseconds. It follows the fault by
+    /// [`RECOVERY_TIME`].
+    apply_stall: Option<(Vec<NodeId>, u64)>,
+    /// The TTL of each node's lease in seconds, if not [`LEASE_TTL`].
+    lease_ttl: Option<i64>,
 }
 
 /// Pauses of whole processes, as by a hypervisor or a CPU limit.
@@ -209,6 +222,8 @@ pub(crate) struct Observed {
     read_gap_ms: u128,
     /// The median latency of the puts that started after the [`RECOVERY_TIME`], at the slowest node.
     put_ms: Option<u128>,
+    /// Likewise, at the node that led.
+    former_leader_put_ms: Option<u128>,
     /// The median latency of the reads that started then.
     read_ms: Option<u128>,
     /// The median latency of the renewals that started then.
@@ -389,6 +404,14 @@ async fn lose_power(cluster: Rc<Cluster>, nodes: Vec<NodeId>, delay: Duration) {
     }
 }
 
+/// Makes `nodes` take `time` longer for the first entry after [`RECOVERY_TIME`].
+async fn stall_apply(nodes: Vec<NodeId>, time: Duration) {
+    sleep(RECOVERY_TIME).await;
+    for node in nodes {
+        world::stall_apply(node, time);
+    }
+}
+
 async fn switch_over(caller: Caller, standby: Vec<NodeId>, timeout: Duration) -> Result<NodeId, Error> {
     let result = tokio::time::timeout(timeout, caller.switchover(standby.into_iter().collect())).await;
     result.map_err(|error| Error::StillRunning(error.to_string()))?
@@ -516,11 +539,15 @@ impl Scenario {
 
     async fn observe(&self, cluster: &Rc<Cluster>) -> io::Result<Observed> {
         let first_term = term(cluster);
+        for node in &self.down {
+            cluster.crash(*node, Crash::Process).await;
+        }
+        let nodes: Vec<_> = cluster.all().into_iter().filter(|node| !self.down.contains(node)).collect();
         sleep(IDLE_TIME).await;
         let clients =
             Clients { cluster: Rc::clone(cluster), successes: Rc::default(), failures: Rc::default() };
         let start_clients = || {
-            for node in cluster.all() {
+            for node in nodes.iter().copied() {
                 clients.start(node, Request::Put);
                 clients.start(node, Request::Read);
             }
@@ -530,9 +557,9 @@ impl Scenario {
         if writer.is_some() {
             sleep(Duration::from_secs(1)).await;
         } else if !self.idle {
-            for node in cluster.all() {
-                let lease =
-                    call(cluster, node, async |caller| caller.lease_grant(0, LEASE_TTL).await).await?;
+            let ttl = self.lease_ttl.unwrap_or(LEASE_TTL);
+            for node in nodes.iter().copied() {
+                let lease = call(cluster, node, async move |caller| caller.lease_grant(0, ttl).await).await?;
                 clients.start(node, Request::Renew(lease.id));
                 leases.push((node, lease.id));
             }
@@ -541,7 +568,7 @@ impl Scenario {
         }
 
         let (leader, fault_term) = (leader(cluster)?, term(cluster));
-        let followers: Vec<_> = cluster.all().into_iter().filter(|node| *node != leader).collect();
+        let followers: Vec<_> = nodes.iter().copied().filter(|node| *node != leader).collect();
         leases.extend(self.start_renewing(cluster, followers.first().copied().unwrap_or(leader)).await?);
         if let Some((nodes, ms)) = self.power_loss.clone() {
             spawn_local(lose_power(Rc::clone(cluster), nodes, Duration::from_millis(ms)));
@@ -550,6 +577,9 @@ impl Scenario {
         trace::record(|| format!("injected {:?}; the leader was {leader}", self.fault));
         let begin = Instant::now();
         let cancellations = record_cancellations(cluster);
+        if let Some((nodes, ms)) = self.apply_stall.clone() {
+            spawn_local(stall_apply(nodes, Duration::from_millis(ms)));
+        }
         if let Some(pauses) = self.pauses.clone() {
             let pausing = spawn_local(pauses.run(Rc::clone(cluster)));
             // While all logs are equal, any voter can win an election.
@@ -600,6 +630,9 @@ impl Scenario {
             former_leader_write_gap_ms: clients.gap(&[leader], Request::Put, begin).as_millis(),
             read_gap_ms: clients.gap(&followers, Request::Read, begin).as_millis(),
             put_ms: latency(Request::Put),
+            former_leader_put_ms: clients
+                .latency(&[leader], Request::Put, begin + RECOVERY_TIME)
+                .map(|it| it.as_millis()),
             read_ms: latency(Request::Read),
             renewal_ms: latency(Request::Renew(0)),
             failed_writes: clients.failures.borrow().iter().filter(|(_, it)| *it == Request::Put).count(),
@@ -717,6 +750,21 @@ impl Scenario {
                     sleep(Duration::from_secs(3)).await;
                 }
             })),
+            Fault::FollowersApply(ms) => {
+                for follower in followers {
+                    world::slow_apply(*follower, Duration::from_millis(ms));
+                }
+            }
+            Fault::FollowerApply(ms) => world::slow_apply(follower, Duration::from_millis(ms)),
+            Fault::ReturningFollowerApply(ms) => {
+                cluster.crash(follower, Crash::Process).await;
+                sleep(2 * RECOVERY_TIME).await;
+                cluster.start(follower).await;
+                world::slow_apply(follower, Duration::from_millis(ms));
+                // Replication to it resumes after a heartbeat.
+                sleep(Duration::from_millis(500)).await;
+                cluster.crash(followers.first().copied().unwrap_or(leader), Crash::Process).await;
+            }
             Fault::LowDisk(node) => world::fill_disk(node, true, Some(1 << 20)),
             Fault::BlockPort(node) => net::block_port(node),
             Fault::BlockLeaderPort => net::block_port(leader),

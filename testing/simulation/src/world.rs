@@ -22,6 +22,10 @@ use crate::{net, system, trace};
 struct Machine {
     /// Extra latency of every sync.
     sync: Duration,
+    /// Time to apply each log entry.
+    apply: Duration,
+    /// Extra time for the next one, as if it deleted many keys.
+    next_apply: Duration,
     /// Wall clock skew, in nanoseconds.
     skew: i64,
     /// What another program has left free on the disks of the data directory and of the log.
@@ -35,6 +39,16 @@ thread_local! {
 /// Adds latency to every sync of a node.
 pub(crate) fn slow_disk(node: NodeId, sync: Duration) {
     MACHINES.with_borrow_mut(|machines| machines.entry(node).or_default().sync = sync);
+}
+
+/// Makes a node take `time` to apply each log entry.
+pub(crate) fn slow_apply(node: NodeId, time: Duration) {
+    MACHINES.with_borrow_mut(|machines| machines.entry(node).or_default().apply = time);
+}
+
+/// Makes a node take `time` longer for its next log entry.
+pub(crate) fn stall_apply(node: NodeId, time: Duration) {
+    MACHINES.with_borrow_mut(|machines| machines.entry(node).or_default().next_apply = time);
 }
 
 /// Leaves only `free` bytes on the disk of a node's log or data directory. `None` frees the disk.
@@ -98,6 +112,13 @@ impl World for SeededWorld {
     fn sync_time(&self, node: NodeId) -> Duration {
         let mut rng = self.latency_rng.borrow_mut();
         machine(node).sync + Duration::from_micros(100 + rng.below(self.sync_ms * 1_000) as u64)
+    }
+
+    fn apply_time(&self, node: NodeId) -> Duration {
+        MACHINES.with_borrow_mut(|machines| {
+            let machine = machines.entry(node).or_default();
+            machine.apply + std::mem::take(&mut machine.next_apply)
+        })
     }
 
     fn job_time(&self, _node: NodeId) -> Duration {

@@ -503,3 +503,46 @@ fn standby_behind_a_flaky_thin_link_catches_up_and_delays_no_write() {
     scenario["seconds"] = json!(20);
     assert!(matches!(run(&scenario, 1)["lag_seconds"].as_u64(), Some(20..=21)));
 }
+
+/// The clients write about twice as many entries as the followers can apply.
+#[test]
+fn flow_control_keeps_slow_followers_serving() {
+    assert_at_most(&json!({"fault": {"followers_apply": 40}, "seconds": 40}), &UNDISTURBED);
+}
+
+#[test]
+fn flow_control_of_a_member_that_the_quorum_does_not_need_delays_nobody() {
+    for learners in [0, 1] {
+        let scenario = json!({"fault": {"follower_apply": 40}, "learners": learners});
+        assert_at_most(
+            &scenario,
+            &[("terms", 0), ("former_leader_put_ms", 5), ("former_leader_write_gap_ms", 60)],
+        );
+    }
+}
+
+#[test]
+fn flow_control_with_a_voter_down_keeps_the_leader_and_short_leases() {
+    let mut scenario = json!({"fault": {"follower_apply": 50}, "down": [3], "lease_ttl": 2, "seconds": 40});
+    assert_at_most(&scenario, &UNDISTURBED);
+    // A large deletion, which delays writes by itself.
+    for nodes in [json!([2]), json!([1, 2])] {
+        scenario["apply_stall"] = json!([nodes, 3_000]);
+        assert_at_most(&scenario, &[("terms", 0), ("lost_leases", 0), ("former_leader_write_gap_ms", 4_100)]);
+    }
+}
+
+#[test]
+fn flow_control_holds_nothing_while_apply_stands_still() {
+    let scenario = json!({"down": [3], "apply_stall": [[2], 60_000], "lease_ttl": 2});
+    assert_at_most(
+        &scenario,
+        &[("terms", 0), ("former_leader_put_ms", 5), ("former_leader_write_gap_ms", 900)],
+    );
+}
+
+#[test]
+fn flow_control_holds_nothing_while_a_returning_member_catches_up() {
+    let scenario = json!({"fault": {"returning_follower_apply": 12}, "seconds": 10});
+    assert_at_most(&scenario, &[("former_leader_put_ms", 5), ("former_leader_write_gap_ms", 200)]);
+}

@@ -10,6 +10,7 @@ use rocksdb::disk::Crash;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::POLL_INTERVAL;
 use crate::cluster::{Cluster, call};
 use crate::net::{self, links};
 use crate::world;
@@ -31,6 +32,8 @@ pub(super) enum PermanentFault {
     HungFsync,
     /// Each fsync takes this long.
     SlowFsync(Duration),
+    /// Applying each entry takes this long, except while it leads. A known limit: a leader does not give way for that.
+    SlowApply(Duration),
     /// It can open connections, but accept none.
     BlockedPort,
     /// Its packets do not reach these nodes.
@@ -65,6 +68,7 @@ impl PermanentFault {
             1 => Self::Paused,
             2 => Self::Wiped(if rng.chance(30) { FOREVER } else { rng.millis(200, 8_000) }),
             3 => Self::HungFsync,
+            4 if rng.chance(50) => Self::SlowApply(Duration::from_millis(*rng.pick(&[20, 100, 400, 1_500]))),
             4 => Self::SlowFsync(Duration::from_millis(*rng.pick(&[100, 400, 1_500, 5_000]))),
             5 => Self::BlockedPort,
             6 => Self::CannotSendTo(peers),
@@ -107,6 +111,13 @@ impl PermanentFault {
             },
             Self::HungFsync => world::slow_disk(node, FOREVER),
             Self::SlowFsync(latency) => world::slow_disk(node, *latency),
+            Self::SlowApply(time) => {
+                while timeout(POLL_INTERVAL, verdict.changed()).await.is_err() {
+                    let is_leader = cluster.service(node).is_some_and(|(_, service)| service.is_leader());
+                    world::slow_apply(node, if is_leader { Duration::ZERO } else { *time });
+                }
+                world::slow_apply(node, Duration::ZERO);
+            }
             Self::BlockedPort => net::block_port(node),
             Self::CannotSendTo(peers) => net::cut(&links(&[node], peers)),
             Self::CannotReceiveFrom(peers) => net::cut(&links(peers, &[node])),
