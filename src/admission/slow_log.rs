@@ -56,7 +56,8 @@ pub struct SlowRequest {
     response_bytes: usize,
     /// Its duration in microseconds.
     duration_us: u64,
-    /// Microseconds spent in `admission`, `forwarding`, `fsync`, `replication`, `apply`, `read_index` and `scan`.
+    /// Microseconds spent in `admission`, `forwarding`, `fsync`, `replication`, `flow_control`, `apply`, `read_index` and
+    /// `scan`.
     #[schema(value_type = BTreeMap<String, u64>)]
     stages_us: BTreeMap<&'static str, u64>,
 }
@@ -150,12 +151,12 @@ impl SlowRequests {
             ($rate_limit:expr, $threshold:expr, $code:literal, $message:literal) => {
                 let suppressed = $rate_limit.lock().try_acquire(Instant::now());
                 if let Some(suppressed) = suppressed {
-                    let [admission, forwarding, fsync, replication, apply, read_index, scan] =
+                    let [admission, forwarding, fsync, replication, flow_control, apply, read_index, scan] =
                         times.map(|time| (!time.is_zero()).then(|| tracing::field::debug(time)));
                     tracing::warn!(
                         code = $code, ?took, "expected-duration" = ?$threshold, request = slow.request,
                         outcome = slow.outcome, user = slow.user, remote = slow.remote.map(tracing::field::display),
-                        admission, forwarding, fsync, replication, apply, read_index, scan,
+                        admission, forwarding, fsync, replication, flow_control, apply, read_index, scan,
                         request_bytes = slow.request_bytes, response_bytes = slow.response_bytes,
                         keys = serde_json::to_string(&slow.keys).ok().filter(|_| !slow.keys.is_empty()),
                         left_out_before = (suppressed > 0).then_some(suppressed), $message

@@ -16,6 +16,8 @@ pub(crate) enum Stage {
     Fsync,
     /// Waiting for a quorum after that.
     Replication,
+    /// The part of that wait for which a lagging follower held its acknowledgement.
+    FlowControl,
     /// Waiting for the state machine.
     Apply,
     /// Confirming a linearizable read with a quorum.
@@ -28,17 +30,19 @@ pub(crate) enum Stage {
 pub(crate) type StageTimes = [Duration; STAGE_NAMES.len()];
 
 /// The names of the stages in the API and in metrics, indexed by [`Stage`].
-pub(crate) const STAGE_NAMES: [&str; 7] =
-    ["admission", "forwarding", "fsync", "replication", "apply", "read_index", "scan"];
+pub(crate) const STAGE_NAMES: [&str; 8] =
+    ["admission", "forwarding", "fsync", "replication", "flow_control", "apply", "read_index", "scan"];
 
 /// How long a log entry took from its proposal until it was applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CommitTimes {
     /// Until it was durable in the log.
     pub fsync: Duration,
-    /// From then until it was committed; zero if a quorum was faster.
+    /// From then until it was committed, apart from `flow_control`; zero if a quorum was faster.
     pub replication: Duration,
-    /// From then until it was applied.
+    /// For how long a follower that the quorum needed held its acknowledgement.
+    pub flow_control: Duration,
+    /// From its commit until it was applied.
     pub apply: Duration,
 }
 
@@ -49,6 +53,7 @@ impl std::ops::Add for CommitTimes {
         Self {
             fsync: self.fsync + other.fsync,
             replication: self.replication + other.replication,
+            flow_control: self.flow_control + other.flow_control,
             apply: self.apply + other.apply,
         }
     }
@@ -101,12 +106,13 @@ impl StageTimer {
     }
 
     /// Moves `times` out of the current stage, which keeps the rest.
-    pub(crate) fn record_commit(&self, CommitTimes { fsync, replication, apply }: CommitTimes) {
-        let (mut laps, now) = (self.0.lock(), Instant::now());
-        for (stage, time) in [(Stage::Fsync, fsync), (Stage::Replication, replication), (Stage::Apply, apply)]
-        {
-            laps.add(stage, time, now);
-        }
+    pub(crate) fn record_commit(&self, times: CommitTimes) {
+        let mut laps = self.0.lock();
+        let now = Instant::now();
+        laps.add(Stage::Fsync, times.fsync, now);
+        laps.add(Stage::Replication, times.replication, now);
+        laps.add(Stage::FlowControl, times.flow_control, now);
+        laps.add(Stage::Apply, times.apply, now);
     }
 
     /// Returns the times so far.
@@ -135,10 +141,11 @@ mod tests {
         let (timer, minutes) = (StageTimer::start(), |count: u64| Duration::from_secs(60 * count));
         timer.rewind(minutes(1));
         timer.enter(Stage::Forwarding);
-        timer.rewind(minutes(2));
-        timer.record_commit(CommitTimes { fsync: minutes(1), replication: minutes(9), apply: minutes(9) });
+        timer.rewind(minutes(3));
+        let [fsync, replication, flow_control, apply] = [1, 1, 9, 9].map(minutes);
+        timer.record_commit(CommitTimes { fsync, replication, flow_control, apply });
         timer.rewind(minutes(1));
         timer.reassign(|_| Stage::Scan);
-        assert_eq!(timer.read().map(|time| time.as_secs() / 60), [1, 0, 1, 1, 0, 0, 1]);
+        assert_eq!(timer.read().map(|time| time.as_secs() / 60), [1, 0, 1, 1, 1, 0, 0, 1]);
     }
 }

@@ -218,7 +218,7 @@ pub async fn start_replica(
     transport.set_key_source(state_machine.clone());
     transport.advertise(&addrs.advertise);
 
-    let network = Network::new(transport.clone(), SnapshotRate::from_config(config));
+    let network = Network::new(transport.clone(), log.timeline(), SnapshotRate::from_config(config));
     let raft = start_raft(config, &data, network, &log, &state_machine).await?;
     tracing::debug!(revision = state_machine.mvcc().revision(), "start: Raft is running");
     if !requires_secret && state_machine.auth_store().peer_key().is_none() {

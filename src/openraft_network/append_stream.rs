@@ -29,6 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::flow_control::Released;
 use super::log_loss_detector::Tracker;
 use super::metrics::PeerCounters;
 use super::transport::{PeerBody, PeerError, PeerResponseBody, Purpose, Transport};
@@ -36,6 +37,7 @@ use super::validate::check_append_response;
 use super::wire::{
     AppendRejection, Encoding, FollowerFrame, FrameDecoder, StreamResponse, encode_frame, keep_alive_frame,
 };
+use crate::store::log::timeline::Timeline;
 use crate::{LogId, NodeId, TypeConfig};
 
 /// How long a peer may leave appends unacknowledged. Well above a slow disk's latency spike, since a timeout
@@ -48,16 +50,20 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum bytes of such delayed responses (I10).
 const MAX_COALESCED_BYTES: usize = 4 << 10;
+/// The leader is told of holds from this length on. Even a response that is not held spends microseconds in the queue.
+const MIN_REPORTED_HOLD: Duration = Duration::from_millis(20);
 
 type Requests = stream::BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
 pub(super) type RpcResult = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// Opens the exchange, and returns the stream of responses, which ends with it.
+/// Opens the exchange, and returns the stream of responses, which ends with it. The holds that the follower reports are
+/// recorded in `timeline`.
 ///
 /// # Errors
 /// An [`RPCError`] if the peer is unreachable, rejects the request or times out.
 pub async fn open<S>(
     transport: Transport,
+    timeline: Arc<Timeline>,
     target: NodeId,
     addr: String,
     requests: S,
@@ -103,7 +109,9 @@ where
         inflight,
         exchange,
         transport,
+        timeline,
         target,
+        next_hold: None,
         ended: false,
         _close_guard: close_guard,
     };
@@ -113,7 +121,7 @@ where
 /// Follower side: encodes `results` as frames and sends them to `responses`, until either closes. `watched` tells
 /// whether the node has watchers.
 pub(super) async fn send_responses(
-    results: impl Stream<Item = StreamResponse>,
+    results: impl Stream<Item = Released>,
     mut watched: watch::Receiver<bool>,
     encoding: Encoding,
     responses: &mpsc::Sender<Bytes>,
@@ -170,13 +178,16 @@ impl Outbox {
 
     /// Adds the response to an append. Returns whether it is a rejection or a new match index, for which the leader
     /// may be waiting.
-    fn add_response(&mut self, response: StreamResponse) -> bool {
+    fn add_response(&mut self, Released { response, held_for }: Released) -> bool {
         if self.frames.is_empty() {
             self.flush_at = Instant::now() + COALESCE_DELAY;
         }
         let is_repeated = self.last_success.as_ref() == Some(&response);
         if let Ok(matched) = response {
             self.last_success = Some(Ok(matched));
+        }
+        if !is_repeated && held_for >= MIN_REPORTED_HOLD {
+            self.add(&FollowerFrame::Held(held_for.as_micros() as u64));
         }
         self.add(&FollowerFrame::Response(response));
         !is_repeated
@@ -299,7 +310,10 @@ struct ResponseStream {
     inflight: Arc<Mutex<Inflight>>,
     exchange: Arc<PeerCounters>,
     transport: Transport,
+    timeline: Arc<Timeline>,
     target: NodeId,
+    /// For how long the follower has held its next response, if it has said so.
+    next_hold: Option<Duration>,
     ended: bool,
     _close_guard: CloseOnDrop,
 }
@@ -311,10 +325,13 @@ impl ResponseStream {
         }
         loop {
             self.decoder.skip_keep_alives();
-            let coalescer = &self.transport.peer_status().coalescer;
             match self.decoder.next_frame() {
                 Ok(Some(FollowerFrame::Watched(is_watched))) => {
-                    coalescer.set_watched(self.target, is_watched);
+                    self.transport.peer_status().coalescer.set_watched(self.target, is_watched);
+                    continue;
+                }
+                Ok(Some(FollowerFrame::Held(micros))) => {
+                    self.next_hold = Some(Duration::from_micros(micros));
                     continue;
                 }
                 Ok(Some(FollowerFrame::Response(Ok(Some(matched)))))
@@ -325,7 +342,7 @@ impl ResponseStream {
                 Ok(Some(FollowerFrame::Response(response))) => {
                     let recorded = self.inflight.lock().record_response(&response);
                     if let (Ok(()), Ok(Some(matched))) = (&recorded, &response) {
-                        coalescer.thrifty.record_acknowledged(self.target, matched.index);
+                        self.record_acknowledged(matched.index);
                     }
                     return Some(match recorded {
                         Ok(()) => (Ok(response.map_err(Into::into)), self),
@@ -345,6 +362,17 @@ impl ResponseStream {
                 Ok(None) => return None,
                 Err(error) => return Some(self.fail(error)),
             }
+        }
+    }
+
+    /// Records the timing of the acknowledgement of the entries up to `matched`.
+    fn record_acknowledged(&mut self, matched: u64) {
+        self.transport.peer_status().coalescer.thrifty.record_acknowledged(self.target, matched);
+
+        let Some(hold) = self.next_hold.take() else { return };
+        let has_delayed_writes = self.timeline.record_hold(matched, hold);
+        if has_delayed_writes {
+            self.exchange.flow_control_waits.increment();
         }
     }
 
@@ -425,6 +453,10 @@ mod tests {
         Transport::new(crate::openraft_network::PeerHttpClient::default(), data, Encoding::Binary)
     }
 
+    fn not_held(response: StreamResponse) -> Released {
+        Released { response, held_for: Duration::ZERO }
+    }
+
     fn request() -> AppendEntriesRequest<TypeConfig> {
         let vote = Vote::new_committed(1, 1);
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }
@@ -447,7 +479,7 @@ mod tests {
         let (sender, more) = tokio::sync::mpsc::channel(1);
         let more = stream::unfold(more, async |mut more| Some((more.recv().await?, more)));
         let requests = stream::iter([request()]).chain(more).boxed();
-        let mut responses = open(transport(), 2, addr, requests).await.unwrap();
+        let mut responses = open(transport(), Arc::default(), 2, addr, requests).await.unwrap();
         assert!(responses.next().await.is_none());
         drop(responses);
         assert!(sender.is_closed(), "a finished exchange could keep the log reader locked");
@@ -473,9 +505,15 @@ mod tests {
         });
         let transport = transport();
         transport.set_replication_cutoff(100);
-        open(transport, 2, addr, stream::iter([AppendEntriesRequest { prev_log_id: matched, ..request() }]))
-            .await
-            .unwrap()
+        open(
+            transport,
+            Arc::default(),
+            2,
+            addr,
+            stream::iter([AppendEntriesRequest { prev_log_id: matched, ..request() }]),
+        )
+        .await
+        .unwrap()
     }
 
     #[tokio::test]
@@ -506,7 +544,8 @@ mod tests {
         let expected = [&results[..1], &results[1..3], &results[3..5], &results[5..]].map(frames);
         for stays_open in [true, false] {
             let (responses, mut chunks) = mpsc::channel(8);
-            let results = stream::iter(results.clone()).chain(stream::pending().take(stays_open.into()));
+            let results =
+                stream::iter(results.clone().map(not_held)).chain(stream::pending().take(stays_open.into()));
             tokio::spawn(async move {
                 send_responses(results, watch::channel(true).1, Encoding::Binary, &responses).await;
             });
@@ -519,10 +558,18 @@ mod tests {
     #[tokio::test]
     async fn first_watcher_is_reported_at_once_and_its_end_with_a_response() {
         let ((watchers, watched), (responses, mut chunks)) = (watch::channel(false), mpsc::channel(8));
-        let results = stream::iter([Ok(None)]).chain(stream::pending());
+        let results = stream::iter([not_held(Ok(None))]).chain(stream::pending());
         tokio::spawn(async move { send_responses(results, watched, Encoding::Json, &responses).await });
         assert_eq!(chunks.recv().await.unwrap(), "{\"Ok\":null}\n{\"Watched\":false}\n");
         watchers.send_replace(true);
         assert_eq!(chunks.recv().await.unwrap(), "{\"Watched\":true}\n");
+    }
+
+    #[tokio::test]
+    async fn hold_is_reported_before_its_response() {
+        let (responses, mut chunks) = mpsc::channel(8);
+        let results = stream::iter([Released { response: Ok(None), held_for: Duration::from_millis(300) }]);
+        send_responses(results, watch::channel(true).1, Encoding::Json, &responses).await;
+        assert_eq!(chunks.recv().await.unwrap(), "{\"Held\":300000}\n{\"Ok\":null}\n");
     }
 }

@@ -25,6 +25,7 @@ use super::snapshot_sender::{self, SnapshotRate};
 use super::transport::{PeerError, Purpose, Transport};
 use super::validate::{check_append_response, check_term, check_vote_response};
 use super::wire::{AppendRejection, AppendResponse, Message};
+use crate::store::log::timeline::Timeline;
 use crate::store::snapshot::SnapshotDir;
 use crate::tasks;
 use crate::{LogId, NodeId, TypeConfig, Vote};
@@ -100,6 +101,7 @@ impl SnapshotFailures {
 #[derive(Debug, Clone)]
 pub struct Peer {
     transport: Transport,
+    timeline: Arc<Timeline>,
     target: NodeId,
     /// The peer's address at the time Openraft requested this connection.
     addr: String,
@@ -120,6 +122,7 @@ pub struct Peer {
 impl Peer {
     pub(super) fn new(
         transport: Transport,
+        timeline: Arc<Timeline>,
         target: NodeId,
         addr: String,
         append_purpose: Purpose,
@@ -127,6 +130,7 @@ impl Peer {
     ) -> Self {
         Self {
             transport,
+            timeline,
             target,
             addr,
             append_purpose,
@@ -332,7 +336,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 return stream_append_sequential(self, stream::iter([probe]), option).await;
             }
             let requests = stream::iter(first).chain(input);
-            let opening = append_stream::open(self.transport.clone(), self.target, self.addr(), requests);
+            let timeline = Arc::clone(&self.timeline);
+            let opening =
+                append_stream::open(self.transport.clone(), timeline, self.target, self.addr(), requests);
             opening.await.map(|responses| responses as BoxStream<'s, _>)
         })
     }
@@ -468,8 +474,14 @@ mod tests {
         let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
         let transport =
             Transport::new(crate::openraft_network::PeerHttpClient::default(), data, Encoding::Binary);
-        let mut peer =
-            Peer::new(transport, 2, addr, Purpose::Heartbeat, SnapshotRate { bytes_per_second: 0 });
+        let mut peer = Peer::new(
+            transport,
+            Arc::default(),
+            2,
+            addr,
+            Purpose::Heartbeat,
+            SnapshotRate { bytes_per_second: 0 },
+        );
         assert_eq!(heartbeat(&mut peer).await, None);
         let (mut connection, _) = listener.accept().await.unwrap();
         let _ = connection.read(&mut [0; 4_096]).await.unwrap();

@@ -111,6 +111,14 @@ impl CatchUp {
     }
 }
 
+/// The response to an append, once it may be sent.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Released {
+    pub(super) response: StreamResponse,
+    /// How much earlier it was ready.
+    pub(super) held_for: Duration,
+}
+
 /// Delays each of `responses` until `hold()` has passed since its append arrived, at the time that comes with it.
 ///
 /// Later appends are processed meanwhile, so holds do not add up. Once `responses` ends, as it does after a rejection,
@@ -118,7 +126,7 @@ impl CatchUp {
 pub(super) fn hold_responses(
     responses: impl Stream<Item = (Instant, StreamResponse)> + Unpin,
     hold: impl Fn() -> Duration,
-) -> impl Stream<Item = StreamResponse> {
+) -> impl Stream<Item = Released> {
     let queue = HoldQueue { responses: responses.fuse(), hold, held: VecDeque::new() };
     stream::unfold(queue, |mut queue| async move { Some((queue.next().await?, queue)) })
 }
@@ -133,10 +141,11 @@ struct HoldQueue<S, F> {
 struct Held {
     response: StreamResponse,
     arrived_at: Instant,
+    ready_at: Instant,
 }
 
 impl<S: Stream<Item = (Instant, StreamResponse)> + Unpin, F: Fn() -> Duration> HoldQueue<S, F> {
-    async fn next(&mut self) -> Option<StreamResponse> {
+    async fn next(&mut self) -> Option<Released> {
         if self.held.is_empty() {
             let next = self.responses.next().await?;
             self.push(next);
@@ -150,12 +159,12 @@ impl<S: Stream<Item = (Instant, StreamResponse)> + Unpin, F: Fn() -> Duration> H
             }
         }
 
-        let Held { response, .. } = self.held.pop_front()?;
-        Some(response)
+        let Held { response, ready_at, .. } = self.held.pop_front()?;
+        Some(Released { response, held_for: ready_at.elapsed() })
     }
 
     fn push(&mut self, (arrived_at, response): (Instant, StreamResponse)) {
-        self.held.push_back(Held { response, arrived_at });
+        self.held.push_back(Held { response, arrived_at, ready_at: Instant::now() });
     }
 
     /// Returns when to look at the oldest response again, or `None` if it is due.
@@ -196,13 +205,20 @@ mod tests {
         stream::iter((0..count as u64).map(move |index| (arrived_at, matched(index))))
     }
 
+    fn held(
+        responses: impl Stream<Item = (Instant, StreamResponse)> + Unpin,
+        hold: impl Fn() -> Duration,
+    ) -> impl Stream<Item = StreamResponse> {
+        hold_responses(responses, hold).map(|released| released.response)
+    }
+
     #[tokio::test]
     async fn hold_counts_from_the_arrival_and_does_not_stop_later_appends() {
         const HOLD: Duration = Duration::from_millis(50);
         let started = Instant::now();
         let processed = Cell::new(0);
         let responses = responses(100).inspect(|_| processed.update(|count| count + 1));
-        let mut released = pin!(hold_responses(responses.chain(stream::pending()), || HOLD));
+        let mut released = pin!(held(responses.chain(stream::pending()), || HOLD));
 
         assert_eq!(released.next().await, Some(matched(0)));
         assert!(started.elapsed() >= HOLD);
@@ -215,7 +231,7 @@ mod tests {
     #[tokio::test]
     async fn hold_ends_with_the_lag() {
         let hold = Cell::new(HOUR);
-        let mut released = pin!(hold_responses(responses(1).chain(stream::pending()), || hold.get()));
+        let mut released = pin!(held(responses(1).chain(stream::pending()), || hold.get()));
         assert_eq!(released.next().now_or_never(), None);
 
         hold.set(Duration::ZERO);
@@ -228,7 +244,7 @@ mod tests {
         assert_eq!(all.now_or_never(), Some(3));
 
         let endless = responses(MAX_HELD_RESPONSES).chain(stream::pending());
-        let mut released = pin!(hold_responses(endless, || HOUR));
+        let mut released = pin!(held(endless, || HOUR));
         assert_eq!(released.next().now_or_never(), Some(Some(matched(0))));
         assert_eq!(released.next().now_or_never(), None);
     }

@@ -130,13 +130,15 @@ impl ForwardResponse {
         let mut out = vec![WIRE_VERSION];
         match self {
             Self::Write { results, applied_index, times, commit } => {
-                let [fsync, replication, apply] =
-                    [times.fsync, times.replication, times.apply].map(|time| time.as_micros() as u64);
+                let [fsync, replication, flow_control, apply] =
+                    [times.fsync, times.replication, times.flow_control, times.apply]
+                        .map(|time| time.as_micros() as u64);
                 out.tag(1)
                     .list(results)
                     .field(applied_index)
                     .field(&fsync)
                     .field(&replication)
+                    .field(&flow_control)
                     .field(&apply)
                     .field(commit)
             }
@@ -172,6 +174,7 @@ impl ForwardResponse {
                 let times = CommitTimes {
                     fsync: time("fsync time")?,
                     replication: time("replication time")?,
+                    flow_control: time("flow control time")?,
                     apply: time("apply time")?,
                 };
                 let commit = r.option("commit", |r| {
@@ -520,8 +523,9 @@ mod tests {
         let commits =
             proptest::option::of(log_ids().prop_map(move |committed| LeaderCommit { vote, committed }));
         let writes = (results, any::<u64>(), commits).prop_map(|(results, applied_index, commit)| {
-            let [fsync, replication, apply] = [1, 2, applied_index].map(Duration::from_micros);
-            let times = CommitTimes { fsync, replication, apply };
+            let [fsync, replication, flow_control, apply] =
+                [1, 2, 3, applied_index].map(Duration::from_micros);
+            let times = CommitTimes { fsync, replication, flow_control, apply };
             ForwardResponse::Write { results, applied_index, times, commit }
         });
         prop_oneof![

@@ -20,6 +20,8 @@ pub struct PeerCounters {
     failures: Counter,
     /// Heartbeats that were sent too late.
     pub(super) late_heartbeats: Counter,
+    /// Acknowledgements that the peer's flow control held while a commit waited for them.
+    pub(super) flow_control_waits: Counter,
     round_trips: Histogram,
 }
 
@@ -51,6 +53,7 @@ impl PeerCounters {
             received_bytes: self.received.get(),
             failures: self.failures.get(),
             late_heartbeats: self.late_heartbeats.get(),
+            flow_control_waits: self.flow_control_waits.get(),
             round_trips: self.round_trips.read(),
         }
     }
@@ -67,6 +70,8 @@ pub struct PeerMetrics {
     pub failures: u64,
     /// Heartbeats sent more than two intervals after the previous one.
     pub late_heartbeats: u64,
+    /// Acknowledgements that the peer's flow control held while a commit waited for them.
+    pub flow_control_waits: u64,
     /// Heartbeat round-trip times.
     pub round_trips: Buckets,
 }

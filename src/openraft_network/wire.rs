@@ -270,6 +270,8 @@ pub type StreamResponse = Result<Option<LogId>, AppendRejection>;
 pub enum FollowerFrame {
     /// Whether the follower has watchers. The leader assumes so until it is told otherwise.
     Watched(bool),
+    /// The microseconds for which flow control has held the next response.
+    Held(u64),
     /// The response to the oldest unanswered append.
     #[serde(untagged)]
     Response(StreamResponse),
@@ -281,6 +283,7 @@ impl Message for FollowerFrame {
             Self::Response(Ok(matching)) => out.tag(0).field(matching),
             Self::Response(Err(rejection)) => out.field(rejection),
             Self::Watched(is_watched) => out.tag(3).field(is_watched),
+            Self::Held(micros) => out.tag(4).field(micros),
         };
     }
 
@@ -288,6 +291,7 @@ impl Message for FollowerFrame {
         Ok(match r.u8("stream response")? {
             0 => Self::Response(Ok(read_log_id_option(r)?)),
             3 => Self::Watched(r.bool("has watchers")?),
+            4 => Self::Held(r.u64("hold time")?),
             tag => Self::Response(Err(AppendRejection::read(tag, r)?)),
         })
     }

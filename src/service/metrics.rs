@@ -209,6 +209,11 @@ impl Service {
         out.counters("peer_sent_bytes", "Bytes sent to a peer", counts(|peer| peer.sent_bytes));
         out.counters("peer_received_bytes", "Bytes received from a peer", counts(|peer| peer.received_bytes));
         out.counters("peer_failures", "Peer requests that got no response", counts(|peer| peer.failures));
+        out.counters(
+            "peer_flow_control_waits",
+            "Acknowledgements that a lagging follower held while writes waited for them",
+            counts(|peer| peer.flow_control_waits),
+        );
         let late = peers.iter().map(|(_, peer)| peer.late_heartbeats).sum();
         out.counter(
             "raft_late_heartbeats",

@@ -20,13 +20,14 @@ Each node keeps its last 100 reads and writes that took longer than --slow-reque
 asks every node in --endpoints, and needs no quorum. STAGES names those that took at least a tenth
 of the time:
 
-  admission    authorization, limits, and queueing behind other writes
-  forwarding   waiting for a leader, and the round trip to it
-  fsync        writing the Raft log
-  replication  waiting for a quorum after that
-  apply        waiting for the state machine
-  read_index   confirming a linearizable read with a quorum
-  scan         reading the keys"
+  admission     authorization, limits, and queueing behind other writes
+  forwarding    waiting for a leader, and the round trip to it
+  fsync         writing the Raft log
+  replication   waiting for a quorum after that
+  flow_control  waiting for a follower that lags in applying writes
+  apply         waiting for the state machine
+  read_index    confirming a linearizable read with a quorum
+  scan          reading the keys"
 );
 
 /// Arguments of `slow`.

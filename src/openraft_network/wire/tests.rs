@@ -79,6 +79,7 @@ proptest! {
     ) {
         round_trip(&AppendResponse::Success);
         round_trip(&FollowerFrame::Watched(hint.is_some()));
+        round_trip(&FollowerFrame::Held(250_000));
         for rejection in [AppendRejection::Conflict { log_id, hint }, AppendRejection::HigherVote(vote)] {
             round_trip(&FollowerFrame::Response(Err(rejection.clone())));
             round_trip(&AppendResponse::Rejected(rejection));

@@ -117,6 +117,7 @@ fn raft_messages_keep_their_encoding() {
         "stream-response",
         &[Ok(first), Err(conflict(None)), Err(higher_vote())].map(FollowerFrame::Response),
     );
+    assert_messages("stream-held", &[FollowerFrame::Held(5)]);
     assert_messages("stream-watched", &[FollowerFrame::Watched(true)]);
 
     assert_messages("transfer-request", &[TransferLeaderRequest::<C>::new(leader, 3, first)]);
@@ -174,12 +175,12 @@ fn forwarded_messages_keep_their_encoding() {
         Err(ForwardError::Unknown("possibly executed".to_owned())),
         Err(ForwardError::NotMember),
     ];
-    let [fsync, replication, apply] = [1, 2, 3].map(Duration::from_micros);
+    let [fsync, replication, flow_control, apply] = [1, 2, 4, 3].map(Duration::from_micros);
     let write = ForwardResponse::Write {
         results,
         applied_index: 7,
         commit: Some(LeaderCommit { vote: Vote::new_committed(3, 1), committed: log_id(7) }),
-        times: CommitTimes { fsync, replication, apply },
+        times: CommitTimes { fsync, replication, flow_control, apply },
     };
     let responses = [write, ForwardResponse::ReadLogId(Ok(log_id(7))), ForwardResponse::Committed(Ok(8))];
     assert_encoded("forward-response", responses.map(|it| it.encode()));

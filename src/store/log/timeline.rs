@@ -2,6 +2,7 @@
 //! apply lags.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -16,6 +17,16 @@ const MAX_MARKS: usize = 1_024;
 pub struct Timeline {
     pub(super) durable: Marks,
     pub(super) committed: Marks,
+    /// The latest held acknowledgements that this node has waited for as the leader, oldest first.
+    holds: Mutex<VecDeque<Hold>>,
+}
+
+/// An acknowledgement that a follower's flow control has held.
+#[derive(Debug)]
+struct Hold {
+    /// The entries in it that were not committed yet when it arrived.
+    indexes: RangeInclusive<u64>,
+    duration: Duration,
 }
 
 /// The times at which a log index reached its recent values, in ascending order.
@@ -36,6 +47,10 @@ impl Marks {
         }
     }
 
+    fn last(&self) -> u64 {
+        self.0.lock().back().map_or(0, |(index, _)| *index)
+    }
+
     fn reached(&self, index: u64) -> Option<Instant> {
         let marks = self.0.lock();
         marks.get(marks.partition_point(|(reached, _)| *reached < index)).map(|(_, at)| *at)
@@ -49,12 +64,42 @@ impl Timeline {
         self.committed.reached(index).map_or(Duration::ZERO, |at| at.elapsed())
     }
 
+    /// Records that a follower has acknowledged the entries up to `matched`, after holding that for `duration`. Returns
+    /// whether any of them was still waiting for a quorum.
+    pub(crate) fn record_hold(&self, matched: u64, duration: Duration) -> bool {
+        let indexes = self.committed.last() + 1..=matched;
+        if indexes.is_empty() {
+            return false;
+        }
+        let mut holds = self.holds.lock();
+        if holds.len() == MAX_MARKS {
+            holds.pop_front();
+        }
+        holds.push_back(Hold { indexes, duration });
+        true
+    }
+
+    /// Returns the longest hold that the entry at `index` has waited for.
+    fn longest_hold(&self, index: u64) -> Duration {
+        let holds = self.holds.lock();
+        let recent = holds.iter().rev().take_while(|hold| *hold.indexes.end() >= index);
+        let awaited = recent.filter(|hold| hold.indexes.contains(&index));
+        awaited.map(|hold| hold.duration).max().unwrap_or_default()
+    }
+
     /// Divides the wait for the entry at `index`, which began at `since` and ended at `until`.
     pub(crate) fn commit_times(&self, index: u64, since: Instant, until: Instant) -> CommitTimes {
         let reached = |marks: &Marks, after| marks.reached(index).unwrap_or(until).min(until).max(after);
         let durable = reached(&self.durable, since);
         let committed = reached(&self.committed, durable);
-        CommitTimes { fsync: durable - since, replication: committed - durable, apply: until - committed }
+        let quorum_wait = committed - durable;
+        let flow_control = self.longest_hold(index).min(quorum_wait);
+        CommitTimes {
+            fsync: durable - since,
+            replication: quorum_wait.saturating_sub(flow_control),
+            flow_control,
+            apply: until - committed,
+        }
     }
 }
 
@@ -72,10 +117,32 @@ mod tests {
         }
         timeline.committed.record(7, at(4));
         let divide = |index, since| {
-            let CommitTimes { fsync, replication, apply } = timeline.commit_times(index, at(since), at(10));
+            let CommitTimes { fsync, replication, apply, .. } =
+                timeline.commit_times(index, at(since), at(10));
             [fsync, replication, apply].map(|time| time.as_secs())
         };
         assert_eq!([divide(4, 0), divide(6, 0), divide(4, 5)], [[1, 3, 6], [6, 0, 4], [0, 0, 5]]);
         assert_eq!([divide(8, 0), divide(9, 0)], [[8, 2, 0], [10, 0, 0]]);
+    }
+
+    #[test]
+    fn hold_counts_only_for_the_entries_that_had_no_quorum_without_it() {
+        let timeline = Timeline::default();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        timeline.durable.record(9, at(0));
+        timeline.committed.record(5, at(4));
+        assert!(!timeline.record_hold(5, Duration::from_secs(3)));
+        assert!(timeline.record_hold(7, Duration::from_secs(3)));
+        timeline.committed.record(9, at(5));
+
+        let divide = |index, since| {
+            let times = timeline.commit_times(index, at(since), at(10));
+            [times.replication, times.flow_control].map(|time| time.as_secs())
+        };
+        assert_eq!(
+            [divide(5, 0), divide(6, 0), divide(7, 4), divide(8, 0)],
+            [[4, 0], [2, 3], [0, 1], [5, 0]]
+        );
     }
 }

@@ -411,7 +411,7 @@ async fn acknowledged_write_is_immediately_readable() {
         Arc::clone(&data),
         Encoding::Binary,
     );
-    let network = Network::new(transport, SnapshotRate { bytes_per_second: 0 });
+    let network = Network::new(transport, std::sync::Arc::default(), SnapshotRate { bytes_per_second: 0 });
     let config = Arc::new(openraft::Config::default().validate().unwrap());
     store.set_log(openraft::storage::RaftLogStorage::get_log_reader(&mut log.clone()).await);
     let raft = crate::Raft::new(NODE, config, network, log.clone(), store.clone()).await.unwrap();

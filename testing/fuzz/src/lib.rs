@@ -25,6 +25,7 @@ pub mod admission {
         pub struct CommitTimes {
             pub fsync: Duration,
             pub replication: Duration,
+            pub flow_control: Duration,
             pub apply: Duration,
         }
     }
