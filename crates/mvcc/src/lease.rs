@@ -92,12 +92,39 @@ impl Store {
 
     fn lease_keys_from(&self, id: i64, from: Bound<&[u8]>, limit: usize) -> Result<Vec<Bytes>, StorageError> {
         let cursor = GapCursor::open(&*self.shared, LEASE_KEYS, attachments(id, from), None, |_| false)?;
-        read_attachments(cursor, limit)
+        read_attachments(cursor, KeyBudget::of_keys(limit))
     }
 
     /// Returns the lease clock in milliseconds.
     pub fn lease_clock(&self) -> Result<u64, StorageError> {
         stored_clock(&self.shared)
+    }
+}
+
+/// How many more keys may be read. The last one may exceed the bytes.
+#[derive(Clone, Copy)]
+pub(super) struct KeyBudget {
+    pub(super) keys: usize,
+    pub(super) bytes: usize,
+}
+
+impl KeyBudget {
+    fn of_keys(keys: usize) -> Self {
+        Self { keys, bytes: usize::MAX }
+    }
+
+    pub(super) fn is_spent(self) -> bool {
+        self.keys == 0 || self.bytes == 0
+    }
+
+    /// Counts `key`. Returns `false` instead if the budget is spent.
+    fn take(&mut self, key: &[u8]) -> bool {
+        if self.is_spent() {
+            return false;
+        }
+        self.keys -= 1;
+        self.bytes = self.bytes.saturating_sub(key.len());
+        true
     }
 }
 
@@ -186,37 +213,43 @@ impl WriteSession<'_> {
 
     /// Returns up to `limit` keys attached to the lease `id` as of this session, in key order.
     pub fn lease_keys(&self, id: i64, limit: usize) -> Result<Vec<Bytes>, StorageError> {
-        self.lease_keys_from(id, &Bytes::new(), limit)
+        self.lease_keys_from(id, &Bytes::new(), &mut KeyBudget::of_keys(limit))
     }
 
     /// Returns the first key at or after `from` that is attached to the lease `id` as of this session.
     pub fn first_lease_key(&self, id: i64, from: &Bytes) -> Result<Option<Bytes>, StorageError> {
-        Ok(self.lease_keys_from(id, from, 1)?.pop())
+        Ok(self.lease_keys_from(id, from, &mut KeyBudget::of_keys(1))?.pop())
     }
 
-    /// Returns up to `limit` keys at or after `from` that are attached to the lease `id` as of this session.
+    /// Returns the keys at or after `from` that are attached to the lease `id` as of this session, until `budget` is spent.
     pub(super) fn lease_keys_from(
         &self,
         id: i64,
         from: &Bytes,
-        limit: usize,
+        budget: &mut KeyBudget,
     ) -> Result<Vec<Bytes>, StorageError> {
         let swept = self.swept(id).filter(|swept| swept >= from);
         let start = swept.as_deref().map_or(Bound::Included(from.as_ref()), Bound::Excluded);
         let scan = attachments(id, start);
+
+        // Either source may supply all keys, so each gets the whole budget.
+        let mut added_budget = *budget;
         let added = self.leases.attached.range(Bytes::from(scan.start.clone().unwrap_or_default())..);
         let lease = schema::lease_key(id);
-        let added = added.map_while(|added| added.strip_prefix(&lease)).take(limit);
-        let mut keys: Vec<_> = added.map(Bytes::copy_from_slice).collect();
+        let added = added.map_while(|added| added.strip_prefix(&lease));
+        let mut keys: Vec<_> =
+            added.take_while(|key| added_budget.take(key)).map(Bytes::copy_from_slice).collect();
+
         let is_detached = |stored: &[u8]| {
             self.leases.detached.contains(stored)
                 || stored.get(ATTACHMENT_PREFIX_BYTES..).is_some_and(|key| self.overlay.deleted.contains(key))
         };
         let stored =
             GapCursor::open(self.shared, LEASE_KEYS, scan, Some(&self.overlay.gaps.lease_keys), is_detached)?;
-        keys.extend(read_attachments(stored, limit)?);
+        keys.extend(read_attachments(stored, *budget)?);
+
         keys.sort();
-        keys.truncate(limit);
+        keys.retain(|key| budget.take(key));
         Ok(keys)
     }
 
@@ -301,13 +334,13 @@ fn attachments(id: i64, from: Bound<&[u8]>) -> Scan {
     Scan { start: Some(start), end, ..Scan::default() }
 }
 
-/// Returns the keys of the first `limit` attachments.
+/// Returns the keys of the first attachments, until `budget` is spent.
 fn read_attachments(
     mut cursor: GapCursor<'_, impl Fn(&[u8]) -> bool>,
-    limit: usize,
+    mut budget: KeyBudget,
 ) -> Result<Vec<Bytes>, StorageError> {
     let mut keys = Vec::new();
-    while let Some(stored) = cursor.key().filter(|_| keys.len() < limit) {
+    while let Some(stored) = cursor.key() {
         let (_, key) = stored.split_at_checked(ATTACHMENT_PREFIX_BYTES).ok_or(StorageError::Corrupt {
             what: "a lease attachment",
             source: DecodeError::Truncated {
@@ -316,10 +349,14 @@ fn read_attachments(
                 have: stored.len(),
             },
         })?;
-        keys.push(Bytes::copy_from_slice(key));
-        if keys.len() < limit {
-            cursor.step()?;
+        if budget.take(key) {
+            keys.push(Bytes::copy_from_slice(key));
         }
+        // Another step might have to skip many tombstones.
+        if budget.is_spent() {
+            break;
+        }
+        cursor.step()?;
     }
     Ok(keys)
 }

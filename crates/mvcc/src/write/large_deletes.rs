@@ -17,17 +17,17 @@ use kvorum_core::keyspace::KeyRange;
 use crate::delete_limit::{DeleteLimit, DeleteTally, GROUP_KEYS};
 use crate::gaps::GapCursor;
 use crate::large_values::LazyRecord;
-use crate::lease::index_key;
+use crate::lease::{KeyBudget, index_key};
 use crate::range::Source as _;
 use crate::schema::{CURRENT, ChangeKind};
 use crate::view::{Bounds, advance_to};
 use crate::{ReadError, ScanBudget, WriteSession};
 
-/// Bytes of the keys of a range that are read at a time. It is tiny in tests, like the next three, so that their small
+/// Bytes of the keys of a range or a lease that are read at a time. It is tiny in tests, like the next three, so that their small
 /// stores have several chunks and range tombstones too.
 const CHUNK_BYTES: usize = if cfg!(any(test, feature = "simulation")) { 300 } else { 256 << 10 };
-/// Number of keys of a lease that are read at a time, which is 8 MiB of the longest.
-const CHUNK_KEYS: usize = if cfg!(any(test, feature = "simulation")) { 3 } else { 128 };
+/// Number of keys of a lease that are read at a time. Kubernetes attaches 1,000 events to a lease, and a few more in a race.
+const CHUNK_KEYS: usize = if cfg!(any(test, feature = "simulation")) { 3 } else { 2_048 };
 /// Length from which a run takes a range tombstone. Each of those slows later scans a little.
 const LONG_RUN_KEYS: usize = if cfg!(any(test, feature = "simulation")) { 1 } else { 1_024 };
 /// Number of keys that a batch deletes one by one before it uses range tombstones. RocksDB compacts a file early if it
@@ -53,6 +53,17 @@ struct Chunk {
     items: Vec<Item>,
     /// The key from which the next chunk starts; `None` if there is none.
     next: Option<Bytes>,
+}
+
+impl Chunk {
+    /// Returns whether the keys that follow should be read through the block cache.
+    ///
+    /// A scattered key takes a block of every level, and shares most of those with other keys and other leases. Adjacent
+    /// keys use each block once, and a million of them would only empty the cache.
+    fn is_scattered(&self) -> bool {
+        let gaps = self.items.iter().filter(|item| !item.is_adjacent).count();
+        gaps > self.items.len() / 16
+    }
 }
 
 struct Item {
@@ -101,17 +112,23 @@ impl WriteSession<'_> {
     /// # Errors
     /// [`StorageError`] if the storage fails.
     pub fn plan_lease_deletion(&self, id: i64, limit: DeleteLimit) -> Result<LeaseDeletion, StorageError> {
-        let first = self.lease_chunk(id, &Bytes::new())?;
+        // One key more than the limit shows that the deletion is not complete.
+        let wanted_keys = usize::try_from(limit.keys).unwrap_or(usize::MAX).saturating_add(1);
         let mut tally = DeleteTally::new(self.shared, limit);
         let mut add = |chunk: &Chunk| {
             let mut items = chunk.items.iter();
             items.all(|item| tally.add_key(&item.key, item.record.value(), item.is_adjacent))
         };
+
+        let first = self.lease_chunk(id, &Bytes::new(), wanted_keys, true)?;
         let mut is_complete = add(&first);
         let mut next = first.next.clone();
-        while let Some(start) = next.filter(|_| is_complete) {
-            let chunk = self.lease_chunk(id, &start)?;
-            (is_complete, next) = (add(&chunk), chunk.next);
+        let mut is_scattered = first.is_scattered();
+        while is_complete && let Some(start) = next {
+            let chunk = self.lease_chunk(id, &start, wanted_keys, is_scattered)?;
+            is_complete = add(&chunk);
+            is_scattered = chunk.is_scattered();
+            next = chunk.next;
         }
         Ok(LeaseDeletion { size: tally.used(), is_complete, id, first })
     }
@@ -129,6 +146,7 @@ impl WriteSession<'_> {
         self.meta.copied_bytes = self.meta.copied_bytes.saturating_add(size.disk_bytes);
         self.at_one_revision(|session| {
             loop {
+                let is_scattered = chunk.is_scattered();
                 chunk.items.truncate(remaining);
                 remaining -= chunk.items.len();
                 if !is_complete && let Some(last) = chunk.items.last() {
@@ -141,7 +159,7 @@ impl WriteSession<'_> {
                     session.extend_run(&mut run, item, GROUP_KEYS.into())?;
                 }
                 let Some(start) = chunk.next.filter(|_| remaining > 0) else { break };
-                chunk = session.lease_chunk(id, &start)?;
+                chunk = session.lease_chunk(id, &start, remaining, is_scattered)?;
             }
             session.end_run(run);
             Ok(())
@@ -166,13 +184,20 @@ impl WriteSession<'_> {
         Ok(chunk)
     }
 
-    /// Reads keys of the lease `id` from `start` on, which is empty or the successor of its previous key. Limits count
-    /// the adjacent ones, so adjacency must not depend on what has been committed (I3).
-    fn lease_chunk(&self, id: i64, start: &Bytes) -> Result<Chunk, StorageError> {
-        let keys = self.lease_keys_from(id, start, CHUNK_KEYS)?;
+    /// Reads up to `max_keys` keys of the lease `id` from `start` on, which is empty or the successor of its previous key.
+    /// Limits count the adjacent ones, so adjacency must not depend on what has been committed (I3).
+    fn lease_chunk(
+        &self,
+        id: i64,
+        start: &Bytes,
+        max_keys: usize,
+        fills_cache: bool,
+    ) -> Result<Chunk, StorageError> {
+        let mut budget = KeyBudget { keys: max_keys.min(CHUNK_KEYS), bytes: CHUNK_BYTES };
+        let keys = self.lease_keys_from(id, start, &mut budget)?;
         let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return Ok(Chunk::default()) };
         let end = successor(last);
-        let next = (keys.len() == CHUNK_KEYS).then(|| end.clone());
+        let next = budget.is_spent().then(|| end.clone());
         let is_first_chunk = start.is_empty();
 
         // A single key is not worth a cursor.
@@ -186,7 +211,7 @@ impl WriteSession<'_> {
         }
         // A later chunk starts right after the previous one, so that it sees any key between the two.
         let start = if is_first_chunk { first } else { start };
-        let bounds = Bounds { start: start.clone(), end: Some(end), bypass_cache: true };
+        let bounds = Bounds { start: start.clone(), end: Some(end), bypass_cache: !fills_cache };
         Ok(Chunk { items: self.read_items(keys, &bounds)?, next })
     }
 
