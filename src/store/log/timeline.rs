@@ -9,8 +9,10 @@ use parking_lot::Mutex;
 
 use crate::admission::stages::CommitTimes;
 
-/// Number of advances that are remembered: many more than the batches that can be in flight.
-const MAX_MARKS: usize = 1_024;
+/// Number of advances that are remembered. On a fast disk they must still span the apply lag that flow control acts on.
+const MAX_MARKS: usize = 16_384;
+/// Number of holds that are remembered: many more than the batches that can be in flight.
+const MAX_HOLDS: usize = 1_024;
 
 /// The recent progress of a log.
 #[derive(Debug, Default)]
@@ -72,7 +74,7 @@ impl Timeline {
             return false;
         }
         let mut holds = self.holds.lock();
-        if holds.len() == MAX_MARKS {
+        if holds.len() == MAX_HOLDS {
             holds.pop_front();
         }
         holds.push_back(Hold { indexes, duration });
@@ -144,5 +146,15 @@ mod tests {
             [divide(5, 0), divide(6, 0), divide(7, 4), divide(8, 0)],
             [[4, 0], [2, 3], [0, 1], [5, 0]]
         );
+    }
+
+    #[test]
+    fn commit_time_is_remembered_for_a_second_at_ten_thousand_commits() {
+        let timeline = Timeline::default();
+        let start = Instant::now();
+        for index in 0..10_000 {
+            timeline.committed.record(index, start + Duration::from_micros(100 * index));
+        }
+        assert_eq!(timeline.committed.reached(0), Some(start));
     }
 }
