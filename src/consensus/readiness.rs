@@ -63,6 +63,16 @@ pub enum Connectivity {
     Isolated,
 }
 
+/// What a node can learn of the leader from its peers. A later variant overrides an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum PeersReport {
+    NoLeader,
+    /// A quorum has recently acknowledged this leader.
+    Leader(NodeId),
+    /// There is a leader whose membership excludes this node.
+    Removed,
+}
+
 #[derive(Debug, Clone)]
 struct ProbeReport {
     state: ReadinessState,
@@ -265,9 +275,11 @@ impl ReadinessProbe {
         let started_at = Instant::now();
         let Some(leader) = status.leader else {
             // A removed node stays removed until a leader contacts it again.
-            let is_removed = was_removed || self.is_removed_according_to_peers(status).await;
-            let reason = || no_leader_reason(status, self.node);
-            return if is_removed { ReadinessState::Removed } else { ReadinessState::NoLeader(reason()) };
+            return if was_removed {
+                ReadinessState::Removed
+            } else {
+                self.probe_without_leader(status).await
+            };
         };
         let behind = |committed| ReadinessState::Behind { applied: *self.applied.borrow(), committed };
         let request = self.pauses().timeout(started_at, PROBE_TIMEOUT, self.committed(status)).await;
@@ -286,7 +298,9 @@ impl ReadinessProbe {
             Some(Err(ForwardError::NotMember)) if !hears_leader => ReadinessState::Removed,
             // The nodes that knew of the removal may be gone by now.
             _ if was_removed && !hears_leader => ReadinessState::Removed,
-            _ if !hears_leader && self.is_removed_according_to_peers(status).await => ReadinessState::Removed,
+            _ if !hears_leader && self.ask_peers(status).await == PeersReport::Removed => {
+                ReadinessState::Removed
+            }
             // A joining node learns of the members one by one.
             Some(Err(ForwardError::NotMember)) => behind(None),
             _ if hears_leader && status.leader_addr().is_none() => behind(None),
@@ -318,23 +332,42 @@ impl ReadinessProbe {
         }
     }
 
-    /// Returns whether a peer knows a leader whose membership excludes this node. A leader elected after the
-    /// removal never contacts this node.
-    async fn is_removed_according_to_peers(&self, status: &RaftStatus) -> bool {
+    /// Determines the readiness of a node that knows no leader, although there may be one that cannot reach it.
+    async fn probe_without_leader(&self, status: &RaftStatus) -> ReadinessState {
+        match self.ask_peers(status).await {
+            PeersReport::Removed => ReadinessState::Removed,
+            PeersReport::Leader(leader) => {
+                // It may just have been elected. Its first message changes the status, which cancels this probe.
+                tokio::time::sleep(PROBE_TIMEOUT).await;
+                ReadinessState::Isolated(leader)
+            }
+            PeersReport::NoLeader => ReadinessState::NoLeader(no_leader_reason(status, self.node)),
+        }
+    }
+
+    /// Looks for a leader through all peers. One that was elected after this node's removal never contacts it.
+    async fn ask_peers(&self, status: &RaftStatus) -> PeersReport {
         let others = status.membership.nodes().filter(|(id, _)| **id != self.node);
-        let request = others.map(|(id, member)| async move {
-            let request = async {
-                match self.read_index.request_commit_index(*id, &member.addr).await {
-                    Err(ForwardError::NotLeader { leader: Some((leader, addr)) }) if leader != self.node => {
-                        self.read_index.request_commit_index(leader, &addr).await
-                    }
-                    result => result,
-                }
-            };
-            let result = tokio::time::timeout(PROBE_TIMEOUT / 2, request).await;
-            matches!(result, Ok(Err(ForwardError::NotMember)))
+        let requests = others.map(|(id, member)| async move {
+            let report = tokio::time::timeout(PROBE_TIMEOUT / 2, self.ask_peer(*id, &member.addr)).await;
+            report.unwrap_or(PeersReport::NoLeader)
         });
-        join_all(request).await.contains(&true)
+        join_all(requests).await.into_iter().max().unwrap_or(PeersReport::NoLeader)
+    }
+
+    /// Requests the commit index from `peer`, or from the leader that it names.
+    async fn ask_peer(&self, peer: NodeId, addr: &str) -> PeersReport {
+        let (asked, result) = match self.read_index.request_commit_index(peer, addr).await {
+            Err(ForwardError::NotLeader { leader: Some((leader, addr)) }) if leader != self.node => {
+                (leader, self.read_index.request_commit_index(leader, &addr).await)
+            }
+            result => (peer, result),
+        };
+        match result {
+            Ok(_) => PeersReport::Leader(asked),
+            Err(ForwardError::NotMember) => PeersReport::Removed,
+            Err(_) => PeersReport::NoLeader,
+        }
     }
 
     async fn wait_applied(&self, index: u64, started_at: Instant) -> bool {

@@ -236,6 +236,8 @@ pub(crate) struct Observed {
     canceled_watches: usize,
     /// Time from the fault until the last of them did.
     cancellation_ms: Option<u128>,
+    /// Number of nodes that cancel all watches at the end, because the cluster makes progress without them.
+    isolated_nodes: usize,
     /// Number of leases that expired although their clients kept renewing them.
     lost_leases: usize,
     /// Time until all had applied the leader's revision at the fault; absent if one never did.
@@ -373,6 +375,12 @@ fn record_cancellations(cluster: &Cluster) -> Rc<RefCell<Vec<Instant>>> {
         });
     }
     times
+}
+
+fn count_isolated(cluster: &Cluster) -> usize {
+    let services = cluster.all().into_iter().filter_map(|node| cluster.service(node));
+    let signals = services.map(|(_, service)| service.wait_disconnected(Connectivity::Isolated));
+    signals.filter_map(futures_util::FutureExt::now_or_never).count()
 }
 
 /// Restarts `nodes` one by one, and waits until each is ready.
@@ -639,6 +647,7 @@ impl Scenario {
             failed_reads: clients.failures.borrow().iter().filter(is_failed_read).count(),
             canceled_watches: cancellations.borrow().len(),
             cancellation_ms: cancellations.borrow().last().map(|at| (*at - begin).as_millis()),
+            isolated_nodes: count_isolated(cluster),
             lost_leases: leases.iter().filter(is_lost).count(),
             catch_up_ms: caught_up.map(|it| it.as_millis()),
             stalled_disks: statuses.iter().filter(|it| it.stalled_fsync_seconds.is_some()).count(),

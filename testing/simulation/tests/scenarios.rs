@@ -274,6 +274,15 @@ fn leader_that_nobody_can_call_transfers_leadership() {
     }
 }
 
+/// It learns the new term from its own requests, but the new leader never reaches it.
+#[test]
+fn follower_that_nobody_can_call_cancels_its_watches_after_a_leader_change_too() {
+    let mut scenario = json!({"fault": {"block_port": 3}, "voters": 5});
+    assert_observed(&scenario, &json!({"terms": 0, "isolated_nodes": 1}));
+    scenario["power_loss"] = json!([[1], 5_000]);
+    assert_observed(&scenario, &json!({"terms": 1, "isolated_nodes": 1}));
+}
+
 #[test]
 fn leader_that_nobody_can_call_stays_if_the_others_need_a_hung_disk() {
     let scenario = json!({"fault": "hang_follower_then_block_leader_port"});
