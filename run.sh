@@ -9,7 +9,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/scripts/lib.sh"
 
-# Builds with Cargo alone, which also compiles RocksDB, zstd and jemalloc.
+# Builds with Cargo alone, which also compiles RocksDB and jemalloc.
 build_untested() {
     say "Building on this system is untested, and takes about half an hour on two cores. Install these first:
   macOS    xcode-select --install

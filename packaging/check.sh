@@ -158,6 +158,7 @@ failure_aborts_release() {
         [[ -e $broken/ldd.ran && ! -e $broken/release ]]
 }
 
+# Exported symbols of zstd would override those of a library that NSS loads.
 hides_zstd() {
     ! objdump --private-headers --dynamic-syms "$BINARY" | grep -v ZSTD_trace_ | grep -i zstd
 }

@@ -81,9 +81,6 @@ bundled_libraries() {
         # Keep in sync with `use_libraries`.
         if [[ $name == jemalloc && -f /usr/lib/$1-linux-gnu/libjemalloc_pic.a ]]; then
             version=$(dpkg-query --show --showformat '${source:Upstream-Version}' libjemalloc-dev)
-        elif [[ $name == zstd ]] && ARCH=$1 system_zstd >/dev/null; then
-            version=$(dpkg-query --show --showformat '${source:Upstream-Version}' libzstd-dev)
-            version=${version%+dfsg*}
         fi
         printf 'library|%s|%s|%s|pkg:github/%s@%s\n' "$name" "$version" "$licence" "$repository" "$version"
     done <<END

@@ -26,12 +26,6 @@ KVORUM_BIN=$CARGO_TARGET_DIR/release/kvorum
 # The target architecture. packaging/release.sh sets BUILD_FOR to cross-compile.
 ARCH=${BUILD_FOR:-$(uname -m)}
 
-# Prints the path of the system's static zstd library for the target architecture, and fails if there is none.
-system_zstd() {
-    local library=/usr/lib/$ARCH-linux-gnu/libzstd.a
-    [[ $ARCH == "$(uname -m)" && -f $library ]] && printf '%s\n' "$library"
-}
-
 say() {
     printf '%s\n' "$*" >&2
 }
@@ -102,7 +96,7 @@ install_system_packages() {
             "Install them and libclang (on Fedora: clang clang-devel gcc-c++ make pkgconf curl jq) and retry."
         return
     fi
-    install_packages ca-certificates clang curl g++ libclang-dev libjemalloc-dev libzstd-dev make pkg-config "$@"
+    install_packages ca-certificates clang curl g++ libclang-dev libjemalloc-dev make pkg-config "$@"
 }
 
 # Installs whichever of the given Debian packages are missing, without those that they recommend.
@@ -171,14 +165,12 @@ claim_target_dir() (
 )
 
 # Points Cargo at prebuilt libraries, so that it links them instead of compiling them. RocksDB's directory may stay
-# empty until link time, so Cargo can compile in parallel. jemalloc and zstd are the system's.
+# empty until link time, so Cargo can compile in parallel. jemalloc is the system's.
 use_libraries() {
     local allocator
     claim_target_dir "$CARGO_TARGET_DIR" "$ROOT" || die "failed to remove another checkout's builds from $CARGO_TARGET_DIR"
     allocator=/usr/lib/$ARCH-linux-gnu/libjemalloc_pic.a
     [[ ! -f $allocator ]] || export JEMALLOC_OVERRIDE=$allocator
-    # The crate then links the shared library, which the linker drops, because RocksDB includes the static one.
-    if system_zstd >/dev/null; then export ZSTD_SYS_USE_PKG_CONFIG=1; else unset ZSTD_SYS_USE_PKG_CONFIG; fi
     ROCKSDB_LIB_DIR=$("$ROOT/scripts/rocksdb.sh" dir)
     export ROCKSDB_LIB_DIR
     # Either variable would make the crate compile RocksDB itself, or require the library too early.

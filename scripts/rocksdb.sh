@@ -61,8 +61,6 @@ if [[ $ARCH != "$(uname -m)" ]]; then
     FLAGS+=("--target=$ARCH-linux-gnu")
     BINUTILS=$ARCH-linux-gnu-
 fi
-# Empty if zstd is compiled from the sources in the `zstd-sys` crate.
-ZSTD=$(system_zstd) || true
 
 # Prints the cache directory. Its name depends on the source version and build settings, so that a stale build is
 # never reused.
@@ -70,7 +68,7 @@ library_dir() {
     local version fingerprint
     version=$(locked_version librocksdb-sys)
     fingerprint=$(printf '%s\n' "$UNITS" "${UNUSED[*]}" "${COLD[*]}" "${FLAGS[@]}" "$(clang++ --version | head -n 1)" \
-        "$OLD_SYMBOL" "$(locked_version lz4-sys)" "$(locked_version zstd-sys)" "${ZSTD:+$(cksum <"$ZSTD")}" | sha256sum)
+        "$OLD_SYMBOL" "$(locked_version lz4-sys)" "$(locked_version zstd-sys)" | sha256sum)
     printf '%s\n' "$CACHE_DIR/rocksdb-${version#*+}-${fingerprint:0:12}"
 }
 
@@ -92,7 +90,7 @@ compile() {
     metadata=$(cd "$ROOT" && cargo metadata --format-version 1 --locked --quiet)
     rocksdb=$(source_of librocksdb-sys "$metadata")
     FLAGS+=("-I$rocksdb"{,/rocksdb,/rocksdb/include} "-I$(source_of lz4-sys "$metadata")/liblz4/lib")
-    [[ -n $ZSTD ]] || FLAGS+=("-I$(source_of zstd-sys "$metadata")/zstd/lib")
+    FLAGS+=("-I$(source_of zstd-sys "$metadata")/zstd/lib")
     # The crate ships its own version file, which records the release.
     {
         grep -v 'build_version\.cc' "$rocksdb/rocksdb_lib_sources.txt"
@@ -108,9 +106,8 @@ compile() {
         { printf -- '-O2 %s\n' unit[0-9]*.cc && printf -- '-O0 unit.cold.cc\n'; } |
             xargs -L 1 -P "$(max_jobs)" clang++ "${FLAGS[@]}" -c
         # The linker keeps the first copy of a duplicated inline function, so list the optimized objects first.
-        "${BINUTILS}ld" -r -o unit.o unit[0-9]*.o unit.cold.o ${ZSTD:+"$ZSTD"}
-        # The binary must not export zstd's symbols, which would override those of a library that NSS loads.
-        "${BINUTILS}objcopy" --redefine-sym "$OLD_SYMBOL" --wildcard --localize-symbol={ZSTD,ZDICT,ZBUFF}'*' unit.o
+        "${BINUTILS}ld" -r -o unit.o unit[0-9]*.o unit.cold.o
+        "${BINUTILS}objcopy" --redefine-sym "$OLD_SYMBOL" unit.o
         ar crs librocksdb.a unit.o
     )
     rm "$out_dir"/unit*
