@@ -5,7 +5,8 @@
 //! sustain itself. Every dial therefore needs a [`Slot`], and a [`Pacer`] spaces the handshakes with each peer.
 //!
 //! A peer's kernel accepts a connection however busy its process is. A dial that is not connected at once thus has a
-//! distant or unreachable peer, not a slow one, and passes its slot on.
+//! distant or unreachable peer, not a slow one, and passes its slot on. A proxy accepts at once however distant the
+//! peer is, so the fastest recent response counts too: load delays some responses, but distance delays all of them.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -31,8 +32,11 @@ use tower_service::Service;
 
 /// Timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a dial keeps its slot while it waits for the TCP connection.
-const NEARBY_CONNECT_TIME: Duration = Duration::from_millis(20);
+/// The longest round trip to a nearby peer, and how long a dial keeps its slot while it waits for the TCP connection.
+const NEARBY_ROUND_TRIP: Duration = Duration::from_millis(20);
+/// A response counts towards the round-trip time for one or two such windows. It is longer than an overload takes to
+/// end, and has at least two responses to the status poll.
+const ROUND_TRIP_WINDOW: Duration = Duration::from_secs(10);
 /// How long a slot is held at most. A partition may interrupt a handshake, which then lasts until its timeout.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before an additional connection, as a multiple of the time that the last handshake took. The leader of five
@@ -87,6 +91,8 @@ pub(super) struct Pacer {
     pub(super) shared_slot: Arc<Semaphore>,
     handshakes: Arc<Semaphore>,
     paused_until: Mutex<Instant>,
+    /// `None` until the peer has responded.
+    round_trip: Mutex<Option<WindowedMinimum>>,
 }
 
 impl Default for Pacer {
@@ -95,6 +101,7 @@ impl Default for Pacer {
             shared_slot: Arc::new(Semaphore::new(1)),
             handshakes: Arc::new(Semaphore::new(HANDSHAKE_PERMITS as usize)),
             paused_until: Mutex::new(Instant::now()),
+            round_trip: Mutex::default(),
         }
     }
 }
@@ -103,9 +110,51 @@ impl Pacer {
     /// Waits for the end of the pause after the last handshake, which leaves both nodes time for their requests.
     pub(super) async fn pause(&self) {
         let until = *self.paused_until.lock();
-        if until > Instant::now() {
+        if until > Instant::now() && !self.is_distant() {
             sleep_until(until).await;
         }
+    }
+
+    /// Records that the response to a request that was `sent_at` has arrived `now`.
+    pub(super) fn record_response(&self, sent_at: Instant, now: Instant) {
+        let took = now - sent_at;
+        self.round_trip.lock().get_or_insert_with(|| WindowedMinimum::new(took, now)).record(took, now);
+    }
+
+    /// Returns the time of the fastest recent response, or zero if there has been none.
+    fn round_trip(&self) -> Duration {
+        self.round_trip.lock().as_ref().map_or(Duration::ZERO, WindowedMinimum::get)
+    }
+
+    /// Returns whether all recent responses were too slow for a nearby peer. A distant one needs many connections for
+    /// even a light load.
+    fn is_distant(&self) -> bool {
+        self.round_trip() > NEARBY_ROUND_TRIP
+    }
+}
+
+/// The least sample of the current window and of the last one that had any.
+#[derive(Debug)]
+struct WindowedMinimum {
+    previous: Duration,
+    current: Duration,
+    window_end: Instant,
+}
+
+impl WindowedMinimum {
+    fn new(sample: Duration, now: Instant) -> Self {
+        Self { previous: sample, current: sample, window_end: now + ROUND_TRIP_WINDOW }
+    }
+
+    fn record(&mut self, sample: Duration, now: Instant) {
+        if now >= self.window_end {
+            *self = Self { previous: self.current, ..Self::new(sample, now) };
+        }
+        self.current = self.current.min(sample);
+    }
+
+    fn get(&self) -> Duration {
+        self.previous.min(self.current)
     }
 }
 
@@ -151,17 +200,19 @@ impl Dialer {
 
         let connect_started = Instant::now();
         let mut connecting = pin!(tcp.call(peer.clone()));
-        let nearby = timeout(NEARBY_CONNECT_TIME, &mut connecting).await;
-        // The cluster secret alone uses a key that signs cheaply.
-        let is_paced = is_https && nearby.is_ok();
-        let socket = if let Ok(connected) = nearby {
-            connected?
-        } else {
+        let connected_at_once = timeout(NEARBY_ROUND_TRIP, &mut connecting).await;
+        let is_nearby = connected_at_once.is_ok() && !pacer.is_distant();
+        if !is_nearby {
             slot.holder.abort_all();
-            connecting.await?
+        }
+        let socket = match connected_at_once {
+            Ok(connected) => connected?,
+            Err(_) => connecting.await?,
         };
-        let round_trip = connect_started.elapsed().min(NEARBY_CONNECT_TIME);
+        let round_trip = connect_started.elapsed().max(pacer.round_trip()).min(NEARBY_ROUND_TRIP);
 
+        // The cluster secret alone uses a key that signs cheaply.
+        let is_paced = is_https && is_nearby;
         let permits = if is_paced { HANDSHAKE_PERMITS } else { 1 };
         let acquiring = Arc::clone(&pacer.handshakes).acquire_many_owned(permits);
         let _handshake_slot = tokio::select! {
@@ -216,5 +267,80 @@ impl Service<Name> for ResolvedAddrs {
 
     fn call(&mut self, _: Name) -> Self::Future {
         ready(Ok(self.0.clone().into_iter()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use futures_util::future::join;
+    use hyper::Request;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::super::pool::Pool;
+    use super::super::{PeerBody, Purpose};
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    async fn respond_after(socket: &mut TcpStream, delay: Duration) {
+        assert!(socket.read(&mut [0; 4_096]).await.unwrap() > 0);
+        sleep(delay).await;
+        socket.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn distant_peer_behind_a_proxy_is_dialed_without_a_pause() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let options = DialOptions { https: Some(Connector::default()), ..DialOptions::default() };
+        let dialer = Arc::new(Dialer::new(options));
+        let pool = Pool::new(Purpose::Confirmation, &dialer);
+        let send = || pool.send(Request::post(format!("https://{addr}/")).body(PeerBody::default()).unwrap());
+        let respond_from_afar = async {
+            let mut socket = listener.accept().await.unwrap().0;
+            respond_after(&mut socket, 2 * NEARBY_ROUND_TRIP).await;
+            socket
+        };
+        let (response, _first_socket) = join(send(), respond_from_afar).await;
+        response.unwrap();
+
+        // No request is answered any more, so all but one need a new connection.
+        *dialer.pacer(&addr).paused_until.lock() = Instant::now() + HOUR;
+        let requests = futures_util::future::join_all([(); 3].map(|()| send()));
+        let dials = timeout(Duration::from_secs(20), join(listener.accept(), listener.accept()));
+        tokio::select! {
+            biased;
+            dialed = dials => drop(dialed.expect("the pool should have grown")),
+            responses = requests => panic!("nothing was answered: {responses:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn one_fast_response_shows_that_a_slow_peer_is_nearby() {
+        let pacer = Pacer::default();
+        *pacer.paused_until.lock() = Instant::now() + HOUR;
+        let mut now = Instant::now();
+        let mut respond_after = |took| {
+            pacer.record_response(now, now + took);
+            now += took;
+        };
+        let is_paused = || pacer.pause().now_or_never().is_none();
+        assert!(is_paused(), "an unknown peer");
+
+        respond_after(Duration::from_millis(1));
+        for _ in 0..15 {
+            respond_after(Duration::from_secs(1));
+            assert!(is_paused(), "an overloaded peer");
+        }
+        for _ in 0..10 {
+            respond_after(Duration::from_secs(1));
+        }
+        assert!(!is_paused(), "a peer that has moved away");
+
+        respond_after(Duration::from_millis(1));
+        respond_after(HOUR / 2);
+        assert!(is_paused(), "a peer that was frozen");
     }
 }

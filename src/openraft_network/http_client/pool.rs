@@ -165,8 +165,14 @@ impl Pool {
         mut connection: Connection,
         request: Request<PeerBody>,
     ) -> Exchanged {
+        let pacer = Arc::clone(&peer.pacer);
         let exchange = async move {
+            let sent_at = Instant::now();
             let result = connection.sender.try_send_request(request).await;
+            // A proxy may respond with an error of its own, which says nothing about the peer's distance.
+            if result.as_ref().is_ok_and(|response| response.status().is_success()) {
+                pacer.record_response(sent_at, Instant::now());
+            }
             (connection, result)
         };
         if !matches!(self.purpose, Purpose::Heartbeat | Purpose::Confirmation) {
