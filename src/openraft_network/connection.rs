@@ -1,6 +1,7 @@
 //! Implements Openraft's network trait for one peer.
 
 use std::future::Future;
+use std::mem;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use openraft::OptionalSend;
 use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
@@ -21,7 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::append_stream::{self, RpcResult, STALL, to_rpc_error};
-use super::snapshot_sender::{self, SnapshotRate};
+use super::snapshot_sender::{self, SnapshotRate, TransferError};
 use super::transport::{PeerError, Purpose, Transport};
 use super::validate::{check_append_response, check_term, check_vote_response};
 use super::wire::{AppendRejection, AppendResponse, Message};
@@ -47,11 +48,13 @@ const MAX_PROMPT_HEARTBEATS: usize = 5;
 /// may have been lost in a partition that has healed.
 const SLOW_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Initial and maximum backoff after a failed snapshot transfer to a reachable peer.
+/// Initial and maximum backoff after a snapshot transfer that must start over.
 const SNAPSHOT_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+/// Backoff after an interrupted transfer. It need not grow, because the next one skips the files that have arrived.
+const RESUME_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Returns the backoff after `failures` failed transfers of one snapshot, the last of which lasted `took`. A
-/// peer that never completes the transfer must not keep the snapshot pinned all the time.
+/// peer that never installs it must not keep the snapshot pinned all the time.
 fn snapshot_backoff(failures: u32, took: Duration) -> Duration {
     let (first, max) = SNAPSHOT_BACKOFF;
     first.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).max(took).min(max)
@@ -79,21 +82,35 @@ impl HeartbeatWindow {
     }
 }
 
-/// Counts the failed transfers of the last snapshot that had any.
+/// The failures since a peer began to need a snapshot. Openraft creates a new [`Peer`] each time.
 #[derive(Debug, Clone, Default)]
 struct SnapshotFailures {
+    /// The last snapshot whose transfer had to start over, and how often.
     snapshot_id: String,
     count: u32,
+    /// Whether the peer has already been sent a whole snapshot without confirming it.
+    was_unconfirmed: bool,
 }
 
 impl SnapshotFailures {
-    /// Records a failure, and returns how many that snapshot has had.
-    fn record(&mut self, snapshot_id: String) -> u32 {
+    /// Records that a transfer of `snapshot_id` has failed after it `took` that long, and returns the backoff.
+    fn record(&mut self, snapshot_id: String, error: &TransferError, took: Duration) -> Duration {
+        let is_likely_to_recur = match error {
+            TransferError::Cancelled(_) | TransferError::Interrupted(_) => false,
+            // The first time may be a restart that happened to fall into the installation.
+            TransferError::Unconfirmed(_) => mem::replace(&mut self.was_unconfirmed, true),
+            TransferError::Rejected(_) => true,
+        };
+        if !is_likely_to_recur {
+            return RESUME_BACKOFF;
+        }
+
         if self.snapshot_id != snapshot_id {
-            *self = Self { snapshot_id, count: 0 };
+            self.snapshot_id = snapshot_id;
+            self.count = 0;
         }
         self.count += 1;
-        self.count
+        snapshot_backoff(self.count, took)
     }
 }
 
@@ -394,29 +411,29 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 }
                 return Ok(response);
             }
+            Err(TransferError::Cancelled(closed)) => return Err(StreamingError::Closed(closed)),
             Err(error) => error,
         };
 
-        // An unreachable peer is retried with Openraft's normal backoff. That is too short for a reachable one, to which
-        // each attempt may send the whole state again.
-        let is_cancelled = matches!(error, StreamingError::Closed(_));
-        if is_cancelled || !self.transport.peer_status().is_reachable(target) {
-            return Err(error);
+        // A peer that is down is retried with Openraft's normal backoff, unless the installation may have killed it.
+        let unreachable = StreamingError::Unreachable(Unreachable::new(&error));
+        let is_unconfirmed = matches!(error, TransferError::Unconfirmed(_));
+        if !is_unconfirmed && !self.transport.peer_status().is_reachable(target) {
+            return Err(unreachable);
         }
-        let failures = self.snapshot_failures.record(snapshot_id);
-        let backoff = snapshot_backoff(failures, started.elapsed());
+
+        let backoff = self.snapshot_failures.record(snapshot_id, &error, started.elapsed());
         tracing::warn!(
             code = "snapshot_send_failed",
             node = target,
             %error,
-            failures,
             backoff = ?backoff,
             "failed to send a snapshot; retrying after backoff"
         );
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            () = tokio::time::sleep(backoff) => Err(error),
+            () = tokio::time::sleep(backoff) => Err(unreachable),
         }
     }
 
@@ -519,6 +536,21 @@ mod tests {
         assert_eq!(snapshot_backoff(4, seconds(3)), seconds(8));
         assert_eq!(snapshot_backoff(1, seconds(40)), seconds(40));
         assert_eq!(snapshot_backoff(u32::MAX, seconds(5_000)), seconds(300));
+    }
+
+    #[test]
+    fn only_a_transfer_that_keeps_starting_over_waits_as_long_as_it_took() {
+        let took = Duration::from_secs(40);
+        let mut failures = SnapshotFailures::default();
+        let mut backoff = |id: &str, error: fn(String) -> TransferError| {
+            failures.record(id.to_owned(), &error(String::new()), took)
+        };
+        for _ in 0..20 {
+            assert_eq!(backoff("a", TransferError::Interrupted), RESUME_BACKOFF);
+        }
+        assert_eq!(backoff("a", TransferError::Rejected), took);
+        assert_eq!(backoff("a", TransferError::Unconfirmed), RESUME_BACKOFF);
+        assert_eq!(backoff("b", TransferError::Unconfirmed), took, "a new snapshot is no excuse");
     }
 
     #[test]

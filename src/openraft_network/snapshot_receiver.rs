@@ -41,6 +41,9 @@ pub enum ReceiveError {
     /// The frames do not form a valid snapshot.
     #[error("invalid snapshot stream: {0}")]
     Invalid(String),
+    /// The connection was closed or has stalled.
+    #[error("the snapshot stream ends before its end frame")]
+    Truncated,
     /// The sender's own files are corrupt.
     #[error("{0}")]
     Corrupt(String),
@@ -236,7 +239,7 @@ impl Frames {
             }
             match self.chunks.recv().await {
                 Some(chunk) => self.decoder.push(&chunk),
-                None => return Err(invalid("it ends before its end frame")),
+                None => return Err(ReceiveError::Truncated),
             }
         }
     }

@@ -20,25 +20,25 @@ use std::io::{self, Read as _};
 use std::num::NonZero;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited, StreamBody};
+use hyper::StatusCode;
 use hyper::body::Frame;
 use kvorum_rocksdb_manifest::StreamVerifier;
 use openraft::alias::SnapshotOf;
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::errors::ReplicationClosed;
 use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use twox_hash::XxHash3_64;
 
-use super::append_stream::to_rpc_error;
 use super::inbound::PeerRejection;
 use super::metrics::PeerCounters;
-use super::transport::{PeerBody, Purpose, Transport};
+use super::transport::{PeerBody, PeerError, Purpose, Transport};
 use super::wire::{
     Encoding, Message as _, OFFER_PATH, OfferResponse, SnapshotFile, SnapshotFrame, encode_frame,
 };
@@ -58,6 +58,11 @@ const BUFFERED_CHUNKS: usize = 4;
 const OFFER_BYTES: u64 = 64 << 20;
 /// How long a peer may accept no chunk before the transfer is aborted.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same while it accepts no connection either. TCP retransmits ever more rarely during an outage, so the old
+/// connection would stay silent long after the peer's return.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Number of times within the shorter of these timeouts that a transfer's progress is checked.
+const CHECKS_PER_TIMEOUT: u32 = 4;
 /// How long a peer may take to install the received snapshot.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Longest throttling sleep between checks for a cancelled transfer.
@@ -88,11 +93,38 @@ impl SnapshotRate {
     }
 }
 
+/// Why a transfer failed, by what a retry can be expected to do.
+#[derive(Debug, thiserror::Error)]
+pub enum TransferError {
+    /// The caller cancelled it.
+    #[error(transparent)]
+    Cancelled(ReplicationClosed),
+    /// The connection failed or stalled before the last file was sent. A retry resumes the transfer.
+    #[error("{0}")]
+    Interrupted(String),
+    /// Everything was sent, but the peer did not confirm the installation. A retry starts over.
+    #[error("{0}")]
+    Unconfirmed(String),
+    /// The peer rejected the snapshot, or this node cannot send it. A retry is likely to fail too.
+    #[error("{0}")]
+    Rejected(String),
+}
+
+impl From<PeerError> for TransferError {
+    fn from(error: PeerError) -> Self {
+        /// From a proxy, from a peer that is stopping, or from one that has given up on a stalled stream.
+        const TRANSIENT: [StatusCode; 3] =
+            [StatusCode::BAD_GATEWAY, StatusCode::SERVICE_UNAVAILABLE, StatusCode::GATEWAY_TIMEOUT];
+        let is_rejection =
+            matches!(&error, PeerError::Rejected { status, .. } if !TRANSIENT.contains(status));
+        if is_rejection { Self::Rejected(error.to_string()) } else { Self::Interrupted(error.to_string()) }
+    }
+}
+
 /// Sends `snapshot` and returns the peer's response once it has installed it.
 ///
 /// # Errors
-/// [`StreamingError::Closed`] if `cancel` completes first. Another [`StreamingError`] if the peer is
-/// unreachable, rejects the snapshot or disconnects, or if this node's state is corrupt.
+/// See [`TransferError`].
 pub async fn send(
     transport: &Transport,
     target: NodeId,
@@ -101,21 +133,22 @@ pub async fn send(
     snapshot: SnapshotOf<TypeConfig, SnapshotDir>,
     rate: SnapshotRate,
     cancel: impl Future<Output = ReplicationClosed>,
-) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+) -> Result<SnapshotResponse<TypeConfig>, TransferError> {
     if transport.withholds_snapshots() {
-        let error = io::Error::other("this node's data is corrupt; another node must take over leadership");
-        return Err(StreamingError::Unreachable(Unreachable::new(&error)));
+        let reason = "this node's data is corrupt; another node must take over leadership";
+        return Err(TransferError::Rejected(reason.to_owned()));
     }
     let encoding = transport.encoding();
     let files = snapshot.snapshot.clone();
     let mut cancel = pin!(cancel);
     let reused = tokio::select! {
         biased;
-        closed = &mut cancel => return Err(StreamingError::Closed(closed)),
+        closed = &mut cancel => return Err(TransferError::Cancelled(closed)),
         reused = offer_files(transport, target, addr, files.clone()) => reused?,
     };
     let (frames, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let progress = Arc::new(AtomicU64::new(0));
+    let is_complete = Arc::new(AtomicBool::new(false));
     // The limit protects clients, and during a takeover they all wait for this transfer.
     let rate = if transport.is_taking_over() { SnapshotRate { bytes_per_second: 0 } } else { rate };
     let job = ReadJob {
@@ -127,6 +160,7 @@ pub async fn send(
         rate,
         frames,
         progress: Arc::clone(&progress),
+        is_complete: Arc::clone(&is_complete),
         exchange: transport.counters(target),
     };
     let reader_transport = transport.clone();
@@ -143,24 +177,34 @@ pub async fn send(
                 if error.code() == Some(PeerRejection::CORRUPT_SNAPSHOT) {
                     verify_locally(transport, target, files).await;
                 }
-                return Err(to_rpc_error(&error));
+                return Err(error.into());
             }
         };
         let body_bytes = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
             .collect()
             .await
-            .map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;
+            .map_err(|error| TransferError::Interrupted(error.to_string()))?;
         SnapshotResponse::decode(encoding, body_bytes.to_bytes())
-            .map_err(|error| RPCError::Network(NetworkError::new(&error)))
+            .map_err(|error| TransferError::Rejected(error.to_string()))
     };
-    tokio::select! {
+    let timeouts = Timeouts { stall: STALL_TIMEOUT, outage: OUTAGE_TIMEOUT, install: INSTALL_TIMEOUT };
+    let is_reachable = || transport.peer_status().is_reachable(target);
+    let result = tokio::select! {
         // Prefer the reader's error: an unreadable file explains a broken exchange better.
         biased;
-        closed = cancel => Err(StreamingError::Closed(closed)),
-        error = watchdog(reader, &progress, STALL_TIMEOUT, INSTALL_TIMEOUT) => {
-            Err(StreamingError::Unreachable(Unreachable::new(&error)))
+        closed = cancel => Err(TransferError::Cancelled(closed)),
+        error = watchdog(reader, &progress, is_reachable, timeouts) => {
+            let is_peer_silent = error.kind() == io::ErrorKind::TimedOut;
+            let failure = if is_peer_silent { TransferError::Interrupted } else { TransferError::Rejected };
+            Err(failure(error.to_string()))
         }
-        body_bytes = exchange => Ok(body_bytes?),
+        response = exchange => response,
+    };
+    match result {
+        Err(TransferError::Interrupted(reason)) if is_complete.load(Ordering::Relaxed) => {
+            Err(TransferError::Unconfirmed(reason))
+        }
+        result => result,
     }
 }
 
@@ -170,7 +214,7 @@ async fn offer_files(
     target: NodeId,
     addr: &str,
     snapshot: SnapshotDir,
-) -> Result<Option<ReusableFiles>, RPCError<TypeConfig>> {
+) -> Result<Option<ReusableFiles>, TransferError> {
     let node = transport.node_id();
     let listed = tasks::spawn_blocking(move || ReusableFiles::list(node, &snapshot)).await;
     // If the files are unreadable, the transfer reports that.
@@ -179,10 +223,9 @@ async fn offer_files(
     while !files.is_empty() {
         let offer = ReusableFiles { origin: origin.clone(), files: take_offer(&mut files) };
         let response =
-            transport.call_json(Purpose::Snapshot, target, addr, OFFER_PATH, &offer, STALL_TIMEOUT).await;
-        let response = response.map_err(|error| to_rpc_error(&error))?;
-        let OfferResponse { verified, has_files } = serde_json::from_slice(&response)
-            .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+            transport.call_json(Purpose::Snapshot, target, addr, OFFER_PATH, &offer, STALL_TIMEOUT).await?;
+        let OfferResponse { verified, has_files } =
+            serde_json::from_slice(&response).map_err(|error| TransferError::Rejected(error.to_string()))?;
         if !has_files {
             reused.clear();
             break;
@@ -229,29 +272,52 @@ async fn verify_locally(transport: &Transport, peer: NodeId, files: SnapshotDir)
     }
 }
 
-/// Completes with an error when the transfer should be aborted: the files are unreadable, the peer accepted
-/// no data for `stall`, or it has not responded within `install` of receiving everything.
+/// How long a transfer waits for its peer.
+#[derive(Clone, Copy)]
+struct Timeouts {
+    /// While the peer accepts no data.
+    stall: Duration,
+    /// While it accepts no data and is unreachable.
+    outage: Duration,
+    /// For its response, once everything has been sent.
+    install: Duration,
+}
+
+/// Completes with an error when the transfer should be aborted: the files are unreadable, or one of the `timeouts` has
+/// expired.
 async fn watchdog(
     mut reader: JoinHandle<io::Result<()>>,
     progress: &AtomicU64,
-    stall: Duration,
-    install: Duration,
+    is_reachable: impl Fn() -> bool,
+    timeouts: Timeouts,
 ) -> io::Error {
     let timed_out = |what: &str| io::Error::new(io::ErrorKind::TimedOut, what);
-    loop {
+    let interval = timeouts.stall.min(timeouts.outage) / CHECKS_PER_TIMEOUT;
+    // These count intervals instead of reading the clock, so that a pause of this node is not held against the peer.
+    let mut stalled_for = Duration::ZERO;
+    let mut unreachable_for = Duration::ZERO;
+    let read = loop {
         let before = progress.load(Ordering::Relaxed);
-        match tokio::time::timeout(stall, &mut reader).await {
-            Ok(Ok(Ok(()))) => {
-                tokio::time::sleep(install).await;
-                return timed_out("timed out waiting for the peer to confirm that it installed the snapshot");
-            }
-            Ok(Ok(Err(error))) => return error,
-            Ok(Err(panicked)) => return io::Error::other(panicked),
-            Err(_) if progress.load(Ordering::Relaxed) == before => {
-                return timed_out("the peer stopped reading the snapshot");
-            }
-            Err(_) => {}
+        if let Ok(read) = tokio::time::timeout(interval, &mut reader).await {
+            break read;
         }
+
+        let is_stalled = progress.load(Ordering::Relaxed) == before;
+        stalled_for = if is_stalled { stalled_for + interval } else { Duration::ZERO };
+        unreachable_for =
+            if is_stalled && !is_reachable() { unreachable_for + interval } else { Duration::ZERO };
+        if stalled_for >= timeouts.stall || unreachable_for >= timeouts.outage {
+            return timed_out("the peer stopped reading the snapshot");
+        }
+    };
+
+    match read {
+        Ok(Ok(())) => {
+            tokio::time::sleep(timeouts.install).await;
+            timed_out("timed out waiting for the peer to confirm that it installed the snapshot")
+        }
+        Ok(Err(error)) => error,
+        Err(panicked) => io::Error::other(panicked),
     }
 }
 
@@ -267,6 +333,8 @@ struct ReadJob {
     frames: mpsc::Sender<Result<Frame<Bytes>, io::Error>>,
     /// Increases while the transfer makes progress.
     progress: Arc<AtomicU64>,
+    /// Set once the end frame has been queued.
+    is_complete: Arc<AtomicBool>,
     exchange: Arc<PeerCounters>,
 }
 
@@ -317,7 +385,9 @@ impl ReadJob {
         if !Mutant::UnverifiedTransfer.is_active() {
             finished?;
         }
-        self.send(&SnapshotFrame::End { checksum: u64::from(total) }).await;
+        if self.send(&SnapshotFrame::End { checksum: u64::from(total) }).await {
+            self.is_complete.store(true, Ordering::Relaxed);
+        }
         Ok(())
     }
 

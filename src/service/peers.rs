@@ -23,6 +23,7 @@ use crate::openraft_network::Inbound;
 use crate::openraft_network::forward::{FORWARD, ForwardRequest, ManageError, ManageRequest, ManageResponse};
 use crate::openraft_network::inbound::{Headers, PeerRejection, Sender};
 use crate::openraft_network::metrics::PeerCounters;
+use crate::openraft_network::snapshot_receiver::ReceiveError;
 use crate::openraft_network::transport::{HANDSHAKE_PATH, JOIN_PATH};
 use crate::openraft_network::wire::{
     BINARY, BINARY_STREAM, Encoding, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_REFILL, HEADER_TO,
@@ -234,7 +235,12 @@ impl From<PeerRejection> for Error {
             Self::Conflict { code, message }
         } else if matches!(rejection, PeerRejection::Unauthorized) {
             Self::Unauthorized(message)
-        } else if matches!(rejection, PeerRejection::Stopped(_) | PeerRejection::DiskStalled) {
+        } else if matches!(
+            rejection,
+            PeerRejection::Stopped(_)
+                | PeerRejection::DiskStalled
+                | PeerRejection::Snapshot(ReceiveError::Truncated)
+        ) {
             Self::unavailable(message)
         } else {
             Self::Invalid(message)

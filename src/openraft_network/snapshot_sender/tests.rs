@@ -104,6 +104,7 @@ fn job(encoding: Encoding, frames: mpsc::Sender<Result<Frame<Bytes>, io::Error>>
         rate,
         frames,
         progress: Arc::default(),
+        is_complete: Arc::default(),
         exchange: Arc::default(),
     }
 }
@@ -339,7 +340,7 @@ fn mutated_stream_is_rejected_and_cleaned_up() {
             fix_checksum(&mut frames);
         }
         let error = received_frames(&frames, snapshots.path()).expect_err(what);
-        assert!(matches!(error, ReceiveError::Invalid(_)), "{what}: {error}");
+        assert!(matches!(error, ReceiveError::Invalid(_) | ReceiveError::Truncated), "{what}: {error}");
         assert!(is_empty(snapshots.path()), "{what}");
     }
     assert!(received_frames(&intact, snapshots.path()).is_ok());
@@ -474,6 +475,8 @@ fn truncated_stream_is_rejected() {
         chunks.push(whole[kept].slice(..whole[kept].len() - 1));
         let error = received(chunks, Encoding::Binary, snapshots.path()).unwrap_err();
         assert!(error.to_string().contains("ends before"), "{error}");
+        let response = crate::error::Error::from(PeerRejection::Snapshot(error));
+        assert_eq!(response.code(), "unavailable", "the sender must not take it for a rejection");
         assert!(is_empty(snapshots.path()));
     }
 }
@@ -621,6 +624,13 @@ fn throttled_sender_stops_with_receiver() {
 async fn watchdog_fires_on_stall_or_install_timeout() {
     let (short, long) = (Duration::from_millis(40), Duration::from_secs(60));
     let progress = AtomicU64::new(0);
+    let unreachable = Timeouts { stall: long * 60, outage: short, install: long };
+    let aborted = watchdog(tokio::spawn(std::future::pending()), &progress, || false, unreachable);
+    assert_eq!(tokio::time::timeout(long, aborted).await.unwrap().kind(), io::ErrorKind::TimedOut);
+
+    let watchdog = async |reader, progress: &AtomicU64, stall, install| {
+        watchdog(reader, progress, || true, Timeouts { stall, outage: short, install }).await
+    };
     let frozen = tokio::spawn(std::future::pending());
     let error = watchdog(frozen, &progress, short, long).await;
     assert_eq!(error.kind(), io::ErrorKind::TimedOut);
@@ -645,6 +655,53 @@ async fn watchdog_fires_on_stall_or_install_timeout() {
         })
     };
     assert_eq!(watchdog(slow, &progress, short, long).await.to_string(), "the end");
+}
+
+/// Sends the sample to a peer that has none of its files, reads up to `limit` bytes of them, writes `response` and
+/// disconnects.
+fn failure_after(limit: usize, response: &'static str) -> TransferError {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let snapshot = openraft::Snapshot { meta: sample().meta.clone(), snapshot: sample().dir.clone() };
+    block_on(async {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let peer = async {
+            let mut socket = listener.accept().await.unwrap().0;
+            let mut read = Vec::new();
+            while !read.ends_with(b"]}") {
+                assert!(socket.read_buf(&mut read).await.unwrap() > 0);
+            }
+            let body = r#"{"verified":[],"has_files":false}"#;
+            let head = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}", body.len());
+            socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+
+            let mut socket = listener.accept().await.unwrap().0;
+            while read.len() < limit && !read.ends_with(b"\r\n0\r\n\r\n") {
+                assert!(socket.read_buf(&mut read).await.unwrap() > 0);
+            }
+            socket.write_all(response.as_bytes()).await.unwrap();
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
+        let transport = Transport::new(super::super::PeerHttpClient::default(), data, Encoding::Binary);
+        // Socket buffers could otherwise take the whole sample.
+        let rate = SnapshotRate { bytes_per_second: u64::from(limit < usize::MAX) };
+        let sending = send(&transport, 2, &addr, vote(), snapshot, rate, std::future::pending());
+        tokio::join!(sending, peer).0.unwrap_err()
+    })
+}
+
+#[test]
+fn failure_says_whether_a_retry_can_resume() {
+    let error = failure_after(2_000, "");
+    assert!(matches!(error, TransferError::Interrupted(_)), "{error:?}");
+    let error = failure_after(2_000, "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n");
+    assert!(matches!(error, TransferError::Interrupted(_)), "{error:?}");
+    let error = failure_after(usize::MAX, "");
+    assert!(matches!(error, TransferError::Unconfirmed(_)), "{error:?}");
+    let error = failure_after(usize::MAX, "HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n");
+    assert!(matches!(error, TransferError::Rejected(_)), "{error:?}");
 }
 
 /// Offers the sample's files to the receiver in `snapshots`, and returns those that it has.
