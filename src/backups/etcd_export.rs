@@ -1,64 +1,72 @@
 //! Online export of the whole store as an etcd snapshot file.
 //!
-//! The file is written from one consistent dump: the records at the compacted revision, the changes since,
-//! and the leases. Memory use is independent of the store's size. The temporary files are limited in number,
-//! and unlinked so that nothing is left behind if the node exits or the client disconnects.
+//! The file is streamed from one consistent dump: the records at the compacted revision, the changes since, and the
+//! leases. Its first pages say how long it is, so the dump is read twice: to count pages, and to send them.
 //!
-//! They are not compressed, and must never take the disk reserve, which would stop writes (I14). The scan for the sort
-//! learns all sizes without reading large values, so an export that cannot fit fails before it writes the snapshot.
+//! Only the sort of the versions may use the disk. Its file is compressed, and unlinked so that nothing is left behind if
+//! the node exits or the client disconnects. It must never take the disk reserve, which would stop writes (I14). Neither
+//! must the files that the dump pins while the client reads.
 
-use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use kvorum_etcd_snapshot as etcd;
-use tokio::sync::{Mutex, OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, oneshot};
+use kvorum_etcd_snapshot::{self as etcd, Chunk};
+use tokio::sync::{Mutex, OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::Backups;
 use crate::command::{Alarm, AlarmKind, MemberAttributes};
+use crate::context::NodeContext;
 use crate::error::{Error, StorageError};
 use crate::keyspace::KeyValue;
-use crate::mvcc::{Dump, DumpedChange, Lease, Sorter};
-use crate::store::DiskSpace;
+use crate::mvcc::{Dump, DumpedChange, LargeValues, Lease, Sorter};
 use crate::store::apply::auth_store_in_dump;
 use crate::store::data_dir::unlinked_file;
 use crate::store::disk_space::DiskUsage;
+use crate::store::{DiskSpace, MAX_PINNED_TIME};
 use crate::{LogId, NodeId};
 
 /// Maximum bytes of keys and values sorted in memory.
 const SORT_BUFFER_BYTES: usize = 16 << 20;
+/// Number of chunks that are written ahead of the client.
+const BUFFERED_CHUNKS: usize = 4;
 
-/// Disk space that an export leaves free above the reserve, for the node's writes until the next check: this
+/// Disk space that a large export leaves free above the reserve, for the node's writes until the next check: this
 /// fraction (1/N) of the reserve, and at least the size of a flush.
 const MARGIN_DIVISOR: u64 = 8;
 const MIN_MARGIN_BYTES: u64 = 64 << 20;
-/// Bytes of the snapshot that are processed between two checks of the free space.
-const BYTES_PER_DISK_CHECK: u64 = 1 << 20;
+/// Interval between checks whether an export must be aborted.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Keeps concurrent exports from counting on the same disk space.
 #[derive(Default)]
 pub(super) struct ExportDisk {
-    /// Held by the one export that is writing its files.
-    writing: Mutex<()>,
-    /// Read-locked by each export that has a finished file.
+    /// Held by the one export that is sorting.
+    sorting: Mutex<()>,
+    /// Read-locked by each export that has a file.
     files: Arc<RwLock<()>>,
 }
 
 impl ExportDisk {
-    /// Runs `write` in turn. If it lacks space while other exports have files, runs it again once those are gone. Returns its
-    /// result, and a guard to hold for as long as its file exists.
-    async fn write_in_turn<T, F: Future<Output = Result<T, ExportError>>>(
+    /// Runs `sort` in turn, with a guard to hold for as long as its file exists. If it lacks space while other exports have
+    /// files, runs it again once those are gone.
+    async fn sort_in_turn<T, F: Future<Output = Result<T, ExportError>>>(
         &self,
-        write: impl Fn() -> F,
-    ) -> Result<(T, OwnedRwLockReadGuard<()>), ExportError> {
-        let _writing = self.writing.lock().await;
+        sort: impl Fn(OwnedRwLockReadGuard<()>) -> F,
+    ) -> Result<T, ExportError> {
+        let _sorting = self.sorting.lock().await;
         let has_other_files = self.files.try_write().is_err();
-        let mut written = write().await;
-        if has_other_files && matches!(written, Err(ExportError::Full { .. } | ExportError::Filled { .. })) {
+        let attempt = || async { sort(Arc::clone(&self.files).read_owned().await).await };
+
+        let sorted = attempt().await;
+        if has_other_files && matches!(sorted, Err(ExportError::Full | ExportError::Filled)) {
             drop(self.files.write().await);
-            written = write().await;
+            return attempt().await;
         }
-        Ok((written?, Arc::clone(&self.files).read_owned().await))
+        sorted
     }
 }
 
@@ -68,26 +76,48 @@ pub struct EtcdExport {
     permit: OwnedSemaphorePermit,
 }
 
-/// A finished snapshot, as an iterator over its chunks. Reading and dropping it both block on its unlinked file.
+/// A snapshot that is written as it is read. Dropping it stops the export, and releases its view and its file.
 pub struct EtcdSnapshot {
-    node: NodeId,
-    chunks: etcd::Chunks,
-    guard: SpaceGuard,
-    /// Both are released after the file is closed.
-    _file_lock: OwnedRwLockReadGuard<()>,
-    _permit: OwnedSemaphorePermit,
+    /// The first chunk, until it has been read.
+    first: Option<Chunk>,
+    chunks: mpsc::Receiver<Chunk>,
+    /// The thread that writes them; `None` once it has ended.
+    writer: Option<JoinHandle<Result<(), ExportError>>>,
+    limits: ViewLimits,
 }
 
-impl Iterator for EtcdSnapshot {
-    type Item = Result<etcd::Chunk, Error>;
+impl EtcdSnapshot {
+    /// Returns the next chunk, or `None` after the checksum.
+    ///
+    /// # Errors
+    /// As from [`Self::aborted`], and [`Error::Internal`] if the storage fails.
+    pub async fn next_chunk(&mut self) -> Result<Option<Chunk>, Error> {
+        if let Some(first) = self.first.take() {
+            return Ok(Some(first));
+        }
+        self.receive().await.map_err(|error| error.on_node(self.limits.node.id()))
+    }
 
-    fn next(&mut self) -> Option<Self::Item> {
-        let chunk = self.chunks.next()?.map_err(ExportError::from).and_then(|chunk| {
-            // The node's own writes can use up the margin while a client reads slowly.
-            self.guard.check()?;
-            Ok(chunk)
-        });
-        Some(chunk.map_err(|error| error.on_node(self.node)))
+    /// Completes with [`Error::Conflict`] when the export must be given up, because it has lasted too long or the disk
+    /// space that it holds is needed. The caller must watch this while it waits for its client.
+    pub async fn aborted(&self) -> Error {
+        self.limits.exceeded().await.on_node(self.limits.node.id())
+    }
+
+    async fn receive(&mut self) -> Result<Option<Chunk>, ExportError> {
+        let chunk = tokio::select! {
+            biased;
+            error = self.limits.exceeded() => return Err(error),
+            chunk = self.chunks.recv() => chunk,
+        };
+
+        // Only the writer's result tells the end from a failure.
+        if chunk.is_none()
+            && let Some(writer) = self.writer.take()
+        {
+            writer.await.map_err(io::Error::other)??;
+        }
+        Ok(chunk)
     }
 }
 
@@ -99,29 +129,30 @@ enum ExportError {
     Write(#[from] etcd::WriteError),
     #[error("temporary file: {0}")]
     File(#[from] io::Error),
-    #[error(
-        "it needs about {} MiB of disk space for temporary files, and only {} MiB are free above the reserve",
-        needed.div_ceil(1 << 20), available >> 20
-    )]
-    Full { needed: u64, available: u64 },
-    #[error(
-        "it needs about {} MiB of disk space for temporary files, and was stopped because the disk is nearly full",
-        needed.div_ceil(1 << 20)
-    )]
-    Filled { needed: u64 },
+    #[error("the file in which it sorts the keys does not fit on the disk beside the reserve")]
+    Full,
+    #[error("the disk is nearly full, and the space that the export holds is needed")]
+    Filled,
+    #[error("it was not finished and read within {} minutes", MAX_PINNED_TIME.as_secs() / 60)]
+    Expired,
     #[error("the export was cancelled")]
     Cancelled,
 }
 
 impl ExportError {
     fn on_node(&self, node: NodeId) -> Error {
-        if let Self::Full { .. } | Self::Filled { .. } = self {
-            let message = format!(
-                "cannot create a snapshot on node {node}: {self}; try another node, or use `kvorum backup create`, which needs no such files (with etcd's flags, it needs KVORUM_HTTP_ADDR)"
-            );
-            return Error::Conflict { code: "disk_full", message };
-        }
-        Error::Internal { node, reason: format!("creating a snapshot: {self}") }
+        let (code, remedy) = match self {
+            Self::Full | Self::Filled => ("disk_full", "free disk space, try another node"),
+            Self::Expired => ("conflict", "read it over a faster link"),
+            Self::Storage(_) | Self::Write(_) | Self::File(_) | Self::Cancelled => {
+                return Error::Internal { node, reason: format!("creating a snapshot: {self}") };
+            }
+        };
+        let message = format!(
+            "cannot create a snapshot on node {node}: {self}; {remedy}, or use `kvorum backup create`, which sorts \
+             nothing (with etcd's flags, it needs KVORUM_HTTP_ADDR)"
+        );
+        Error::Conflict { code, message }
     }
 }
 
@@ -147,82 +178,117 @@ impl Backups {
 }
 
 impl EtcdExport {
-    /// Creates the snapshot.
+    /// Starts the snapshot, and returns once its first chunk is ready. That takes a sort and a pass over all keys.
     ///
     /// # Errors
-    /// [`Error::Conflict`] if there is not enough disk space, and [`Error::Internal`] on any other failure.
+    /// [`Error::Conflict`] if there is not enough disk space or time, and [`Error::Internal`] on any other failure.
     ///
     /// # Cancel safety
     /// Dropping the future stops the export promptly and leaves nothing behind.
     pub async fn create(self) -> Result<EtcdSnapshot, Error> {
         let Self { backups, permit } = self;
-        let node = backups.node.id();
-        let written = backups.export_disk.write_in_turn(|| write_on_blocking_thread(&backups)).await;
-        let ((chunks, guard), file_lock) = written.map_err(|error| error.on_node(node))?;
-        Ok(EtcdSnapshot { node, chunks, guard, _file_lock: file_lock, _permit: permit })
-    }
-}
-
-/// Writes a snapshot of the node's current state.
-async fn write_on_blocking_thread(backups: &Backups) -> Result<(etcd::Chunks, SpaceGuard), ExportError> {
-    // Dropping this future drops the receiver, which cancels the writer.
-    let (waiter, _waiting) = oneshot::channel::<()>();
-    let members = backups.etcd_members();
-    let state_machine = backups.node.state_machine.clone();
-    let space = Arc::clone(&backups.node.space);
-    let task = backups.node.runtime.spawn_blocking(move || {
-        let dir = state_machine.snapshots().dir();
-        let file = |purpose: &str| {
-            unlinked_file(dir, &format!("{purpose}-{}", state_machine.snapshots().next_name()))
+        let permit = Arc::new(permit);
+        let sort = |file_lock| {
+            let mut snapshot = spawn_writer(&backups, (file_lock, Arc::clone(&permit)));
+            async move {
+                snapshot.first = snapshot.receive().await?;
+                Ok(snapshot)
+            }
         };
-        let (snapshot, scratch) = (file("etcd")?, file("etcd-sort")?);
-        let current = state_machine.mvcc();
-        let dump = current.dump()?;
-        let info = snapshot_info(&dump, state_machine.applied_log_id(), members);
-        let mut guard = SpaceGuard::new(move || available_bytes(&space));
-        let chunks = write(&dump, info, snapshot, scratch, &mut guard, || waiter.is_closed())?;
-        Ok((chunks, guard))
+        backups.export_disk.sort_in_turn(sort).await.map_err(|error| error.on_node(backups.node.id()))
+    }
+}
+
+/// Starts to write a snapshot of the node's current state. The `guards` are dropped once its file is closed.
+fn spawn_writer(backups: &Backups, guards: impl Send + 'static) -> EtcdSnapshot {
+    let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS);
+    let node = Arc::clone(&backups.node);
+    let limits = ViewLimits::new(Arc::clone(&node));
+    let file_bytes = Arc::clone(&limits.file_bytes);
+    let members = backups.etcd_members();
+    let writer = backups.node.runtime.spawn_blocking(move || {
+        let _guards = guards;
+        let snapshots = node.state_machine.snapshots();
+        let file = unlinked_file(snapshots.dir(), &format!("etcd-sort-{}", snapshots.next_name()))?;
+        let store = node.state_machine.pinned_store();
+        let dump = store.dump()?;
+        let info = snapshot_info(&dump, node.state_machine.applied_log_id(), members);
+
+        let mut sorter = Sorter::new(file, SORT_BUFFER_BYTES);
+        sort_versions(&dump, &mut sorter, |written, next| has_room(&node.space, written, next), &sender)?;
+        file_bytes.store(sorter.file_bytes(), Ordering::Relaxed);
+        stream(&dump, info, &mut sorter, &sender)
     });
-    task.await.map_err(io::Error::other)?
+    EtcdSnapshot { first: None, chunks, writer: Some(writer), limits }
 }
 
-/// Returns the bytes that an export may still write. A file system that reports no size is assumed to have space.
-fn available_bytes(space: &DiskSpace) -> Result<u64, StorageError> {
+/// Returns the free bytes that must remain on a disk with this `reserve`, beside an export that holds `held_bytes`. A small
+/// export leaves a margin of only its own size, since aborting it would gain the node no more than that.
+fn min_free_bytes(reserve: u64, held_bytes: u64) -> u64 {
+    let margin = (reserve / MARGIN_DIVISOR).max(MIN_MARGIN_BYTES);
+    reserve + margin.min(held_bytes)
+}
+
+/// Returns whether a sort file may grow from `file_bytes` to `next_bytes`. A file system that reports no size is assumed to
+/// have space.
+fn has_room(space: &DiskSpace, file_bytes: u64, next_bytes: u64) -> Result<bool, StorageError> {
     let DiskUsage { free, total } = space.refresh()?;
-    if total == 0 {
-        return Ok(u64::MAX);
-    }
-    let margin = (space.reserve() / MARGIN_DIVISOR).max(MIN_MARGIN_BYTES);
-    Ok(free.saturating_sub(space.reserve() + margin))
+    let growth = next_bytes - file_bytes;
+    Ok(total == 0 || free >= min_free_bytes(space.reserve(), file_bytes) + growth)
 }
 
-/// Stops an export when no disk space is left for it.
-struct SpaceGuard {
-    available: Box<dyn Fn() -> Result<u64, StorageError> + Send>,
-    /// The estimated size of the temporary files, as far as it is known.
-    needed: u64,
-    /// Bytes processed since the last check.
-    unchecked: u64,
+/// Decides how long an export may keep its view and its file.
+struct ViewLimits {
+    node: Arc<NodeContext>,
+    /// The store's revision, the time and the free bytes just before the view was opened.
+    revision: i64,
+    opened_at: Instant,
+    initial_free_bytes: u64,
+    /// The size of the sort file, once the sort has ended.
+    file_bytes: Arc<AtomicU64>,
 }
 
-impl SpaceGuard {
-    fn new(available: impl Fn() -> Result<u64, StorageError> + Send + 'static) -> Self {
-        Self { available: Box::new(available), needed: 0, unchecked: 0 }
-    }
-
-    /// Counts `bytes` of the snapshot, and checks the disk if that is due.
-    fn check_after(&mut self, bytes: u64) -> Result<(), ExportError> {
-        self.unchecked += bytes;
-        if self.unchecked < BYTES_PER_DISK_CHECK {
-            return Ok(());
+impl ViewLimits {
+    fn new(node: Arc<NodeContext>) -> Self {
+        Self {
+            revision: node.state_machine.mvcc().revision(),
+            opened_at: Instant::now(),
+            initial_free_bytes: node.space.usage().free,
+            file_bytes: Arc::default(),
+            node,
         }
-        self.unchecked = 0;
-        self.check()
     }
 
-    fn check(&self) -> Result<(), ExportError> {
-        if (self.available)()? == 0 { Err(ExportError::Filled { needed: self.needed }) } else { Ok(()) }
+    /// Waits until a limit is exceeded. The first check is immediate.
+    async fn exceeded(&self) -> ExportError {
+        loop {
+            let age = self.opened_at.elapsed();
+            if age >= MAX_PINNED_TIME {
+                return ExportError::Expired;
+            }
+            let file_bytes = self.file_bytes.load(Ordering::Relaxed);
+            if threatens_reserve(&self.node.space, self.initial_free_bytes, file_bytes)
+                || self.node.state_machine.must_unpin(self.revision, age)
+            {
+                return ExportError::Filled;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
     }
+}
+
+/// Returns whether the disk was nearly full at its last refresh, and an export may be holding much of it.
+///
+/// The export is not to blame for a disk that was already full, because a backup is most wanted then. What its view
+/// pins is not known, but it can have cost no more than the space that was lost since `initial_free_bytes`.
+fn threatens_reserve(space: &DiskSpace, initial_free_bytes: u64, file_bytes: u64) -> bool {
+    let DiskUsage { free, total } = space.usage();
+    let lost_bytes = initial_free_bytes.saturating_sub(free);
+    // Ordinary writes account for small losses.
+    let pinned_bytes = if lost_bytes > space.reserve() / MARGIN_DIVISOR { lost_bytes } else { 0 };
+
+    let held_bytes = file_bytes.max(pinned_bytes);
+    total > 0 && held_bytes > 0 && free < min_free_bytes(space.reserve(), held_bytes)
 }
 
 fn snapshot_info(dump: &Dump<'_>, applied: Option<LogId>, members: Vec<etcd::Member>) -> etcd::SnapshotInfo {
@@ -236,77 +302,77 @@ fn snapshot_info(dump: &Dump<'_>, applied: Option<LogId>, members: Vec<etcd::Mem
     }
 }
 
-/// Sorts the versions of `dump` by revision, as a snapshot has them. Fails unless the snapshot will fit on the disk too.
+/// Sorts the versions of `dump` by revision, as a snapshot has them. `has_room` returns whether the file may grow from one
+/// size to another. The sort stops if the receiver of the `chunks` is gone.
 fn sort_versions(
     dump: &Dump<'_>,
-    scratch: File,
-    guard: &mut SpaceGuard,
-    is_cancelled: impl Fn() -> bool,
-) -> Result<Sorter, ExportError> {
-    let available = (guard.available)()?;
-    let mut sorter = Sorter::new(scratch, SORT_BUFFER_BYTES);
+    sorter: &mut Sorter,
+    has_room: impl Fn(u64, u64) -> Result<bool, StorageError>,
+    chunks: &mpsc::Sender<Chunk>,
+) -> Result<(), ExportError> {
     dump.versions(|version| {
-        if is_cancelled() {
-            return Err(ExportError::Cancelled);
+        if sorter.would_spill(&version) {
+            if chunks.is_closed() {
+                return Err(ExportError::Cancelled);
+            }
+            if !has_room(sorter.file_bytes(), sorter.next_file_bytes())? {
+                return Err(ExportError::Full);
+            }
         }
-        let snapshot_bytes = etcd::estimated_put_bytes(version.payload_bytes()?);
-        guard.needed += snapshot_bytes + Sorter::file_bytes(&version);
-        // Beyond the limit, the scan goes on only to report how much is needed.
-        if guard.needed <= available {
-            guard.check_after(snapshot_bytes)?;
-            sorter.push(version)?;
-        }
-        Ok(())
-    })?;
-    if guard.needed > available {
-        return Err(ExportError::Full { needed: guard.needed, available });
-    }
-    Ok(sorter)
+        Ok(sorter.push(version)?)
+    })
 }
 
-/// Writes `dump` to `snapshot`, using `scratch` for sorting.
-fn write(
+/// Sends the snapshot of `dump`, whose versions are in `sorter`, to `chunks`. Blocks while that channel is full.
+fn stream(
     dump: &Dump<'_>,
     info: etcd::SnapshotInfo,
-    snapshot: File,
-    scratch: File,
-    guard: &mut SpaceGuard,
+    sorter: &mut Sorter,
+    chunks: &mpsc::Sender<Chunk>,
+) -> Result<(), ExportError> {
+    let is_cancelled = || chunks.is_closed();
+    let mut counting = etcd::Writer::counting(info.clone())?;
+    write(dump, sorter, LargeValues::Zeroed, &mut counting, is_cancelled)?;
+
+    let send = |chunk| chunks.blocking_send(chunk).map_err(|_| io::ErrorKind::BrokenPipe.into());
+    let mut streaming = etcd::Writer::streaming(info, counting.into_layout(), send)?;
+    write(dump, sorter, LargeValues::Read, &mut streaming, is_cancelled)?;
+    Ok(streaming.finish_stream()?)
+}
+
+/// Pushes the whole content of `dump` to `writer`.
+fn write(
+    dump: &Dump<'_>,
+    sorter: &mut Sorter,
+    large_values: LargeValues,
+    writer: &mut etcd::Writer<impl Write>,
     is_cancelled: impl Fn() -> bool,
-) -> Result<etcd::Chunks, ExportError> {
-    let mut sorter = sort_versions(dump, scratch, guard, &is_cancelled)?;
-    let mut check = |payload_bytes| {
-        if is_cancelled() {
-            return Err(ExportError::Cancelled);
-        }
-        guard.check_after(etcd::estimated_put_bytes(payload_bytes))
-    };
-    let mut writer = etcd::Writer::new(snapshot, info)?;
+) -> Result<(), ExportError> {
     writer.auth(auth_store_in_dump(dump)?.to_etcd())?;
     writer.alarms(dump.alarms()?.into_iter().map(alarm).collect());
+
     // The dump has negative IDs first, and a snapshot has them last.
     for is_negative in [false, true] {
         dump.leases(|lease, remaining_ms| {
             if lease.id.is_negative() == is_negative {
-                check(0)?;
                 writer.lease(&etcd_lease(lease, remaining_ms))?;
             }
             Ok::<_, ExportError>(())
         })?;
     }
-    let mut next = sorter.finish()?;
-    dump.changes(
-        || Ok(next()?),
-        |change| {
-            let DumpedChange { main, sub, key, record } = change;
-            check(key.len() + record.as_ref().map_or(0, |record| record.value.len()))?;
-            let event = match record {
-                Some(record) => put(KeyValue { key, record }),
-                None => etcd::Event::Delete { key },
-            };
-            Ok::<_, ExportError>(writer.push(etcd::Revision { main, sub: i64::from(sub) }, &event)?)
-        },
-    )?;
-    Ok(writer.into_chunks()?)
+
+    let mut next = sorter.merge()?;
+    let push = |DumpedChange { main, sub, key, record }| {
+        if is_cancelled() {
+            return Err(ExportError::Cancelled);
+        }
+        let event = match record {
+            Some(record) => put(KeyValue { key, record }),
+            None => etcd::Event::Delete { key },
+        };
+        Ok(writer.push(etcd::Revision { main, sub: i64::from(sub) }, &event)?)
+    };
+    dump.changes(large_values, || Ok(next()?), push)
 }
 
 fn put(item: KeyValue) -> etcd::Event {

@@ -32,7 +32,7 @@ use self::stats::Stats;
 use crate::admission::controller::AdmissionController;
 use crate::backups::Backups;
 pub use crate::backups::backup::{BACKUP_BUFFER_BYTES, Backup};
-pub use crate::backups::etcd_export::EtcdExport;
+pub use crate::backups::etcd_export::{EtcdExport, EtcdSnapshot};
 use crate::consensus::Consensus;
 pub use crate::consensus::consistency::Consistency;
 pub use crate::consensus::readiness::Connectivity;

@@ -1,13 +1,14 @@
 //! A snapshot as etcd's `Snapshot` RPC sends it: the database in chunks, and then its SHA-256 by itself.
 
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::io::{self, Write};
+use std::mem;
 
 use ring::digest::{Context, SHA256};
 
+use crate::writer::{Layout, WriteError};
+
 /// Maximum size of a chunk.
-const CHUNK_BYTES: u64 = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// A part of a snapshot.
 #[derive(Debug)]
@@ -18,64 +19,120 @@ pub struct Chunk {
     pub remaining_bytes: u64,
 }
 
-/// An iterator over the chunks of a snapshot. It blocks on its file, and ends after an error.
-pub struct Chunks {
-    file: File,
-    offset: u64,
+/// The output of a [streaming](crate::Writer::streaming) writer, which passes each full chunk to `F`.
+pub struct Chunker<F> {
+    send: F,
+    layout: Layout,
+    /// The next chunk, as far as it has been written.
+    buffer: Vec<u8>,
+    /// The bytes of the database that have not been sent.
     remaining_bytes: u64,
-    /// Covers the bytes before `offset`. `None` at the end.
-    hash: Option<Context>,
+    /// Covers those that have been sent.
+    hash: Context,
 }
 
-impl Chunks {
-    pub(crate) fn new(file: File, database_bytes: u64) -> Self {
-        Self { file, offset: 0, remaining_bytes: database_bytes, hash: Some(Context::new(&SHA256)) }
+impl<F: FnMut(Chunk) -> io::Result<()>> Chunker<F> {
+    pub(crate) fn new(layout: Layout, send: F) -> Self {
+        let buffer = Vec::with_capacity(CHUNK_BYTES);
+        Self { send, layout, buffer, remaining_bytes: layout.database_bytes(), hash: Context::new(&SHA256) }
+    }
+
+    /// Sends the last chunk and the checksum, if the database has turned out to have the announced layout.
+    pub(crate) fn finish(mut self, actual: Layout) -> Result<(), WriteError> {
+        if actual != self.layout {
+            return Err(WriteError::LayoutChanged);
+        }
+        self.flush()?;
+        let checksum = Chunk { bytes: self.hash.finish().as_ref().to_vec(), remaining_bytes: 0 };
+        Ok((self.send)(checksum)?)
     }
 }
 
-impl Iterator for Chunks {
-    type Item = io::Result<Chunk>;
+impl<F: FnMut(Chunk) -> io::Result<()>> Write for Chunker<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.buffer.len() == CHUNK_BYTES {
+            self.flush()?;
+        }
+        let room = CHUNK_BYTES - self.buffer.len();
+        self.buffer.write(bytes.get(..room).unwrap_or(bytes))
+    }
 
-    fn next(&mut self) -> Option<Self::Item> {
-        let mut hash = self.hash.take()?;
-        if self.remaining_bytes == 0 {
-            return Some(Ok(Chunk { bytes: hash.finish().as_ref().to_vec(), remaining_bytes: 0 }));
-        }
-        let length = self.remaining_bytes.min(CHUNK_BYTES);
-        let mut bytes = vec![0; length as usize];
-        if let Err(error) = self.file.read_exact_at(&mut bytes, self.offset) {
-            return Some(Err(error));
-        }
-        hash.update(&bytes);
-        self.hash = Some(hash);
-        self.offset += length;
-        self.remaining_bytes -= length;
-        Some(Ok(Chunk { bytes, remaining_bytes: self.remaining_bytes }))
+    fn flush(&mut self) -> io::Result<()> {
+        let bytes = mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
+        self.hash.update(&bytes);
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes.len() as u64);
+        (self.send)(Chunk { bytes, remaining_bytes: self.remaining_bytes })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::writer::sha256_of;
+    use std::io::Read as _;
 
-    #[test]
-    fn checksum_is_last_chunk() {
-        let size = 2 * CHUNK_BYTES + 100;
-        let file = tempfile::tempfile().unwrap();
-        file.write_all_at(b"!", size - 1).unwrap();
-        let sha256 = sha256_of(&file, size).unwrap();
-        let chunks: Vec<_> = Chunks::new(file, size).map(Result::unwrap).collect();
-        let sizes: Vec<_> =
-            chunks.iter().map(|chunk| (chunk.bytes.len() as u64, chunk.remaining_bytes)).collect();
-        assert_eq!(sizes, [(CHUNK_BYTES, CHUNK_BYTES + 100), (CHUNK_BYTES, 100), (100, 0), (32, 0)]);
-        assert_eq!(chunks[3].bytes, sha256);
+    use super::*;
+    use crate::{Event, KeyValue, Revision, SnapshotInfo, Writer};
+
+    fn info() -> SnapshotInfo {
+        let members = Vec::new();
+        SnapshotInfo { term: 1, applied_index: 1, compact_revision: None, cluster_version: None, members }
+    }
+
+    /// Pushes `count` puts whose values have various lengths and consist of `byte`.
+    fn push(writer: &mut Writer<impl Write>, count: i64, byte: u8) {
+        for main in 1..=count {
+            let value = vec![byte; main.unsigned_abs() as usize * 997 % 9_000].into();
+            let put = KeyValue {
+                key: "k".into(),
+                create_revision: 1,
+                mod_revision: main,
+                version: 1,
+                value,
+                lease: 0,
+            };
+            writer.push(Revision { main, sub: 0 }, &Event::Put(put)).unwrap();
+        }
+    }
+
+    /// Streams `count` puts with the layout of `counted` puts.
+    fn stream(counted: i64, count: i64) -> (Vec<Chunk>, Result<(), WriteError>) {
+        let mut counting = Writer::counting(info()).unwrap();
+        push(&mut counting, counted, 0);
+        let mut chunks = Vec::new();
+        let send = |chunk| {
+            chunks.push(chunk);
+            Ok(())
+        };
+        let mut writer = Writer::streaming(info(), counting.into_layout(), send).unwrap();
+        push(&mut writer, count, 7);
+        let result = writer.finish_stream();
+        (chunks, result)
     }
 
     #[test]
-    fn truncated_database_gets_no_checksum() {
-        let mut chunks = Chunks::new(tempfile::tempfile().unwrap(), 1);
-        chunks.next().unwrap().unwrap_err();
-        assert!(chunks.next().is_none());
+    fn stream_equals_the_file_and_ends_with_the_checksum_by_itself() {
+        for count in (0..40).chain([1_000]) {
+            let mut writer = Writer::new(tempfile::tempfile().unwrap(), info()).unwrap();
+            push(&mut writer, count, 7);
+            let mut finished = writer.finish().unwrap();
+            let mut file = Vec::new();
+            finished.file.read_to_end(&mut file).unwrap();
+
+            let (mut chunks, result) = stream(count, count);
+            result.unwrap();
+            assert_eq!(chunks.pop().unwrap().bytes, finished.sha256);
+            let database = &file[..file.len() - finished.sha256.len()];
+            assert!(chunks.iter().map(|chunk| &chunk.bytes).eq(database.chunks(CHUNK_BYTES)), "{count} puts");
+            let remaining = (1..=chunks.len()).map(|sent| database.len().saturating_sub(sent * CHUNK_BYTES));
+            assert!(chunks.iter().map(|chunk| chunk.remaining_bytes as usize).eq(remaining), "{count} puts");
+        }
+    }
+
+    #[test]
+    fn stream_of_other_content_gets_no_checksum() {
+        for count in [50, 150] {
+            let (chunks, result) = stream(100, count);
+            assert!(matches!(result, Err(WriteError::LayoutChanged)), "{result:?}");
+            assert!(chunks.iter().all(|chunk| chunk.bytes.len() == CHUNK_BYTES));
+        }
     }
 }

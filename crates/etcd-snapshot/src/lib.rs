@@ -1,8 +1,8 @@
 //! Reader and writer for etcd's snapshot file, as written by `etcdctl snapshot save` and read by
 //! `etcdutl snapshot restore`.
 //!
-//! The file is a bbolt database (etcd's backend) followed by its SHA-256. [`Writer`] builds one in a single
-//! pass over events in revision order, and [`Reader`] walks one page by page. Whatever the file size, each
+//! The file is a bbolt database (etcd's backend) followed by its SHA-256. [`Writer`] builds one from events in
+//! revision order, and [`Reader`] walks one page by page. Whatever the file size, each
 //! keeps only one page per tree level and the current record in memory. This crate is independent of Kvorum's
 //! storage and of etcd's network API.
 //!
@@ -27,7 +27,7 @@ mod wal;
 mod wal_entry;
 mod writer;
 
-pub use chunks::{Chunk, Chunks};
+pub use chunks::{Chunk, Chunker};
 pub use compression::CompressionFormat;
 pub use etcd_dir::{DirError, EtcdDir};
 pub use reader::{Info, ReadError, Reader};
@@ -35,4 +35,4 @@ pub use record::{
     Alarm, Auth, Event, KeyValue, Lease, Member, Permission, Revision, Role, User, UserOptions,
 };
 pub use wal::{Wal, WalError};
-pub use writer::{FinishedSnapshot, SnapshotInfo, WriteError, Writer, estimated_put_bytes};
+pub use writer::{FinishedSnapshot, Layout, SnapshotInfo, WriteError, Writer};

@@ -6,30 +6,29 @@
 //! Every branch page has at least two children: bbolt never creates one with fewer, and panics if it meets
 //! one during a delete.
 
-use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 
 use crate::page::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF, PAGE_SIZE, bucket_record};
 
 /// A bucket whose only page is at most this large is stored inline in its parent's record.
 const INLINE_BYTES: usize = PAGE_SIZE / 4;
 
-/// Appends pages to a file and assigns their ids.
+/// Appends pages to an output and assigns their ids.
 #[derive(Debug)]
-pub(crate) struct Pages {
-    out: BufWriter<File>,
+pub(crate) struct Pages<W> {
+    out: W,
     next: u64,
 }
 
-impl Pages {
-    /// Appends to `file`, which is positioned at the start of page `next`.
-    pub(crate) fn new(file: File, next: u64) -> Self {
-        Self { out: BufWriter::with_capacity(64 * PAGE_SIZE, file), next }
+impl<W: Write> Pages<W> {
+    /// Appends to `out`, which is positioned at the start of page `next`. It gets many small writes.
+    pub(crate) fn new(out: W, next: u64) -> Self {
+        Self { out, next }
     }
 
-    /// Flushes the buffer. Returns the file and the first unused page id.
-    pub(crate) fn finish(self) -> io::Result<(File, u64)> {
-        Ok((self.out.into_inner().map_err(io::IntoInnerError::into_error)?, self.next))
+    /// Returns the output and the first unused page id.
+    pub(crate) fn finish(self) -> (W, u64) {
+        (self.out, self.next)
     }
 
     fn append(&mut self, level: &Level, flags: u16) -> io::Result<u64> {
@@ -86,6 +85,13 @@ impl Level {
         self.data.extend_from_slice(value);
     }
 
+    /// Returns an empty page that reuses the buffers of this one.
+    fn into_empty(mut self) -> Self {
+        self.elements.clear();
+        self.data.clear();
+        self
+    }
+
     fn first_key(&self) -> &[u8] {
         let bytes = self.elements.first().map_or(0, |first| first.key_bytes as usize);
         self.data.get(..bytes).unwrap_or_default()
@@ -138,22 +144,35 @@ pub(crate) struct Tree {
 
 impl Tree {
     /// Appends a record; `flags` marks a nested bucket. The caller must push keys in ascending order.
-    pub(crate) fn push(&mut self, pages: &mut Pages, key: &[u8], value: &[u8], flags: u32) -> io::Result<()> {
+    pub(crate) fn push(
+        &mut self,
+        pages: &mut Pages<impl Write>,
+        key: &[u8],
+        value: &[u8],
+        flags: u32,
+    ) -> io::Result<()> {
         if !self.leaf.elements.is_empty() && !self.leaf.fits(key.len() + value.len()) {
             let leaf = std::mem::take(&mut self.leaf);
             self.write_leaf(pages, &leaf)?;
+            self.leaf = leaf.into_empty();
         }
         self.leaf.add(key, value, u64::from(flags));
         Ok(())
     }
 
-    fn write_leaf(&mut self, pages: &mut Pages, leaf: &Level) -> io::Result<()> {
+    fn write_leaf(&mut self, pages: &mut Pages<impl Write>, leaf: &Level) -> io::Result<()> {
         let child = pages.append(leaf, LEAF)?;
         self.link_child(pages, 0, leaf.first_key().to_vec(), child)
     }
 
     /// Links `child` into the branch at `height`, writing out full branches on the way up.
-    fn link_child(&mut self, pages: &mut Pages, height: usize, key: Vec<u8>, child: u64) -> io::Result<()> {
+    fn link_child(
+        &mut self,
+        pages: &mut Pages<impl Write>,
+        height: usize,
+        key: Vec<u8>,
+        child: u64,
+    ) -> io::Result<()> {
         let (mut key, mut child) = (key, child);
         for branch in self.branches.iter_mut().skip(height) {
             if branch.fits(key.len()) || branch.elements.len() < 3 {
@@ -174,7 +193,7 @@ impl Tree {
     }
 
     /// Writes the remaining pages and returns the root page id.
-    pub(crate) fn finish(mut self, pages: &mut Pages) -> io::Result<u64> {
+    pub(crate) fn finish(mut self, pages: &mut Pages<impl Write>) -> io::Result<u64> {
         let leaf = std::mem::take(&mut self.leaf);
         if self.branches.is_empty() {
             return pages.append(&leaf, LEAF);
@@ -193,7 +212,7 @@ impl Tree {
     }
 
     /// Writes the remaining pages and returns the bucket's record for its parent.
-    pub(crate) fn finish_bucket(self, pages: &mut Pages) -> io::Result<Vec<u8>> {
+    pub(crate) fn finish_bucket(self, pages: &mut Pages<impl Write>) -> io::Result<Vec<u8>> {
         if self.branches.is_empty() && self.leaf.size() <= INLINE_BYTES {
             let mut record = bucket_record(0).to_vec();
             record.extend_from_slice(&self.leaf.header(0, LEAF, 0).encode());
@@ -206,8 +225,6 @@ impl Tree {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Read, Seek};
-
     use proptest::prelude::*;
 
     use super::*;
@@ -215,7 +232,7 @@ mod tests {
 
     /// Builds a tree of equally sized records. Returns its bytes and its root page id.
     fn build_tree(records: u32, key_bytes: usize, value_bytes: usize) -> (Vec<u8>, u64) {
-        let mut pages = Pages::new(tempfile::tempfile().unwrap(), 0);
+        let mut pages = Pages::new(Vec::new(), 0);
         let mut tree = Tree::default();
         for record in 0..records {
             let mut key = vec![0; key_bytes];
@@ -223,10 +240,7 @@ mod tests {
             tree.push(&mut pages, &key, &vec![1; value_bytes], 0).unwrap();
         }
         let root = tree.finish(&mut pages).unwrap();
-        let (mut file, next) = pages.finish().unwrap();
-        file.rewind().unwrap();
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).unwrap();
+        let (bytes, next) = pages.finish();
         assert_eq!(bytes.len() as u64, next * PAGE_SIZE as u64);
         (bytes, root)
     }

@@ -1,12 +1,13 @@
-//! Single-pass writer for snapshot files.
+//! Writer for snapshots, to a file or to a stream.
 //!
 //! Events and leases may be interleaved, as long as each kind is in order: every bucket's tree grows
 //! independently, and their pages interleave in the file. The two meta pages come first in the file but are
-//! known last, so the SHA-256 is computed by reading the finished database back.
+//! known last. For a file, the SHA-256 is therefore computed by reading the finished database back. A stream
+//! needs the same content twice: the first pass only counts pages, and yields the [`Layout`].
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Seek, SeekFrom};
+use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use std::mem;
 use std::os::unix::fs::FileExt;
 
@@ -14,8 +15,8 @@ use bytes::Bytes;
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
-use crate::chunks::Chunks;
-use crate::page::{BUCKET_FLAG, ELEMENT_BYTES, FREELIST, HEADER_BYTES, Header, Meta, PAGE_SIZE};
+use crate::chunks::{Chunk, Chunker};
+use crate::page::{BUCKET_FLAG, FREELIST, Header, Meta, PAGE_SIZE};
 use crate::record::{
     ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, Alarm, Auth, BUCKETS, CLUSTER_BUCKET,
     CLUSTER_VERSION, CONF_STATE, CONSISTENT_INDEX, ConfState, Event, FINISHED_COMPACTION, KEY_BUCKET,
@@ -33,9 +34,12 @@ const MAX_RECORD_BYTES: usize = 1 << 30;
 /// Error writing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// The file could not be written, or read back for its checksum.
+    /// The output could not be written, or the file could not be read back for its checksum.
     #[error("snapshot file: {0}")]
     Io(#[from] io::Error),
+    /// A stream's content does not fit the layout that it began with.
+    #[error("the content has changed since its pages were counted")]
+    LayoutChanged,
     /// An event or lease was pushed out of order.
     #[error("{what} {this} does not come after {last}")]
     OutOfOrder {
@@ -85,10 +89,44 @@ pub struct FinishedSnapshot {
     pub sha256: [u8; 32],
 }
 
-/// Writes a snapshot file incrementally as content is pushed.
+/// What the meta pages say about a database: where its root bucket is, and where it ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Layout {
+    root: u64,
+    high_water: u64,
+}
+
+impl Layout {
+    pub(crate) fn database_bytes(self) -> u64 {
+        self.high_water * PAGE_SIZE as u64
+    }
+
+    /// Returns the pages before [`FIRST_TREE_PAGE`].
+    fn first_pages(self) -> Vec<u8> {
+        // Two transactions, with the newer one on page 0, as bbolt has them when it copies a database.
+        let Self { root, high_water } = self;
+        let meta = |transaction| Meta {
+            page_size: PAGE_SIZE as u32,
+            root,
+            freelist: FREELIST_PAGE,
+            high_water,
+            transaction,
+        };
+        let freelist = Header { id: FREELIST_PAGE, flags: FREELIST, count: 0, overflow: 0 };
+
+        let mut pages = Vec::new();
+        for content in [&meta(2).encode(0)[..], &meta(1).encode(1), &freelist.encode()] {
+            pages.extend_from_slice(content);
+            pages.resize(pages.len().next_multiple_of(PAGE_SIZE), 0);
+        }
+        pages
+    }
+}
+
+/// Writes a snapshot incrementally as content is pushed. `W` is its output.
 #[derive(Debug)]
-pub struct Writer {
-    pages: Pages,
+pub struct Writer<W = BufWriter<File>> {
+    pages: Pages<W>,
     info: SnapshotInfo,
     keys: Tree,
     leases: Tree,
@@ -109,8 +147,70 @@ impl Writer {
         check_info(&info)?;
         file.set_len(0)?;
         file.seek(SeekFrom::Start(FIRST_TREE_PAGE * PAGE_SIZE as u64))?;
-        Ok(Self {
-            pages: Pages::new(file, FIRST_TREE_PAGE),
+        Ok(Self::with_output(BufWriter::with_capacity(64 * PAGE_SIZE, file), info))
+    }
+
+    /// Completes the database, then reads it back to compute and append its SHA-256.
+    ///
+    /// # Errors
+    /// `Io`, after which the file is unusable.
+    pub fn finish(self) -> Result<FinishedSnapshot, WriteError> {
+        let (out, layout) = self.finish_trees()?;
+        let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+        file.write_all_at(&layout.first_pages(), 0)?;
+
+        let database_bytes = layout.database_bytes();
+        let sha256 = sha256_of(&file, database_bytes)?;
+        file.write_all_at(&sha256, database_bytes)?;
+        file.rewind()?;
+        Ok(FinishedSnapshot { file, size: database_bytes + sha256.len() as u64, sha256 })
+    }
+}
+
+impl Writer<io::Sink> {
+    /// Starts the first pass for a stream, which writes nothing. Only the lengths of the values matter to it.
+    ///
+    /// # Errors
+    /// `Invalid` if etcd could not have produced `info`.
+    pub fn counting(info: SnapshotInfo) -> Result<Self, WriteError> {
+        check_info(&info)?;
+        Ok(Self::with_output(io::sink(), info))
+    }
+
+    /// Returns the layout of the content that was pushed.
+    pub fn into_layout(self) -> Layout {
+        self.finish_trees().expect("a sink accepts every write").1
+    }
+}
+
+impl<F: FnMut(Chunk) -> io::Result<()>> Writer<Chunker<F>> {
+    /// Starts a snapshot that is passed to `send` in chunks. Its content must be that from which a
+    /// [counting](Writer::counting) writer has computed `layout`.
+    ///
+    /// # Errors
+    /// `Invalid` if etcd could not have produced `info`; `Io` if `send` fails.
+    pub fn streaming(info: SnapshotInfo, layout: Layout, send: F) -> Result<Self, WriteError> {
+        check_info(&info)?;
+        let mut out = Chunker::new(layout, send);
+        out.write_all(&layout.first_pages())?;
+        Ok(Self::with_output(out, info))
+    }
+
+    /// Sends the rest of the database, and then its SHA-256.
+    ///
+    /// # Errors
+    /// `LayoutChanged`, or `Io` if `send` fails. The checksum is not sent then.
+    pub fn finish_stream(self) -> Result<(), WriteError> {
+        let (out, layout) = self.finish_trees()?;
+        out.finish(layout)
+    }
+}
+
+impl<W: Write> Writer<W> {
+    /// Creates a writer whose output `out` is positioned at [`FIRST_TREE_PAGE`].
+    fn with_output(out: W, info: SnapshotInfo) -> Self {
+        Self {
+            pages: Pages::new(out, FIRST_TREE_PAGE),
             info,
             keys: Tree::default(),
             leases: Tree::default(),
@@ -119,7 +219,7 @@ impl Writer {
             auth: Auth::default(),
             alarms: Vec::new(),
             value: Vec::new(),
-        })
+        }
     }
 
     /// Appends an event. Revisions must be strictly increasing.
@@ -202,30 +302,8 @@ impl Writer {
         self.alarms = alarms;
     }
 
-    /// Completes the database, then reads it back to compute and append its SHA-256.
-    ///
-    /// # Errors
-    /// `Io`, after which the file is unusable.
-    pub fn finish(self) -> Result<FinishedSnapshot, WriteError> {
-        let (mut file, database) = self.finish_database()?;
-        let sha256 = sha256_of(&file, database)?;
-        file.write_all_at(&sha256, database)?;
-        file.rewind()?;
-        Ok(FinishedSnapshot { file, size: database + sha256.len() as u64, sha256 })
-    }
-
-    /// Completes the database, and returns the snapshot's bytes. The SHA-256 is computed as they are read, and is not
-    /// written to the file.
-    ///
-    /// # Errors
-    /// `Io`, after which the file is unusable.
-    pub fn into_chunks(self) -> Result<Chunks, WriteError> {
-        let (file, database_bytes) = self.finish_database()?;
-        Ok(Chunks::new(file, database_bytes))
-    }
-
-    /// Returns the file and its size in bytes.
-    fn finish_database(self) -> io::Result<(File, u64)> {
+    /// Writes the remaining pages of all buckets.
+    fn finish_trees(self) -> io::Result<(W, Layout)> {
         let Self { mut pages, info, mut keys, mut leases, auth, alarms, .. } = self;
         let mut root = Tree::default();
         for name in BUCKETS {
@@ -238,36 +316,9 @@ impl Writer {
             root.push(&mut pages, name.as_bytes(), &record, BUCKET_FLAG)?;
         }
         let root = root.finish(&mut pages)?;
-        let (file, high_water) = pages.finish()?;
-
-        // Write two transactions, with the newer one on page 0, as bbolt does when it copies a database.
-        let header = Header { id: FREELIST_PAGE, flags: FREELIST, count: 0, overflow: 0 };
-        file.write_all_at(&header.encode(), FREELIST_PAGE * PAGE_SIZE as u64)?;
-        for id in [0, 1] {
-            let meta = Meta {
-                page_size: PAGE_SIZE as u32,
-                root,
-                freelist: FREELIST_PAGE,
-                high_water,
-                transaction: 2 - id,
-            };
-            file.write_all_at(&meta.encode(id), id * PAGE_SIZE as u64)?;
-        }
-        Ok((file, high_water * PAGE_SIZE as u64))
+        let (out, high_water) = pages.finish();
+        Ok((out, Layout { root, high_water }))
     }
-}
-
-/// Estimates the bytes that a put takes in a snapshot, given the total size of its key and value. It includes the unused
-/// rest of a page that holds only puts of this size.
-pub fn estimated_put_bytes(payload_bytes: usize) -> u64 {
-    /// The revision that is its key in the database, and the other fields of the record.
-    const METADATA_BYTES: usize = 32;
-    let record_bytes = ELEMENT_BYTES + METADATA_BYTES + payload_bytes;
-    let bytes = match (PAGE_SIZE - HEADER_BYTES) / record_bytes {
-        0 => (HEADER_BYTES + record_bytes).next_multiple_of(PAGE_SIZE),
-        per_page => PAGE_SIZE / per_page,
-    };
-    bytes as u64
 }
 
 /// Computes the SHA-256 of the first `bytes` bytes of `file`.
@@ -360,7 +411,7 @@ fn bucket_records(bucket: &str, info: &SnapshotInfo, auth: &Auth, alarms: &[Alar
     }
 }
 
-fn small_bucket(pages: &mut Pages, mut records: Records) -> io::Result<Tree> {
+fn small_bucket(pages: &mut Pages<impl Write>, mut records: Records) -> io::Result<Tree> {
     records.sort();
     let mut tree = Tree::default();
     for (key, value) in records {

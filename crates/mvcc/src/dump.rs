@@ -10,10 +10,10 @@ use kvorum_core::error::StorageError;
 
 use crate::alarm::Alarms;
 use crate::engine::Scan;
-use crate::large_values::read_record;
+use crate::large_values::read_value;
 use crate::schema::{
     self, ALARMS_KEY, CHANGES, CURRENT, LEASE_CLOCK_KEY, LEASES, META, RecordCodec as _, StoredChange,
-    corrupt_change, corrupt_record,
+    StoredValue, corrupt_change, corrupt_record,
 };
 use crate::view::View;
 use crate::{Change, ChangeKind, Lease, Record, Store};
@@ -30,17 +30,6 @@ pub struct DumpedVersion {
     pub key: Bytes,
     /// The record as it is stored, without a large value.
     pub stored: Bytes,
-}
-
-impl DumpedVersion {
-    /// Returns the size of its key and its value, without reading a large value.
-    ///
-    /// # Errors
-    /// [`StorageError::Corrupt`] if the record is invalid.
-    pub fn payload_bytes(&self) -> Result<usize, StorageError> {
-        let (_, value) = Record::decode(&self.stored).map_err(corrupt_record)?;
-        Ok(self.key.len() + value.len())
-    }
 }
 
 /// A change and its resulting record.
@@ -60,6 +49,15 @@ pub struct DumpedChange {
 /// space.
 pub struct Dump<'a> {
     pub(super) view: View<'a>,
+}
+
+/// How [`Dump::changes`] treats values that are stored apart from their records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LargeValues {
+    /// They are read.
+    Read,
+    /// They are replaced by as many zeros, which costs no disk read.
+    Zeroed,
 }
 
 impl Store {
@@ -133,6 +131,7 @@ impl Dump<'_> {
     /// An error from `next` or `visit`, or a [`StorageError`] if the storage fails or a change is missing.
     pub fn changes<E: From<StorageError>>(
         &self,
+        large_values: LargeValues,
         mut next: impl FnMut() -> Result<Option<DumpedVersion>, E>,
         mut visit: impl FnMut(DumpedChange) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -145,7 +144,7 @@ impl Dump<'_> {
         while let Some(version) = upcoming.take_if(|version| version.revision <= base_revision) {
             sub = if version.revision == previous_revision { sub + 1 } else { 0 };
             previous_revision = version.revision;
-            let record = read_record(&self.view, &version.key, &version.stored)?;
+            let record = self.record(&version, large_values)?;
             visit(DumpedChange { main: version.revision, sub, key: version.key, record: Some(record) })?;
             upcoming = next()?;
         }
@@ -168,7 +167,7 @@ impl Dump<'_> {
             } else if change.main != revision {
                 break;
             }
-            if let Some(joined) = self.join(change, &written)? {
+            if let Some(joined) = self.join(change, &written, large_values)? {
                 visit(joined)?;
             }
             changes.step()?;
@@ -183,7 +182,12 @@ impl Dump<'_> {
 
     /// Joins `change` with its record, which is among those that its revision has `written`. Returns `None` if a
     /// compaction has removed that record.
-    fn join(&self, change: Change, written: &[DumpedVersion]) -> Result<Option<DumpedChange>, StorageError> {
+    fn join(
+        &self,
+        change: Change,
+        written: &[DumpedVersion],
+        large_values: LargeValues,
+    ) -> Result<Option<DumpedChange>, StorageError> {
         let Change { main, sub, kind, key, .. } = change;
         if kind == ChangeKind::Delete {
             return Ok(Some(DumpedChange { main, sub, key, record: None }));
@@ -191,13 +195,22 @@ impl Dump<'_> {
         let position = written.binary_search_by(|version| version.key.cmp(&key)).ok();
         match position.and_then(|position| written.get(position)) {
             Some(version) => {
-                let record = read_record(&self.view, &key, &version.stored)?;
+                let record = self.record(version, large_values)?;
                 Ok(Some(DumpedChange { main, sub, key, record: Some(record) }))
             }
             // The same revision has deleted it, so the compaction has removed its record.
             None if main == self.view.head.compacted => Ok(None),
             None => Err(missing_data(format!("no record is stored for a change at revision {main}"))),
         }
+    }
+
+    fn record(&self, version: &DumpedVersion, large_values: LargeValues) -> Result<Record, StorageError> {
+        let (header, stored) = Record::decode(&version.stored).map_err(corrupt_record)?;
+        let value = match (stored, large_values) {
+            (StoredValue::Separate(length), LargeValues::Zeroed) => vec![0; length].into(),
+            (stored, _) => read_value(&self.view, &version.key, &header, stored)?,
+        };
+        Ok(Record { value, ..header })
     }
 
     /// Returns the revision after which all changes are stored. A watch may start at the compacted revision, so its

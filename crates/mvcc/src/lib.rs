@@ -82,7 +82,7 @@ pub use bulk_load::BulkLoader;
 pub use compaction::{SPAWN, Task};
 pub use defragment::{Defragmentation, DefragmentationStatus, Effort};
 pub use delete_limit::DeleteLimit;
-pub use dump::{Dump, DumpedChange, DumpedVersion};
+pub use dump::{Dump, DumpedChange, DumpedVersion, LargeValues};
 pub use kvorum_core::keyspace::{KeyValue, Record};
 pub use large_revision::LargeRevision;
 pub use list_changes::{ChangePage, ChangedKeys, ChangesQuery};

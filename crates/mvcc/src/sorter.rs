@@ -1,21 +1,24 @@
 //! External merge sort of versions by revision.
 //!
-//! Items are buffered up to a limit, sorted, and appended to a file as a run. At the end all runs are merged,
-//! with only a small buffer of each in memory. The last run is never written, so a small input needs no disk space.
+//! Items are buffered up to a limit, sorted, and appended to a file as a run of compressed blocks. At the end all runs are
+//! merged, with only one block of each in memory. The last run is never written, so a small input needs no disk space.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read as _};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
+use zstd::bulk::{Compressor, Decompressor};
 
 use crate::DumpedVersion;
 
-/// Limits on the read buffer of each run during the merge. Within them, the runs share the sorter's memory.
-const MIN_RUN_BUFFER_BYTES: usize = 4 << 10;
-const MAX_RUN_BUFFER_BYTES: usize = 256 << 10;
+/// Uncompressed size from which a block is complete. It is larger than a block of the state, and so compresses as well.
+const BLOCK_BYTES: usize = 32 << 10;
+/// Zstandard's fastest level that still has entropy coding.
+const COMPRESSION_LEVEL: i32 = 1;
 /// Approximate memory overhead of an item, beyond its key and value.
 const PER_ITEM_BYTES: usize = 128;
 
@@ -23,7 +26,8 @@ const PER_ITEM_BYTES: usize = 128;
 pub struct Sorter {
     file: File,
     end: u64,
-    runs: Vec<(u64, u64)>,
+    /// The position of each run in the file.
+    runs: Vec<Range<u64>>,
     buffer: Vec<DumpedVersion>,
     buffer_bytes: usize,
     max_bytes: usize,
@@ -31,7 +35,7 @@ pub struct Sorter {
 
 impl Sorter {
     /// Creates a sorter that buffers about `max_bytes` in memory and spills the rest to `file`, which must be
-    /// empty.
+    /// empty. The merge needs another 32 KiB for each time that it spills.
     pub fn new(file: File, max_bytes: usize) -> Self {
         Self { file, end: 0, runs: Vec::new(), buffer: Vec::new(), buffer_bytes: 0, max_bytes }
     }
@@ -49,58 +53,62 @@ impl Sorter {
         Ok(())
     }
 
-    /// Returns the bytes that `item` takes in the file.
-    pub fn file_bytes(item: &DumpedVersion) -> u64 {
-        (size_of::<[u64; 3]>() + item.key.len() + item.stored.len()) as u64
-    }
-
     /// Returns whether adding `item` would write to the file.
-    pub(super) fn would_spill(&self, item: &DumpedVersion) -> bool {
+    pub fn would_spill(&self, item: &DumpedVersion) -> bool {
         !self.buffer.is_empty() && self.buffer_bytes + memory_bytes(item) > self.max_bytes
     }
 
+    /// Returns the file's size in bytes.
+    pub fn file_bytes(&self) -> u64 {
+        self.end
+    }
+
     /// Returns an upper bound on the file's size after its next write.
-    pub(super) fn next_file_bytes(&self) -> u64 {
+    pub fn next_file_bytes(&self) -> u64 {
         self.end + self.buffer_bytes as u64
     }
 
     fn write_run(&mut self) -> io::Result<()> {
         self.buffer.sort_unstable();
-        self.file.seek(SeekFrom::Start(self.end))?;
-        let mut out = BufWriter::with_capacity(1 << 20, &self.file);
-        for item in self.buffer.drain(..) {
-            write_item(&mut out, &item)?;
+        let start = self.end;
+        let mut compressor = Compressor::new(COMPRESSION_LEVEL)?;
+        let mut block = Vec::new();
+        let mut items = self.buffer.drain(..).peekable();
+        while let Some(item) = items.next() {
+            encode_item(&item, &mut block);
+            if block.len() >= BLOCK_BYTES || items.peek().is_none() {
+                let compressed = compress_block(&mut compressor, &block)?;
+                self.file.write_all_at(&compressed, self.end)?;
+                self.end += compressed.len() as u64;
+                block.clear();
+            }
         }
-        out.flush()?;
-        drop(out);
-        let end = self.file.stream_position()?;
-        self.runs.push((self.end, end));
-        self.end = end;
+
+        self.runs.push(start..self.end);
         self.buffer_bytes = 0;
         Ok(())
     }
 
-    /// Returns a function that yields the items in order.
+    /// Returns a function that yields the items in order. Each call starts from the first item again.
     ///
     /// # Errors
     /// [`io::Error`] if the file cannot be read, also from that function.
-    pub fn finish(&mut self) -> io::Result<impl FnMut() -> io::Result<Option<DumpedVersion>>> {
+    pub fn merge(&mut self) -> io::Result<impl FnMut() -> io::Result<Option<DumpedVersion>>> {
         self.buffer.sort_unstable();
-        let mut last_run = std::mem::take(&mut self.buffer).into_iter();
-        let buffer_bytes =
-            (self.max_bytes / self.runs.len().max(1)).clamp(MIN_RUN_BUFFER_BYTES, MAX_RUN_BUFFER_BYTES);
+        let mut last_run = self.buffer.iter().cloned();
         let file = &self.file;
-        let open =
-            |&(at, end): &(u64, u64)| BufReader::with_capacity(buffer_bytes, FileRange { file, at, end });
+        let open = |run: &Range<u64>| RunReader { file, unread: run.clone(), block: Bytes::new() };
         let mut runs: Vec<_> = self.runs.iter().map(open).collect();
         let last_index = runs.len();
+        let mut decompressor = Decompressor::new()?;
         let mut next_head = move |index: usize| {
             let item = match runs.get_mut(index) {
-                Some(run) => read_item(run)?,
+                Some(run) => run.next_item(&mut decompressor)?,
                 None => last_run.next(),
             };
             io::Result::Ok(item.map(|item| Reverse((item, index))))
         };
+
         // The next item of each run, with the run's index.
         let mut heads = BinaryHeap::new();
         for index in 0..=last_index {
@@ -118,44 +126,78 @@ fn memory_bytes(item: &DumpedVersion) -> usize {
     item.key.len() + item.stored.len() + PER_ITEM_BYTES
 }
 
-/// A byte range of a file, read independently of the file's cursor.
-struct FileRange<'a> {
+/// Returns the length of a key, a record or a block as it is stored.
+fn length_field(bytes: &[u8]) -> [u8; 4] {
+    u32::try_from(bytes.len()).expect("keys and records are far smaller than 4 GiB").to_le_bytes()
+}
+
+/// Appends the revision and the two lengths, and then the key and the record.
+fn encode_item(DumpedVersion { revision, key, stored }: &DumpedVersion, block: &mut Vec<u8>) {
+    for part in [&revision.to_le_bytes()[..], &length_field(key), &length_field(stored), key, stored] {
+        block.extend_from_slice(part);
+    }
+}
+
+/// Returns `block` as it is stored: its compressed and its uncompressed length, and then a Zstandard frame.
+fn compress_block(compressor: &mut Compressor<'_>, block: &[u8]) -> io::Result<Vec<u8>> {
+    let frame = compressor.compress(block)?;
+    Ok([&length_field(&frame)[..], &length_field(block), &frame].concat())
+}
+
+/// Reads one run, independently of the file's cursor.
+struct RunReader<'a> {
     file: &'a File,
-    at: u64,
-    end: u64,
+    /// The position of the blocks that follow `block`.
+    unread: Range<u64>,
+    /// The remaining items of the current block.
+    block: Bytes,
 }
 
-impl Read for FileRange<'_> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let left = usize::try_from(self.end - self.at).unwrap_or(usize::MAX).min(into.len());
-        let (into, _) = into.split_at_mut(left);
-        let read = self.file.read_at(into, self.at)?;
-        self.at += read as u64;
-        Ok(read)
+impl RunReader<'_> {
+    /// Returns the run's next item, or `None` at its end.
+    fn next_item(&mut self, decompressor: &mut Decompressor<'_>) -> io::Result<Option<DumpedVersion>> {
+        if self.block.is_empty() {
+            if self.unread.is_empty() {
+                return Ok(None);
+            }
+            self.read_block(decompressor)?;
+        }
+
+        let revision = i64::from_le_bytes(self.take_array()?);
+        let key_bytes = u32::from_le_bytes(self.take_array()?);
+        let stored_bytes = u32::from_le_bytes(self.take_array()?);
+        Ok(Some(DumpedVersion { revision, key: self.take(key_bytes)?, stored: self.take(stored_bytes)? }))
     }
-}
 
-fn write_item(
-    out: &mut impl Write,
-    DumpedVersion { revision, key, stored }: &DumpedVersion,
-) -> io::Result<()> {
-    let header = [revision.cast_unsigned(), key.len() as u64, stored.len() as u64].map(u64::to_le_bytes);
-    [header.as_flattened(), key, stored].into_iter().try_for_each(|part| out.write_all(part))
-}
+    fn read_block(&mut self, decompressor: &mut Decompressor<'_>) -> io::Result<()> {
+        let mut lengths = [[0; 4]; 2];
+        self.read(lengths.as_flattened_mut())?;
+        let [frame_bytes, block_bytes] = lengths.map(|length| u32::from_le_bytes(length) as usize);
 
-/// Returns the run's next item, or `None` at its end.
-fn read_item(run: &mut impl BufRead) -> io::Result<Option<DumpedVersion>> {
-    if run.fill_buf()?.is_empty() {
-        return Ok(None);
+        let mut frame = vec![0; frame_bytes];
+        self.read(&mut frame)?;
+        self.block = decompressor.decompress(&frame, block_bytes)?.into();
+        Ok(())
     }
-    let mut header = [[0; 8]; 3];
-    run.read_exact(header.as_flattened_mut())?;
-    let [revision, key, stored] = header.map(u64::from_le_bytes);
-    let mut read = |length: u64| {
-        let mut bytes = vec![0; length as usize];
-        run.read_exact(&mut bytes).map(|()| Bytes::from(bytes))
-    };
-    Ok(Some(DumpedVersion { revision: revision.cast_signed(), key: read(key)?, stored: read(stored)? }))
+
+    fn read(&mut self, into: &mut [u8]) -> io::Result<()> {
+        self.file.read_exact_at(into, self.unread.start)?;
+        self.unread.start += into.len() as u64;
+        Ok(())
+    }
+
+    fn take_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut array = [0; N];
+        (&mut self.block).reader().read_exact(&mut array)?;
+        Ok(array)
+    }
+
+    fn take(&mut self, length: u32) -> io::Result<Bytes> {
+        if self.block.len() < length as usize {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(self.block.split_to(length as usize))
+    }
 }
 
 #[cfg(test)]
@@ -179,8 +221,22 @@ mod tests {
                 expected.push(item);
             }
             expected.sort();
-            let mut next = sorter.finish().unwrap();
-            prop_assert_eq!(std::iter::from_fn(|| next().unwrap()).collect::<Vec<_>>(), expected);
+            for _ in 0..2 {
+                let mut next = sorter.merge().unwrap();
+                prop_assert_eq!(&std::iter::from_fn(|| next().unwrap()).collect::<Vec<_>>(), &expected);
+            }
         }
+    }
+
+    #[test]
+    fn runs_of_several_blocks_are_compressed() {
+        let mut sorter = Sorter::new(tempfile::tempfile().unwrap(), 8 * BLOCK_BYTES);
+        let item = |revision| DumpedVersion { revision, key: "key".into(), stored: vec![7; 500].into() };
+        for revision in (0..5_000).rev() {
+            sorter.push(item(revision)).unwrap();
+        }
+        assert!((1..5_000 * 500 / 10).contains(&sorter.file_bytes()), "{}", sorter.file_bytes());
+        let mut next = sorter.merge().unwrap();
+        assert!(std::iter::from_fn(|| next().unwrap()).eq((0..5_000).map(item)));
     }
 }

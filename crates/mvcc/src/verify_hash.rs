@@ -50,7 +50,7 @@ impl Store {
         // Unlike an export, this includes the history before a revision gap.
         let dump = Dump { view: View::new(&self.shared)? };
         let mut sorter = sort_versions(&dump, space, budget)?;
-        let mut next = sorter.finish().map_err(|error| sort_error(&error))?;
+        let mut next = sorter.merge().map_err(|error| sort_error(&error))?;
         let first_hash = self.hash_at(dump.view.head.oldest())?;
         verify_changes(&dump.view, first_hash, || next().map_err(|error| sort_error(&error)), budget)
     }

@@ -1,14 +1,14 @@
 //! Exports a store as an etcd snapshot and reads it back.
 
-use std::io::Write as _;
-
 use bytes::Bytes;
 use kvorum_etcd_snapshot::{Event, Reader, Revision};
 
 use super::*;
 use crate::auth::{AuthChange, AuthStore, MONITORING, Permission, PermissionType, ROOT};
+use crate::command::Command;
 use crate::keyspace::KeyRange;
 use crate::mvcc::{EngineOptions, Store};
+use crate::node::replica::testing::{NOWHERE, Node, eventually};
 
 fn store() -> (tempfile::TempDir, Store) {
     let dir = tempfile::tempdir().unwrap();
@@ -41,11 +41,14 @@ fn export(store: &Store) -> Reader {
         client_urls: Vec::new(),
     };
     let info = snapshot_info(&dump, None, vec![member]);
-    let file = || tempfile::tempfile().unwrap();
-    let mut saved = file();
-    for chunk in write(&dump, info, file(), file(), &mut SpaceGuard::new(|| Ok(u64::MAX)), || false).unwrap()
-    {
-        saved.write_all(&chunk.unwrap().bytes).unwrap();
+    let (sender, mut chunks) = mpsc::channel(1_000);
+    // Nearly every version is spilled.
+    let mut sorter = Sorter::new(tempfile::tempfile().unwrap(), 300);
+    sort_versions(&dump, &mut sorter, |_, _| Ok(true), &sender).unwrap();
+    stream(&dump, info, &mut sorter, &sender).unwrap();
+    let mut saved = tempfile::tempfile().unwrap();
+    while let Ok(chunk) = chunks.try_recv() {
+        saved.write_all(&chunk.bytes).unwrap();
     }
     let reader = Reader::open(saved).unwrap();
     assert!(reader.has_checksum());
@@ -213,55 +216,85 @@ fn compressible_store(value_bytes: usize) -> (tempfile::TempDir, Store) {
     let (dir, store) = store();
     let mut session = store.begin();
     for number in 0..4_000_000 / value_bytes {
-        session.put(number.to_string().into(), vec![0; value_bytes].into(), 0).unwrap();
+        session.put(number.to_string().into(), vec![b'v'; value_bytes].into(), 0).unwrap();
     }
     session.commit().unwrap();
     (dir, store)
 }
 
-/// Exports `store`, and returns the error and the size of the snapshot's file. `available` maps that size to the disk space
-/// that is left.
-fn export_within(store: &Store, available: fn(u64) -> u64, is_cancelled: bool) -> (Option<ExportError>, u64) {
-    let dump = store.dump().unwrap();
+/// Sorts `store` with a buffer of 1 MiB, on a disk with `available` bytes. Returns the error and the size of the file.
+fn sort_within(store: &Store, available: u64) -> (Option<ExportError>, u64) {
     let file = tempfile::tempfile().unwrap();
-    let observed = file.try_clone().unwrap();
-    let mut guard = SpaceGuard::new(move || Ok(available(observed.metadata().unwrap().len())));
-    let info = snapshot_info(&dump, None, Vec::new());
-    let scratch = tempfile::tempfile().unwrap();
-    let written = write(&dump, info, file.try_clone().unwrap(), scratch, &mut guard, || is_cancelled);
-    (written.err(), file.metadata().unwrap().len())
+    let size = || file.metadata().unwrap().len();
+    let mut sorter = Sorter::new(file.try_clone().unwrap(), 1 << 20);
+    let (sender, _chunks) = mpsc::channel(1);
+    let sorted = sort_versions(&store.dump().unwrap(), &mut sorter, |_, next| Ok(next <= available), &sender);
+    (sorted.err(), size())
 }
 
 #[test]
-fn export_that_cannot_fit_writes_nothing_and_says_what_it_needs() {
-    for value_bytes in [1_100, 2_100, 10_000] {
-        let (_dir, store) = compressible_store(value_bytes);
-        let (None, size) = export_within(&store, |_| 9 << 20, false) else { panic!("it should fit") };
-        let (Some(error @ ExportError::Full { needed, .. }), 0) = export_within(&store, |_| 3 << 20, false)
-        else {
-            panic!("it should fail before writing")
-        };
-        assert!(needed.abs_diff(size) < size / 10, "estimated {needed} bytes for {size}");
-        assert!(error.on_node(1).to_string().contains("`kvorum backup create`"));
-    }
-}
-
-#[test]
-fn export_stops_on_cancel_or_when_another_writer_fills_the_disk() {
+fn large_values_are_exported_and_need_no_disk_space() {
     let (_dir, store) = compressible_store(10_000);
-    assert!(matches!(export_within(&store, |_| u64::MAX, true), (Some(ExportError::Cancelled), 0)));
-    let (error, size) = export_within(&store, |size| if size == 0 { u64::MAX } else { 0 }, false);
-    assert!(matches!(error, Some(ExportError::Filled { .. })), "{error:?}");
-    assert!(size <= 2 * BYTES_PER_DISK_CHECK, "{size}");
+    assert!(matches!(sort_within(&store, 0), (None, 0)));
+    let values = events(&export(&store)).into_iter().map(|(_, _, value)| value.unwrap());
+    assert!(values.eq(vec!["v".repeat(10_000); 400]));
+}
+
+#[test]
+fn sort_of_small_values_is_compressed_and_takes_only_what_is_available() {
+    let (_dir, store) = compressible_store(500);
+    let (error, size) = sort_within(&store, 2 << 20);
+    assert!(error.is_none() && (1..200_000).contains(&size), "{error:?}, {size} bytes");
+
+    let (Some(error @ ExportError::Full), 0) = sort_within(&store, 500_000) else {
+        panic!("it should fail before writing")
+    };
+    assert!(error.on_node(1).to_string().contains("`kvorum backup create`"));
+}
+
+#[test]
+fn sort_and_count_stop_when_the_client_is_gone() {
+    let (_dir, store) = compressible_store(500);
+    let dump = store.dump().unwrap();
+    let (sender, chunks) = mpsc::channel(1);
+    let sorter = || Sorter::new(tempfile::tempfile().unwrap(), 1 << 20);
+    let mut sorted = sorter();
+    sort_versions(&dump, &mut sorted, |_, _| Ok(true), &sender).unwrap();
+
+    drop(chunks);
+    let sorting = sort_versions(&dump, &mut sorter(), |_, _| Ok(true), &sender);
+    assert!(matches!(sorting, Err(ExportError::Cancelled)));
+    let streaming = stream(&dump, snapshot_info(&dump, None, Vec::new()), &mut sorted, &sender);
+    assert!(matches!(streaming, Err(ExportError::Cancelled)));
+}
+
+#[test]
+fn export_is_aborted_on_a_nearly_full_disk_only_if_it_may_hold_the_space() {
+    const MIB: u64 = 1 << 20;
+    for (initial, free, file, is_aborted) in [
+        (9_000, 320, 500, false),
+        (9_000, 319, 0, true),
+        (299, 289, 10, false),
+        (275, 265, 10, true),
+        (100, 68, 0, false),
+        (100, 67, 0, true),
+    ] {
+        let space = DiskSpace::with(".".as_ref(), 256 * MIB, DiskUsage { free: free * MIB, total: u64::MAX });
+        assert_eq!(
+            threatens_reserve(&space, initial * MIB, file * MIB),
+            is_aborted,
+            "{initial} to {free} MiB"
+        );
+    }
 }
 
 #[test]
 fn reserve_is_not_available_to_an_export() {
     let dir = tempfile::tempdir().unwrap();
     let usage = DiskUsage::query(dir.path()).unwrap();
-    let available = |reserve| available_bytes(&DiskSpace::with(dir.path(), reserve, usage)).unwrap();
-    assert!(available(0) > 0);
-    assert_eq!(available(usage.total), 0);
+    let has_room = |reserve| has_room(&DiskSpace::with(dir.path(), reserve, usage), 0, 1).unwrap();
+    assert!(has_room(0));
+    assert!(!has_room(usage.total));
 }
 
 #[tokio::test]
@@ -270,14 +303,56 @@ async fn export_that_fits_only_alone_waits_for_the_other() {
 
     let disk = ExportDisk::default();
     let is_full = std::cell::Cell::new(false);
-    let write = || async {
-        if is_full.replace(true) { Err(ExportError::Full { needed: 2, available: 1 }) } else { Ok(()) }
+    let sort = |file_lock| {
+        let was_full = is_full.replace(true);
+        async move { if was_full { Err(ExportError::Full) } else { Ok(file_lock) } }
     };
-    let first = disk.write_in_turn(write).await.unwrap();
-    let mut second = Box::pin(disk.write_in_turn(write));
+    let first = disk.sort_in_turn(sort).await.unwrap();
+    let mut second = Box::pin(disk.sort_in_turn(sort));
     assert!(second.as_mut().now_or_never().is_none());
     is_full.set(false);
     drop(first);
     drop(second.await.unwrap());
-    disk.write_in_turn(write).await.expect_err("there is no other export to wait for");
+    disk.sort_in_turn(sort).await.expect_err("there is no other export to wait for");
+}
+
+/// Returns a node with eight values of 200 kB at revisions 2 to 9, and its snapshot, whose writer waits for a reader.
+fn node_with_unread_snapshot() -> (Node, EtcdSnapshot) {
+    let node = Node::start_single_voter(NOWHERE, |_| {});
+    for number in 0..8 {
+        node.run(node.anonymous().write(Command::put(number.to_string(), vec![b'v'; 200_000]))).unwrap();
+    }
+    let snapshot = node.run(async { node.anonymous().etcd_export().await?.create().await }).unwrap();
+    (node, snapshot)
+}
+
+#[test]
+fn writes_and_compactions_do_not_change_a_snapshot_that_is_being_read() {
+    let (node, mut snapshot) = node_with_unread_snapshot();
+    for number in 0..8 {
+        node.run(node.anonymous().write(Command::put(number.to_string(), "new"))).unwrap();
+    }
+    node.run(node.anonymous().write(Command::new(crate::command::Write::Compact { revision: 17 }))).unwrap();
+
+    let mut saved = tempfile::tempfile().unwrap();
+    while let Some(chunk) = node.run(snapshot.next_chunk()).unwrap() {
+        saved.write_all(&chunk.bytes).unwrap();
+    }
+    let values = events(&Reader::open(saved).unwrap()).into_iter().map(|(_, _, value)| value.unwrap());
+    assert!(values.eq(vec!["v".repeat(200_000); 8]));
+}
+
+#[test]
+fn snapshot_that_is_read_for_too_long_is_aborted_and_releases_its_permit() {
+    let (node, mut snapshot) = node_with_unread_snapshot();
+    let exports = &node.replica.service.backups.exports;
+    let permits = exports.available_permits();
+    node.run(snapshot.next_chunk()).unwrap();
+
+    snapshot.limits.opened_at -= MAX_PINNED_TIME;
+    for error in [node.run(snapshot.next_chunk()).unwrap_err(), node.run(snapshot.aborted())] {
+        assert!(error.to_string().contains("within 60 minutes"), "{error}");
+    }
+    drop(snapshot);
+    eventually(|| exports.available_permits() > permits);
 }

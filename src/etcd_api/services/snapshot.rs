@@ -1,7 +1,7 @@
 //! Streams a snapshot file in chunks. As in etcd, the checksum is the last chunk, by itself.
 //!
-//! A separate task builds the file and reads it as the client consumes it. The file is deleted when the
-//! client disconnects or reads nothing for [`SEND_TIMEOUT`].
+//! A separate task fetches them as the client consumes them. The export ends when the client disconnects or reads
+//! nothing for [`SEND_TIMEOUT`].
 
 use std::time::Duration;
 
@@ -9,13 +9,11 @@ use futures_util::{Stream, stream};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_snapshot::Chunk;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tonic::Status;
 use tonic::codegen::BoxStream;
 
-use crate::error::Error;
 use crate::grpc_status;
-use crate::service::{Caller, EtcdExport};
+use crate::service::{Caller, EtcdExport, EtcdSnapshot};
 
 /// The etcd version whose format the file has, and the oldest that can restore it.
 const STORAGE_VERSION: &str = "3.5.0";
@@ -28,7 +26,7 @@ const BUFFERED_CHUNKS: usize = 1;
 /// A chunk, or `None` for the end of the snapshot.
 type ChunkResult = Result<Option<pb::SnapshotResponse>, Status>;
 
-/// Builds the snapshot and streams it, if `caller` is still authorized once it is built.
+/// Streams a snapshot, if `caller` is still authorized once its content is fixed.
 pub(super) fn stream(export: EtcdExport, caller: Caller) -> BoxStream<pb::SnapshotResponse> {
     let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
@@ -46,19 +44,12 @@ pub(super) fn stream(export: EtcdExport, caller: Caller) -> BoxStream<pb::Snapsh
 }
 
 /// Sends all chunks and the end marker, unless the client disconnects or stalls for `timeout`.
-async fn send_chunks(
-    mut snapshot: impl Iterator<Item = Result<Chunk, Error>> + Send + 'static,
-    sender: mpsc::Sender<ChunkResult>,
-    timeout: Duration,
-) {
+async fn send_chunks(mut snapshot: EtcdSnapshot, sender: mpsc::Sender<ChunkResult>, timeout: Duration) {
     let last = loop {
-        // An error means that the node is stopping.
-        let Ok((next, rest)) = spawn_blocking(move || (snapshot.next(), snapshot)).await else { return };
-        snapshot = rest;
-        let Chunk { bytes, remaining_bytes } = match next {
-            Some(Ok(chunk)) => chunk,
-            Some(Err(error)) => break Some(Err(grpc_status::from_error(&error))),
-            None => break Some(Ok(None)),
+        let Chunk { bytes, remaining_bytes } = match snapshot.next_chunk().await {
+            Ok(Some(chunk)) => chunk,
+            Ok(None) => break Ok(None),
+            Err(error) => break Err(error),
         };
         let response = pb::SnapshotResponse {
             header: None,
@@ -66,16 +57,16 @@ async fn send_chunks(
             blob: bytes.into(),
             version: STORAGE_VERSION.to_owned(),
         };
-        if sender.send_timeout(Ok(Some(response)), timeout).await.is_err() {
-            break None;
+        tokio::select! {
+            biased;
+            sent = sender.send_timeout(Ok(Some(response)), timeout) => if sent.is_err() { return },
+            error = snapshot.aborted() => break Err(error),
         }
     };
-    // Closing the file frees its blocks, which can take seconds.
-    spawn_blocking(move || drop(snapshot));
-    if let Some(last) = last {
-        // The client notices if this is missing.
-        let _ = sender.send_timeout(last, timeout).await;
-    }
+
+    // The view must not wait for the client, which notices if the last message is missing.
+    drop(snapshot);
+    let _ = sender.send_timeout(last.map_err(|error| grpc_status::from_error(&error)), timeout).await;
 }
 
 /// Streams the received chunks. A channel that closes without the end marker means that the client timed out.
@@ -93,25 +84,35 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::command::Command;
+    use crate::node::replica::testing::{NOWHERE, Node};
 
-    fn three_chunks() -> impl Iterator<Item = Result<Chunk, Error>> {
-        (1..=3).map(|length| Ok(Chunk { bytes: vec![0; length], remaining_bytes: 0 }))
+    /// Runs `test` with the snapshot of a node that has about ten chunks.
+    fn with_snapshot(test: impl AsyncFnOnce(EtcdSnapshot)) {
+        let node = Node::start_single_voter(NOWHERE, |_| {});
+        node.run(node.anonymous().write(Command::put("key", vec![7; 600_000]))).unwrap();
+        node.run(async { test(node.anonymous().etcd_export().await.unwrap().create().await.unwrap()).await });
     }
 
-    #[tokio::test]
-    async fn snapshot_streams_to_completion() {
-        let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
-        let receiving = chunks(receiver).map(|chunk| chunk.unwrap().blob.len() as u64).collect::<Vec<_>>();
-        let ((), sizes) = tokio::join!(send_chunks(three_chunks(), sender, SEND_TIMEOUT), receiving);
-        assert_eq!(sizes, [1, 2, 3]);
+    #[test]
+    fn snapshot_streams_to_completion() {
+        with_snapshot(async |snapshot| {
+            let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
+            let receiving = chunks(receiver).map(|chunk| chunk.unwrap().blob.len()).collect::<Vec<_>>();
+            let ((), sizes) = tokio::join!(send_chunks(snapshot, sender, SEND_TIMEOUT), receiving);
+            assert!(sizes.iter().sum::<usize>() > 600_000);
+            assert_eq!(sizes.last(), Some(&32));
+        });
     }
 
-    #[tokio::test]
-    async fn snapshot_stream_times_out_for_stalled_client() {
-        let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
-        send_chunks(three_chunks(), sender, Duration::from_millis(20)).await;
-        let items: Vec<_> = chunks(receiver).collect().await;
-        assert_eq!(items.len(), BUFFERED_CHUNKS + 1);
-        assert_eq!(items.last().unwrap().as_ref().unwrap_err().code(), Code::DeadlineExceeded);
+    #[test]
+    fn snapshot_stream_times_out_for_stalled_client() {
+        with_snapshot(async |snapshot| {
+            let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
+            send_chunks(snapshot, sender, Duration::from_millis(20)).await;
+            let items: Vec<_> = chunks(receiver).collect().await;
+            assert_eq!(items.len(), BUFFERED_CHUNKS + 1);
+            assert_eq!(items.last().unwrap().as_ref().unwrap_err().code(), Code::DeadlineExceeded);
+        });
     }
 }

@@ -95,8 +95,8 @@ impl Caller {
         Ok(self.service.backups.etcd_export(permit))
     }
 
-    /// Checks that the caller may download a snapshot of this node's state. Checked again once the snapshot
-    /// is built, because it may contain a password hash that was set in the meantime.
+    /// Checks that the caller may download a snapshot of this node's state. Checked again once its content
+    /// is fixed, because it may contain a password hash that was set in the meantime.
     ///
     /// # Errors
     /// [`Error::Auth`] or [`Error::Unauthorized`] if the caller may not.

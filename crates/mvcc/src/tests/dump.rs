@@ -32,6 +32,7 @@ fn states(dump: &Dump<'_>) -> BTreeMap<i64, State> {
     let oldest = dump.compacted().max(OLDEST_REVISION);
     let mut states = BTreeMap::from([(oldest, State::new())]);
     let visited: Result<(), StorageError> = dump.changes(
+        crate::LargeValues::Read,
         || Ok(versions.pop_first()),
         |change| {
             let DumpedChange { main, key, record, .. } = change;
@@ -168,7 +169,7 @@ fn dump_has_the_deletions_at_the_compacted_revision_but_no_bump() {
             changes.push((change.main, change.sub, change.record.is_some()));
             Ok::<_, StorageError>(())
         };
-        dump.changes(|| Ok(versions.pop_first()), visit).unwrap();
+        dump.changes(crate::LargeValues::Read, || Ok(versions.pop_first()), visit).unwrap();
         changes
     };
     run(&store, &Step::Commands(vec![(1, true), (2, true)]));

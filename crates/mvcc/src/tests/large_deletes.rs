@@ -158,7 +158,11 @@ fn staged_changes_are_invisible_and_do_not_survive_without_their_batch() {
     assert_eq!(observed(&read_only), before);
     assert_eq!(read_only.keys_changed_since(next - 1).unwrap(), 0);
     let mut versions = super::dump::versions(&read_only.dump().unwrap());
-    read_only.dump().unwrap().changes(|| Ok(versions.pop_first()), |_| Ok::<_, StorageError>(())).unwrap();
+    read_only
+        .dump()
+        .unwrap()
+        .changes(crate::LargeValues::Read, || Ok(versions.pop_first()), |_| Ok::<_, StorageError>(()))
+        .unwrap();
     drop((read_only, session));
 
     // Another command takes the revision.

@@ -204,8 +204,9 @@ fn etcd_snapshot_has_password_hashes_but_no_tokens() {
     let auth_store = node.run(root.auth_store()).unwrap();
 
     let export = node.run(root.etcd_export()).unwrap();
-    let snapshot = node.run(export.create()).unwrap();
-    let bytes: Vec<_> = snapshot.flat_map(|chunk| chunk.unwrap().bytes).collect();
+    let mut snapshot = node.run(export.create()).unwrap();
+    let chunks = std::iter::from_fn(|| node.run(snapshot.next_chunk()).unwrap());
+    let bytes: Vec<_> = chunks.flat_map(|chunk| chunk.bytes).collect();
     let holds = |text: &str| bytes.windows(text.len()).any(|window| window == text.as_bytes());
     assert!(holds(&auth_store.user("bob").unwrap().hash));
     assert!(!holds(secret_part) && !holds(auth_store.peer_key().unwrap()));
