@@ -27,6 +27,7 @@ use crate::backups::archiver::progress::Progress;
 use crate::consensus::Consensus;
 use crate::context::NodeContext;
 use crate::members::Members;
+use crate::members::peers::Peers;
 use crate::metrics::Counter;
 use crate::watch::WatchHub;
 
@@ -34,6 +35,7 @@ use crate::watch::WatchHub;
 pub(crate) struct Maintenance {
     node: Arc<NodeContext>,
     consensus: Arc<Consensus>,
+    peers: Arc<Peers>,
     retention: Retention,
     defragment_requests: mpsc::Sender<defragmenter::Request>,
     /// The archiver's progress, beyond which the log is retained.
@@ -53,6 +55,7 @@ impl Maintenance {
         let maintenance = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
+            peers: Arc::clone(&members.peers),
             retention: Retention::new(&node.config, &node.space),
             defragment_requests,
             archiver: Arc::clone(&backups.archiver),

@@ -12,9 +12,14 @@
 //! has installed it. There is a limit: once the log is larger than the state, or than its disk can spare, a
 //! follower that holds up purging is sent a (newer) snapshot. Entries that are not archived yet are also
 //! kept, up to a fraction of the free space; beyond that, the archiver starts over with a new base backup.
+//!
+//! A [`Shortage`] of disk space lowers the limits, because the log alone could otherwise keep `NOSPACE` raised. Only
+//! entries that nobody is known to need are purged early.
+
+use std::time::Duration;
 
 use crate::config::Config;
-use crate::store::DiskSpace;
+use crate::store::{DiskSpace, Level};
 
 /// Fraction of the state's size (1/N) that only the snapshot may pin.
 const STALE_DIVISOR: u64 = 4;
@@ -41,6 +46,47 @@ const ARCHIVE_BYTES: u64 = 4 << 30;
 /// leave no space for data on a small disk.
 const SNAPSHOT_DIVISOR: u64 = 16;
 const KEEP_DIVISOR: u64 = 32;
+
+/// A shortage lowers no limit below this, so that a trickle of writes causes no stream of snapshots.
+const MIN_LOWERED_BYTES: u64 = 1 << 20;
+
+/// How urgently a disk needs space.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Shortage {
+    /// It has enough to clear an alarm.
+    #[default]
+    None,
+    /// It has less, but the cluster accepts writes.
+    Writable,
+    /// It has less, and `NOSPACE` is raised. The log hardly grows then, so it would never reach a high threshold.
+    Alarm,
+}
+
+impl Shortage {
+    pub(super) fn new(level: Level, has_alarm: bool) -> Self {
+        match (level, has_alarm) {
+            (Level::Ample, _) => Self::None,
+            (_, false) => Self::Writable,
+            (_, true) => Self::Alarm,
+        }
+    }
+
+    /// Returns for how long after its last response a member's entries are not purged early.
+    pub(super) fn absence_grace(self) -> Duration {
+        // A reboot takes minutes, but a dead member must not prolong an outage.
+        Duration::from_secs(if self == Self::Alarm { 30 } else { 300 })
+    }
+
+    /// Returns what remains of a limit of `bytes`.
+    pub(super) fn lower(self, bytes: u64) -> u64 {
+        let lowered = match self {
+            Self::None => bytes,
+            Self::Writable => (bytes / 8).max(MIN_LOWERED_BYTES),
+            Self::Alarm => MIN_LOWERED_BYTES,
+        };
+        lowered.min(bytes)
+    }
+}
 
 /// Snapshot thresholds and log retention limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +120,9 @@ pub(super) struct LogExtent {
     pub(super) surplus_bytes: u64,
     /// Whether either disk is low on space.
     pub(super) is_low_on_disk: bool,
+    /// The shortages on the disks of the log and of the state.
+    pub(super) log_shortage: Shortage,
+    pub(super) state_shortage: Shortage,
 }
 
 impl LogExtent {
@@ -106,15 +155,23 @@ impl Retention {
 
     /// Returns whether the snapshot pins enough obsolete data to be rebuilt.
     pub(super) fn is_stale(&self, extent: &LogExtent) -> bool {
-        let threshold = (self.snapshot_bytes / 2).max(extent.state_bytes / STALE_DIVISOR);
         // On a full disk, even a little helps.
-        extent.stale_bytes > if extent.is_low_on_disk { self.snapshot_bytes / 8 } else { threshold }
+        let threshold = if extent.state_shortage == Shortage::Alarm {
+            Shortage::Alarm.lower(self.snapshot_bytes / 8)
+        } else if extent.is_low_on_disk {
+            self.snapshot_bytes / 8
+        } else {
+            (self.snapshot_bytes / 2).max(extent.state_bytes / STALE_DIVISOR)
+        };
+        extent.stale_bytes > threshold
     }
 
     /// Returns whether a snapshot is due.
     pub(super) fn is_due(&self, extent: &LogExtent) -> bool {
+        // The log's size includes entries that are not applied, which no snapshot would cover.
+        let shortage = if extent.entries > 0 { extent.log_shortage } else { Shortage::None };
         extent.entries >= self.snapshot_entries
-            || extent.log_bytes >= self.snapshot_bytes
+            || extent.log_bytes >= shortage.lower(self.snapshot_bytes)
             || self.is_stale(extent)
     }
 
@@ -154,6 +211,25 @@ mod tests {
             (LogExtent { stale_bytes: 17 * MIB, is_low_on_disk: true, ..empty }, true),
         ] {
             assert_eq!(RETENTION.is_due(&extent), is_due, "{extent:?}");
+        }
+    }
+
+    #[test]
+    fn shortage_makes_a_snapshot_due_early_but_not_for_a_trickle() {
+        for (level, has_alarm, log_mib, stale_mib) in [
+            (Level::Ample, true, 128, 64),
+            (Level::Tight, false, 16, 64),
+            (Level::Tight, true, 1, 1),
+            (Level::Critical, true, 1, 1),
+        ] {
+            let shortage = Shortage::new(level, has_alarm);
+            let is_due = |log_bytes, stale_bytes| {
+                let (log_shortage, state_shortage) = (shortage, shortage);
+                let empty = LogExtent { entries: 1, ..LogExtent::default() };
+                RETENTION.is_due(&LogExtent { log_bytes, stale_bytes, log_shortage, state_shortage, ..empty })
+            };
+            assert!(!is_due(log_mib * MIB - 1, stale_mib * MIB), "{level:?}, {has_alarm}");
+            assert!(is_due(log_mib * MIB, 0) && is_due(0, stale_mib * MIB + 1), "{level:?}, {has_alarm}");
         }
     }
 

@@ -12,7 +12,8 @@ use openraft::{Instant as _, ServerState};
 use tokio::time::Instant;
 
 use super::Maintenance;
-use super::retention::{LogExtent, Retention};
+use super::retention::{LogExtent, Retention, Shortage};
+use crate::command::AlarmKind;
 use crate::error::Error;
 use crate::store::Level;
 use crate::{NodeId, TypeConfig, tasks};
@@ -94,6 +95,7 @@ impl Maintenance {
         let snapshot = state_machine.snapshots().index();
         let applied = state_machine.applied_index().load(std::sync::atomic::Ordering::Acquire);
         let needs_space = state_machine.snapshots().take_space_request();
+        let has_alarm = state_machine.mvcc().alarm_of(AlarmKind::NoSpace).is_some();
         LogExtent {
             entries: applied.saturating_sub(snapshot),
             log_bytes: self.node.log.bytes_after(snapshot),
@@ -102,6 +104,8 @@ impl Maintenance {
             free_bytes: self.node.space.log_disk().usage().free,
             surplus_bytes: if needs_space { 0 } else { self.node.space.log_disk().surplus_bytes() },
             is_low_on_disk: self.node.space.fullest().level() <= Level::Low,
+            log_shortage: Shortage::new(self.node.space.log_disk().level(), has_alarm),
+            state_shortage: Shortage::new(self.node.space.level(), has_alarm),
         }
     }
 
@@ -121,7 +125,8 @@ impl Maintenance {
         let by_fixed_limits = log.purge_index_keeping(snapshot, retention.keep_bytes).max(by_entries);
         let by_state_size =
             retention.proportional_bytes(extent).map(|bytes| log.purge_index_keeping(snapshot, bytes));
-        let wanted = by_fixed_limits.min(by_state_size.unwrap_or(snapshot));
+        let by_shortage = self.early_purge_index(retention, extent, snapshot);
+        let wanted = by_fixed_limits.min(by_state_size.unwrap_or(snapshot)).max(by_shortage);
         let can_catch_up = |matched: &u64| {
             *matched >= purged.max(*last_purge_request)
                 && self.node.space.log_disk().level() == Level::Ample
@@ -145,6 +150,20 @@ impl Maintenance {
             // Openraft keeps the entries of a failed stream throughout its backoff. An error means that Raft has stopped.
             let _ = self.node.raft.trigger().reset_backoff([]).await;
         }
+    }
+
+    /// Returns the index up to which a shortage of space purges the log before `snapshot`, or zero if there is none. It spares
+    /// what the archive and the other members need. A follower does so too, because it may lead when a member returns.
+    fn early_purge_index(&self, retention: &Retention, extent: &LogExtent, snapshot: u64) -> u64 {
+        if extent.log_shortage == Shortage::None {
+            return 0;
+        }
+        let keep_bytes = extent.log_shortage.lower(retention.keep_bytes);
+        let mut upto = self.node.log.purge_index_keeping(snapshot, keep_bytes);
+        if self.node.config.archive.is_some() {
+            upto = upto.min(self.archived_index().unwrap_or(0));
+        }
+        upto.min(self.peers.least_applied_index(extent.log_shortage.absence_grace()))
     }
 
     /// Warns of the archive and of each of the `learners`, if its last entry is among those that are `purged` now.

@@ -303,3 +303,42 @@ async fn log_is_purged_by_size_with_few_large_entries() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_is_purged_early_while_space_is_short_except_for_an_absent_follower() {
+    if !can_mount() {
+        return;
+    }
+    // On this disk, the usual limits are 16 MiB of log after the snapshot, and 8 MiB before it.
+    let transfers = |options: &mut Options| options.auto_leader_transfer = None;
+    let mut cluster = Builder::new().options(transfers).disk_size(256 * MIB).bootstrap(3).await;
+    let leader = cluster.leader().await;
+    let absent = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    cluster.put(leader, "small", "x").await.ok();
+    cluster.converge().await;
+
+    cluster.node(absent).kill();
+    for number in 0..5 {
+        cluster.http.call("PUT", cluster.addr(leader), "/v1/kv/large", &[], noise(number)).await.ok();
+    }
+    // This is above the reserve of 32 MiB, but too little to clear an alarm.
+    cluster.disks[&leader].leave_free(42 * MIB);
+    eventually("a snapshot is built", async || match cluster.counter(leader, "snapshots_built").await {
+        0 => Err("there is none".to_owned()),
+        _ => Ok(()),
+    })
+    .await;
+    // Leave time for a purge that must not happen.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    cluster.node(absent).start().await;
+    cluster.converge().await;
+    assert_eq!(cluster.counter(absent, "snapshots_installed").await, 0);
+    let applied = cluster.status(leader).await.applied_index.unwrap();
+    eventually("the log is purged", async || match cluster.status(leader).await.purged_index {
+        Some(purged) if purged + 5 > applied => Ok(()),
+        purged => Err(format!("purged up to {purged:?} of {applied}")),
+    })
+    .await;
+    assert!(cluster.counter(leader, "snapshots_built").await <= 2);
+}

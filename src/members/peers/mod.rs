@@ -23,6 +23,7 @@ pub struct Peers {
     pub(super) client_addrs: ClientAddrs,
     /// The result of the latest poll.
     pub(crate) statuses: tokio::sync::watch::Sender<status::Statuses>,
+    applied_indexes: status::AppliedIndexes,
     /// Returns the seconds until this node's peer certificate expires. Unset if it has no expiring certificate.
     pub(crate) cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set once this node, which has etcd's flags, has confirmed that it is a member.
@@ -37,6 +38,7 @@ impl Peers {
             client_addrs: ClientAddrs::default(),
             cert_expires_in_seconds: OnceLock::new(),
             statuses: tokio::sync::watch::Sender::default(),
+            applied_indexes: status::AppliedIndexes::default(),
             has_served: AtomicBool::new(false),
         });
         peers.node.runtime.spawn(poll::run(Arc::downgrade(&peers), consensus.raft_status.clone()));
