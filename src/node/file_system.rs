@@ -29,7 +29,7 @@ pub(super) fn check(data: &DataDir) -> Result<(), StartError> {
     // The next start removes what is left.
     let _ = remove_dir(&dir);
     let Err(error) = probed else { return Ok(()) };
-    if error.to_string().contains(StorageError::DISK_FULL) {
+    if error.is_disk_full() {
         return Ok(());
     }
     if marker::is_empty(data) && data.cluster_state().is_none() {

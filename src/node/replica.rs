@@ -120,12 +120,16 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Converts the error to [`Self::DiskFull`] if that is its cause. Raft and RocksDB report causes only as text.
+    /// Converts the error to [`Self::DiskFull`] if that is its cause.
     #[must_use]
     pub fn with_advice(self) -> Self {
-        let message = self.to_string();
-        let is_storage = matches!(self, Self::Storage(_) | Self::DataDir(_) | Self::Raft(_));
-        if is_storage && message.contains(StorageError::DISK_FULL) { Self::DiskFull(message) } else { self }
+        let is_disk_full = if let Self::Storage(error) | Self::DataDir(DataDirError::Storage(error)) = &self {
+            error.is_disk_full()
+        } else {
+            // Raft reports causes only as text.
+            matches!(&self, Self::Raft(message) if StorageError::describes_full_disk(message))
+        };
+        if is_disk_full { Self::DiskFull(self.to_string()) } else { self }
     }
 
     /// Returns the underlying error if startup failed because of corruption.

@@ -301,7 +301,8 @@ impl Objects {
             return ArchiveError::Missing { target, object };
         }
         let reason = format_error(error);
-        if reason.contains(NON_PARTIAL_RESPONSE) {
+        // The message about a local file has its path.
+        if self.dir.is_none() && reason.contains(NON_PARTIAL_RESPONSE) {
             let (action, remedy) = ("reading a range of", RANGE_REQUEST_REMEDY);
             return ArchiveError::Store { target, action, object, reason, remedy };
         }

@@ -101,7 +101,8 @@ pub enum StorageError {
 const CORRUPTION: &str = "Corruption";
 /// Fragments of such messages that do not indicate corruption: a file that cannot be opened (no descriptors,
 /// no space, disk not mounted), or data written by a newer release.
-const NOT_CORRUPTION: [&str; 5] = ["IO error", "nknown", "nsupported", "not supported", "newer"];
+const NOT_CORRUPTION: [&str; 6] =
+    ["IO error", "nknown", "nsupported", "not supported", "nrecognized", "Forward incompatible"];
 
 /// Fragments of messages about header and footer fields with values that no release has ever written. No
 /// checksum covers these fields.
@@ -110,22 +111,55 @@ const INVALID_FORMAT: [&str; 2] = ["unsupported checksum type", "blob log header
 /// have written. It has reached 7 in a dozen years.
 const TABLE_FORMAT: (&str, u64) = ("unsupported format_version ", 14);
 
-/// Fragments of the message for a `CURRENT` file that names a nonexistent MANIFEST.
-const MISSING_MANIFEST: [&str; 2] = ["/MANIFEST-", "No such file or directory"];
+/// The texts of `ENOENT` and `ENOSPC`. RocksDB reports the operating system's errors only as text.
+const NOT_FOUND: &str = "No such file or directory";
+const DISK_FULL: &str = "No space left on device";
+
+/// Returns the part of a RocksDB message that says what has happened. It ends before the first path, which the operator has
+/// chosen and which must decide nothing.
+fn without_paths(message: &str) -> &str {
+    // These introduce a path. It may be relative, and so begin with any word.
+    const INTRODUCTIONS: [&str; 5] = [" in ", " (in ", " from ", " for file ", " The file "];
+    let introduced_at = INTRODUCTIONS.into_iter().filter_map(|words| message.find(words)).min();
+    let (reason, _) = message.split_at(introduced_at.unwrap_or(message.len()));
+
+    // Any other path follows a colon.
+    let Some((before_slash, _)) = reason.split_once('/') else { return reason };
+    before_slash.rsplit_once(": ").map_or(before_slash, |(reason, _)| reason)
+}
 
 /// Returns whether a RocksDB message definitely indicates corruption.
 fn indicates_corruption(message: &str) -> bool {
+    let reason = without_paths(message);
+    if reason.contains(NOT_FOUND) {
+        // `CURRENT` names a MANIFEST that is missing, or the MANIFEST another file. An unmounted disk has neither.
+        let (message, _checked_dir) = message.rsplit_once(" (in ").unwrap_or((message, ""));
+        return message.rsplit_once('/').is_some_and(|(_, file_name)| file_name.starts_with("MANIFEST-"));
+    }
+    if !reason.starts_with(CORRUPTION) {
+        return false;
+    }
+
     let (prefix, highest) = TABLE_FORMAT;
-    let format = message.split_once(prefix).and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
-    MISSING_MANIFEST.iter().all(|part| message.contains(part))
-        || INVALID_FORMAT.iter().any(|part| message.contains(part))
-        || format > Some(highest)
-        || message.starts_with(CORRUPTION) && !NOT_CORRUPTION.iter().any(|part| message.contains(part))
+    let format = reason.split_once(prefix).and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+    let is_invalid_format = format > Some(highest) || INVALID_FORMAT.iter().any(|part| reason.contains(part));
+    is_invalid_format || !NOT_CORRUPTION.iter().any(|part| reason.contains(part))
 }
 
 impl StorageError {
-    /// The text of `ENOSPC`. RocksDB reports the operating system's errors only as text.
-    pub const DISK_FULL: &str = "No space left on device";
+    /// Returns whether the operation failed because its disk is full.
+    pub fn is_disk_full(&self) -> bool {
+        if let Self::Poisoned(first) = self {
+            return first.is_disk_full();
+        }
+        let (Self::Database { reason, .. } | Self::File { reason, .. }) = self else { return false };
+        Self::describes_full_disk(reason)
+    }
+
+    /// Like [`Self::is_disk_full`], for an error of which only the `message` is left.
+    pub fn describes_full_disk(message: &str) -> bool {
+        without_paths(message).contains(DISK_FULL)
+    }
 
     /// Returns whether the files are definitely corrupt. Retrying does not help then, but other replicas have
     /// the lost data.
@@ -536,5 +570,70 @@ mod tests {
         assert!(!is_corruption(
             "Corruption: Corrupt or unsupported format_version 8 for magic 7 in /data/000018.sst"
         ));
+    }
+
+    /// The messages are those of RocksDB 11.8.
+    #[test]
+    fn directory_name_decides_nothing() {
+        let names = [
+            "data",
+            "newer",
+            "my unknown disk",
+            "MANIFEST-1",
+            "IO error",
+            "blob log header",
+            "unsupported format_version 99 x",
+            NOT_FOUND,
+            DISK_FULL,
+        ];
+        for (message, is_corruption, is_disk_full) in [
+            (
+                "Corruption: block checksum mismatch: stored = 1, computed = 2, type = 4  in DIR/8.sst offset 0",
+                true,
+                false,
+            ),
+            (
+                "Corruption: truncated block read from DIR/8.sst offset 0, expected 9 bytes, got 1",
+                true,
+                false,
+            ),
+            (
+                "Corruption: Sst file size mismatch: DIR/8.sst. Size recorded in manifest 9, actual size 1",
+                true,
+                false,
+            ),
+            ("Corruption: checksum mismatch  The file DIR/MANIFEST-5 may be corrupted.", true, false),
+            ("Corruption: Blob CRC mismatch (in DIR)", true, false),
+            ("Corruption: VersionEdit: unknown tag  The file DIR/MANIFEST-5 may be corrupted.", false, false),
+            ("Corruption: Corrupt or unsupported format_version 8 for magic 7 in DIR/8.sst", false, false),
+            ("Corruption: Unrecognized feature in block footer (reserved bits set)", false, false),
+            (
+                "IO error: No such file or directory: While opening a file: DIR/MANIFEST-5: No such file",
+                true,
+                false,
+            ),
+            ("IO error: No such file or directory: While open a file: DIR/8.sst: No such file", false, false),
+            (
+                "IO error: No such file or directory: While opening: DIR/MANIFEST-5: No such file (in DIR)",
+                true,
+                false,
+            ),
+            ("IO error: While open a file for random read: DIR/8.sst: Too many open files", false, false),
+            (
+                "IO error: No space left on device: While appending to file: DIR/8.log: No space left",
+                false,
+                true,
+            ),
+        ] {
+            for dir in names.iter().flat_map(|name| [format!("/srv/{name}/state"), format!("{name}/state")]) {
+                let error =
+                    StorageError::Database { action: "reading", reason: message.replace("DIR", &dir) };
+                assert_eq!(
+                    (error.is_corruption(), error.is_disk_full()),
+                    (is_corruption, is_disk_full),
+                    "{error}"
+                );
+            }
+        }
     }
 }

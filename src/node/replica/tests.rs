@@ -385,7 +385,7 @@ fn leadership_confirmation_does_not_block_pre_votes() {
 #[test]
 fn start_on_a_full_disk_says_what_to_do() {
     for (errno, has_advice) in [(rustix::io::Errno::NOSPC, true), (rustix::io::Errno::IO, false)] {
-        let error = StartError::from(StorageError::file("writing", "log", &errno.into()));
+        let error = StartError::from(StorageError::file("writing", "No space left on device", &errno.into()));
         assert_eq!(error.with_advice().to_string().contains("empty data directory"), has_advice);
     }
 }

@@ -83,7 +83,8 @@ async fn is_kvorum(channel: Channel) -> Result<bool, Status> {
 fn is_auth_error(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
         || status.message().ends_with("user name is empty")
-        || status.message().contains("authentication failed")
+        || status.message().starts_with("etcdserver: authentication failed")
+        || status.message().starts_with("auth: authentication failed")
 }
 
 impl Interceptor for AuthToken {
@@ -382,7 +383,7 @@ impl Side {
         let is_transport_error = code == Code::Unknown && std::error::Error::source(status).is_some();
         is_transport_error
             || matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
-            || (code == Code::ResourceExhausted && message.contains("too many requests"))
+            || (code == Code::ResourceExhausted && message == "etcdserver: too many requests")
     }
 
     /// Converts the status of a failed request into a [`Failure`] with a hint.
@@ -406,7 +407,8 @@ impl Side {
             return Failure::new(Exit::Unavailable, "unavailable", message).hint(hint);
         }
         let failure = Failure::failed(MIGRATION, message);
-        if status.message().contains("compacted") { failure.hint(RESTART_HINT) } else { failure }
+        let is_compacted = status.code() == Code::OutOfRange && status.message().ends_with("been compacted");
+        if is_compacted { failure.hint(RESTART_HINT) } else { failure }
     }
 }
 
@@ -464,6 +466,20 @@ mod tests {
         assert_eq!(side.node().0, "b:1");
         side.fail_over(side.failovers()).await;
         assert_eq!(side.node().0, "a:1");
+    }
+
+    #[tokio::test]
+    async fn key_in_a_message_changes_neither_retries_nor_hints() {
+        let login = Login { credentials: Credentials::Anonymous, is_for_kvorum: false, hint: "log in" };
+        let side = Side::new("the cluster", &["a:1".to_owned()], None, login).unwrap();
+        let outcome = |key: &str| {
+            let status = Status::resource_exhausted(format!("etcdserver: the quota of {key:?} is 1 byte"));
+            (side.is_retryable(&status), format!("{:?}", side.failure(&status)).replace(key, "KEY"))
+        };
+        for key in ["/too many requests", "/authentication failed", "/compacted"] {
+            assert_eq!(outcome(key), outcome("/plain"));
+        }
+        assert!(side.is_retryable(&Status::resource_exhausted("etcdserver: too many requests")));
     }
 
     /// Starts a server that implements no method. Returns its address, and the path and token of each request.

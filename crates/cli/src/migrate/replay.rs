@@ -167,7 +167,9 @@ impl<'a> Replay<'a> {
 fn replay_failure(new: &Side, revision: i64, status: &Status) -> Failure {
     let failure = new.failure(status).with_context(&format!("while replaying revision {revision}"));
     let message = status.message();
-    if message.contains("too many operations") || message.contains("too large") {
+    // Other messages can quote a key.
+    if message.starts_with("etcdserver: too many operations") || message == "etcdserver: request is too large"
+    {
         return failure.hint("increase --max-txn-ops or --max-request-bytes on the new cluster");
     }
     failure
