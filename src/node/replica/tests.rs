@@ -2,6 +2,7 @@
 
 mod authentication;
 mod catch_up;
+mod file_formats;
 mod overload;
 mod settings;
 mod watches;

@@ -24,7 +24,7 @@ use super::sync_watermark::{SyncWatermark, read_commit_index, read_watermark};
 #[cfg(not(feature = "simulation"))]
 use super::wal_verify::{Flushed, Visit, record_first_wal, verify_wal, visit_puts};
 use crate::codec::DecodeError;
-use crate::engine::options_with_checksums;
+use crate::engine::{options_with_checksums, versioned_table_options};
 use crate::error::StorageError;
 use crate::fd_limit::FdBudget;
 use crate::mutants::Mutant;
@@ -594,7 +594,7 @@ fn meta_options() -> Options {
 }
 
 fn table_options() -> BlockBasedOptions {
-    let mut options = BlockBasedOptions::default();
+    let mut options = versioned_table_options();
     options.set_block_size(64 * 1024);
     options.set_block_cache(&Cache::new_lru_cache(4 * MIB));
     options.set_cache_index_and_filter_blocks(true);

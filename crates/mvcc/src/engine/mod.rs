@@ -26,8 +26,8 @@ pub use cursor::{Cursor, Scan};
 pub use db::is_stalled_by_error;
 pub use db::{BlobFile, Db, DbView, MemoryUsage, Pinned, SstFile};
 pub use disk_wait::{cache_only, detect_disk_wait};
-pub use options::options_with_checksums;
 pub use options::{ColumnFamilySpec, EngineOptions, ReadStats, Wal, Workload};
+pub use options::{options_with_checksums, versioned_table_options};
 #[cfg(not(feature = "simulation"))]
 pub use verify_checksums::correct_single_bit;
 pub use verify_checksums::{

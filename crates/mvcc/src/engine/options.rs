@@ -55,12 +55,22 @@ const PREPOPULATE_OPTION: &str = "block_based_table_factory={prepopulate_block_c
 /// Leaves the files of the last level alone for 30 days. Otherwise RocksDB rewrites each file that was moved there, only to
 /// clear its sequence numbers, as soon as any view is released. `defragment.rs` removes the garbage that a view has kept.
 const NO_BOTTOMMOST_REWRITE_OPTION: &str = "bottommost_file_compaction_delay=2592000";
+/// RocksDB's `format_version`. Raising it needs a new feature level.
+const TABLE_FORMAT_VERSION: i32 = 7;
 
 /// Returns options that record a checksum for each file written, for [`check_files`](super::check_files).
 pub fn options_with_checksums() -> Options {
     let mut options = Options::default();
     set_by_name(&mut options, FILE_CHECKSUM_OPTION);
     options
+}
+
+/// Returns the table options from which those of every column family start, in every database. They fix the format of SST
+/// files, which travel between releases in snapshots and backups, so that an upgrade of RocksDB does not change it.
+pub fn versioned_table_options() -> BlockBasedOptions {
+    let mut table = BlockBasedOptions::default();
+    table.set_format_version(TABLE_FORMAT_VERSION);
+    table
 }
 
 /// Sets an `option`, given as `name=value`, for which the `rocksdb` crate has no setter.
@@ -229,7 +239,7 @@ impl Tuning {
 
     /// Returns the table options that all workloads share.
     fn table(&self) -> BlockBasedOptions {
-        let mut table = BlockBasedOptions::default();
+        let mut table = versioned_table_options();
         table.set_block_cache(&self.cache);
         // Indexes and filters grow with the number of keys, so charge them to the high-priority part of the
         // block cache instead of holding them outside it.

@@ -20,6 +20,7 @@ noop_options! {
     /// Table format options.
     BlockBasedOptions {
         set_block_cache(&Cache);
+        set_format_version(i32);
         set_cache_index_and_filter_blocks(bool);
         set_cache_index_and_filter_blocks_with_high_priority(bool);
         set_pin_l0_filter_and_index_blocks_in_cache(bool);
