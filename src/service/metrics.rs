@@ -39,7 +39,8 @@ pub struct EtcdMetrics {
 pub enum MetricsVisibility {
     /// All metrics, except those of prefixes that this principal may not read.
     Authenticated(Principal),
-    /// Only metrics that reveal neither member addresses nor key and revision counts.
+    /// Only metrics that reveal no member addresses, configuration or prefixes. Key and revision counts are included
+    /// only with etcd's flags.
     Public,
 }
 
@@ -107,10 +108,16 @@ impl Service {
         }
     }
 
-    /// Returns the number of keys, or `None` for unauthenticated clients and on timeout. Only the first count
+    /// Returns whether `visibility` includes [`DATA_METRICS`] and the key count. etcd shows them to anyone, so the scrapers
+    /// of a node with its flags have no credentials.
+    fn shows_data_metrics(&self, visibility: &MetricsVisibility) -> bool {
+        *visibility != MetricsVisibility::Public || self.node.config.etcd.is_some()
+    }
+
+    /// Returns the number of keys, or `None` if `visibility` hides it and on timeout. Only the first count
     /// after startup scans every key; see the MVCC store's count cache.
     pub async fn count_keys(&self, visibility: &MetricsVisibility) -> Option<u64> {
-        if *visibility == MetricsVisibility::Public {
+        if !self.shows_data_metrics(visibility) {
             return None;
         }
         let all = RangeRequest { count_only: true, ..RangeRequest::new(KeyRange::all()) };
@@ -137,13 +144,14 @@ impl Service {
             more(&mut metrics);
         }
         metrics.process();
-        match visibility {
-            MetricsVisibility::Authenticated(principal) => {
-                let auth_store = self.node.state_machine.auth_store_arc();
-                let may_read = |keys: &KeyRange| auth_store.authorize_read(principal, keys).is_none();
-                self.maintenance.collect_quota_metrics(&mut metrics, may_read);
-            }
-            MetricsVisibility::Public => metrics.remove(&DATA_METRICS),
+
+        if let MetricsVisibility::Authenticated(principal) = visibility {
+            let auth_store = self.node.state_machine.auth_store_arc();
+            let may_read = |keys: &KeyRange| auth_store.authorize_read(principal, keys).is_none();
+            self.maintenance.collect_quota_metrics(&mut metrics, may_read);
+        }
+        if !self.shows_data_metrics(visibility) {
+            metrics.remove(&DATA_METRICS);
         }
         metrics
     }

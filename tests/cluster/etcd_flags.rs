@@ -828,16 +828,19 @@ async fn metrics_match_etcd_after_same_workload() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_listener_ignores_credentials() {
+async fn data_metrics_need_no_credentials_on_either_listener() {
     let dir = tempfile::tempdir().unwrap();
     let (mut member, probes) = (Member::new(dir.path(), "a"), free_addr());
     let flag = format!("--listen-metrics-urls=http://{probes}");
     member.start_with(&format!("a={}", member.peer_url), "new", &[&flag]);
     member.enable_auth().await;
-    for (addr, is_authenticated) in [(&member.client_addr, true), (&probes, false)] {
-        let headers = [("authorization", "Basic cm9vdDpwdw==")];
-        let metrics = member.http.call("GET", addr, "/metrics", &headers, "").await.ok().text();
-        assert_eq!(metrics.contains("\netcd_debugging_mvcc_current_revision "), is_authenticated, "{addr}");
+    for addr in [&member.client_addr, &probes] {
+        for headers in [&[][..], &[("authorization", "Basic cm9vdDpwdw==")]] {
+            let metrics = member.http.call("GET", addr, "/metrics", headers, "").await.ok().text();
+            for name in ["etcd_debugging_mvcc_current_revision", "etcd_debugging_mvcc_keys_total"] {
+                assert!(metrics.contains(&format!("\n{name} ")), "{name} at {addr} with {headers:?}");
+            }
+        }
     }
 }
 

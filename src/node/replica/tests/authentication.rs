@@ -427,3 +427,20 @@ fn quota_error_shows_usage_only_to_readers_of_its_prefix() {
         }
     }
 }
+
+#[test]
+fn anonymous_scraper_gets_data_metrics_only_with_etcd_flags() {
+    for has_etcd_flags in [false, true] {
+        let node = with_auth(|config| config.etcd = has_etcd_flags.then(Default::default));
+        let root = with_names(&node, &["root"], None);
+        node.run(root.set_quota("secret-prefix/".into(), 1_000)).unwrap();
+        put(&node, &root, "k").unwrap();
+
+        let service = &node.replica.service;
+        let visibility = node.run(node.anonymous().metrics_visibility());
+        assert_eq!(node.run(service.count_keys(&visibility)), has_etcd_flags.then_some(1));
+        let metrics = format!("{:?} {}", service.metrics(&visibility), service.raft_metrics(&visibility));
+        assert_eq!(metrics.contains("compacted_revision"), has_etcd_flags);
+        assert!(!metrics.contains("secret-prefix") && !metrics.contains(&NOWHERE.to_string()), "{metrics}");
+    }
+}
