@@ -3,13 +3,14 @@
 //! A client that loses power or network leaves a half-open connection on which nothing will ever arrive. The
 //! kernel detects this through TCP keepalive probes and a timeout on unacknowledged data.
 
+use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_tls::{Accepted, Acceptor};
 use rustix::net::sockopt;
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 
 use super::client_info::Client;
 use super::connections::Port;
@@ -42,14 +43,31 @@ pub(crate) async fn handshake(stream: TcpStream, acceptor: &Acceptor) -> Option<
     let _ = stream.set_nodelay(true);
     keep_alive(stream.as_fd());
     // A reset connection has no peer address, and what it has sent must not be mistaken for a local request.
-    let addr = Some(stream.peer_addr().ok()?);
+    let addr = stream.peer_addr().ok()?;
     let accepted = acceptor.accept(stream).await?;
-    let (names, uses_tls) = (Arc::clone(&accepted.names), accepted.stream.is_encrypted());
-    let has_certificate = accepted.is_authenticated;
-    Some((
-        accepted,
-        Client { addr, names, has_certificate, uses_tls, is_read_only: false, is_foreign_page: false },
-    ))
+    let client = client_of(&accepted, Some(addr));
+    Some((accepted, client))
+}
+
+/// Like [`handshake`], for a Unix socket.
+pub(crate) async fn unix_handshake(
+    stream: UnixStream,
+    acceptor: &Acceptor,
+) -> Option<(Accepted<UnixStream>, Client)> {
+    let accepted = acceptor.accept(stream).await?;
+    let client = client_of(&accepted, None);
+    Some((accepted, client))
+}
+
+fn client_of<S>(accepted: &Accepted<S>, addr: Option<SocketAddr>) -> Client {
+    Client {
+        addr,
+        names: Arc::clone(&accepted.names),
+        has_certificate: accepted.is_authenticated,
+        uses_tls: accepted.stream.is_encrypted(),
+        is_read_only: false,
+        is_foreign_page: false,
+    }
 }
 
 /// Enables TCP keepalive on `socket`.
@@ -65,7 +83,7 @@ pub fn keep_alive(socket: BorrowedFd<'_>) {
 
 /// Returns whether the server side of an IPv4 connection has a keepalive timer running.
 #[cfg(all(test, target_os = "linux"))]
-pub(crate) fn is_kept_alive(server: std::net::SocketAddr, client: std::net::SocketAddr) -> bool {
+pub(crate) fn is_kept_alive(server: SocketAddr, client: SocketAddr) -> bool {
     let connections = std::fs::read_to_string("/proc/net/tcp").expect("/proc/net/tcp is readable");
     let [server, client] = [server, client].map(|addr| format!(":{:04X}", addr.port()));
     connections.lines().any(|line| {

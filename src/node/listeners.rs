@@ -71,13 +71,14 @@ impl Listeners {
         let peers = etcd.peers.iter().map(|it| peer(&it.addr, it.uses_tls)).collect::<Result<_, _>>()?;
         let client_listeners = etcd.clients.iter().map(|addr| (addr, false));
         let client_listeners = client_listeners.chain(etcd.probes.iter().map(|addr| (addr, true)));
-        let grpc = client_listeners.map(
-            |(ClientListener { addr, uses_tls, also_plaintext }, only_probes)| match addr {
-                ListenAddr::Port(addr) => port(addr, *uses_tls, only_probes)
-                    .map(|it| GrpcListener { also_plaintext: *also_plaintext, ..it }),
-                ListenAddr::Socket(path) => socket(path, only_probes),
-            },
-        );
+        let grpc =
+            client_listeners.map(|(ClientListener { addr, uses_tls, also_plaintext }, only_probes)| {
+                let listener = match addr {
+                    ListenAddr::Port(addr) => port(addr, *uses_tls, only_probes)?,
+                    ListenAddr::Socket(path) => socket(path, *uses_tls, only_probes)?,
+                };
+                Ok::<_, StartError>(GrpcListener { also_plaintext: *also_plaintext, ..listener })
+            });
         Ok(Self { http, peers, grpc: grpc.collect::<Result<_, _>>()? })
     }
 
@@ -137,7 +138,7 @@ fn port(
     })
 }
 
-fn socket(path: &Path, only_probes: bool) -> Result<GrpcListener, StartError> {
+fn socket(path: &Path, uses_tls: bool, only_probes: bool) -> Result<GrpcListener, StartError> {
     // A killed process leaves a stale socket file behind.
     let is_socket = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
     let is_stale = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
@@ -151,7 +152,7 @@ fn socket(path: &Path, only_probes: bool) -> Result<GrpcListener, StartError> {
     let file = Some(SocketFile(path.to_owned()));
     Ok(GrpcListener {
         listener: Listener::Unix(listener),
-        uses_tls: false,
+        uses_tls,
         also_plaintext: false,
         only_probes,
         file,
@@ -219,12 +220,15 @@ mod tests {
         let path = dir.path().join("s.sock");
         // Leave a stale socket file, as a killed process would.
         drop(UnixListener::bind(&path).unwrap());
-        let first = socket(&path, false).unwrap();
-        assert!(matches!(socket(&path, false), Err(StartError::Listen { .. })), "the socket is in use");
+        let first = socket(&path, false, false).unwrap();
+        assert!(
+            matches!(socket(&path, false, false), Err(StartError::Listen { .. })),
+            "the socket is in use"
+        );
         drop(first);
         assert!(!path.exists());
         fs::write(&path, "an unrelated file").unwrap();
-        assert!(matches!(socket(&path, false), Err(StartError::Listen { .. })));
+        assert!(matches!(socket(&path, false, false), Err(StartError::Listen { .. })));
         assert!(path.exists());
     }
 }

@@ -18,6 +18,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 use crate::handshake_error::HandshakeError;
 use crate::rejections::HandshakeFailures;
 use crate::secret::ClusterSecret;
+use crate::socket::Socket;
 use crate::stream::Stream;
 use crate::tls::Tls;
 use crate::{HTTP_1, PEER_AND_SECRET_PROTOCOL, PEER_PROTOCOL, SECRET_PROTOCOL, verify};
@@ -77,9 +78,9 @@ pub struct Acceptor {
 /// An accepted connection.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent and occur in many combinations")]
 #[derive(Debug)]
-pub struct Accepted {
+pub struct Accepted<S = TcpStream> {
     /// The connection.
-    pub stream: Stream<TcpStream>,
+    pub stream: Stream<S>,
     /// The names in the client certificate, if certificates identify users.
     pub names: Arc<[String]>,
     /// Whether the connection may carry client requests.
@@ -179,11 +180,11 @@ impl Acceptor {
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection.
-    pub async fn accept(&self, stream: TcpStream) -> Option<Accepted> {
+    pub async fn accept<S: Socket>(&self, stream: S) -> Option<Accepted<S>> {
         if self.is_plain() {
             return Some(self.plain(stream));
         }
-        let remote = stream.peer_addr().ok().map(|remote| remote.ip().to_canonical());
+        let remote = stream.remote_ip();
         let failure = match timeout(self.handshake_timeout, Box::pin(self.handshake(stream))).await {
             Ok(Ok(accepted)) => return accepted,
             Ok(Err(failure)) => failure,
@@ -194,7 +195,7 @@ impl Acceptor {
         None
     }
 
-    fn plain(&self, stream: TcpStream) -> Accepted {
+    fn plain<S>(&self, stream: S) -> Accepted<S> {
         let accepts = |policy: &Option<Policy>| policy.as_ref().is_some_and(Policy::accepts_plain_text);
         Accepted {
             stream: Stream::Plain(stream),
@@ -208,7 +209,7 @@ impl Acceptor {
 
     /// Performs the handshake. Returns `None` if the remote end closed without sending anything, as TCP
     /// health checks do.
-    async fn handshake(&self, stream: TcpStream) -> Result<Option<Accepted>, FailedHandshake<'_>> {
+    async fn handshake<S: Socket>(&self, stream: S) -> Result<Option<Accepted<S>>, FailedHandshake<'_>> {
         let mut first = [0; FIRST_BYTES];
         let Ok(seen @ 1..) = stream.peek(&mut first).await else { return Ok(None) };
         if first.first() != Some(&HANDSHAKE) {
@@ -264,7 +265,7 @@ impl Acceptor {
             }
         };
         let (socket, session) = stream.get_ref();
-        let remote = socket.peer_addr().ok().map(|remote| remote.ip().to_canonical());
+        let remote = socket.remote_ip();
         if let Some((settings, certificate)) = tls.zip(session.peer_certificates().and_then(<[_]>::first))
             && !settings.accepts_from(certificate, remote).await
         {
@@ -340,7 +341,7 @@ impl Acceptor {
     }
 
     /// Sends `advice` as a plaintext HTTP/1.1 400 response.
-    async fn send_bad_request(&self, stream: &mut TcpStream, advice: &str) {
+    async fn send_bad_request(&self, stream: &mut impl Socket, advice: &str) {
         let port = self.port_info.map(|info| format!("{}: {info}\r\n", PortInfo::HEADER)).unwrap_or_default();
         // The caller may be a node without certificates, for which the advice is correct, or a client on the
         // wrong port.
@@ -355,12 +356,12 @@ impl Acceptor {
         let _ = stream.write_all(response.as_bytes()).await;
     }
 
-    fn secured(
+    fn secured<S>(
         &self,
-        stream: tokio_rustls::server::TlsStream<TcpStream>,
+        stream: tokio_rustls::server::TlsStream<S>,
         tls: Option<&Tls>,
         is_peer_config: bool,
-    ) -> Accepted {
+    ) -> Accepted<S> {
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let names = certificate
             .filter(|_| tls.is_some_and(|tls| tls.settings().identifies_users))
@@ -379,7 +380,7 @@ impl Acceptor {
 
 /// Shuts down the write side and drains the input, so that the remote end can read the last response. Closing
 /// a socket with unread data resets the connection, which discards that response.
-async fn lingering_close(stream: &mut TcpStream) {
+async fn lingering_close(stream: &mut impl Socket) {
     let drain = async {
         stream.shutdown().await?;
         tokio::io::copy(&mut stream.take(MAX_DRAIN_BYTES), &mut tokio::io::sink()).await

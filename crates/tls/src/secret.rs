@@ -31,6 +31,7 @@ use tokio_rustls::{client, server};
 
 use crate::SECRET_PROTOCOL;
 use crate::files::Error;
+use crate::socket::Socket;
 
 /// Size of a proof, and of the channel binding.
 const PROOF_BYTES: usize = 32;
@@ -123,7 +124,7 @@ impl ClusterSecret {
     /// with zeros otherwise.
     pub(crate) async fn authenticate_as_server(
         &self,
-        stream: &mut server::TlsStream<TcpStream>,
+        stream: &mut server::TlsStream<impl Socket>,
     ) -> io::Result<bool> {
         let Some(binding) = binding(stream.get_ref().1) else { return Ok(false) };
         let mut received = [0; 2 * PROOF_BYTES];

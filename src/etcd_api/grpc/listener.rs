@@ -15,7 +15,7 @@ use crate::memory_budget::FlowKey;
 pub enum Listener {
     /// A TCP port, with or without TLS.
     Tcp(TcpListener),
-    /// A Unix socket. Its traffic never leaves the machine and is not encrypted.
+    /// A Unix socket, with or without TLS.
     Unix(UnixListener),
 }
 
@@ -36,7 +36,7 @@ pub(in crate::etcd_api) enum AsyncListener {
 pub(in crate::etcd_api) type Accepted = Either<TcpStream, UnixStream>;
 
 /// A connection after its handshake.
-pub(in crate::etcd_api) type Socket = Either<Stream<TcpStream>, UnixStream>;
+pub(in crate::etcd_api) type Socket = Either<Stream<TcpStream>, Stream<UnixStream>>;
 
 impl Listener {
     /// Registers the listener with the current runtime.

@@ -281,20 +281,26 @@ async fn handshake(
     acceptor: &Acceptor,
     mut phase: watch::Receiver<Phase>,
 ) -> Option<(Socket, Client)> {
-    let (stream, client, has_certificate) = match stream {
-        Either::Right(stream) => (Either::Right(stream), Client::default(), false),
-        Either::Left(stream) => tokio::select! {
-            biased;
-            established = sockets::handshake(stream, acceptor) => {
-                let (accepted, client) = established?;
-                (Either::Left(accepted.stream), client, accepted.is_authenticated)
+    let establishing = async {
+        match stream {
+            Either::Left(stream) => {
+                let (accepted, client) = sockets::handshake(stream, acceptor).await?;
+                Some((Either::Left(accepted.stream), client))
             }
-            // Shutdown does not wait for handshakes. The sender is dropped only after this task has been
-            // aborted.
-            _ = phase.wait_for(|phase| *phase != Phase::Serving) => return None,
-        },
+            Either::Right(stream) => {
+                let (accepted, client) = sockets::unix_handshake(stream, acceptor).await?;
+                Some((Either::Right(accepted.stream), client))
+            }
+        }
     };
-    if !conn_state.finish_handshake(has_certificate, true).await {
+    let (stream, client) = tokio::select! {
+        biased;
+        established = establishing => established?,
+        // Shutdown does not wait for handshakes. The sender is dropped only after this task has been aborted.
+        _ = phase.wait_for(|phase| *phase != Phase::Serving) => return None,
+    };
+
+    if !conn_state.finish_handshake(client.has_certificate, true).await {
         conn_state.record_rejection();
         return None;
     }

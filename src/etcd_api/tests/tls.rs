@@ -59,6 +59,14 @@ fn secure() -> (Fixture, Dialer) {
 
 /// Like [`secure`], with the given server options.
 fn secure_with(options: ServerOptions) -> (Fixture, Dialer) {
+    let (acceptor, config) = acceptor_and_client();
+    let fixture = Fixture::with(limits(), ServerOptions { acceptor, ..options });
+    let dialer = Dialer { addr: fixture.addr(), config };
+    (fixture, dialer)
+}
+
+/// Returns an acceptor with a certificate for 127.0.0.1, and the configuration of a client that trusts it.
+fn acceptor_and_client() -> (Arc<Acceptor>, Arc<ClientConfig>) {
     let dir = tempfile::tempdir().unwrap();
     let ca = CertificateAuthority::new("a cluster", 30).unwrap();
     let hosts = ["127.0.0.1".to_owned()];
@@ -72,9 +80,7 @@ fn secure_with(options: ServerOptions) -> (Fixture, Dialer) {
     let clients = Some(Policy { tls: Some(tls), allows_plain_text: false });
     let acceptor = Acceptor::new("grpc", &[HTTP_2, HTTP_1], clients, None, Arc::default());
     // The handshake timeout must not expire during a test.
-    let options =
-        ServerOptions { acceptor: Arc::new(acceptor.with_handshake_timeout(4 * TIMEOUT)), ..options };
-    let fixture = Fixture::with(limits(), options);
+    let acceptor = Arc::new(acceptor.with_handshake_timeout(4 * TIMEOUT));
 
     let mut roots = RootCertStore::empty();
     let certificate = ca.cert_and_key().certificate;
@@ -84,8 +90,36 @@ fn secure_with(options: ServerOptions) -> (Fixture, Dialer) {
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    let dialer = Dialer { addr: fixture.addr(), config: Arc::new(config) };
-    (fixture, dialer)
+    (acceptor, Arc::new(config))
+}
+
+#[tokio::test]
+async fn unix_socket_with_tls_serves_no_plaintext() {
+    use tokio::net::UnixStream;
+
+    const REQUEST: &[u8] = b"GET /version HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n";
+    async fn status_of(mut stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin) -> u16 {
+        stream.write_all(REQUEST).await.unwrap();
+        let mut response = Vec::new();
+        timeout(TIMEOUT, stream.read_to_end(&mut response)).await.unwrap().unwrap();
+        HttpResponse::parse(&response).status
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("etcd.sock");
+    let listener = crate::etcd_api::Listener::Unix(std::os::unix::net::UnixListener::bind(&path).unwrap());
+    let Fixture { server: _others, api, .. } = Fixture::new();
+    let (acceptor, config) = acceptor_and_client();
+    let options = ServerOptions { acceptor, ..ServerOptions::default() };
+    let _server = GrpcServer::start(listener, api, options, &tokio::runtime::Handle::current()).unwrap();
+
+    let connect = async || UnixStream::connect(&path).await.unwrap();
+    let host = ServerName::try_from("127.0.0.1").unwrap();
+    assert_eq!(
+        status_of(TlsConnector::from(config).connect(host, connect().await).await.unwrap()).await,
+        200
+    );
+    assert_eq!(status_of(connect().await).await, 400);
 }
 
 #[tokio::test]

@@ -72,6 +72,24 @@ fn slow_request_thresholds_accept_either_flag_name_but_not_both() {
     assert!(code == 1 && message.ends_with("Use only --warning-unary-request-duration"), "{message}");
 }
 
+/// The flags of the temporary member through which kOps restores a backup.
+#[test]
+fn unix_sockets_may_use_tls() {
+    let launched = launch(&[
+        "--listen-client-urls=unixs://127.0.0.1:8002",
+        "--advertise-client-urls=unixs://127.0.0.1:8002",
+        "--listen-peer-urls=unixs://127.0.0.1:8003",
+        "--initial-advertise-peer-urls=unixs://127.0.0.1:8003",
+        "--cert-file=c",
+        "--key-file=k",
+        "--peer-cert-file=c",
+        "--peer-key-file=k",
+    ]);
+    let client = &etcd(&launched.config).clients[0];
+    assert_eq!((&client.addr, client.uses_tls), (&ListenAddr::Socket("127.0.0.1:8002".into()), true));
+    assert!(launched.config.security.tls.clients.is_enabled());
+}
+
 #[test]
 fn defaults_start_single_member_on_etcd_ports() {
     let Launch { config, outputs, notes, forces_new_cluster, .. } = launch(&[]);

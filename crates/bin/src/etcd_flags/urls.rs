@@ -130,12 +130,8 @@ impl Url {
     /// Returns the client listener for this URL.
     ///
     /// # Errors
-    /// As for [`Self::listen_addr`], and if the URL asks for TLS on a Unix socket.
+    /// As for [`Self::listen_addr`].
     pub(super) fn client_listener(&self) -> Result<ClientListener, FlagError> {
-        if self.scheme == Scheme::Unixs {
-            let reason = "TLS is not supported on Unix sockets; use unix:// instead of unixs://";
-            return Err(FlagError::failure(format!("{}: {reason}", self.text)));
-        }
         let addr = if self.is_socket() {
             ListenAddr::Socket(PathBuf::from(&self.addr))
         } else {
