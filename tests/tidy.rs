@@ -588,6 +588,64 @@ fn every_warning_and_error_has_a_code_in_the_troubleshooting_guide() {
     assert!(problems.is_empty() && checked > 200, "{checked} codes checked: {problems:#?}");
 }
 
+/// Commands that need no node with the HTTP API.
+const OFFLINE_COMMANDS: [&str; 12] = [
+    "restore",
+    "recover",
+    "unfence",
+    "cert",
+    "setup",
+    "serve",
+    "etcd",
+    "local",
+    "migrate",
+    "backup verify",
+    "backup list",
+    "backup confirm",
+];
+
+/// Advice that a node without the HTTP API never gives, by file and fragment, with the reason.
+const HTTP_ONLY_ADVICE: [(&str, &str, &str); 10] = [
+    ("crates/config/src/lib.rs", "a joining node", "etcd's flags have no --join"),
+    ("crates/core/src/auth/error.rs", "the root user", "the etcd API returns etcd's text instead"),
+    ("src/consensus/mod.rs", "`kvorum init`", "with etcd's flags, a node gives other advice"),
+    ("src/members/bootstrap/discovery.rs", "`kvorum init`", "with etcd's flags, a node gives other advice"),
+    ("src/members/bootstrap/join.rs", "a new node", "etcd's flags have no --join"),
+    ("src/members/changes/switchover.rs", "`kvorum status`", "only the HTTP API has switchovers"),
+    ("src/members/peers/quorum.rs", "cannot vote yet", "the etcd API returns etcd's text instead"),
+    ("src/service/caller/backups.rs", "the leader archives", "only the HTTP API has the backup status"),
+    ("src/service/caller/quotas.rs", "no quota is set", "only the HTTP API manages quotas"),
+    ("src/service/stamps.rs", "X-Kvorum-Stamp", "only the HTTP API has stamps"),
+];
+
+/// With etcd's flags, a node has no HTTP API by default. Its advice must then name the alternative, or how to enable that.
+#[test]
+fn advice_works_without_the_http_api() {
+    let names_online_command = |line: &str| {
+        let mut commands = line.split("`kvorum ").skip(1);
+        commands.any(|command| !OFFLINE_COMMANDS.iter().any(|offline| command.starts_with(offline)))
+    };
+    let (mut problems, mut unused) = (Vec::new(), BTreeSet::from(HTTP_ONLY_ADVICE));
+    let node_dirs = ["src", "crates/config", "crates/core", "crates/mvcc", "crates/tls"];
+    for source in node_dirs.into_iter().flat_map(sources) {
+        if source.is_test() || source.path.starts_with("src/network/") {
+            continue;
+        }
+        for line in source.code().replace("\\\n", "").lines() {
+            let needs_http_api = names_online_command(line) || line.contains("GET /v1/");
+            if !needs_http_api || line.contains("etcdctl") || line.contains("KVORUM_HTTP_ADDR") {
+                continue;
+            }
+            let is_exception = |(path, fragment, _): &_| source.path == *path && line.contains(*fragment);
+            match HTTP_ONLY_ADVICE.into_iter().find(is_exception) {
+                Some(exception) => drop(unused.remove(&exception)),
+                None => problems.push(format!("{}: {}", source.path, line.trim())),
+            }
+        }
+    }
+    assert!(problems.is_empty() && unused.is_empty(), "{problems:#?}; unused exceptions: {unused:#?}");
+}
+
 #[test]
 fn readmes_have_at_most_250_lines() {
     for page in ["README.md", "README.zh-CN.md"] {

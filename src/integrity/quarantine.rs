@@ -143,7 +143,7 @@ impl Integrity {
     /// readable.
     fn serve_degraded(&self, corruption: &str, blocker: &str) {
         let message = format!(
-            "this node's data is corrupt, and no other voter has a complete copy: {corruption}; it serves what it can read, and {blocker}. Stop all nodes and merge their data directories into one intact state (`kvorum recover`); if that fails, export what is readable (`kvorum export`), and restore a backup (`kvorum restore`)"
+            "this node's data is corrupt, and no other voter has a complete copy: {corruption}; it serves what it can read, and {blocker}. Stop all nodes and merge their data directories into one intact state (`kvorum recover`); if that fails, export what is readable (`kvorum export` or `etcdctl get`), and restore a backup (`kvorum restore`)"
         );
         if self.node.health.set_hash_mismatch(Some(message.clone()), false) {
             tracing::error!(code = "state_degraded", detail = %message, "serving in degraded mode");

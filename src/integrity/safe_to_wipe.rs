@@ -264,7 +264,11 @@ fn progress(
         ))
     } else if !unreachable.is_empty() {
         // A membership change needs a leader.
-        let advice = if has_leader { "replace them (`kvorum member replace`)" } else { RECOVERY_ADVICE };
+        let advice = if has_leader {
+            "replace them (`kvorum member replace`, or `etcdctl member remove` and then `member add`)"
+        } else {
+            RECOVERY_ADVICE
+        };
         Err(format!(
             "voters {unreachable:?} are unreachable; start them, and this node gets a full copy automatically. If they are permanently lost, {advice}"
         ))

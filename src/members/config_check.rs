@@ -136,7 +136,7 @@ fn backup_stopped(leader: Report<'_>, reports: &[Report<'_>]) -> Option<String> 
     if is_wanted && leader.value(ARCHIVE_URL) == Some(UNSET) {
         return Some(format!(
             "node {} is the leader and has no archive_url; set it there and restart the node, or move the \
-             leadership with `kvorum leader transfer ID`",
+             leadership with `kvorum leader transfer ID` or `etcdctl move-leader ID`",
             leader.id
         ));
     }

@@ -21,7 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Returns the only reason for unavailability that unauthenticated clients get. The detailed reasons name
 /// members and their addresses.
 pub fn no_leader() -> Error {
-    Error::unavailable("no leader; run `kvorum status` as an authenticated user for details")
+    Error::unavailable(
+        "no leader; for details, see the node's log, or run `kvorum status` or `etcdctl endpoint status` as an authenticated user",
+    )
 }
 
 impl Service {
@@ -158,7 +160,7 @@ impl Service {
     pub(super) fn cannot_authenticate(&self, has_no_cluster: bool) -> Error {
         let state = if has_no_cluster { "has no cluster" } else { "has not heard from a leader" };
         let reason = format!(
-            "node {} {state} yet, so it cannot authenticate clients; see its log or `kvorum status --cluster-secret-file FILE` for what it is waiting for",
+            "node {} {state} yet, so it cannot authenticate clients; to learn what it is waiting for, see its log, or run `kvorum status --cluster-secret-file FILE` (with etcd's flags, it needs KVORUM_HTTP_ADDR)",
             self.node.id()
         );
         Error::unavailable(reason).without_cluster(has_no_cluster)

@@ -44,6 +44,14 @@ impl ListenAddrs {
         let (has_clients, has_plain) =
             (is_beyond_loopback(&self.clients), is_beyond_loopback(&self.plaintext_clients));
         let has_secret = security.secret().is_some();
+        // With etcd's flags, Kvorum's own options are given as variables.
+        let disable = |option: &str| {
+            if config.etcd.is_some() {
+                format!("KVORUM_{}=false etcd …", option.replace('-', "_").to_uppercase())
+            } else {
+                format!("kvorum serve … --{option}=false")
+            }
+        };
         let mut warnings = Vec::new();
         let mut warn = |code: &str, message: &str, command: &str| {
             warnings.push(SecurityWarning {
@@ -55,11 +63,11 @@ impl ListenAddrs {
         if is_beyond_loopback(&self.peers) && !security.authenticates_peers() {
             let message = "unauthenticated peers are still accepted; disable this once the rollout has reached all nodes";
             if has_secret {
-                warn("peer_auth_disabled", message, "kvorum serve … --cluster-secret-optional=false");
+                warn("peer_auth_disabled", message, &disable("cluster-secret-optional"));
             } else if peers.trusted_ca_file.is_some() && security.tls.has_plaintext_peer_listener {
                 warn("peer_auth_disabled", message, "etcd … --listen-peer-urls https://HOST:PORT");
             } else if peers.trusted_ca_file.is_some() {
-                warn("peer_auth_disabled", message, "kvorum serve … --peer-allow-plaintext=false");
+                warn("peer_auth_disabled", message, &disable("peer-allow-plaintext"));
             } else {
                 let message = "peers are not authenticated, so anyone on the network can pose as a \
                                member; generate a secret, put it in each node's data directory, and \
@@ -84,7 +92,7 @@ impl ListenAddrs {
         } else if is_plain {
             let message =
                 format!("{plain} unless clients use TLS; once all do, disable plaintext on each node");
-            warn("tls_disabled", &message, "kvorum serve … --allow-plaintext=false");
+            warn("tls_disabled", &message, &disable("allow-plaintext"));
         }
         if !has_users && (is_plain || (has_clients && clients.trusted_ca_file.is_none())) {
             let message =
@@ -190,6 +198,20 @@ mod tests {
         let identity = TlsIdentity::Files { cert_file: "c".into(), key_file: "k".into() };
         let side = TlsSide { identity, trusted_ca_file: Some("ca".into()), ..TlsSide::default() };
         (security.tls.clients, security.tls.peers) = (side.clone(), side);
+    }
+
+    #[test]
+    fn commands_for_etcd_flags_need_neither_kvorum_serve_nor_the_http_api() {
+        let mut config = Config::with_defaults(1, "data");
+        config.etcd = Some(crate::config::EtcdNode::default());
+        verified(&mut config.security);
+        config.security.tls.clients.allows_plaintext = true;
+        let warnings = listening_on("0.0.0.0:1").security_warnings(&config, false, &[]);
+        let commands: Vec<_> = warnings.into_iter().map(|warning| warning.command).collect();
+        assert_eq!(
+            commands,
+            ["KVORUM_ALLOW_PLAINTEXT=false etcd …", "etcdctl user add root && etcdctl auth enable"]
+        );
     }
 
     #[test]

@@ -145,7 +145,11 @@ impl fmt::Display for WrongPort {
         let (found, wanted) = (self.found.name(), self.wanted.name());
         match self.port {
             Some(port) => write!(f, "this is the node's {found} port; use its {wanted} port, {port}"),
-            None => write!(f, "this is the node's {found} port, and it has no {wanted} port (--http-addr)"),
+            None => write!(
+                f,
+                "this is the node's {found} port, and it has no {wanted} port; use etcdctl, or restart the node with \
+                 KVORUM_HTTP_ADDR=HOST:PORT"
+            ),
         }
     }
 }
@@ -173,5 +177,7 @@ mod tests {
         assert_eq!(info.mismatch(PortKind::Peer), None);
         let wrong = info.mismatch(PortKind::Client).unwrap();
         assert_eq!(wrong.to_string(), "this is the node's peer port; use its client port, 21001");
+        let info = PortInfo { kind: PortKind::Etcd, client_port: None, peer_port: Some(2_380) };
+        assert!(info.mismatch(PortKind::Client).unwrap().to_string().ends_with("KVORUM_HTTP_ADDR=HOST:PORT"));
     }
 }

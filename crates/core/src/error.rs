@@ -289,7 +289,7 @@ pub enum Error {
     },
     /// A write would delete too much at once. Not executed.
     #[error(
-        "the request would delete more than {max_keys} keys, or {max_bytes} bytes, at once; delete them in chunks with `kvorum del --prefix --chunked PREFIX`"
+        "the request would delete more than {max_keys} keys, or {max_bytes} bytes, at once; delete them in chunks with `kvorum del --prefix --chunked PREFIX` or `etcdctl del FROM TO`"
     )]
     DeletionTooLarge {
         /// The maximum number of keys.
@@ -317,7 +317,7 @@ pub enum Error {
     },
     /// What a write deletes or rewrites may not fit on the disk of a member. Not executed.
     #[error(
-        "the request needs more than the {available_bytes} bytes of disk space that member {member} can spare, because old versions are kept until they are compacted; delete in chunks with `kvorum del --prefix --chunked --compact PREFIX`, or enlarge the disk"
+        "the request needs more than the {available_bytes} bytes of disk space that member {member} can spare, because old versions are kept until they are compacted; delete in chunks with `kvorum del --prefix --chunked --compact PREFIX` or with `etcdctl del FROM TO` and `etcdctl compact REVISION`, or enlarge the disk"
     )]
     InsufficientSpace {
         /// The bytes that it could have used.
@@ -351,7 +351,7 @@ pub enum Error {
     },
     /// The write would exceed the quota of a key prefix. Not executed.
     #[error(
-        "{}; delete some keys, or ask an administrator to raise the quota (`kvorum quota set`)",
+        "{}; delete some keys, or ask an administrator to raise the quota (`kvorum quota set`; with etcd's flags, it needs KVORUM_HTTP_ADDR)",
         match usage {
             Some((limit, bytes)) => format!("the quota of {prefix:?} is {limit} bytes, and this write would bring its usage to {bytes}"),
             None => format!("this write would exceed the quota of {prefix:?}"),

@@ -198,8 +198,8 @@ impl HandshakeError {
                  secret on all nodes or none, and peer certificates on all nodes or none"
             }
             Self::WrongPort => {
-                "it connected to the wrong port; give clients the client port (--http-addr), and nodes the \
-                 peer port (--peer-addr)"
+                "it connected to the wrong port; give clients the client port (--http-addr or \
+                 --listen-client-urls), and nodes the peer port (--peer-addr or --listen-peer-urls)"
             }
             Self::Secret => SECRET_MISMATCH,
             Self::Timeout => "its handshake timed out",

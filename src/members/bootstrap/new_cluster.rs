@@ -86,7 +86,7 @@ impl Bootstrap {
         Error::Conflict {
             code: "already_initialized",
             message: format!(
-                "node {} already belongs to a cluster; `kvorum status` shows it, and `kvorum member add` (POST /add-learner) adds nodes",
+                "node {} already belongs to a cluster; `kvorum status` or `etcdctl member list` shows it, and `kvorum member add` (POST /add-learner) or `etcdctl member add` adds nodes",
                 self.node.id()
             ),
         }

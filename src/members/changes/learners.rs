@@ -158,7 +158,7 @@ impl Changes {
             if Instant::now() >= deadline {
                 return Err(Error::CatchUp {
                     message: format!(
-                        "learner {id} was added but has not caught up within {timeout:?}; replication continues, see GET /v1/members for its progress"
+                        "learner {id} was added but has not caught up within {timeout:?}; replication continues, see `kvorum status` or `etcdctl endpoint status` for its progress"
                     ),
                     matched_index: matched,
                     last_log_index: last,
@@ -183,7 +183,7 @@ fn is_member_at(membership: &StoredMembership, id: NodeId, addr: &str) -> Result
         // Suggest an id above all current ones, because a removed node may still be running with its old id.
         let free = taken.iter().max().map_or(1, |last| last.saturating_add(1));
         return Err(in_use(format!(
-            "node {id} is a member at {}; if it has moved, run `kvorum member update {id} {addr}`; a new node needs a new id and an empty data directory: {taken:?} are taken, {free} is free",
+            "node {id} is a member at {}; if it has moved, run `kvorum member update {id} {addr}` or `etcdctl member update {id:x} --peer-urls=URL`; a new node needs a new id and an empty data directory: {taken:?} are taken, {free} is free",
             member.addr
         )));
     }

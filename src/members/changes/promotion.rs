@@ -159,7 +159,7 @@ impl Changes {
             }
             if started.elapsed() >= timeout {
                 return Err(Error::StillRunning(format!(
-                    "learner {id} has caught up, but was not promoted within {timeout:?}; see `kvorum status`"
+                    "learner {id} has caught up, but was not promoted within {timeout:?}; see `kvorum status` or `etcdctl member list`"
                 )));
             }
             sleep(CHECK_INTERVAL).await;

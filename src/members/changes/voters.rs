@@ -267,7 +267,7 @@ impl Changes {
             let task = self.node.runtime.spawn(change.clone()(self.node.raft.clone()));
             let Ok(joined) = tokio::time::timeout_at(deadline, task).await else {
                 return Err(Error::StillRunning(format!(
-                    "{what} did not commit within {CHANGE_TIMEOUT:?}; it is still running and may yet commit, see GET /v1/members"
+                    "{what} did not commit within {CHANGE_TIMEOUT:?}; it is still running and may yet commit, see `kvorum member list` or `etcdctl member list`"
                 )));
             };
             match joined.map_err(|error| self.node.internal(error))? {

@@ -302,7 +302,7 @@ impl Service {
         }
         let agreed = self.node.feature_level();
         let reason = format!(
-            "this request requires feature level {needed}, but the cluster is at {agreed}; upgrade all members, and run `kvorum upgrade finalize` if `auto_finalize` is off"
+            "this request requires feature level {needed}, but the cluster is at {agreed}; upgrade all members, and if `auto_finalize` is off, run `kvorum upgrade finalize` (with etcd's flags, it needs KVORUM_HTTP_ADDR)"
         );
         Err(Error::unavailable(reason))
     }

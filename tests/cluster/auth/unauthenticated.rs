@@ -131,7 +131,7 @@ async fn no_leader_error_hides_cause_from_unauthenticated_clients() {
         get_unavailable(addr, "/v1/status", Some(future_token)),
         get_unavailable(&etcd, "/readyz", None),
     ];
-    let redacted_message = "no leader; run `kvorum status` as an authenticated user for details";
+    let redacted_message = "no leader; for details, see the node's log, or run `kvorum status` or `etcdctl endpoint status` as an authenticated user";
     for body in join_all(requests).await {
         assert!(body.contains(redacted_message) && !body.contains("node "), "{body}");
     }

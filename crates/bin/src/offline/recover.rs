@@ -222,7 +222,10 @@ fn execute(
     lines.extend(warnings.iter().map(|warning| format!("note: {warning}")));
     lines.push("clients that held locks must restart".to_owned());
     if auth_enabled {
-        lines.push("recent changes to users and roles may be lost; check `kvorum user list`".to_owned());
+        lines.push(
+            "recent changes to users and roles may be lost; check `kvorum user list` or `etcdctl user list`"
+                .to_owned(),
+        );
     }
     lines.extend(chosen.former_member_warnings(fence));
     lines.extend(next_steps(
@@ -505,7 +508,7 @@ impl SurvivingNode {
         Err(Failure::new("storage", message).hint(
             "pass the data directories of all surviving nodes, including corrupt ones; or pass only the \
              one to use, and lose the writes that it lacks; or restore a backup or an archive (`kvorum restore`). \
-             `kvorum export` saves what a running node can still read",
+             `kvorum export` or `etcdctl get` saves what a running node can still read",
         ))
     }
 

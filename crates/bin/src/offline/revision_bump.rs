@@ -25,7 +25,7 @@ pub(super) fn revision_warnings(revision: i64) -> Vec<String> {
     let ahead = (revision > ticks(unix_time())).then(|| {
         format!(
             "revision {revision} is ahead of this machine's clock, so a later restore may not exceed it; check the \
-             clock, and after such a restore run `kvorum bump-revision`"
+             clock, and after such a restore run `kvorum bump-revision` (with etcd's flags, it needs KVORUM_HTTP_ADDR)"
         )
     });
     long_revision_warning(revision).into_iter().chain(ahead).collect()

@@ -50,7 +50,7 @@ pub enum Rejection {
     },
     /// The cluster has reached its lease limit, or the user half of it.
     #[error(
-        "too many leases: the cluster may have {limit}, and a user without the root role half as many; revoke some, or raise the limit with `kvorum quota leases`"
+        "too many leases: the cluster may have {limit}, and a user without the root role half as many; revoke some, or raise the limit with `kvorum quota leases` (with etcd's flags, it needs KVORUM_HTTP_ADDR)"
     )]
     TooManyLeases {
         /// The cluster's limit.

@@ -38,7 +38,7 @@ pub fn from_error(error: &Error) -> Status {
             (Code::InvalidArgument, "etcdserver: too many operations in txn request")
         }
         Error::DeletionTooLarge { .. } => {
-            let message = "etcdserver: too much to delete at once; delete in chunks with `kvorum del --prefix --chunked PREFIX`";
+            let message = "etcdserver: too much to delete at once; delete smaller ranges with `etcdctl del FROM TO`, or run `kvorum del --prefix --chunked PREFIX`";
             return with_error_code(Status::resource_exhausted(message), error);
         }
         Error::ScanTooLarge { .. }
