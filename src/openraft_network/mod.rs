@@ -22,6 +22,7 @@ pub mod pause_detector;
 pub mod peer_key;
 pub mod peer_status;
 mod peer_urls;
+mod shared_calls;
 pub mod snapshot_receiver;
 pub mod snapshot_sender;
 pub mod thrifty;

@@ -26,6 +26,7 @@ use super::metrics::{PeerCounters, PeerMetrics, PeerTraffic};
 use super::peer_key;
 use super::peer_status::PeerStatus;
 use super::peer_urls::{Attempt, PeerUrls, Prober};
+use super::shared_calls::{Joined, SharedCall, SharedCalls};
 use super::wire::{
     Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_REFILL, HEADER_TO, JSON,
     MAX_FRAME_BYTES,
@@ -184,6 +185,8 @@ struct Inner {
     /// Current addresses of the members.
     routes: Mutex<BTreeMap<NodeId, String>>,
     urls: Mutex<PeerUrls>,
+    /// The confirmations that wait for a connection.
+    confirmations: SharedCalls,
 }
 
 impl Transport {
@@ -204,6 +207,7 @@ impl Transport {
                 incarnations: Mutex::default(),
                 routes: Mutex::default(),
                 urls: Mutex::default(),
+                confirmations: SharedCalls::default(),
             }),
         }
     }
@@ -583,8 +587,19 @@ impl Transport {
         let counters = self.counters(target);
         let started = Instant::now();
         let round_trip = async {
+            let mut shared = None;
+            if purpose == Purpose::Confirmation {
+                match self.inner.confirmations.join(target, path, &body).await {
+                    Joined::Answered(response) => return Ok(response),
+                    Joined::First(call) => shared = Some(call),
+                }
+            }
+
             counters.sent(body.len());
-            let open = || self.open(purpose, target, addr, path, content_type, full_body(body.clone()));
+            let open = || {
+                let body = shared.as_ref().map_or_else(|| full_body(body.clone()), SharedCall::body);
+                self.open(purpose, target, addr, path, content_type, body)
+            };
             let response = match open().await {
                 // The request was not executed, and the retry has a token for the peer's current incarnation.
                 Err(error) if self.is_token_rejected(target, &error) => Box::pin(open()).await?,
@@ -599,6 +614,10 @@ impl Transport {
                     }
                 })?;
             let body = body.to_bytes();
+
+            if let Some(shared) = shared {
+                shared.finish(&body);
+            }
             counters.received(body.len());
             if purpose == Purpose::Heartbeat || (purpose == Purpose::Confirmation && path == "/append") {
                 counters.round_trips().observe(started.elapsed());
