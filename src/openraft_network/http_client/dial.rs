@@ -39,15 +39,15 @@ const NEARBY_ROUND_TRIP: Duration = Duration::from_millis(20);
 const ROUND_TRIP_WINDOW: Duration = Duration::from_secs(10);
 /// How long a slot is held at most. A partition may interrupt a handshake, which then lasts until its timeout.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before an additional connection, as a multiple of the time that the last handshake took. The leader of five
-/// nodes has four peers to dial, and is dialed by four.
+/// The pause before an additional connection, as a multiple of the time that the last handshake took beyond its round trips.
+/// The leader of five nodes has four peers to dial, and is dialed by four.
 const PAUSE_FACTOR: u32 = 16;
 /// Shorter than the default request timeout, because a long request may occupy a pool's only connection.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
-/// Number of permits for the handshakes with one peer. One that is paced takes them all.
+/// Number of permits for the handshakes with one peer. One with a nearby peer's certificate takes them all.
 const HANDSHAKE_PERMITS: u32 = 16;
-/// One for TLS, and one for the proof of the cluster secret.
-const HANDSHAKE_ROUND_TRIPS: u32 = 2;
+/// One for a proxy's own connection, one for TLS, and one for the proof of the cluster secret.
+const HANDSHAKE_ROUND_TRIPS: u32 = 3;
 const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// Why an `https://` URL cannot be dialed.
@@ -84,13 +84,24 @@ impl Slot {
     }
 }
 
+/// The timing of a handshake.
+#[derive(Debug, Clone, Copy)]
+struct Handshake {
+    /// The fastest TCP connection to that peer so far. A shortage of CPU on this node delays some of them.
+    connect_time: Duration,
+    /// How long it took once it was connected.
+    took: Duration,
+    ended_at: Instant,
+}
+
 /// Spaces the handshakes of all pools with one peer.
 #[derive(Debug)]
 pub(super) struct Pacer {
     /// The slot that pools share for their additional connections.
     pub(super) shared_slot: Arc<Semaphore>,
     handshakes: Arc<Semaphore>,
-    paused_until: Mutex<Instant>,
+    /// The last handshake with certificates. The cluster secret alone uses a key that signs cheaply.
+    last_handshake: Mutex<Option<Handshake>>,
     /// `None` until the peer has responded.
     round_trip: Mutex<Option<WindowedMinimum>>,
 }
@@ -100,7 +111,7 @@ impl Default for Pacer {
         Self {
             shared_slot: Arc::new(Semaphore::new(1)),
             handshakes: Arc::new(Semaphore::new(HANDSHAKE_PERMITS as usize)),
-            paused_until: Mutex::new(Instant::now()),
+            last_handshake: Mutex::default(),
             round_trip: Mutex::default(),
         }
     }
@@ -109,10 +120,20 @@ impl Default for Pacer {
 impl Pacer {
     /// Waits for the end of the pause after the last handshake, which leaves both nodes time for their requests.
     pub(super) async fn pause(&self) {
-        let until = *self.paused_until.lock();
-        if until > Instant::now() && !self.is_distant() {
+        let Some(handshake) = *self.last_handshake.lock() else { return };
+        let round_trip = handshake.connect_time.max(self.round_trip());
+        let cost = handshake.took.saturating_sub(HANDSHAKE_ROUND_TRIPS * round_trip);
+
+        let until = handshake.ended_at + MAX_PAUSE.min(cost * PAUSE_FACTOR);
+        if !cost.is_zero() && until > Instant::now() {
             sleep_until(until).await;
         }
+    }
+
+    fn record_handshake(&self, connect_time: Duration, took: Duration) {
+        let mut last = self.last_handshake.lock();
+        let connect_time = last.map_or(connect_time, |last| last.connect_time.min(connect_time));
+        *last = Some(Handshake { connect_time, took, ended_at: Instant::now() });
     }
 
     /// Records that the response to a request that was `sent_at` has arrived `now`.
@@ -121,13 +142,13 @@ impl Pacer {
         self.round_trip.lock().get_or_insert_with(|| WindowedMinimum::new(took, now)).record(took, now);
     }
 
-    /// Returns the time of the fastest recent response, or zero if there has been none.
+    /// Returns the time of the fastest recent response, or zero during the first window.
     fn round_trip(&self) -> Duration {
         self.round_trip.lock().as_ref().map_or(Duration::ZERO, WindowedMinimum::get)
     }
 
-    /// Returns whether all recent responses were too slow for a nearby peer. A distant one needs many connections for
-    /// even a light load.
+    /// Returns whether all recent responses were too slow for a nearby peer. Handshakes with a distant one mostly wait
+    /// for the network, so they run in parallel.
     fn is_distant(&self) -> bool {
         self.round_trip() > NEARBY_ROUND_TRIP
     }
@@ -143,7 +164,8 @@ struct WindowedMinimum {
 
 impl WindowedMinimum {
     fn new(sample: Duration, now: Instant) -> Self {
-        Self { previous: sample, current: sample, window_end: now + ROUND_TRIP_WINDOW }
+        // The first few responses prove no distance: all of them are slow while a whole cluster starts.
+        Self { previous: Duration::ZERO, current: sample, window_end: now + ROUND_TRIP_WINDOW }
     }
 
     fn record(&mut self, sample: Duration, now: Instant) {
@@ -209,11 +231,9 @@ impl Dialer {
             Ok(connected) => connected?,
             Err(_) => connecting.await?,
         };
-        let round_trip = connect_started.elapsed().max(pacer.round_trip()).min(NEARBY_ROUND_TRIP);
+        let connect_time = connect_started.elapsed();
 
-        // The cluster secret alone uses a key that signs cheaply.
-        let is_paced = is_https && is_nearby;
-        let permits = if is_paced { HANDSHAKE_PERMITS } else { 1 };
+        let permits = if is_https && is_nearby { HANDSHAKE_PERMITS } else { 1 };
         let acquiring = Arc::clone(&pacer.handshakes).acquire_many_owned(permits);
         let _handshake_slot = tokio::select! {
             biased;
@@ -234,9 +254,8 @@ impl Dialer {
         };
         let started = Instant::now();
         let stream = connector.connect(next_socket, host).await?;
-        if is_paced {
-            let cost = started.elapsed().saturating_sub(HANDSHAKE_ROUND_TRIPS * round_trip);
-            *pacer.paused_until.lock() = Instant::now() + MAX_PAUSE.min(cost * PAUSE_FACTOR);
+        if is_https {
+            pacer.record_handshake(connect_time, started.elapsed());
         }
         Ok(stream)
     }
@@ -284,6 +303,11 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
+    /// Returns a handshake behind a proxy, whose pause outlasts the test if it has any.
+    fn handshake_of(took: Duration) -> Handshake {
+        Handshake { connect_time: Duration::ZERO, took, ended_at: Instant::now() + HOUR }
+    }
+
     async fn respond_after(socket: &mut TcpStream, delay: Duration) {
         assert!(socket.read(&mut [0; 4_096]).await.unwrap() > 0);
         sleep(delay).await;
@@ -306,8 +330,11 @@ mod tests {
         let (response, _first_socket) = join(send(), respond_from_afar).await;
         response.unwrap();
 
+        let later = Instant::now() + ROUND_TRIP_WINDOW;
+        dialer.pacer(&addr).record_response(later, later + 2 * NEARBY_ROUND_TRIP);
+
         // No request is answered any more, so all but one need a new connection.
-        *dialer.pacer(&addr).paused_until.lock() = Instant::now() + HOUR;
+        *dialer.pacer(&addr).last_handshake.lock() = Some(handshake_of(6 * NEARBY_ROUND_TRIP));
         let requests = futures_util::future::join_all([(); 3].map(|()| send()));
         let dials = timeout(Duration::from_secs(20), join(listener.accept(), listener.accept()));
         tokio::select! {
@@ -318,9 +345,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn one_slow_connection_does_not_end_the_pause() {
+        let pacer = Pacer::default();
+        for connect_time in [Duration::ZERO, Duration::from_secs(1)] {
+            pacer.record_handshake(connect_time, Duration::from_secs(1));
+        }
+        assert_eq!(pacer.last_handshake.lock().unwrap().connect_time, Duration::ZERO);
+    }
+
+    #[tokio::test]
     async fn one_fast_response_shows_that_a_slow_peer_is_nearby() {
         let pacer = Pacer::default();
-        *pacer.paused_until.lock() = Instant::now() + HOUR;
+        *pacer.last_handshake.lock() = Some(handshake_of(Duration::from_secs(2)));
         let mut now = Instant::now();
         let mut respond_after = |took| {
             pacer.record_response(now, now + took);
@@ -328,6 +364,8 @@ mod tests {
         };
         let is_paused = || pacer.pause().now_or_never().is_none();
         assert!(is_paused(), "an unknown peer");
+        respond_after(Duration::from_secs(1));
+        assert!(is_paused(), "a peer that is starting");
 
         respond_after(Duration::from_millis(1));
         for _ in 0..15 {
@@ -338,6 +376,9 @@ mod tests {
             respond_after(Duration::from_secs(1));
         }
         assert!(!is_paused(), "a peer that has moved away");
+        *pacer.last_handshake.lock() = Some(handshake_of(Duration::from_secs(4)));
+        assert!(is_paused(), "a distant peer whose handshakes are slow too");
+        *pacer.last_handshake.lock() = Some(handshake_of(Duration::from_secs(2)));
 
         respond_after(Duration::from_millis(1));
         respond_after(HOUR / 2);
