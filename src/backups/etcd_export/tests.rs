@@ -228,8 +228,8 @@ fn sort_within(store: &Store, available: u64) -> (Option<ExportError>, u64) {
     let size = || file.metadata().unwrap().len();
     let mut sorter = Sorter::new(file.try_clone().unwrap(), 1 << 20);
     let (sender, _chunks) = mpsc::channel(1);
-    let sorted = sort_versions(&store.dump().unwrap(), &mut sorter, |_, next| Ok(next <= available), &sender);
-    (sorted.err(), size())
+    let result = sort_versions(&store.dump().unwrap(), &mut sorter, |_, next| Ok(next <= available), &sender);
+    (result.err(), size())
 }
 
 #[test]
@@ -257,12 +257,12 @@ fn sort_and_count_stop_when_the_client_is_gone() {
     let (_dir, store) = compressible_store(500);
     let dump = store.dump().unwrap();
     let (sender, chunks) = mpsc::channel(1);
-    let sorter = || Sorter::new(tempfile::tempfile().unwrap(), 1 << 20);
-    let mut sorted = sorter();
+    let new_sorter = || Sorter::new(tempfile::tempfile().unwrap(), 1 << 20);
+    let mut sorted = new_sorter();
     sort_versions(&dump, &mut sorted, |_, _| Ok(true), &sender).unwrap();
 
     drop(chunks);
-    let sorting = sort_versions(&dump, &mut sorter(), |_, _| Ok(true), &sender);
+    let sorting = sort_versions(&dump, &mut new_sorter(), |_, _| Ok(true), &sender);
     assert!(matches!(sorting, Err(ExportError::Cancelled)));
     let streaming = stream(&dump, snapshot_info(&dump, None, Vec::new()), &mut sorted, &sender);
     assert!(matches!(streaming, Err(ExportError::Cancelled)));

@@ -339,7 +339,7 @@ mod tests {
         let dials = timeout(Duration::from_secs(20), join(listener.accept(), listener.accept()));
         tokio::select! {
             biased;
-            dialed = dials => drop(dialed.expect("the pool should have grown")),
+            accepted = dials => drop(accepted.expect("the pool should have grown")),
             responses = requests => panic!("nothing was answered: {responses:?}"),
         }
     }
