@@ -30,6 +30,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tower_service::Service;
 
+use super::Purpose;
+
 /// Timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest round trip to a nearby peer, and how long a dial keeps its slot while it waits for the TCP connection.
@@ -119,11 +121,16 @@ impl Default for Pacer {
 
 impl Pacer {
     /// Waits for the end of the pause after the last handshake, which leaves both nodes time for their requests.
-    pub(super) async fn pause(&self) {
+    pub(super) async fn pause(&self, purpose: Purpose) {
         let Some(handshake) = *self.last_handshake.lock() else { return };
         let round_trip = handshake.connect_time.max(self.round_trip());
-        let cost = handshake.took.saturating_sub(HANDSHAKE_ROUND_TRIPS * round_trip);
 
+        // On a long link, one connection cannot carry all heartbeats, and a leader without their responses steps down.
+        if purpose == Purpose::Heartbeat && round_trip > NEARBY_ROUND_TRIP {
+            return;
+        }
+
+        let cost = handshake.took.saturating_sub(HANDSHAKE_ROUND_TRIPS * round_trip);
         let until = handshake.ended_at + MAX_PAUSE.min(cost * PAUSE_FACTOR);
         if !cost.is_zero() && until > Instant::now() {
             sleep_until(until).await;
@@ -297,8 +304,8 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
+    use super::super::PeerBody;
     use super::super::pool::Pool;
-    use super::super::{PeerBody, Purpose};
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3_600);
@@ -354,6 +361,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn heartbeats_to_a_distant_peer_do_not_wait_for_the_pause() {
+        let is_paused = |purpose, connect_time| {
+            let pacer = Pacer::default();
+            *pacer.last_handshake.lock() = Some(Handshake { connect_time, ..handshake_of(HOUR) });
+            pacer.pause(purpose).now_or_never().is_none()
+        };
+        assert!(!is_paused(Purpose::Heartbeat, 2 * NEARBY_ROUND_TRIP));
+        assert!(is_paused(Purpose::Heartbeat, Duration::ZERO));
+        assert!(is_paused(Purpose::Forward, 2 * NEARBY_ROUND_TRIP));
+    }
+
+    #[tokio::test]
     async fn one_fast_response_shows_that_a_slow_peer_is_nearby() {
         let pacer = Pacer::default();
         *pacer.last_handshake.lock() = Some(handshake_of(Duration::from_secs(2)));
@@ -362,7 +381,7 @@ mod tests {
             pacer.record_response(now, now + took);
             now += took;
         };
-        let is_paused = || pacer.pause().now_or_never().is_none();
+        let is_paused = || pacer.pause(Purpose::Forward).now_or_never().is_none();
         assert!(is_paused(), "an unknown peer");
         respond_after(Duration::from_secs(1));
         assert!(is_paused(), "a peer that is starting");

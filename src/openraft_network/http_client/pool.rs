@@ -69,6 +69,7 @@ struct PeerPool {
     /// Only its scheme and authority count.
     url: Uri,
     host_header: HeaderValue,
+    purpose: Purpose,
     /// The idle connections and since when they are idle, most recently used last.
     idle: Mutex<Vec<(Connection, Instant)>>,
     /// Number of connections, idle or not.
@@ -196,6 +197,7 @@ impl Pool {
         let peer = Arc::new(PeerPool {
             url: url.clone(),
             host_header: HeaderValue::from_str(addr)?,
+            purpose: self.purpose,
             idle: Mutex::default(),
             open: AtomicUsize::new(0),
             changed: Notify::new(),
@@ -281,7 +283,7 @@ impl PeerPool {
             return Arc::clone(&self.first_slot).acquire_owned().await;
         }
         let permit = Arc::clone(&self.additional_slot).acquire_owned().await?;
-        self.pacer.pause().await;
+        self.pacer.pause(self.purpose).await;
         Ok(permit)
     }
 
