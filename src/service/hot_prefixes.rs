@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::auth::Request;
-use crate::command::{Op, Txn, Write};
+use crate::command::{Op, Subject, Txn};
 
 /// Maximum number of tracked prefixes.
 const MAX_PREFIXES: usize = 256;
@@ -134,10 +134,10 @@ fn for_each_key(request: Request<'_>, visit: &mut impl FnMut(bool, &[u8])) {
     } else if let Request::Txn(txn) = request {
         for_each_txn_key(txn, visit);
     } else if let Request::Write(command) = request {
-        if let Write::Put { key, .. } | Write::Delete { key } = &command.write {
-            visit(true, key);
-        } else if let Write::Txn(txn) = &command.write {
-            for_each_txn_key(txn, visit);
+        match command.write.traits().subject {
+            Subject::Key { key, .. } => visit(true, key),
+            Subject::Txn(txn) => for_each_txn_key(txn, visit),
+            Subject::Authenticated | Subject::Lease(_) | Subject::Store | Subject::Internal => {}
         }
     }
 }
@@ -254,7 +254,7 @@ impl Counts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, DeleteOp, PutOp};
+    use crate::command::{Command, DeleteOp, PutOp, Write};
     use crate::keyspace::{KeyRange, RangeRequest};
 
     /// Returns the totals over all minutes, by prefix.

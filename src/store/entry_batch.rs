@@ -12,7 +12,7 @@ use openraft::EntryPayload;
 use super::applied_state::Applied;
 use super::apply::{self, AuthBatch, Context, Decoded};
 use crate::auth::AuthStore;
-use crate::command::{Command, DeleteOp, Op, Outcome, OutcomeResult, Txn, Write};
+use crate::command::{Command, DeleteOp, Op, Outcome, OutcomeResult, Subject, Txn, Write};
 use crate::error::StorageError;
 use crate::keyspace::{KeyRange, RangeRequest};
 use crate::mvcc::{Store, WriteSession};
@@ -49,10 +49,10 @@ pub(super) fn point_keys(entries: &[Entry]) -> Vec<Bytes> {
     let mut keys = Vec::new();
     let decoded = entries.iter().filter_map(|entry| decode_commands(entry).ok()).flatten();
     for Command { write, .. } in decoded.filter_map(|(_, command)| command.ok()) {
-        if let Write::Put { key, .. } | Write::Delete { key } = write {
-            keys.push(key);
-        } else if let Write::Txn(txn) = write {
-            add_point_keys(txn, &mut keys);
+        match write.traits().subject {
+            Subject::Key { key, .. } => keys.push(key.clone()),
+            Subject::Txn(txn) => add_point_keys(txn, &mut keys),
+            Subject::Authenticated | Subject::Lease(_) | Subject::Store | Subject::Internal => {}
         }
         if keys.len() >= MAX_POINT_KEYS {
             break;
@@ -63,12 +63,12 @@ pub(super) fn point_keys(entries: &[Entry]) -> Vec<Bytes> {
     keys
 }
 
-fn add_point_keys(txn: Txn, found: &mut Vec<Bytes>) {
-    let single = |keys| if let KeyRange::One(key) = keys { Some(key) } else { None };
-    found.extend(txn.compares.into_iter().filter_map(|compare| single(compare.keys)));
-    for op in txn.success.into_iter().chain(txn.failure) {
+fn add_point_keys(txn: &Txn, found: &mut Vec<Bytes>) {
+    let single = |keys: &KeyRange| if let KeyRange::One(key) = keys { Some(key.clone()) } else { None };
+    found.extend(txn.compares.iter().filter_map(|compare| single(&compare.keys)));
+    for op in txn.success.iter().chain(&txn.failure) {
         match op {
-            Op::Put(put) => found.push(put.key),
+            Op::Put(put) => found.push(put.key.clone()),
             Op::Delete(DeleteOp { keys, .. }) | Op::Range(RangeRequest { keys, .. }) => {
                 found.extend(single(keys));
             }

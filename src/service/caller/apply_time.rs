@@ -17,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::{Caller, MAX_READ_TIMEOUT};
-use crate::command::{Command, Op, Target, Txn, Write};
+use crate::command::{Command, Op, Subject, Target, Txn, Write};
 use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
@@ -156,10 +156,10 @@ impl Caller {
         command: &Command,
     ) -> Result<Option<ApplyPermit<'_>>, Error> {
         let (node, admission, flow_key) = (&self.service.node, &self.service.admission, self.flow_key());
-        let reads = if let Write::Txn(txn) = &command.write {
-            count_reads(txn)
-        } else {
-            READS_PER_RANGE * u32::from(matches!(command.write, Write::LeaseRevoke { .. }))
+        let reads = match command.write.traits().subject {
+            Subject::Txn(txn) => count_reads(txn),
+            Subject::Lease(_) => READS_PER_RANGE,
+            Subject::Key { .. } | Subject::Authenticated | Subject::Store | Subject::Internal => 0,
         };
         // A kept value counts against that limit with its current size, which a write in flight may change. Only one
         // such put at a time can therefore be undercharged.

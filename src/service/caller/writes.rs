@@ -34,12 +34,14 @@ const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// Returns the bytes that `write`, a put, transaction or lease grant, adds to `store` at most.
 fn written_bytes(write: &Write, store: &Store) -> usize {
-    if let Write::Txn(txn) = write {
-        txn_bytes(txn, store)
-    } else if let Write::Put { key, value, lease: _ } = write {
-        RECORD_OVERHEAD_BYTES + key.len() + value.len()
-    } else {
-        RECORD_OVERHEAD_BYTES
+    match write.traits().subject {
+        Subject::Key { key, value_bytes, .. } => {
+            RECORD_OVERHEAD_BYTES + value_bytes.map_or(0, |bytes| key.len() + bytes)
+        }
+        Subject::Txn(txn) => txn_bytes(txn, store),
+        Subject::Authenticated | Subject::Lease(_) | Subject::Store | Subject::Internal => {
+            RECORD_OVERHEAD_BYTES
+        }
     }
 }
 
@@ -63,7 +65,8 @@ fn may_store_items(command: &Command) -> bool {
         Op::Put(put) => put.want_previous,
         Op::Delete(delete) => delete.want_previous,
     };
-    command.idempotency.is_some() && has_op(&command.write, returns_items)
+    let reveals_value = matches!(command.write.traits().subject, Subject::Key { reveals_value: true, .. });
+    command.idempotency.is_some() && (reveals_value || has_op(&command.write, returns_items))
 }
 
 /// Charges a stored response to the limits on written bytes when dropped, so that a client cannot avoid that by
@@ -82,7 +85,18 @@ impl Drop for StoredResponse<'_> {
 
 /// Returns the bytes of keys and values in the response of a write.
 fn item_bytes(outcome: &Outcome) -> usize {
-    if let OutcomeResult::Txn(txn) = &outcome.result { txn.item_bytes(0) } else { 0 }
+    match &outcome.result {
+        OutcomeResult::Txn(txn) => txn.item_bytes(0),
+        OutcomeResult::Nothing
+        | OutcomeResult::Put { .. }
+        | OutcomeResult::Deleted { .. }
+        | OutcomeResult::Rejected(_)
+        | OutcomeResult::Compacted
+        | OutcomeResult::LeaseGranted { .. }
+        | OutcomeResult::LeaseRevoked { .. }
+        | OutcomeResult::LeasesRenewed { .. }
+        | OutcomeResult::Alarm { .. } => 0,
+    }
 }
 
 impl Caller {
@@ -160,11 +174,13 @@ impl Caller {
             command.idempotency.get_or_insert_with(|| Idempotency::clone(idempotency));
         }
         // Other kinds of write are validated by the methods that build them.
-        if let Write::Delete { key } = &command.write {
-            check_deleted_key(key)?;
-        } else if let Subject::Key { key, value_bytes, .. } = command.write.traits().subject {
-            check_key(key, self.limits())?;
-            check_value(value_bytes, self.limits())?;
+        if let Subject::Key { key, value_bytes, .. } = command.write.traits().subject {
+            if let Some(value_bytes) = value_bytes {
+                check_key(key, self.limits())?;
+                check_value(value_bytes, self.limits())?;
+            } else {
+                check_deleted_key(key)?;
+            }
         }
         let principal = self.authorize_latest(Request::Write(&command)).await?;
         let command = command.with_principal(principal.clone());

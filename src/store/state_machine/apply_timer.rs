@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::command::{Command, Proposal, Write};
+use crate::command::{Proposal, Subject};
 use crate::store::apply::Decoded;
 
 /// The time that a command took, once it is applied. Equal commands share the latest measurement.
@@ -38,7 +38,8 @@ impl ApplyTimer {
     /// Starts timing `commands`. Returns a function to call after each of them.
     pub(super) fn start(&self, commands: &[Decoded]) -> impl FnMut() {
         let is_timed = |(_, command): &&Decoded| {
-            matches!(command, Ok(Command { write: Write::Txn(_) | Write::LeaseRevoke { .. }, .. }))
+            let Ok(command) = command else { return false };
+            matches!(command.write.traits().subject, Subject::Txn(_) | Subject::Lease(_))
         };
         let mut commands = commands.iter().peekable();
         let mut started = Instant::now();

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::command::{Command, Op, Subject, Txn, Write};
+use crate::command::{Command, Condition, Op, Subject, Txn};
 use crate::keyspace::KeyRange;
 use crate::mutants::Mutant;
 
@@ -78,12 +78,10 @@ impl<'a> Request<'a> {
     /// Returns the total size in bytes of the keys and values that the request puts.
     pub fn bytes(self) -> usize {
         let Self::Write(command) = self else { return 0 };
-        if let Write::Put { key, value, lease: _ } = &command.write {
-            key.len() + value.len()
-        } else if let Write::Txn(txn) = &command.write {
-            put_bytes(txn)
-        } else {
-            0
+        match command.write.traits().subject {
+            Subject::Key { key, value_bytes, .. } => value_bytes.map_or(0, |bytes| key.len() + bytes),
+            Subject::Txn(txn) => put_bytes(txn),
+            Subject::Authenticated | Subject::Lease(_) | Subject::Store | Subject::Internal => 0,
         }
     }
 
@@ -116,7 +114,7 @@ impl<'a> Request<'a> {
         check: &mut dyn FnMut(RequiredPermission<'a>) -> Result<(), E>,
     ) -> Result<(), E> {
         match self {
-            Self::Write(command) => check_command(command, check),
+            Self::Write(command) => check_write(command.write.traits().subject, command.condition, check),
             Self::ReadKey(key) => check(RequiredPermission::Read(KeyRange::One(Bytes::copy_from_slice(key)))),
             Self::Read(keys) => check(RequiredPermission::Read(keys.clone())),
             Self::Txn(txn) => check_txn(txn, &mut BTreeSet::new(), check),
@@ -141,15 +139,16 @@ impl<'a> Request<'a> {
     }
 }
 
-fn check_command<'a, E>(
-    command: &Command,
+fn check_write<'a, E>(
+    subject: Subject<'_>,
+    condition: Option<Condition>,
     check: &mut dyn FnMut(RequiredPermission<'a>) -> Result<(), E>,
 ) -> Result<(), E> {
-    match command.write.traits().subject {
-        Subject::Key { key, value_bytes: _, lease } => {
+    match subject {
+        Subject::Key { key, value_bytes: _, lease, reveals_value } => {
             let key = KeyRange::One(key.clone());
             // A failed condition reveals the key's state, so it counts as a read.
-            if command.condition.is_some() {
+            if reveals_value || condition.is_some() {
                 check(RequiredPermission::Read(key.clone()))?;
             }
             check(RequiredPermission::Write(key))?;
@@ -225,7 +224,7 @@ fn check_txn<'a, E>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Compare, Condition, DeleteOp, PutOp, Relation, Target};
+    use crate::command::{Compare, DeleteOp, PutOp, Relation, Target, Write};
     use crate::keyspace::RangeRequest;
 
     fn required(request: Request<'_>) -> Vec<RequiredPermission<'_>> {
@@ -271,6 +270,19 @@ mod tests {
         assert_eq!(required(Request::Txn(&txn)), expected);
         assert_eq!(required(Request::Write(&Command::new(Write::Txn(txn)))), expected);
         assert_eq!(required(Request::Txn(&Txn::default())), [], "an empty transaction reveals nothing");
+    }
+
+    #[test]
+    fn write_that_reveals_the_value_requires_read_permission() {
+        let key = Bytes::from("k");
+        let subject = Subject::Key { key: &key, value_bytes: Some(8), lease: 0, reveals_value: true };
+        let mut required = Vec::new();
+        let mut record = |permission| {
+            required.push(permission);
+            Ok::<_, ()>(())
+        };
+        check_write(subject, None, &mut record).unwrap();
+        assert_eq!(required, [RequiredPermission::Read(one("k")), RequiredPermission::Write(one("k"))]);
     }
 
     #[test]

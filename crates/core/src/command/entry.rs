@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Command, Proposal, Txn, json_bytes, read_header};
+use super::{Command, Proposal, Txn, WriteTag, json_bytes, read_header};
 use crate::codec::{DecodeError, Reader, Writer as _};
 
 /// First byte of a batch entry; no feature level is this high.
@@ -92,15 +92,24 @@ impl Proposal {
     fn small_write_ops(&self) -> Option<usize> {
         let mut r = Reader::new(self.as_bytes().clone());
         let min_ops = if read_header(&mut r).ok()?.idempotency.is_some() { IDEMPOTENT_TXN_OPS } else { 1 };
-        // The tags match those in `decode`.
-        match r.u8("write").ok()? {
-            1 | 2 | 5 => Some(1),
-            7 => r.u32("leases").ok().map(|count| (count as usize).max(1)),
-            3 => {
+        match WriteTag::decode_from(&mut r).ok()? {
+            WriteTag::Put | WriteTag::Delete | WriteTag::LeaseGrant => Some(1),
+            WriteTag::LeaseRenew => r.u32("leases").ok().map(|count| (count as usize).max(1)),
+            WriteTag::Txn => {
                 let txn = Txn::decode_from(&mut r).ok()?;
                 (txn.has_only_point_ops() && !txn.may_keep_value()).then(|| txn.total_ops().max(min_ops))
             }
-            _ => None,
+            WriteTag::Compact
+            | WriteTag::LeaseRevoke
+            | WriteTag::LeaseTick
+            | WriteTag::Alarm
+            | WriteTag::FeatureLevel
+            | WriteTag::BumpRevision
+            | WriteTag::Auth
+            | WriteTag::Login
+            | WriteTag::Quota
+            | WriteTag::Member
+            | WriteTag::ExpireIdempotency => None,
         }
     }
 }

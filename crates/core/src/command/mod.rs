@@ -159,11 +159,47 @@ pub enum Write {
     ExpireIdempotency,
 }
 
-/// Properties of a kind of write. Apart from encoding and apply, all code that distinguishes kinds of writes
-/// uses these.
+/// The byte that identifies a kind of [`Write`] in the log. A value is never reused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::TryFrom)]
+#[try_from(repr)]
+#[repr(u8)]
+enum WriteTag {
+    Put = 1,
+    Delete = 2,
+    Txn = 3,
+    Compact = 4,
+    LeaseGrant = 5,
+    LeaseRevoke = 6,
+    LeaseRenew = 7,
+    LeaseTick = 8,
+    Alarm = 9,
+    FeatureLevel = 10,
+    BumpRevision = 11,
+    Auth = 12,
+    Login = 13,
+    Quota = 14,
+    Member = 15,
+    ExpireIdempotency = 16,
+}
+
+impl WriteTag {
+    fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
+        let tag = r.u8("write")?;
+        Self::try_from(tag).map_err(|_| DecodeError::UnknownTag { field: "write", tag })
+    }
+}
+
+impl Encode for WriteTag {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.tag(*self as u8);
+    }
+}
+
+/// Properties of a kind of write. Code that applies to every kind uses these or an exhaustive `match`, so that the
+/// compiler finds it when a kind is added.
 #[derive(Debug, Clone, Copy)]
 pub struct WriteTraits<'a> {
-    /// What it targets, which determines the required permissions and the size limits.
+    /// What it targets, which determines the required permissions, the size limits and the keys to prefetch.
     pub subject: Subject<'a>,
     /// Its effect on the data, which determines whether an alarm or a full disk rejects it.
     pub effect: Effect,
@@ -181,10 +217,12 @@ pub enum Subject<'a> {
     Key {
         /// The key.
         key: &'a Bytes,
-        /// Length of the new value.
-        value_bytes: usize,
+        /// Maximum length of the new value; `None` if the write deletes the key.
+        value_bytes: Option<usize>,
         /// The lease to attach the key to; zero for none.
         lease: i64,
+        /// Whether the outcome reveals anything about the stored value, which requires read permission.
+        reveals_value: bool,
     },
     /// The keys of a transaction.
     Txn(&'a Txn),
@@ -220,9 +258,14 @@ impl Write {
         use Subject::{Authenticated, Internal, Key, Lease, Store};
         let (subject, effect, class) = match self {
             Self::Put { key, value, lease } => {
-                (Key { key, value_bytes: value.len(), lease: *lease }, Effect::Adds, Writes)
+                let subject =
+                    Key { key, value_bytes: Some(value.len()), lease: *lease, reveals_value: false };
+                (subject, Effect::Adds, Writes)
             }
-            Self::Delete { key } => (Key { key, value_bytes: 0, lease: 0 }, Effect::Changes, Writes),
+            Self::Delete { key } => {
+                let subject = Key { key, value_bytes: None, lease: 0, reveals_value: false };
+                (subject, Effect::Changes, Writes)
+            }
             Self::Txn(txn) => (Subject::Txn(txn), Effect::Changes, Writes),
             Self::LeaseGrant { .. } => (Authenticated, Effect::Adds, Writes),
             Self::LeaseRenew { .. } => (Authenticated, Effect::None, Administration),
@@ -252,14 +295,30 @@ impl Write {
 
     /// Returns whether the write may copy any amount of stored data into the history, however short it is itself.
     fn may_copy(&self) -> bool {
-        matches!(self, Self::Txn(_) | Self::LeaseRevoke { .. })
-            || matches!(self, Self::LeaseTick { expired, .. } if !expired.is_empty())
+        match self {
+            Self::Txn(_) | Self::LeaseRevoke { .. } => true,
+            Self::LeaseTick { expired, .. } => !expired.is_empty(),
+            Self::Put { .. }
+            | Self::Delete { .. }
+            | Self::Compact { .. }
+            | Self::LeaseGrant { .. }
+            | Self::LeaseRenew { .. }
+            | Self::Alarm { .. }
+            | Self::FeatureLevel { .. }
+            | Self::BumpRevision { .. }
+            | Self::Auth(_)
+            | Self::Login { .. }
+            | Self::Quota(_)
+            | Self::Member(_)
+            | Self::ExpireIdempotency => false,
+        }
     }
 
     /// Estimates the encoded size, for preallocation.
     fn size_hint(&self) -> usize {
         const OVERHEAD: usize = 64;
-        if let Self::Put { key, value, .. } = self { OVERHEAD + key.len() + value.len() } else { OVERHEAD }
+        let Subject::Key { key, value_bytes, .. } = self.traits().subject else { return OVERHEAD };
+        OVERHEAD + key.len() + value_bytes.unwrap_or(0)
     }
 }
 
@@ -350,24 +409,28 @@ impl Command {
 impl Encode for Write {
     fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Put { key, value, lease } => out.tag(1).field(key).field(lease).field(value),
-            Self::Delete { key } => out.tag(2).field(key),
-            Self::Txn(txn) => out.tag(3).field(txn),
-            Self::Compact { revision } => out.tag(4).field(revision),
-            Self::LeaseGrant { id, ttl } => out.tag(5).field(id).field(ttl),
-            Self::LeaseRevoke { id } => out.tag(6).field(id),
-            Self::LeaseRenew { ids } => out.tag(7).list(ids),
-            Self::LeaseTick { term, clock, expired } => out.tag(8).field(term).field(clock).list(expired),
-            Self::Alarm { kind, member, raised } => out.tag(9).tag(kind.tag()).field(member).field(raised),
-            Self::FeatureLevel { term, level } => out.tag(10).field(term).field(level),
-            Self::BumpRevision { revision } => out.tag(11).field(revision),
-            Self::Auth(change) => out.tag(12).field(change),
-            Self::Login { name, token, at, time_ms } => {
-                out.tag(13).field(name).field(token).field(at).field(time_ms)
+            Self::Put { key, value, lease } => out.field(&WriteTag::Put).field(key).field(lease).field(value),
+            Self::Delete { key } => out.field(&WriteTag::Delete).field(key),
+            Self::Txn(txn) => out.field(&WriteTag::Txn).field(txn),
+            Self::Compact { revision } => out.field(&WriteTag::Compact).field(revision),
+            Self::LeaseGrant { id, ttl } => out.field(&WriteTag::LeaseGrant).field(id).field(ttl),
+            Self::LeaseRevoke { id } => out.field(&WriteTag::LeaseRevoke).field(id),
+            Self::LeaseRenew { ids } => out.field(&WriteTag::LeaseRenew).list(ids),
+            Self::LeaseTick { term, clock, expired } => {
+                out.field(&WriteTag::LeaseTick).field(term).field(clock).list(expired)
             }
-            Self::Quota(change) => out.tag(14).field(change),
-            Self::Member(change) => out.tag(15).field(change),
-            Self::ExpireIdempotency => out.tag(16),
+            Self::Alarm { kind, member, raised } => {
+                out.field(&WriteTag::Alarm).tag(kind.tag()).field(member).field(raised)
+            }
+            Self::FeatureLevel { term, level } => out.field(&WriteTag::FeatureLevel).field(term).field(level),
+            Self::BumpRevision { revision } => out.field(&WriteTag::BumpRevision).field(revision),
+            Self::Auth(change) => out.field(&WriteTag::Auth).field(change),
+            Self::Login { name, token, at, time_ms } => {
+                out.field(&WriteTag::Login).field(name).field(token).field(at).field(time_ms)
+            }
+            Self::Quota(change) => out.field(&WriteTag::Quota).field(change),
+            Self::Member(change) => out.field(&WriteTag::Member).field(change),
+            Self::ExpireIdempotency => out.field(&WriteTag::ExpireIdempotency),
         };
     }
 }
@@ -548,37 +611,38 @@ impl Proposal {
             return Err(DecodeError::Version { what: "command", found: level, known: FEATURE_LEVEL });
         }
         let CommandHeader { principal, condition, idempotency, space_limit } = read_header(&mut r)?;
-        let write = match r.u8("write")? {
-            1 => Write::Put { key: r.bytes("key")?, lease: r.i64("lease")?, value: r.bytes("value")? },
-            2 => Write::Delete { key: r.bytes("key")? },
-            3 => Write::Txn(Txn::decode_from(&mut r)?),
-            4 => Write::Compact { revision: r.i64("revision")? },
-            5 => Write::LeaseGrant { id: r.i64("lease")?, ttl: r.i64("time to live")? },
-            6 => Write::LeaseRevoke { id: r.i64("lease")? },
-            7 => Write::LeaseRenew { ids: r.list("leases", |r| r.i64("lease"))? },
-            8 => Write::LeaseTick {
+        let write = match WriteTag::decode_from(&mut r)? {
+            WriteTag::Put => {
+                Write::Put { key: r.bytes("key")?, lease: r.i64("lease")?, value: r.bytes("value")? }
+            }
+            WriteTag::Delete => Write::Delete { key: r.bytes("key")? },
+            WriteTag::Txn => Write::Txn(Txn::decode_from(&mut r)?),
+            WriteTag::Compact => Write::Compact { revision: r.i64("revision")? },
+            WriteTag::LeaseGrant => Write::LeaseGrant { id: r.i64("lease")?, ttl: r.i64("time to live")? },
+            WriteTag::LeaseRevoke => Write::LeaseRevoke { id: r.i64("lease")? },
+            WriteTag::LeaseRenew => Write::LeaseRenew { ids: r.list("leases", |r| r.i64("lease"))? },
+            WriteTag::LeaseTick => Write::LeaseTick {
                 term: r.u64("term")?,
                 clock: r.u64("lease clock")?,
                 expired: r.list("leases", |r| r.i64("lease"))?,
             },
-            9 => Write::Alarm {
+            WriteTag::Alarm => Write::Alarm {
                 kind: AlarmKind::from_tag(r.u8("alarm kind")?)?,
                 member: r.u64("member")?,
                 raised: r.bool("raised")?,
             },
-            10 => Write::FeatureLevel { term: r.u64("term")?, level: r.u8("level")? },
-            11 => Write::BumpRevision { revision: r.i64("revision")? },
-            12 => Write::Auth(AuthChange::decode_from(&mut r)?),
-            13 => Write::Login {
+            WriteTag::FeatureLevel => Write::FeatureLevel { term: r.u64("term")?, level: r.u8("level")? },
+            WriteTag::BumpRevision => Write::BumpRevision { revision: r.i64("revision")? },
+            WriteTag::Auth => Write::Auth(AuthChange::decode_from(&mut r)?),
+            WriteTag::Login => Write::Login {
                 name: r.string("user")?,
                 token: r.bytes("token")?,
                 at: r.u64("auth revision")?,
                 time_ms: r.u64("login time")?,
             },
-            14 => Write::Quota(QuotaChange::decode_from(&mut r)?),
-            15 => Write::Member(MemberChange::decode_from(&mut r)?),
-            16 => Write::ExpireIdempotency,
-            tag => return Err(DecodeError::UnknownTag { field: "write", tag }),
+            WriteTag::Quota => Write::Quota(QuotaChange::decode_from(&mut r)?),
+            WriteTag::Member => Write::Member(MemberChange::decode_from(&mut r)?),
+            WriteTag::ExpireIdempotency => Write::ExpireIdempotency,
         };
         r.finish()?;
         Ok(Command { write, condition, idempotency, principal, space_limit })
