@@ -1,16 +1,18 @@
 #!/usr/bin/env python3
-"""Generates the CLI, configuration, etcd flag and metrics references in docs/reference from a binary.
+"""Generates the CLI, configuration, etcd flag, error code and metrics references in docs/reference from a binary.
 
     scripts/reference.py BINARY           rewrite the pages
     scripts/reference.py BINARY --check   print a diff and fail if a page is stale
 
 Only the text between a page's two marker comments is generated. It comes from `--help`, from
-`serve --print-config`, and from scraping a temporary cluster on four loopback ports that start at
-REFERENCE_BASE_PORT. A metric is marked as stable if the alerts or the dashboard query it.
+`serve --print-config`, and from the metrics and the OpenAPI description of a temporary cluster on four loopback
+ports that start at REFERENCE_BASE_PORT. A metric is marked as stable if the alerts or the dashboard query it.
 """
 
 import difflib
+import functools
 import http.client
+import json
 import os
 import re
 import socket
@@ -233,8 +235,9 @@ def trigger_events(directory):
         plaintext.recv(1)
 
 
+@functools.cache
 def scrape(binary):
-    """Returns the metrics of a node that has a peer and every optional feature enabled."""
+    """Returns the metrics and the OpenAPI description of a node that has a peer and every optional feature enabled."""
     with tempfile.TemporaryDirectory() as work, tempfile.TemporaryFile("w+") as log:
         directory = Path(work, "cluster")
         options = [f"--archive-url={work}/archive", "--quota-bytes=1GiB", "--access-log=/dev/null"]
@@ -249,7 +252,7 @@ def scrape(binary):
                     text = request(directory, "GET", "/metrics/prometheus")
                     problem = sorted(name for name in LAZY_METRICS if f"# TYPE {name} " not in text)
                     if not problem:
-                        return text
+                        return text, json.loads(request(directory, "GET", "/openapi.json"))
                 except (OSError, http.client.HTTPException) as error:
                     problem = error
                 time.sleep(0.2)
@@ -273,7 +276,7 @@ def stable_metrics():
 
 
 def metrics_reference(binary):
-    text = scrape(binary)
+    text, _ = scrape(binary)
     stable = stable_metrics()
     descriptions = dict(re.findall(r"^# HELP (\S+) (.*)$", text, re.M))
     rows = []
@@ -285,6 +288,15 @@ def metrics_reference(binary):
     yield table(["Metric", "Type", "Stable", "Description"], rows)
 
 
+def errors_reference(binary):
+    _, openapi = scrape(binary)
+    rows = []
+    for code in openapi["components"]["schemas"]["ErrorBody"]["properties"]["code"]["x-extensible-enum"]:
+        meaning, _, details = code["description"].partition(" Details: ")
+        rows.append([f"`{code['value']}`", ", ".join(map(str, code["statuses"])), meaning, details.rstrip(".")])
+    yield table(["Code", "Status", "Meaning", "Details"], rows)
+
+
 def main():
     if len(sys.argv) < 2 or sys.argv[1].startswith("-") or sys.argv[2:] not in ([], ["--check"]):
         sys.exit(__doc__)
@@ -293,6 +305,7 @@ def main():
         "cli.md": cli_reference,
         "configuration.md": configuration_reference,
         "etcd-compatibility.md": etcd_flags_reference,
+        "http-api.md": errors_reference,
         "metrics.md": metrics_reference,
     }
     for name, generate in generators.items():

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvorum_api::ErrorCode;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 
@@ -339,12 +340,12 @@ impl NodeContext {
             },
             Rejection::LeaseNotFound { id } => Error::LeaseNotFound { id },
             Rejection::TooManyLeases { .. } => {
-                Error::Conflict { code: "too_many_leases", message: rejection.to_string() }
+                Error::Conflict { code: ErrorCode::TooManyLeases, message: rejection.to_string() }
             }
             Rejection::LeaseExists { id } => Error::LeaseExists { id },
             Rejection::MemberNotFound { .. } => Error::NotFound(rejection.to_string()),
             Rejection::MemberExists { .. } => {
-                Error::Conflict { code: "node_id_in_use", message: rejection.to_string() }
+                Error::Conflict { code: ErrorCode::NodeIdInUse, message: rejection.to_string() }
             }
             Rejection::KeyNotFound => Error::KeyNotFound,
             Rejection::Compacted { requested, oldest } => Error::Compacted { requested, oldest },

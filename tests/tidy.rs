@@ -557,6 +557,9 @@ fn error_codes(code: &str) -> Vec<&str> {
     let mut codes: Vec<_> = markers.into_iter().flat_map(after).filter_map(first_literal).collect();
     let bodies = after("fn code(").filter_map(|rest| rest.split("\n    }").next());
     codes.extend(bodies.flat_map(|body| body.split('"').skip(1).step_by(2)));
+    if let Some((_, table)) = code.split_once("\nerror_codes! {") {
+        codes.extend(table.split("\n}").next().unwrap_or_default().split('"').skip(1).step_by(2));
+    }
     codes.retain(is_code);
     codes
 }

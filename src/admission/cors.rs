@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::ANY;
+use kvorum_api::ErrorCode;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -68,10 +69,10 @@ pub enum OriginError {
 
 impl OriginError {
     /// Returns the stable error code.
-    pub fn code(&self) -> &'static str {
+    pub fn code(&self) -> ErrorCode {
         match self {
-            Self::Host(_) | Self::NotWhitelisted(_) => "unknown_host",
-            Self::Origin(_) | Self::Browser => "origin_not_allowed",
+            Self::Host(_) | Self::NotWhitelisted(_) => ErrorCode::UnknownHost,
+            Self::Origin(_) | Self::Browser => ErrorCode::OriginNotAllowed,
         }
     }
 }
@@ -161,7 +162,7 @@ impl OriginPolicy {
             let mut last_warning = self.last_warning.lock();
             if last_warning.is_none_or(|last| last.elapsed() >= WARN_INTERVAL) {
                 *last_warning = Some(Instant::now());
-                tracing::warn!(code = error.code(), reason = %error, "rejected HTTP request");
+                tracing::warn!(code = error.code().label(), reason = %error, "rejected HTTP request");
             }
         })
     }
@@ -478,7 +479,10 @@ mod tests {
             ["evil.example", "127.0.0.1.evil.example:21001", "example.com", "localhost.evil.example:80"]
         {
             let error = check("GET", &[("host", host)]).unwrap_err();
-            assert_eq!((error.code(), error.to_string().contains("allowed_hosts")), ("unknown_host", true));
+            assert_eq!(
+                (error.code().as_str(), error.to_string().contains("allowed_hosts")),
+                ("unknown_host", true)
+            );
         }
     }
 

@@ -188,7 +188,8 @@ impl SlowRequestTimer<'_> {
     /// Ends the request with `result`. `size` returns the bytes of keys and values in a response, and is only
     /// called if the request was slow.
     pub(crate) fn finish<T>(mut self, result: &Result<T, Error>, size: impl FnOnce(&T) -> usize) {
-        self.end(result.as_ref().map_or_else(Error::code, |_| OK), || result.as_ref().map_or(0, size));
+        let outcome = result.as_ref().map_or_else(|error| error.code().label(), |_| OK);
+        self.end(outcome, || result.as_ref().map_or(0, size));
     }
 
     /// Leaves the request out of the log, however long it takes.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvorum_api::ErrorCode;
 use kvorum_etcd_snapshot::{self as etcd, Chunk};
 use tokio::sync::{Mutex, OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, mpsc};
 use tokio::task::JoinHandle;
@@ -142,8 +143,8 @@ enum ExportError {
 impl ExportError {
     fn on_node(&self, node: NodeId) -> Error {
         let (code, remedy) = match self {
-            Self::Full | Self::Filled => ("disk_full", "free disk space, try another node"),
-            Self::Expired => ("conflict", "read it over a faster link"),
+            Self::Full | Self::Filled => (ErrorCode::DiskFull, "free disk space, try another node"),
+            Self::Expired => (ErrorCode::Conflict, "read it over a faster link"),
             Self::Storage(_) | Self::Write(_) | Self::File(_) | Self::Cancelled => {
                 return Error::Internal { node, reason: format!("creating a snapshot: {self}") };
             }

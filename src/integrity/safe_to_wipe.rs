@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvorum_api::ErrorCode;
 use parking_lot::Mutex;
 
 use super::hash_verdict::is_quorum;
 use crate::NodeId;
 use crate::members::peers::handshake::{HandshakeResponse, LogProgress, send_handshake};
 use crate::openraft_network::Transport;
-use crate::openraft_network::inbound::PeerRejection;
 use crate::openraft_network::transport::PeerError;
 use crate::openraft_network::wire::{HEADER_ADDR, HEADER_CLUSTER, HEADER_FROM};
 use crate::store::data_dir::DataDir;
@@ -97,14 +97,14 @@ impl QuarantinedNode {
 
     /// Returns the error code and message for rejecting a request; `request` is set if it came from a peer.
     /// The message names no file or address, because the client is unauthenticated.
-    pub fn reject(&self, request: Option<PeerRequest<'_>>) -> (&'static str, String) {
+    pub fn reject(&self, request: Option<PeerRequest<'_>>) -> (ErrorCode, String) {
         if let Some(PeerRequest { from, addr: Some(addr), .. }) =
             request.filter(|request| self.is_from_member(request))
         {
             *self.last_leader.lock() = Some((from, addr.to_owned()));
         }
         let (node, blocker) = (self.data.node_id(), self.blocker.lock());
-        let code = if request.is_some() { PeerRejection::CORRUPT_LOG } else { "unavailable" };
+        let code = if request.is_some() { ErrorCode::CorruptLog } else { ErrorCode::Unavailable };
         (
             code,
             format!("node {node} serves no clients and does not vote because its log is corrupt; {blocker}"),
@@ -216,7 +216,7 @@ impl QuarantinedNode {
                 Ok(HandshakeResponse { log_progress: Some(progress), .. }) => VoterHealth::Healthy(progress),
                 Ok(HandshakeResponse { cannot_vote: true, .. }) => VoterHealth::CannotVote,
                 Ok(_) => VoterHealth::Unhealthy,
-                Err(error) if error.code() == Some(PeerRejection::CORRUPT_LOG) => VoterHealth::CannotVote,
+                Err(error) if error.code() == Some(ErrorCode::CorruptLog) => VoterHealth::CannotVote,
                 Err(_) => VoterHealth::Unreachable,
             };
             (id, health)
@@ -363,7 +363,7 @@ mod tests {
             let quarantined = QuarantinedNode::new(Arc::clone(&data), transport, requires_secret);
             let request =
                 PeerRequest { from: 4, cluster: Some(cluster), addr: Some("10.0.0.4:21001"), knows_secret };
-            assert_eq!(quarantined.reject(Some(request)).0, PeerRejection::CORRUPT_LOG);
+            assert_eq!(quarantined.reject(Some(request)).0, ErrorCode::CorruptLog);
             assert_eq!(quarantined.last_leader.lock().is_some(), is_queried, "{requires_secret} {request:?}");
         }
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Weak;
 use std::time::Duration;
 
-use kvorum_api::{LogPosition, SnapshotInfo};
+use kvorum_api::{ErrorCode, LogPosition, SnapshotInfo};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 use openraft::{Instant as _, ServerState};
@@ -218,7 +218,7 @@ impl Maintenance {
         let node = self.node.id();
         if self.needs_log_for_repair() {
             return Err(Error::Conflict {
-                code: "conflict",
+                code: ErrorCode::Conflict,
                 message: format!(
                     "node {node} has or suspects corrupt data, and needs its whole log for a repair; retry afterwards"
                 ),
@@ -226,7 +226,7 @@ impl Maintenance {
         }
         let Some(applied) = self.node.state_machine.applied_log_id() else {
             return Err(Error::Conflict {
-                code: "conflict",
+                code: ErrorCode::Conflict,
                 message: format!(
                     "node {node} has not applied any log entries yet, so there is nothing to snapshot"
                 ),

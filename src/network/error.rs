@@ -8,6 +8,7 @@ use std::time::Duration;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{self, HeaderName, HeaderValue};
 use actix_web::{HttpResponse, ResponseError};
+use kvorum_api::ErrorCode;
 use kvorum_tls::{PortInfo, WrongPort};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -127,21 +128,21 @@ impl HttpError {
         ErrorResponse { error: ErrorBody { code, message, details: self.details() } }
     }
 
-    pub(super) fn code(&self) -> &'static str {
+    pub(super) fn code(&self) -> ErrorCode {
         match self {
             Self::Service(error)
             | Self::CorruptRange { error, .. }
             | Self::Operation { error, .. }
             | Self::Batch { error, .. } => error.code(),
             Self::WithDetail { http_error, .. } => http_error.code(),
-            Self::KeyNotFound { .. } => "not_found",
-            Self::UnknownPath => "unknown_route",
-            Self::WrongPort { .. } => WrongPort::CODE,
-            Self::NotModified { .. } => "not_modified",
-            Self::MethodNotAllowed { .. } => "method_not_allowed",
+            Self::KeyNotFound { .. } => ErrorCode::NotFound,
+            Self::UnknownPath => ErrorCode::UnknownRoute,
+            Self::WrongPort { .. } => ErrorCode::WrongPort,
+            Self::NotModified { .. } => ErrorCode::NotModified,
+            Self::MethodNotAllowed { .. } => ErrorCode::MethodNotAllowed,
             Self::OriginNotAllowed(error) => error.code(),
-            Self::BodyStalled(_) => "timeout",
-            Self::BodyUnreadable(_) => "invalid_request",
+            Self::BodyStalled(_) => ErrorCode::Timeout,
+            Self::BodyUnreadable(_) => ErrorCode::InvalidRequest,
         }
     }
 
@@ -178,7 +179,7 @@ impl HttpError {
     fn add_headers(&self, response: &mut HttpResponse) {
         let headers = response.headers_mut();
         if !matches!(self, Self::NotModified { .. }) {
-            headers.insert(ERROR_CODE, HeaderValue::from_static(self.code()));
+            headers.insert(ERROR_CODE, HeaderValue::from_static(self.code().label()));
         }
         match self {
             Self::Service(error)
@@ -409,9 +410,9 @@ pub(super) struct ErrorResponse {
 
 #[derive(Serialize, ToSchema)]
 struct ErrorBody {
-    /// Stable error code, from a short documented list.
-    #[schema(example = "invalid_request")]
-    code: &'static str,
+    /// Stable error code. A later release may add codes.
+    #[schema(value_type = String, example = "invalid_request")]
+    code: ErrorCode,
     /// Human-readable description of what failed and what to do about it.
     message: String,
     /// Values specific to the error code; an empty object if there are none.
@@ -457,7 +458,7 @@ mod tests {
             (Error::IdempotencyMismatch, 409, "idempotency_mismatch", nothing()),
             (Error::StaleStamp, 409, "stale_stamp", nothing()),
             (
-                Error::Conflict { code: "already_initialized", message: text() },
+                Error::Conflict { code: ErrorCode::AlreadyInitialized, message: text() },
                 409,
                 "already_initialized",
                 nothing(),
@@ -561,7 +562,8 @@ mod tests {
             let retry = matches!(code, "not_leader" | "unavailable" | "overloaded" | "throttled");
             let http_error = HttpError::from(error);
             let response = http_error.error_response();
-            assert_eq!((response.status().as_u16(), http_error.code()), (status, code));
+            assert_eq!((response.status().as_u16(), http_error.code().as_str()), (status, code));
+            assert!(http_error.code().statuses().contains(&status), "{code} does not document {status}");
             assert_eq!(response.headers().contains_key(header::RETRY_AFTER), retry, "{code}");
             assert_eq!(http_error.details(), details, "{code}");
         }

@@ -209,7 +209,7 @@ impl RouteTable {
             let renewal = stamps::Renewal::for_request(&request);
             handler(request, payload.into_inner(), record.clone()).map(move |result| {
                 if let (Some(record), Err(error)) = (&record, &result) {
-                    record.record_error(error.code());
+                    record.record_error(error.code().label());
                 }
                 let mut response = result.unwrap_or_else(|error| error.error_response());
                 if let Some(renewal) = renewal {

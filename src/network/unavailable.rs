@@ -16,6 +16,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use kvorum_api::ErrorCode;
 use kvorum_tls::Acceptor;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -100,7 +101,7 @@ async fn respond(
         }
         Unavailable::Starting { message, is_etcd_port } => {
             let is_liveness = if *is_etcd_port { is_etcd_liveness(&head.uri) } else { is_health };
-            (is_liveness.then_some("starting"), json!({ "code": "unavailable", "message": message }))
+            (is_liveness.then_some("starting"), json!({ "code": ErrorCode::Unavailable, "message": message }))
         }
     };
     let _ = timeout(DRAIN_LIMITS.0, Limited::new(body, DRAIN_LIMITS.1).collect()).await;

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvorum_api::ErrorCode;
 use serde::{Deserialize, Serialize};
 
 use super::wire::WIRE_VERSION;
@@ -369,7 +370,7 @@ pub enum ManageError {
     /// See [`Error::Conflict`].
     Conflict {
         /// The stable error code.
-        code: String,
+        code: ErrorCode,
         /// The error message.
         message: String,
     },
@@ -404,30 +405,13 @@ pub enum ManageError {
     },
 }
 
-/// The codes that an [`Error::Conflict`] may carry, so that a decoded code maps back to the documented static
-/// one.
-const CONFLICT_CODES: [&str; 12] = [
-    "address_update_in_progress",
-    "member_address_mismatch",
-    "already_initialized",
-    "membership_change_in_progress",
-    "no_quorum",
-    "unreachable_successor",
-    "node_id_in_use",
-    "wrong_node",
-    "wrong_port",
-    "not_a_voter",
-    "upgrade_incomplete",
-    "leader_transfer_failed",
-];
-
 impl ManageError {
     /// Converts an `error` that occurred on `node` to its wire form.
     pub fn from_error(node: NodeId, error: Error) -> Self {
         match error {
             Error::Invalid(message) => Self::Invalid(message),
             Error::NotFound(message) => Self::NotFound(message),
-            Error::Conflict { code, message } => Self::Conflict { code: code.to_owned(), message },
+            Error::Conflict { code, message } => Self::Conflict { code, message },
             Error::NotLeader { node, leader } => Self::NotLeader { node, leader },
             Error::Unavailable { reason, .. } => Self::Unavailable(reason),
             Error::StillRunning(message) => Self::StillRunning(message),
@@ -472,10 +456,11 @@ impl ManageError {
         match self {
             Self::Invalid(message) => Error::Invalid(message),
             Self::NotFound(message) => Error::NotFound(message),
-            Self::Conflict { code, message } => {
-                let code = CONFLICT_CODES.into_iter().find(|known| *known == code).unwrap_or("conflict");
-                Error::Conflict { code, message }
+            // This node's logs and metrics name only the codes that it knows.
+            Self::Conflict { code: ErrorCode::Other(_), message } => {
+                Error::Conflict { code: ErrorCode::Conflict, message }
             }
+            Self::Conflict { code, message } => Error::Conflict { code, message },
             Self::NotLeader { node, leader } => Error::NotLeader { node, leader },
             Self::Unavailable(reason) => Error::unavailable(reason),
             Self::StillRunning(message) => Error::StillRunning(message),

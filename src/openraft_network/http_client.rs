@@ -9,7 +9,6 @@ mod dial;
 mod pool;
 
 use hyper::{Request, Response};
-use kvorum_tls::WrongPort;
 pub(super) use kvorum_tls::describe_network_error;
 
 use super::transport::{PeerBody, Purpose};
@@ -47,9 +46,6 @@ pub enum Authentication {
     /// The peer has proven the cluster secret, in addition to any certificate.
     Secret,
 }
-
-/// Error code for a request that reached a port other than the peer port.
-pub const WRONG_PORT: &str = WrongPort::CODE;
 
 #[cfg(not(feature = "simulation"))]
 mod real {

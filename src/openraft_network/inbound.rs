@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::stream::poll_fn;
+use kvorum_api::ErrorCode;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
@@ -142,27 +143,19 @@ pub enum PeerRejection {
 }
 
 impl PeerRejection {
-    /// Code of [`Self::NoCluster`], which prompts a leader to admit the node.
-    pub const UNINITIALIZED: &str = "uninitialized";
-    /// Code of [`Self::CorruptSnapshot`], which prompts the sender to verify its own files.
-    pub const CORRUPT_SNAPSHOT: &str = "corrupt_snapshot";
-    /// Code returned by a node quarantined with a corrupt log. It has no variant, because Raft does not run
-    /// on such a node.
-    pub const CORRUPT_LOG: &str = "corrupt_log";
-
     /// Returns the stable error code if the rejection is due to the node's state rather than the message's
     /// content.
-    pub fn conflict_code(&self) -> Option<&'static str> {
+    pub fn conflict_code(&self) -> Option<ErrorCode> {
         match self {
-            Self::WrongNode { .. } => Some("wrong_node"),
-            Self::WrongCluster(_) | Self::SenderUninitialized(_) => Some("wrong_cluster"),
-            Self::NoCluster => Some(Self::UNINITIALIZED),
-            Self::CatchingUp { .. } | Self::Corrupt => Some("may_not_vote"),
-            Self::NotVoter => Some("not_a_voter"),
-            Self::Diverged { .. } => Some("log_diverged"),
-            Self::OutdatedLeader { .. } => Some("outdated_leader"),
-            Self::SnapshotStored => Some("kept_for_recovery"),
-            Self::CorruptSnapshot { .. } => Some(Self::CORRUPT_SNAPSHOT),
+            Self::WrongNode { .. } => Some(ErrorCode::WrongNode),
+            Self::WrongCluster(_) | Self::SenderUninitialized(_) => Some(ErrorCode::WrongCluster),
+            Self::NoCluster => Some(ErrorCode::Uninitialized),
+            Self::CatchingUp { .. } | Self::Corrupt => Some(ErrorCode::MayNotVote),
+            Self::NotVoter => Some(ErrorCode::NotAVoter),
+            Self::Diverged { .. } => Some(ErrorCode::LogDiverged),
+            Self::OutdatedLeader { .. } => Some(ErrorCode::OutdatedLeader),
+            Self::SnapshotStored => Some(ErrorCode::KeptForRecovery),
+            Self::CorruptSnapshot { .. } => Some(ErrorCode::CorruptSnapshot),
             Self::Unauthorized
             | Self::DiskStalled
             | Self::Malformed(_)

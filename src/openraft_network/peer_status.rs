@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_api::ErrorCode;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::coalescing::Coalescer;
-use super::inbound::PeerRejection;
 use super::log_loss_detector::Followers;
 use super::pause_detector::PauseDetector;
 use super::transport::ANY_NODE;
@@ -77,14 +77,17 @@ pub struct PeerStatus {
 
 impl PeerStatus {
     /// Records that a peer has rejected a message with this `code`.
-    pub(super) fn record_rejection(&self, target: NodeId, code: Option<&str>) {
-        if code == Some(PeerRejection::UNINITIALIZED) && target != ANY_NODE {
+    pub(super) fn record_rejection(&self, target: NodeId, code: Option<&ErrorCode>) {
+        if code == Some(&ErrorCode::Uninitialized) && target != ANY_NODE {
             self.uninitialized.lock().insert(target);
             self.uninitialized_changed.notify_one();
         }
         // A peer checks the sender's credentials and its own id before the cluster.
         if target != ANY_NODE
-            && matches!(code, Some("wrong_cluster" | "wrong_node" | "invalid_cluster_secret"))
+            && matches!(
+                code,
+                Some(ErrorCode::WrongCluster | ErrorCode::WrongNode | ErrorCode::InvalidClusterSecret)
+            )
         {
             self.record_other_cluster();
         }

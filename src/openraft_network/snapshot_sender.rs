@@ -27,6 +27,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited, StreamBody};
 use hyper::StatusCode;
 use hyper::body::Frame;
+use kvorum_api::ErrorCode;
 use kvorum_rocksdb_manifest::StreamVerifier;
 use openraft::alias::SnapshotOf;
 use openraft::errors::ReplicationClosed;
@@ -36,7 +37,6 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use twox_hash::XxHash3_64;
 
-use super::inbound::PeerRejection;
 use super::metrics::PeerCounters;
 use super::transport::{PeerBody, PeerError, Purpose, Transport};
 use super::wire::{
@@ -174,7 +174,7 @@ pub async fn send(
         let response = match opening.await {
             Ok(response) => response,
             Err(error) => {
-                if error.code() == Some(PeerRejection::CORRUPT_SNAPSHOT) {
+                if error.code() == Some(ErrorCode::CorruptSnapshot) {
                     verify_locally(transport, target, files).await;
                 }
                 return Err(error.into());

@@ -4,6 +4,7 @@
 //! has a deadline. An address stands for all peer URLs of its member (`peer_urls.rs`); a URL in its place
 //! stands only for itself.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,12 +17,13 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, StatusCode};
+use kvorum_api::ErrorCode;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
 pub use super::http_client::PeerResponseBody;
-use super::http_client::{Authentication, PeerHttpClient, SendError, WRONG_PORT, describe_network_error};
+use super::http_client::{Authentication, PeerHttpClient, SendError, describe_network_error};
 use super::metrics::{PeerCounters, PeerMetrics, PeerTraffic};
 use super::peer_key;
 use super::peer_status::PeerStatus;
@@ -117,7 +119,7 @@ pub enum PeerError {
         /// The HTTP status.
         status: StatusCode,
         /// The stable error code, if any.
-        code: Option<String>,
+        code: Option<ErrorCode>,
         /// The peer's error message.
         message: String,
     },
@@ -137,12 +139,13 @@ impl PeerError {
     pub fn wrong_port(&self) -> Option<Error> {
         let Self::Rejected { addr, message, .. } = self else { return None };
         let message = format!("{addr} is not a peer address: {message}");
-        (self.code() == Some(WRONG_PORT)).then_some(Error::Conflict { code: WRONG_PORT, message })
+        let code = ErrorCode::WrongPort;
+        (self.code().as_ref() == Some(&code)).then_some(Error::Conflict { code, message })
     }
 
     /// Returns the peer's error code, if it rejected the request with one.
-    pub fn code(&self) -> Option<&str> {
-        if let Self::Rejected { code, .. } = self { code.as_deref() } else { None }
+    pub fn code(&self) -> Option<ErrorCode> {
+        if let Self::Rejected { code, .. } = self { code.clone() } else { None }
     }
 }
 
@@ -313,7 +316,7 @@ impl Transport {
 
     /// Returns whether a request failed because the peer rejected this node's token.
     fn is_token_rejected(&self, target: NodeId, error: &PeerError) -> bool {
-        error.code() == Some("invalid_cluster_secret") && self.authorization(target).is_some()
+        error.code() == Some(ErrorCode::InvalidClusterSecret) && self.authorization(target).is_some()
     }
 
     /// Returns this node's ID.
@@ -500,7 +503,7 @@ impl Transport {
 
         // These two come from a running node, and only an operator can fix them.
         if is_wrong_port {
-            let code = Some(WRONG_PORT.to_owned());
+            let code = Some(ErrorCode::WrongPort);
             return PeerError::Rejected {
                 target,
                 addr,
@@ -529,7 +532,7 @@ impl Transport {
             Ok(body) => parse_error_body(&body.to_bytes()),
             Err(error) => (None, describe_network_error(&*error)),
         };
-        self.inner.peer_status.record_rejection(target, code.as_deref());
+        self.inner.peer_status.record_rejection(target, code.as_ref());
         PeerError::Rejected { target, addr: addr.to_owned(), status, code, message }
     }
 
@@ -659,9 +662,9 @@ fn bearer(text: &str) -> Option<HeaderValue> {
 }
 
 /// Extracts the code and message from a JSON error body, falling back to the raw text.
-fn parse_error_body(body: &[u8]) -> (Option<String>, String) {
+fn parse_error_body(body: &[u8]) -> (Option<ErrorCode>, String) {
     let parsed = serde_json::from_slice::<serde_json::Value>(body).ok();
-    let field = |path| Some(parsed.as_ref()?.pointer(path)?.as_str()?.to_owned());
-    let message = field("/error/message").unwrap_or_else(|| String::from_utf8_lossy(body).into_owned());
-    (field("/error/code"), message)
+    let field = |path| parsed.as_ref()?.pointer(path)?.as_str();
+    let message = field("/error/message").map_or_else(|| String::from_utf8_lossy(body), Cow::Borrowed);
+    (field("/error/code").map(ErrorCode::from), message.into_owned())
 }

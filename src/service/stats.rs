@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Instant;
 
+use kvorum_api::ErrorCode;
 use parking_lot::Mutex;
 
 use super::hot_prefixes::PrefixSampler;
@@ -56,13 +57,13 @@ pub(super) struct Failures(Mutex<BTreeMap<&'static str, u64>>);
 
 impl Failures {
     pub(super) fn add(&self, error: &Error) {
-        *self.0.lock().entry(error.code()).or_default() += 1;
+        *self.0.lock().entry(error.code().label()).or_default() += 1;
     }
 
     /// Returns the count of each code that has occurred. Server error codes are always included, because a
     /// scraper only sees the first increase of a series that already existed.
     pub(super) fn read(&self) -> BTreeMap<&'static str, u64> {
-        let mut counts: BTreeMap<_, _> = SERVER_ERROR_CODES.into_iter().map(|code| (code, 0)).collect();
+        let mut counts: BTreeMap<_, _> = SERVER_ERROR_CODES.iter().map(|code| (code.label(), 0)).collect();
         counts.extend(self.0.lock().iter());
         counts
     }
@@ -70,19 +71,19 @@ impl Failures {
     /// Returns the number of failures that were not the client's fault.
     pub(super) fn server_errors(&self) -> u64 {
         let counts = self.0.lock();
-        SERVER_ERROR_CODES.iter().filter_map(|code| counts.get(code)).sum()
+        SERVER_ERROR_CODES.iter().filter_map(|code| counts.get(code.label())).sum()
     }
 }
 
 /// Error codes of valid writes that the cluster did not execute, or whose outcome is unknown.
-const SERVER_ERROR_CODES: [&str; 7] = [
-    "insufficient_space",
-    "internal",
-    "no_space",
-    "not_leader",
-    "outcome_unknown",
-    "overloaded",
-    "unavailable",
+const SERVER_ERROR_CODES: [ErrorCode; 7] = [
+    ErrorCode::InsufficientSpace,
+    ErrorCode::Internal,
+    ErrorCode::NoSpace,
+    ErrorCode::NotLeader,
+    ErrorCode::OutcomeUnknown,
+    ErrorCode::Overloaded,
+    ErrorCode::Unavailable,
 ];
 
 impl Stats {

@@ -6,11 +6,13 @@
 mod advice;
 mod backup;
 mod cluster;
+mod error_code;
 mod kv;
 mod maintenance;
 
 pub use advice::*;
 pub use backup::*;
 pub use cluster::*;
+pub use error_code::*;
 pub use kv::*;
 pub use maintenance::*;

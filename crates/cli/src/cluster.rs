@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
-use kvorum_client::{Client, Error, Member, MemberRole};
+use kvorum_client::{Client, Error, ErrorCode, Member, MemberRole};
 use serde_json::json;
 
 use crate::args::{ClientArgs, help};
@@ -344,7 +344,7 @@ async fn add(
 /// it.
 fn is_in_progress(error: &Error) -> bool {
     matches!(error, Error::Timeout { .. } | Error::OutcomeUnknown { .. })
-        || error.code() == "membership_change_in_progress"
+        || error.code() == ErrorCode::MembershipChangeInProgress
 }
 
 /// Awaits `adding` while showing the lag of the learner at `addr` on a terminal.

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Client, Item, ListOptions, Range, Scan};
+use kvorum_client::{Client, ErrorCode, Item, ListOptions, Range, Scan};
 use serde_json::json;
 
 use crate::args::{ClientArgs, bytes, help};
@@ -133,7 +133,7 @@ fn incomplete(gaps: &[Gap]) -> Failure {
         Object::default().some_bytes("after", after.as_ref()).some_bytes("before", before.as_ref())
     });
     let details = json!({ "omitted": details.collect::<Vec<_>>() });
-    Failure::new(Exit::ConditionFailed, "storage_corrupt", message).with_details(details).hint(
+    Failure::new(Exit::ConditionFailed, ErrorCode::StorageCorrupt, message).with_details(details).hint(
         "a backup or an archive may have them: `kvorum undo --archive` restores keys; individual keys in \
          these ranges may still be readable with `kvorum get`",
     )
@@ -240,7 +240,7 @@ impl ExportStats {
             if let Entry::Vacant(unknown) = self.ttls.entry(lease) {
                 unknown.insert(match client.lease_time_to_live(lease, false).await {
                     Ok(status) => Some(status.granted_ttl),
-                    Err(error) if error.code() == "lease_not_found" => None,
+                    Err(error) if error.code() == ErrorCode::LeaseNotFound => None,
                     Err(error) => return Err(error.into()),
                 });
             }

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::Path;
 
-use kvorum_client::{Error, UnavailableCause};
+use kvorum_client::{Error, ErrorCode, UnavailableCause};
 use serde_json::{Map, Value, json};
 
 use crate::args::Format;
@@ -13,14 +13,14 @@ use crate::args::Format;
 const NOT_RUNNING_HINT: &str = "is the cluster running? `kvorum local` starts one; specify other nodes with --endpoints or KVORUM_ENDPOINTS";
 
 /// Error codes that map to [`Exit::NotFound`].
-const NOT_FOUND: [&str; 7] = [
-    "not_found",
-    "key_not_found",
-    "lease_not_found",
-    "user_not_found",
-    "role_not_found",
-    "role_not_granted",
-    "permission_not_granted",
+const NOT_FOUND: [ErrorCode; 7] = [
+    ErrorCode::NotFound,
+    ErrorCode::KeyNotFound,
+    ErrorCode::LeaseNotFound,
+    ErrorCode::UserNotFound,
+    ErrorCode::RoleNotFound,
+    ErrorCode::RoleNotGranted,
+    ErrorCode::PermissionNotGranted,
 ];
 
 /// The exit codes, which scripts rely on.
@@ -69,17 +69,18 @@ pub(crate) enum Failure {
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) exit: Exit,
-    pub(crate) code: String,
+    pub(crate) code: ErrorCode,
     pub(crate) message: String,
     pub(crate) hint: Option<String>,
     pub(crate) details: Map<String, Value>,
 }
 
 impl Failure {
-    pub(crate) fn new(exit: Exit, code: &str, message: impl Into<String>) -> Self {
+    /// Returns an error with a code of the API, or with the name of one that only the CLI has.
+    pub(crate) fn new(exit: Exit, code: impl Into<ErrorCode>, message: impl Into<String>) -> Self {
         Self::Report(Box::new(Report {
             exit,
-            code: code.to_owned(),
+            code: code.into(),
             message: message.into(),
             hint: None,
             details: Map::new(),
@@ -87,13 +88,13 @@ impl Failure {
     }
 
     /// Returns an error with exit code 1.
-    pub(crate) fn failed(code: &str, message: impl Into<String>) -> Self {
+    pub(crate) fn failed(code: impl Into<ErrorCode>, message: impl Into<String>) -> Self {
         Self::new(Exit::Failed, code, message)
     }
 
     /// Returns a usage error, for arguments that parse but are invalid.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
-        Self::new(Exit::Usage, "invalid_input", message)
+        Self::new(Exit::Usage, ErrorCode::InvalidInput, message)
     }
 
     pub(crate) fn cannot_read(path: &Path, error: impl Display) -> Self {
@@ -132,15 +133,24 @@ impl Failure {
     #[must_use]
     pub(crate) fn with_subject(self, user: Option<&str>, role: Option<&str>) -> Self {
         match (self.code(), user, role) {
-            ("user_not_found", Some(user), _) => self.with_message(format!("user {user:?} does not exist")),
-            ("role_not_found", _, Some(role)) => self.with_message(format!("role {role:?} does not exist")),
+            (Some(ErrorCode::UserNotFound), Some(user), _) => {
+                self.with_message(format!("user {user:?} does not exist"))
+            }
+            (Some(ErrorCode::RoleNotFound), _, Some(role)) => {
+                self.with_message(format!("role {role:?} does not exist"))
+            }
             _ => self,
         }
     }
 
-    /// Returns the stable error code, which is empty for a quiet error.
-    pub(crate) fn code(&self) -> &str {
-        if let Self::Report(report) = self { &report.code } else { "" }
+    /// Returns the stable error code, unless the error is quiet.
+    pub(crate) fn code(&self) -> Option<&ErrorCode> {
+        if let Self::Report(report) = self { Some(&report.code) } else { None }
+    }
+
+    /// Returns whether the error has this code.
+    pub(crate) fn has_code(&self, code: impl Into<ErrorCode>) -> bool {
+        self.code() == Some(&code.into())
     }
 
     /// Returns whether the failure still has the default hint for a cluster that is not running.
@@ -190,7 +200,7 @@ impl Failure {
 
     /// Returns whether this is the error of a write that may have been applied.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
-        self.code() == "outcome_unknown"
+        self.has_code(ErrorCode::OutcomeUnknown)
     }
 
     /// Returns the process's exit code.
@@ -246,7 +256,7 @@ impl From<Error> for Failure {
         // The command itself reports how much of a batch was completed.
         let error = if let Error::BatchStopped { cause, .. } = error { *cause } else { error };
         let (exit, hint) = (exit_code_for(&error), hint_for(&error).map(str::to_owned));
-        let (code, message) = (error.code().to_owned(), error.to_string());
+        let (code, message) = (error.code(), error.to_string());
         Self::Report(Box::new(Report { exit, code, message, hint, details: details(error) }))
     }
 }
@@ -256,7 +266,7 @@ pub(crate) fn exit_code_for(error: &Error) -> Exit {
         Error::InvalidInput(_) => Exit::Usage,
         Error::ConditionFailed { .. } => Exit::ConditionFailed,
         Error::LeaseLost { .. } => Exit::LeaseLost,
-        Error::Api { code, .. } if NOT_FOUND.contains(&code.as_str()) => Exit::NotFound,
+        Error::Api { code, .. } if NOT_FOUND.contains(code) => Exit::NotFound,
         Error::Unavailable { .. }
         | Error::Transport { .. }
         | Error::Timeout { .. }
@@ -301,27 +311,28 @@ fn hint_for(error: &Error) -> Option<&'static str> {
     })
 }
 
-fn hint_for_code(code: &str) -> Option<&'static str> {
+#[expect(clippy::wildcard_enum_match_arm, reason = "most codes need no hint")]
+fn hint_for_code(code: &ErrorCode) -> Option<&'static str> {
     Some(match code {
-        "user_not_found" => "`kvorum user list` shows all users",
-        "role_not_found" => "`kvorum role list` shows all roles",
-        "permission_not_granted" => {
+        ErrorCode::UserNotFound => "`kvorum user list` shows all users",
+        ErrorCode::RoleNotFound => "`kvorum role list` shows all roles",
+        ErrorCode::PermissionNotGranted => {
             "`kvorum role get` shows its permissions; specify the keys exactly as they were granted"
         }
-        "unknown_route" => "the node may run an older release, or a proxy may have changed the path",
-        "user_exists" => "`kvorum user passwd` changes its password",
-        "no_root_user" | "no_root_role" => {
+        ErrorCode::UnknownRoute => "the node may run an older release, or a proxy may have changed the path",
+        ErrorCode::UserExists => "`kvorum user passwd` changes its password",
+        ErrorCode::NoRootUser | ErrorCode::NoRootRole => {
             "`kvorum auth enable` creates the root user and grants it the root role"
         }
-        "invalid_cluster_secret" => {
+        ErrorCode::InvalidClusterSecret => {
             "pass the cluster secret with --cluster-secret-file or KVORUM_CLUSTER_SECRET, or pass the operator-token of the single node in --endpoints with --token-file"
         }
-        "membership_change_in_progress" => "wait for it to finish, then retry",
-        "storage_corrupt" => {
+        ErrorCode::MembershipChangeInProgress => "wait for it to finish, then retry",
+        ErrorCode::StorageCorrupt => {
             "`kvorum status` shows whether another node has an intact copy; `kvorum export` saves everything that is readable"
         }
-        "idempotency_mismatch" => "use a new --idempotency-key for each write",
-        "response_unavailable" => {
+        ErrorCode::IdempotencyMismatch => "use a new --idempotency-key for each write",
+        ErrorCode::ResponseUnavailable => {
             "the write was executed, and only its response is unavailable: read the keys instead of retrying"
         }
         _ => return None,
@@ -329,16 +340,17 @@ fn hint_for_code(code: &str) -> Option<&'static str> {
 }
 
 /// Returns the hint for an authentication error.
-fn auth_hint(code: &str) -> &'static str {
+#[expect(clippy::wildcard_enum_match_arm, reason = "a login solves all other causes")]
+fn auth_hint(code: &ErrorCode) -> &'static str {
     match code {
-        "wrong_password" => {
+        ErrorCode::WrongPassword => {
             "check --user and --password; KVORUM_PASSWORD applies to whichever user is specified"
         }
-        "invalid_token" => {
+        ErrorCode::InvalidToken => {
             "check --token-file, or specify a user with --user; an operator-token is only valid on its \
              own node, which --endpoints must name"
         }
-        "no_password" => "specify another user with --user",
+        ErrorCode::NoPassword => "specify another user with --user",
         _ => "log in with `kvorum login --user NAME`, or pass --user NAME or KVORUM_USER",
     }
 }
@@ -361,7 +373,7 @@ mod tests {
     use super::*;
 
     fn api(code: &str) -> Error {
-        Error::Api { status: 400, code: code.to_owned(), message: "m".to_owned(), details: Map::new() }
+        Error::Api { status: 400, code: code.into(), message: "m".to_owned(), details: Map::new() }
     }
 
     fn message() -> String {
@@ -381,7 +393,7 @@ mod tests {
             (api("user_not_found"), Exit::NotFound),
             (api("permission_not_granted"), Exit::NotFound),
             (api("role_exists"), Exit::Failed),
-            (Error::Unauthenticated { code: message(), message: message() }, Exit::Failed),
+            (Error::Unauthenticated { code: ErrorCode::Unauthenticated, message: message() }, Exit::Failed),
             (Error::PermissionDenied { message: message() }, Exit::Failed),
             (api("compacted"), Exit::Failed),
             (api("response_unavailable"), Exit::Failed),

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Client, Error, Operation, Put, Txn};
+use kvorum_client::{Client, Error, ErrorCode, Operation, Put, Txn};
 use serde_json::json;
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, help};
@@ -263,7 +263,7 @@ impl Batch {
                         return Err(at_line(error, unit, last.line).into());
                     }
                     size = part.len() / 2;
-                    if error.code() == "too_many_operations" {
+                    if error.code() == ErrorCode::TooManyOperations {
                         self.max_keys = Some(size);
                     }
                 }

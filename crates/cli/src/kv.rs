@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{
-    Client, Condition, DeleteOptions, Deleted, Error, Found, GetOptions, Item, ListOptions, Operation,
-    OperationResult, PutOptions, Range, Txn, TxnOptions, Written,
+    Client, Condition, DeleteOptions, Deleted, Error, ErrorCode, Found, GetOptions, Item, ListOptions,
+    Operation, OperationResult, PutOptions, Range, Txn, TxnOptions, Written,
 };
 use serde_json::json;
 
@@ -220,7 +220,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let Some(found) = client.get_with(&key, options).await? else {
         let at = args.revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default();
         let message = format!("key \"{}\" does not exist{at}", escape(&key));
-        let failure = Failure::new(Exit::NotFound, "not_found", message);
+        let failure = Failure::new(Exit::NotFound, ErrorCode::NotFound, message);
         return Err(if key.ends_with(b"/") { failure.hint(PREFIX_HINT) } else { failure });
     };
     if let Some(path) = &args.write_to {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use kvorum_client::{Error, Lease, LeaseStatus};
+use kvorum_client::{Error, ErrorCode, Lease, LeaseStatus};
 use serde_json::json;
 
 use crate::args::{ClientArgs, Format, help, parse_lease_id, parse_ttl};
@@ -139,7 +139,7 @@ async fn keep_alive(id: i64, once: bool, args: &ClientArgs, io: &mut Io<'_>) -> 
 /// depends on it, and it may still be alive in the cluster.
 fn renewal_error(error: Error) -> Failure {
     if let Error::LeaseLost { message } = error {
-        return Failure::new(Exit::Unavailable, "lease_lost", message)
+        return Failure::new(Exit::Unavailable, ErrorCode::LeaseLost, message)
             .hint("`kvorum lease show` shows whether it has expired");
     }
     error.into()

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::FutureExt as _;
-use kvorum_client::{Client, Error, Leader, Ownership, Session};
+use kvorum_client::{Client, Error, ErrorCode, Leader, Ownership, Session};
 use serde_json::json;
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help, parse_duration, parse_ttl};
@@ -130,7 +130,7 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let wait = args.wait.filter(|wait| !wait.is_zero());
     let wait_limit = WaitLimit { deadline: wait.map(|wait| Instant::now() + wait), on_timeout: &on_timeout };
     let (session, held) = match acquire_in_session(&client, args.ttl, acquire, &wait_limit, &mut stop).await {
-        Err(failure) if failure.code() == LOCK_HELD => return Err(with_holder(failure, &client, &name).await),
+        Err(failure) if failure.has_code(LOCK_HELD) => return Err(with_holder(failure, &client, &name).await),
         acquired => acquired?,
     };
     let outcome = match args.command.split_first() {
@@ -167,7 +167,8 @@ fn held_error(name: &[u8]) -> Failure {
 
 fn timeout_error(name: &[u8]) -> Failure {
     let message = format!("timed out before the cluster reported whether lock \"{}\" is free", escape(name));
-    Failure::new(Exit::Unavailable, "timeout", message).hint("see `kvorum status`, or increase --wait")
+    Failure::new(Exit::Unavailable, ErrorCode::Timeout, message)
+        .hint("see `kvorum status`, or increase --wait")
 }
 
 pub(crate) async fn elect(args: ElectArgs, io: &mut Io<'_>) -> Result<(), Failure> {

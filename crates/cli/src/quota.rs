@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::Subcommand;
-use kvorum_client::Quota;
+use kvorum_client::{ErrorCode, Quota};
 use serde_json::json;
 
 use crate::args::{ClientArgs, bytes, help};
@@ -103,7 +103,7 @@ pub(crate) async fn quota(action: QuotaAction, io: &mut Io<'_>) -> Result<(), Fa
                 return io.done(&text, &Object::default().bytes("deleted", &prefix));
             }
             let message = format!("no quota on the exact prefix {}", escape(&prefix));
-            Err(Failure::new(Exit::NotFound, "not_found", message)
+            Err(Failure::new(Exit::NotFound, ErrorCode::NotFound, message)
                 .hint("`kvorum quota list` shows all quotas"))
         }
     }

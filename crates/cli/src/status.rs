@@ -14,7 +14,8 @@ use clap::Args;
 use futures_util::future::{Either, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use kvorum_client::{
-    Advice, Alarm, Client, ConfigCheck, Error, Member, MemberRole, Members, NodeStatus, SecurityWarning,
+    Advice, Alarm, Client, ConfigCheck, Error, ErrorCode, Member, MemberRole, Members, NodeStatus,
+    SecurityWarning,
 };
 use serde::Serialize;
 
@@ -231,11 +232,13 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         if overview.nodes.iter().any(|node| node.log_diverged) {
             let hint =
                 "that node waits for you; see \"Rolled-back node\" in docs/how-to/disaster-recovery.md";
-            return Err(Failure::failed("log_diverged", "a node's log contradicts the leader's").hint(hint));
+            return Err(
+                Failure::failed(ErrorCode::LogDiverged, "a node's log contradicts the leader's").hint(hint)
+            );
         }
         if overview.nodes.iter().any(|node| node.corruption.is_some()) {
             let hint = "nodes repair themselves if they can; see \"Data corruption\" in docs/how-to/disaster-recovery.md";
-            return Err(Failure::failed("storage_corrupt", "a node's data is corrupt").hint(hint));
+            return Err(Failure::failed(ErrorCode::StorageCorrupt, "a node's data is corrupt").hint(hint));
         }
         return overview
             .gray_failure()
@@ -244,10 +247,14 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     }
     let fresh = overview.nodes.iter().all(|node| !node.reachable || node.role == "uninitialized");
     Err(if fresh {
-        Failure::new(Exit::Unavailable, "uninitialized", "the reachable nodes belong to no cluster yet")
-            .hint("to join a cluster, check --join and the nodes' logs; to create one, run `kvorum init`")
+        Failure::new(
+            Exit::Unavailable,
+            ErrorCode::Uninitialized,
+            "the reachable nodes belong to no cluster yet",
+        )
+        .hint("to join a cluster, check --join and the nodes' logs; to create one, run `kvorum init`")
     } else {
-        Failure::new(Exit::Unavailable, "unavailable", "no leader is confirmed")
+        Failure::new(Exit::Unavailable, ErrorCode::Unavailable, "no leader is confirmed")
             .hint("a quorum of voters must be running and able to reach each other")
     })
 }

@@ -1,7 +1,7 @@
 //! `user`: manages users, their passwords and their roles.
 
 use clap::Subcommand;
-use kvorum_client::{Client, Permission, PermissionType, Range};
+use kvorum_client::{Client, ErrorCode, Permission, PermissionType, Range};
 use serde_json::json;
 
 use crate::args::{ClientArgs, Format, help};
@@ -186,7 +186,7 @@ async fn execute(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
                 let message = format!("{name} was added without a password, and cannot log in with one");
                 let hint =
                     format!("delete {name} with `kvorum user delete`, and add it again with a password");
-                return Err(Failure::failed("no_password", message).hint(hint));
+                return Err(Failure::failed(ErrorCode::NoPassword, message).hint(hint));
             }
             io.done(&format!("changed the password of {name}"), &json!({ "user": name }))
         }

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::{Args, ValueEnum};
-use kvorum_client::{Error, Event, EventKind, Range, Watch, WatchMessage, WatchOptions};
+use kvorum_client::{Error, ErrorCode, Event, EventKind, Range, Watch, WatchMessage, WatchOptions};
 use serde_json::{Value, json};
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help};
@@ -125,7 +125,7 @@ fn change_json(revision: i64, events: &[Event]) -> Value {
 
 /// Converts the error that stopped a watch into a failure, with a hint on how to resume.
 fn watch_failure(watch: &Watch, error: Error) -> Failure {
-    let compacted = error.code() == "compacted";
+    let compacted = error.code() == ErrorCode::Compacted;
     let failure = Failure::from(error);
     match watch.revision() {
         _ if compacted => failure.hint(

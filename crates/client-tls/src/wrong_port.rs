@@ -135,11 +135,6 @@ pub struct WrongPort {
     pub port: Option<u16>,
 }
 
-impl WrongPort {
-    /// The error code of the HTTP API.
-    pub const CODE: &str = "wrong_port";
-}
-
 impl fmt::Display for WrongPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (found, wanted) = (self.found.name(), self.wanted.name());

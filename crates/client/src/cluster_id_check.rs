@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::join_all;
+use kvorum_api::ErrorCode;
 use reqwest::Method;
 use reqwest::header::{HeaderName, HeaderValue};
 use serde::Deserialize;
@@ -19,8 +20,6 @@ use crate::{Client, Error};
 
 /// Header with the ID of the cluster that a request is meant for.
 pub(crate) const CLUSTER: HeaderName = HeaderName::from_static("x-kvorum-cluster");
-/// Error code with which a node rejects a request meant for another cluster.
-pub(crate) const WRONG_CLUSTER: &str = "wrong_cluster";
 
 /// The cluster that a client writes to. Shared by the client's clones.
 #[derive(Debug, Clone, Default)]
@@ -102,7 +101,7 @@ impl Client {
             let probes =
                 denying.iter().map(|it| self.attempt_as::<Reply>(None, &request, it, MIN_ATTEMPT_TIMEOUT));
             for (endpoint, attempt) in denying.iter().zip(join_all(probes).await) {
-                if matches!(attempt, Attempt::Final(error) if error.code() == WRONG_CLUSTER) {
+                if matches!(attempt, Attempt::Final(error) if error.code() == ErrorCode::WrongCluster) {
                     clusters.entry("another cluster".to_owned()).or_default().push(endpoint.authority());
                 }
             }
@@ -145,7 +144,7 @@ mod tests {
         MockServer::start(move |request: &Request| {
             match (request.target.as_str(), request.header("x-kvorum-cluster")) {
                 ("/v1/status", _) => Step::reply(200, json!({ "cluster_id": cluster }).to_string()),
-                (_, Some(expected)) if expected != cluster => Step::error(409, WRONG_CLUSTER),
+                (_, Some(expected)) if expected != cluster => Step::error(409, "wrong_cluster"),
                 _ => Step::reply(200, json!({ "revision": 2, "created": true, "version": 1 }).to_string()),
             }
         })
@@ -176,7 +175,7 @@ mod tests {
         let one = node_in("aa").await;
         for (cluster, is_written) in [("aa", true), ("bb", false)] {
             let two = MockServer::start(move |request: &Request| match request.header("x-kvorum-cluster") {
-                Some(expected) if expected != cluster => Step::error(409, WRONG_CLUSTER),
+                Some(expected) if expected != cluster => Step::error(409, "wrong_cluster"),
                 _ => Step::error(401, "invalid_token"),
             })
             .await;
@@ -197,7 +196,7 @@ mod tests {
 
     #[tokio::test]
     async fn ambiguous_write_is_not_retried_on_another_cluster() {
-        let replaced = MockServer::steps([Step::Close, Step::error(409, WRONG_CLUSTER)]).await;
+        let replaced = MockServer::steps([Step::Close, Step::error(409, "wrong_cluster")]).await;
         let other = node_in("bb").await;
         let client = client(&[&replaced, &other]);
         *client.cluster_pin.state() = PinState::Cluster(HeaderValue::from_static("aa"));

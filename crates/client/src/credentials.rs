@@ -8,10 +8,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kvorum_api::ErrorCode;
 use reqwest::header::HeaderValue;
 
 use crate::Error;
-use crate::error::INVALID_CLUSTER_SECRET;
 
 /// The scope of a request, which selects its credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl Credentials {
         is_write: bool,
         error: &Error,
     ) -> Option<&HeaderValue> {
-        if scope == AuthScope::Admin && is_write && error.code() == INVALID_CLUSTER_SECRET {
+        if scope == AuthScope::Admin && is_write && error.code() == ErrorCode::InvalidClusterSecret {
             return self.secret.as_ref();
         }
         self.for_scope(scope).1.filter(|_| error.is_auth_failure())
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn read_by_user_never_falls_back_to_secret() {
         let body = br#"{"code":7,"message":"this request needs the cluster secret"}"#;
-        let (status, parts) = crate::etcd_error::parse(body, Some(INVALID_CLUSTER_SECRET), true).unwrap();
+        let (status, parts) = crate::etcd_error::parse(body, Some("invalid_cluster_secret"), true).unwrap();
         let rejection = parts.into_error(status);
         let selected = |is_write| {
             credentials(true, true).fallback_after(AuthScope::Admin, is_write, &rejection).is_some()

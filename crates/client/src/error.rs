@@ -3,7 +3,8 @@
 //! The variants tell the caller whether a retry is worthwhile, and whether a write may have been executed.
 //! Only [`Error::OutcomeUnknown`] leaves the latter open.
 
-use kvorum_client_tls::{TlsFault, WrongPort};
+use kvorum_api::ErrorCode;
+use kvorum_client_tls::TlsFault;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -29,7 +30,7 @@ pub enum Error {
     Unauthenticated {
         /// `unauthenticated` if no credentials were sent; otherwise `wrong_password`, `invalid_token` or
         /// `no_password`.
-        code: String,
+        code: ErrorCode,
         /// The cause, and what to do.
         message: String,
     },
@@ -45,7 +46,7 @@ pub enum Error {
         /// The HTTP status.
         status: u16,
         /// The stable error code, such as `invalid_cluster_secret` or `compacted`.
-        code: String,
+        code: ErrorCode,
         /// The cause, and what to do.
         message: String,
         /// Additional values, which depend on the code.
@@ -134,22 +135,21 @@ impl Error {
         Self::OutcomeUnknown { message, idempotency_key: None }
     }
 
-    /// Returns a stable, machine-readable code: the cluster's own, or `invalid_input`, `unreachable`,
-    /// `wrong_port`, `lease_lost` or `protocol` for errors detected by the client.
-    pub fn code(&self) -> &str {
+    /// Returns the stable, machine-readable code: the cluster's own, or one for an error that the client detected.
+    pub fn code(&self) -> ErrorCode {
         match self {
-            Self::InvalidInput(_) => "invalid_input",
-            Self::ConditionFailed { .. } => "condition_failed",
-            Self::Unauthenticated { code, .. } | Self::Api { code, .. } => code,
-            Self::PermissionDenied { .. } => PERMISSION_DENIED,
-            Self::Unavailable { .. } => "unavailable",
-            Self::Transport { tls: Some(TlsFault::WrongPort(_)), .. } => WrongPort::CODE,
-            Self::Transport { .. } => "unreachable",
-            Self::Timeout { .. } => "timeout",
-            Self::OutcomeUnknown { .. } => "outcome_unknown",
+            Self::InvalidInput(_) => ErrorCode::InvalidInput,
+            Self::ConditionFailed { .. } => ErrorCode::ConditionFailed,
+            Self::Unauthenticated { code, .. } | Self::Api { code, .. } => code.clone(),
+            Self::PermissionDenied { .. } => ErrorCode::PermissionDenied,
+            Self::Unavailable { .. } => ErrorCode::Unavailable,
+            Self::Transport { tls: Some(TlsFault::WrongPort(_)), .. } => ErrorCode::WrongPort,
+            Self::Transport { .. } => ErrorCode::Unreachable,
+            Self::Timeout { .. } => ErrorCode::Timeout,
+            Self::OutcomeUnknown { .. } => ErrorCode::OutcomeUnknown,
             Self::BatchStopped { cause, .. } => cause.code(),
-            Self::LeaseLost { .. } => "lease_lost",
-            Self::Protocol { .. } => "protocol",
+            Self::LeaseLost { .. } => ErrorCode::LeaseLost,
+            Self::Protocol { .. } => ErrorCode::Protocol,
         }
     }
 
@@ -159,12 +159,6 @@ impl Error {
     }
 }
 
-const PERMISSION_DENIED: &str = "permission_denied";
-/// Error code with which a node requires the cluster secret.
-pub(crate) const INVALID_CLUSTER_SECRET: &str = "invalid_cluster_secret";
-/// Error code with which a node reports that the requested data is corrupt.
-pub(crate) const STORAGE_CORRUPT: &str = "storage_corrupt";
-
 /// The body of every non-2xx API response.
 #[derive(Debug, Deserialize)]
 pub(crate) struct ErrorBody {
@@ -173,7 +167,7 @@ pub(crate) struct ErrorBody {
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct ErrorParts {
-    pub(crate) code: String,
+    pub(crate) code: ErrorCode,
     pub(crate) message: String,
     #[serde(default)]
     pub(crate) details: Map<String, Value>,
@@ -183,18 +177,19 @@ impl ErrorParts {
     /// Converts the body into a non-retryable error.
     pub(crate) fn into_error(self, status: u16) -> Error {
         let Self { code, message, details } = self;
-        match code.as_str() {
-            "unauthenticated" | "wrong_password" | "invalid_token" | "no_password" => {
-                Error::Unauthenticated { code, message }
-            }
-            PERMISSION_DENIED => Error::PermissionDenied { message },
+        match code {
+            ErrorCode::Unauthenticated
+            | ErrorCode::WrongPassword
+            | ErrorCode::InvalidToken
+            | ErrorCode::NoPassword => Error::Unauthenticated { code, message },
+            ErrorCode::PermissionDenied => Error::PermissionDenied { message },
             _ => Error::Api { status, code, message, details },
         }
     }
 
     /// Converts the response into an [`Error::Unavailable`].
     pub(crate) fn unavailable(self) -> Error {
-        let cause = if matches!(self.code.as_str(), "overloaded" | "throttled") {
+        let cause = if matches!(self.code, ErrorCode::Overloaded | ErrorCode::Throttled) {
             UnavailableCause::Overloaded
         } else if self.details.contains_key("uninitialized") || self.details.contains_key("corrupt_log") {
             UnavailableCause::NeedsOperator

@@ -3,11 +3,11 @@
 //! Users and roles are managed through etcd's API, which returns etcd's error messages. Callers get the same
 //! codes and statuses as from the rest of the API.
 
+use kvorum_api::ErrorCode;
 use serde::Deserialize;
 use serde_json::Map;
 
-use crate::error::{ErrorParts, INVALID_CLUSTER_SECRET};
-use crate::stamp::STALE_STAMP;
+use crate::error::ErrorParts;
 
 /// An etcd error body. Its other fields duplicate these.
 #[derive(Debug, Deserialize)]
@@ -20,65 +20,75 @@ struct EtcdErrorBody {
 const PREFIX: &str = "etcdserver: ";
 
 /// An etcd message with its HTTP status, its code, and a clearer message if it needs one.
-type Mapping = (&'static str, u16, &'static str, Option<&'static str>);
+type Mapping = (&'static str, u16, ErrorCode, Option<&'static str>);
 
-const MAPPINGS: [Mapping; 24] = [
+static MAPPINGS: [Mapping; 24] = [
     // The client never sends an empty name, so this refers to the caller.
-    ("user name is empty", 401, "unauthenticated", Some("this cluster requires a login")),
-    ("invalid auth token", 401, "invalid_token", Some("the token is invalid or has expired")),
+    ("user name is empty", 401, ErrorCode::Unauthenticated, Some("this cluster requires a login")),
+    ("invalid auth token", 401, ErrorCode::InvalidToken, Some("the token is invalid or has expired")),
     (
         "revision of auth store is old",
         401,
-        "old_auth_revision",
+        ErrorCode::OldAuthRevision,
         Some("users or roles have changed since this login"),
     ),
     (
         "authentication failed, invalid user ID or password",
         401,
-        "wrong_password",
+        ErrorCode::WrongPassword,
         Some("unknown user or wrong password"),
     ),
     (
         "auth: authentication failed, password was given for no password user",
         401,
-        "no_password",
+        ErrorCode::NoPassword,
         Some("this user has no password"),
     ),
-    ("permission denied", 403, "permission_denied", Some("the user does not have permission to do this")),
-    ("user name not found", 404, "user_not_found", Some("there is no such user")),
-    ("role name not found", 404, "role_not_found", Some("there is no such role")),
-    ("role is not granted to the user", 404, "role_not_granted", Some("the user does not have this role")),
+    (
+        "permission denied",
+        403,
+        ErrorCode::PermissionDenied,
+        Some("the user does not have permission to do this"),
+    ),
+    ("user name not found", 404, ErrorCode::UserNotFound, Some("there is no such user")),
+    ("role name not found", 404, ErrorCode::RoleNotFound, Some("there is no such role")),
+    (
+        "role is not granted to the user",
+        404,
+        ErrorCode::RoleNotGranted,
+        Some("the user does not have this role"),
+    ),
     (
         "permission is not granted to the role",
         404,
-        "permission_not_granted",
+        ErrorCode::PermissionNotGranted,
         Some("the role has no permission on exactly these keys"),
     ),
-    ("user name already exists", 409, "user_exists", Some("the user already exists")),
-    ("role name already exists", 409, "role_exists", Some("the role already exists")),
-    ("root user does not exist", 409, "no_root_user", Some("there is no user root")),
+    ("user name already exists", 409, ErrorCode::UserExists, Some("the user already exists")),
+    ("role name already exists", 409, ErrorCode::RoleExists, Some("the role already exists")),
+    ("root user does not exist", 409, ErrorCode::NoRootUser, Some("there is no user root")),
     (
         "root user does not have root role",
         409,
-        "no_root_role",
+        ErrorCode::NoRootRole,
         Some("the user root does not have the role root"),
     ),
-    ("authentication is not enabled", 409, "auth_disabled", None),
+    ("authentication is not enabled", 409, ErrorCode::AuthDisabled, None),
     (
         "invalid auth management",
         400,
-        "invalid_request",
+        ErrorCode::InvalidRequest,
         Some("not allowed for root while authentication is enabled, for built-in roles, or for empty ranges"),
     ),
-    ("role name is empty", 400, "invalid_request", None),
-    ("mvcc: database space exceeded", 507, "no_space", None),
-    ("corrupt cluster", 500, "corrupt_alarm", None),
-    ("too many requests", 429, "overloaded", None),
-    ("no leader", 503, "unavailable", None),
-    ("server stopped", 503, "unavailable", None),
+    ("role name is empty", 400, ErrorCode::InvalidRequest, None),
+    ("mvcc: database space exceeded", 507, ErrorCode::NoSpace, None),
+    ("corrupt cluster", 500, ErrorCode::CorruptAlarm, None),
+    ("too many requests", 429, ErrorCode::Overloaded, None),
+    ("no leader", 503, ErrorCode::Unavailable, None),
+    ("server stopped", 503, ErrorCode::Unavailable, None),
     // Sent by servers that do not serve these requests.
-    ("Not Found", 404, "not_served", Some(NOT_SERVED)),
-    ("not supported", 404, "not_served", Some(NOT_SERVED)),
+    ("Not Found", 404, ErrorCode::NotServed, Some(NOT_SERVED)),
+    ("not supported", 404, ErrorCode::NotServed, Some(NOT_SERVED)),
 ];
 
 const NOT_SERVED: &str = "this node does not support users and roles";
@@ -97,21 +107,26 @@ const CLIENT_ERROR_CODES: [i32; 3] = [3, 9, 11];
 /// response header carries for errors that etcd does not have.
 pub(crate) fn parse(body: &[u8], own_code: Option<&str>, is_write: bool) -> Option<(u16, ErrorParts)> {
     let EtcdErrorBody { code, message } = serde_json::from_slice(body).ok()?;
+    let own_code = own_code.map(ErrorCode::from);
     let text = message.strip_prefix(PREFIX).unwrap_or(&message);
     let (status, code, message) = match MAPPINGS.iter().find(|(known, ..)| *known == text) {
-        Some((_, status, code, clearer)) => (*status, *code, clearer.unwrap_or(text)),
-        None if code == UNIMPLEMENTED => (404, "not_served", NOT_SERVED),
-        None if code == ABORTED => (409, STALE_STAMP, text),
-        None if own_code == Some(INVALID_CLUSTER_SECRET) => (401, INVALID_CLUSTER_SECRET, text),
-        None if CLIENT_ERROR_CODES.contains(&code) => (400, "invalid_request", text),
-        None if matches!(own_code, Some("overloaded" | "throttled")) => (429, "overloaded", text),
-        None if code == RESOURCE_EXHAUSTED => (413, "too_large", text),
-        None if [DEADLINE_EXCEEDED, UNAVAILABLE].contains(&code) => {
-            (504, if is_write { "outcome_unknown" } else { "timeout" }, text)
+        Some((_, status, code, clearer)) => (*status, code.clone(), clearer.unwrap_or(text)),
+        None if code == UNIMPLEMENTED => (404, ErrorCode::NotServed, NOT_SERVED),
+        None if code == ABORTED => (409, ErrorCode::StaleStamp, text),
+        None if own_code == Some(ErrorCode::InvalidClusterSecret) => {
+            (401, ErrorCode::InvalidClusterSecret, text)
         }
-        None => (500, "internal", text),
+        None if CLIENT_ERROR_CODES.contains(&code) => (400, ErrorCode::InvalidRequest, text),
+        None if matches!(own_code, Some(ErrorCode::Overloaded | ErrorCode::Throttled)) => {
+            (429, ErrorCode::Overloaded, text)
+        }
+        None if code == RESOURCE_EXHAUSTED => (413, ErrorCode::TooLarge, text),
+        None if [DEADLINE_EXCEEDED, UNAVAILABLE].contains(&code) => {
+            (504, if is_write { ErrorCode::OutcomeUnknown } else { ErrorCode::Timeout }, text)
+        }
+        None => (500, ErrorCode::Internal, text),
     };
-    Some((status, ErrorParts { code: code.to_owned(), message: message.to_owned(), details: Map::new() }))
+    Some((status, ErrorParts { code, message: message.to_owned(), details: Map::new() }))
 }
 
 #[cfg(test)]

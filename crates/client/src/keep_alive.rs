@@ -6,6 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use kvorum_api::ErrorCode;
+
 use crate::request::MIN_ATTEMPT_TIMEOUT;
 use crate::{Client, Error, Lease};
 
@@ -136,7 +138,7 @@ impl KeepAlive {
                     schedule.renewed(time_to_live(&lease), sent_at);
                     return Ok(lease);
                 }
-                Err(error) if error.code() == "lease_not_found" => return Err(error),
+                Err(error) if error.code() == ErrorCode::LeaseNotFound => return Err(error),
                 Err(error) => schedule.failed(error, Instant::now()),
             }
         }

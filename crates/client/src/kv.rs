@@ -4,6 +4,7 @@ use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
 use crate::{Deleted, Written};
 use bytes::Bytes;
+use kvorum_api::ErrorCode;
 use reqwest::Method;
 use reqwest::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 
@@ -130,7 +131,7 @@ impl Client {
         let request = ApiRequest::read(key_path(key.as_ref())?).parameter("revision", options.revision);
         let response = match self.execute(&options.consistency.add_to(request)).await {
             Ok(response) => response,
-            Err(Error::Api { code, .. }) if code == "not_found" => return Ok(None),
+            Err(Error::Api { code: ErrorCode::NotFound, .. }) => return Ok(None),
             Err(error) => return Err(error),
         };
         let mod_revision = response.required_integer("etag")?;

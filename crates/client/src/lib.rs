@@ -48,7 +48,7 @@ pub use kvorum_api::{
     Advice, AlarmsResponse as Alarms, ArchivePoint, ArchiveWindow, ArchiverStatus,
     BackupStatus as ArchiveStatus, BatchResponse, CanResponse as PermissionCheck, ClusterStatus as Members,
     CompactResponse as Compacted, CompareOperator as Relation, ConfigCheck, CountResponse as Count,
-    DeleteResponse as Deleted, DisarmResponse as Disarmed, DiskUsage, LeaseTtlResponse as Lease,
+    DeleteResponse as Deleted, DisarmResponse as Disarmed, DiskUsage, ErrorCode, LeaseTtlResponse as Lease,
     LeasesResponse as Leases, LogPosition as LogId, MemberBackupError as BackupError, MemberRole,
     MemberStatus as Member, Mismatch, NodeRole, PutResponse as Written, RaisedAlarm as Alarm,
     RevokeResponse as Revoked, SecurityWarning, SettingValue, Severity, SnapshotInfo as Snapshot,

@@ -10,10 +10,11 @@ use crate::Count;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, Stream};
+use kvorum_api::ErrorCode;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
-use crate::error::{STORAGE_CORRUPT, protocol_error};
+use crate::error::protocol_error;
 use crate::item::{Base64, text_or_base64};
 use crate::request::ApiRequest;
 use crate::{Client, Consistency, Error, Item, Range};
@@ -193,7 +194,9 @@ impl Scan {
     /// whether they did. The scan then omits the keys between the last one returned and the next.
     pub fn skip_corrupt(&mut self, error: &Error) -> bool {
         let Error::Api { code, details, .. } = error else { return false };
-        let Some(cursor) = details.get("cursor").filter(|_| code == STORAGE_CORRUPT) else { return false };
+        let Some(cursor) = details.get("cursor").filter(|_| *code == ErrorCode::StorageCorrupt) else {
+            return false;
+        };
         self.cursor = cursor.as_str().map(ToOwned::to_owned);
         self.more = self.cursor.is_some();
         self.has_failed = false;

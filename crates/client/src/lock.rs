@@ -11,6 +11,7 @@
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use kvorum_api::ErrorCode;
 
 use crate::error::protocol_error;
 use crate::{
@@ -167,7 +168,7 @@ impl Session {
                 Ok(WatchMessage::Change { .. }) => return Ok(()),
                 Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => {}
                 // The deletion may have been compacted; rereading the queue will show it.
-                Err(error) if error.code() == "compacted" => return Ok(()),
+                Err(error) if error.code() == ErrorCode::Compacted => return Ok(()),
                 Err(error) => return Err(error),
             }
         }
@@ -306,7 +307,7 @@ impl Observer {
                 Ok(())
             }
             Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => Ok(()),
-            Err(error) if error.code() == "compacted" => {
+            Err(error) if error.code() == ErrorCode::Compacted => {
                 self.candidate_watch = None;
                 Ok(())
             }

@@ -12,19 +12,20 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvorum_api::ErrorCode;
 use kvorum_client_tls::{PortInfo, PortKind, TlsFault, describe_network_error, probe_tls};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
 
-use crate::cluster_id_check::{CLUSTER, WRONG_CLUSTER};
+use crate::cluster_id_check::CLUSTER;
 use crate::credentials::AuthScope;
 use crate::endpoint::{Endpoint, Scheme};
-use crate::error::{ErrorBody, ErrorParts, STORAGE_CORRUPT, find_cause, protocol_error};
+use crate::error::{ErrorBody, ErrorParts, find_cause, protocol_error};
 use crate::etcd_error;
 use crate::kv::new_idempotency_key;
 use crate::ping::INITIAL_PING_TIMEOUT;
-use crate::stamp::{STALE_STAMP, STAMP};
+use crate::stamp::STAMP;
 use crate::{Client, Error};
 
 /// Backoff before the first retry; doubles after each round.
@@ -54,28 +55,6 @@ const MAX_IDEMPOTENCY_KEY_BYTES: usize = 256;
 /// Separates a key from its stamp in [`Error::OutcomeUnknown`], so that a later request keeps both. It is
 /// long enough not to occur in a caller's own key.
 const STAMP_SEPARATOR: &str = ".kvorum-stamp-";
-
-/// The error codes of a retry that also hold for an earlier, ambiguous attempt: the cluster remembers them
-/// under the idempotency key, or returns them for every attempt. After any other, that attempt may still
-/// execute.
-const CONCLUSIVE_CODES: [&str; 16] = [
-    "response_unavailable",
-    "auth_disabled",
-    "compacted",
-    "condition_failed",
-    "duplicate_key",
-    "future_revision",
-    "key_not_found",
-    "lease_not_found",
-    "lease_ttl_too_large",
-    "no_root_role",
-    "no_root_user",
-    "permission_not_granted",
-    "role_exists",
-    "role_not_found",
-    "role_not_granted",
-    "user_not_found",
-];
 
 /// The effect of a request, which determines whether it may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -317,9 +296,9 @@ impl RetryState {
     fn record(&mut self, error: Error, retry_after: Option<Duration>) {
         self.uninitialized += usize::from(retry_after == Some(NEVER));
         let retry_after = retry_after.filter(|wait| *wait != NEVER);
-        self.corrupt += usize::from(error.code() == STORAGE_CORRUPT);
+        self.corrupt += usize::from(error.code() == ErrorCode::StorageCorrupt);
         self.token_rejections += usize::from(is_invalid_token(&error));
-        self.foreign += usize::from(error.code() == WRONG_CLUSTER);
+        self.foreign += usize::from(error.code() == ErrorCode::WrongCluster);
         if let Error::Transport { message, tls } = error {
             self.unreachable.push(message);
             self.tls_errors.extend(tls);
@@ -336,10 +315,9 @@ impl RetryState {
     /// Returns the final error of a request that ended with `error`. If a node rejects a retry before looking
     /// up the write, an earlier ambiguous attempt stays ambiguous.
     fn final_error(mut self, request: &ApiRequest, error: Error) -> Error {
-        let is_conclusive =
-            matches!(error, Error::OutcomeUnknown { .. }) || CONCLUSIVE_CODES.contains(&error.code());
+        let is_conclusive = matches!(error, Error::OutcomeUnknown { .. }) || error.code().is_conclusive();
         let Some(ambiguity) = self.ambiguity.as_mut().filter(|_| !is_conclusive) else { return error };
-        if error.code() == STALE_STAMP {
+        if error.code() == ErrorCode::StaleStamp {
             // No key is reported: a retry with it could be rejected in the same way, or execute twice.
             return Error::outcome_unknown(format!("{ambiguity} (its idempotency key may have expired)"));
         }
@@ -364,7 +342,7 @@ impl RetryState {
 /// Returns whether a node rejected the token. Nodes expire tokens independently, so others may still accept
 /// it.
 fn is_invalid_token(error: &Error) -> bool {
-    matches!(error, Error::Unauthenticated { code, .. } if code == "invalid_token")
+    matches!(error, Error::Unauthenticated { code: ErrorCode::InvalidToken, .. })
 }
 
 impl Client {
@@ -732,6 +710,7 @@ fn stop_batch<T>(attempt: Attempt<T>, completed: u64) -> Attempt<T> {
 }
 
 /// Classifies an error by the cluster's error code.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the status classifies all other codes")]
 fn classify_api_error<T>(
     request: &ApiRequest,
     status: u16,
@@ -739,26 +718,29 @@ fn classify_api_error<T>(
     retry_after: Option<Duration>,
 ) -> Attempt<T> {
     let message = parts.message.clone();
-    match parts.code.as_str() {
-        WRONG_CLUSTER if request.effect != Effect::Probe => {
+    match parts.code {
+        ErrorCode::WrongCluster if request.effect != Effect::Probe => {
             Attempt::Rejected { error: parts.into_error(status), retry_after }
         }
-        "not_leader" | "unavailable" | "overloaded" | "throttled" => {
+        ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::Overloaded | ErrorCode::Throttled => {
             let retry_after =
                 if parts.details.contains_key("uninitialized") { Some(NEVER) } else { retry_after };
             Attempt::Rejected { error: parts.unavailable(), retry_after }
         }
-        "condition_failed" => Attempt::Final(Error::ConditionFailed {
+        ErrorCode::ConditionFailed => Attempt::Final(Error::ConditionFailed {
             mod_revision: parts.integer("mod_revision"),
             revision: parts.integer("revision"),
             message,
         }),
         // Certainly not executed, and every other node would reject it too until an operator intervenes.
-        "no_space" | "insufficient_space" | "quota_exceeded" | "corrupt_alarm" => {
-            Attempt::Final(parts.into_error(status))
+        ErrorCode::NoSpace
+        | ErrorCode::InsufficientSpace
+        | ErrorCode::QuotaExceeded
+        | ErrorCode::CorruptAlarm => Attempt::Final(parts.into_error(status)),
+        ErrorCode::OutcomeUnknown => {
+            Attempt::Ambiguous { error: Error::outcome_unknown(message), retry_after }
         }
-        "outcome_unknown" => Attempt::Ambiguous { error: Error::outcome_unknown(message), retry_after },
-        "timeout" => {
+        ErrorCode::Timeout => {
             let error = Error::Timeout { message, details: parts.details };
             // A data write never gets this code. It means that a cluster operation is still running, which is
             // the final result.

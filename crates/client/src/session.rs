@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use kvorum_api::ErrorCode;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -62,7 +63,7 @@ impl Client {
 
 /// Converts `lease_not_found` into `LeaseLost`.
 fn lost(lease: i64, error: Error) -> Error {
-    if error.code() == "lease_not_found" {
+    if error.code() == ErrorCode::LeaseNotFound {
         return Error::LeaseLost { message: format!("lease {lease} has expired or was revoked") };
     }
     error
@@ -101,7 +102,7 @@ impl Session {
     pub async fn end(self) -> Result<(), Error> {
         self.renewal_task.abort();
         match self.client.lease_revoke(self.lease).await {
-            Err(error) if error.code() != "lease_not_found" => Err(error),
+            Err(error) if error.code() != ErrorCode::LeaseNotFound => Err(error),
             _ => Ok(()),
         }
     }

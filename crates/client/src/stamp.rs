@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kvorum_api::StampResponse;
+use kvorum_api::{ErrorCode, StampResponse};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::endpoint::Endpoint;
@@ -17,8 +17,6 @@ use crate::{Client, Error};
 
 /// Carries the stamp in a request, and a newer one in its response.
 pub(crate) const STAMP: HeaderName = HeaderName::from_static("x-kvorum-stamp");
-/// The error code of an attempt that was rejected for its stamp.
-pub(crate) const STALE_STAMP: &str = "stale_stamp";
 /// How long a stamp is used for new writes. Safety does not depend on it: an old stamp is only more likely to
 /// turn a lost response into an unknown outcome.
 const MAX_AGE: Duration = Duration::from_secs(30);
@@ -71,7 +69,7 @@ impl Client {
             };
             request.set_stamp(stamp);
             match self.attempt(request, endpoint, limit(request)).await {
-                Attempt::Final(error) if error.code() == STALE_STAMP => self.stamps.set(None),
+                Attempt::Final(error) if error.code() == ErrorCode::StaleStamp => self.stamps.set(None),
                 attempt @ (Attempt::Done(_)
                 | Attempt::Final(_)
                 | Attempt::Rejected { .. }

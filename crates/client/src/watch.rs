@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use kvorum_api::ErrorCode;
 use reqwest::header::{ACCEPT, HeaderName, HeaderValue};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -403,12 +404,14 @@ impl Connection {
 /// Parses the error that ends a stream. Returns it as `Ok` if the watch can resume on another node.
 fn parse_stream_error(message: &Message, endpoint: &str) -> Result<Error, Error> {
     let ErrorBody { error: parts } = decode(message, endpoint)?;
-    match parts.code.as_str() {
-        "unavailable" | "not_leader" | "overloaded" | "timeout" | "internal" => Ok(parts.unavailable()),
-        code => {
-            let status = if code == "compacted" { 410 } else { 400 };
-            Err(parts.into_error(status))
-        }
+    match parts.code {
+        ErrorCode::Unavailable
+        | ErrorCode::NotLeader
+        | ErrorCode::Overloaded
+        | ErrorCode::Timeout
+        | ErrorCode::Internal => Ok(parts.unavailable()),
+        ErrorCode::Compacted => Err(parts.into_error(410)),
+        _ => Err(parts.into_error(400)),
     }
 }
 

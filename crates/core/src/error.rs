@@ -9,6 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kvorum_api::ErrorCode;
 use kvorum_rocksdb_manifest::ManifestError;
 
 use crate::NodeId;
@@ -385,8 +386,8 @@ pub enum Error {
     /// The request conflicts with the current state of the node or cluster.
     #[error("{message}")]
     Conflict {
-        /// A stable code: `already_initialized`, `membership_change_in_progress`, …
-        code: &'static str,
+        /// The kind of conflict, such as [`ErrorCode::AlreadyInitialized`].
+        code: ErrorCode,
         /// The problem and its remedy.
         message: String,
     },
@@ -514,44 +515,44 @@ impl Error {
     }
 
     /// Returns the stable, machine-readable error code.
-    pub fn code(&self) -> &'static str {
+    pub fn code(&self) -> ErrorCode {
         match self {
-            Self::Invalid(_) => "invalid_request",
-            Self::TooLarge { .. } => "too_large",
-            Self::NotFound(_) => "not_found",
-            Self::Unauthorized(_) => "invalid_cluster_secret",
-            Self::ReadOnly { .. } => "read_only",
+            Self::Invalid(_) => ErrorCode::InvalidRequest,
+            Self::TooLarge { .. } => ErrorCode::TooLarge,
+            Self::NotFound(_) => ErrorCode::NotFound,
+            Self::Unauthorized(_) => ErrorCode::InvalidClusterSecret,
+            Self::ReadOnly { .. } => ErrorCode::ReadOnly,
             Self::Auth(error) => error.code(),
             Self::PermissionDenied(_) => AuthError::Denied.code(),
-            Self::ConditionFailed { .. } => "condition_failed",
-            Self::LeaseNotFound { .. } => "lease_not_found",
-            Self::LeaseExists { .. } => "lease_exists",
-            Self::LeaseTtlTooLarge { .. } => "lease_ttl_too_large",
-            Self::KeyNotFound => "key_not_found",
-            Self::DuplicateKey => "duplicate_key",
-            Self::TooManyOperations { .. } => "too_many_operations",
-            Self::DeletionTooLarge { .. } => "deletion_too_large",
-            Self::ScanTooLarge { .. } => "scan_too_large",
-            Self::RewriteTooLarge { .. } => "rewrite_too_large",
-            Self::InsufficientSpace { .. } => "insufficient_space",
-            Self::ResponseTooLarge { .. } => "response_too_large",
-            Self::ResponseUnavailable { .. } => "response_unavailable",
-            Self::NoSpace { .. } => "no_space",
-            Self::QuotaExceeded { .. } => "quota_exceeded",
-            Self::CorruptAlarm { .. } => "corrupt_alarm",
-            Self::IdempotencyMismatch => "idempotency_mismatch",
-            Self::StaleStamp => "stale_stamp",
-            Self::Conflict { code, .. } => code,
-            Self::Compacted { .. } => "compacted",
-            Self::FutureRevision { .. } => "future_revision",
-            Self::NotLeader { .. } => "not_leader",
-            Self::Unavailable { .. } => "unavailable",
-            Self::Overloaded { limit, .. } if limit.is_per_caller() => "throttled",
-            Self::Overloaded { .. } => "overloaded",
-            Self::ReadTimeout(_) | Self::StillRunning(_) | Self::CatchUp { .. } => "timeout",
-            Self::Unknown { .. } => "outcome_unknown",
-            Self::StorageCorrupt { .. } => "storage_corrupt",
-            Self::Internal { .. } => "internal",
+            Self::ConditionFailed { .. } => ErrorCode::ConditionFailed,
+            Self::LeaseNotFound { .. } => ErrorCode::LeaseNotFound,
+            Self::LeaseExists { .. } => ErrorCode::LeaseExists,
+            Self::LeaseTtlTooLarge { .. } => ErrorCode::LeaseTtlTooLarge,
+            Self::KeyNotFound => ErrorCode::KeyNotFound,
+            Self::DuplicateKey => ErrorCode::DuplicateKey,
+            Self::TooManyOperations { .. } => ErrorCode::TooManyOperations,
+            Self::DeletionTooLarge { .. } => ErrorCode::DeletionTooLarge,
+            Self::ScanTooLarge { .. } => ErrorCode::ScanTooLarge,
+            Self::RewriteTooLarge { .. } => ErrorCode::RewriteTooLarge,
+            Self::InsufficientSpace { .. } => ErrorCode::InsufficientSpace,
+            Self::ResponseTooLarge { .. } => ErrorCode::ResponseTooLarge,
+            Self::ResponseUnavailable { .. } => ErrorCode::ResponseUnavailable,
+            Self::NoSpace { .. } => ErrorCode::NoSpace,
+            Self::QuotaExceeded { .. } => ErrorCode::QuotaExceeded,
+            Self::CorruptAlarm { .. } => ErrorCode::CorruptAlarm,
+            Self::IdempotencyMismatch => ErrorCode::IdempotencyMismatch,
+            Self::StaleStamp => ErrorCode::StaleStamp,
+            Self::Conflict { code, .. } => code.clone(),
+            Self::Compacted { .. } => ErrorCode::Compacted,
+            Self::FutureRevision { .. } => ErrorCode::FutureRevision,
+            Self::NotLeader { .. } => ErrorCode::NotLeader,
+            Self::Unavailable { .. } => ErrorCode::Unavailable,
+            Self::Overloaded { limit, .. } if limit.is_per_caller() => ErrorCode::Throttled,
+            Self::Overloaded { .. } => ErrorCode::Overloaded,
+            Self::ReadTimeout(_) | Self::StillRunning(_) | Self::CatchUp { .. } => ErrorCode::Timeout,
+            Self::Unknown { .. } => ErrorCode::OutcomeUnknown,
+            Self::StorageCorrupt { .. } => ErrorCode::StorageCorrupt,
+            Self::Internal { .. } => ErrorCode::Internal,
         }
     }
 }

@@ -249,7 +249,7 @@ fn user_byte_limit_covers_requests_and_responses() {
     second.record(Some(&bob), Request::ClusterInfo).unwrap();
     let user_budget = second.user_budget().unwrap();
     assert!(user_budget.reserve_response(60_000).is_none());
-    let error_code = |bytes| second.user_limit_error(bytes).map(|error| error.code());
+    let error_code = |bytes| second.user_limit_error(bytes).map(|error| error.code().label());
     assert_eq!((error_code(60_000), error_code(100_001)), (Some("throttled"), Some("response_too_large")));
     let response = user_budget.reserve_response(30_000).unwrap();
     drop((first, second));

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use hyper::http::uri::Authority;
+use kvorum_api::ErrorCode;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
@@ -188,7 +189,7 @@ fn membership_status(error: &Error, invalid: impl FnOnce() -> Status) -> Status 
         member_not_found()
     } else if let Error::Invalid(_) = error {
         invalid()
-    } else if let Error::Conflict { code: "no_quorum", .. } = error {
+    } else if let Error::Conflict { code: ErrorCode::NoQuorum, .. } = error {
         not_enough_started()
     } else {
         grpc_status::from_error(error)
@@ -401,7 +402,7 @@ mod tests {
             convert(Error::Invalid("node 7 is already a voter".to_owned())),
             (tonic::Code::FailedPrecondition, "etcdserver: can only promote a learner member".to_owned())
         );
-        let no_quorum = Error::Conflict { code: "no_quorum", message: "start them".to_owned() };
+        let no_quorum = Error::Conflict { code: ErrorCode::NoQuorum, message: "start them".to_owned() };
         assert_eq!(
             convert(no_quorum),
             (
@@ -409,7 +410,7 @@ mod tests {
                 "etcdserver: re-configuration failed due to not enough started members".to_owned()
             )
         );
-        let other = Error::Conflict { code: "wrong_node", message: "it is another".to_owned() };
+        let other = Error::Conflict { code: ErrorCode::WrongNode, message: "it is another".to_owned() };
         assert_eq!(convert(other).0, tonic::Code::FailedPrecondition);
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use kvorum_api::ErrorCode;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::lease_server::Lease;
 use tonic::codegen::BoxStream;
@@ -38,7 +39,7 @@ impl Lease for Services {
             if id == 0 { self.context.caller(&request) } else { self.context.idempotent_caller(&request)? };
         let granted = match caller.lease_grant(id, ttl).await {
             // `kvorum migrate` copies however many leases etcd has.
-            Err(Error::Conflict { code: "too_many_leases", .. })
+            Err(Error::Conflict { code: ErrorCode::TooManyLeases, .. })
                 if request.metadata().contains_key("x-kvorum-migration") =>
             {
                 self.context.caller(&request).make_room_for_leases().await?;

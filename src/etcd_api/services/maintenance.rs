@@ -3,6 +3,7 @@
 //! Alarms are cluster-wide: any node can raise, disarm and list them. Hashes cover the history of changes and are
 //! comparable only between Kvorum nodes.
 
+use kvorum_api::ErrorCode;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use kvorum_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -195,13 +196,13 @@ impl Maintenance for Services {
         match caller.transfer_leader(Some(request.into_inner().target_id)).await {
             // etcd's response has no header either.
             Ok(_) => Ok(Response::new(pb::MoveLeaderResponse { header: None })),
-            Err(Error::Conflict { code: "not_a_voter", .. }) => {
+            Err(Error::Conflict { code: ErrorCode::NotAVoter, .. }) => {
                 Err(Status::failed_precondition("etcdserver: bad leader transferee"))
             }
             Err(
                 Error::StillRunning(_)
                 | Error::CatchUp { .. }
-                | Error::Conflict { code: "unreachable_successor", .. },
+                | Error::Conflict { code: ErrorCode::UnreachableSuccessor, .. },
             ) => Err(Status::unknown("etcdserver: request timed out, leader transfer took too long")),
             Err(error) => Err(grpc_status::from_error(&error)),
         }

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 
+use kvorum_api::ErrorCode;
 use openraft::errors::{InitializeError, RaftError};
 
 use super::Bootstrap;
@@ -32,12 +33,12 @@ impl Bootstrap {
         self.ensure_unclaimed().await?;
         if self.node.config.takeover().is_some() {
             let message = "this node takes over etcd's data, and bootstraps its cluster once all members are running; its log says what it waits for";
-            return Err(Error::Conflict { code: "already_initialized", message: message.to_owned() });
+            return Err(Error::Conflict { code: ErrorCode::AlreadyInitialized, message: message.to_owned() });
         }
         let discovery = self.discover().await;
         if !discovery.blockers.is_empty() {
             return Err(Error::Conflict {
-                code: "already_initialized",
+                code: ErrorCode::AlreadyInitialized,
                 message: discovery.blockers.join("; "),
             });
         }
@@ -55,7 +56,7 @@ impl Bootstrap {
         if count < needed {
             let missing: String = discovery.unreachable.iter().flat_map(|node| [node, "; "]).collect();
             return Err(Error::Conflict {
-                code: "no_quorum",
+                code: ErrorCode::NoQuorum,
                 message: format!(
                     "{missing}a new cluster needs {needed} of the {all} nodes on this node's list, or the others could form a second one. Start more of them; for a single-node cluster, start this node without --join"
                 ),
@@ -84,7 +85,7 @@ impl Bootstrap {
 
     fn already_initialized_error(&self) -> Error {
         Error::Conflict {
-            code: "already_initialized",
+            code: ErrorCode::AlreadyInitialized,
             message: format!(
                 "node {} already belongs to a cluster; `kvorum status` or `etcdctl member list` shows it, and `kvorum member add` (POST /add-learner) or `etcdctl member add` adds nodes",
                 self.node.id()
@@ -98,13 +99,13 @@ impl Bootstrap {
         }
         if let Some(it) = self.node.data.cluster_state().filter(|it| it.joined) {
             return Err(Error::Conflict {
-                code: "already_initialized",
+                code: ErrorCode::AlreadyInitialized,
                 message: self.awaiting_leader_message(it.cluster_id),
             });
         }
         let Some(cluster) = self.node.vote_guard.claimed_by() else { return Ok(()) };
         Err(Error::Conflict {
-            code: "already_initialized",
+            code: ErrorCode::AlreadyInitialized,
             message: format!(
                 "node {} is a member of cluster {cluster} and has lost its data directory; start the other members, and the leader readmits it. To use it in another cluster, stop the members that contact it and wait 30 seconds, or give it a new id",
                 self.node.id()
@@ -208,7 +209,7 @@ impl Bootstrap {
             if handshake.initialized || (handshake.cluster_id.is_some() && handshake.cluster_id != pending_id)
             {
                 return Err(Error::Conflict {
-                    code: "already_initialized",
+                    code: ErrorCode::AlreadyInitialized,
                     message: format!("node {id} at {} already belongs to a cluster", member.addr),
                 });
             }

@@ -11,6 +11,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvorum_api::ErrorCode;
 use openraft::ServerState;
 use tokio::sync::watch;
 
@@ -57,7 +58,7 @@ impl Changes {
         if status.state != ServerState::Leader {
             return Err(Error::NotLeader { node: self.node.id(), leader: status.leader_addr() });
         }
-        let incomplete = |message| Error::Conflict { code: "upgrade_incomplete", message };
+        let incomplete = |message| Error::Conflict { code: ErrorCode::UpgradeIncomplete, message };
         let others = status.membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.node.id());
         let probes = join_all(others.map(|id| async move { (id, self.peers.probe_member(id).await) })).await;
         let mut supported = vec![(self.node.config.feature_level, self.node.id())];

@@ -6,6 +6,7 @@
 
 use std::sync::atomic::Ordering;
 
+use kvorum_api::ErrorCode;
 use tokio::time::Instant;
 
 use super::Changes;
@@ -98,7 +99,7 @@ impl Changes {
             ),
             _ => return Ok(()),
         };
-        Err(Error::Conflict { code: "wrong_node", message: format!("node {id} at {addr} {blocker}") })
+        Err(Error::Conflict { code: ErrorCode::WrongNode, message: format!("node {id} at {addr} {blocker}") })
     }
 
     /// Checks that this node runs at its address in the membership. Otherwise a new member could never reach
@@ -124,7 +125,7 @@ impl Changes {
         let message = format!(
             "member {id} is listed at {listed} but runs at {advertised}, so a new member could not reach it; first run `kvorum member update {id} {advertised}` or `etcdctl member update {id:x} --peer-urls={url}`"
         );
-        Err(Error::Conflict { code: "member_address_mismatch", message })
+        Err(Error::Conflict { code: ErrorCode::MemberAddressMismatch, message })
     }
 
     /// Checks that this node still leads, and that no other change has canceled the addition of node `id`. A retry
@@ -174,7 +175,7 @@ impl Changes {
 /// # Errors
 /// [`Error::Conflict`] if another member has the id or the address.
 fn is_member_at(membership: &StoredMembership, id: NodeId, addr: &str) -> Result<bool, Error> {
-    let in_use = |message| Error::Conflict { code: "node_id_in_use", message };
+    let in_use = |message| Error::Conflict { code: ErrorCode::NodeIdInUse, message };
     if let Some(member) = membership.get_node(&id) {
         if member.addr == addr {
             return Ok(true);

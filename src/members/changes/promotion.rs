@@ -8,6 +8,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvorum_api::ErrorCode;
 use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -200,6 +201,6 @@ impl Changes {
         let message = format!(
             "node {id} was added, but stays a learner while the voters {missing:?} are unreachable or cannot vote yet, because another voter would raise the quorum; it is promoted when they return, or when one of them is removed"
         );
-        Err(Error::Conflict { code: "no_quorum", message })
+        Err(Error::Conflict { code: ErrorCode::NoQuorum, message })
     }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvorum_api::ErrorCode;
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep};
 
@@ -48,7 +49,7 @@ impl Changes {
             "the voters are now {voters:?}, but none of them is known to lead yet ({error}); the cluster keeps trying, see `kvorum status`"
         );
         let elected = self.consensus.raft_status().leader.filter(|leader| voters.contains(leader));
-        elected.ok_or(Error::Conflict { code: "leader_transfer_failed", message })
+        elected.ok_or(Error::Conflict { code: ErrorCode::LeaderTransferFailed, message })
     }
 
     /// Checks that `standby` can take over.

@@ -15,6 +15,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvorum_api::ErrorCode;
 use openraft::ChangeMembers;
 use tokio::sync::watch;
 
@@ -139,7 +140,7 @@ impl Changes {
         if let Some((other, _)) = membership.nodes().find(|(other, it)| *other != id && it.addr == *addr) {
             let message =
                 format!("the address {addr} belongs to member {other}; update or remove that member first");
-            return Err(Error::Conflict { code: "node_id_in_use", message });
+            return Err(Error::Conflict { code: ErrorCode::NodeIdInUse, message });
         }
         let expected = self.stored_address_update();
         match self.pending_address_update() {
@@ -160,7 +161,7 @@ impl Changes {
         let message = format!(
             "member {id} ({id:x} in etcdctl) has a pending address update to {addr}, and only one update can be pending; start it there, or cancel the update by setting its address back to {old}"
         );
-        Error::Conflict { code: "address_update_in_progress", message }
+        Error::Conflict { code: ErrorCode::AddressUpdateInProgress, message }
     }
 
     /// Waits for a newly requested update to complete, if the member is already running at its new address.

@@ -3,6 +3,7 @@
 //! Each change is validated before it is proposed: the nodes that it names exist and respond, and a quorum of
 //! the voters can vote (`peers/quorum.rs`). A leader that is being removed transfers leadership first.
 
+use kvorum_api::ErrorCode;
 use tokio::time::Instant;
 
 use std::collections::BTreeSet;
@@ -316,7 +317,7 @@ impl Changes {
 
 pub(crate) fn in_progress() -> Error {
     Error::Conflict {
-        code: "membership_change_in_progress",
+        code: ErrorCode::MembershipChangeInProgress,
         message: "another membership change is in progress; try again when it is done".to_owned(),
     }
 }

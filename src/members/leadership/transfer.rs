@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvorum_api::ErrorCode;
 use tokio::time::Instant;
 
 use super::Leadership;
@@ -26,7 +27,7 @@ const CATCH_UP_GRACE: Duration = Duration::from_millis(300);
 
 /// Returns the error for a transfer or a switchover that has no fit target.
 pub(crate) fn unfit(message: String) -> Error {
-    Error::Conflict { code: "unreachable_successor", message }
+    Error::Conflict { code: ErrorCode::UnreachableSuccessor, message }
 }
 
 impl Leadership {
@@ -58,7 +59,7 @@ impl Leadership {
     pub(super) async fn choose(&self, reason: Reason, candidates: BTreeSet<NodeId>) -> Result<NodeId, Error> {
         if candidates.is_empty() {
             let message = "there is no other voter to transfer leadership to".to_owned();
-            return Err(Error::Conflict { code: "not_a_voter", message });
+            return Err(Error::Conflict { code: ErrorCode::NotAVoter, message });
         }
         let end = self.node.metrics().last_log_index;
         let deadline = Instant::now() + CATCH_UP_GRACE;
@@ -165,7 +166,7 @@ impl Leadership {
             self.consensus.require_leadership()?;
             if !self.other_voters().contains(&id) {
                 let message = format!("node {id} is not a voter; only a voter can lead");
-                return Err(Error::Conflict { code: "not_a_voter", message });
+                return Err(Error::Conflict { code: ErrorCode::NotAVoter, message });
             }
             let reject =
                 |why| unfit(format!("{why}, so it cannot become leader; fix that, or choose another node"));

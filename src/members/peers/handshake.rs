@@ -5,6 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
+use kvorum_api::ErrorCode;
 use serde::{Deserialize, Serialize};
 
 use super::Peers;
@@ -188,8 +189,8 @@ impl Peers {
                 .map_err(|error| Error::Invalid(format!("{cluster_id:?} is not a cluster id: {error}")))?;
             self.node.vote_guard.join(cluster_id, log_end, &run).map_err(|error| {
                 let code = match error {
-                    JoinError::Restarted => "wrong_node",
-                    JoinError::Restored | JoinError::DataDir(_) => "wrong_cluster",
+                    JoinError::Restarted => ErrorCode::WrongNode,
+                    JoinError::Restored | JoinError::DataDir(_) => ErrorCode::WrongCluster,
                 };
                 Error::Conflict { code, message: error.to_string() }
             })?;
@@ -359,7 +360,7 @@ impl Peers {
         match result {
             Ok(response) => Ok(response),
             Err(PeerError::Rejected { message, .. }) => Err(Error::Conflict {
-                code: "wrong_node",
+                code: ErrorCode::WrongNode,
                 message: format!("the node at {addr} cannot be a member of this cluster: {message}"),
             }),
             Err(error) => Err(Error::unavailable(format!(
@@ -397,7 +398,7 @@ pub(crate) fn handshake_error(id: NodeId, error: &PeerError) -> Error {
     }
     match error {
         PeerError::Rejected { message, .. } => Error::Conflict {
-            code: "wrong_node",
+            code: ErrorCode::WrongNode,
             message: format!(
                 "the node at the given address cannot join this cluster as node {id}: {message}"
             ),

@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
+use kvorum_api::ErrorCode;
 
 use super::Peers;
 use super::handshake::HandshakeResponse;
 use crate::NodeId;
 use crate::error::Error;
-use crate::openraft_network::inbound::PeerRejection;
 
 /// Whether a member could take part in an election now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl Unavailable {
                 "of the voters {voters:?}, nodes {cannot_vote:?} cannot vote yet{others}, so the rest is not a quorum; wait until `kvorum status` shows them ready. --force does not skip this check"
             )
         };
-        Err(Error::Conflict { code: "no_quorum", message })
+        Err(Error::Conflict { code: ErrorCode::NoQuorum, message })
     }
 }
 
@@ -87,7 +87,7 @@ impl Peers {
                 Availability::CannotVote
             }
             Ok(it) => Availability::Votes(Box::new(it)),
-            Err(error) if error.code() == Some(PeerRejection::CORRUPT_LOG) => Availability::CannotVote,
+            Err(error) if error.code() == Some(ErrorCode::CorruptLog) => Availability::CannotVote,
             Err(_) => Availability::Unreachable,
         }
     }

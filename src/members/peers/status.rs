@@ -6,14 +6,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join_all};
-use kvorum_api::Status;
+use kvorum_api::{ErrorCode, Status};
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::Peers;
 use super::client_addrs::{client_addr, with_port_of};
 use crate::NodeId;
-use crate::openraft_network::inbound::PeerRejection;
 use crate::openraft_network::transport::{HANDSHAKE_TIMEOUT, PeerError, Purpose};
 
 /// How long a listing waits for members that have no cached address.
@@ -80,7 +79,7 @@ impl Peers {
         let addr = self.addr_of(id).unwrap_or_default();
         let rpc = transport.call_json(purpose, id, &addr, "/peer-status", request, HANDSHAKE_TIMEOUT);
         let body = rpc.await.map_err(|error| match error.code() {
-            Some(PeerRejection::CORRUPT_LOG) => error.reason(),
+            Some(ErrorCode::CorruptLog) => error.reason(),
             // The code that reports this error already names the member and its address.
             None if matches!(error, PeerError::Unreachable { .. }) => error.reason(),
             Some(_) | None => error.to_string(),

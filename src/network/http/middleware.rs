@@ -15,6 +15,7 @@ use actix_web::ResponseError as _;
 use actix_web::dev::Url;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{self, HeaderName, HeaderValue};
+use kvorum_api::ErrorCode;
 use kvorum_tls::{PortInfo, PortKind};
 
 use super::connection::Connection;
@@ -99,7 +100,7 @@ impl Middleware {
                 let (head, status) = (request.head(), response.status());
                 let traceparent = head.headers().get(TRACEPARENT).map(HeaderValue::as_bytes);
                 let line = [head.method.as_str(), request.path(), status.as_str()];
-                let error = response.extensions().get().map(|ErrorCode(code)| *code);
+                let error = response.extensions().get().map(|RejectedWith(code)| code.label());
                 tracker.log_unrouted("http", line, head.peer_addr, traceparent, None, error);
             }
         })
@@ -189,11 +190,11 @@ fn check_handshake(connection: &Connection, is_for_peers: bool) -> Result<(), Re
 }
 
 /// The extension with which a rejection names its error for the access log.
-struct ErrorCode(&'static str);
+struct RejectedWith(ErrorCode);
 
 fn reject(error: &HttpError) -> Response<BoxBody> {
     let mut response = Response::from(error.error_response());
-    response.extensions_mut().insert(ErrorCode(error.code()));
+    response.extensions_mut().insert(RejectedWith(error.code()));
     response
 }
 

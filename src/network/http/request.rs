@@ -17,6 +17,7 @@ use actix_web::dev::Payload;
 use actix_web::http::header;
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
+use kvorum_api::ErrorCode;
 use serde::de::DeserializeOwned;
 
 use super::connection::Connection;
@@ -410,7 +411,7 @@ fn check_cluster(service: &Service, expected: &header::HeaderValue) -> Result<()
             let node = service.node_id();
             let message =
                 format!("node {node} belongs to cluster {cluster}, but the request is for {expected}");
-            Err(Error::Conflict { code: "wrong_cluster", message }.into())
+            Err(Error::Conflict { code: ErrorCode::WrongCluster, message }.into())
         }
         Some(_) | None => Ok(()),
     }

@@ -20,6 +20,7 @@ use actix_web::http::header::ContentType;
 use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder};
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _, stream};
+use kvorum_api::ErrorCode;
 use serde::Serialize;
 
 use super::connection::Connection;
@@ -214,7 +215,7 @@ pub(in crate::network) fn stream(
     let guard = guard(&ctx.request, stall);
     let more = more.inspect_err(|error| {
         // Every watch ends with an error when the node stops or loses its leader.
-        if !matches!(error, HttpError::Service(error) if ["unavailable", "overloaded"].contains(&error.code())) {
+        if !matches!(error, HttpError::Service(error) if matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Overloaded)) {
             log_abort(error);
         }
     });

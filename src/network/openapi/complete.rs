@@ -1,6 +1,7 @@
 //! Completes the document that utoipa derives: adds what all operations share, and what its attributes cannot express
 //! in a form that client generators accept. `tests/openapi/run.sh` checks the result with those generators.
 
+use kvorum_api::ErrorCode;
 use serde_json::{Map, Value, json};
 
 /// The values of string parameters, by operation and name.
@@ -83,6 +84,7 @@ fn complete_schemas(schemas: &mut Value) {
     for (schema, field, values) in FIELD_ENUMS {
         set(at(schemas, &format!("/{schema}/properties/{field}")), "enum", values);
     }
+    set(at(schemas, "/ErrorBody/properties/code"), "x-extensible-enum", error_codes());
     // Generators cannot derive identifiers from `=` and `<`.
     set(at(schemas, "/CompareOperator"), "x-enum-varnames", json!(["EQUAL", "NOT_EQUAL", "GREATER", "LESS"]));
     // One operation returns either a page or a count, and a union would make every caller test which.
@@ -93,6 +95,14 @@ fn complete_schemas(schemas: &mut Value) {
     // openapi-python-client cannot combine a reference with other properties.
     let item = at(schemas, "/Item").clone();
     *at(schemas, "/EventBody/oneOf/0/allOf/0") = item;
+}
+
+/// Describes the error codes that a client can receive. `scripts/reference.py` makes the manual's table from this.
+fn error_codes() -> Value {
+    let received = ErrorCode::KNOWN.iter().filter(|code| !code.statuses().is_empty());
+    received
+        .map(|code| json!({ "value": code, "description": code.description(), "statuses": code.statuses() }))
+        .collect()
 }
 
 /// Rewrites the constructs that generators misread, wherever they occur.

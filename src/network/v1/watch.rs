@@ -349,7 +349,7 @@ impl WatchStream {
     fn end(&mut self, error: Error) -> Result<Bytes, HttpError> {
         self.error = Some(error.clone());
         if let Some(tracked) = &self.tracked {
-            tracked.finish(error.code());
+            tracked.finish(error.code().label());
         }
         if self.changes.is_open() { Err(error.into()) } else { Ok(error_event(error)) }
     }

@@ -125,8 +125,8 @@ fn only_current_leader_can_trigger_divergence() {
     let committed = state_machine.applied_log_id().unwrap().index;
     assert!(append(7, Some(committed)).is_ok(), "Raft responds to a deposed leader with the higher vote");
     assert!(append(8, Some(committed + 1_000)).is_ok(), "this node is merely behind");
-    assert_eq!(append(8, Some(committed)).unwrap_err().conflict_code(), Some("log_diverged"));
-    assert_eq!(append(9, None).unwrap_err().conflict_code(), Some("log_diverged"));
+    assert_eq!(append(8, Some(committed)).unwrap_err().conflict_code(), Some("log_diverged".into()));
+    assert_eq!(append(9, None).unwrap_err().conflict_code(), Some("log_diverged".into()));
     let left_out = node.replica.consensus.connectivity_lost(crate::service::Connectivity::Isolated);
     node.run(async { tokio::time::timeout(Duration::from_secs(60), left_out).await })
         .expect("watch streams end");
@@ -173,7 +173,7 @@ fn commit_in_a_response_covers_only_entries_that_match_its_leader() {
     assert_eq!(last_heard(), before, "responses without appends must not pass for heartbeats");
 
     learn(3, new, at(old, 4));
-    assert_eq!(append(new, None, 0..0).unwrap_err().conflict_code(), Some("log_diverged"));
+    assert_eq!(append(new, None, 0..0).unwrap_err().conflict_code(), Some("log_diverged".into()));
 }
 
 #[test]

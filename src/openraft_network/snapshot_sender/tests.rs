@@ -19,6 +19,7 @@ use super::*;
 use crate::command::Command;
 use crate::engine::EngineOptions;
 use crate::memory_budget::MemoryBudget;
+use crate::openraft_network::inbound::PeerRejection;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
 use crate::store::log::codec::{LeaderId, Payload};

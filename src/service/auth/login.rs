@@ -6,6 +6,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use kvorum_api::ErrorCode;
 use kvorum_jwt::SignError;
 
 use super::credentials::fingerprint;
@@ -137,7 +138,7 @@ impl Service {
 }
 
 fn signing_error(error: &SignError) -> Error {
-    Error::Conflict { code: "no_signing_key", message: error.to_string() }
+    Error::Conflict { code: ErrorCode::NoSigningKey, message: error.to_string() }
 }
 
 fn random_secret() -> Result<String, getrandom::Error> {

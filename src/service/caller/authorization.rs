@@ -121,7 +121,7 @@ impl Caller {
     pub(super) async fn authorize_watch(&self, keys: &KeyRange) -> Result<Principal, Error> {
         let authorized = self.authorize_latest(Request::Read(keys)).await;
         if let Some(tracked) = &self.tracked {
-            let outcome = authorized.as_ref().map_or_else(Error::code, |_| "OK");
+            let outcome = authorized.as_ref().map_or_else(|error| error.code().label(), |_| "OK");
             let principal = authorized.as_ref().ok().cloned().or_else(|| self.known_principal());
             tracked.log_stream_request(principal.as_ref(), Request::Read(keys), outcome);
         }

@@ -13,7 +13,7 @@ use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::service::status::Round;
-use kvorum_api::BackupStatus;
+use kvorum_api::{BackupStatus, ErrorCode};
 
 /// Permit to take one backup.
 pub struct BackupPermit {
@@ -90,7 +90,8 @@ impl Caller {
         let permit = self.service.backups.reserve(self.client_timeout).await?;
         // A backup job that keeps only the newest snapshots would replace good ones with an empty one. The
         // error is not `Unavailable`, which `etcdctl snapshot save` retries forever.
-        let no_data = |error: Error| Error::Conflict { code: "no_data_yet", message: error.to_string() };
+        let no_data =
+            |error: Error| Error::Conflict { code: ErrorCode::NoDataYet, message: error.to_string() };
         self.service.node.ensure_caught_up().map_err(no_data)?;
         Ok(self.service.backups.etcd_export(permit))
     }

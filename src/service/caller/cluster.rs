@@ -26,9 +26,9 @@ use crate::service::hot_prefixes::LoadByPrefix;
 use crate::service::metrics::MetricsVisibility;
 use crate::service::metrics_history::HistoryStep;
 use crate::service::status::StateHash;
-use kvorum_api::ClusterStatus;
 use kvorum_api::SnapshotInfo;
 use kvorum_api::Status;
+use kvorum_api::{ClusterStatus, ErrorCode};
 
 /// Maximum number of unstarted members. The leader polls each of them.
 const MAX_UNSTARTED_MEMBERS: usize = 100;
@@ -411,7 +411,7 @@ impl Caller {
             let message = format!(
                 "member ids are derived from the initial peer URL, and member {id:x} was added with {url}; give the new member another port or a name"
             );
-            return Err(Error::Conflict { code: "node_id_in_use", message });
+            return Err(Error::Conflict { code: ErrorCode::NodeIdInUse, message });
         }
         self.service.members.changes.require_own_addr().await?;
         self.service.members.peers.require_current_quorum().await?;

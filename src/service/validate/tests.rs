@@ -46,7 +46,7 @@ fn nested(success: Vec<Op>, failure: Vec<Op>) -> Op {
 }
 
 fn code(txn: &Txn, limits: &Limits) -> &'static str {
-    check_txn(txn, limits).map_or_else(|error| error.code(), |()| "ok")
+    check_txn(txn, limits).map_or_else(|error| error.code().label(), |()| "ok")
 }
 
 #[test]

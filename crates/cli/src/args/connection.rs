@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{StringValueParser, TypedValueParser as _};
-use kvorum_client::{Client, Error};
+use kvorum_client::{Client, Error, ErrorCode};
 use kvorum_client_tls::Options as TlsOptions;
 use tokio::task::JoinSet;
 
@@ -176,11 +176,13 @@ impl ConnectionArgs {
         }
         let prompt = format!("Your login to {name} has expired. Password for {user}: ");
         let password = self.login.password(&prompt, io)?.ok_or_else(|| {
-            Failure::failed("invalid_token", format!("your login to {name} has expired")).hint(format!(
-                "log in again with `kvorum login {}`, or add --user {}, which also works in an outage",
-                shell_quote(name),
-                shell_quote(&user)
-            ))
+            Failure::failed(ErrorCode::InvalidToken, format!("your login to {name} has expired")).hint(
+                format!(
+                    "log in again with `kvorum login {}`, or add --user {}, which also works in an outage",
+                    shell_quote(name),
+                    shell_quote(&user)
+                ),
+            )
         })?;
         let token = match anonymous.timeout(LOGIN_RENEWAL_TIMEOUT).build()?.log_in(&user, &password).await {
             // Login needs a quorum, and operators must not be locked out during an outage.
@@ -285,16 +287,19 @@ impl ConnectionArgs {
                 .hint("check --cluster-secret-file and KVORUM_CLUSTER_SECRET, or log in as root")
         };
         match (failure.code(), self.saved.get()) {
-            ("invalid_token", _) if !has_user && has_secret() => wrong_secret(failure),
-            ("invalid_cluster_secret", _) if has_secret() => wrong_secret(failure),
-            ("invalid_token" | "old_auth_revision" | "unauthenticated", Some(Saved { name, .. }))
-                if context.user.is_some() && !self.login.is_given() =>
-            {
+            (Some(ErrorCode::InvalidToken), _) if !has_user && has_secret() => wrong_secret(failure),
+            (Some(ErrorCode::InvalidClusterSecret), _) if has_secret() => wrong_secret(failure),
+            (
+                Some(ErrorCode::InvalidToken | ErrorCode::OldAuthRevision | ErrorCode::Unauthenticated),
+                Some(Saved { name, .. }),
+            ) if context.user.is_some() && !self.login.is_given() => {
                 failure.hint(format!("log in again with `kvorum login {}`", shell_quote(name)))
             }
-            ("unreachable", Some(Saved { name, .. })) if failure.has_not_running_hint() => failure.hint(
-                format!("is the cluster {name} running? `kvorum login --list` shows the saved clusters"),
-            ),
+            (Some(ErrorCode::Unreachable), Some(Saved { name, .. })) if failure.has_not_running_hint() => {
+                failure.hint(format!(
+                    "is the cluster {name} running? `kvorum login --list` shows the saved clusters"
+                ))
+            }
             _ => failure,
         }
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use kvorum_client::{Client, MemberRole, Members};
+use kvorum_client::{Client, ErrorCode, MemberRole, Members};
 use serde_json::json;
 
 use super::{ADD_TIMEOUT, LAG_INTERVAL, NewMember, add, is_in_progress};
@@ -114,7 +114,8 @@ async fn execute(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRole
             // An earlier attempt may have succeeded. The membership will show that once the queried node has
             // applied it.
             Err(error)
-                if remaining > LAG_INTERVAL && (is_in_progress(&error) || error.code() == "not_found") =>
+                if remaining > LAG_INTERVAL
+                    && (is_in_progress(&error) || error.code() == ErrorCode::NotFound) =>
             {
                 tokio::time::sleep(LAG_INTERVAL).await;
             }
@@ -147,7 +148,7 @@ async fn members_with_leader(client: &Client) -> Result<Members, Failure> {
             let message = "the cluster has no leader, so no member can be replaced";
             let hint = "a quorum of voters must be running: start more of them; if they are permanently \
                         lost, `kvorum recover` builds a cluster from the surviving nodes";
-            return Err(Failure::new(Exit::Unavailable, "unavailable", message).hint(hint));
+            return Err(Failure::new(Exit::Unavailable, ErrorCode::Unavailable, message).hint(hint));
         }
         tokio::time::sleep(LAG_INTERVAL).await;
     }
@@ -165,13 +166,13 @@ fn current_stage(args: &ReplaceArgs, members: &Members) -> Result<Stage, Failure
         && at_addr.id != *id
     {
         let message = format!("the address {addr} belongs to member {}, not to node {id}", at_addr.id);
-        return Err(Failure::failed("node_id_in_use", message));
+        return Err(Failure::failed(ErrorCode::NodeIdInUse, message));
     }
     match (old_member, at_addr) {
         (None, None) => {
             let message = format!("node {dead} is not a member");
             let hint = "`kvorum member list` shows the members; `kvorum member add` adds one";
-            Err(Failure::new(Exit::NotFound, "not_found", message).hint(hint))
+            Err(Failure::new(Exit::NotFound, ErrorCode::NotFound, message).hint(hint))
         }
         (None, Some(at_addr)) => Ok(Stage::Done { id: at_addr.id, role: at_addr.role }),
         (Some(_), Some(at_addr)) if at_addr.id == *dead => {
@@ -179,7 +180,7 @@ fn current_stage(args: &ReplaceArgs, members: &Members) -> Result<Stage, Failure
             let hint = format!(
                 "a new machine at the old address needs no replacement: start it with --id {dead} and an empty data directory, and it receives a full copy"
             );
-            Err(Failure::failed("node_id_in_use", message).hint(hint))
+            Err(Failure::failed(ErrorCode::NodeIdInUse, message).hint(hint))
         }
         (Some(old_member), _) if old_member.reachable && !force => {
             let message = format!("node {dead} at {} is still reachable", old_member.addr);
@@ -198,7 +199,7 @@ fn current_stage(args: &ReplaceArgs, members: &Members) -> Result<Stage, Failure
             let hint = format!(
                 "specify the address of the new node; `kvorum member remove {dead}` removes the failed member without a replacement"
             );
-            Err(Failure::failed("node_id_in_use", message).hint(hint))
+            Err(Failure::failed(ErrorCode::NodeIdInUse, message).hint(hint))
         }
         (Some(_), Some(at_addr)) if at_addr.role == MemberRole::Voter => Ok(Stage::Promoted(at_addr.id)),
         (Some(_), Some(_) | None) => Ok(Stage::Joining),

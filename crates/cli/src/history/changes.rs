@@ -1,6 +1,6 @@
 //! Lists the recent revisions that changed some keys, from which to choose what to undo.
 
-use kvorum_client::{ChangedKeys, ChangesOptions, Client};
+use kvorum_client::{ChangedKeys, ChangesOptions, Client, ErrorCode};
 use serde_json::json;
 
 use super::authors;
@@ -29,7 +29,7 @@ pub(super) async fn list(
     let Some((newest, oldest)) = changes.first().zip(changes.last()) else {
         let message = format!("the cluster's history has no changes to \"{}\"", escape(&keys.key));
         let hint = keys.extend_hint("an archive (--archive) may have older history");
-        return Err(Failure::new(Exit::NotFound, "not_found", message).hint(hint));
+        return Err(Failure::new(Exit::NotFound, ErrorCode::NotFound, message).hint(hint));
     };
     let (after, before) = (Some(oldest.revision - 1), Some(newest.revision + 1));
     let deletions =

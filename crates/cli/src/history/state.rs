@@ -5,7 +5,8 @@ use std::vec;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use kvorum_client::{
-    Client, Error, Get, Item, ListOptions, Operation, OperationResult, Range, RevisionLookup, Scan, Txn,
+    Client, Error, ErrorCode, Get, Item, ListOptions, Operation, OperationResult, Range, RevisionLookup,
+    Scan, Txn,
 };
 use serde_json::{Value, json};
 
@@ -18,7 +19,7 @@ use crate::time_spec::{PointInTime, format_time, now_ms};
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Error codes of reads rejected for their size.
-const SIZE_LIMIT_CODES: [&str; 2] = ["response_too_large", "too_many_operations"];
+const SIZE_LIMIT_CODES: [ErrorCode; 2] = [ErrorCode::ResponseTooLarge, ErrorCode::TooManyOperations];
 
 /// A state that can be read.
 #[derive(Debug)]
@@ -145,7 +146,7 @@ impl State {
             // A missing value must never be mistaken for an empty one.
             if item.value.is_none() {
                 let message = format!("the cluster did not return the values at revision {}", live.revision);
-                return Err(Failure::failed("protocol", message));
+                return Err(Failure::failed(ErrorCode::Protocol, message));
             }
         }
         Ok(())
@@ -172,9 +173,14 @@ pub(super) async fn read_items(
             Ok(response) if response.results.len() == rest.len().min(batch_size) => {
                 items.extend(response.results.into_iter().map(item));
             }
-            Ok(_) => return Err(Failure::failed("protocol", "the response has the wrong number of results")),
+            Ok(_) => {
+                return Err(Failure::failed(
+                    ErrorCode::Protocol,
+                    "the response has the wrong number of results",
+                ));
+            }
             // A single key always fits in a response.
-            Err(Error::Api { code, .. }) if batch_size > 1 && SIZE_LIMIT_CODES.contains(&code.as_str()) => {
+            Err(Error::Api { code, .. }) if batch_size > 1 && SIZE_LIMIT_CODES.contains(&code) => {
                 batch_size = 1;
             }
             Err(error) => return Err(read_failure(error)),
@@ -221,12 +227,13 @@ pub(super) async fn current_revision(client: &Client, keys: &Selection) -> Resul
 }
 
 /// Converts an error from reading the live cluster into a failure, with a hint on choosing a readable state.
+#[expect(clippy::wildcard_enum_match_arm, reason = "other codes keep their usual hint")]
 pub(super) fn read_failure(error: Error) -> Failure {
     let hint = match error.code() {
-        "compacted" => {
+        ErrorCode::Compacted => {
             "older revisions have been compacted; `kvorum backup status` shows whether an archive has them"
         }
-        "future_revision" => {
+        ErrorCode::FutureRevision => {
             "a plain number is a revision; a time is written as '2026-12-12 14:03' or '10m ago'"
         }
         _ => return error.into(),
@@ -249,7 +256,7 @@ fn time_not_found(time_ms: u64, oldest: Option<(i64, u64)>) -> Failure {
         }
         None => format!("{message}; it has not recorded any times yet, which is normal in its first seconds"),
     };
-    Failure::new(Exit::NotFound, "not_found", message).hint(
+    Failure::new(Exit::NotFound, ErrorCode::NotFound, message).hint(
         "specify a later time or a revision (`kvorum history PREFIX/` lists revisions); an archive \
          (--archive) may have older history",
     )

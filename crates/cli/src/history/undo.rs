@@ -10,6 +10,7 @@ use std::ffi::OsString;
 use clap::Args;
 use futures_util::FutureExt as _;
 use kvorum_archive::Target;
+use kvorum_client::ErrorCode;
 use serde_json::json;
 
 use super::authors::Authors;
@@ -450,6 +451,6 @@ fn json_summary(writer: &Writer<'_>, skipped: &Skipped, dry_run: bool) -> Object
 fn conflict_failure(keys: &KeySample) -> Failure {
     let message =
         format!("these keys were modified or lost their lease during the undo, and were skipped: {keys}");
-    Failure::new(Exit::ConditionFailed, "condition_failed", message)
+    Failure::new(Exit::ConditionFailed, ErrorCode::ConditionFailed, message)
         .hint("`kvorum history KEY` shows what was written")
 }

@@ -332,6 +332,6 @@ mod tests {
         let mut draft = Draft::new(&Environment::default(), "p", 1).unwrap();
         draft.add(&deleted("a", 2, None)).unwrap();
         draft.add(&deleted("b", 3, None)).unwrap();
-        assert_eq!(draft.add(&deleted("c", 4, Some(1))).unwrap_err().code(), "output");
+        assert!(draft.add(&deleted("c", 4, Some(1))).unwrap_err().has_code("output"));
     }
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
-use kvorum_client::{Client, Item};
+use kvorum_client::{Client, ErrorCode, Item};
 use sha2::{Digest as _, Sha256};
 
 use super::compare::{Comparison, Difference};
@@ -90,7 +90,7 @@ impl UndoSpec {
         }
         let is_alive = match self.client.lease_time_to_live(lease, false).await {
             Ok(_) => true,
-            Err(error) if error.code() == "lease_not_found" => false,
+            Err(error) if error.code() == ErrorCode::LeaseNotFound => false,
             Err(error) => return Err(error.into()),
         };
         self.leases.borrow_mut().insert(lease, is_alive);

@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use kvorum_client::{
-    Compare, Error, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnResponse,
+    Compare, Error, ErrorCode, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnResponse,
 };
 use serde_json::Value;
 
@@ -33,8 +33,13 @@ const MAX_TXN_BYTES: usize = 3 << 20;
 const KEY_OVERHEAD_BYTES: usize = 200;
 
 /// Error codes of transactions rejected for their size, which may succeed when split in half.
-const SIZE_LIMIT_CODES: [&str; 5] =
-    ["too_large", "too_many_operations", "deletion_too_large", "rewrite_too_large", "scan_too_large"];
+const SIZE_LIMIT_CODES: [ErrorCode; 5] = [
+    ErrorCode::TooLarge,
+    ErrorCode::TooManyOperations,
+    ErrorCode::DeletionTooLarge,
+    ErrorCode::RewriteTooLarge,
+    ErrorCode::ScanTooLarge,
+];
 
 /// A key to restore.
 #[derive(Debug, Clone)]
@@ -184,14 +189,13 @@ impl<'a> Writer<'a> {
                     let written = self.record_outcome(changes, &response)?;
                     self.revert_deleted(&written, response.revision).await?;
                 }
-                Err(Error::Api { code, .. })
-                    if changes.len() > 1 && SIZE_LIMIT_CODES.contains(&code.as_str()) =>
-                {
+                Err(Error::Api { code, .. }) if changes.len() > 1 && SIZE_LIMIT_CODES.contains(&code) => {
                     let second = changes.split_off(changes.len() / 2);
                     pending.extend([second, changes]);
                 }
                 Err(Error::Api { code, details, .. })
-                    if code == "lease_not_found" && self.detach(&mut changes, details.get("lease")) =>
+                    if code == ErrorCode::LeaseNotFound
+                        && self.detach(&mut changes, details.get("lease")) =>
                 {
                     pending.push(changes);
                 }
@@ -273,7 +277,7 @@ impl<'a> Writer<'a> {
         if applied.len() != changes.len() {
             let message =
                 format!("sent {} keys, but the response has {} results", changes.len(), applied.len());
-            return Err(Failure::failed("protocol", message));
+            return Err(Failure::failed(ErrorCode::Protocol, message));
         }
         let keys = applied.iter().filter(|applied| **applied).count() as u64;
         if keys > 0 {
@@ -297,7 +301,7 @@ pub(super) const UNCERTAIN: &str = "the history has been compacted, so a later p
 
 /// Returns the failure that stops an undo so that the user can decide whether to continue.
 pub(super) fn uncertain() -> Failure {
-    Failure::failed("compacted", UNCERTAIN)
+    Failure::failed(ErrorCode::Compacted, UNCERTAIN)
 }
 
 /// Returns the keys that the changes expect to be absent.

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Client, History, HistoryOptions, KeyVersion};
+use kvorum_client::{Client, ErrorCode, History, HistoryOptions, KeyVersion};
 
 use super::render::render_value;
 use super::selection::PrefixArg;
@@ -116,7 +116,7 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
         } else {
             keys.extend_hint("an archive or a backup may have older history: see --archive and --until")
         };
-        return Err(Failure::new(Exit::NotFound, "not_found", message).hint(hint));
+        return Err(Failure::new(Exit::NotFound, ErrorCode::NotFound, message).hint(hint));
     }
     if io.is_json() {
         return io.json(&json(&key, &history));

@@ -8,7 +8,7 @@
 use std::str;
 
 use bytes::Bytes;
-use kvorum_client::{Client, Error, PermissionType, Range};
+use kvorum_client::{Client, Error, ErrorCode, PermissionType, Range};
 use kvorum_etcd_snapshot::{Alarm, Auth, Permission, Reader, Role, User};
 use serde::Serialize;
 
@@ -127,7 +127,7 @@ async fn import_users_and_roles(
         let name = parse_name("role", &role.name)?;
         match import_role(client, &name, role, io).await {
             Ok(()) => summary.roles += 1,
-            Err(error) if error.code() == "role_exists" => {
+            Err(error) if error.code() == ErrorCode::RoleExists => {
                 io.notice(&format!(
                     "warning: the role {name} already exists, and was left unchanged; to get the snapshot's \
                      permissions, delete it and import again"
@@ -142,7 +142,7 @@ async fn import_users_and_roles(
         let name = parse_name("user", &user.name)?;
         match import_user(client, &name, user).await {
             Ok(()) => summary.users += 1,
-            Err(error) if error.code() == "user_exists" => {
+            Err(error) if error.code() == ErrorCode::UserExists => {
                 io.notice(&format!(
                     "warning: the user {name} already exists, and was left unchanged; it did not get the \
                      snapshot's password and roles ({})",

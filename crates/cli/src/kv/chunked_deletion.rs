@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use kvorum_client::{Client, Deleted, Error, Item, ListOptions, Range};
+use kvorum_client::{Client, Deleted, Error, ErrorCode, Item, ListOptions, Range};
 use serde_json::json;
 
 use super::delete_range;
@@ -119,7 +119,7 @@ impl ChunkedDeletion<'_> {
                 Err(Halt::Interrupted) => return Err(interrupted()),
                 Err(Halt::CompactionDue) => self.compact(progress).await?,
                 // A compaction has overtaken the scan, as kube-apiserver's does every five minutes.
-                Err(Halt::Failed(error)) if error.code() == "compacted" && fruitless_scans == 0 => {}
+                Err(Halt::Failed(error)) if error.code() == ErrorCode::Compacted && fruitless_scans == 0 => {}
                 Err(Halt::Failed(error)) if lacks_space(&error) && may_free_space => {
                     self.compact(progress).await?;
                     tokio::time::sleep(SPACE_RETRY_INTERVAL).await;
@@ -141,7 +141,7 @@ impl ChunkedDeletion<'_> {
         match result {
             // The space is then freed in the background.
             Ok(_) | Err(Error::Timeout { .. }) => Ok(()),
-            Err(error) if error.code() == "compacted" => Ok(()),
+            Err(error) if error.code() == ErrorCode::Compacted => Ok(()),
             Err(error) => {
                 progress.has_compacted = had_compacted || was_unknown;
                 Err(error.into())
@@ -198,8 +198,8 @@ impl ChunkedDeletion<'_> {
             // Once there is something to compact, the last of the disk space is left to that.
             let should_compact = self.compacts && progress.deleted > deleted_before;
             let needs_smaller_chunk = |error: &Error| {
-                error.code() == "deletion_too_large"
-                    || (error.code() == "insufficient_space" && !should_compact)
+                error.code() == ErrorCode::DeletionTooLarge
+                    || (error.code() == ErrorCode::InsufficientSpace && !should_compact)
             };
             match result {
                 Ok(deleted) => progress.record(deleted),
@@ -232,7 +232,7 @@ impl ChunkedDeletion<'_> {
 }
 
 fn lacks_space(error: &Error) -> bool {
-    matches!(error.code(), "insufficient_space" | "no_space")
+    matches!(error.code(), ErrorCode::InsufficientSpace | ErrorCode::NoSpace)
 }
 
 fn is_unknown(error: &Error) -> bool {
@@ -258,7 +258,7 @@ fn with_progress(failure: Failure, progress: &Progress) -> Failure {
         context.push_str("; history was compacted, so this cannot be undone");
     }
     let failure = failure.with_context(&context).with_details(json!({ "deleted": progress.deleted }));
-    if failure.is_outcome_unknown() || failure.code() == "interrupted" {
+    if failure.is_outcome_unknown() || failure.has_code("interrupted") {
         return failure.hint("run the same command again to delete the rest");
     }
     failure

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use kvorum_client::{Client, Error, MemberRole, Members, NodeRole};
+use kvorum_client::{Client, Error, ErrorCode, MemberRole, Members, NodeRole};
 
 use super::plan::Plan;
 use crate::failure::{Exit, Failure, exit_code_for};
@@ -53,7 +53,8 @@ pub(super) async fn bootstrap(plan: &Plan, client: &Client, io: &mut Io<'_>) -> 
         let message =
             format!("the cluster is not ready after {BOOTSTRAP_TIMEOUT:?}; waiting for {waiting_for}{cause}");
         let dir = plan.dir.display();
-        Err(Failure::new(Exit::Unavailable, "timeout", message).hint(format!("the nodes' logs are in {dir}")))
+        Err(Failure::new(Exit::Unavailable, ErrorCode::Timeout, message)
+            .hint(format!("the nodes' logs are in {dir}")))
     })
 }
 

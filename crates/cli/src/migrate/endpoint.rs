@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use kvorum_client::new_idempotency_key;
+use kvorum_client::{ErrorCode, new_idempotency_key};
 use kvorum_client_tls::{PortInfo, Tls, TlsFault, describe_network_error};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
@@ -404,7 +404,7 @@ impl Side {
         // A status with a source is a transport error: a different service may be listening on that port.
         if self.is_retryable(status) || std::error::Error::source(status).is_some() {
             let hint = "check the address: use the port of the etcd API, and https:// for TLS";
-            return Failure::new(Exit::Unavailable, "unavailable", message).hint(hint);
+            return Failure::new(Exit::Unavailable, ErrorCode::Unavailable, message).hint(hint);
         }
         let failure = Failure::failed(MIGRATION, message);
         let is_compacted = status.code() == Code::OutOfRange && status.message().ends_with("been compacted");

@@ -345,7 +345,7 @@ async fn token_rejected_by_one_node_is_tried_on_others() {
     let other = MockServer::steps([written()]).await;
     client(&[restarted.addr(), other.addr()], LONG).put("k", "v").await.unwrap();
     let error = client(&[restarted.addr(), &closed_port()], LONG).put("k", "v").await.unwrap_err();
-    assert_eq!((error.code(), restarted.requests().len()), ("invalid_token", 2));
+    assert_eq!((error.code().as_str(), restarted.requests().len()), ("invalid_token", 2));
 }
 
 #[tokio::test]

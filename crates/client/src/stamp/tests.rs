@@ -40,7 +40,7 @@ fn written() -> Step {
 }
 
 fn stale() -> Step {
-    Step::error(409, STALE_STAMP).with_header("x-kvorum-stamp", "newer")
+    Step::error(409, "stale_stamp").with_header("x-kvorum-stamp", "newer")
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Errors of authentication, authorization and auth store changes.
 
+use kvorum_api::ErrorCode;
 use serde::{Deserialize, Serialize};
 
 use super::{MONITORING, ROOT, RequiredPermission};
@@ -149,27 +150,27 @@ impl AuthError {
     }
 
     /// Returns the stable, machine-readable error code.
-    pub fn code(self) -> &'static str {
+    pub fn code(self) -> ErrorCode {
         match self {
-            Self::Anonymous => "unauthenticated",
-            Self::InvalidToken => "invalid_token",
-            Self::OldRevision => "old_auth_revision",
-            Self::Denied => "permission_denied",
-            Self::WrongPassword => "wrong_password",
-            Self::NoPassword => "no_password",
-            Self::NotEnabled => "auth_disabled",
+            Self::Anonymous => ErrorCode::Unauthenticated,
+            Self::InvalidToken => ErrorCode::InvalidToken,
+            Self::OldRevision => ErrorCode::OldAuthRevision,
+            Self::Denied => ErrorCode::PermissionDenied,
+            Self::WrongPassword => ErrorCode::WrongPassword,
+            Self::NoPassword => ErrorCode::NoPassword,
+            Self::NotEnabled => ErrorCode::AuthDisabled,
             Self::EmptyUserName | Self::EmptyRoleName | Self::BuiltIn | Self::RootRequired | Self::NoKeys => {
-                "invalid_request"
+                ErrorCode::InvalidRequest
             }
-            Self::UserExists => "user_exists",
-            Self::UserNotFound => "user_not_found",
-            Self::RoleExists => "role_exists",
-            Self::RoleNotFound => "role_not_found",
-            Self::RoleNotGranted => "role_not_granted",
-            Self::PermissionNotGranted => "permission_not_granted",
-            Self::NoRootUser => "no_root_user",
-            Self::NoRootRole => "no_root_role",
-            Self::TooMany => "auth_store_full",
+            Self::UserExists => ErrorCode::UserExists,
+            Self::UserNotFound => ErrorCode::UserNotFound,
+            Self::RoleExists => ErrorCode::RoleExists,
+            Self::RoleNotFound => ErrorCode::RoleNotFound,
+            Self::RoleNotGranted => ErrorCode::RoleNotGranted,
+            Self::PermissionNotGranted => ErrorCode::PermissionNotGranted,
+            Self::NoRootUser => ErrorCode::NoRootUser,
+            Self::NoRootRole => ErrorCode::NoRootRole,
+            Self::TooMany => ErrorCode::AuthStoreFull,
         }
     }
 }

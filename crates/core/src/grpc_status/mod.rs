@@ -4,6 +4,7 @@
 //! after the same prefix. A write that may have been executed never gets a status that makes clients retry
 //! automatically.
 
+use kvorum_api::ErrorCode;
 use tonic::metadata::MetadataValue;
 mod common;
 
@@ -46,7 +47,7 @@ pub fn from_error(error: &Error) -> Status {
         | Error::InsufficientSpace { .. }
         | Error::ResponseTooLarge { .. }
         | Error::QuotaExceeded { .. }
-        | Error::Conflict { code: "too_many_leases", .. } => {
+        | Error::Conflict { code: ErrorCode::TooManyLeases, .. } => {
             return kvorum_status(Code::ResourceExhausted, error);
         }
         Error::ConditionFailed { .. } | Error::Conflict { .. } => {
@@ -134,7 +135,7 @@ fn kvorum_status(code: Code, error: &Error) -> Status {
 
 /// Adds the stable code of `error` to the metadata, so that clients need not match the message.
 fn with_error_code(mut status: Status, error: &Error) -> Status {
-    status.metadata_mut().insert("kvorum-error", MetadataValue::from_static(error.code()));
+    status.metadata_mut().insert("kvorum-error", MetadataValue::from_static(error.code().label()));
     status
 }
 
