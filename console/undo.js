@@ -398,7 +398,8 @@ async function showComparison(box, params, signal, refresh) {
   const pending = rows.filter(({ state }) => !state);
   // Disallow undo to a time before the history starts, which could delete the whole prefix.
   const isEarly = wanted < oldest;
-  const options = `--since ${from} --until ${to}${Object.keys(OPTIONS).map((name) => (params[name] ? ` ${OPTIONS[name]}` : '')).join('')}`;
+  const interval = to === from + 1 ? `--revision ${to}` : `--since ${from} --until ${to}`;
+  const options = `${interval}${Object.keys(OPTIONS).map((name) => (params[name] ? ` ${OPTIONS[name]}` : '')).join('')}`;
   const plan = planOf(params.prefix, newest, pending);
   const fits = new Blob([JSON.stringify(plan)]).size <= MAX_PLAN_BYTES;
   const [action, list] = [h('div'), h('ul.differences')];

@@ -316,6 +316,47 @@ async fn one_key_is_listed_compared_and_undone_without_its_neighbours() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_revision_is_undone_and_an_empty_undo_names_the_nearest() {
+    let cluster = Builder::new().bootstrap(1).await;
+    let operator = Operator::new();
+    let run = async |script: &str| operator.ok(script, &cluster).await;
+    // `color` changes at revisions 2, 9, 10 and 11, and its neighbour at 3 to 8.
+    run("kvorum put color red; for v in 3 4 5 6 7 8; do kvorum put colors $v; done").await;
+    run("for v in green blue bad; do kvorum put color $v; done").await;
+    assert!(run("kvorum undo color").await.contains("add --revision 11,"));
+
+    for (options, reason, nearest) in [
+        ("--since 11", r#"no revision after 11 changed "color""#, 11),
+        ("--revision 4", r#"revision 4 did not change "color""#, 2),
+        ("--revision 7", r#"revision 7 did not change "color""#, 9),
+        ("--since 4 --until 8", r#"no revision after 4 and up to 8 changed "color""#, 9),
+    ] {
+        let printed = run(&format!("kvorum undo color {options} --yes")).await;
+        let suggestion = format!("undo it with --revision {nearest}\n");
+        assert!(printed.contains(reason) && printed.contains(&suggestion), "{options}: {printed}");
+        let printed = run(&format!("kvorum undo color {options} --yes --json")).await;
+        assert_eq!(serde_json::from_str::<Value>(&printed).unwrap()["nearest_revision"], nearest);
+    }
+
+    run("kvorum undo color --revision 11 --yes").await;
+    assert_eq!(cluster.get(1, "color", "linearizable").await.as_deref(), Some("blue"));
+    let printed = run("kvorum undo color --revision 11 --yes").await;
+    assert!(printed.contains("is left to revert") && !printed.contains("hint"), "{printed}");
+
+    // A key that is skipped gets the advice that applies to it.
+    let printed = run("kvorum undo color --revision 9 --yes").await;
+    assert!(printed.contains("--since 8 alone") && !printed.contains("--delete-created"), "{printed}");
+    let printed = run("kvorum put size 1; kvorum undo size --revision 13 --yes").await;
+    assert!(printed.contains("--delete-created") && !printed.contains("written since"), "{printed}");
+
+    // Errors name the revision that the user typed.
+    let printed = run("kvorum undo color --revision 99 --yes || true").await;
+    assert!(printed.contains("revision 99 is in the future"), "{printed}");
+    let printed = run("kvorum compact 11; kvorum undo color --revision 11 --yes || true").await;
+    assert!(printed.contains("undoing revision 11 needs the values before it"), "{printed}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn printed_undo_command_works_after_a_failover() {
     let (mut cluster, operator) = (Builder::new().bootstrap(3).await, Operator::new());
     let script = format!(

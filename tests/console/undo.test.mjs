@@ -34,7 +34,7 @@ test('deleted prefix is found and restored, except for keys written since', asyn
   await withPage(cluster, '#/history', async (page) => {
     await waitForText(page, 'Recently deleted', 'shop/prices/ · 101 keys');
     await press(page, 'Review and undo', 'link');
-    await waitForText(page, 'skipped: modified since', 'to undo this here, or run:', /kvorum undo shop\/prices\/ --since \d+/);
+    await waitForText(page, 'skipped: modified since', 'to undo this here, or run:', /kvorum undo shop\/prices\/ --revision \d+/);
     await page.locator('summary').click();
     await waitForText(page, 'was 0');
     assert.deepEqual(await a11yViolations(page), []);
@@ -141,7 +141,7 @@ test('oversized undo shows the CLI command instead', async () => {
     await allowWriting(page);
     await waitForText(page, '1,001 keys');
     await press(page, 'Review and undo', 'link');
-    await waitForText(page, 'Too many changes to show', "kvorum undo 'it'\\''s many/' --since");
+    await waitForText(page, 'Too many changes to show', "kvorum undo 'it'\\''s many/' --revision");
     assert.doesNotMatch(await textOf(page), /Undo \d/);
     await page.setViewport({ width: PHONE.width, height: PHONE.height });
     assert.equal(await page.evaluate(() => document.scrollingElement.scrollWidth), PHONE.width);
@@ -154,7 +154,7 @@ test('undo command quotes the prefix exactly, or is omitted', () => withPage(clu
     const from = await revision();
     await remove(key);
     await go(page, `#/history?prefix=${encodeURIComponent(key)}&from=${from}`);
-    await waitForText(page, `--since ${from} `);
+    await waitForText(page, `--revision ${from + 1} `);
     const command = await textOf(page, '.code pre');
     assert.match(command, word);
     execFileSync('sh', ['-c', command.replace('kvorum undo', '"$0" undo --yes'), BINARY],

@@ -65,6 +65,24 @@ pub(super) async fn list(
     Ok(newest.revision)
 }
 
+/// Returns the newest revision between `after` and `before`, both exclusive, that changed any of `keys`.
+pub(super) async fn newest(
+    client: &Client,
+    keys: &Selection,
+    after: Option<i64>,
+    before: i64,
+) -> Result<Option<i64>, Failure> {
+    let options = ChangesOptions {
+        prefix: keys.key.clone(),
+        after,
+        before: Some(before),
+        names: Some(1),
+        ..ChangesOptions::default()
+    };
+    let changes = read(client, keys, options, 1).await?;
+    Ok(changes.first().map(|change| change.revision))
+}
+
 async fn read(
     client: &Client,
     keys: &Selection,

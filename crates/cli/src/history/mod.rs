@@ -14,6 +14,7 @@ mod selection;
 mod shell_hint;
 mod state;
 mod undo;
+mod undo_empty;
 mod undo_plan_file;
 mod undo_selection;
 mod undo_writer;

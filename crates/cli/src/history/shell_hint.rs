@@ -101,9 +101,7 @@ impl ReusableOptions {
         if pasted.len() < prefix.len() && revisions.start() < revisions.end() {
             return Ok(());
         }
-        let range =
-            ["--since", &(revisions.start() - 1).to_string(), "--until", &revisions.end().to_string()]
-                .map(String::from);
+        let range = interval_options(revisions.start() - 1, *revisions.end());
         let delete_created = has_put.then(|| "--delete-created".to_owned());
         let line = undo_command(pasted, range.into_iter().chain(delete_created).chain(self.0.clone()));
         io.out.flush()?;
@@ -118,6 +116,15 @@ impl ReusableOptions {
             format!("to undo: {line}")
         });
         Ok(())
+    }
+}
+
+/// Returns the options with which `undo` reverts the revisions after `since`, up to and including `until`.
+pub(super) fn interval_options(since: i64, until: i64) -> Vec<String> {
+    if until - since == 1 {
+        vec!["--revision".to_owned(), until.to_string()]
+    } else {
+        vec!["--since".to_owned(), since.to_string(), "--until".to_owned(), until.to_string()]
     }
 }
 

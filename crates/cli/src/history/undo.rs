@@ -16,8 +16,9 @@ use serde_json::json;
 use super::authors::Authors;
 use super::render::Printer;
 use super::selection::PrefixArg;
-use super::shell_hint::ReusableOptions;
+use super::shell_hint::{ReusableOptions, interval_options};
 use super::state::State;
+use super::undo_empty::explain_empty_undo;
 use super::undo_plan_file::{Draft, Plan};
 use super::undo_selection::{KeySample, Skipped, UndoSpec};
 use super::undo_writer::{UNCERTAIN, Writer, WrittenBatch, uncertain};
@@ -31,15 +32,16 @@ use crate::time_spec::{PointInTime, parse_point_in_time};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum undo config/                                 list the recent changes
-  kvorum undo config/ --since 10m
+  kvorum undo config/ --revision 1205                 undo only that revision
+  kvorum undo config/ --since 10m                     undo all later changes
   kvorum undo config/mode --since 10m                 only this key
-  kvorum undo config/ --since 1204 --until 1205       undo only revision 1205
+  kvorum undo config/ --since 1204 --until 1210       undo revisions 1205 to 1210
   kvorum undo config/ --since 1204 --delete-created   also delete keys created since
   kvorum undo config/ --since 3d --archive s3://backups/kvorum
 
 Previews the changes, names who made them, and asks for confirmation. Deleted keys are restored, and
 overwritten keys get their old values, regardless of who changed them. Keys created since are skipped
-unless you add --delete-created. With --until, every key written after that point is skipped too.
+unless you add --delete-created. With --revision or --until, every key written later is skipped too.
 
 REV is a revision, as a plain number. TIME is '2026-12-12 14:03' (UTC, or with an offset such as
 +01:00) or an age such as 10m. The cluster keeps 24 hours of history by default.
@@ -64,6 +66,9 @@ pub struct UndoArgs {
     key: OsString,
     #[command(flatten)]
     prefix: PrefixArg,
+    /// Undo only this revision, and skip every key written later
+    #[arg(long, value_name = "REV", value_parser = parse_undone_revision, conflicts_with_all = ["since", "until", "archive"])]
+    revision: Option<i64>,
     /// Restore the keys to their state at this revision or time [default with --archive: the latest]
     #[arg(long, value_name = "REV|TIME", value_parser = parse_point_in_time)]
     since: Option<PointInTime>,
@@ -98,6 +103,14 @@ pub struct UndoArgs {
     stored: Option<StoredState>,
 }
 
+fn parse_undone_revision(text: &str) -> Result<i64, &'static str> {
+    match text.parse() {
+        Ok(revision @ 2..) => Ok(revision),
+        Ok(_) => Err("the first write to a cluster has revision 2"),
+        Err(_) => Err("expected a revision, such as 1205; for a time, use --since"),
+    }
+}
+
 impl UndoArgs {
     pub(super) fn open_stored(
         &mut self,
@@ -111,19 +124,45 @@ impl UndoArgs {
         Ok(())
     }
 
-    /// Resolves `--since` and `--until` to revisions.
+    /// Explains an error that names the revision before `--revision`, which the user has not typed.
+    fn explain(&self, failure: Failure) -> Failure {
+        let Some(revision) = self.revision else { return failure };
+        if !failure.has_code(ErrorCode::Compacted) {
+            return failure;
+        }
+        let before = revision - 1;
+        failure
+            .with_context(&format!("undoing revision {revision} needs the values before it"))
+            .hint(format!("if `kvorum backup status` shows an archive that has them, use --since {before} --archive TARGET"))
+    }
+
+    /// Resolves `--revision`, `--since` and `--until` to states.
     async fn spec(&self) -> Result<UndoSpec, Failure> {
         let (client, keys) = (self.client.client()?, self.prefix.select(self.key.clone()));
         let now = State::now(&client, &keys).await?;
-        let past = match (self.stored.clone(), self.since) {
+        let (since, until) = match self.revision {
+            Some(revision) if revision > now.revision() => {
+                let message = format!(
+                    "revision {revision} is in the future; the current revision is {}",
+                    now.revision()
+                );
+                return Err(Failure::failed(ErrorCode::FutureRevision, message)
+                    .hint("omit --revision and --yes to list the recent changes"));
+            }
+            Some(revision) => {
+                (Some(PointInTime::Revision(revision - 1)), Some(PointInTime::Revision(revision)))
+            }
+            None => (self.since, self.until),
+        };
+        let past = match (self.stored.clone(), since) {
             (Some(past), _) => State::Stored(past),
             (None, Some(point)) => State::at(&client, point).await?,
             (None, None) => {
-                return Err(Failure::usage("--since is missing")
-                    .hint("add --since 10m, or omit --yes to list the recent changes"));
+                return Err(Failure::usage("--revision or --since is missing")
+                    .hint("add --revision N or --since 10m, or omit --yes to list the recent changes"));
             }
         };
-        let until = match self.until {
+        let until = match until {
             Some(point) => Some(State::at(&client, point).await?),
             None => None,
         };
@@ -167,14 +206,13 @@ async fn cluster_id(args: &ClientArgs, io: &mut Io<'_>) -> Result<Option<String>
 }
 
 pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    if args.since.is_none() && args.stored.is_none() && !args.yes {
+    if args.revision.is_none() && args.since.is_none() && args.stored.is_none() && !args.yes {
         let (client, keys) = (args.client.client()?, args.prefix.select(args.key));
         let newest = changes::list(&client, &keys, (None, None), changes::DEFAULT_LIMIT, io).await?;
         if !io.is_json() {
             io.out.flush()?;
             io.notice(&format!(
-                "nothing was changed; to undo revision {newest}, add --since {} --until {newest}, and --delete-created if it created keys",
-                newest - 1
+                "nothing was changed; to undo revision {newest}, add --revision {newest}, and --delete-created if it created keys"
             ));
         }
         return Ok(());
@@ -190,8 +228,11 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     }
     let draft = (!args.dry_run).then(|| Draft::new(&io.environment, &name, spec.now.revision()));
     let mut draft = draft.transpose()?;
-    let (printer, skipped, has_kubernetes_key) = preview(&spec, saved.as_mut(), draft.as_mut(), io).await?;
+    let (printer, skipped, has_kubernetes_key) =
+        preview(&spec, saved.as_mut(), draft.as_mut(), io).await.map_err(|failure| args.explain(failure))?;
     let count = printer.count();
+    let is_empty = count == 0 && skipped.count() == 0 && saved.is_none();
+    let nearest_revision = if is_empty { explain_empty_undo(&spec, io).await? } else { None };
     let mut authors = Authors::default();
     // An archive's revisions may be those of another cluster.
     if count > 0 && spec.past.is_live() {
@@ -240,7 +281,8 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
         }
         Some(_) | None => {}
     }
-    printer.end(io, json_summary(&writer, &skipped, args.dry_run).with("authors", authors.json()))?;
+    let summary = json_summary(&writer, &skipped, args.dry_run);
+    printer.end(io, summary.with("authors", authors.json()).with("nearest_revision", nearest_revision))?;
     if !io.is_json() && count > 0 {
         print_summary(&writer, io)?;
     }
@@ -261,7 +303,6 @@ async fn preview(
     mut draft: Option<&mut Draft>,
     io: &mut Io<'_>,
 ) -> Result<(Printer, Skipped, bool), Failure> {
-    let has_end = spec.until.is_some() || saved.is_some();
     // Fail on an unreadable state before printing anything.
     let mut planner = spec.open(saved).await?;
     let mut printer = Printer::new(false);
@@ -284,10 +325,9 @@ async fn preview(
             io.line(&format!("… and {more} more; --dry-run lists all"))?;
         }
         io.line(&if printer.count() == 0 { "nothing to undo".to_owned() } else { printer.summary() })?;
-        let newer =
-            if has_end { "written since" } else { "created since (--delete-created undoes that too)" };
         for (keys, reason) in [
-            (&skipped.newer, newer),
+            (&skipped.created, "created since (--delete-created undoes that too)"),
+            (&skipped.newer, "written since"),
             (&skipped.leased, "they have a lease and may be locks (--include-leased undoes them too)"),
             (
                 &skipped.expired,
@@ -298,15 +338,9 @@ async fn preview(
                 io.line(&format!("skipped, {reason}: {keys}"))?;
             }
         }
-        let hint = if skipped.newer.count == 0 {
-            spec.keys.hint()
-        } else {
-            (has_end && !spec.delete_created)
-                .then_some("hint: undoing the creation of a key takes --delete-created")
-        };
-        if let Some(hint) = hint.filter(|_| printer.count() == 0) {
+        if printer.count() == 0 && skipped.newer.count > 0 && spec.until.is_some() {
             io.out.flush()?;
-            io.notice(hint);
+            io.notice(&format!("hint: --since {} alone undoes the later writes too", spec.past.revision()));
         }
         if skipped.is_uncertain {
             io.out.flush()?;
@@ -353,11 +387,14 @@ async fn write(
     writer.write().await
 }
 
-/// Formats `--since` and `--until` as revisions, because a relative time such as `10m ago` would shift on a
+/// Formats the interval as revisions, because a relative time such as `10m ago` would shift on a
 /// rerun.
 fn revision_options(spec: &UndoSpec) -> String {
-    let until = spec.until.as_ref().map(|until| format!(" --until {}", until.revision())).unwrap_or_default();
-    format!("--since {}{until}", spec.past.revision())
+    let since = spec.past.revision();
+    match &spec.until {
+        Some(until) => interval_options(since, until.revision()).join(" "),
+        None => format!("--since {since}"),
+    }
 }
 
 /// Adds the undo's progress and instructions for resuming to a write failure.
@@ -440,10 +477,10 @@ fn json_summary(writer: &Writer<'_>, skipped: &Skipped, dry_run: bool) -> Object
     .with("batches", batches.collect::<Vec<_>>())
     .with("one_per_revision", writer.one_per_revision)
     .with("conflicts", writer.conflicts.json())
-    .with("newer", skipped.newer.json())
+    .with("newer", skipped.created.json().into_iter().chain(skipped.newer.json()).collect::<Vec<_>>())
     .with("leased", skipped.leased.json())
     .with("lease_expired", skipped.expired.json())
-    .with("skipped", skipped.newer.count + skipped.leased.count + skipped.expired.count)
+    .with("skipped", skipped.count())
     .with("history_incomplete", skipped.is_uncertain || writer.is_uncertain())
 }
 

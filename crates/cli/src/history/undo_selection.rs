@@ -97,6 +97,13 @@ impl UndoSpec {
         Ok(!is_alive)
     }
 
+    /// Returns whether the key is skipped only because the mistake created it.
+    fn keeps_as_created(&self, difference: &Difference) -> bool {
+        let mistake_end = self.until.as_ref().unwrap_or(&self.now).revision();
+        let is_written_later = mod_revision(difference.from.as_ref()) > Some(mistake_end);
+        !self.delete_created && self.is_new(difference) && !is_written_later
+    }
+
     /// Returns whether the current key was created after the past state.
     fn is_new(&self, Difference { from: now, to: past, .. }: &Difference) -> bool {
         // A stored state may come from another cluster, whose revisions are not comparable.
@@ -117,6 +124,8 @@ pub(super) struct UndoPlanner<'a> {
 /// Keys that an undo excludes during planning.
 #[derive(Debug, Default)]
 pub(super) struct Skipped {
+    /// Keys that the mistake created.
+    pub(super) created: KeySample,
     /// Keys that were written after the mistake.
     pub(super) newer: KeySample,
     /// Keys with a lease that is still alive.
@@ -125,6 +134,12 @@ pub(super) struct Skipped {
     pub(super) expired: KeySample,
     /// Set if a compaction may hide that other keys were put and deleted after the mistake.
     pub(super) is_uncertain: bool,
+}
+
+impl Skipped {
+    pub(super) fn count(&self) -> u64 {
+        self.created.count + self.newer.count + self.leased.count + self.expired.count
+    }
 }
 
 /// One batch of differences.
@@ -214,7 +229,9 @@ impl UndoPlanner<'_> {
                 // Only the lease differs, and the old one has expired.
                 continue;
             }
-            if is_newer {
+            if is_newer && matches!(self.source, Source::History(_)) && spec.keeps_as_created(&difference) {
+                self.skipped.created.add(difference.key);
+            } else if is_newer {
                 self.skipped.newer.add(difference.key);
             } else if lease_expired && !spec.include_expired {
                 self.skipped.expired.add(difference.key.clone());

@@ -252,8 +252,7 @@ async fn del_prints_undo_command_without_secrets() {
         "--json",
     ];
     let (_, captured, node) = run(response(2), &line).await;
-    let undo =
-        format!(r"kvorum undo 'it'\''s' --prefix --since 7 --until 8 --endpoints {} --user bob", node.addr());
+    let undo = format!(r"kvorum undo 'it'\''s' --prefix --revision 8 --endpoints {} --user bob", node.addr());
     assert_eq!(captured.err(), format!("{}\n", json!({ "undo": undo })));
     let (_, captured, _) = run(response(1), &line).await;
     assert_eq!(captured.err(), "");

@@ -289,11 +289,8 @@ async fn undo_hint_names_saved_cluster_or_all_endpoints() {
     let node = MockServer::steps([Step::reply(200, response.to_string())]).await;
     let (home, addr) = (Home(tempfile::tempdir().unwrap()), node.addr());
     let output = home.ok(&format!("del --prefix a --endpoints 127.0.0.1:1,http://{addr}"), &[]).await;
-    assert!(output.ends_with(&format!("--until 8 --endpoints 127.0.0.1:1,http://{addr}\n")), "{output}");
+    assert!(output.ends_with(&format!("--revision 8 --endpoints 127.0.0.1:1,http://{addr}\n")), "{output}");
     home.ok(&format!("login prod --endpoints {addr}"), &[]).await;
     let output = home.ok("del --prefix a", &[]).await;
-    assert!(
-        output.ends_with("to undo: kvorum undo a --prefix --since 7 --until 8 --context prod\n"),
-        "{output}"
-    );
+    assert!(output.ends_with("to undo: kvorum undo a --prefix --revision 8 --context prod\n"), "{output}");
 }

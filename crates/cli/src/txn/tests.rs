@@ -143,8 +143,7 @@ async fn txn_deleting_several_keys_prints_undo_command() {
     ] {
         let document = json!({ "then": [range, other] }).to_string();
         let (_, captured, node) = run(response(true), &document, &["txn", "-"]).await;
-        let line =
-            format!("kvorum undo {prefix} --since 8 --until 9 --delete-created --endpoints {}", node.addr());
+        let line = format!("kvorum undo {prefix} --revision 9 --delete-created --endpoints {}", node.addr());
         assert_eq!(captured.err(), format!("to undo: {line}\n"));
     }
 }
