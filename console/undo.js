@@ -15,6 +15,9 @@ const [MAX_KEYS, MAX_BYTES, PAGE_ROWS] = [1_000, 2 ** 25, 20];
 const [MAX_PAGES, BATCH_SIZE] = [20, 40];
 // A plan of this size fits into one transaction and into the tab's storage.
 const MAX_PLAN_BYTES = 3 * 2 ** 20;
+// kube-apiserver's default prefix, and the key that it writes at each compaction, whatever its prefix is.
+const KUBERNETES_REGISTRY = '/registry/';
+const KUBERNETES_COMPACTION_KEY = 'compact_rev_key';
 // The form's checkboxes, and the equivalent `kvorum undo` flags.
 const OPTIONS = { exact: '--delete-created', leased: '--include-leased', unleased: '--include-expired' };
 
@@ -73,8 +76,6 @@ addTexts('undo.', {
 });
 
 const compareLink = (prefix, query) => link('history', '', `prefix=${prefix}&${new URLSearchParams(query)}`);
-// Kubernetes' informers can miss all but one object of a revision.
-const isKubernetes = ({ key }) => key.key?.startsWith('/registry/');
 const counted = (key, n) => t(key, { n, count: count(n) });
 const errorLine = (label) => h('p.error', { role: 'alert' }, label);
 
@@ -218,7 +219,8 @@ const isLeased = ({ old, then }) => Boolean(then?.lease && then.lease !== old?.l
 const queuePosition = ({ old, then }) => (!then && old.lease ? old.create_revision : 0);
 
 // Returns `{ rows, isComplete }`, with rows `{ name, key, old, then, isExpired, state, authors }`: each key at both
-// revisions, the reason to skip it, if any, and who changed it. Follows the same rules as `kvorum undo`.
+// revisions, the reason to skip it, if any, and who changed it. Follows the same rules as `kvorum undo`:
+// `tests/undo_cases.json` runs against both.
 async function differences({ prefix, exact, leased, unleased }, from, to, newest, signal) {
   const [keys, rows, cache] = [new Map(), [], {}];
   let [isComplete, isTruncated, bytes] = [false, false, 0];
@@ -253,10 +255,23 @@ async function differences({ prefix, exact, leased, unleased }, from, to, newest
   return { rows, isComplete };
 }
 
-// Returns `{ user, prefix, checked, rows }`, with the rows in write order. `checked` is the revision up to which
-// deletions are known.
-const planOf = (prefix, checked, rows) => ({
-  user: session.user, prefix, checked,
+// Returns whether each row needs a revision of its own: Kubernetes' informers can miss all but one object of a revision.
+async function needsOnePerRevision(rows, signal) {
+  if (rows.length < 2) return false;
+  if (rows.some(({ name }) => decodeKey(name).startsWith(KUBERNETES_REGISTRY))) return true;
+
+  for (const prefix of [KUBERNETES_COMPACTION_KEY, KUBERNETES_REGISTRY]) {
+    const { data, error } = await get(`/v1/kv?prefix=${prefix}&limit=1&keys_only=true`, { signal });
+    if (error && error.code !== 'permission_denied') throw error;
+    if (data?.items?.length) return true;
+  }
+  return false;
+}
+
+// Returns `{ user, prefix, checked, includesExpired, isOnePerRevision, rows }`, with the rows in write order. `checked`
+// is the revision up to which deletions are known.
+const planOf = ({ prefix, unleased }, checked, rows, isOnePerRevision) => ({
+  user: session.user, prefix, checked, includesExpired: unleased, isOnePerRevision,
   rows: rows.map(({ name, key, old, then, isExpired }) => ({
     name, key, old, isExpired, then: then && { mod_revision: then.mod_revision },
   })).sort((one, other) => queuePosition(one) - queuePosition(other)),
@@ -311,6 +326,17 @@ async function writeBatch(plan, length) {
   return written.length - reverted.length;
 }
 
+// Updates a plan for a lease that has expired since the preview. Returns whether any row had that lease.
+function handleExpiredLease(plan, lease) {
+  const affected = new Set(plan.rows.filter(({ old, isExpired }) => !isExpired && old?.lease && old.lease === lease));
+  if (plan.includesExpired) {
+    for (const row of affected) row.isExpired = true;
+  } else {
+    plan.rows = plan.rows.filter((row) => !affected.has(row));
+  }
+  return affected.size > 0;
+}
+
 let isWriting = false;
 // An undo that spans several transactions needs this tab until the last one.
 addEventListener('beforeunload', (event) => isWriting && event.preventDefault());
@@ -320,7 +346,7 @@ async function write(plan) {
   if (isWriting) return;
   isWriting = true;
   const all = plan.rows.length;
-  let [done, limit] = [0, plan.rows.some(isKubernetes) ? 1 : MAX_KEYS];
+  let [done, limit] = [0, plan.isOnePerRevision ? 1 : MAX_KEYS];
   try {
     while (plan.rows.length) {
       // Recreate leased keys one at a time: lock waiters that shared a create revision would all be first in the queue.
@@ -328,10 +354,8 @@ async function write(plan) {
       try {
         done += await writeBatch(plan, length);
       } catch (error) {
-        const rest = plan.rows.filter(({ old, isExpired }) => isExpired || !old?.lease || old.lease !== error.details?.lease);
         if (/too_(large|many)/.test(error.code) && length > 1) limit = length >> 1;
-        else if (error.code === 'lease_not_found' && rest.length < plan.rows.length) plan.rows = rest;
-        else throw error;
+        else if (error.code !== 'lease_not_found' || !handleExpiredLease(plan, error.details?.lease)) throw error;
       } finally {
         storePlan(plan);
       }
@@ -356,9 +380,9 @@ function describeAuthors(rows) {
 
 // Asks for confirmation, then reverts the keys. Returns whether anything may have changed.
 async function undo(rows, plan, range) {
-  const counts = { deletes: ({ old }) => !old, locks: isLeased, bare: ({ isExpired }) => isExpired, singly: isKubernetes };
+  const counts = { deletes: ({ old }) => !old, locks: isLeased, bare: ({ isExpired }) => isExpired };
   const detail = [t('undo.sure', range), Object.entries(counts).map(([name, is]) =>
-    rows.some(is) && t(`undo.${name}`, { n: rows.filter(is).length })), ' ', describeAuthors(rows)];
+    rows.some(is) && t(`undo.${name}`, { n: rows.filter(is).length })), plan.isOnePerRevision && t('undo.singly'), ' ', describeAuthors(rows)];
   if (!(await confirmDialog(counted('undo.do', rows.length), detail, t('undo.verb')))) return false;
   if (storedPlan()) return true;
   if (!storePlan(plan)) throw { message: t('undo.unsaved') };
@@ -400,7 +424,7 @@ async function showComparison(box, params, signal, refresh) {
   const isEarly = wanted < oldest;
   const interval = to === from + 1 ? `--revision ${to}` : `--since ${from} --until ${to}`;
   const options = `${interval}${Object.keys(OPTIONS).map((name) => (params[name] ? ` ${OPTIONS[name]}` : '')).join('')}`;
-  const plan = planOf(params.prefix, newest, pending);
+  const plan = planOf(params, newest, pending, await needsOnePerRevision(pending, signal));
   const fits = new Blob([JSON.stringify(plan)]).size <= MAX_PLAN_BYTES;
   const [action, list] = [h('div'), h('ul.differences')];
   const onclick = () => undo(pending, plan, { from: first, to: last }).then((isDone) => isDone && refresh(), (error) => toast(explain(error), 'bad'));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvorum_client::{Client, WatchMessage, WatchOptions};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cli::Cli;
@@ -86,6 +87,63 @@ async fn undo_restores_prefix_without_overwriting_concurrent_writes() {
     let printed = cli.ok(&["diff", "--archive", backup, "--since", "1", "--prefix", BUSY_KEY]).await;
     assert!(printed.ends_with("\n+ config/0000\tgood\n"), "{printed}");
     cluster.converge().await;
+}
+
+/// A case of `tests/undo_cases.json`, which explains the fields.
+#[derive(Deserialize)]
+struct SharedCase {
+    name: String,
+    before: Vec<String>,
+    mistake: Vec<String>,
+    after: Vec<String>,
+    options: Vec<String>,
+    expected: Vec<String>,
+    revisions: i64,
+}
+
+/// Runs the steps of a [`SharedCase`], and returns the revision after them.
+async fn run_steps(cli: &Cli, steps: &[String], lease: &str) -> i64 {
+    for step in steps {
+        match step.split(' ').collect::<Vec<_>>().as_slice() {
+            ["put", key, value, "lease"] => cli.ok(&["put", key, value, "--lease", lease]).await,
+            ["revoke"] => cli.ok(&["lease", "revoke", lease]).await,
+            words => cli.ok(words).await,
+        };
+    }
+    scan_all(cli).await["revision"].as_i64().unwrap()
+}
+
+async fn scan_all(cli: &Cli) -> Value {
+    serde_json::from_str(&cli.ok(&["scan", "--json"]).await).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undo_passes_the_cases_that_it_shares_with_the_console() {
+    let mut file: Value = serde_json::from_str(include_str!("../undo_cases.json")).unwrap();
+    let cases: Vec<SharedCase> = serde_json::from_value(file["cases"].take()).unwrap();
+    let cluster = Builder::new().bootstrap(1).await;
+    let cli = Cli::new(&cluster);
+    for case in cases {
+        let delete_all = json!({ "then": [{ "delete": { "prefix": "" } }] });
+        cluster.http.post(cluster.addr(1), "/v1/txn", &delete_all).await.ok();
+        let lease = cli.ok(&["lease", "grant", "300"]).await;
+        let lease = lease.trim();
+        let since = run_steps(&cli, &case.before, lease).await.to_string();
+        let until = run_steps(&cli, &case.mistake, lease).await.to_string();
+        let start = run_steps(&cli, &case.after, lease).await;
+
+        let mut undo = vec!["undo", "k/", "--since", &since, "--until", &until, "--yes"];
+        undo.extend(case.options.iter().map(String::as_str));
+        cli.ok(&undo).await;
+
+        let state = scan_all(&cli).await;
+        let keys = state["items"].as_array().unwrap().iter().map(|item| {
+            let lease = if item["lease"].is_null() { "" } else { " lease" };
+            format!("{} {}{lease}", item["key"].as_str().unwrap(), item["value"].as_str().unwrap())
+        });
+        assert_eq!(keys.collect::<Vec<_>>(), case.expected, "{}", case.name);
+        assert_eq!(state["revision"], start + case.revisions, "{}", case.name);
+    }
 }
 
 /// Runs a deletion and returns the undo command that it prints, with `--yes` added.

@@ -25,6 +25,7 @@ declare -A PARTS=(
     [keys]='edits use compare-and-swap, and values are never rendered as markup'
     [usage]='sizes are loaded on request and summed over pages'
     [undo]='deletions are found and undone, and later writes are kept'
+    [undo_cases]='undo plans what the CLI plans'
     [many_keys]='a tree of a million keys opens with few requests'
     [live]='pausing, filtering and failover lose no changes'
     [operations]='leases, backups and load'
@@ -35,7 +36,7 @@ declare -A PARTS=(
     [outage]='with TLS and authentication, the page works through failover and quorum loss'
     [growth]='an open page does not leak memory'
 )
-ORDER=(screens keyboard keys usage undo many_keys live operations users read_only proxy failover outage growth)
+ORDER=(screens keyboard keys usage undo undo_cases many_keys live operations users read_only proxy failover outage growth)
 
 chosen=("$@")
 ((${#chosen[@]} > 0)) || chosen=("${ORDER[@]}")
