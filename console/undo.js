@@ -447,8 +447,8 @@ async function showComparison(box, params, signal, refresh) {
 
 const showErrors = (box, signal, work) => work.catch((error) => signal.aborted || box.replaceChildren(errorLine(explain(error))));
 
-// Renders the comparison form, followed by the comparison in the URL, or else by recent deletions. `refresh` renders it
-// again.
+// Renders the comparison form, with the comparison in the URL below it, or else with recent deletions above it. `refresh`
+// renders it again.
 export function overview({ query, prefix = '' }, signal, refresh) {
   const params = { prefix, from: query.get('from') ?? '', to: query.get('to') ?? '' };
   for (const name in OPTIONS) params[name] = query.has(name);
@@ -466,5 +466,6 @@ export function overview({ query, prefix = '' }, signal, refresh) {
     Object.keys(OPTIONS).map((name) => h('label.exact', h('input', { type: 'checkbox', name, checked: params[name] }), ' ', t(`undo.${name}`))),
   ], ''), h('small', t('undo.forms'), ['10m ago', '09:30', '2026-02-11 09:30'].map((one, at) => [at ? ', ' : ' ', h('code.whole', one)]))));
   const plan = storedPlan();
-  return plan ? [h('div.compare', unfinished(plan, refresh)), compareForm, box] : [compareForm, box];
+  const panels = params.from ? [compareForm, box] : [h('div.deletions', box), compareForm];
+  return plan ? [h('div.compare', unfinished(plan, refresh)), ...panels] : panels;
 }

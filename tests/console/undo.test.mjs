@@ -32,7 +32,7 @@ test('deleted prefix is found and restored, except for keys written since', asyn
   await remove('shop/');
   await cluster.put('shop/prices/1', 'written before the comparison');
   await withPage(cluster, '#/history', async (page) => {
-    await waitForText(page, 'Recently deleted', 'shop/prices/ · 101 keys');
+    await waitForText(page, /Recently deleted.*Compare two points in time/s, 'shop/prices/ · 101 keys');
     await press(page, 'Review and undo', 'link');
     await waitForText(page, 'skipped: modified since', 'to undo this here, or run:', /kvorum undo shop\/prices\/ --revision \d+/);
     await page.locator('summary').click();
