@@ -18,7 +18,7 @@ PORT=$BASE_PORT bench /dev/null --workload load --keys "$KEYS"
 # Large values come last, because reads check the value size.
 for args in '--api '{http,'grpc --connections 1'}' --clients 1 --workload '{put,get} \
     '--api '{http,'grpc --connections 16'}' --clients 128 --workload '{put,get,get-local,mixed} \
-    '--api http --workload simple-'{put,read} 'requests '{create,update,renew,lock} \
+    '--api http --workload base-'{put,read} 'requests '{create,update,renew,lock} \
     'requests '{page,watched-put}' --clients 16' '--api '{http,grpc}' --clients 8 --value-size 65536'; do
     log "training: $args"
     if [[ $args == *http* ]]; then PORT=$BASE_PORT; else PORT=$GRPC_PORT; fi

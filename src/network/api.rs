@@ -35,18 +35,18 @@ const RESERVED_BYTES: usize = 2 * PAGE_BYTES;
 /// A change to one key.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) enum SimpleWrite {
+pub(super) enum BaseWrite {
     /// Sets the key's value. `Set` is accepted too, as in Openraft's examples.
     #[serde(alias = "Set")]
-    Put(SimplePut),
+    Put(BasePut),
     /// Deletes the key if it exists.
-    Del(SimpleDel),
+    Del(BaseDel),
 }
 
 /// A key and its new value.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct SimplePut {
+pub(super) struct BasePut {
     /// The key.
     key: String,
     /// The value, possibly empty.
@@ -56,16 +56,16 @@ pub(super) struct SimplePut {
 /// A key to delete.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct SimpleDel {
+pub(super) struct BaseDel {
     /// The key.
     key: String,
 }
 
-impl From<SimpleWrite> for Command {
-    fn from(write: SimpleWrite) -> Self {
+impl From<BaseWrite> for Command {
+    fn from(write: BaseWrite) -> Self {
         match write {
-            SimpleWrite::Put(SimplePut { key, value }) => Self::put(key, value),
-            SimpleWrite::Del(SimpleDel { key }) => Self::delete(key),
+            BaseWrite::Put(BasePut { key, value }) => Self::put(key, value),
+            BaseWrite::Del(BaseDel { key }) => Self::delete(key),
         }
     }
 }
@@ -92,8 +92,8 @@ pub(super) struct ReadAllResponse {
 #[utoipa::path(
     post,
     path = "/write",
-    tag = "simple",
-    request_body(content = SimpleWrite, example = json!({"Put": {"key": "k", "value": "v"}})),
+    tag = "base",
+    request_body(content = BaseWrite, example = json!({"Put": {"key": "k", "value": "v"}})),
     params(RetryHeaders),
     responses(
         (status = 200, description = "committed and applied", body = String, content_type = "application/json", example = json!("Ok")),
@@ -103,7 +103,7 @@ pub(super) struct ReadAllResponse {
 pub(super) async fn write(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.query(&[])?;
     let mut permit = ctx.admit().await?;
-    let write: SimpleWrite =
+    let write: BaseWrite =
         ctx.json(&mut permit, r#"{"Put":{"key":"k","value":"v"}} or {"Del":{"key":"k"}}"#).await?;
     let mut command = Command::from(write);
     command.idempotency = ctx.idempotency()?;
@@ -122,7 +122,7 @@ pub(super) fn done() -> HttpResponse {
 #[utoipa::path(
     post,
     path = "/read",
-    tag = "simple",
+    tag = "base",
     request_body(content = String, content_type = "application/json", example = json!("k")),
     params(("consistency" = Option<String>, Query, description = "linearizable or local (the default here)")),
     responses(
@@ -165,7 +165,7 @@ pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, Ht
 #[utoipa::path(
     method(get, post),
     path = "/read-all",
-    tag = "simple",
+    tag = "base",
     params(("consistency" = Option<String>, Query, description = "linearizable or local (the default here)")),
     responses(
         (status = 200, description = "all keys and values", body = ReadAllResponse, example = json!({"Ok": {"k": "v"}})),

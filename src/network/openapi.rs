@@ -45,12 +45,15 @@ const SWAGGER_UI_PATH: &str = "/docs/";
         document, redirect_to_swagger_ui, swagger_ui, console::redirect_root, console::redirect_to_index, console::file,
     ),
     components(schemas(kvorum_api::CountResponse, watch::ChangeMessage, watch::ProgressMessage)),
+    // Swagger UI shows the tags in this order, and generated clients name their classes after them.
     tags(
-        (name = "simple", description = "UTF-8 keys and values in JSON; reads are local by default"),
-        (name = "kv", description = "raw bytes, conditional requests and pagination; linearizable by default"),
+        (name = "kv", description = "keys and values: raw bytes, conditional requests and pagination; linearizable by default"),
         (name = "txn", description = "multiple operations in one request: atomic transactions and bulk batches"),
         (name = "leases", description = "keys that expire unless they are kept alive"),
-        (name = "management", description = "cluster and membership management; changes need the cluster secret or the root role"),
+        (name = "history", description = "earlier versions of keys, and the times of revisions"),
+        (name = "base", description = "the base API: UTF-8 keys and values in JSON; reads are local by default"),
+        (name = "auth", description = "the permissions of users"),
+        (name = "management", description = "membership, compaction, backups, alarms and quotas; changes need the cluster secret or the root role"),
         (name = "status", description = "node health, status and metrics"),
         (name = "docs", description = "API documentation"),
         (name = "console", description = "the web console"),

@@ -11,10 +11,12 @@ import sys
 
 import httpx
 from kvorum_client import AuthenticatedClient, Client, models
-from kvorum_client.api.kv import changes, delete_key, get_key, head_key, history, issue_stamp, list_keys, put_key
+from kvorum_client.api.auth import rules
+from kvorum_client.api.base import read, write
+from kvorum_client.api.history import changes, history
+from kvorum_client.api.kv import delete_key, get_key, head_key, issue_stamp, list_keys, put_key
 from kvorum_client.api.leases import get_lease, grant_lease, keep_lease_alive, list_leases, revoke_lease
-from kvorum_client.api.management import archive_status, build_snapshot, list_alarms, list_quotas, members, rules
-from kvorum_client.api.simple import read, write
+from kvorum_client.api.management import archive_status, build_snapshot, list_alarms, list_quotas, members
 from kvorum_client.api.status import health, load, metrics, metrics_history, ready, status, version
 from kvorum_client.api.txn import txn
 from kvorum_client.types import File
@@ -118,7 +120,7 @@ async def transaction(api, key):
 
 
 async def base_api(api, key):
-    body = models.SimpleWriteType0.from_dict({"Put": {"key": key, "value": "plain"}})
+    body = models.BaseWriteType0.from_dict({"Put": {"key": key, "value": "plain"}})
     assert await api.call(200, write, body=body) == "Ok"
     assert (await api.call(200, read, body=key)).ok == "plain"
 

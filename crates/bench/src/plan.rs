@@ -189,8 +189,8 @@ impl Plan {
                 "--leader-only requires HTTP and cannot be used with --api grpc".to_owned(),
             ),
             (
-                !(grpc && matches!(args.workload, Workload::SimplePut | Workload::SimpleRead)),
-                "the simple workloads require HTTP and cannot be used with --api grpc".to_owned(),
+                !(grpc && matches!(args.workload, Workload::BasePut | Workload::BaseRead)),
+                "the base workloads require HTTP and cannot be used with --api grpc".to_owned(),
             ),
             (
                 !(grpc && args.idempotency_keys),
@@ -222,8 +222,8 @@ impl Plan {
             Workload::Get => &[Operation::Get],
             Workload::GetLocal => &[Operation::GetLocal],
             Workload::Mixed => &[Operation::Put, Operation::Get],
-            Workload::SimplePut => &[Operation::SimplePut],
-            Workload::SimpleRead => &[Operation::SimpleRead],
+            Workload::BasePut => &[Operation::BasePut],
+            Workload::BaseRead => &[Operation::BaseRead],
         }
     }
 
@@ -279,7 +279,7 @@ pub(crate) mod tests {
         assert!(error(&["--endpoints", "a:1,b"]).contains('b'));
         assert!(error(&["--endpoints", "a:1/x"]).contains("HOST:PORT"));
         assert!(error(&["--workload", "load", "--ops", "3"]).contains("--ops"));
-        assert!(error(&["--api", "grpc", "--workload", "simple-put"]).contains("--api grpc"));
+        assert!(error(&["--api", "grpc", "--workload", "base-put"]).contains("--api grpc"));
         assert!(error(&["--api", "grpc", "--leader-only"]).contains("--leader-only"));
         assert!(Cli::try_parse_from(["bench", "--read-percent", "101"]).is_err());
         assert!(Cli::try_parse_from(["bench", "--duration", "-1"]).is_err());

@@ -159,7 +159,7 @@ async fn load_writes_every_key_once_and_reads_find_them() {
     assert_eq!(fake.operations(), 100);
     assert_eq!(fake.keys.lock().unwrap().len(), 100);
     assert!(fake.keys.lock().unwrap().values().all(|value| value.len() == 256));
-    for workload in ["get", "get-local", "simple-read"] {
+    for workload in ["get", "get-local", "base-read"] {
         let words = ["--workload", workload, "--ops", "300", "--clients", "5"];
         let read = bench(&[addr], &words).await.unwrap();
         assert_eq!((read.stats.operations(), read.stats.error_count(), read.stats.absent), (300, 0, 0));
@@ -182,10 +182,10 @@ async fn run_logs_in_and_sends_token_with_each_request() {
 }
 
 #[tokio::test]
-async fn put_and_simple_put_write_same_keys() {
+async fn put_and_base_put_write_same_keys() {
     let (fake, addr) = serve(Fake::new("leader")).await;
     let words = ["--ops", "100", "--sequential", "--clients", "2", "--workload"];
-    for (workload, value_size) in [("put", "10"), ("simple-put", "20")] {
+    for (workload, value_size) in [("put", "10"), ("base-put", "20")] {
         let words = [&words[..], &[workload, "--value-size", value_size]].concat();
         let run = bench(&[addr], &words).await.unwrap();
         assert_eq!((run.stats.operations(), run.stats.error_count()), (100, 0));

@@ -20,9 +20,9 @@ pub enum Workload {
     /// Writes and linearizable reads; see `--read-percent`.
     Mixed,
     /// Writes through `POST /write`.
-    SimplePut,
+    BasePut,
     /// Local reads through `POST /read`.
-    SimpleRead,
+    BaseRead,
     /// Writes every key exactly once, in order, retrying failures.
     Load,
     /// Steady writes, to measure write downtime during a leader failover.
@@ -35,8 +35,8 @@ pub(crate) enum Operation {
     Put,
     Get,
     GetLocal,
-    SimplePut,
-    SimpleRead,
+    BasePut,
+    BaseRead,
 }
 
 impl Operation {
@@ -46,13 +46,13 @@ impl Operation {
             Self::Put => "put",
             Self::Get => "get",
             Self::GetLocal => "get_local",
-            Self::SimplePut => "simple_put",
-            Self::SimpleRead => "simple_read",
+            Self::BasePut => "base_put",
+            Self::BaseRead => "base_read",
         }
     }
 
     pub(crate) fn is_write(self) -> bool {
-        matches!(self, Self::Put | Self::SimplePut)
+        matches!(self, Self::Put | Self::BasePut)
     }
 
     /// Returns the head and the body of the HTTP request. Neither `key` nor `value` may need escaping.
@@ -61,11 +61,11 @@ impl Operation {
             Self::Put => (Request::put(format!("/v1/kv/{key}")), value),
             Self::Get => (Request::get(format!("/v1/kv/{key}")), Bytes::new()),
             Self::GetLocal => (Request::get(format!("/v1/kv/{key}?consistency=local")), Bytes::new()),
-            Self::SimplePut => {
+            Self::BasePut => {
                 let value = String::from_utf8_lossy(&value);
                 (Request::post("/write"), format!(r#"{{"Put":{{"key":"{key}","value":"{value}"}}}}"#).into())
             }
-            Self::SimpleRead => (Request::post("/read"), format!("\"{key}\"").into()),
+            Self::BaseRead => (Request::post("/read"), format!("\"{key}\"").into()),
         }
     }
 
@@ -76,11 +76,11 @@ impl Operation {
             (Self::Put, 200 | 201) if body.starts_with(b"{\"revision\":") => Verdict::Done,
             (Self::Get | Self::GetLocal, 200) if body.len() == value_size => Verdict::Done,
             (Self::Get | Self::GetLocal, 404) if contains(body, b"\"not_found\"") => Verdict::Absent,
-            (Self::SimplePut, 200) if body == b"\"Ok\"" => Verdict::Done,
-            (Self::SimpleRead, 200) if body.len() == value_size.saturating_add(EMPTY_READ.len()) => {
+            (Self::BasePut, 200) if body == b"\"Ok\"" => Verdict::Done,
+            (Self::BaseRead, 200) if body.len() == value_size.saturating_add(EMPTY_READ.len()) => {
                 Verdict::Done
             }
-            (Self::SimpleRead, 200) if body == EMPTY_READ => Verdict::Absent,
+            (Self::BaseRead, 200) if body == EMPTY_READ => Verdict::Absent,
             (_, 200..300) => Verdict::Wrong,
             _ => Verdict::Rejected,
         }
@@ -203,8 +203,8 @@ mod tests {
             (Operation::Put, "PUT /v1/kv/b042 xyz"),
             (Operation::Get, "GET /v1/kv/b042 "),
             (Operation::GetLocal, "GET /v1/kv/b042?consistency=local "),
-            (Operation::SimplePut, r#"POST /write {"Put":{"key":"b042","value":"xyz"}}"#),
-            (Operation::SimpleRead, r#"POST /read "b042""#),
+            (Operation::BasePut, r#"POST /write {"Put":{"key":"b042","value":"xyz"}}"#),
+            (Operation::BaseRead, r#"POST /read "b042""#),
         ] {
             let (head, body) = operation.request("b042", "xyz".into());
             let (method, uri) = (head.method_ref().unwrap(), head.uri_ref().unwrap());
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn response_is_classified_by_status_and_body() {
-        use Operation::{Get, Put, SimplePut, SimpleRead};
+        use Operation::{BasePut, BaseRead, Get, Put};
         let classify = |operation: Operation, status, body: &[u8]| operation.classify(status, body, 3);
         assert_eq!(classify(Put, 201, br#"{"revision":7,"created":true,"version":1}"#), Verdict::Done);
         assert_eq!(classify(Put, 200, b"whatever"), Verdict::Wrong);
@@ -223,10 +223,10 @@ mod tests {
         assert_eq!(classify(Get, 200, b"abcd"), Verdict::Wrong);
         assert_eq!(classify(Get, 404, br#"{"error":{"code":"not_found"}}"#), Verdict::Absent);
         assert_eq!(classify(Get, 404, b"no such route"), Verdict::Rejected);
-        assert_eq!(classify(SimplePut, 200, b"\"Ok\""), Verdict::Done);
-        assert_eq!(classify(SimplePut, 200, b"\"No\""), Verdict::Wrong);
-        assert_eq!(classify(SimpleRead, 200, br#"{"Ok":"abc"}"#), Verdict::Done);
-        assert_eq!(classify(SimpleRead, 200, br#"{"Ok":""}"#), Verdict::Absent);
-        assert_eq!(classify(SimpleRead, 200, br#"{"Ok":"ab"}"#), Verdict::Wrong);
+        assert_eq!(classify(BasePut, 200, b"\"Ok\""), Verdict::Done);
+        assert_eq!(classify(BasePut, 200, b"\"No\""), Verdict::Wrong);
+        assert_eq!(classify(BaseRead, 200, br#"{"Ok":"abc"}"#), Verdict::Done);
+        assert_eq!(classify(BaseRead, 200, br#"{"Ok":""}"#), Verdict::Absent);
+        assert_eq!(classify(BaseRead, 200, br#"{"Ok":"ab"}"#), Verdict::Wrong);
     }
 }

@@ -26,7 +26,7 @@ use crate::service::{Consistency, VisibleAuthStore};
 #[utoipa::path(
     get,
     path = "/v1/auth/can",
-    tag = "management",
+    tag = "auth",
     params(
         ("user" = String, Query, description = "the user's name"),
         ("permission" = String, Query, description = "read or write"),
@@ -115,7 +115,7 @@ pub(in crate::network) struct PolicyResponse<'a> {
 #[utoipa::path(
     get,
     path = "/v1/auth/policy",
-    tag = "management",
+    tag = "auth",
     params(("consistency" = Option<String>, Query, description = "linearizable (the default) or local")),
     responses(
         (status = 200, description = "the users and roles", body = PolicyResponse, content_type = "application/json"),

@@ -79,7 +79,7 @@ pub(in crate::network) struct ChangesResponse<'a> {
 #[utoipa::path(
     get,
     path = "/v1/changes",
-    tag = "kv",
+    tag = "history",
     params(
         ("prefix" = Option<String>, Query, description = "only keys with this prefix"),
         ("only" = Option<String>, Query, description = "delete: list deletions only"),

@@ -27,7 +27,7 @@ pub(in crate::network) struct CompactBody {
 #[utoipa::path(
     post,
     path = "/v1/compact",
-    tag = "kv",
+    tag = "management",
     request_body(content = CompactBody, example = json!({"revision": 100})),
     params(RetryHeaders),
     responses(
@@ -66,7 +66,7 @@ pub(in crate::network) struct BumpBody {
 #[utoipa::path(
     post,
     path = "/v1/bump-revision",
-    tag = "kv",
+    tag = "management",
     request_body(content = BumpBody, example = json!({"revision": 1_000_000_100})),
     params(RetryHeaders),
     responses(

@@ -112,7 +112,7 @@ pub(in crate::network) struct HistoryResponse<'a> {
 #[utoipa::path(
     get,
     path = "/v1/history/{key}",
-    tag = "kv",
+    tag = "history",
     params(
         ("key" = String, Path, description = "percent-encoded key; slashes need no escaping"),
         ("limit" = Option<u64>, Query, description = "maximum versions per page (default 100)"),
@@ -163,7 +163,7 @@ pub(in crate::network) async fn history(ctx: HttpRequestContext) -> Result<HttpR
 #[utoipa::path(
     get,
     path = "/v1/revision",
-    tag = "status",
+    tag = "history",
     params(
         ("at" = Option<i64>, Query, description = "find the last revision at or before this time, in Unix milliseconds"),
         ("revision" = Option<i64>, Query, description = "find the time of this revision; specify exactly one of `at` and `revision`"),
