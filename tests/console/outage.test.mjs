@@ -108,7 +108,7 @@ test('login works without a quorum, and every screen shows local data', async ()
     }
     assert.equal(await page.$eval('h1', (node) => `${node.innerText} ${getComputedStyle(node).color}`), 'The cluster is unavailable rgb(179, 38, 30)');
     assert.ok((await page.$eval('details', (node) => node.textContent)).includes(`--context prod --endpoints ${cluster.addr(1)}`), 'the command uses the client port');
-    assert.match(await page.$eval('details', (node) => node.textContent), /sudo systemctl stop kvorum\nsudo -u kvorum kvorum recover --data-dir \/var\/lib\/kvorum +#.*$/);
+    assert.match(await page.$eval('details', (node) => node.textContent), /\(this is a dry run\):\nkvorum recover --data-dir DIR +#.*$/);
     assert.doesNotMatch(await page.evaluate(() => JSON.stringify([sessionStorage, localStorage])), /Basic/);
 
     await go(page, '#/keys/written');

@@ -21,6 +21,17 @@ kvorum compact REVISION {cluster}      # the revision printed by the delete
 # compaction discards the history before that revision, so this deletion cannot be undone";
 const REMOVE_FILES: &str =
     "df -h   # on its machine; remove the files of other programs, or enlarge the disk";
+const RECOVER: &str = "\
+# only if they are permanently lost, save the remaining data:
+kvorum backup create before.backup --consistency local {node}
+# then, on that node's machine (this is a dry run):
+sudo systemctl stop kvorum
+sudo -u kvorum kvorum recover --data-dir /var/lib/kvorum   # or wherever its data is";
+const RECOVER_LOCAL: &str = "\
+# only if they are permanently lost, save the remaining data:
+kvorum backup create before.backup --consistency local {node}
+# then stop that node, or `kvorum local` (this is a dry run):
+kvorum recover --data-dir DIR   # that node's data directory";
 const RENEW_LOCAL: &str = "# restart `kvorum local`, which issues new certificates at each start";
 
 /// How urgent a problem is.
@@ -140,12 +151,7 @@ impl Cluster<'_> {
             Some(advice(code, Severity::Critical, None, message, steps))
         };
         if running < needed {
-            let recover = "\
-# only if they are permanently lost, save the remaining data:
-kvorum backup create before.backup --consistency local {node}
-# then, on that node's machine (this is a dry run):
-sudo systemctl stop kvorum
-sudo -u kvorum kvorum recover --data-dir /var/lib/kvorum   # or wherever its data is";
+            let recover = if self.is_on_loopback() { RECOVER_LOCAL } else { RECOVER };
             let rest = format!("{needed} needed for quorum: start the others to recover without data loss");
             let has_standby = self.members.iter().any(|it| it.role == MemberRole::Learner && it.reachable);
             let recover = if running == 0 && has_standby {

@@ -292,6 +292,17 @@ async fn local_cluster_is_not_advised_to_run_setup() {
 }
 
 #[tokio::test]
+async fn local_cluster_without_a_quorum_gets_no_systemd_steps() {
+    let mut body = three(1);
+    assert!(rendered(&body).await.contains("sudo systemctl stop kvorum"));
+    for member in body["members"].as_array_mut().unwrap() {
+        member["addr"] = json!(format!("127.0.0.1:2100{}", member["id"]));
+    }
+    let out = rendered(&body).await;
+    assert!(out.contains("kvorum recover") && !out.contains("systemctl") && !out.contains("sudo"), "{out}");
+}
+
+#[tokio::test]
 async fn advice_reports_fault_tolerance_and_recovery_steps() {
     let healthy = rendered(&three(3)).await;
     assert!(healthy.ends_with("0.1.0\n3 of 3 voters ready: 1 can fail without an outage\n"), "{healthy}");
