@@ -212,15 +212,12 @@ fn sources(plan: &ClusterRecord, out: &Path) -> Result<Vec<Source>, Failure> {
     for (_, Machine { name, .. }) in plan.members() {
         let (dir, config) = (out.join(name), out.join(name).join("kvorum.toml"));
         if config.exists() {
-            sources.push(Source {
-                name: name.clone(),
-                dir,
-                settings: ConfigText::parse(&read(&config)?, &config)?.settings(),
-            });
+            let settings = ConfigText::parse(&read(&config)?, &config)?.settings();
+            sources.push(Source::new(name, dir, settings));
         }
     }
     if sources.is_empty() {
-        sources.push(Source { name: ADMIN.to_owned(), dir: out.join(ADMIN), settings: plan.backup.clone() });
+        sources.push(Source::new(ADMIN, out.join(ADMIN), plan.backup.clone()));
     }
     Ok(sources)
 }
