@@ -14,6 +14,7 @@ mod bump_revision;
 mod cert;
 mod cluster;
 mod compact;
+mod completions;
 mod contexts;
 mod credential_args;
 mod du;
@@ -49,7 +50,7 @@ mod user;
 mod watch;
 
 use alarm::AlarmAction;
-use args::{ClientArgs, help};
+use args::ClientArgs;
 pub use args::{ClusterAccess, ConnectionArgs, Format, OutputArgs};
 use auth::AuthAction;
 use backup::BackupAction;
@@ -196,26 +197,12 @@ pub enum Command {
     #[command(after_help = cluster::INIT_HELP)]
     Init(Box<InitArgs>),
     /// Print a completion script for a shell
-    #[command(after_help = COMPLETIONS_HELP)]
-    Completions(CompletionsArgs),
+    #[command(after_help = completions::HELP)]
+    Completions(completions::CompletionsArgs),
     /// Write the man pages of all commands to a directory
     #[command(after_help = man::HELP, hide = true)]
     Man(ManArgs),
 }
-
-/// Arguments of `completions`.
-#[derive(Debug, clap::Args)]
-pub struct CompletionsArgs {
-    /// The shell
-    #[arg(value_enum)]
-    shell: clap_complete::Shell,
-}
-
-const COMPLETIONS_HELP: &str = help!(
-    "  kvorum completions bash > /etc/bash_completion.d/kvorum
-  kvorum completions zsh > ~/.zfunc/_kvorum
-  kvorum completions fish > ~/.config/fish/completions/kvorum.fish"
-);
 
 impl Command {
     /// Returns the command's output format, and its connection options unless it does not connect or does so
@@ -367,17 +354,9 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::RaftSnapshot(args) => cluster::snapshot(*args, io).await,
         Command::Setup(args) => setup::setup(*args, io),
         Command::Init(args) => cluster::init(*args, io).await,
-        Command::Completions(args) => completions(&args, root(), io),
+        Command::Completions(args) => completions::completions(&args, &root(), io),
         Command::Man(args) => man::man(&args, root()),
     }
-}
-
-fn completions(args: &CompletionsArgs, mut root: clap::Command, io: &mut Io<'_>) -> Result<(), Failure> {
-    let name = root.get_name().to_owned();
-    // Buffer in memory: the generator panics on write errors.
-    let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut root, name, &mut script);
-    Ok(io.out.write_all(&script)?)
 }
 
 #[cfg(test)]

@@ -253,6 +253,19 @@ async fn completions_cover_all_commands() {
 }
 
 #[tokio::test]
+async fn completions_omit_hidden_items_and_offer_files_only_for_paths() {
+    let mut captured = Captured::default();
+    run_with(parse(&["completions", "bash"]).unwrap(), Root::command, &mut captured.io()).await;
+    let script = captured.out();
+    let branch_of = |label: &str, end: &str| script.split_once(label).unwrap().1.split_once(end).unwrap().0;
+
+    assert!(!script.contains("kvorum,man)"), "`man` is hidden");
+    assert!(!branch_of("scan)\n            opts=", "\n").contains("--prefix"), "`scan --prefix` is hidden");
+    assert!(!branch_of(" --context)", ";;").contains("compgen -f"));
+    assert!(branch_of(" --cacert)", ";;").contains("compgen -f"));
+}
+
+#[tokio::test]
 async fn broken_pipe_exits_silently() {
     let mut captured = Captured::default();
     let mut io = captured.io();
