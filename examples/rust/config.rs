@@ -39,6 +39,8 @@ async fn follow(client: &Client, prefix: &str) -> Result<Infallible, Error> {
             match event {
                 Event::Put { item, .. } => config.insert(name(&item.key), text(item.value())),
                 Event::Delete { key, .. } => config.remove(&name(&key)),
+                // A later release may add kinds of events.
+                _ => None,
             };
         }
         apply(&config);

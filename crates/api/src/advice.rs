@@ -38,6 +38,7 @@ const RENEW_LOCAL: &str = "# restart `kvorum local`, which issues new certificat
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum Severity {
     /// Some requests fail, or data is at risk.
     Error,

@@ -9,6 +9,7 @@ use crate::{Advice, ArchiverStatus, RaisedAlarm};
 /// A node's current Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum NodeRole {
     /// The Raft leader.
     Leader,
@@ -30,6 +31,7 @@ pub enum NodeRole {
 /// A member's role in the cluster's membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum MemberRole {
     /// Counts towards the quorum.
     Voter,

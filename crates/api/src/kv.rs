@@ -128,6 +128,7 @@ pub struct StampResponse {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum SortTarget {
     /// The key.
     Key,
@@ -144,6 +145,7 @@ pub enum SortTarget {
 /// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[non_exhaustive]
 pub enum CompareOperator {
     /// Equal.
     #[serde(rename = "=")]

@@ -1,7 +1,16 @@
 //! The JSON types of Kvorum's HTTP API that the server and its clients share.
 //!
-//! Their documentation is also the `OpenAPI` description. Types that contain keys or values are not here: the server
-//! serializes those from borrowed data, and the client decodes them into bytes.
+//! ```
+//! use kvorum_api::ErrorCode;
+//!
+//! assert_eq!(ErrorCode::from("compacted"), ErrorCode::Compacted);
+//!
+//! // A newer server may send a code that this release does not know.
+//! assert_eq!(ErrorCode::from("newly_added").as_str(), "newly_added");
+//! ```
+//!
+//! The documentation of these types is also the `OpenAPI` description. Types that contain keys or values are not here:
+//! the server serializes those from borrowed data, and the client decodes them into bytes.
 
 mod advice;
 mod backup;

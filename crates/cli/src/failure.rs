@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::Path;
 
-use kvorum_client::{Error, ErrorCode, UnavailableCause};
+use kvorum_client::{Error, ErrorCode, TlsFault, UnavailableCause};
 use serde_json::{Map, Value, json};
 
 use crate::args::Format;
@@ -261,6 +261,7 @@ impl From<Error> for Failure {
     }
 }
 
+#[expect(clippy::wildcard_enum_match_arm, reason = "1 is the exit code of all other errors")]
 pub(crate) fn exit_code_for(error: &Error) -> Exit {
     match error {
         Error::InvalidInput(_) => Exit::Usage,
@@ -271,11 +272,7 @@ pub(crate) fn exit_code_for(error: &Error) -> Exit {
         | Error::Transport { .. }
         | Error::Timeout { .. }
         | Error::OutcomeUnknown { .. } => Exit::Unavailable,
-        Error::Api { .. }
-        | Error::Unauthenticated { .. }
-        | Error::PermissionDenied { .. }
-        | Error::BatchStopped { .. }
-        | Error::Protocol { .. } => Exit::Failed,
+        _ => Exit::Failed,
     }
 }
 
@@ -293,8 +290,7 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         Error::Unavailable { .. } => {
             "see `kvorum status`; a quorum of members must be running, and --endpoints must include one of them"
         }
-        Error::Transport { tls: Some(error), .. } => error.hint(),
-        Error::Transport { tls: None, .. } => NOT_RUNNING_HINT,
+        Error::Transport { tls, .. } => tls.as_ref().map_or(NOT_RUNNING_HINT, TlsFault::hint),
         Error::Unauthenticated { code, .. } => auth_hint(code),
         Error::PermissionDenied { .. } => {
             "an administrator can grant permissions with `kvorum role grant`, and check them with `kvorum auth can`"
@@ -308,6 +304,7 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         Error::BatchStopped { .. } | Error::Protocol { .. } => {
             "check --endpoints: is another service or a proxy listening there?"
         }
+        _ => return None,
     })
 }
 

@@ -239,10 +239,10 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         }
         return if show_value && io.out_is_terminal { io.line("") } else { Ok(()) };
     }
-    let Found { value, create_revision, mod_revision, version, lease, revision } = found;
+    let Found { value, create_revision, mod_revision, version, lease, revision, .. } = found;
     let shown = if show_value { cell(&value) } else { format!("{} bytes", value.len()) };
     let item =
-        Item { key, value: show_value.then_some(value), create_revision, mod_revision, version, lease };
+        Item::new(key, show_value.then_some(value), create_revision, mod_revision, version).with_lease(lease);
     if io.is_json() {
         return io.json(&item_json(&item).with("revision", revision));
     }
@@ -333,10 +333,10 @@ async fn delete_range(
     let txn = Txn::new().then(Operation::delete(range));
     let options = TxnOptions { idempotency_key, ..TxnOptions::default() };
     let response = client.txn_with(&txn, options).await?;
-    let deleted = response.results.iter().map(|result| match result {
-        OperationResult::Delete { deleted, .. } => *deleted,
-        OperationResult::Put { .. } | OperationResult::Get { .. } | OperationResult::Txn { .. } => 0,
-    });
+    let deleted = response
+        .results
+        .iter()
+        .map(|result| if let OperationResult::Delete { deleted, .. } = result { *deleted } else { 0 });
     Ok(Deleted { revision: response.revision, deleted: deleted.sum() })
 }
 

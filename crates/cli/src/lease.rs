@@ -152,7 +152,7 @@ fn hexadecimal(id: i64) -> String {
 
 async fn show(id: i64, keys: bool, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let status = args.client()?.lease_time_to_live(id, keys).await?;
-    let LeaseStatus { revision, id, ttl, granted_ttl, keys } = status;
+    let LeaseStatus { revision, id, ttl, granted_ttl, keys, .. } = status;
     let keys = keys.as_deref();
     match io.format {
         Format::Json => {

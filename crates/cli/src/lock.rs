@@ -314,7 +314,7 @@ async fn observe(client: &Client, name: &[u8], io: &mut Io<'_>) -> Result<(), Fa
         let leader = observer.next().await?;
         let text =
             leader.as_ref().map(|leader| format!("{}\t{}", escape(&leader.key), escape(&leader.value)));
-        let leader = leader.map(|Leader { key, value, revision }| {
+        let leader = leader.map(|Leader { key, value, revision, .. }| {
             key_json(&key).bytes("value", &value).with("revision", revision)
         });
         io.done(&or_dash(text), &json!({ "leader": leader }))?;

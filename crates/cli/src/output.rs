@@ -406,7 +406,7 @@ pub(crate) fn key_json(key: &Bytes) -> Object {
 
 /// Returns an item in the API's JSON format.
 pub(crate) fn item_json(item: &Item) -> Object {
-    let Item { key, value, create_revision, mod_revision, version, lease } = item;
+    let Item { key, value, create_revision, mod_revision, version, lease, .. } = item;
     Object::new(
         json!({ "create_revision": create_revision, "mod_revision": mod_revision, "version": version }),
     )

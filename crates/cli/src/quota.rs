@@ -141,7 +141,7 @@ fn row(quota: &Quota) -> Vec<String> {
 }
 
 /// Returns a quota in the API's JSON format.
-fn quota_json(Quota { prefix, limit_bytes, used_bytes, next_key }: &Quota) -> Object {
+fn quota_json(Quota { prefix, limit_bytes, used_bytes, next_key, .. }: &Quota) -> Object {
     let json = json!({ "limit_bytes": limit_bytes, "used_bytes": used_bytes, "counted": next_key.is_none() });
     Object::new(json).bytes("prefix", prefix).some_bytes("next_key", next_key.as_ref())
 }

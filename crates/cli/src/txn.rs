@@ -109,12 +109,15 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
 }
 
 /// Returns the number of deleted keys, and whether any key was put.
+#[expect(clippy::match_same_arms, reason = "the wildcard is for operations of later releases")]
 fn count_writes(results: &[OperationResult]) -> (u64, bool) {
     let each = results.iter().map(|result| match result {
         OperationResult::Put { .. } => (0, true),
         OperationResult::Delete { deleted, .. } => (*deleted, false),
         OperationResult::Get { .. } => (0, false),
         OperationResult::Txn { results, .. } => count_writes(results),
+        // An unknown operation may have created keys.
+        _ => (0, true),
     });
     each.fold((0, false), |all, one| (all.0 + one.0, all.1 || one.1))
 }
@@ -181,6 +184,7 @@ fn print(results: &[OperationResult], io: &mut Io<'_>) -> Result<(), Failure> {
                 io.line(outcome(*succeeded))?;
                 print(results, io)?;
             }
+            _ => io.line("unknown operation")?,
         }
     }
     Ok(())

@@ -81,7 +81,6 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
             Ok(WatchMessage::Created { revision }) if !io.is_json() => {
                 io.notice(&format!("watching changes after revision {revision}"));
             }
-            Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => {}
             Ok(WatchMessage::Change { revision, events }) => {
                 if io.is_json() {
                     io.json(&change_json(revision, &events))?;
@@ -90,6 +89,7 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
                 }
                 io.out.flush()?;
             }
+            Ok(_) => {}
             Err(error) => return Err(watch_failure(&watch, error)),
         }
     }
@@ -103,6 +103,7 @@ fn line(revision: i64, event: &Event, previous: bool, io: &mut Io<'_>) -> Result
         }
         Event::Delete { .. } if previous => format!("{revision}\tdelete\t{key}\t"),
         Event::Delete { .. } => format!("{revision}\tdelete\t{key}"),
+        _ => format!("{revision}\tunknown\t{key}"),
     };
     if previous {
         line.push('\t');
@@ -117,6 +118,7 @@ fn change_json(revision: i64, events: &[Event]) -> Value {
         let fields = match event {
             Event::Put { item, .. } => item_json(item).with("type", "put"),
             Event::Delete { key, .. } => key_json(key).with("mod_revision", revision).with("type", "delete"),
+            _ => key_json(event.key()).with("mod_revision", revision).with("type", "unknown"),
         };
         fields.some("previous", event.previous().map(item_json))
     };

@@ -6,6 +6,7 @@ use crate::{Usage, host_names};
 
 /// A mistake that minimal `openssl` commands produce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub enum CertLint {
     /// The certificate is a CA certificate, and is not itself trusted.
     CaUsedAsLeaf,

@@ -19,6 +19,7 @@ const DAY: u64 = 24 * 60 * 60;
 
 /// Why a connection could not be established. No request was executed on it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TlsFault {
     /// The server requires TLS, but the client connected without it.
     #[error("it requires TLS, but the client connected without it")]

@@ -1,5 +1,16 @@
 //! Client-side TLS: server verification, client certificates, and diagnosis of failed handshakes.
 //!
+//! ```
+//! use kvorum_client_tls::Tls;
+//!
+//! let tls = Tls::new().ca("ca.crt").certificate("billing.crt", "billing.key");
+//! match tls.config(&["http/1.1"]) {
+//!     Ok(config) => println!("offering {} protocol", config.alpn_protocols.len()),
+//!     // Names the file that is missing or invalid.
+//!     Err(error) => eprintln!("{error}"),
+//! }
+//! ```
+//!
 //! The client library, the CLI and the load generator share one [`Tls`] configuration and report the same
 //! [`TlsFault`]s. Cryptography always comes from ring, whichever provider the program has installed, and the
 //! system's CAs are loaded only if needed.
@@ -47,6 +58,7 @@ pub struct Tls {
 
 /// An invalid TLS configuration.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// A file cannot be read.
     #[error("cannot read {what} {}: {error}", .path.display())]

@@ -22,6 +22,7 @@ const MAX_HEAD_BYTES: u64 = 4 << 10;
 
 /// What a port serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum PortKind {
     /// Kvorum's HTTP API.
     Client,

@@ -23,6 +23,7 @@ const MIN_KEY: &[u8] = &[0];
 /// The type of access that a permission allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
+#[non_exhaustive]
 pub enum PermissionType {
     /// Read access.
     Read,
@@ -54,6 +55,7 @@ pub struct Permission {
 
 /// The cluster's authentication status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AuthStatus {
     /// Whether authentication is enabled.
     pub enabled: bool,

@@ -26,6 +26,7 @@ pub struct ChangesOptions {
 
 /// A page of changes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct Changes {
     /// The store's revision.
     pub revision: i64,
@@ -40,6 +41,7 @@ pub struct Changes {
 /// The keys that one revision changed.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "ChangedBody")]
+#[non_exhaustive]
 pub struct ChangedKeys {
     /// The revision.
     pub revision: i64,

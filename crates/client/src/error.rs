@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 
 /// Why a request failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The request is invalid, and nothing was sent.
     #[error("{0}")]
@@ -115,6 +116,7 @@ pub enum Error {
 
 /// The cause of an [`Error::Unavailable`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum UnavailableCause {
     /// Admission control rejected the request.
     Overloaded,
@@ -175,6 +177,7 @@ pub(crate) struct ErrorParts {
 
 impl ErrorParts {
     /// Converts the body into a non-retryable error.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "only a few codes have a variant of their own")]
     pub(crate) fn into_error(self, status: u16) -> Error {
         let Self { code, message, details } = self;
         match code {

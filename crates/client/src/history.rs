@@ -37,6 +37,7 @@ pub struct HistoryOptions {
 /// Who made a revision.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Author {
     /// An authenticated user.
     User {
@@ -54,6 +55,7 @@ pub enum Author {
 
 /// The state of a key after a revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct KeyVersion {
     /// The revision.
     pub revision: i64,
@@ -65,8 +67,16 @@ pub struct KeyVersion {
     pub author: Option<Author>,
 }
 
+impl KeyVersion {
+    /// Creates a version, for a program that reads history from another source, such as a backup.
+    pub fn new(revision: i64, item: Option<Item>, time_ms: Option<u64>, author: Option<Author>) -> Self {
+        Self { revision, item, time_ms, author }
+    }
+}
+
 /// The result of looking up the cluster's revision at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum RevisionLookup {
     /// The last revision at or before that time.
     Revision(i64),
@@ -85,6 +95,7 @@ pub enum RevisionLookup {
 
 /// Versions of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct History {
     /// The store's revision.
     pub revision: i64,
@@ -94,6 +105,13 @@ pub struct History {
     pub versions: Vec<KeyVersion>,
     /// Whether there are earlier versions.
     pub more: bool,
+}
+
+impl History {
+    /// Creates a page of `versions`, for a program that reads history from another source, such as a backup.
+    pub fn new(revision: i64, compacted_revision: i64, versions: Vec<KeyVersion>, more: bool) -> Self {
+        Self { revision, compacted_revision, versions, more }
+    }
 }
 
 impl Client {

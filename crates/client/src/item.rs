@@ -15,6 +15,7 @@ const NO_KEY: &str = "an item in the response has no key";
 /// A key with its value and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "ItemBody")]
+#[non_exhaustive]
 pub struct Item {
     /// The key.
     pub key: Bytes,
@@ -31,6 +32,23 @@ pub struct Item {
 }
 
 impl Item {
+    /// Creates an item without a lease, for a program that reads keys from another source, such as a backup.
+    pub fn new(
+        key: Bytes,
+        value: Option<Bytes>,
+        create_revision: i64,
+        mod_revision: i64,
+        version: i64,
+    ) -> Self {
+        Self { key, value, create_revision, mod_revision, version, lease: None }
+    }
+
+    /// Sets the lease.
+    #[must_use]
+    pub fn with_lease(self, lease: Option<i64>) -> Self {
+        Self { lease, ..self }
+    }
+
     /// Returns the value, which is empty if only keys were requested.
     pub fn value(&self) -> &[u8] {
         self.value.as_deref().unwrap_or_default()

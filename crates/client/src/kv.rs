@@ -15,6 +15,7 @@ use crate::{Client, Error};
 
 /// A precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Condition {
     /// The key has this `mod_revision`.
     Revision(i64),
@@ -26,6 +27,7 @@ pub enum Condition {
 
 /// The consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Consistency {
     /// Sees every write that was acknowledged before the read began.
     #[default]
@@ -78,6 +80,7 @@ pub struct GetOptions {
 
 /// A key's value and metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Found {
     /// The value.
     pub value: Bytes,

@@ -17,6 +17,7 @@ use crate::{Client, Error};
 
 /// The status of a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct LeaseStatus {
     /// The store's revision.
     pub revision: i64,

@@ -39,6 +39,7 @@ pub struct ListOptions {
 
 /// One page of a range read.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct Page {
     /// The revision of this page and all following ones.
     pub revision: i64,

@@ -250,6 +250,7 @@ struct CandidateWatch {
 
 /// The leader of an election.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Leader {
     /// The leader's key.
     pub key: Bytes,

@@ -14,6 +14,7 @@ use crate::{Client, Error};
 
 /// A quota and its current usage.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Quota {
     /// The key prefix.
     pub prefix: Bytes,

@@ -11,6 +11,7 @@ use crate::{Client, Error};
 
 /// The latest slow requests of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct SlowRequests {
     /// The node's ID.
     pub node_id: u64,
@@ -22,6 +23,7 @@ pub struct SlowRequests {
 
 /// A slow read or write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct SlowRequest {
     /// When it ended, in Unix milliseconds.
     pub time_ms: u64,

@@ -17,6 +17,7 @@ const PATH: &str = "/v1/txn";
 
 /// The property of a key that is compared, and the operand.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Target {
     /// Its value. If the key does not exist, every comparison is false.
     Value(Bytes),
@@ -111,6 +112,7 @@ pub struct Get {
 
 /// One operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Operation {
     /// Sets a key.
     Put(Put),
@@ -243,6 +245,7 @@ pub struct TxnOptions {
 
 /// The response to a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
 pub struct TxnResponse {
     /// The store's revision after the transaction.
     pub revision: i64,
@@ -258,6 +261,7 @@ pub struct TxnResponse {
 /// The result of one operation.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum OperationResult {
     /// A key was set.
     Put {

@@ -25,6 +25,7 @@ pub struct UsageOptions {
 
 /// The space that some keys take, as uncompressed bytes of keys and values.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Usage {
     /// Number of existing keys.
     pub keys: u64,
@@ -48,6 +49,7 @@ impl AddAssign for Usage {
 /// What one page has counted of a prefix or of a single key.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "EntryBody")]
+#[non_exhaustive]
 pub struct UsageEntry {
     /// The common prefix, or the key.
     pub name: Bytes,
@@ -59,6 +61,7 @@ pub struct UsageEntry {
 
 /// One page of a measurement.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
+#[non_exhaustive]
 pub struct UsagePage {
     /// The store's revision.
     pub revision: i64,

@@ -47,6 +47,7 @@ pub struct WatchOptions {
 
 /// The type of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum EventKind {
     /// A key was written.
     Put,
@@ -57,6 +58,7 @@ pub enum EventKind {
 /// A change to a key.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum Event {
     /// The key was written.
     Put {
@@ -95,6 +97,7 @@ impl Event {
 
 /// A message from a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum WatchMessage {
     /// The watch is established. Sent once, before any other message.
     Created {
@@ -402,6 +405,7 @@ impl Connection {
 }
 
 /// Parses the error that ends a stream. Returns it as `Ok` if the watch can resume on another node.
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other codes end the watch")]
 fn parse_stream_error(message: &Message, endpoint: &str) -> Result<Error, Error> {
     let ErrorBody { error: parts } = decode(message, endpoint)?;
     match parts.code {

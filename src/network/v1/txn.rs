@@ -162,6 +162,7 @@ impl CompareBody {
             CompareOperator::NotEqual => Relation::NotEqual,
             CompareOperator::Greater => Relation::Greater,
             CompareOperator::Less => Relation::Less,
+            _ => return Err(path.field("relation").invalid("is not supported")),
         };
         Ok(Compare { keys, target, relation })
     }
@@ -194,6 +195,7 @@ impl GetBody {
             Some(SortTarget::CreateRevision) => SortBy::CreateRevision,
             Some(SortTarget::ModRevision) => SortBy::ModRevision,
             Some(SortTarget::Value) => SortBy::Value,
+            Some(_) => return Err(path.field("sort_by").invalid("is not supported")),
         };
         // Keys are read in ascending order, which needs no sort.
         let sorted = by != SortBy::Key || self.descending;

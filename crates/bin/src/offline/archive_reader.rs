@@ -125,22 +125,21 @@ impl HistorySource for ArchiveReader {
         let found =
             self.store.versions(&query, &ScanBudget::unlimited()).map_err(|error| self.read_error(&error))?;
         let Versions { revision, compacted, items, more } = found;
-        let versions = items.into_iter().map(|version| KeyVersion {
-            revision: version.revision,
-            item: version.record.map(|record| item(key.clone(), record)),
-            time_ms: self.times.time_of(version.revision),
-            author: version.author.map(|author| match author {
+        let versions = items.into_iter().map(|version| {
+            let item = version.record.map(|record| item(key.clone(), record));
+            let author = version.author.map(|author| match author {
                 mvcc::Author::User(name) => Author::User { name },
                 mvcc::Author::Operator => Author::Operator,
                 mvcc::Author::LeaseExpiry => Author::LeaseExpiry,
-            }),
+            });
+            KeyVersion::new(version.revision, item, self.times.time_of(version.revision), author)
         });
-        Ok(History { revision, compacted_revision: compacted, versions: versions.collect(), more })
+        Ok(History::new(revision, compacted, versions.collect(), more))
     }
 }
 
 fn item(key: Bytes, record: Record) -> Item {
     let Record { value, create_revision, mod_revision, version, lease } = record;
     let lease = Some(lease).filter(|lease| *lease != 0);
-    Item { key, value: Some(value), create_revision, mod_revision, version, lease }
+    Item::new(key, Some(value), create_revision, mod_revision, version).with_lease(lease)
 }

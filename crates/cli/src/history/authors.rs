@@ -78,6 +78,7 @@ pub(super) fn name(author: &Author) -> String {
         Author::Operator => "(operator)".to_owned(),
         Author::LeaseExpiry => "(lease expiry)".to_owned(),
         Author::Unknown => "(unknown)".to_owned(),
+        _ => "(other)".to_owned(),
     }
 }
 

@@ -92,8 +92,10 @@ async fn read(
     let (mut found, limit) = (Vec::new(), usize::try_from(limit).unwrap_or(usize::MAX));
     loop {
         let page = client.changes(&options).await?;
-        let changes =
-            page.changes.into_iter().map(|change| ChangedKeys { count: keys.count_in(&change), ..change });
+        let changes = page.changes.into_iter().map(|mut change| {
+            change.count = keys.count_in(&change);
+            change
+        });
         found.extend(changes.filter(|change| change.count > 0).take(limit - found.len()));
         options.before = page.next;
         if page.next.is_none() || found.len() == limit {

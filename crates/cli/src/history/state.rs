@@ -62,6 +62,7 @@ impl State {
                 RevisionLookup::Revision(revision) => revision,
                 RevisionLookup::Unknown { oldest, .. } => return Err(time_not_found(time_ms, oldest)),
                 RevisionLookup::Ambiguous(reports) => return Err(ambiguous_time(time_ms, &reports)),
+                _ => return Err(time_not_found(time_ms, None)),
             },
         };
         // The time is only for display, so errors are ignored.
@@ -162,9 +163,9 @@ pub(super) async fn read_items(
     let read = |key: &Bytes| {
         Operation::Get(Get { range: Range::Key(key.clone()), revision: Some(revision), ..Get::default() })
     };
-    let item = |result| match result {
-        OperationResult::Get { items, .. } => items.into_iter().next(),
-        OperationResult::Put { .. } | OperationResult::Delete { .. } | OperationResult::Txn { .. } => None,
+    let item = |result| {
+        let OperationResult::Get { items, .. } = result else { return None };
+        items.into_iter().next()
     };
     let (mut items, mut batch_size) = (Vec::new(), keys.len());
     while let Some(rest) = keys.get(items.len()..).filter(|rest| !rest.is_empty()) {

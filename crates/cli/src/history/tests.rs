@@ -285,13 +285,8 @@ impl HistorySource for Archived {
         let is_wanted = |(key, ..): &&Key| {
             key.as_bytes().starts_with(prefix) && after.is_none_or(|after| key.as_bytes() > after)
         };
-        let item = |(key, value, mod_revision, _): &Key| Item {
-            key: (*key).into(),
-            value: Some((*value).into()),
-            create_revision: 2,
-            mod_revision: *mod_revision,
-            version: 1,
-            lease: None,
+        let item = |(key, value, mod_revision, _): &Key| {
+            Item::new((*key).into(), Some((*value).into()), 2, *mod_revision, 1)
         };
         // Return two items at a time to exercise paging.
         Ok(THEN.1.iter().filter(is_wanted).take(2).map(item).collect())
@@ -299,16 +294,14 @@ impl HistorySource for Archived {
 
     fn versions(&self, key: &[u8], _before: Option<i64>, limit: u64) -> Result<History, String> {
         let found = self.items(key, None)?.into_iter().next();
-        let version = |revision, item: Option<Item>| KeyVersion {
-            revision,
-            author: item.is_none().then_some(Author::LeaseExpiry),
-            item,
-            time_ms: None,
+        let version = |revision, item: Option<Item>| {
+            let author = item.is_none().then_some(Author::LeaseExpiry);
+            KeyVersion::new(revision, item, None, author)
         };
         let created = found.map(|item| version(item.mod_revision, Some(item)));
         let deletion = version(4, None);
         let versions = created.into_iter().chain([deletion]).take(limit as usize).collect();
-        Ok(History { revision: 5, compacted_revision: 0, versions, more: false })
+        Ok(History::new(5, 0, versions, false))
     }
 }
 

@@ -112,7 +112,10 @@ impl Draft {
         if self.needs_multiple_txns() {
             self.ensure_resumable()?;
         }
-        let from = difference.from.clone().map(|item| item_json(&Item { value: None, ..item }));
+        let from = difference.from.clone().map(|mut item| {
+            item.value = None;
+            item_json(&item)
+        });
         let body = serde_json::to_vec(&(from, difference.to.as_ref().map(item_json)));
         let body = body.map_err(|error| unwritable(self.path.as_deref(), &error.into()))?;
         let order = difference.queue_position().map_or(0, |revision| revision.unsigned_abs().max(1));
@@ -285,7 +288,7 @@ mod tests {
 
     fn deleted(key: &'static str, create_revision: i64, lease: Option<i64>) -> Difference {
         let value = Some(vec![0xff, 0].into());
-        let item = Item { key: key.into(), value, create_revision, mod_revision: 20, version: 1, lease };
+        let item = Item::new(key.into(), value, create_revision, 20, 1).with_lease(lease);
         Difference { key: key.into(), from: None, to: Some(item) }
     }
 

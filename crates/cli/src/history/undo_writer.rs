@@ -319,10 +319,7 @@ fn transaction(changes: &[Change]) -> Txn {
 
 /// Returns the results of a nested transaction.
 fn nested_results(result: &OperationResult) -> &[OperationResult] {
-    match result {
-        OperationResult::Txn { results, .. } => results,
-        OperationResult::Put { .. } | OperationResult::Delete { .. } | OperationResult::Get { .. } => &[],
-    }
+    if let OperationResult::Txn { results, .. } = result { results } else { &[] }
 }
 
 fn succeeded(result: &OperationResult) -> bool {

@@ -23,9 +23,10 @@ pub(super) fn for_cluster(overview: &Overview, cluster: &str, reachable_node: &s
     let problems = overview.advice.iter().map(|advice| Advice {
         style: match advice.severity {
             Severity::Warning if advice.code == "unreachable" => BAD,
-            Severity::Warning => WARNING,
             Severity::Error => BAD,
             Severity::Critical => BAD.bold(),
+            Severity::Warning => WARNING,
+            _ => Style::new(),
         },
         message: advice.message.clone(),
         steps: advice.steps.join("\n").replace("{node}", reachable_node).replace("{cluster}", cluster),
