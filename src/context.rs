@@ -10,26 +10,27 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvorum_api::ErrorCode;
+use kvorum_config::{Config, Limits};
+use kvorum_core::NodeId;
+use kvorum_core::auth::Principal;
+use kvorum_core::command::{Alarm, AlarmKind, Command, Rejection};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_core::memory_budget::FlowKey;
+use kvorum_mvcc::{ReadError, ScanBudget, Store};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 
 use super::admission::point_reads::PointReads;
 use super::admission::scan_limiter::ScanLimiter;
 use super::store::recovery::health::StorageHealth;
-use crate::auth::Principal;
-use crate::command::{Alarm, AlarmKind, Command, Rejection};
-use crate::config::{Config, Limits};
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
-use crate::memory_budget::FlowKey;
-use crate::mvcc::{ReadError, ScanBudget, Store};
 use crate::openraft_network::{Transport, VoteGuard};
 use crate::raft_types::with_raft_state;
 use crate::store::data_dir::{DataDir, LogPosition};
 use crate::store::{BackendQuota, DiskSpace, RocksLogStore, StateMachineStore};
 use crate::tasks::Handle;
-use crate::{NodeId, Raft, TypeConfig};
+use crate::{Raft, TypeConfig};
 
 /// The key that the storage health check reads. It need not exist.
 const HEALTH_PROBE_KEY: &[u8] = b"health";

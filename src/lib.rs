@@ -34,12 +34,6 @@ pub mod store;
 mod tasks;
 pub mod watch;
 
-pub use kvorum_config as config;
-pub use kvorum_core::{
-    NodeId, auth, codec, command, error, fd_limit, grpc_status, keyspace, memory_budget, metrics, mutants,
-    overload_limit,
-};
-pub use kvorum_mvcc::{self as mvcc, engine};
 #[cfg(not(feature = "simulation"))]
 pub use node::{Node, start_node};
 pub use raft_types::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote};

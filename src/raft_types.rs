@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvorum_core::{NodeId, command};
 use openraft::errors::Fatal;
 use openraft::storage::RaftStateMachine;
 use openraft::{RaftState, alias};
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, command, tasks};
+use crate::tasks;
 
 /// A member's peer address.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, derive_more::Display)]

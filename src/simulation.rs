@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hyper::{Request, Response};
+use kvorum_core::NodeId;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinHandle};
 
-use crate::NodeId;
 use crate::openraft_network::http_client::SendError;
 use crate::openraft_network::transport::{PeerBody, PeerResponseBody, Purpose};
 
@@ -58,7 +58,7 @@ thread_local! {
 
 /// Installs `world` for this thread.
 pub fn install(world: Rc<dyn World>) {
-    crate::mvcc::SPAWN.get_or_init(|| |task| drop(spawn(task)));
+    kvorum_mvcc::SPAWN.get_or_init(|| |task| drop(spawn(task)));
     WORLD.set(Some(world));
 }
 

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 /// Base modules: any module may import them, and they import only each other.
 const BASE_MODULES: [&str; 6] = ["admission", "deadline", "exit", "raft_types", "simulation", "tasks"];
 
-/// Modules of the MVCC crate that `src/lib.rs` re-exports. The layers apply to them too.
-const REEXPORTED: [&str; 2] = ["mvcc", "engine"];
+/// The MVCC crate and its engine, to which the layers apply as if they were modules.
+const STORAGE_LAYERS: [&str; 2] = ["mvcc", "engine"];
 
 /// Wiring modules: they may import anything, and nothing imports them.
 const WIRING: [&str; 2] = ["lib", "node"];
@@ -297,11 +297,13 @@ fn first_segments(path: &str) -> Vec<&str> {
     names
 }
 
-/// Returns the modules of this crate that `code` refers to. Root aliases such as `NodeId` are not modules and
-/// are ignored.
+/// Returns the modules of this crate and the [`STORAGE_LAYERS`] that `code` refers to. Root aliases such as `LogId`
+/// are not modules and are ignored.
 fn imported_modules<'a>(code: &'a str, modules: &BTreeSet<String>) -> BTreeSet<&'a str> {
     let names = paths_from(code, "crate::").into_iter().flat_map(first_segments);
-    names.filter(|name| modules.contains(*name)).collect()
+    let storage = paths_from(code, "kvorum_mvcc::").into_iter().flat_map(first_segments);
+    let storage = storage.map(|name| if name == "engine" { "engine" } else { "mvcc" });
+    names.chain(storage).filter(|name| modules.contains(*name)).collect()
 }
 
 fn may_import(path: &str, module: &str, target: &str) -> bool {
@@ -316,7 +318,7 @@ fn may_import(path: &str, module: &str, target: &str) -> bool {
 fn modules_import_only_lower_layers() {
     let sources = sources("src");
     let modules: BTreeSet<String> =
-        sources.iter().map(Source::module).chain(REEXPORTED).map(str::to_owned).collect();
+        sources.iter().map(Source::module).chain(STORAGE_LAYERS).map(str::to_owned).collect();
     let known = |module: &str| {
         BASE_MODULES.contains(&module)
             || WIRING.contains(&module)
@@ -329,7 +331,7 @@ fn modules_import_only_lower_layers() {
     for source in sources.iter().filter(|source| !source.is_test()) {
         for imported in imported_modules(&source.code(), &modules) {
             if !may_import(&source.path, source.module(), imported) {
-                violations.push(format!("{} imports crate::{imported}", source.path));
+                violations.push(format!("{} imports {imported}", source.path));
             }
         }
     }

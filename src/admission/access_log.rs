@@ -22,15 +22,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
+use kvorum_core::auth::{Principal, Request, RequiredPermission};
+use kvorum_core::command::{Command, Write as WriteKind};
+use kvorum_core::error::StorageError;
+use kvorum_core::keyspace::KeyRange;
 use parking_lot::{Condvar, Mutex};
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
-
-use crate::auth::{Principal, Request, RequiredPermission};
-use crate::command::{Command, Write as WriteKind};
-use crate::error::StorageError;
-use crate::keyspace::KeyRange;
 
 /// Maximum bytes of buffered lines.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;

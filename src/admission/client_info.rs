@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::memory_budget::FlowKey;
+use kvorum_core::memory_budget::FlowKey;
 
 /// Client properties derived from the connection and the request's origin.
 #[derive(Debug, Clone, Default)]

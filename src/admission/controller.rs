@@ -25,18 +25,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use kvorum_config::{Limits, RequestClass};
+use kvorum_core::NodeId;
+use kvorum_core::auth::Principal;
+use kvorum_core::error::{Error, RETRY_AFTER, StorageError};
+use kvorum_core::memory_budget::{
+    FairShareBudget, FlowKey, MemoryBudget, PerFlow, Reservation, may_hold_more,
+};
+use kvorum_core::metrics::MetricSet;
+use kvorum_core::overload_limit::LimitKind;
 use tokio::time::Instant;
 
 use super::overload::OverloadReporter;
 use super::rate_limit::{RateLimited, RateLimiter};
 use super::request_tracker::{RequestTracker, TrackerOptions};
-use crate::NodeId;
-use crate::auth::Principal;
-use crate::config::{Limits, RequestClass};
-use crate::error::{Error, RETRY_AFTER, StorageError};
-use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, PerFlow, Reservation, may_hold_more};
-use crate::metrics::MetricSet;
-use crate::overload_limit::LimitKind;
 
 /// Upper bound on the retry delay suggested to a rejected client, since the load may have changed by then.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);

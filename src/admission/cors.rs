@@ -19,8 +19,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::ANY;
 use kvorum_api::ErrorCode;
+use kvorum_config::ANY;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

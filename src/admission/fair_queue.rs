@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvorum_core::memory_budget::FlowKey;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
-use crate::memory_budget::FlowKey;
 use crate::tasks::Handle;
 
 /// How long a job keeps its permit while another caller waits.

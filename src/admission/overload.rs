@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::NodeId;
-use crate::config::RequestClass;
-use crate::error::Error;
-use crate::metrics::{Counter, MetricSet};
-use crate::overload_limit::LimitKind;
+use kvorum_config::RequestClass;
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
+use kvorum_core::metrics::{Counter, MetricSet};
+use kvorum_core::overload_limit::LimitKind;
 
 /// The limits that are checked once the request class is known, and so are counted per class.
 const PER_CLASS_LIMITS: [LimitKind; 4] =
@@ -74,8 +74,9 @@ impl OverloadReporter {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::metrics::ExpositionFormat;
+
     use super::*;
-    use crate::metrics::ExpositionFormat;
 
     #[test]
     fn limit_names_match_in_error_metric_and_manual() {

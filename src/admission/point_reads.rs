@@ -10,13 +10,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvorum_core::error::StorageError;
+use kvorum_core::memory_budget::FlowKey;
+use kvorum_mvcc::{ReadError, cache_only, detect_disk_wait};
 use parking_lot::Mutex;
 use tokio::task::JoinError;
 
 use super::fair_queue::FairPool;
-use crate::error::StorageError;
-use crate::memory_budget::FlowKey;
-use crate::mvcc::{ReadError, cache_only, detect_disk_wait};
 use crate::tasks::Handle;
 
 /// Number of consecutive misses that the page cache must serve before misses run inline.

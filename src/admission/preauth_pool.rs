@@ -17,9 +17,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvorum_core::memory_budget::FlowKey;
 use parking_lot::Mutex;
-
-use crate::memory_budget::FlowKey;
 
 /// An address's share counts as small up to one part in this many.
 const SMALL_SHARE_DIVISOR: usize = 16;

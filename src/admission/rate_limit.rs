@@ -7,11 +7,11 @@ use std::cell::LazyCell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvorum_config::{EACH_USER, RateLimit, RequestClass};
+use kvorum_core::auth::Principal;
 use tokio::time::Instant;
 
 use super::controller::Requester;
-use crate::auth::Principal;
-use crate::config::{EACH_USER, RateLimit, RequestClass};
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// Number of buckets for a per-caller limit. Callers that hash to the same bucket share it.
@@ -148,8 +148,9 @@ impl Limit {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::memory_budget::FlowKey;
+
     use super::*;
-    use crate::memory_budget::FlowKey;
 
     fn limit(text: &str) -> RateLimit {
         text.parse().unwrap()

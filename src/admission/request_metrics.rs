@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::metrics::{Buckets, Counter, Histogram, Labels, MetricSet};
+use kvorum_core::metrics::{Buckets, Counter, Histogram, Labels, MetricSet};
 
 /// The metrics of one route or method.
 #[derive(Debug)]

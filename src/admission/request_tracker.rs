@@ -12,15 +12,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use kvorum_core::auth::{Principal, Request};
+use kvorum_core::error::{Error, StorageError};
+use kvorum_core::memory_budget::{FairShareBudget, MemoryBudget};
+use kvorum_core::metrics::MetricSet;
 use parking_lot::Mutex;
 
 use super::access_log::{AccessLog, LogEntry, parse_traceparent, truncate};
 use super::overload::OverloadReporter;
 use super::user_limits::{UserLimits, UserPermit};
-use crate::auth::{Principal, Request};
-use crate::error::{Error, StorageError};
-use crate::memory_budget::{FairShareBudget, MemoryBudget};
-use crate::metrics::MetricSet;
 
 /// The outcome of a request whose client disconnected before it completed.
 const CANCELED: &str = "canceled";

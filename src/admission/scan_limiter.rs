@@ -11,11 +11,11 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use kvorum_core::memory_budget::FlowKey;
+use kvorum_mvcc::{ReadError, ScanBudget};
 use tokio::task::JoinError;
 
 use super::fair_queue::{FairPool, Job};
-use crate::memory_budget::FlowKey;
-use crate::mvcc::{ReadError, ScanBudget};
 use crate::tasks::Handle;
 
 /// Maximum number of concurrent short scans.

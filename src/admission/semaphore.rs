@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::memory_budget::try_add;
+use kvorum_core::memory_budget::try_add;
 
 /// A counting semaphore without a wait queue: acquiring fails immediately if no permit is free.
 #[derive(Debug)]

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use kvorum_core::memory_budget::MemoryBudget;
 use tokio::sync::oneshot;
-
-use crate::memory_budget::MemoryBudget;
 
 /// Large responses are sent in chunks of this size, so that the unsent remainder is still counted.
 pub const CHUNK_BYTES: usize = 64 << 10;

@@ -9,6 +9,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use kvorum_config::LoggingConfig;
+use kvorum_core::auth::{Principal, Request};
+use kvorum_core::command::Write;
+use kvorum_core::error::Error;
+use kvorum_core::metrics::{Counter, Histogram, MetricSet};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -16,11 +21,6 @@ use utoipa::ToSchema;
 
 use super::access_log::{KeyAccess, LogEntry, truncate};
 use super::stages::{STAGE_NAMES, StageTimer, StageTimes};
-use crate::auth::{Principal, Request};
-use crate::command::Write;
-use crate::config::LoggingConfig;
-use crate::error::Error;
-use crate::metrics::{Counter, Histogram, MetricSet};
 
 /// The outcome of a request that succeeded.
 const OK: &str = "ok";
@@ -253,8 +253,9 @@ fn request_kind(request: Request<'_>) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_config::Config;
+
     use super::*;
-    use crate::config::Config;
 
     #[test]
     fn rate_limit_reports_suppressed_lines() {

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use kvorum_core::error::{Error, RETRY_AFTER};
+use kvorum_core::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, PerFlow};
+use kvorum_core::overload_limit::LimitKind;
+
 use crate::admission::overload::OverloadReporter;
 use crate::admission::semaphore::{Permit, TrySemaphore};
-use crate::error::{Error, RETRY_AFTER};
-use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, PerFlow};
-use crate::overload_limit::LimitKind;
 
 /// The per-user limits, and each user's current usage.
 #[derive(Debug)]

@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_backup_format::{Header, MAX_CHUNK_BYTES};
+use kvorum_core::NodeId;
+use kvorum_core::error::{Error, StorageError};
+use kvorum_mvcc::Store;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::Backups;
 use super::revision_times::unix_ms;
-use crate::NodeId;
-use crate::error::{Error, StorageError};
-use crate::mvcc::Store;
 use crate::store::apply::{load_auth_store, with_auth_hash};
 use crate::store::disk_space::DiskUsage;
 use crate::store::snapshot::StateCopy;

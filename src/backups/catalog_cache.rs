@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_archive::{Archive, ArchiveError, Catalog, Target, TestRestoreRecord};
+use kvorum_config::ArchiveConfig;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::config::ArchiveConfig;
 use crate::tasks::{self, Handle};
 
 /// Minimum interval between refreshes.

@@ -13,22 +13,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
+use kvorum_core::command::{Alarm, AlarmKind, MemberAttributes};
+use kvorum_core::error::{Error, StorageError};
+use kvorum_core::keyspace::KeyValue;
 use kvorum_etcd_snapshot::{self as etcd, Chunk};
+use kvorum_mvcc::{Dump, DumpedChange, LargeValues, Lease, Sorter};
 use tokio::sync::{Mutex, OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::Backups;
-use crate::command::{Alarm, AlarmKind, MemberAttributes};
+use crate::LogId;
 use crate::context::NodeContext;
-use crate::error::{Error, StorageError};
-use crate::keyspace::KeyValue;
-use crate::mvcc::{Dump, DumpedChange, LargeValues, Lease, Sorter};
 use crate::store::apply::auth_store_in_dump;
 use crate::store::data_dir::unlinked_file;
 use crate::store::disk_space::DiskUsage;
 use crate::store::{DiskSpace, MAX_PINNED_TIME};
-use crate::{LogId, NodeId};
 
 /// Maximum bytes of keys and values sorted in memory.
 const SORT_BUFFER_BYTES: usize = 16 << 20;

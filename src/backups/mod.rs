@@ -21,6 +21,8 @@ mod test_restore;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvorum_core::error::Error;
+use kvorum_core::overload_limit::LimitKind;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::archiver::progress::Progress;
@@ -31,9 +33,7 @@ pub use self::revision_times::last_revision_time;
 use crate::admission::overload::OverloadReporter;
 use crate::consensus::Consensus;
 use crate::context::NodeContext;
-use crate::error::Error;
 use crate::members::Members;
-use crate::overload_limit::LimitKind;
 
 /// Maximum number of concurrent backups and snapshot exports. Each can use as much disk space as the store.
 const MAX_CONCURRENT_EXPORTS: usize = 2;

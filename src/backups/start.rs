@@ -5,6 +5,7 @@ use super::test_restore;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use kvorum_config::ArchiveConfig;
 use tokio::sync::Semaphore;
 
 use super::archiver::{ArchiverState, NodeHandles};
@@ -13,7 +14,6 @@ use super::revision_times::RevisionTimes;
 use super::{Backups, MAX_CONCURRENT_EXPORTS, MAX_QUEUED_EXPORTS};
 use super::{archiver, revision_times};
 use crate::admission::overload::OverloadReporter;
-use crate::config::ArchiveConfig;
 use crate::members::Members;
 
 impl Backups {

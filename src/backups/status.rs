@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use kvorum_api::{ArchivePoint, ArchiveWindow, BackupStatus, TestRestore};
 use kvorum_archive::{Catalog, Position, TestRestoreRecord};
+use kvorum_core::metrics::MetricSet;
 use tokio::time::Instant;
 
 use super::Backups;
 use super::catalog_cache::{ArchiveLocation, Listing};
 use super::revision_times::unix_ms;
 use crate::deadline::millis;
-use crate::metrics::MetricSet;
 use kvorum_api::ArchiverStatus;
 
 fn archive_point(Position { revision, time_ms, .. }: Position) -> ArchivePoint {

@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kvorum_archive::{ArchiveError, TestRestoreRecord};
+use kvorum_core::NodeId;
 use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -21,7 +22,6 @@ use self::restore::{RestoreJob, Verified};
 use super::Backups;
 use super::catalog_cache::CatalogCache;
 use super::revision_times::unix_ms;
-use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::millis;
 use crate::tasks::Handle;

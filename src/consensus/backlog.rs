@@ -6,12 +6,12 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::{FairShareBudget, FlowKey, Reservation};
 use tokio::time::Instant;
 
 use super::latency_estimate::LatencyEstimator;
-use crate::NodeId;
-use crate::error::Error;
-use crate::memory_budget::{FairShareBudget, FlowKey, Reservation};
 
 /// Interval at which a stopping node checks whether its writes have completed.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);

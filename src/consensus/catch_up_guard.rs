@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use kvorum_config::RaftConfig;
+use kvorum_core::error::Error;
 use tokio::time::{Instant, timeout_at};
 
 use super::Consensus;
-use crate::config::RaftConfig;
 use crate::deadline::Deadline;
-use crate::error::Error;
 
 /// How long a request waits on a node that already has the log and only needs to apply it.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -75,8 +75,9 @@ impl Consensus {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_config::Config;
+
     use super::*;
-    use crate::config::Config;
 
     #[test]
     fn wait_for_the_tail_outlasts_an_election() {

@@ -2,17 +2,18 @@
 //!
 //! Requests from non-members are rejected, because such a node would never apply the result.
 
+use kvorum_core::NodeId;
+use kvorum_core::command::{OpOutcome, Outcome, OutcomeResult, Proposal, Rejection, TxnOutcome, Write};
+use kvorum_core::memory_budget::FlowKey;
 use openraft::ServerState;
 use tokio::time::Instant;
 
 use super::{Consensus, timeout_error};
+use crate::LogId;
 use crate::admission::stages::CommitTimes;
-use crate::command::{OpOutcome, Outcome, OutcomeResult, Proposal, Rejection, TxnOutcome, Write};
-use crate::memory_budget::FlowKey;
 use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse, LeaderCommit};
 use crate::openraft_network::inbound::Sender;
 use crate::store::SpaceReport;
-use crate::{LogId, NodeId};
 
 /// Maximum bytes of transaction responses in one reply to a forwarding node. The rest of the message limit is
 /// left for all other outcomes.
@@ -189,9 +190,9 @@ fn response_bytes(txn: &TxnOutcome) -> usize {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use kvorum_core::keyspace::{KeyValue, RangeResult, Record};
 
     use super::*;
-    use crate::keyspace::{KeyValue, RangeResult, Record};
 
     #[test]
     fn response_size_estimate_matches_encoding() {

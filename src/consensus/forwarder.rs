@@ -10,14 +10,14 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvorum_core::NodeId;
+use kvorum_core::command::Proposal;
+use kvorum_core::memory_budget::MemoryBudget;
 use tokio::sync::watch;
 
 use super::raft_status::RaftStatus;
 use super::write_queue::{BatchLimits, ProposalResult, Responders, WriteQueue};
-use crate::NodeId;
 use crate::admission::stages::CommitTimes;
-use crate::command::Proposal;
-use crate::memory_budget::MemoryBudget;
 use crate::openraft_network::forward::{
     FORWARD, ForwardError, ForwardRequest, ForwardResponse, LeaderCommit,
 };

@@ -1,6 +1,6 @@
 //! Metrics of the consensus layer.
 
-use crate::metrics::Counter;
+use kvorum_core::metrics::Counter;
 
 /// Monotonic counters of consensus activity on this node.
 #[derive(Debug, Default)]

@@ -32,6 +32,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::auth::Principal;
+use kvorum_core::command::{Command, Outcome, Proposal, Write};
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::FlowKey;
 use openraft::ServerState;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -46,15 +51,10 @@ use self::read_index::ReadIndex;
 use self::readiness::{Readiness, ReadinessProbe};
 use self::space_limits::SpaceLimits;
 use self::write_queue::{ProposalResult, WriteQueue};
-use crate::NodeId;
 use crate::admission::controller::AdmissionController;
 use crate::admission::stages::{Stage, StageTimer};
-use crate::auth::Principal;
-use crate::command::{Command, Outcome, Proposal, Write};
 use crate::context::NodeContext;
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::memory_budget::FlowKey;
 use crate::openraft_network::forward::ForwardError;
 use crate::openraft_network::{Inbound, Transport};
 
@@ -97,7 +97,7 @@ pub struct Consensus {
 impl Consensus {
     /// Returns the counters of deferred commits and of deferred appends, which outlive the node.
     #[cfg(feature = "simulation")]
-    pub fn deferrals(&self) -> [Arc<crate::metrics::Counter>; 2] {
+    pub fn deferrals(&self) -> [Arc<kvorum_core::metrics::Counter>; 2] {
         let coalescer = &self.node.transport.peer_status().coalescer;
         [&coalescer.deferred_commits, &coalescer.deferred_appends].map(Arc::clone)
     }

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
+use kvorum_core::NodeId;
+use kvorum_core::command::{OutcomeResult, Proposal, Rejection};
 use openraft::errors::{ClientWriteError, Fatal};
 use openraft::raft::{WriteOption, WriteResult};
 use tokio::time::Instant;
@@ -14,11 +16,10 @@ use super::raft_status::{describe_fatal, leader_of};
 use super::space_limits::SpaceLimits;
 use super::write_queue::{BatchLimits, Responders, WriteQueue};
 use crate::admission::stages::CommitTimes;
-use crate::command::{OutcomeResult, Proposal, Rejection};
 use crate::openraft_network::forward::ForwardError;
 use crate::store::log::timeline::Timeline;
 use crate::tasks::Handle;
-use crate::{NodeId, Raft, TypeConfig};
+use crate::{Raft, TypeConfig};
 
 /// While one batch is fsynced and replicated, the next accumulates from this node's clients and from
 /// forwarding nodes.
@@ -127,9 +128,10 @@ fn classify_error(error: ClientWriteError<TypeConfig>) -> ForwardError {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::command::Command;
+    use kvorum_core::memory_budget::FlowKey;
+
     use super::*;
-    use crate::command::Command;
-    use crate::memory_budget::FlowKey;
 
     /// Returns a stream that, like Raft's, panics if polled after its end.
     fn finite_stream(

@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use kvorum_core::NodeId;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -34,7 +35,7 @@ use crate::openraft_network::wire::AppendResponse::{self, Rejected, Success};
 use crate::openraft_network::wire::Message;
 use crate::raft_types::is_quorum;
 use crate::tasks::{self, Handle};
-use crate::{Membership, NodeId, TypeConfig, Vote};
+use crate::{Membership, TypeConfig, Vote};
 
 /// Maximum number of completed rounds that may still have responses outstanding.
 const MAX_STRAGGLERS: usize = 64;

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use kvorum_core::NodeId;
 use openraft::ServerState;
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -12,7 +13,7 @@ use tokio::sync::watch;
 
 use super::metrics::ConsensusCounters;
 use crate::tasks::Handle;
-use crate::{NodeId, Raft, StoredMembership, TypeConfig, Vote};
+use crate::{Raft, StoredMembership, TypeConfig, Vote};
 
 /// This node's role, vote, leader and membership, as last reported by Openraft.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use kvorum_core::NodeId;
 use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -35,7 +36,7 @@ use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, Fo
 use crate::openraft_network::transport::Purpose;
 use crate::store::{DiskSpace, RocksLogStore};
 use crate::tasks::{self, Handle};
-use crate::{LogId, NodeId, Raft};
+use crate::{LogId, Raft};
 
 /// Interval at which a new leader polls for its first quorum acknowledgement.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

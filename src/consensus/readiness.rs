@@ -20,6 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use openraft::async_runtime::Instant as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -29,13 +31,12 @@ use self::logging::LeaderChangeLogger;
 use self::state::ReadinessState;
 use super::raft_status::{RaftStatus, no_leader_reason};
 use super::read_index::ReadIndex;
-use crate::error::Error;
 use crate::openraft_network::forward::ForwardError;
 use crate::openraft_network::pause_detector::PauseDetector;
 use crate::openraft_network::{Transport, VoteGuard};
 use crate::raft_types::with_raft_state;
 use crate::tasks::Handle;
-use crate::{NodeId, Raft, Vote};
+use crate::{Raft, Vote};
 
 /// Timeout of one probe. A node whose reads take longer is not considered ready.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

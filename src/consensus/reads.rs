@@ -3,6 +3,9 @@
 
 use std::sync::atomic::Ordering;
 
+use kvorum_core::error::Error;
+use kvorum_core::mutants::Mutant;
+
 use super::Consensus;
 use super::consistency::Consistency;
 use super::read_index::Reader;
@@ -10,8 +13,6 @@ use super::readiness::Connectivity;
 use crate::LogId;
 use crate::admission::stages::{Stage, StageTimer};
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::mutants::Mutant;
 use crate::openraft_network::coalescing::MAX_COMMIT_DELAY;
 use crate::openraft_network::forward::ForwardError;
 

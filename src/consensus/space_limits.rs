@@ -15,17 +15,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::command::{Alarm, AlarmKind, Proposal, Write};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::raft_status::RaftStatus;
-use crate::command::{Alarm, AlarmKind, Proposal, Write};
+use crate::Membership;
 use crate::context::NodeContext;
 use crate::openraft_network::Transport;
 use crate::raft_types::is_quorum;
 use crate::store::{DiskSpace, Level, SpaceReport, StateMachineStore};
-use crate::{Membership, NodeId};
 
 /// How long a report may fail to advance before it is stale: a few probe intervals.
 pub(crate) const STALE_AGE: Duration = Duration::from_secs(5);
@@ -64,7 +65,7 @@ pub(crate) struct VoterSpace {
     pub(crate) is_stale: bool,
 }
 
-/// Limits on the [copied bytes](crate::mvcc::Store::copied_bytes) of the store.
+/// Limits on the [copied bytes](kvorum_mvcc::Store::copied_bytes) of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Limits {
     /// For any command.

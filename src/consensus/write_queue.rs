@@ -11,14 +11,14 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_core::command::{Outcome, Proposal};
+use kvorum_core::memory_budget::FlowKey;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use crate::admission::fair_queue::FairQueue;
 use crate::admission::stages::CommitTimes;
-use crate::command::{Outcome, Proposal};
-use crate::memory_budget::FlowKey;
 use crate::openraft_network::forward::ForwardError;
 use crate::tasks::{self, Handle};
 
@@ -274,10 +274,10 @@ where
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::command::{Command, OutcomeResult};
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::command::{Command, OutcomeResult};
 
     const WIDE: BatchLimits = BatchLimits { eager_writes: 100, writes: 100, bytes: 1 << 20 };
 

@@ -12,6 +12,8 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt as _, stream};
 use http_body_util::Full;
 use hyper::{Method, Request as HttpRequest, Response, StatusCode, header};
+use kvorum_core::command::{Alarm, AlarmKind};
+use kvorum_core::metrics::{ExpositionFormat, MetricSet};
 use kvorum_etcd_proto::METHODS;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
@@ -26,8 +28,6 @@ use super::ETCD_VERSION;
 use super::grpc::metrics::GrpcMetrics;
 use super::grpc::request_context::RequestContext;
 use crate::admission::connections::PreAuthPermit;
-use crate::command::{Alarm, AlarmKind};
-use crate::metrics::{ExpositionFormat, MetricSet};
 use crate::service::Credentials;
 
 /// The node state that probes report.

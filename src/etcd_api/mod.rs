@@ -67,7 +67,7 @@ pub use crate::admission::controller::MAX_STREAMED_BYTES;
 use crate::admission::cors::{Origin, OriginError, OriginPolicy};
 
 /// The etcd version whose API is served, as reported by `/version` and `Status`.
-pub const ETCD_VERSION: &str = crate::config::ETCD_VERSION;
+pub const ETCD_VERSION: &str = kvorum_config::ETCD_VERSION;
 
 /// Allowance for a message's encoding overhead on top of the request size: field tags, headers, and the keys
 /// of operations.

@@ -12,11 +12,10 @@ use futures_util::stream;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::Response;
 use hyper::body::Frame;
+use kvorum_core::memory_budget::{MemoryBudget, Reservation};
 use kvorum_etcd_proto::gateway::ProtobufLength;
 use tonic::Status;
 use tonic::body::Body;
-
-use crate::memory_budget::{MemoryBudget, Reservation};
 
 /// A line up to this size is not counted. A connection has only one response at a time.
 const UNCOUNTED_BYTES: usize = 128 << 10;

@@ -14,12 +14,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvorum_core::NodeId;
+use kvorum_core::memory_budget::FlowKey;
 
 use super::Integrity;
 use super::hash_verdict::{Verdict, common_revision, evaluate, is_quorum};
-use crate::NodeId;
 use crate::deadline::Deadline;
-use crate::memory_budget::FlowKey;
 use crate::openraft_network::forward::{Fingerprint, ManageRequest, ManageResponse};
 use crate::openraft_network::transport::Purpose;
 use crate::store::data_dir::membership_cache::CachedMembership;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::NodeId;
+use kvorum_core::NodeId;
 
 /// The result of a hash check, from the perspective of the node that ran it.
 #[derive(Debug, Clone, PartialEq, Eq)]

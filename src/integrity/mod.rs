@@ -22,18 +22,18 @@ use std::future::Future;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kvorum_core::auth::Request;
+use kvorum_core::error::Error;
 use tokio::sync::watch;
 
 use self::hash_check::Comparison;
 use self::hash_verdict::Verdict;
 pub use self::quarantine::restart_for_repair;
 pub use self::safe_to_wipe::{PeerRequest, QuarantinedNode};
-use crate::auth::Request;
 use crate::backups::revision_times::unix_ms;
 use crate::consensus::Consensus;
 use crate::consensus::raft_status::RaftStatus;
 use crate::context::NodeContext;
-use crate::error::Error;
 use crate::members::Members;
 use crate::store::Level;
 use crate::store::recovery::health::request_scrub;
@@ -303,11 +303,12 @@ mod tests {
     use std::fs;
     use std::time::Instant;
 
+    use kvorum_config::Config;
+    use kvorum_core::command::Command;
+    use kvorum_core::error::StorageError;
+    use kvorum_core::keyspace::KeyRange;
+
     use super::*;
-    use crate::command::Command;
-    use crate::config::Config;
-    use crate::error::StorageError;
-    use crate::keyspace::KeyRange;
     use crate::node::replica::testing::{NOWHERE, Node};
     use crate::service::{Consistency, WatchCallError};
     use crate::watch::WatchRequest;

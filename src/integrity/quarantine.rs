@@ -13,9 +13,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_core::error::StorageError;
+
 use super::Integrity;
 use crate::backups::revision_times::unix_ms;
-use crate::error::StorageError;
 use crate::members::leadership::policy::Reason;
 use crate::store::data_dir::DataDir;
 use crate::store::data_dir::membership_cache::CachedMembership;

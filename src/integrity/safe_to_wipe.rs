@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
 use parking_lot::Mutex;
 
 use super::hash_verdict::is_quorum;
-use crate::NodeId;
 use crate::members::peers::handshake::{HandshakeResponse, LogProgress, send_handshake};
 use crate::openraft_network::Transport;
 use crate::openraft_network::transport::PeerError;

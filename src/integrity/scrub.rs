@@ -15,11 +15,11 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
+use kvorum_core::error::StorageError;
 use tokio::time::Instant;
 
 use super::RECHECK_DELAY;
 use crate::context::NodeContext;
-use crate::error::StorageError;
 use crate::store::FileVerifier;
 use crate::tasks;
 

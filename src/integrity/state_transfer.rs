@@ -9,15 +9,16 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use openraft::storage::Snapshot;
 
 use super::Integrity;
-use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 use crate::openraft_network::snapshot_sender::{self, SnapshotRate};
 use crate::openraft_network::transport::Purpose;
 use crate::store::data_dir::membership_cache::CachedMembership;
-use crate::{NodeId, tasks};
+use crate::tasks;
 
 /// Timeout for a state transfer. The sender aborts a stalled transfer much earlier.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -89,7 +90,7 @@ impl Integrity {
         let state_machine = self.node.state_machine.clone();
         let copying = tasks::spawn_blocking(move || {
             let copy = state_machine.copy()?;
-            Ok::<_, crate::error::StorageError>((copy.files.meta()?, copy))
+            Ok::<_, kvorum_core::error::StorageError>((copy.files.meta()?, copy))
         });
         let copied = copying
             .await

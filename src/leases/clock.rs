@@ -12,9 +12,9 @@
 
 use std::time::Duration;
 
+use kvorum_core::mutants::Mutant;
 use tokio::time::Instant;
 
-use crate::mutants::Mutant;
 use crate::store::lease_table::{GRACE_PERIOD_MS, PendingExpiry};
 
 /// Interval between ticks. It is less than the grace period, so that a slightly late tick does not hold back the

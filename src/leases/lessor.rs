@@ -13,13 +13,13 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_core::mutants::Mutant;
 use openraft::ServerState;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::clock::{LeaseClock, Step};
 use crate::consensus::raft_status::RaftStatus;
-use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
 use crate::store::lease_table::PendingExpiry;
 use crate::store::{KEYS_PER_REVOKE_STEP, LeaseTable, MAX_LEASES_EXPIRED};

@@ -16,6 +16,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvorum_core::auth::{Principal, Request};
+use kvorum_core::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::FlowKey;
+use kvorum_core::metrics::Counter;
+use kvorum_core::mutants::Mutant;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -23,16 +29,10 @@ use self::lessor::{Leader, SpaceFor};
 use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
 use crate::admission::overload::OverloadReporter;
 use crate::admission::stages::StageTimer;
-use crate::auth::{Principal, Request};
-use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use crate::consensus::Consensus;
 use crate::consensus::read_index::Reader;
 use crate::context::NodeContext;
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::memory_budget::FlowKey;
-use crate::metrics::Counter;
-use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
 use crate::store::LeaseTable;
 

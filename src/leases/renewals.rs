@@ -12,16 +12,16 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvorum_core::auth::{AuthError, Principal};
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::{FlowKey, PerFlow};
+use kvorum_core::overload_limit::LimitKind;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::admission::fair_queue::FairQueue;
 use crate::admission::overload::OverloadReporter;
-use crate::auth::{AuthError, Principal};
-use crate::error::Error;
-use crate::memory_budget::{FlowKey, PerFlow};
-use crate::overload_limit::LimitKind;
 use crate::tasks::{self, Handle};
 
 /// Maximum number of queued keep-alives per caller. Further ones are rejected.

@@ -15,16 +15,16 @@ use std::collections::VecDeque;
 use std::sync::Weak;
 use std::time::Duration;
 
+use kvorum_config::HistoryRetention;
+use kvorum_core::auth::Principal;
+use kvorum_core::command::{AlarmKind, Command, OutcomeResult, Rejection, Write};
+use kvorum_mvcc::OLDEST_REVISION;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Maintenance;
-use crate::auth::Principal;
 use crate::backups::revision_times::Mark;
-use crate::command::{AlarmKind, Command, OutcomeResult, Rejection, Write};
-use crate::config::HistoryRetention;
 use crate::consensus::raft_status::RaftStatus;
-use crate::mvcc::OLDEST_REVISION;
 use crate::openraft_network::forward::ForwardError;
 
 /// Minimum number of samples per retention period. History is retained up to one sampling interval too long.
@@ -151,11 +151,11 @@ impl Maintenance {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::auth::{AuthChange, ROOT};
+    use kvorum_core::error::Error;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::auth::{AuthChange, ROOT};
-    use crate::error::Error;
     use crate::node::replica::testing::{NOWHERE, Node};
     use crate::service::{Consistency, Credentials};
 

@@ -6,12 +6,12 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kvorum_core::error::Error;
+use kvorum_mvcc::{Defragmentation, DefragmentationStatus, Effort};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::Maintenance;
-use crate::error::Error;
-use crate::mvcc::{Defragmentation, DefragmentationStatus, Effort};
 use crate::store::Level;
 use crate::tasks;
 

@@ -21,16 +21,17 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::command::{Alarm, AlarmKind, Command, Write};
+use kvorum_core::error::Error;
 use openraft::Instant as _;
 use tokio::time::Instant;
 
 use super::Maintenance;
-use crate::command::{Alarm, AlarmKind, Command, Write};
 use crate::consensus::space_limits::{STALE_AGE, VoterSpace};
-use crate::error::Error;
 use crate::raft_types::is_quorum;
 use crate::store::{DiskSpace, Level};
-use crate::{Membership, NodeId, Vote, tasks};
+use crate::{Membership, Vote, tasks};
 
 /// Maximum interval between disk checks.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);

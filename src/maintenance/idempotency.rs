@@ -4,11 +4,11 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvorum_core::command::{AlarmKind, Command, Idempotency, OutcomeResult, Write};
 use openraft::ServerState;
 use tokio::sync::watch;
 
 use super::Maintenance;
-use crate::command::{AlarmKind, Command, Idempotency, OutcomeResult, Write};
 use crate::consensus::raft_status::RaftStatus;
 use crate::store::apply::{EXPIRED_PER_COMMAND, idempotency_records};
 

@@ -18,6 +18,7 @@ mod retention;
 
 use std::sync::Arc;
 
+use kvorum_core::metrics::Counter;
 use tokio::sync::mpsc;
 
 use self::retention::Retention;
@@ -28,7 +29,6 @@ use crate::consensus::Consensus;
 use crate::context::NodeContext;
 use crate::members::Members;
 use crate::members::peers::Peers;
-use crate::metrics::Counter;
 use crate::watch::WatchHub;
 
 /// This node's maintenance tasks.

@@ -11,14 +11,14 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvorum_core::command::{AlarmKind, Command, OutcomeResult, QuotaChange, Write};
+use kvorum_core::keyspace::KeyRange;
+use kvorum_core::metrics::MetricSet;
 use openraft::ServerState;
 use tokio::sync::watch;
 
 use super::Maintenance;
-use crate::command::{AlarmKind, Command, OutcomeResult, QuotaChange, Write};
 use crate::consensus::raft_status::RaftStatus;
-use crate::keyspace::KeyRange;
-use crate::metrics::MetricSet;
 
 /// Maximum number of quotas exported as metrics, to limit label cardinality.
 const MAX_EXPORTED_QUOTAS: usize = 100;
@@ -80,10 +80,11 @@ impl Maintenance {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::command::{Op, PutOp, Txn};
+    use kvorum_core::error::Error;
+
     use super::*;
-    use crate::command::{Op, PutOp, Txn};
     use crate::consensus::consistency::Consistency;
-    use crate::error::Error;
     use crate::node::replica::testing::{NOWHERE, Node};
 
     fn eventually(what: &str, condition: impl Fn() -> bool) {

@@ -18,7 +18,8 @@
 
 use std::time::Duration;
 
-use crate::config::Config;
+use kvorum_config::Config;
+
 use crate::store::{DiskSpace, Level};
 
 /// Fraction of the state's size (1/N) that only the snapshot may pin.

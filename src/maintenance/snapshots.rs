@@ -6,6 +6,9 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use kvorum_api::{ErrorCode, LogPosition, SnapshotInfo};
+use kvorum_core::NodeId;
+use kvorum_core::command::AlarmKind;
+use kvorum_core::error::Error;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 use openraft::{Instant as _, ServerState};
@@ -13,10 +16,8 @@ use tokio::time::Instant;
 
 use super::Maintenance;
 use super::retention::{LogExtent, Retention, Shortage};
-use crate::command::AlarmKind;
-use crate::error::Error;
 use crate::store::Level;
-use crate::{NodeId, TypeConfig, tasks};
+use crate::{TypeConfig, tasks};
 
 /// Interval between checks whether a snapshot is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,7 +1,8 @@
 //! Tests of the maintenance tasks on a running node.
 
-use crate::command::Command;
-use crate::error::Error;
+use kvorum_core::command::Command;
+use kvorum_core::error::Error;
+
 use crate::node::replica::testing::{NOWHERE, Node, eventually};
 
 /// A node that has the last copy is not quarantined, and keeps applying entries.

@@ -6,11 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvorum_api::{ConfigCheck, MemberBackupError, Mismatch, SettingValue};
-
-use crate::NodeId;
-use crate::config::UNSET;
 use kvorum_api::{ArchiverStatus, Status};
+use kvorum_api::{ConfigCheck, MemberBackupError, Mismatch, SettingValue};
+use kvorum_config::UNSET;
+use kvorum_core::NodeId;
 
 /// The setting that names the archive's target.
 pub(crate) const ARCHIVE_URL: &str = "archive_url";

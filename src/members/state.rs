@@ -2,11 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
+use kvorum_core::error::Error;
+
 use super::Members;
 use crate::consensus::consistency::Consistency;
 use crate::consensus::readiness::PROBE_TIMEOUT;
 use crate::deadline::Deadline;
-use crate::error::Error;
 
 /// The state of a node. It displays as the reason why the node is not ready.
 #[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]

@@ -12,6 +12,11 @@ use actix_web::http::Method;
 use actix_web::http::header::ContentType;
 use bytes::Bytes;
 use futures_util::stream;
+use kvorum_core::auth::Request;
+use kvorum_core::command::Command;
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::{Page, RangeQuery};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -20,11 +25,6 @@ use super::http::query::CONSISTENCY;
 use super::http::request::{HttpRequestContext, RequestPermit};
 use super::http::streaming_body;
 use super::v1::stamps::RetryHeaders;
-use crate::auth::Request;
-use crate::command::Command;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
-use crate::mvcc::{Page, RangeQuery};
 use crate::service::{Caller, Consistency};
 
 /// Page size in which `/read-all` reads the store.

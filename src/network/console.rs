@@ -15,12 +15,12 @@ use std::sync::LazyLock;
 use actix_web::HttpResponse;
 use actix_web::http::header::{self, HeaderMap};
 use bytes::Bytes;
+use kvorum_config::ConsoleMode;
 use twox_hash::XxHash3_64;
 
 use super::error::{ErrorResponse, HttpError};
 use super::http::etag::NO_CACHE;
 use super::http::request::PublicRequest;
-use crate::config::ConsoleMode;
 
 /// URL path of the console, and the prefix of its files.
 const CONSOLE_PATH: &str = "/console/";

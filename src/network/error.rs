@@ -9,14 +9,14 @@ use actix_web::http::StatusCode;
 use actix_web::http::header::{self, HeaderName, HeaderValue};
 use actix_web::{HttpResponse, ResponseError};
 use kvorum_api::ErrorCode;
+use kvorum_core::auth::AuthError;
+use kvorum_core::error::{Error, whole_seconds};
 use kvorum_tls::{PortInfo, WrongPort};
 use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
 use crate::admission::cors::OriginError;
-use crate::auth::AuthError;
-use crate::error::{Error, whole_seconds};
 
 /// Header with the store revision that a response reflects.
 pub(super) const REVISION: HeaderName = HeaderName::from_static("x-kvorum-revision");
@@ -422,8 +422,9 @@ struct ErrorBody {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::overload_limit::LimitKind;
+
     use super::*;
-    use crate::overload_limit::LimitKind;
 
     #[test]
     fn long_messages_are_truncated_at_char_boundary() {

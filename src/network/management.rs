@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 
 use actix_web::HttpResponse;
 use kvorum_api::{FinalizeResponse, LeaderResponse, UpdateMemberResponse};
+use kvorum_core::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::api::done;
 use super::error::{ErrorResponse, HttpError};
 use super::http::request::HttpRequestContext;
-use crate::NodeId;
 use crate::service::ClusterStatus;
 use crate::service::SnapshotInfo;
 

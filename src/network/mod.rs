@@ -1,4 +1,4 @@
-//! The HTTP API server, built on Actix Web. Every request yields JSON or an [`Error`](crate::error::Error).
+//! The HTTP API server, built on Actix Web. Every request yields JSON or an [`Error`](kvorum_core::error::Error).
 //!
 //! This layer only validates and translates. It knows nothing of RocksDB or Openraft: every client request
 //! goes through its [`Caller`](crate::service::Caller). Peer routes are mounted from outside (see [`start`])

@@ -13,6 +13,7 @@ use actix_web::http::header::CONTENT_TYPE;
 use actix_web::web::{self, Bytes, Payload};
 use actix_web::{HttpRequest, HttpResponse, ResponseError as _};
 use futures_util::{Stream, StreamExt as _};
+use kvorum_core::error::Error;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -21,7 +22,6 @@ use super::http::connection::Connection;
 use super::http::request_body_channel;
 use super::http::streaming_body;
 use crate::admission::slow_client::STALL_TIMEOUT;
-use crate::error::Error;
 use crate::openraft_network::Inbound;
 use crate::openraft_network::metrics::PeerCounters;
 use crate::openraft_network::wire::MAX_FRAME_BYTES;

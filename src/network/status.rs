@@ -5,12 +5,12 @@
 use actix_web::HttpResponse;
 use actix_web::http::header;
 use kvorum_api::VersionResponse;
+use kvorum_core::metrics::ExpositionFormat;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::error::{ErrorResponse, HttpError};
 use super::http::request::{HttpRequestContext, PublicRequest};
-use crate::metrics::ExpositionFormat;
 use crate::service::probes::no_leader;
 use crate::service::{MetricsVisibility, Status};
 

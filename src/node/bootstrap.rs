@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvorum_config::{
+    ClientListener, Config, ETCD_CLUSTER_VERSION, EtcdNode, InitialCluster, JoinAs, ListenAddr, TlsIdentity,
+};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::config::ETCD_CLUSTER_VERSION;
-use crate::config::{ClientListener, Config, EtcdNode, InitialCluster, JoinAs, ListenAddr, TlsIdentity};
 use crate::consensus::Consensus;
 use crate::context::with_port;
 use crate::members::Members;
@@ -364,9 +365,10 @@ impl WarningThrottle {
 mod tests {
     use std::collections::BTreeMap;
 
+    use kvorum_config::InitialMember;
+    use kvorum_core::command::MemberAttributes;
+
     use super::*;
-    use crate::command::MemberAttributes;
-    use crate::config::InitialMember;
     use crate::node::replica::testing::{NOWHERE, Node};
     use crate::service::Consistency;
 

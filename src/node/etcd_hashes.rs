@@ -13,12 +13,12 @@ use futures_util::future::join_all;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::header::CONTENT_TYPE;
 use hyper::{Request, StatusCode};
+use kvorum_config::Config;
 use kvorum_etcd_snapshot::{EtcdDir, Member};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::tls::etcd_peer_client;
-use crate::config::Config;
 use crate::openraft_network::PeerHttpClient;
 use crate::openraft_network::transport::{Purpose, full_body};
 

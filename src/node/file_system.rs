@@ -6,10 +6,11 @@
 use std::fs;
 use std::path::Path;
 
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::Store;
+use kvorum_mvcc::engine::EngineOptions;
+
 use super::StartError;
-use crate::engine::EngineOptions;
-use crate::error::StorageError;
-use crate::mvcc::Store;
 use crate::store::data_dir::{DataDir, remove_dir};
 use crate::store::recovery::marker;
 

@@ -8,8 +8,9 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
+use kvorum_config::{ClientListener, Config, ListenAddr};
+
 use super::StartError;
-use crate::config::{ClientListener, Config, ListenAddr};
 use crate::etcd_api::Listener;
 use crate::network::{self, BindOptions};
 use crate::service::ListenAddrs;
@@ -170,8 +171,9 @@ fn listen(addr: &str, options: BindOptions) -> Result<TcpListener, StartError> {
 mod tests {
     use std::net::TcpStream;
 
+    use kvorum_config::EtcdNode;
+
     use super::*;
-    use crate::config::EtcdNode;
 
     #[test]
     fn listen_addrs_are_grouped_by_role_without_probe_ports() {

@@ -31,6 +31,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use kvorum_config::{Config, ConsoleMode};
+use kvorum_core::command::url_addr;
+use kvorum_core::error::StorageError;
+use kvorum_core::fd_limit::{self, FdBudget};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::Notify;
@@ -45,13 +49,9 @@ use self::tls::NodeTls;
 pub use self::tls::tls12_cipher_suites;
 use crate::admission::connections::Connections;
 use crate::admission::cors::OriginPolicy;
-use crate::command::url_addr;
-use crate::config::{Config, ConsoleMode};
 use crate::context::with_port;
-use crate::error::StorageError;
 use crate::etcd_api::services::{self, Context};
 use crate::etcd_api::{EtcdApi, EtcdOptions, ServerOptions};
-use crate::fd_limit::{self, FdBudget};
 use crate::integrity::Integrity;
 use crate::network::HttpOptions;
 use crate::openraft_network::Inbound;
@@ -497,8 +497,9 @@ mod tests {
     use std::net::TcpStream;
     use std::sync::{Barrier, mpsc};
 
+    use kvorum_config::{Options, ServeArgs};
+
     use super::*;
-    use crate::config::{Options, ServeArgs};
 
     /// Sends a GET request and returns the raw response.
     fn get(addr: SocketAddr, path: &str) -> String {

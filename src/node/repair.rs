@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use kvorum_config::Config;
+use kvorum_core::error::StorageError;
 
 use super::StartError;
 use super::listeners::Listeners;
 use super::startup_probes::{StartupProbes, with_liveness};
 use super::tls::NodeTls;
-use crate::config::Config;
-use crate::error::StorageError;
 use crate::network::{Unavailable, serve_unavailable};
 use crate::openraft_network::Transport;
 use crate::openraft_network::wire::Encoding;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use hyper::StatusCode;
+use kvorum_config::Config;
+use kvorum_core::NodeId;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::StartError;
 use super::tls::NodeTls;
-use crate::NodeId;
-use crate::config::Config;
 use crate::members::peers::handshake::send_handshake;
 use crate::openraft_network::Transport;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_TIMEOUT, PeerError};

@@ -1,6 +1,6 @@
 //! Stops a node whose database waits forever after a background error.
 //!
-//! Such a write [neither fails nor completes](crate::engine::is_stalled_by_error), so the node would stay up and serve
+//! Such a write [neither fails nor completes](kvorum_mvcc::engine::is_stalled_by_error), so the node would stay up and serve
 //! nothing. The watchdog has a thread of its own, because the write may be one that is replayed during startup.
 
 use std::io;

@@ -8,6 +8,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{fs, io};
 
+use kvorum_config::Config;
+use kvorum_core::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -15,8 +17,6 @@ use super::StartError;
 use super::listeners::Listeners;
 use super::sd_notify;
 use super::tls::NodeTls;
-use crate::NodeId;
-use crate::config::Config;
 use crate::etcd_api::Listener;
 use crate::network::{Unavailable, serve_unavailable};
 

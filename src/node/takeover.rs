@@ -3,14 +3,14 @@
 
 use std::path::PathBuf;
 
+use kvorum_config::{Config, EtcdPosition, etcd_data_dir};
+use kvorum_core::error::StorageError;
 use kvorum_etcd_snapshot::EtcdDir;
 
 use super::startup_probes::with_liveness;
 use super::tls::check_certificates;
 use super::{StartError, file_system};
 use crate::backups::etcd_import::takeover::{DatabaseReport, import, scan};
-use crate::config::{Config, EtcdPosition, etcd_data_dir};
-use crate::error::StorageError;
 use crate::members::bootstrap::takeover::is_known_source;
 use crate::store::DiskSpace;
 use crate::store::data_dir::{DataDir, EtcdFiles, move_restored_into};

@@ -8,6 +8,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_config::{Config, TlsIdentity, TlsSide, TlsVersion, etcd_data_dir};
+use kvorum_core::command::url_addr;
+use kvorum_core::metrics::{Labels, MetricSet};
 pub use kvorum_tls::tls12_cipher_suites;
 use kvorum_tls::{
     Acceptor, AllowedNames, CertificateKind, ClusterSecret, Connector, Expiry, Files, HTTP_1, HTTP_2,
@@ -17,10 +20,7 @@ use kvorum_tls::{
 
 use super::StartError;
 use super::listeners::GrpcListener;
-use crate::command::url_addr;
-use crate::config::{Config, TlsIdentity, TlsSide, TlsVersion, etcd_data_dir};
 use crate::context::Addrs;
-use crate::metrics::{Labels, MetricSet};
 use crate::openraft_network::{DialOptions, PeerHttpClient};
 use crate::store::data_dir::DataDir;
 

@@ -22,6 +22,7 @@ use futures_util::task::AtomicWaker;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::Frame;
+use kvorum_core::NodeId;
 use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
@@ -38,7 +39,7 @@ use super::wire::{
     AppendRejection, Encoding, FollowerFrame, FrameDecoder, StreamResponse, encode_frame, keep_alive_frame,
 };
 use crate::store::log::timeline::Timeline;
-use crate::{LogId, NodeId, TypeConfig};
+use crate::{LogId, TypeConfig};
 
 /// How long a peer may leave appends unacknowledged. Well above a slow disk's latency spike, since a timeout
 /// means retransmitting.

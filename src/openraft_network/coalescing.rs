@@ -12,14 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
+use kvorum_core::NodeId;
+use kvorum_core::metrics::Counter;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::thrifty::Thrifty;
-use crate::metrics::Counter;
-use crate::{NodeId, TypeConfig};
+use crate::TypeConfig;
 
 /// How long a commit waits for the next append.
 pub const MAX_COMMIT_DELAY: Duration = Duration::from_millis(5);

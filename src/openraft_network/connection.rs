@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use kvorum_core::NodeId;
 use openraft::OptionalSend;
 use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
@@ -29,7 +30,7 @@ use super::wire::{AppendRejection, AppendResponse, Message};
 use crate::store::log::timeline::Timeline;
 use crate::store::snapshot::SnapshotDir;
 use crate::tasks;
-use crate::{LogId, NodeId, TypeConfig, Vote};
+use crate::{LogId, TypeConfig, Vote};
 
 /// Initial and maximum backoff before retrying an unreachable peer. A live one whose streams broke twice in a row waits
 /// for the first two steps, and so do the writes of its clients.

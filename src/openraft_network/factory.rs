@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use kvorum_core::NodeId;
 use openraft::network::RaftNetworkFactory;
 
 use super::connection::Peer;
 use super::snapshot_sender::SnapshotRate;
 use super::transport::{Purpose, Transport};
 use crate::store::log::timeline::Timeline;
-use crate::{Member, NodeId, TypeConfig};
+use crate::{Member, TypeConfig};
 
 /// Creates Openraft's connections to peers.
 #[derive(Debug, Clone)]

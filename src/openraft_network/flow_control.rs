@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use futures_util::stream::{self, Fuse};
 use futures_util::{Stream, StreamExt as _};
+use kvorum_core::NodeId;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::wire::StreamResponse;
-use crate::NodeId;
 use crate::store::StateMachineStore;
 use crate::store::log::timeline::Timeline;
 

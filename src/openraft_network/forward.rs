@@ -9,17 +9,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
+use kvorum_core::codec::{DecodeError, Encode, Reader, Writer as _, put_bytes, read_versioned};
+use kvorum_core::command::{Outcome, OutcomeResult, Proposal};
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::{ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use serde::{Deserialize, Serialize};
 
 use super::wire::WIRE_VERSION;
 use crate::admission::stages::CommitTimes;
-use crate::codec::{DecodeError, Encode, Reader, Writer as _, put_bytes, read_versioned};
-use crate::command::{Outcome, OutcomeResult, Proposal};
-use crate::error::Error;
-use crate::memory_budget::{ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use crate::store::SpaceReport;
 use crate::store::log::codec::{read_log_id, read_vote};
-use crate::{LogId, NodeId, Vote};
+use crate::{LogId, Vote};
 
 /// `Content-Type` of forwarded writes and read-index requests.
 pub const FORWARD: &str = "application/vnd.kvorum.forward";
@@ -475,8 +476,9 @@ impl ManageError {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::command::Command;
+
     use super::*;
-    use crate::command::Command;
     use kvorum_test_support::check_decoder;
     use proptest::prelude::*;
     use proptest::result::maybe_err;

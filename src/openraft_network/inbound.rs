@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::stream::poll_fn;
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
@@ -44,7 +45,7 @@ use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
 use crate::store::partial_snapshot::ReusableFiles;
 use crate::store::{RocksLogStore, StateMachineStore};
 use crate::tasks::{self, Handle};
-use crate::{LogId, NodeId, Raft, TypeConfig, Vote};
+use crate::{LogId, Raft, TypeConfig, Vote};
 
 /// Number of responses that may be queued on one stream.
 const STREAM_WINDOW: usize = 64;

@@ -14,11 +14,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kvorum_core::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::store::data_dir::LogPosition;
-use crate::{LogId, NodeId, Vote};
+use crate::{LogId, Vote};
 
 /// What each follower was sent and has acknowledged while this node leads.
 #[derive(Debug, Default)]

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kvorum_core::NodeId;
+use kvorum_core::metrics::{Buckets, Counter, Histogram};
 use parking_lot::Mutex;
-
-use crate::NodeId;
-use crate::metrics::{Buckets, Counter, Histogram};
 
 /// Maximum number of peers tracked individually. IDs come from the network, so further ones are counted as
 /// node 0.

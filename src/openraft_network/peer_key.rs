@@ -10,15 +10,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::StreamExt as _;
 use hmac::{Hmac, KeyInit as _, Mac as _};
+use kvorum_core::NodeId;
+use kvorum_core::auth::AuthChange;
+use kvorum_core::command::Write;
+use kvorum_core::error::StorageError;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 use sha2::Sha256;
 use subtle::ConstantTimeEq as _;
 
-use crate::NodeId;
-use crate::auth::AuthChange;
-use crate::command::Write;
-use crate::error::StorageError;
 use crate::store::RocksLogStore;
 use crate::store::data_dir::{DataDir, write_atomically};
 

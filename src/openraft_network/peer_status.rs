@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -13,7 +14,6 @@ use super::coalescing::Coalescer;
 use super::log_loss_detector::Followers;
 use super::pause_detector::PauseDetector;
 use super::transport::ANY_NODE;
-use crate::NodeId;
 
 /// How long a peer counts as blocked after the last evidence. Members call each other every five to seven seconds.
 const BLOCKED_TTL: Duration = Duration::from_secs(15);

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use kvorum_config::Config;
+use kvorum_core::NodeId;
+use kvorum_core::command::{MemberAttributes, dial_addr};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::NodeId;
-use crate::command::{MemberAttributes, dial_addr};
-use crate::config::Config;
 use crate::store::data_dir::DataDir;
 use crate::store::data_dir::membership_cache::load_peer_urls;
 

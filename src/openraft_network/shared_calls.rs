@@ -17,13 +17,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body, Frame, SizeHint};
+use kvorum_core::NodeId;
 use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::transport::PeerBody;
-use crate::NodeId;
 
 /// For how long a waiting request may be joined. Its dial may hang in a partition that has healed meanwhile.
 const MAX_JOIN_AGE: Duration = Duration::from_secs(1);

@@ -13,14 +13,14 @@ use std::path::{Component, Path};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvorum_core::error::StorageError;
+use kvorum_core::mutants::Mutant;
 use kvorum_rocksdb_manifest::{ManifestError, StreamVerifier};
 use tokio::sync::{mpsc, oneshot};
 use twox_hash::XxHash3_64;
 
 use super::snapshot_sender::Checksum;
 use super::wire::{Encoding, FrameDecoder, OfferResponse, SnapshotFile, SnapshotFrame, WireError};
-use crate::error::StorageError;
-use crate::mutants::Mutant;
 use crate::store::data_dir::sync_dir;
 use crate::store::disk_space::DiskUsage;
 use crate::store::partial_snapshot::{PartialSnapshot, ReusableFile, ReusableFiles};

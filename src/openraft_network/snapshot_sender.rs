@@ -28,6 +28,10 @@ use http_body_util::{BodyExt as _, Limited, StreamBody};
 use hyper::StatusCode;
 use hyper::body::Frame;
 use kvorum_api::ErrorCode;
+use kvorum_config::Config;
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
+use kvorum_core::mutants::Mutant;
 use kvorum_rocksdb_manifest::StreamVerifier;
 use openraft::alias::SnapshotOf;
 use openraft::errors::ReplicationClosed;
@@ -42,13 +46,10 @@ use super::transport::{PeerBody, PeerError, Purpose, Transport};
 use super::wire::{
     Encoding, Message as _, OFFER_PATH, OfferResponse, SnapshotFile, SnapshotFrame, encode_frame,
 };
-use crate::config::Config;
-use crate::error::StorageError;
-use crate::mutants::Mutant;
 use crate::store::partial_snapshot::{ReusableFile, ReusableFiles};
 use crate::store::snapshot::SnapshotDir;
 use crate::tasks::{self, Handle};
-use crate::{NodeId, SnapshotMeta, TypeConfig, Vote};
+use crate::{SnapshotMeta, TypeConfig, Vote};
 
 /// Bytes of file data per chunk.
 const CHUNK_BYTES: usize = 256 << 10;

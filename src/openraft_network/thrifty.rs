@@ -8,13 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_core::NodeId;
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::wire::Message as _;
-use crate::{LogId, NodeId, StoredMembership, TypeConfig};
+use crate::{LogId, StoredMembership, TypeConfig};
 
 /// The interval between appends to the deferred follower. Timers fire up to a millisecond late.
 const INTERVAL: Duration = Duration::from_millis(4);

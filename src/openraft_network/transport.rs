@@ -18,6 +18,10 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Builder;
 use hyper::{Method, Request, Response, StatusCode};
 use kvorum_api::ErrorCode;
+use kvorum_config::Config;
+use kvorum_core::NodeId;
+use kvorum_core::command::{MemberAttributes, url_addr};
+use kvorum_core::error::Error;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, timeout};
@@ -33,10 +37,6 @@ use super::wire::{
     Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_REFILL, HEADER_TO, JSON,
     MAX_FRAME_BYTES,
 };
-use crate::NodeId;
-use crate::command::{MemberAttributes, url_addr};
-use crate::config::Config;
-use crate::error::Error;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
 

@@ -5,6 +5,8 @@
 //! are in HTTP headers, which are the same for both encodings and for streams.
 
 use bytes::{Buf, Bytes, BytesMut};
+use kvorum_config::REQUEST_BYTES_CEILING;
+use kvorum_core::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, ConflictHint, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -12,8 +14,6 @@ use openraft::raft::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
-use crate::config::REQUEST_BYTES_CEILING;
 use crate::store::log::codec::{entry_size, read_entry, read_log_id, read_stored_membership, read_vote};
 use crate::store::partial_snapshot::{ReusableFile, ReusableFiles};
 use crate::{LogId, SnapshotMeta, TypeConfig, Vote};

@@ -29,20 +29,21 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_config::{Limits, RequestClass};
+use kvorum_core::NodeId;
+use kvorum_core::auth::Principal;
+use kvorum_core::command::Idempotency;
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::{AtomicFlowKey, FlowKey};
+
 use self::authentication::PresentedCredentials;
 pub use self::backups::BackupPermit;
 use super::Service;
-use crate::NodeId;
 use crate::admission::connections::PreAuthPermit;
 use crate::admission::controller::{ConcurrencyPermit, Requester};
 use crate::admission::request_tracker::TrackedRequest;
-use crate::auth::Principal;
-use crate::command::Idempotency;
-use crate::config::{Limits, RequestClass};
 use crate::context::url;
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::memory_budget::{AtomicFlowKey, FlowKey};
 
 /// How long a read may scan and wait for memory if its client has no deadline.
 const DEFAULT_READ_TIMEOUT: Duration = Duration::from_secs(60);

@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
+use kvorum_config::UNSET;
+use kvorum_core::NodeId;
+use kvorum_core::metrics::MetricSet;
 use tokio::sync::watch;
 
 use super::Service;
 use super::status::Round;
-use crate::NodeId;
-use crate::config::UNSET;
 use crate::members::config_check::{ARCHIVE_URL, describe};
 use crate::members::peers::status::Statuses;
-use crate::metrics::MetricSet;
 use crate::openraft_network::transport::Purpose;
 use kvorum_api::SettingValue;
 

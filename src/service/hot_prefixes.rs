@@ -9,11 +9,10 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use kvorum_core::auth::Request;
+use kvorum_core::command::{Op, Subject, Txn};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
-
-use crate::auth::Request;
-use crate::command::{Op, Subject, Txn};
 
 /// Maximum number of tracked prefixes.
 const MAX_PREFIXES: usize = 256;
@@ -253,9 +252,10 @@ impl Counts {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::command::{Command, DeleteOp, PutOp, Write};
+    use kvorum_core::keyspace::{KeyRange, RangeRequest};
+
     use super::*;
-    use crate::command::{Command, DeleteOp, PutOp, Write};
-    use crate::keyspace::{KeyRange, RangeRequest};
 
     /// Returns the totals over all minutes, by prefix.
     fn sums(load: &LoadByPrefix) -> Vec<(&[u8], u64, u64)> {

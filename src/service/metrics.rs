@@ -3,18 +3,18 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::auth::Principal;
+use kvorum_core::keyspace::{KeyRange, RangeRequest};
+use kvorum_core::metrics::MetricSet;
+use kvorum_mvcc::{ResponseBudget, ScanBudget, Store};
 use openraft::ServerState;
 use serde_json::{Value, json};
 
 use super::Service;
-use crate::NodeId;
 use crate::admission::client_info::Client;
-use crate::auth::Principal;
 use crate::deadline::Deadline;
-use crate::keyspace::{KeyRange, RangeRequest};
 use crate::members::state::NodeState;
-use crate::metrics::MetricSet;
-use crate::mvcc::{ResponseBudget, ScanBudget, Store};
 use crate::openraft_network::metrics::PeerMetrics;
 
 /// Node metrics that only the etcd API exposes.

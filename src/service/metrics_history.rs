@@ -11,16 +11,16 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvorum_core::NodeId;
+use kvorum_core::metrics::Buckets;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::Service;
-use crate::NodeId;
 use crate::backups::revision_times::unix_ms;
 use crate::members::state::NodeState;
-use crate::metrics::Buckets;
 use crate::openraft_network::transport::Purpose;
 use kvorum_api::Status;
 

@@ -3,7 +3,7 @@
 //! An API server passes in a request's credentials and gets a [`Caller`], which authorizes each operation and
 //! delegates it to one of five components: [`consensus`](crate::consensus), [`members`](crate::members),
 //! [`leases`](crate::leases), [`backups`](crate::backups) and [`maintenance`](crate::maintenance). It returns a
-//! result or an [`Error`](crate::error::Error), so the API servers need not know which node is the leader.
+//! result or an [`Error`](kvorum_core::error::Error), so the API servers need not know which node is the leader.
 //! The service is independent of any protocol.
 //!
 //! Two things need no caller: health [`probes`], and requests from [`peers`].
@@ -25,6 +25,7 @@ mod validate;
 
 use std::sync::Arc;
 
+use kvorum_core::memory_budget::PerFlow;
 use parking_lot::Mutex;
 
 use self::auth::passwords::PasswordAuthenticator;
@@ -44,7 +45,6 @@ use crate::maintenance::Maintenance;
 use crate::members::Members;
 pub use crate::members::bootstrap::join::{JoinRejected, JoinRequest};
 pub use crate::members::changes::list::ClusterMember;
-use crate::memory_budget::PerFlow;
 use crate::openraft_network::Inbound;
 use crate::watch::{WatchHub, WatchOptions};
 pub use auth::credentials::Credentials;

@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::ResponseReservation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 
 use super::{JoinRequest, Service};
-use crate::error::Error;
-use crate::memory_budget::ResponseReservation;
 use crate::openraft_network::Inbound;
 use crate::openraft_network::forward::{FORWARD, ForwardRequest, ManageError, ManageRequest, ManageResponse};
 use crate::openraft_network::inbound::{Headers, PeerRejection, Sender};

@@ -4,16 +4,17 @@
 use std::future::Future;
 use std::time::Duration;
 
+use kvorum_config::Limits;
+use kvorum_core::NodeId;
+use kvorum_core::command::Alarm;
+use kvorum_core::error::Error;
+use kvorum_core::metrics::MetricSet;
+
 use super::Service;
-use crate::NodeId;
-use crate::command::Alarm;
-use crate::config::Limits;
 use crate::consensus::consistency::Consistency;
 use crate::consensus::read_index::Reader;
 use crate::consensus::readiness::Connectivity;
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::metrics::MetricSet;
 
 /// Interval between checks of whether the node has a cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

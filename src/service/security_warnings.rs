@@ -7,11 +7,11 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
+use kvorum_config::Config;
+use kvorum_core::NodeId;
 use tokio::sync::watch;
 
 use super::Service;
-use crate::NodeId;
-use crate::config::Config;
 use kvorum_api::SecurityWarning;
 
 /// The addresses on which a node listens.
@@ -170,8 +170,9 @@ async fn log_changes(service: Weak<Service>, mut auth_changes: watch::Receiver<u
 
 #[cfg(test)]
 mod tests {
+    use kvorum_config::{Secret, SecurityConfig, TlsIdentity, TlsSide};
+
     use super::*;
-    use crate::config::{Secret, SecurityConfig, TlsIdentity, TlsSide};
     use crate::node::replica::testing::{NOWHERE, Node};
 
     fn listening_on(addr: &str) -> ListenAddrs {
@@ -203,7 +204,7 @@ mod tests {
     #[test]
     fn commands_for_etcd_flags_need_neither_kvorum_serve_nor_the_http_api() {
         let mut config = Config::with_defaults(1, "data");
-        config.etcd = Some(crate::config::EtcdNode::default());
+        config.etcd = Some(kvorum_config::EtcdNode::default());
         verified(&mut config.security);
         config.security.tls.clients.allows_plaintext = true;
         let warnings = listening_on("0.0.0.0:1").security_warnings(&config, false, &[]);

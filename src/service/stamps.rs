@@ -8,9 +8,10 @@
 
 use std::sync::atomic::Ordering;
 
+use kvorum_core::error::Error;
+
 use super::Service;
 use super::probes::no_leader;
-use crate::error::Error;
 use crate::store::data_dir::ClusterId;
 
 /// The header, and the gRPC metadata key, that carries an idempotency key.

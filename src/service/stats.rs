@@ -5,15 +5,15 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 use kvorum_api::ErrorCode;
+use kvorum_config::LoggingConfig;
+use kvorum_core::error::Error;
+use kvorum_core::metrics::{Counter, Histogram, MetricSet};
 use parking_lot::Mutex;
 
 use super::hot_prefixes::PrefixSampler;
 use super::metrics_history::MetricsHistory;
 use super::security_warnings::ListenAddrs;
 use crate::admission::slow_log::SlowRequests;
-use crate::config::LoggingConfig;
-use crate::error::Error;
-use crate::metrics::{Counter, Histogram, MetricSet};
 
 /// The service's metrics.
 pub(super) struct Stats {

@@ -3,18 +3,19 @@
 use std::collections::BTreeSet;
 
 use kvorum_api::{Advice, ClusterStatus, ConfigCheck, MemberRole, MemberStatus, NodeRole};
+use kvorum_core::NodeId;
+use kvorum_core::command::Alarm;
+use kvorum_core::metrics::resident_bytes;
 use openraft::ServerState;
 use openraft::metrics::RaftMetrics;
 
 use super::Service;
-use crate::command::Alarm;
+use crate::TypeConfig;
 use crate::members::config_check::{Report, check_reports};
 use crate::members::peers::status::Statuses;
 use crate::members::state::NodeState;
-use crate::metrics::resident_bytes;
 use crate::openraft_network::transport::Purpose;
 use crate::store::apply::with_auth_hash;
-use crate::{NodeId, TypeConfig};
 use kvorum_api::{RaisedAlarm, Status};
 
 /// The responding node's identity, as given in etcd response headers.

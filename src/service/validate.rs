@@ -8,11 +8,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-
-use crate::command::{MAX_TXN_DEPTH, Op, Txn};
-use crate::config::{KEY_BYTES_CEILING, Limits};
-use crate::error::Error;
-use crate::keyspace::{KeyRange, KeySet, RangeRequest};
+use kvorum_config::{KEY_BYTES_CEILING, Limits};
+use kvorum_core::command::{MAX_TXN_DEPTH, Op, Txn};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::{KeyRange, KeySet, RangeRequest};
 
 /// Maximum number of compares and operations at all depths of a transaction, unless `max_txn_ops` allows a
 /// flat one to have more. `max_txn_ops` limits each path through the nesting, and not their number.

@@ -4,11 +4,11 @@
 //! They are read from a snapshot in the same way.
 
 use bytes::Bytes;
+use kvorum_core::codec::{DecodeError, read_versioned, versioned};
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{Dump, Store, WriteSession};
 
 use super::log::codec::{read_log_id, read_stored_membership};
-use crate::codec::{DecodeError, read_versioned, versioned};
-use crate::error::StorageError;
-use crate::mvcc::{Dump, Store, WriteSession};
 use crate::{LogId, SnapshotMeta, StoredMembership};
 
 const APPLIED: &str = "applied";

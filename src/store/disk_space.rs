@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvorum_api::LowDisk;
+use kvorum_core::error::StorageError;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::StateMachineStore;
-use crate::error::StorageError;
 
 /// Name of the ballast file in the data directory, and in the directory of a log that has its own disk.
 pub(super) const BALLAST: &str = "BALLAST";
@@ -101,7 +101,7 @@ impl From<LowDisk> for Level {
     }
 }
 
-/// The free space of a member, as limits on the [copied bytes](crate::mvcc::Store::copied_bytes) of the store.
+/// The free space of a member, as limits on the [copied bytes](kvorum_mvcc::Store::copied_bytes) of the store.
 ///
 /// They stay valid as entries are applied, because those advance the count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,15 +7,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_core::auth::AuthStore;
+use kvorum_core::command::{Command, DeleteOp, Op, Outcome, OutcomeResult, Subject, Txn, Write};
+use kvorum_core::error::StorageError;
+use kvorum_core::keyspace::{KeyRange, RangeRequest};
+use kvorum_mvcc::{Store, WriteSession};
 use openraft::EntryPayload;
 
 use super::applied_state::Applied;
 use super::apply::{self, AuthBatch, Context, Decoded};
-use crate::auth::AuthStore;
-use crate::command::{Command, DeleteOp, Op, Outcome, OutcomeResult, Subject, Txn, Write};
-use crate::error::StorageError;
-use crate::keyspace::{KeyRange, RangeRequest};
-use crate::mvcc::{Store, WriteSession};
 use crate::{Entry, StoredMembership};
 
 /// Size at which a write batch accepts no more entries; even a short delete command can produce many changes.
@@ -151,9 +151,10 @@ impl<'a> EntryBatch<'a> {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::command::{Compare, Proposal, PutOp, Relation, Target};
+
     use super::*;
     use crate::LogId;
-    use crate::command::{Compare, Proposal, PutOp, Relation, Target};
     use crate::store::log::codec::LeaderId;
 
     #[test]

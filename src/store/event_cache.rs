@@ -13,10 +13,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use kvorum_mvcc::{Event, PinnedView, RevisionEvents};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-
-use crate::mvcc::{Event, PinnedView, RevisionEvents};
 
 /// Maximum size of the cached events. A single larger revision is still cached, on its own.
 pub const EVENT_CACHE_BYTES: usize = 16 << 20;
@@ -224,9 +223,10 @@ impl RecentEvents {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::keyspace::Record;
+    use kvorum_mvcc::ChangeKind;
+
     use super::*;
-    use crate::keyspace::Record;
-    use crate::mvcc::ChangeKind;
     use bytes::Bytes;
 
     fn put(revision: i64, value_bytes: usize) -> RevisionEvents {

@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::Store;
+use kvorum_mvcc::engine::EngineOptions;
 use parking_lot::Mutex;
 
 use super::data_dir::{sync_dir, write_atomically};
 use super::snapshot::{SnapshotDir, link_files, remove_dir};
-use crate::engine::EngineOptions;
-use crate::error::StorageError;
-use crate::mvcc::Store;
 
 /// The number of the first generation.
 pub(super) const FIRST: u64 = 1;

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{Lease, LeaseChange, Store};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use crate::deadline::millis;
-use crate::error::StorageError;
-use crate::mvcc::{Lease, LeaseChange, Store};
 
 /// Grace period added to a lease's TTL, in milliseconds, because the replicated lease clock may lag the
 /// leader's by this much.

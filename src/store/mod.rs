@@ -25,10 +25,10 @@ mod slow_warning;
 #[cfg(test)]
 mod tests;
 
-pub use crate::engine::FileVerifier;
 pub use apply::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, MAX_RESPONSE_BYTES};
 pub use disk_space::{BackendQuota, DiskSpace, Level, SpaceReport};
 pub use event_cache::{RecentEvents, Since};
+pub use kvorum_mvcc::engine::FileVerifier;
 pub use lease_table::LeaseTable;
 pub use log::metrics::LogMetrics;
 pub use log::{FatalHook, LogOptions, LogReader, RocksLogStore, exit_on_failure};

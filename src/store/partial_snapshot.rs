@@ -14,6 +14,9 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::engine::{check_file, data_files, database_id};
 use kvorum_rocksdb_manifest::DataFile;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -21,9 +24,6 @@ use tokio::time::Instant;
 use twox_hash::XxHash3_64;
 
 use super::snapshot::{SnapshotDir, is_table, remove_dir};
-use crate::NodeId;
-use crate::engine::{check_file, data_files, database_id};
-use crate::error::StorageError;
 
 /// Name of the directory among the snapshots.
 const DIR: &str = "partial";

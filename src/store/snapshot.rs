@@ -18,6 +18,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvorum_backup_format::Header;
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::Store;
+use kvorum_mvcc::engine::{EngineOptions, check_files};
 use kvorum_rocksdb_manifest::ManifestError;
 
 use super::applied_state::Applied;
@@ -25,9 +28,6 @@ pub(super) use super::data_dir::remove_dir;
 use super::data_dir::sync_dir;
 use super::recovery::corruption_reports::CorruptionTracker;
 use crate::SnapshotMeta;
-use crate::engine::{EngineOptions, check_files};
-use crate::error::StorageError;
-use crate::mvcc::Store;
 
 /// Prefix of directories that are still being written. They are removed at startup.
 pub(super) const UNFINISHED: &str = "unfinished-";

@@ -21,6 +21,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
+use kvorum_core::auth::AuthChange;
+use kvorum_core::command::{
+    Alarm, AlarmKind, Command, Compare, Condition, DeleteOp, Idempotency, Op, Proposal, PutOp, Relation,
+    Target, Txn, Write,
+};
+use kvorum_core::keyspace::{KeyRange, RangeRequest};
+use kvorum_core::memory_budget::MemoryBudget;
+use kvorum_mvcc::engine::{ColumnFamilySpec, Db, EngineOptions, Scan, Wal, Workload};
+use kvorum_mvcc::{ResponseBudget, ScanBudget, Store};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine as _;
 use openraft::vote::RaftLeaderId as _;
@@ -31,15 +40,6 @@ use super::StateMachineStore;
 use super::data_dir::DataDir;
 use super::log::codec::{LeaderId, Payload};
 use super::snapshot::SnapshotDir;
-use crate::auth::AuthChange;
-use crate::command::{
-    Alarm, AlarmKind, Command, Compare, Condition, DeleteOp, Idempotency, Op, Proposal, PutOp, Relation,
-    Target, Txn, Write,
-};
-use crate::engine::{ColumnFamilySpec, Db, EngineOptions, Scan, Wal, Workload};
-use crate::keyspace::{KeyRange, RangeRequest};
-use crate::memory_budget::MemoryBudget;
-use crate::mvcc::{ResponseBudget, ScanBudget, Store};
 use crate::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership};
 
 const NODE: u64 = 1;

@@ -4,12 +4,12 @@
 
 use std::sync::{Arc, Weak};
 
+use kvorum_core::keyspace::KeyRange;
+use kvorum_core::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, PerFlow, Reservation};
+use kvorum_mvcc::RevisionEvents;
 use parking_lot::Mutex;
 
 use super::{CreateWatchError, WatchOptions};
-use crate::keyspace::KeyRange;
-use crate::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, PerFlow, Reservation};
-use crate::mvcc::RevisionEvents;
 
 /// Bytes of keys per watcher that the limit on the number of watchers covers.
 const UNCOUNTED_KEY_BYTES: usize = 128;

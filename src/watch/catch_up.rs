@@ -12,13 +12,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use kvorum_core::keyspace::KeySet;
+use kvorum_mvcc::{MAX_SKIPPED_CHANGES, ReadError, RevisionEvents};
+
 use super::hub::{Hub, Registry, read_history, retry_later, unsynced_key};
 use super::index::Index;
 use super::metrics::count;
 use super::queue::Queue;
 use super::watcher::{Watcher, WatcherState};
-use crate::keyspace::KeySet;
-use crate::mvcc::{MAX_SKIPPED_CHANGES, ReadError, RevisionEvents};
 use crate::store::event_cache::retained_bytes;
 
 /// Maximum number of sessions from the front of the backlog that share a batch.

@@ -3,14 +3,15 @@
 use std::fmt;
 use std::sync::Arc;
 
+use kvorum_core::auth::AuthError;
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::{LargeRevision, ReadError, RevisionEvents};
+
 use super::WatchEvent;
 use super::hub::Hub;
 use super::metrics::count;
 use super::watcher::Watcher;
-use crate::auth::AuthError;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
-use crate::mvcc::{LargeRevision, ReadError, RevisionEvents};
 use crate::tasks::Handle;
 
 /// Returns why the client may no longer read these keys, if so.

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::error::StorageError;
-use crate::keyspace::KeySet;
-use crate::mvcc::{PinnedView, ReadError, RevisionEvents};
+use kvorum_core::error::StorageError;
+use kvorum_core::keyspace::KeySet;
+use kvorum_mvcc::{PinnedView, ReadError, RevisionEvents};
+
 use crate::store::{RecentEvents, StateMachineStore};
 
 /// The changes that the hub delivers: recent ones from the event cache, older ones from storage.
@@ -15,7 +16,7 @@ pub trait History: Send + Sync + 'static {
     /// Returns the compact revision, or zero if nothing has been compacted.
     fn compacted(&self) -> i64;
 
-    /// See [`Store::gap_end`](crate::mvcc::Store::gap_end).
+    /// See [`Store::gap_end`](kvorum_mvcc::Store::gap_end).
     fn gap_end(&self, _revision: i64) -> Option<i64> {
         None
     }

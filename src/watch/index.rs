@@ -8,11 +8,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::{ChangeKind, RevisionEvents};
 
 use super::interval_tree::{Bounds, Intervals};
 use super::watcher::{Kinds, Watcher};
-use crate::keyspace::KeyRange;
-use crate::mvcc::{ChangeKind, RevisionEvents};
 
 /// A set of watchers.
 #[derive(Default)]

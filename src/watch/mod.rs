@@ -43,10 +43,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::auth::AuthError;
-use crate::keyspace::{KeyRange, Record};
-use crate::mvcc::{ChangeKind, Event, RevisionEvents};
+use kvorum_core::auth::AuthError;
+use kvorum_core::keyspace::{KeyRange, Record};
+use kvorum_mvcc::{ChangeKind, Event, RevisionEvents};
 
 mod account;
 mod catch_up;

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvorum_core::memory_budget::{FlowKey, Reservation};
+use kvorum_mvcc::{Event, RevisionEvents};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -17,8 +19,6 @@ use super::hub::Hub;
 use super::metrics::Counters;
 use super::watcher::Watcher;
 use super::{ALL_WATCHERS, CancelReason, EventPages, WatchEvent, WatchMessage, WatchOptions};
-use crate::memory_budget::{FlowKey, Reservation};
-use crate::mvcc::{Event, RevisionEvents};
 
 /// Size of a queued item, excluding the events that it shares.
 const ITEM_BYTES: usize = size_of::<Item>();

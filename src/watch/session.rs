@@ -4,13 +4,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 
+use kvorum_core::keyspace::KeyRange;
+use kvorum_core::memory_budget::FlowKey;
+
 use super::hub::Hub;
 use super::metrics::count;
 use super::queue::{Popped, Queue};
 use super::watcher::Watcher;
 use super::{ALL_WATCHERS, CreateWatchError, WatchMessage, WatchRequest};
-use crate::keyspace::KeyRange;
-use crate::memory_budget::FlowKey;
 
 /// Maximum number of compacted watchers' IDs that a session keeps reserved. Some clients never cancel them.
 const MAX_COMPACTED_IDS: usize = 1_024;

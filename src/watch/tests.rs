@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use kvorum_core::keyspace::{KeyRange, KeySet, Record};
+use kvorum_mvcc::{ChangeKind, Event, MAX_SKIPPED_CHANGES, OLDEST_REVISION, ReadError, RevisionEvents};
 use parking_lot::Mutex;
 
 use super::catch_up::CatchUpBatch;
 use super::hub::Hub;
 use super::{CancelReason, History, WatchEvent, WatchMessage, WatchOptions, WatchRequest, WatchSession};
-use crate::keyspace::{KeyRange, KeySet, Record};
-use crate::mvcc::{ChangeKind, Event, MAX_SKIPPED_CHANGES, OLDEST_REVISION, ReadError, RevisionEvents};
 use crate::store::RecentEvents;
 
 /// An in-memory [`History`].

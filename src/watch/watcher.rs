@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_core::memory_budget::Reservation;
+use kvorum_mvcc::{ChangeKind, Event};
 
 use super::WatchRequest;
 use super::queue::Queue;
-use crate::keyspace::KeyRange;
-use crate::memory_budget::Reservation;
-use crate::mvcc::{ChangeKind, Event};
 
 /// A bit set of change kinds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use kvorum::config::TimeSpan;
-use kvorum::mvcc::{EngineOptions, Store};
+use kvorum_config::TimeSpan;
+use kvorum_mvcc::{EngineOptions, Store};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use kvorum::NodeId;
-use kvorum::config::JoinAs;
+use kvorum_config::JoinAs;
+use kvorum_core::NodeId;
 use serde_json::json;
 
 use crate::cli::Cli;

@@ -56,7 +56,7 @@ async fn renew_all(channel: &mut Channel, addr: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_leases_are_granted_and_renewed_on_one_connection() {
-    let options = |options: &mut kvorum::config::Options| options.grpc_addr = Some("127.0.0.1:0".to_owned());
+    let options = |options: &mut kvorum_config::Options| options.grpc_addr = Some("127.0.0.1:0".to_owned());
     let cluster = Builder::new().options(options).bootstrap(1).await;
     let addr = cluster.status(1).await.grpc_addr.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).unwrap();

@@ -3,8 +3,8 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use kvorum::config::{ByteSize, TimeSpan};
 use kvorum_client::NodeRole;
+use kvorum_config::{ByteSize, TimeSpan};
 
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
@@ -115,7 +115,7 @@ async fn put_large(cluster: &TestCluster, key: &str) {
 /// The transfer would take minutes, and the log must not grow for that long.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_is_purged_during_slow_snapshot_transfer() {
-    let slow = |options: &mut kvorum::config::Options| {
+    let slow = |options: &mut kvorum_config::Options| {
         options.snapshot_rate_bytes_per_second = Some(ByteSize(64 << 10));
         options.snapshot_log_bytes = Some(ByteSize(1 << 20));
         options.raft_log_bytes_to_keep = Some(ByteSize(0));
@@ -156,7 +156,7 @@ async fn log_is_purged_during_slow_snapshot_transfer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_transfer_reuses_the_intact_files_after_both_nodes_restart() {
-    let slow = |options: &mut kvorum::config::Options| {
+    let slow = |options: &mut kvorum_config::Options| {
         options.snapshot_rate_bytes_per_second = Some(ByteSize(256 << 10));
         options.learner_catch_up_timeout = Some(TimeSpan::from_secs(600));
         options.disk_reserve_bytes = Some(ByteSize(0));

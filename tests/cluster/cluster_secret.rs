@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvorum::NodeId;
+use kvorum_core::NodeId;
 use serde_json::json;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::process::Stdio;
 
-use kvorum::config::{ByteSize, TimeSpan};
+use kvorum_config::{ByteSize, TimeSpan};
 use tokio::process::{Child, Command};
 
 use crate::cli::Cli;

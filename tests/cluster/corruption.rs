@@ -7,10 +7,10 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kvorum::NodeId;
-use kvorum::config::{Options, TimeSpan};
-use kvorum::mvcc::{EngineOptions, Store};
 use kvorum::service::Status;
+use kvorum_config::{Options, TimeSpan};
+use kvorum_core::NodeId;
+use kvorum_mvcc::{EngineOptions, Store};
 use kvorum_rocksdb_manifest::{CURRENT, data_files, manifest_name};
 use serde_json::json;
 

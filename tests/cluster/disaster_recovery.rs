@@ -7,8 +7,8 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvorum::NodeId;
-use kvorum::config::{Options, TimeSpan};
+use kvorum_config::{Options, TimeSpan};
+use kvorum_core::NodeId;
 use serde_json::json;
 
 use crate::docs::{Operator, parse_transcript};

@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Stdio;
 
-use kvorum::NodeId;
+use kvorum_core::NodeId;
 use tempfile::TempDir;
 use tokio::process::Command;
 

@@ -1,7 +1,7 @@
 //! Tests that a node with an empty data directory serves no local reads or watches until it has caught up.
 
-use kvorum::NodeId;
-use kvorum::config::ByteSize;
+use kvorum_config::ByteSize;
+use kvorum_core::NodeId;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use kvorum_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;

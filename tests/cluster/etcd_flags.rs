@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 
 use futures_util::{SinkExt as _, StreamExt as _};
-use kvorum::command::member_id;
 use kvorum_certs::{CertAndKey, CertificateAuthority};
+use kvorum_core::command::member_id;
 use kvorum_etcd_proto::etcdserverpb::PutRequest;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair};

@@ -4,8 +4,8 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use kvorum::NodeId;
-use kvorum::config::{ByteSize, Options};
+use kvorum_config::{ByteSize, Options};
+use kvorum_core::NodeId;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use kvorum_etcd_proto::etcdserverpb::auth_client::AuthClient;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvorum::config::TimeSpan;
+use kvorum_config::TimeSpan;
 
 use crate::support::cluster::Builder;
 use crate::support::eventually;

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use kvorum::config::ByteSize;
+use kvorum_config::ByteSize;
 
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
@@ -35,8 +35,8 @@ async fn metric(cluster: &TestCluster, id: u64, name: &str) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_do_not_exhaust_file_descriptors_for_writes() {
-    kvorum::fd_limit::raise_limit();
-    let small_files = |options: &mut kvorum::config::Options| {
+    kvorum_core::fd_limit::raise_limit();
+    let small_files = |options: &mut kvorum_config::Options| {
         options.write_buffer_bytes = Some(ByteSize(1 << 20));
     };
     let cluster = Builder::new().open_files(OPEN_FILES).options(small_files).bootstrap(3).await;

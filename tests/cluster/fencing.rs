@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use kvorum::NodeId;
+use kvorum_core::NodeId;
 use serde_json::json;
 
 use crate::cli::Cli;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
-use kvorum::NodeId;
-use kvorum::config::{ByteSize, Options, TimeSpan};
+use kvorum_config::{ByteSize, Options, TimeSpan};
+use kvorum_core::NodeId;
 use serde_json::json;
 
 use crate::docs::Operator;

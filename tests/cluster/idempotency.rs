@@ -119,8 +119,8 @@ async fn rust_client_hides_failover_without_duplicate_writes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nospace_from_stored_responses_clears_when_they_expire() {
     let builder = Builder::new().options(|options| {
-        options.quota_bytes = Some(kvorum::config::ByteSize(16 << 20));
-        options.idempotency_ttl = Some(kvorum::config::TimeSpan::from_secs(15));
+        options.quota_bytes = Some(kvorum_config::ByteSize(16 << 20));
+        options.idempotency_ttl = Some(kvorum_config::TimeSpan::from_secs(15));
     });
     let cluster = builder.bootstrap(1).await;
     let value: Vec<_> = (0..).flat_map(crate::support::load::noise).take(60_000).collect();

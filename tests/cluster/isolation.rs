@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{StreamExt as _, stream};
-use kvorum::config::{ByteSize, TimeSpan};
+use kvorum_config::{ByteSize, TimeSpan};
 use kvorum_etcd_proto::etcdserverpb::watch_client::WatchClient;
 use kvorum_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use kvorum_etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};

@@ -2,8 +2,8 @@
 
 use futures_util::future::join_all;
 use futures_util::stream;
-use kvorum::config::{ByteSize, Options, TimeSpan};
 use kvorum_client::{Client, WatchMessage, WatchOptions};
+use kvorum_config::{ByteSize, Options, TimeSpan};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use kvorum_etcd_proto::etcdserverpb::range_request::SortOrder;

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use kvorum::NodeId;
-use kvorum::config::TimeSpan;
 use kvorum_client::{Client, Operation, PermissionType, Range, Txn};
+use kvorum_config::TimeSpan;
+use kvorum_core::NodeId;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvorum::NodeId;
+use kvorum_core::NodeId;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Builder, TestCluster};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use kvorum::NodeId;
+use kvorum_core::NodeId;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use kvorum_etcd_proto::etcdserverpb::lease_client::LeaseClient;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvorum::config::TimeSpan;
+use kvorum_config::TimeSpan;
 use serde_json::json;
 
 use crate::support::cluster::{Builder, TestCluster};
@@ -298,7 +298,7 @@ async fn leader_deposed_while_removing_itself_reports_success() {
 /// Starts three voters with node 1 as leader, and wipes node 3. Its catch-up outlasts the test.
 async fn cluster_with_wiped_voter() -> TestCluster {
     let slow = Builder::new().options(|options| {
-        options.snapshot_rate_bytes_per_second = Some(kvorum::config::ByteSize(64 << 10));
+        options.snapshot_rate_bytes_per_second = Some(kvorum_config::ByteSize(64 << 10));
         options.learner_catch_up_timeout = Some(TimeSpan::from_millis(500));
     });
     let mut cluster = slow.bootstrap(3).await;

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use kvorum::config::PeerEncoding;
 use kvorum::service::Status;
-use kvorum::{NodeId, TypeConfig, Vote};
+use kvorum::{TypeConfig, Vote};
 use kvorum_client::NodeRole;
+use kvorum_config::PeerEncoding;
+use kvorum_core::NodeId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde_json::json;
 

@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use kvorum::NodeId;
-use kvorum::config::TimeSpan;
 use kvorum_client::NodeRole;
+use kvorum_config::TimeSpan;
+use kvorum_core::NodeId;
 use serde_json::json;
 
 use crate::support::cluster::{Builder, TestCluster};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvorum::NodeId;
+use kvorum_core::NodeId;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvorum_etcd_proto::etcdserverpb::watch_client::WatchClient;

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use kvorum::NodeId;
 use kvorum_client::{Client, WatchMessage, WatchOptions};
+use kvorum_core::NodeId;
 use serde_json::Value;
 
 use crate::cli::Cli;

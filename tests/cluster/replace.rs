@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvorum::NodeId;
-use kvorum::config::ByteSize;
 use kvorum::service::ClusterStatus;
 use kvorum_client::{MemberRole, NodeRole};
+use kvorum_config::ByteSize;
+use kvorum_core::NodeId;
 use serde_json::json;
 
 use crate::cli::Cli;
@@ -43,7 +43,7 @@ pub(crate) async fn wait_for_log(cluster: &TestCluster, id: NodeId, text: &str) 
 
 /// Starts three voters with purged logs, whose snapshot takes several seconds to transfer.
 async fn cluster_with_slow_snapshot() -> TestCluster {
-    let slow = |options: &mut kvorum::config::Options| {
+    let slow = |options: &mut kvorum_config::Options| {
         options.snapshot_rate_bytes_per_second = Some(ByteSize(64 << 10));
     };
     let cluster = Builder::new().options(slow).bootstrap(3).await;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use kvorum::config::{Options, TimeSpan};
+use kvorum_config::{Options, TimeSpan};
 use serde_json::{Value, json};
 
 use crate::cli::Cli;

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvorum::NodeId;
-use kvorum::config::{ByteSize, TimeSpan};
+use kvorum_config::{ByteSize, TimeSpan};
+use kvorum_core::NodeId;
 use serde_json::json;
 
 use crate::cli::Cli;

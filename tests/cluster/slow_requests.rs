@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use kvorum::NodeId;
-use kvorum::config::TimeSpan;
+use kvorum_config::TimeSpan;
+use kvorum_core::NodeId;
 use serde_json::Value;
 
 use crate::support::cluster::{Builder, TestCluster};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use kvorum::NodeId;
+use kvorum_core::NodeId;
 
 use crate::cli::Cli;
 use crate::replace::wait_for_log;

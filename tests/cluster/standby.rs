@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use kvorum::config::{ByteSize, JoinAs};
 use kvorum::openraft_network::transport::JOIN_PATH;
+use kvorum_config::{ByteSize, JoinAs};
 use serde_json::json;
 
 use crate::bootstrap::{nodes_with_join_list, wait_until_ready};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
-use kvorum::config::ByteSize;
+use kvorum_config::ByteSize;
 use kvorum_etcd_proto::etcdserverpb::PutRequest;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use serde_json::{Value, json};

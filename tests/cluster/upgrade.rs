@@ -1,7 +1,7 @@
 //! Tests rolling upgrades to a release with a higher feature level, and rollbacks from it.
 
-use kvorum::NodeId;
-use kvorum::command::FEATURE_LEVEL;
+use kvorum_core::NodeId;
+use kvorum_core::command::FEATURE_LEVEL;
 
 use crate::docs::Operator;
 use crate::support::cluster::{Builder, TestCluster};

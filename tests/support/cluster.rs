@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvorum::NodeId;
-use kvorum::config::{Options, TimeSpan};
 use kvorum::service::{ClusterStatus, Status};
 use kvorum_client::{MemberRole, NodeRole};
+use kvorum_config::{Options, TimeSpan};
+use kvorum_core::NodeId;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};

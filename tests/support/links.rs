@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kvorum::NodeId;
+use kvorum_core::NodeId;
 use kvorum_harness::links::{self, Effect, RuleId, between};
 use kvorum_harness::proxy::{Callers, Proxy};
 

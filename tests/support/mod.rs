@@ -13,7 +13,7 @@ pub(crate) mod node;
 
 use std::time::{Duration, Instant};
 
-use kvorum::config::TimeSpan;
+use kvorum_config::TimeSpan;
 
 /// Timeout for waiting on a condition. It is generous because it only costs time when a test fails.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use kvorum::config::{Config, Options, Secret, ServeArgs};
-use kvorum::{Node, NodeId, start_node};
+use kvorum::{Node, start_node};
+use kvorum_config::{Config, Options, Secret, ServeArgs};
+use kvorum_core::NodeId;
 
 use super::http::Http;
 use super::{POLL_INTERVAL, WAIT_TIMEOUT, node_environment};

@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, Parser};
-use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs, Spelling, reject_former_name};
 use kvorum::exit::{exit_immediately, exit_with_signal, reset_signal};
 use kvorum::node::sd_notify::{self, Notification};
 use kvorum::node::{StartError, with_liveness};
@@ -30,6 +29,7 @@ use kvorum::store::data_dir::DataDirError;
 use kvorum::store::exit_on_failure;
 use kvorum::{Node, start_node};
 use kvorum_cli::{ClusterAccess, usage};
+use kvorum_config::{Config, ConfigError, LogFormat, ServeArgs, Spelling, reject_former_name};
 use kvorum_etcd_snapshot::EtcdDir;
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -253,7 +253,7 @@ fn run_gateway(options: GatewayOptions) -> ExitCode {
     if let Err(error) = logging::init(LogFormat::Etcd, "info") {
         return fail(FAILED, &error);
     }
-    kvorum::fd_limit::raise_limit();
+    kvorum_core::fd_limit::raise_limit();
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => return fail(FAILED, &error),
@@ -306,8 +306,8 @@ fn serve(args: ServeArgs) -> ExitCode {
 
 /// Runs a node until it stops. `etcd_dir` keeps etcd's database locked until the node holds that lock.
 fn run(config: &Config, etcd_dir: Option<EtcdDir>) -> ExitCode {
-    kvorum::mutants::announce();
-    kvorum::fd_limit::raise_limit();
+    kvorum_core::mutants::announce();
+    kvorum_core::fd_limit::raise_limit();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail(FAILED, &error),

@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use kvorum::config::{Config, ETCD_MEMBER_DIR, etcd_data_dir};
 use kvorum::node::etcd_hashes::{HashComparison, compare_hashes};
 use kvorum::node::{StartError, takeover, with_liveness};
+use kvorum_config::{Config, ETCD_MEMBER_DIR, etcd_data_dir};
 use kvorum_etcd_snapshot::EtcdDir;
 
 use crate::etcd_flags::Launch;

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvorum::admission::sockets;
-use kvorum::fd_limit;
 use kvorum::network::{BindOptions, bind_with};
 use kvorum::node::sd_notify::{self, Notification};
+use kvorum_core::fd_limit;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt as _, copy};
 use tokio::net::{TcpListener, TcpStream, lookup_host};

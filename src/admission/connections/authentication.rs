@@ -6,6 +6,9 @@
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
+use kvorum_core::auth::Principal;
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::FlowKey;
 use tokio_util::sync::CancellationToken;
 
 use super::client_slots::ActiveRequest;
@@ -13,9 +16,6 @@ use super::{ConnectionState, MAX_PREAUTH_REQUEST_BYTES};
 use crate::admission::client_info::Client;
 use crate::admission::preauth_pool::PreAuthSlot;
 use crate::admission::request_tracker::TrackedRequest;
-use crate::auth::Principal;
-use crate::error::Error;
-use crate::memory_budget::FlowKey;
 
 /// Fixed memory overhead per request, and per header.
 pub(super) const REQUEST_OVERHEAD_BYTES: usize = 10 << 10;

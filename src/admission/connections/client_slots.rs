@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use kvorum_core::memory_budget::FlowKey;
+
 use super::{ConnectionState, Connections};
-use crate::memory_budget::FlowKey;
 
 /// Minimum idle time before a connection can be evicted. An active client sends its next request sooner.
 pub(super) const MIN_IDLE_TIME: Duration = Duration::from_millis(100);

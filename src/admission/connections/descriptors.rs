@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use kvorum_core::memory_budget::{AtomicFlowKey, FlowKey};
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::unconstrained;
@@ -19,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 use super::client_slots::MIN_IDLE_TIME;
 use super::{ConnectionState, Connections, PreAuthPools};
 use crate::admission::preauth_pool::PreAuthPool;
-use crate::memory_budget::{AtomicFlowKey, FlowKey};
 
 /// How long, from the start of a descriptor shortage, new connections wait for others to authenticate.
 pub(super) const SHORTAGE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -22,6 +22,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use kvorum_core::fd_limit::{self, FdBudget};
+use kvorum_core::memory_budget::{AtomicFlowKey, FlowKey};
+use kvorum_core::metrics::MetricSet;
+use kvorum_core::overload_limit::LimitKind;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -34,10 +38,6 @@ use self::client_slots::Clients;
 pub use self::descriptors::{ConnectionPermit, Port};
 use super::overload::OverloadReporter;
 use super::preauth_pool::{PreAuthPool, PreAuthSlot};
-use crate::fd_limit::{self, FdBudget};
-use crate::memory_budget::{AtomicFlowKey, FlowKey};
-use crate::metrics::MetricSet;
-use crate::overload_limit::LimitKind;
 
 /// Maximum number of unauthenticated connections. Three quarters of it exceeds the capacity of the login
 /// queue.

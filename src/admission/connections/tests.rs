@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use futures_util::FutureExt as _;
+use kvorum_core::auth::Principal;
 
 use super::authentication::{LoginGuard, REQUEST_OVERHEAD_BYTES};
 use super::buffered::UNCOUNTED_BYTES;
@@ -11,7 +12,6 @@ use super::descriptors::SHORTAGE_WAIT_TIMEOUT;
 use super::*;
 use crate::admission::client_info::Client;
 use crate::admission::request_tracker::TrackedRequest;
-use crate::auth::Principal;
 
 const CLIENTS: Port = Port { serves_clients: true, allows_anonymous: true, may_wait: true };
 

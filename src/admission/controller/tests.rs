@@ -95,7 +95,7 @@ fn rejection_names_caller_limit_and_retry_delay() {
     assert_eq!(late.code(), "overloaded");
     let mut metrics = MetricSet::default();
     admission.collect_metrics(&mut metrics);
-    let text = metrics.encode(crate::metrics::ExpositionFormat::Classic);
+    let text = metrics.encode(kvorum_core::metrics::ExpositionFormat::Classic);
     for labels in
         [r#""writes",reason="deadline""#, r#""writes",reason="rate""#, r#""ranges",reason="fair_share""#]
     {

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use kvorum_core::auth::{AuthChange, Permission, PermissionType};
+use kvorum_core::command::{Command, DeleteOp, Op, PutOp, Txn, Write};
+use kvorum_core::keyspace::KeyRange;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::auth::{AuthChange, Permission, PermissionType};
-use crate::command::{Command, DeleteOp, Op, PutOp, Txn, Write};
-use crate::keyspace::KeyRange;
 
 const GRPC: RequestSource = RequestSource { name: "grpc", is_streaming: false };
 const STREAM: RequestSource = RequestSource { name: "grpc", is_streaming: true };
@@ -228,7 +228,7 @@ fn request_limit_applies_per_user() {
     assert!(start_request(GRPC, &bob).is_err());
     let mut metrics = MetricSet::default();
     overload.collect_metrics(&mut metrics);
-    let text = metrics.encode(crate::metrics::ExpositionFormat::Classic);
+    let text = metrics.encode(kvorum_core::metrics::ExpositionFormat::Classic);
     assert!(text.contains("reason=\"user_inflight\"} 2\n"), "{text}");
 }
 

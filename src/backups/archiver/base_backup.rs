@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvorum_archive::{Archive, BaseWriter, Position};
 use kvorum_backup_format::Header;
+use kvorum_core::error::StorageError;
 use tokio::sync::mpsc;
 
 use super::NodeHandles;
 use super::error::ArchiverError;
 use crate::backups::backup::backup_header;
 use crate::backups::revision_times::{RevisionTimes, unix_ms};
-use crate::error::StorageError;
 use crate::store::snapshot::StateCopy;
 use crate::store::{DiskSpace, HashPoint, Level};
 use crate::tasks;

@@ -9,6 +9,7 @@
 use std::time::{Duration, Instant};
 
 use kvorum_archive::{Archive, ChainEnd, Position, Pruned, StoredObject};
+use kvorum_core::error::StorageError;
 use tokio::task::JoinHandle;
 
 use super::Archiver;
@@ -17,7 +18,6 @@ use super::error::{ArchiverError, Retry};
 use super::log_shipping::{Chain, ChainTail, DAY_MS};
 use crate::backups::revision_times::unix_ms;
 use crate::deadline::millis;
-use crate::error::StorageError;
 use crate::tasks;
 
 /// Initial and maximum backoff after a failed base backup.

@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use kvorum_archive::ArchiveError;
-
-use crate::error::StorageError;
+use kvorum_core::error::StorageError;
 
 /// Why an archiving attempt failed.
 #[derive(Debug, thiserror::Error)]

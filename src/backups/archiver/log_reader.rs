@@ -5,14 +5,14 @@
 //! are busy.
 
 use kvorum_archive::MAX_ENTRY_BYTES;
+use kvorum_core::codec::Writer as _;
+use kvorum_core::error::StorageError;
 use openraft::RaftLogReader as _;
 use openraft::storage::RaftLogStorage as _;
 
 use super::NodeHandles;
 use super::error::ArchiverError;
 use crate::Entry;
-use crate::codec::Writer as _;
-use crate::error::StorageError;
 use crate::store::HashPoint;
 use crate::tasks;
 

@@ -13,14 +13,14 @@
 use std::time::{Duration, Instant};
 
 use kvorum_archive::{Archive, ChainEnd, Position, Segment, SegmentHeader, StoredObject};
+use kvorum_core::command::Write;
+use kvorum_core::mutants::Mutant;
 
 use super::base_backup::BaseBackup;
 use super::error::ArchiverError;
 use super::log_reader::{SegmentData, read_segment_data};
 use super::{Archiver, NodeHandles};
 use crate::backups::revision_times::unix_ms;
-use crate::command::Write;
-use crate::mutants::Mutant;
 use crate::store::HashPoint;
 
 /// How often an idle cluster writes a segment to record that nothing has changed.

@@ -32,6 +32,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use kvorum_archive::Archive;
+use kvorum_config::ArchiveConfig;
+use kvorum_core::NodeId;
 use tokio::sync::watch;
 
 use self::base_upload::BaseUpload;
@@ -39,13 +41,12 @@ use self::error::{ArchiverError, Retry};
 use self::log_shipping::Chain;
 use self::progress::Progress;
 use super::revision_times::RevisionTimes;
-use crate::config::ArchiveConfig;
+use crate::Vote;
 use crate::consensus::Consensus;
 use crate::consensus::raft_status::RaftStatus;
 use crate::consensus::read_index::ReadIndex;
 use crate::store::{DiskSpace, RocksLogStore, StateMachineStore};
 use crate::tasks::Handle;
-use crate::{NodeId, Vote};
 
 /// How often a follower polls the archive's progress.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);

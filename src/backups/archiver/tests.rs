@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 
 use kvorum_archive::{ChainEnd, SegmentHeader, Target};
+use kvorum_core::codec::Reader;
+use kvorum_core::command::Command;
+use kvorum_mvcc::EngineOptions;
 
 use super::*;
 use crate::backups::revision_times::unix_ms;
-use crate::codec::Reader;
-use crate::command::Command;
-use crate::mvcc::EngineOptions;
 use crate::node::replica::testing::{NOWHERE, Node, eventually};
 use crate::store::log::codec::read_entry;
 use crate::store::recovery::force_new_cluster::set_former_archive;

@@ -9,13 +9,13 @@
 use std::time::Instant;
 
 use kvorum_archive::{Archive, ArchiveError, StoredObject};
+use kvorum_core::codec::Reader;
+use kvorum_core::error::StorageError;
 
 use super::error::ArchiverError;
 use super::log_reader::read;
 use super::log_shipping::{Chain, ChainTail};
 use super::{Archiver, NodeHandles};
-use crate::codec::Reader;
-use crate::error::StorageError;
 use crate::store::log::codec::read_entry;
 
 /// What a leader finds at the end of a timeline.

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kvorum_backup_format::Verified;
+use kvorum_core::command::Command;
+use kvorum_mvcc::{EngineOptions, Store};
 use tempfile::TempDir;
 
 use super::*;
-use crate::command::Command;
-use crate::mvcc::{EngineOptions, Store};
 use crate::node::replica::testing::{NOWHERE, Node, eventually};
 use crate::service::Credentials;
 
@@ -165,7 +165,7 @@ fn dropped_backup_releases_checkpoint_and_permit() {
     assert_eq!(checkpoint_count(&node), 2);
     assert!(matches!(
         begin(),
-        Err(Error::Overloaded { limit: crate::overload_limit::LimitKind::Exports, .. })
+        Err(Error::Overloaded { limit: kvorum_core::overload_limit::LimitKind::Exports, .. })
     ));
     drop(pending);
     eventually(|| checkpoint_count(&node) == 0);

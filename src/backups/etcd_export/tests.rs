@@ -1,13 +1,13 @@
 //! Exports a store as an etcd snapshot and reads it back.
 
 use bytes::Bytes;
+use kvorum_core::auth::{AuthChange, AuthStore, MONITORING, Permission, PermissionType, ROOT};
+use kvorum_core::command::Command;
+use kvorum_core::keyspace::KeyRange;
 use kvorum_etcd_snapshot::{Event, Reader, Revision};
+use kvorum_mvcc::{EngineOptions, Store};
 
 use super::*;
-use crate::auth::{AuthChange, AuthStore, MONITORING, Permission, PermissionType, ROOT};
-use crate::command::Command;
-use crate::keyspace::KeyRange;
-use crate::mvcc::{EngineOptions, Store};
 use crate::node::replica::testing::{NOWHERE, Node, eventually};
 
 fn store() -> (tempfile::TempDir, Store) {
@@ -332,7 +332,8 @@ fn writes_and_compactions_do_not_change_a_snapshot_that_is_being_read() {
     for number in 0..8 {
         node.run(node.anonymous().write(Command::put(number.to_string(), "new"))).unwrap();
     }
-    node.run(node.anonymous().write(Command::new(crate::command::Write::Compact { revision: 17 }))).unwrap();
+    node.run(node.anonymous().write(Command::new(kvorum_core::command::Write::Compact { revision: 17 })))
+        .unwrap();
 
     let mut saved = tempfile::tempfile().unwrap();
     while let Some(chunk) = node.run(snapshot.next_chunk()).unwrap() {

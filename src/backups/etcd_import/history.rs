@@ -6,9 +6,8 @@
 //! unreadable.
 
 use bytes::Bytes;
-
-use crate::error::StorageError;
-use crate::mvcc::{BulkLoader, Record, Store, WriteSession};
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{BulkLoader, Record, Store, WriteSession};
 
 /// Size of one write batch, in bytes.
 const BATCH_BYTES: usize = 4 << 20;

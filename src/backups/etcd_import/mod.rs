@@ -29,15 +29,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use kvorum_config::{KEY_BYTES_CEILING, VALUE_BYTES_CEILING};
+use kvorum_core::auth::{AuthStore, PEER_KEY_PREFIX};
+use kvorum_core::command::MAX_BUMPED_REVISION;
+use kvorum_core::error::StorageError;
 use kvorum_etcd_snapshot as etcd;
+use kvorum_mvcc::{EngineOptions, Lease, OLDEST_REVISION, Record, Store};
 use twox_hash::XxHash3_64;
 
 use self::history::HistoryLoader;
-use crate::auth::{AuthStore, PEER_KEY_PREFIX};
-use crate::command::MAX_BUMPED_REVISION;
-use crate::config::{KEY_BYTES_CEILING, VALUE_BYTES_CEILING};
-use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, Lease, OLDEST_REVISION, Record, Store};
 use crate::store::apply::{granted, save_auth_store};
 
 /// Engine memory sizes: enough for one pass over a state, with a node or two running on the same machine.

@@ -11,13 +11,13 @@ use std::error::Error;
 use std::fs::File;
 use std::path::Path;
 
+use kvorum_config::{KEY_BYTES_CEILING, VALUE_BYTES_CEILING};
+use kvorum_core::auth::AuthStore;
 use kvorum_etcd_snapshot as etcd;
+use kvorum_mvcc::{EngineOptions, Store};
 use twox_hash::XxHash3_64;
 
 use super::{ChecksumPolicy, ENGINE_OPTIONS, build};
-use crate::auth::AuthStore;
-use crate::config::{KEY_BYTES_CEILING, VALUE_BYTES_CEILING};
-use crate::mvcc::{EngineOptions, Store};
 use crate::store::data_dir::{DataDir, create_dir, force_new_cluster_at_start, sync_dir};
 use crate::store::recovery::force_new_cluster::{
     clear, complete_state, initial_store_dir, set_former_archive,

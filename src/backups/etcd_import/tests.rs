@@ -4,14 +4,14 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvorum_core::auth::{MONITORING, Principal, ROOT};
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::{Lease, RangeQuery, ReadError, ScanBudget};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::auth::{MONITORING, Principal, ROOT};
-use crate::keyspace::KeyRange;
-use crate::mvcc::{Lease, RangeQuery, ReadError, ScanBudget};
 use crate::store::apply::load_auth_store;
 
 /// The leases in every snapshot. Keys may reference others, which count as expired.

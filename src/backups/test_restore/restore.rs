@@ -17,14 +17,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kvorum_archive::{Archive, ArchiveError};
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{EngineOptions, ScanBudget, Store};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 
 use crate::backups::catalog_cache::ArchiveLocation;
 use crate::backups::revision_times::unix_ms;
 use crate::deadline::millis;
-use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, ScanBudget, Store};
 use crate::store::apply::{load_auth_store, with_auth_hash};
 use crate::store::data_dir::{create_dir, remove_test_restore, test_restore_dir};
 use crate::store::recovery::force_new_cluster::{count_keys, initial_store_dir};

@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::thread;
 
+use kvorum_config::ArchiveConfig;
+use kvorum_core::command::Command;
+
 use super::*;
-use crate::command::Command;
-use crate::config::ArchiveConfig;
 use crate::node::replica::testing::{NOWHERE, Node};
 
 const DAY: Duration = Duration::from_secs(86_400);

@@ -6,9 +6,11 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+
 use super::state::ReadinessState;
 use crate::consensus::raft_status::RaftStatus;
-use crate::{LogId, NodeId, StoredMembership};
+use crate::{LogId, StoredMembership};
 
 /// How long a node may be leaderless before a warning is logged. Most elections take less than this.
 const LEADERLESS_WARNING_DELAY: Duration = Duration::from_millis(1_500);

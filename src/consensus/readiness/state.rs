@@ -1,6 +1,6 @@
 //! The readiness states of a node, and the reason reported for each.
 
-use crate::NodeId;
+use kvorum_core::NodeId;
 
 /// The result of a readiness probe.
 #[derive(Debug, Clone, PartialEq, Eq)]

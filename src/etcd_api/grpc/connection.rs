@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvorum_core::grpc_status::with_limit;
+use kvorum_core::memory_budget::MemoryBudget;
+use kvorum_core::overload_limit::LimitKind;
 use tokio::sync::Notify;
 use tonic::Status;
 
@@ -16,9 +19,6 @@ use super::stream_backlog::OwnPermit;
 use crate::admission::overload::OverloadReporter;
 use crate::admission::semaphore::{Permit, TrySemaphore};
 use crate::admission::slow_client::{ClientProgress, STALL_TIMEOUT, StallGuard};
-use crate::grpc_status::with_limit;
-use crate::memory_budget::MemoryBudget;
-use crate::overload_limit::LimitKind;
 
 /// Maximum concurrent streams per connection. The connection window has space for one small unread frame on
 /// each.

@@ -17,6 +17,9 @@ use http_body_util::Full;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::header::HeaderName;
 use hyper::{HeaderMap, Request, Response};
+use kvorum_core::grpc_status::{no_leader, stopped, too_many_requests};
+use kvorum_core::memory_budget::{FlowKey, Reservation, ResponseReservation};
+use kvorum_core::overload_limit::LimitKind;
 use kvorum_etcd_proto::{Method, method, take_gzip};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -41,9 +44,6 @@ use crate::admission::request_metrics::RequestTimer;
 use crate::admission::request_tracker::{RequestSource, TrackedRequest};
 use crate::admission::semaphore::Permit;
 use crate::etcd_api::{Dispatch, MAX_STREAMED_BYTES, ResponseFuture};
-use crate::grpc_status::{no_leader, stopped, too_many_requests};
-use crate::memory_budget::{FlowKey, Reservation, ResponseReservation};
-use crate::overload_limit::LimitKind;
 
 /// The method whose request can grow much larger when decoded.
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -606,10 +606,11 @@ pub(in crate::etcd_api) fn deadline(headers: &HeaderMap) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::memory_budget::MemoryBudget;
+
     use super::super::metrics::tests::RequestCount;
     use super::*;
     use crate::admission::controller::EXEMPT_ROUTES;
-    use crate::memory_budget::MemoryBudget;
 
     fn interceptor(has_leader: bool) -> Interceptor {
         let admission = crate::etcd_api::tests::admission(2, &MemoryBudget::new(1 << 20));

@@ -4,11 +4,10 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 
+use kvorum_core::memory_budget::FlowKey;
 use kvorum_tls::Stream;
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::either::Either;
-
-use crate::memory_budget::FlowKey;
 
 /// A bound listener.
 #[derive(Debug)]

@@ -5,6 +5,9 @@
 
 use std::sync::{Arc, Weak};
 
+use kvorum_core::grpc_status::{stopped, too_many_requests};
+use kvorum_core::memory_budget::{FlowKey, Reservation};
+use kvorum_core::overload_limit::LimitKind;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
@@ -14,9 +17,6 @@ use super::request_body::RequestBytes;
 use crate::admission::controller::AdmissionController;
 use crate::admission::request_tracker::TrackedRequest;
 use crate::admission::semaphore::Permit;
-use crate::grpc_status::{stopped, too_many_requests};
-use crate::memory_budget::{FlowKey, Reservation};
-use crate::overload_limit::LimitKind;
 
 /// The permits held by a request that may block.
 #[derive(Debug)]
@@ -82,9 +82,10 @@ impl WaitHandle {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::memory_budget::MemoryBudget;
+
     use super::*;
     use crate::admission::controller::Api;
-    use crate::memory_budget::MemoryBudget;
 
     #[test]
     fn blocked_request_swaps_inflight_permit_for_waiting_permit() {

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
+use kvorum_core::memory_budget::FairShareBudget;
+use kvorum_core::metrics::{Counter, ExpositionFormat, Labels, MetricSet};
 use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix};
 use kvorum_etcd_proto::{METHODS, Method};
 use tonic::body::Body;
@@ -13,8 +15,6 @@ use tonic::{Code, Status};
 use super::metered_body::{Meter, Metered};
 use crate::admission::controller::{AdmissionController, Api, RequestPermits};
 use crate::admission::request_metrics::{RequestMetricNames, RequestMetrics, RequestTimer};
-use crate::memory_budget::FairShareBudget;
-use crate::metrics::{Counter, ExpositionFormat, Labels, MetricSet};
 
 /// Go's names for the gRPC codes 0 to 16, which alerts match on.
 const CODES: [&str; 17] = [
@@ -292,8 +292,9 @@ pub(in crate::etcd_api) fn code_name(code: Code) -> &'static str {
 
 #[cfg(test)]
 pub(in crate::etcd_api) mod tests {
+    use kvorum_core::memory_budget::MemoryBudget;
+
     use super::*;
-    use crate::memory_budget::MemoryBudget;
 
     /// The number of times that a method ended with a code.
     #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use kvorum_core::memory_budget::FlowKey;
 use kvorum_etcd_proto::gateway::BodyRejection;
 use tonic::Status;
 use tonic::codegen::StdError;
@@ -17,7 +18,6 @@ use tonic::codegen::StdError;
 use super::request_body::{MAX_BYTES_BEFORE_AUTH, RequestBytes, UNCOUNTED_BYTES};
 use super::server::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::admission::controller::{AdmissionController, MAX_WAITING_BODIES};
-use crate::memory_budget::FlowKey;
 
 // A proxy may carry the reserve of the other callers too.
 const _: () = assert!(MAX_WAITING_BODIES / 4 * 5 * (STREAM_WINDOW as usize) < CONNECTION_WINDOW as usize);

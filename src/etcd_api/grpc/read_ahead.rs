@@ -91,10 +91,11 @@ pub(super) fn read_ahead(body: Body, charge: RequestBytes) -> Body {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::memory_budget::MemoryBudget;
+
     use super::*;
     use crate::admission::overload::OverloadReporter;
     use crate::etcd_api::tests::parts;
-    use crate::memory_budget::MemoryBudget;
 
     #[tokio::test]
     async fn unread_input_is_charged_and_ends_the_stream_that_does_not_fit() {

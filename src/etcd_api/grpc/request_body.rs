@@ -12,6 +12,9 @@ use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::{BodyExt as _, Either, StreamBody};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use kvorum_core::grpc_status::too_many_requests;
+use kvorum_core::memory_budget::{FlowKey, MemoryBudget, Reservation};
+use kvorum_core::overload_limit::LimitKind;
 use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix};
 use kvorum_etcd_proto::gateway::BodyRejection;
 use parking_lot::Mutex;
@@ -26,9 +29,6 @@ use crate::admission::controller::AdmissionController;
 use crate::admission::overload::OverloadReporter;
 use crate::admission::request_tracker::TrackedRequest;
 use crate::etcd_api::MAX_STREAMED_BYTES;
-use crate::grpc_status::too_many_requests;
-use crate::memory_budget::{FlowKey, MemoryBudget, Reservation};
-use crate::overload_limit::LimitKind;
 
 /// Bytes per request that are not counted.
 pub(super) const UNCOUNTED_BYTES: usize = 4 << 10;

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use hyper::Request;
 use hyper::header::{HeaderMap, HeaderValue};
 use hyper::http::Extensions;
+use kvorum_core::auth::Principal;
+use kvorum_core::memory_budget::{FlowKey, ResponseReservation};
 
 use super::connection::Connection;
 use super::lock_waiters::WaitHandle;
@@ -15,8 +17,6 @@ use super::request_body::AuthGate;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{AuthState, PreAuthPermit};
 use crate::admission::request_tracker::{TRACEPARENT, TrackedRequest};
-use crate::auth::Principal;
-use crate::memory_budget::{FlowKey, ResponseReservation};
 
 /// Per-request state. The server sets the first four fields, and the interceptor the rest.
 #[derive(Clone)]

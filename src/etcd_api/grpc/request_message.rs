@@ -123,10 +123,11 @@ pub(super) fn inflate(
 mod tests {
     use std::time::Duration;
 
+    use kvorum_core::memory_budget::{FlowKey, MemoryBudget};
+
     use super::super::request_body::RequestBytes;
     use super::*;
     use crate::etcd_api::tests::{admission, framed, parts};
-    use crate::memory_budget::{FlowKey, MemoryBudget};
 
     /// Reads `sent` as a transaction, in chunks of `chunk_bytes`. Also returns the memory that it has reserved.
     async fn read(sent: &[u8], chunk_bytes: usize, is_gzip: bool) -> (Result<Bytes, Status>, usize) {

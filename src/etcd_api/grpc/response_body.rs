@@ -9,12 +9,12 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use kvorum_core::memory_budget::{ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use tonic::Status;
 
 use super::connection::Connection;
 use super::request_body::RequestBytes;
 use crate::admission::slow_client::{CHUNK_BYTES, StallGuard};
-use crate::memory_budget::{ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 
 /// Read-only methods that can have large responses.
 const READ_METHODS: [&str; 9] = [
@@ -147,13 +147,13 @@ where
 #[cfg(test)]
 mod tests {
     use http_body_util::{BodyExt as _, Full};
+    use kvorum_core::memory_budget::MemoryBudget;
     use tonic::Code;
     use tonic::body::Body;
 
     use super::*;
     use crate::admission::overload::OverloadReporter;
     use crate::etcd_api::tests::parts;
-    use crate::memory_budget::MemoryBudget;
 
     #[tokio::test]
     async fn large_response_is_chunked_and_charged_until_sent() {

@@ -17,6 +17,8 @@ use hyper::header::HeaderValue;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use kvorum_config::KeepAlive;
+use kvorum_core::fd_limit::FdBudget;
 use kvorum_tls::{Acceptor, PortInfo};
 use kvorum_write_coalescing::CoalescingStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -35,10 +37,8 @@ use super::request_context::RequestContext;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{ConnectionState, Connections};
 use crate::admission::sockets;
-use crate::config::KeepAlive;
 use crate::etcd_api::websocket::Upgrade;
 use crate::etcd_api::{EtcdApi, UnknownPath};
-use crate::fd_limit::FdBudget;
 
 /// Length of the HTTP/2 connection preface.
 const PREFACE_BYTES: usize = 24;

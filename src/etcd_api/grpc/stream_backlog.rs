@@ -16,13 +16,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kvorum_core::memory_budget::{MemoryBudget, Reservation};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::either::Either;
 use tonic::Status;
 
 use super::connection::Connection;
 use crate::admission::slow_client::STALL_TIMEOUT;
-use crate::memory_budget::{MemoryBudget, Reservation};
 
 /// A stream that has sent this much queues for its permit again, so that all take turns.
 const TURN_BYTES: usize = 256 << 10;

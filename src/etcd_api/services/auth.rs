@@ -3,6 +3,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use kvorum_core::auth::{AuthChange, Permission, PermissionType, ROOT};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
 use kvorum_etcd_proto::authpb::permission::Type;
 use kvorum_etcd_proto::authpb::{self, UserAddOptions};
 use kvorum_etcd_proto::etcdserverpb as pb;
@@ -12,10 +15,7 @@ use tonic::{Request, Response, Status};
 use super::Context;
 use super::context::{Reply, Services, with_reservation};
 use crate::admission::connections::PreAuthPermit;
-use crate::auth::{AuthChange, Permission, PermissionType, ROOT};
-use crate::error::Error;
 use crate::etcd_api::grpc::request_context::RequestContext;
-use crate::keyspace::KeyRange;
 use crate::service::{listed_name_bytes, listed_permission_bytes};
 
 async fn change_access<T>(context: &Context, request: &Request<T>, change: AuthChange) -> Result<(), Status> {

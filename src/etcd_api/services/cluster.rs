@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use hyper::http::uri::Authority;
 use kvorum_api::ErrorCode;
+use kvorum_core::command::{MemberAttributes, dial_addr};
+use kvorum_core::error::Error;
+use kvorum_core::{NodeId, grpc_status};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
 
 use super::Context;
 use super::context::{Reply, Services};
-use crate::NodeId;
-use crate::command::{MemberAttributes, dial_addr};
-use crate::error::Error;
-use crate::grpc_status;
 use crate::service::{Caller, ClusterMember, Consistency};
 
 /// How long the member listing after a change waits for the leader.
@@ -213,7 +212,8 @@ impl Cluster for Services {
             let bytes = members.iter().map(text_bytes).sum();
             Ok::<_, Status>((members, bytes))
         };
-        let (members, reservation) = caller.build_response(crate::auth::Request::ClusterInfo, read).await?;
+        let (members, reservation) =
+            caller.build_response(kvorum_core::auth::Request::ClusterInfo, read).await?;
         let response = pb::MemberListResponse { header: Some(header(&self.context)), members };
         Ok(super::with_reservation(response, reservation))
     }

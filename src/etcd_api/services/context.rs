@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use kvorum_config::EtcdNode;
+use kvorum_core::memory_budget::ResponseReservation;
 use kvorum_etcd_proto::etcdserverpb::ResponseHeader;
 use kvorum_etcd_proto::{LARGE_BYTES, Large};
 use tokio::runtime::Handle;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use crate::config::EtcdNode;
 use crate::etcd_api::grpc::interceptor::deadline;
 use crate::etcd_api::grpc::request_context::RequestContext;
-use crate::memory_budget::ResponseReservation;
 use crate::service::stamps::{KEY_HEADER, STAMP_HEADER};
 use crate::service::{Caller, Credentials, Service};
 

@@ -4,16 +4,17 @@
 //! Everything else is validated where the request is executed.
 
 use bytes::Bytes;
+use kvorum_core::command::{Compare, DeleteOp, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome};
+use kvorum_core::grpc_status;
+use kvorum_core::keyspace::{
+    KeyRange, KeyValue, RangeRequest, RangeResult, Record, RevisionBounds, Sort, SortBy,
+};
 use kvorum_etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kvorum_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvorum_etcd_proto::etcdserverpb::request_op::Request;
 use kvorum_etcd_proto::etcdserverpb::response_op::Response;
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb, range_encoding};
 use tonic::Status;
-
-use crate::command::{Compare, DeleteOp, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome};
-use crate::grpc_status;
-use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, Record, RevisionBounds, Sort, SortBy};
 
 /// Returns the key range given by `key` and `range_end`.
 ///

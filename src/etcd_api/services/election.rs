@@ -5,6 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream;
+use kvorum_core::command::{Compare, DeleteOp, Op, PutOp, Relation, Target, Txn};
+use kvorum_core::error::Error;
+use kvorum_core::grpc_status;
+use kvorum_core::keyspace::{KeyRange, KeyValue};
+use kvorum_core::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use kvorum_etcd_proto::v3electionpb as pb;
 use kvorum_etcd_proto::v3electionpb::election_server::Election;
 use tonic::codegen::BoxStream;
@@ -13,13 +18,8 @@ use tonic::{Request, Response, Status};
 use super::context::{Reply, Services};
 use super::wait_queue::{self, LockWaiter, RETRY_BACKOFF};
 use super::{Context, convert, require_leader, with_reservation};
-use crate::command::{Compare, DeleteOp, Op, PutOp, Relation, Target, Txn};
-use crate::error::Error;
 use crate::etcd_api::grpc::interceptor::requires_leader;
 use crate::etcd_api::grpc::request_context::RequestContext;
-use crate::grpc_status;
-use crate::keyspace::{KeyRange, KeyValue};
-use crate::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use crate::service::{Caller, Consistency, WatchCallError, Watches};
 use crate::watch::{WatchEvent, WatchMessage, WatchRequest};
 

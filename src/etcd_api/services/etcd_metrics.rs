@@ -3,10 +3,11 @@
 //!
 //! Most are Kvorum's own metrics renamed. A metric that the caller may not see is omitted here too.
 
+use kvorum_config::ETCD_CLUSTER_VERSION;
+use kvorum_core::metrics::Conversion::{Gauge, Peer, Same};
+use kvorum_core::metrics::{Conversion, MetricSet};
+
 use super::super::ETCD_VERSION;
-use crate::config::ETCD_CLUSTER_VERSION;
-use crate::metrics::Conversion::{Gauge, Peer, Same};
-use crate::metrics::{Conversion, MetricSet};
 use crate::service::{MetricsVisibility, Service};
 
 /// Kvorum's name of a metric, etcd's name, and the conversion between them. Counters get a `_total` suffix on

@@ -4,12 +4,13 @@
 
 use std::sync::Arc;
 
+use kvorum_core::command::Alarm;
+use kvorum_core::error::Error;
+use kvorum_core::metrics::MetricSet;
+
 use super::etcd_metrics;
 use crate::admission::connections::PreAuthPermit;
-use crate::command::Alarm;
-use crate::error::Error;
 use crate::etcd_api::HealthSource;
-use crate::metrics::MetricSet;
 use crate::service::probes::no_leader;
 use crate::service::{Credentials, Service};
 

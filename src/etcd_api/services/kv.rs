@@ -3,6 +3,11 @@
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
+use kvorum_core::command::{Command, DeleteOp, Op, OpOutcome, OutcomeResult, PutOp, Txn, Write};
+use kvorum_core::error::Error;
+use kvorum_core::grpc_status;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_core::memory_budget::ResponseReservation;
 use kvorum_etcd_proto::range_encoding::{Streamed, Tail};
 use kvorum_etcd_proto::unary::{Messages, serve};
 use kvorum_etcd_proto::{etcdserverpb as pb, offload};
@@ -12,12 +17,7 @@ use tonic::{Request, Response, Status};
 use super::context::Reply;
 use super::range_stream;
 use super::{Context, convert, with_reservation};
-use crate::command::{Command, DeleteOp, Op, OpOutcome, OutcomeResult, PutOp, Txn, Write};
-use crate::error::Error;
 use crate::etcd_api::ResponseFuture;
-use crate::grpc_status;
-use crate::keyspace::KeyRange;
-use crate::memory_budget::ResponseReservation;
 use crate::service::{Caller, Consistency, TailPages};
 
 /// Routes `call` to its method.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use kvorum_api::ErrorCode;
+use kvorum_core::error::Error;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::lease_server::Lease;
 use tonic::codegen::BoxStream;
@@ -16,7 +17,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::context::{Reply, Services};
 use super::{Context, require_leader, with_reservation};
-use crate::error::Error;
 use crate::etcd_api::grpc::interceptor::requires_leader;
 use crate::etcd_api::grpc::request_body::RequestBytes;
 use crate::service::{Caller, Consistency, LeaseList, LeaseRenewed};

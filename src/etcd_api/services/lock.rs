@@ -1,14 +1,14 @@
 //! The Lock service: the oldest key under a lock's prefix holds the lock.
 
+use kvorum_core::command::{Command, Write};
+use kvorum_core::grpc_status;
 use kvorum_etcd_proto::v3lockpb as pb;
 use kvorum_etcd_proto::v3lockpb::lock_server::Lock;
 use tonic::{Request, Response};
 
 use super::context::{Reply, Services};
 use super::wait_queue::{self, LockWaiter};
-use crate::command::{Command, Write};
 use crate::etcd_api::grpc::request_context::RequestContext;
-use crate::grpc_status;
 
 #[tonic::async_trait]
 impl Lock for Services {

@@ -4,6 +4,9 @@
 //! comparable only between Kvorum nodes.
 
 use kvorum_api::ErrorCode;
+use kvorum_core::command::{Alarm, AlarmKind};
+use kvorum_core::error::Error;
+use kvorum_core::grpc_status;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use kvorum_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -13,10 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::context::{Reply, Services};
 use super::snapshot;
-use crate::command::{Alarm, AlarmKind};
-use crate::error::Error;
 use crate::etcd_api::ETCD_VERSION;
-use crate::grpc_status;
 use crate::service::Caller;
 
 /// The compact revision reported if the store has never been compacted.

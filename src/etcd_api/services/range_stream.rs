@@ -3,12 +3,12 @@
 //! Only the last has the header, `more` and the count, so merging them gives exactly that response.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use kvorum_core::keyspace::{KeyValue, RangeRequest};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::unary::Messages;
 use tonic::{Response, Status};
 
 use super::{Context, convert, with_reservation};
-use crate::keyspace::{KeyValue, RangeRequest};
 use crate::service::{Caller, Consistency};
 
 /// Maximum bytes of keys and values per page.

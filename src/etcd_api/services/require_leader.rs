@@ -6,11 +6,11 @@
 //! is no leader at all, they may as well wait here.
 
 use futures_util::{Stream, StreamExt as _, stream};
+use kvorum_core::grpc_status;
 use tonic::Status;
 use tonic::codegen::BoxStream;
 
 use super::Context;
-use crate::grpc_status;
 use crate::service::Connectivity;
 
 /// Forwards `responses` until this node loses connectivity, then ends with etcd's error.

@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
+use kvorum_core::grpc_status;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_snapshot::Chunk;
 use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::codegen::BoxStream;
 
-use crate::grpc_status;
 use crate::service::{Caller, EtcdExport, EtcdSnapshot};
 
 /// The etcd version whose format the file has, and the oldest that can restore it.
@@ -81,10 +81,10 @@ fn chunks(receiver: mpsc::Receiver<ChunkResult>) -> impl Stream<Item = Result<pb
 #[cfg(test)]
 mod tests {
     use futures_util::StreamExt as _;
+    use kvorum_core::command::Command;
     use tonic::Code;
 
     use super::*;
-    use crate::command::Command;
     use crate::node::replica::testing::{NOWHERE, Node};
 
     /// Runs `test` with the snapshot of a node that has about ten chunks.

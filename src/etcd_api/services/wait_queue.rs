@@ -19,19 +19,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvorum_core::command::{
+    Compare, DeleteOp, Idempotency, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome,
+};
+use kvorum_core::error::Error;
+use kvorum_core::grpc_status;
+use kvorum_core::grpc_status::with_limit;
+use kvorum_core::keyspace::{KeyRange, KeyValue, RangeRequest, RevisionBounds, Sort, SortBy};
+use kvorum_core::overload_limit::LimitKind;
 use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::Context;
-use crate::command::{
-    Compare, DeleteOp, Idempotency, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome,
-};
-use crate::error::Error;
 use crate::etcd_api::grpc::lock_waiters::WaitHandle;
-use crate::grpc_status;
-use crate::grpc_status::with_limit;
-use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RevisionBounds, Sort, SortBy};
-use crate::overload_limit::LimitKind;
 use crate::service::{Caller, Consistency, WatchCallError};
 use crate::watch::{WatchMessage, WatchRequest};
 
@@ -492,12 +492,12 @@ mod tests {
 
     use futures_util::FutureExt as _;
     use futures_util::future::join_all;
+    use kvorum_core::memory_budget::FlowKey;
     use parking_lot::{Mutex, RwLock};
     use tokio::sync::watch;
 
     use super::*;
     use crate::etcd_api::grpc::lock_waiters;
-    use crate::memory_budget::FlowKey;
     use crate::node::replica::testing::{NOWHERE, Node};
 
     #[test]

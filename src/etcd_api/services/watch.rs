@@ -10,12 +10,16 @@ use std::task::{self, Poll};
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
+use kvorum_core::error::Error;
+use kvorum_core::grpc_status;
+use kvorum_core::keyspace::{KeyRange, KeyValue, Record};
 use kvorum_etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use kvorum_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use kvorum_etcd_proto::etcdserverpb::watch_server::{Watch, WatchServer};
 use kvorum_etcd_proto::mvccpb::event::EventType;
 use kvorum_etcd_proto::watch_encoding::{LazyWatchResponse, SideChannel, event_len};
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
+use kvorum_mvcc::ChangeKind;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, BoxStream, Service as TowerService, http};
 use tonic::server::NamedService;
@@ -23,11 +27,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::context::{Reply, Services};
 use super::{Context, convert, require_leader};
-use crate::error::Error;
 use crate::etcd_api::grpc::interceptor::requires_leader;
-use crate::grpc_status;
-use crate::keyspace::{KeyRange, KeyValue, Record};
-use crate::mvcc::ChangeKind;
 use crate::service::{WatchCallError, Watches};
 use crate::watch::{CancelReason, CreateWatchError, EventPages, WatchEvent, WatchMessage, WatchRequest};
 

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 
 use futures_util::StreamExt as _;
+use kvorum_core::fd_limit::FdBudget;
 use kvorum_etcd_proto::etcdserverpb::WatchRequest;
 use kvorum_etcd_proto::etcdserverpb::watch_client::WatchClient;
 use kvorum_etcd_proto::v3lockpb::LockRequest;
@@ -15,14 +16,13 @@ use tonic_health::pb::health_client::HealthClient;
 use super::lifecycle::websocket;
 use super::*;
 use crate::admission::connections::Connections;
-use crate::fd_limit::FdBudget;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 fn short_timeouts() -> ServerOptions {
     ServerOptions {
         handshake_timeout: Duration::from_millis(100),
-        keep_alive: Some(crate::config::KeepAlive {
+        keep_alive: Some(kvorum_config::KeepAlive {
             interval: Duration::from_millis(100),
             timeout: Duration::from_millis(100),
         }),
@@ -100,7 +100,7 @@ async fn oversized_requests_are_rejected() {
 async fn inflight_limit_applies_to_unary_requests_only() {
     let fixture = Fixture::with(
         EtcdOptions {
-            admission: super::admission(1, &crate::memory_budget::MemoryBudget::new(8 << 20)),
+            admission: super::admission(1, &kvorum_core::memory_budget::MemoryBudget::new(8 << 20)),
             ..limits()
         },
         ServerOptions::default(),

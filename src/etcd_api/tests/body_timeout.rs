@@ -3,13 +3,13 @@
 //! The bodies are in memory, so that a busy machine cannot delay them.
 
 use futures_util::{Stream, StreamExt as _};
+use kvorum_core::auth::{AuthError, Principal};
+use kvorum_core::memory_budget::FlowKey;
 
 use super::*;
 use crate::admission::connections::{AuthFuture, Authenticator, Port};
 use crate::admission::overload::OverloadReporter;
 use crate::admission::request_tracker::TrackedRequest;
-use crate::auth::{AuthError, Principal};
-use crate::memory_budget::FlowKey;
 
 const BODY_TIMEOUT: Duration = Duration::from_millis(50);
 

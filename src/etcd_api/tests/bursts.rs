@@ -28,7 +28,7 @@ impl Fixture {
         let options = EtcdOptions {
             admission: super::admission(
                 max_inflight_requests,
-                &crate::memory_budget::MemoryBudget::new(8 << 20),
+                &kvorum_core::memory_budget::MemoryBudget::new(8 << 20),
             ),
             body_timeout,
             ..limits()

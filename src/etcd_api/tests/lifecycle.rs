@@ -2,6 +2,10 @@
 
 use futures_util::{StreamExt as _, stream};
 use http_body_util::Full;
+use kvorum_config::ConsoleMode;
+use kvorum_core::command::AlarmKind;
+use kvorum_core::fd_limit::FdBudget;
+use kvorum_core::memory_budget::MemoryBudget;
 use kvorum_etcd_proto::etcdserverpb::watch_client::WatchClient;
 use kvorum_etcd_proto::v3lockpb::lock_client::LockClient;
 use kvorum_etcd_proto::v3lockpb::{LockRequest, UnlockRequest};
@@ -18,10 +22,6 @@ use tungstenite::client::IntoClientRequest as _;
 
 use super::*;
 use crate::admission::connections::Connections;
-use crate::command::AlarmKind;
-use crate::config::ConsoleMode;
-use crate::fd_limit::FdBudget;
-use crate::memory_budget::MemoryBudget;
 use crate::network::{HttpOptions, etcd_gateway, start_peer};
 
 fn lock(name: &'static str) -> LockRequest {

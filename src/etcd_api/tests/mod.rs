@@ -16,6 +16,10 @@ use std::time::Duration;
 use futures_util::stream;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use kvorum_config::Limits;
+use kvorum_core::command::Alarm;
+use kvorum_core::memory_budget::MemoryBudget;
+use kvorum_core::metrics::MetricSet;
 use kvorum_etcd_proto::etcdserverpb::watch_server::WatchServer;
 use kvorum_etcd_proto::v3lockpb::lock_server::LockServer;
 use parking_lot::Mutex;
@@ -29,10 +33,6 @@ use tonic::transport::{Channel, Endpoint};
 use self::services::{Locks, Watches};
 use super::*;
 use crate::admission::connections::PreAuthPermit;
-use crate::command::Alarm;
-use crate::config::Limits;
-use crate::memory_budget::MemoryBudget;
-use crate::metrics::MetricSet;
 use crate::service::Credentials;
 
 /// Far longer than any response takes, so that a hang fails the test.

@@ -163,7 +163,7 @@ async fn client_stalling_after_handshake_is_disconnected() {
     const SHORT: Duration = Duration::from_millis(100);
     let (fixture, dialer) = secure_with(ServerOptions {
         handshake_timeout: SHORT,
-        keep_alive: Some(crate::config::KeepAlive { interval: SHORT, timeout: SHORT }),
+        keep_alive: Some(kvorum_config::KeepAlive { interval: SHORT, timeout: SHORT }),
         ..ServerOptions::default()
     });
     // Nothing at all, a partial HTTP/2 preface, partial headers, and a complete preface from a client that

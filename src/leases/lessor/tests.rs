@@ -4,10 +4,10 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use kvorum_mvcc::{Lease, LeaseChange};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::mvcc::{Lease, LeaseChange};
 use crate::store::lease_table::GRACE_PERIOD_MS;
 use crate::{StoredMembership, Vote};
 

@@ -11,10 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
+use kvorum_core::NodeId;
 
 use super::Bootstrap;
 use super::takeover_advice::empty_member_advice;
-use crate::NodeId;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::openraft_network::transport::{ANY_NODE, PeerError};
 use crate::store::data_dir::ClusterId;

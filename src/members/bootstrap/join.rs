@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
+use kvorum_core::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::Bootstrap;
-use crate::NodeId;
 use crate::openraft_network::forward::ManageResponse;
 use crate::openraft_network::transport::{ANY_NODE, JOIN_PATH, PeerError, Purpose};
 

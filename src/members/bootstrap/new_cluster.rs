@@ -11,16 +11,17 @@
 use std::collections::BTreeMap;
 
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use openraft::errors::{InitializeError, RaftError};
 
 use super::Bootstrap;
 use super::discovery::DiscoveryResult;
-use crate::error::Error;
+use crate::Member;
 use crate::members::changes::learners::check_member;
 use crate::members::peers::handshake::handshake_error;
 use crate::openraft_network::forward::ManageRequest;
 use crate::store::data_dir::{ClusterId, DataDirError};
-use crate::{Member, NodeId};
 
 impl Bootstrap {
     /// Bootstraps a cluster on an operator's request, from the `given` members or else from this node and its

@@ -17,12 +17,12 @@
 use std::cmp::Reverse;
 
 use futures_util::future::join_all;
+use kvorum_config::{EtcdPosition, InitialCluster, InitialMember};
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 
 use super::Bootstrap;
 use super::takeover_advice::{REMOVAL_ADVICE, RESTORE_ADVICE, empty_member_advice};
-use crate::NodeId;
-use crate::config::{EtcdPosition, InitialCluster, InitialMember};
-use crate::error::Error;
 use crate::members::peers::handshake::{HandshakeResponse, TakeoverStatus};
 use crate::openraft_network::transport::{ANY_NODE, PeerError};
 use crate::store::data_dir::ClusterId;

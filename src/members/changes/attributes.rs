@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::command::{MemberAttributes, MemberChange};
 use tokio::sync::watch;
 
 use super::Changes;
-use crate::NodeId;
-use crate::command::{MemberAttributes, MemberChange};
 use crate::consensus::raft_status::RaftStatus;
 use crate::store::apply::{AttributesByMember, published, stored_attributes};
 use crate::store::data_dir::membership_cache::save_peer_urls;

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvorum_api::ErrorCode;
+use kvorum_core::command::Write;
+use kvorum_core::error::Error;
 use openraft::ServerState;
 use tokio::sync::watch;
 
 use super::Changes;
-use crate::command::Write;
 use crate::consensus::raft_status::RaftStatus;
-use crate::error::Error;
 
 /// Interval between checks of the members' feature levels.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

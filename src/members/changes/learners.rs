@@ -7,15 +7,16 @@
 use std::sync::atomic::Ordering;
 
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
+use kvorum_core::command::{MemberAttributes, MemberChange};
+use kvorum_core::error::Error;
 use tokio::time::Instant;
 
 use super::Changes;
-use crate::command::{MemberAttributes, MemberChange};
-use crate::error::Error;
 use crate::members::peers::handshake::{HandshakeResponse, handshake_error};
 use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up, target_voters};
 use crate::openraft_network::transport::ANY_NODE;
-use crate::{Member, NodeId, Raft, StoredMembership};
+use crate::{Member, Raft, StoredMembership};
 
 /// Maximum length of a host name plus port.
 const MAX_ADDR_BYTES: usize = 255 + 6;

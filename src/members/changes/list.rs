@@ -6,9 +6,10 @@
 //! since this node started has no client address. A member with attributes (`attributes.rs`) is described by
 //! those, which are replicated.
 
+use kvorum_core::NodeId;
+use kvorum_core::command::MemberAttributes;
+
 use super::Changes;
-use crate::NodeId;
-use crate::command::MemberAttributes;
 
 /// A member and its addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]

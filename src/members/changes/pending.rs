@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use openraft::ServerState;
 use tokio::sync::watch;
 
 use super::Changes;
 use super::list::ClusterMember;
-use crate::NodeId;
 use crate::consensus::consistency::Consistency;
 use crate::consensus::raft_status::RaftStatus;
-use crate::error::Error;
 use crate::openraft_network::transport::ANY_NODE;
 
 /// Interval between probes of the pending members.

@@ -9,15 +9,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::Changes;
-use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::Deadline;
-use crate::error::Error;
 use crate::members::peers::progress::{POLL_INTERVAL, target_voters};
 use crate::members::peers::quorum::Unavailable;
 

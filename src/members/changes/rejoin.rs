@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
 
 use super::Changes;
-use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
-use crate::error::Error;
 use crate::members::peers::handshake::{HandshakeResponse, handshake_error};
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::ForwardError;

@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::{Error, RETRY_AFTER};
 use tokio::time::Instant;
 
 use super::Changes;
 use super::learners::check_member;
 use super::voters::in_progress;
-use crate::NodeId;
 use crate::consensus::wait_to_retry;
-use crate::error::{Error, RETRY_AFTER};
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::members::peers::progress::POLL_INTERVAL;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};

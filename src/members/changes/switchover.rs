@@ -9,16 +9,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep};
 
 use super::Changes;
 use super::voters::in_progress;
-use crate::error::Error;
+use crate::Raft;
 use crate::members::leadership::policy::Reason;
 use crate::members::leadership::transfer::unfit;
 use crate::members::peers::progress::{POLL_INTERVAL, is_switchover, target_voters};
-use crate::{NodeId, Raft};
 
 /// How far behind the new voters may be. Writes wait for them from the start of the change.
 const MAX_LAG: Duration = Duration::from_secs(2);

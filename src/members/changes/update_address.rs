@@ -16,19 +16,20 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
+use kvorum_core::command::{AddressUpdate, MemberAttributes, MemberChange, dial_addr};
+use kvorum_core::error::Error;
 use openraft::ChangeMembers;
 use tokio::sync::watch;
 
 use super::Changes;
 use super::learners::check_member;
 use super::voters::in_progress;
-use crate::command::{AddressUpdate, MemberAttributes, MemberChange, dial_addr};
+use crate::Member;
 use crate::consensus::raft_status::RaftStatus;
-use crate::error::Error;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::openraft_network::transport::ANY_NODE;
 use crate::store::apply::stored_address_update;
-use crate::{Member, NodeId};
 
 /// Interval between probes of a member's new address.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);

@@ -4,6 +4,10 @@
 //! the voters can vote (`peers/quorum.rs`). A leader that is being removed transfers leadership first.
 
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
+use kvorum_core::auth::Principal;
+use kvorum_core::command::{MemberChange, OutcomeResult, Write};
+use kvorum_core::error::Error;
 use tokio::time::Instant;
 
 use std::collections::BTreeSet;
@@ -14,14 +18,11 @@ use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 
 use super::Changes;
-use crate::auth::Principal;
-use crate::command::{MemberChange, OutcomeResult, Write};
 use crate::consensus::raft_status::{RaftStatus, leader_of};
-use crate::error::Error;
 use crate::members::peers::admin_rpc::CHANGE_TIMEOUT;
 use crate::members::peers::progress::{POLL_INTERVAL, is_caught_up, is_switchover, target_voters};
 use crate::members::peers::quorum::Availability;
-use crate::{Member, NodeId, Raft, StoredMembership, TypeConfig};
+use crate::{Member, Raft, StoredMembership, TypeConfig};
 
 type Change = ChangeMembers<NodeId, Member>;
 

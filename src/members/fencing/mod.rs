@@ -17,11 +17,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvorum_core::NodeId;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::watch;
 
 use super::peers::Peers;
-use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::context::NodeContext;
 use crate::members::peers::handshake::{HandshakeResponse, Origin};

@@ -12,6 +12,8 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use kvorum_api::LowDisk;
+use kvorum_core::NodeId;
+use kvorum_core::command::AlarmKind;
 use openraft::ServerState;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -19,11 +21,10 @@ use tokio::time::{Instant, sleep};
 use super::Leadership;
 use super::policy::Reason;
 use super::slow_disk::SlowDiskDetector;
-use crate::command::AlarmKind;
+use crate::LogId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::raft_types::is_quorum;
 use crate::store::Level;
-use crate::{LogId, NodeId};
 
 /// Interval at which the leader checks itself.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);

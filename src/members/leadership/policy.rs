@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvorum_core::NodeId;
+
+use crate::Membership;
 use crate::members::peers::handshake::HandshakeResponse;
 use crate::members::peers::quorum::Voters;
 use crate::raft_types::is_quorum;
-use crate::{Membership, NodeId};
 
 /// A leader with faster fsyncs than this never gives way for its disk (`slow_disk.rs`).
 const SLOW_FSYNC_MS: u64 = 50;

@@ -9,13 +9,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::command::Write;
 use tokio::time::Instant;
 
 use super::policy::Reason;
 use super::{CHECK_INTERVAL, Leadership};
-use crate::command::Write;
+use crate::Vote;
 use crate::members::peers::progress::target_voters;
-use crate::{NodeId, Vote};
 
 /// How long a node must pass every check. Checks are not counted, because each takes seconds while another voter hangs.
 const MIN_HEALTHY_TIME: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::NodeId;
+use kvorum_core::NodeId;
 
 /// The score at which the disk is too slow. Each sample with an overdue entry adds one, and each entry that was
 /// written in time subtracts one. A hung disk reaches it in 0.8 s.

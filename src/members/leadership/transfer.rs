@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use tokio::time::Instant;
 
 use super::Leadership;
 use super::policy::{Reason, View};
-use crate::NodeId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::deadline::millis;
-use crate::error::Error;
 use crate::members::peers::progress::{CAUGHT_UP_LAG, POLL_INTERVAL, is_caught_up};
 use crate::openraft_network::connection::ELECTION_RPC_TIMEOUT;
 use crate::openraft_network::forward::ManageRequest;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
+
 use super::Peers;
-use crate::NodeId;
-use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 use crate::openraft_network::transport::{HANDSHAKE_TIMEOUT, PeerError, Purpose};
 

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use kvorum_api::Status;
+use kvorum_core::NodeId;
 use parking_lot::Mutex;
-
-use crate::NodeId;
 
 /// Minimum interval between a listing's queries for the address of one member.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);

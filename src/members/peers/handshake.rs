@@ -6,12 +6,14 @@
 use std::sync::atomic::Ordering;
 
 use kvorum_api::ErrorCode;
+use kvorum_config::{EtcdPosition, JoinAs};
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use serde::{Deserialize, Serialize};
 
 use super::Peers;
-use crate::config::{EtcdPosition, JoinAs};
+use crate::LogId;
 use crate::deadline::millis;
-use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIMEOUT, PeerError, Purpose};
 use crate::openraft_network::{JoinError, Transport, peer_key};
 use crate::store::Level;
@@ -20,7 +22,6 @@ use crate::store::data_dir::{ClusterId, LogPosition};
 use crate::store::recovery::force_new_cluster::{
     ReplacedCluster, cluster_of, former_archive, replaced_clusters, root_cluster,
 };
-use crate::{LogId, NodeId};
 
 /// The request of a handshake.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

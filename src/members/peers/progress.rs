@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kvorum_core::NodeId;
+
 use super::Peers;
+use crate::StoredMembership;
 use crate::openraft_network::forward::ManageResponse;
 use crate::store::apply::stored_intents;
-use crate::{NodeId, StoredMembership};
 
 /// Interval for polling a node's progress.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use kvorum_api::ErrorCode;
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 
 use super::Peers;
 use super::handshake::HandshakeResponse;
-use crate::NodeId;
-use crate::error::Error;
 
 /// Whether a member could take part in an election now.
 #[derive(Debug, Clone, PartialEq, Eq)]

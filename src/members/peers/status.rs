@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join_all};
 use kvorum_api::{ErrorCode, Status};
+use kvorum_core::NodeId;
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::Peers;
 use super::client_addrs::{client_addr, with_port_of};
-use crate::NodeId;
 use crate::openraft_network::transport::{HANDSHAKE_TIMEOUT, PeerError, Purpose};
 
 /// How long a listing waits for members that have no cached address.

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use actix_http::body::{BodySize, BoxBody, MessageBody};
 use actix_web::{HttpRequest, rt};
 use bytes::Bytes;
+use kvorum_core::memory_budget::FlowKey;
 use kvorum_tls::{Accepted, Acceptor, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -24,7 +25,6 @@ use tokio::net::TcpStream;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{AuthState, ConnectionPermit, ConnectionState, Connections, OpenRequest};
 use crate::admission::sockets;
-use crate::memory_budget::FlowKey;
 
 /// How often a worker checks its connections for timeouts.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,9 +5,8 @@
 //! evaluated here.
 
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
-
-use crate::command::Condition;
-use crate::error::Error;
+use kvorum_core::command::Condition;
+use kvorum_core::error::Error;
 
 /// Sent with the `ETag` of a read, so that caches revalidate before reusing the response. Without it, a proxy
 /// could serve stale reads.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use actix_web::http::StatusCode;
+use kvorum_core::metrics::MetricSet;
 use parking_lot::Mutex;
 
 use crate::admission::request_metrics::{RequestMetricNames, RequestMetrics};
-use crate::metrics::MetricSet;
 
 /// Status label for a request whose client disconnected before the response, following nginx's convention.
 pub(in crate::network) const CLIENT_CLOSED: &str = "499";
@@ -82,8 +82,9 @@ impl HttpMetrics {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::metrics::ExpositionFormat;
+
     use super::*;
-    use crate::metrics::ExpositionFormat;
 
     #[test]
     fn requests_are_counted_by_route_and_status_including_disconnects() {

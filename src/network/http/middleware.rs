@@ -16,16 +16,16 @@ use actix_web::dev::Url;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{self, HeaderName, HeaderValue};
 use kvorum_api::ErrorCode;
+use kvorum_config::ConsoleMode;
+use kvorum_core::auth::Principal;
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::FlowKey;
 use kvorum_tls::{PortInfo, PortKind};
 
 use super::connection::Connection;
 use crate::admission::connections::AuthState;
 use crate::admission::cors::{CONSOLE_HEADER, CorsRequest, Header, Origin, OriginPolicy, reject_browsers};
 use crate::admission::request_tracker::{RequestTracker, TRACEPARENT};
-use crate::auth::Principal;
-use crate::config::ConsoleMode;
-use crate::error::Error;
-use crate::memory_budget::FlowKey;
 use crate::network::error::HttpError;
 use crate::service::peers::PATHS;
 

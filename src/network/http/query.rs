@@ -6,8 +6,8 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use kvorum_core::error::Error;
 
-use crate::error::Error;
 use crate::network::error::HttpError;
 use crate::service::Consistency;
 

@@ -25,6 +25,7 @@ use actix_web::dev::AppConfig;
 use actix_web::{App, rt, web};
 use futures_util::future::Either;
 use futures_util::{FutureExt as _, TryFutureExt as _};
+use kvorum_config::ConsoleMode;
 use kvorum_tls::Acceptor;
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::TcpSocket;
@@ -40,7 +41,6 @@ use crate::admission::connections::Connections;
 use crate::admission::cors::OriginPolicy;
 use crate::admission::request_tracker::RequestTracker;
 use crate::admission::slow_client::STALL_TIMEOUT;
-use crate::config::ConsoleMode;
 use crate::network::routes::RouteTable;
 use crate::service::Service;
 

@@ -21,14 +21,14 @@ use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder};
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _, stream};
 use kvorum_api::ErrorCode;
+use kvorum_core::auth::Request;
+use kvorum_core::memory_budget::{MemoryBudget, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use serde::Serialize;
 
 use super::connection::Connection;
 use super::offload::offload;
 use super::request::{HttpRequestContext, RequestPermit};
 use crate::admission::slow_client::{CHUNK_BYTES, StallGuard};
-use crate::auth::Request;
-use crate::memory_budget::{MemoryBudget, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
 use crate::network::error::HttpError;
 
 /// When a client that does not read its response is disconnected.

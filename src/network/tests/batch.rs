@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use kvorum_config::Limits;
 use serde_json::{Value, json};
 
 use super::raw_client::request;
 use super::{Fixture, eventually, limits};
-use crate::config::Limits;
 
 fn puts(count: usize) -> String {
     let mut body = r#"{"operations":["#.to_owned();

@@ -1,9 +1,9 @@
 //! Management and status endpoints of a single node.
 
+use kvorum_core::command::{Alarm, AlarmKind};
 use serde_json::{Value, json};
 
 use super::{Fixture, Setup};
-use crate::command::{Alarm, AlarmKind};
 
 #[test]
 fn init_succeeds_only_once() {

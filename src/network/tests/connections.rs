@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use kvorum_core::fd_limit::FdBudget;
+
 use super::raw_client::{Client, request};
 use super::{Fixture, Setup, eventually};
-use crate::fd_limit::FdBudget;
 use crate::network::http::server::Timeouts;
 
 /// Starts a server with a limit of `clients` connections.

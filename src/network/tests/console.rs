@@ -1,9 +1,10 @@
 //! Serving the web console to browsers.
 
+use kvorum_config::ConsoleMode;
+use kvorum_core::auth::{AuthChange, ROOT};
+
 use super::{Fixture, Setup};
 use crate::admission::cors::CONSOLE_HEADER;
-use crate::auth::{AuthChange, ROOT};
-use crate::config::ConsoleMode;
 
 const BROWSER: (&str, &str) = ("Accept", "text/html,application/xhtml+xml,*/*;q=0.8");
 

@@ -1,8 +1,9 @@
 //! Requests from web pages: origin checks, CORS and read-only mode.
 
+use kvorum_config::ConsoleMode;
+
 use super::{Fixture, Setup};
 use crate::admission::cors::{CONSOLE_HEADER, OriginPolicy};
-use crate::config::ConsoleMode;
 
 const FORM: (&str, &str) = ("Content-Type", "text/plain");
 /// Origins of a page served by this node, and by another member.

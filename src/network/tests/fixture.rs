@@ -6,16 +6,16 @@ use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvorum_config::{Config, ConsoleMode, Limits};
+use kvorum_core::NodeId;
+use kvorum_core::command::{Command, Op, PutOp, Txn};
+use kvorum_core::fd_limit::FdBudget;
+use kvorum_core::metrics::ExpositionFormat;
 use kvorum_tls::Acceptor;
 
 use super::raw_client::{Client, RawResponse};
-use crate::NodeId;
 use crate::admission::connections::Connections;
 use crate::admission::cors::OriginPolicy;
-use crate::command::{Command, Op, PutOp, Txn};
-use crate::config::{Config, ConsoleMode, Limits};
-use crate::fd_limit::FdBudget;
-use crate::metrics::ExpositionFormat;
 use crate::network::http::server::{Timeouts, start_with_timeouts};
 use crate::network::{HttpOptions, HttpServer, bind, raft};
 use crate::node::replica::testing::Node;
@@ -225,7 +225,7 @@ impl Fixture {
             .node
             .replica
             .service
-            .metrics(&MetricsVisibility::Authenticated(crate::auth::Principal::Operator))
+            .metrics(&MetricsVisibility::Authenticated(kvorum_core::auth::Principal::Operator))
             .encode(ExpositionFormat::Classic);
         let mut values = metrics.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         values.next().unwrap().parse().unwrap()

@@ -5,10 +5,10 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use actix_web::{HttpResponse, web};
+use kvorum_config::Limits;
 
 use super::raw_client::{Client, request};
 use super::{Fixture, Setup, eventually, limits, options};
-use crate::config::Limits;
 use crate::network::http::server::Timeouts;
 use crate::network::{bind, start, start_peer};
 use crate::service::peers::PATHS;

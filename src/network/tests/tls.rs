@@ -6,13 +6,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kvorum_certs::{CertAndKey, CertificateAuthority, Role, Subject};
+use kvorum_config::Limits;
 use kvorum_tls::{Acceptor, Files, HTTP_1, PEER_PROTOCOL, Policy, Settings, Tls};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::*;
-use crate::config::Limits;
 use crate::network::http::server::Timeouts;
 
 /// A CA, and a server that uses a certificate from it and requires mTLS of both clients and peers.

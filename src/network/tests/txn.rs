@@ -1,10 +1,10 @@
 //! `/v1/txn`: JSON requests and responses.
 
+use kvorum_config::Limits;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::{Fixture, limits};
-use crate::config::Limits;
 
 impl Fixture {
     fn txn(&self, body: &Value) -> Value {

@@ -1,10 +1,10 @@
 //! `GET /v1/usage`.
 
+use kvorum_config::Limits;
 use serde_json::{Value, json};
 
 use super::Fixture;
 use super::fixture::limits;
-use crate::config::Limits;
 
 #[test]
 fn usage_is_paged_and_ends_with_the_disk_only_for_all_keys() {

@@ -2,8 +2,8 @@
 
 use actix_web::HttpResponse;
 use kvorum_api::{AlarmsResponse, DisarmResponse};
+use kvorum_core::command::{Alarm, AlarmKind};
 
-use crate::command::{Alarm, AlarmKind};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::Query;
 use crate::network::http::request::HttpRequestContext;

@@ -9,11 +9,11 @@ use actix_web::HttpResponse;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvorum_api::CanResponse;
+use kvorum_core::auth::{Permission, PermissionType};
+use kvorum_core::keyspace::KeyRange;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::auth::{Permission, PermissionType};
-use crate::keyspace::KeyRange;
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::{CONSISTENCY, Query};
 use crate::network::http::request::HttpRequestContext;

@@ -11,8 +11,8 @@ use actix_web::rt::{spawn, task::JoinHandle};
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::stream;
+use kvorum_core::auth::Request;
 
-use crate::auth::Request;
 use crate::network::error::{ErrorResponse, HttpError, REVISION};
 use crate::network::http::connection::Connection;
 use crate::network::http::query::CONSISTENCY;

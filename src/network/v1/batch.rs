@@ -10,14 +10,14 @@ use std::iter::Peekable;
 use actix_web::HttpResponse;
 use bytes::Bytes;
 use kvorum_api::BatchResponse;
+use kvorum_config::{KEY_BYTES_CEILING, Limits};
+use kvorum_core::command::{Op, Txn};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::op_json::{DeleteBody, PutBody};
-use crate::command::{Op, Txn};
-use crate::config::{KEY_BYTES_CEILING, Limits};
-use crate::error::Error;
-use crate::keyspace::KeyRange;
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::json_path::JsonPath;
 use crate::network::http::offload::offload;
@@ -247,10 +247,10 @@ fn bytes_of(op: &Op) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::command::{DeleteOp, PutOp};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::command::{DeleteOp, PutOp};
 
     fn put(key: &str, size: usize) -> Op {
         let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Some(vec![0; size].into()));

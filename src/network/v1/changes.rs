@@ -1,14 +1,14 @@
 //! `/v1/changes`: lists the keys that recent revisions modified or deleted.
 
 use actix_web::HttpResponse;
+use kvorum_core::auth::Request;
+use kvorum_mvcc::{ChangedKeys, ChangesQuery};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::history::AuthorItem;
 use super::kv::{InBase64, text_or_base64};
 use super::leases::KeyItem;
-use crate::auth::Request;
-use crate::mvcc::{ChangedKeys, ChangesQuery};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::{CONSISTENCY, Query};
 use crate::network::http::request::HttpRequestContext;

@@ -6,10 +6,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{BufMut, Bytes};
-
-use crate::codec::{DecodeError, Reader, put_bytes, put_option};
-use crate::error::Error;
-use crate::keyspace::Separator;
+use kvorum_core::codec::{DecodeError, Reader, put_bytes, put_option};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::Separator;
 
 const CURSOR_VERSION: u8 = 1;
 

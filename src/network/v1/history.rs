@@ -2,12 +2,12 @@
 
 use actix_web::HttpResponse;
 use kvorum_api::{OldestRevision, RevisionTimeResponse};
+use kvorum_core::auth::Request;
+use kvorum_mvcc::{Author, KeyVersion, VersionsQuery};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::kv::{InBase64, text_or_base64};
-use crate::auth::Request;
-use crate::mvcc::{Author, KeyVersion, VersionsQuery};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::CONSISTENCY;
 use crate::network::http::request::HttpRequestContext;

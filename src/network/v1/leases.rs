@@ -6,12 +6,12 @@ use actix_web::HttpResponse;
 use actix_web::http::header;
 use bytes::Bytes;
 use kvorum_api::{LeaseTtlResponse, LeasesResponse, RevokeResponse};
+use kvorum_core::error::Error;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::kv::{InBase64, text_or_base64};
 use super::stamps::RetryHeaders;
-use crate::error::Error;
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::CONSISTENCY;
 use crate::network::http::request::HttpRequestContext;

@@ -6,11 +6,11 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use kvorum_core::command::{DeleteOp, PutOp};
+use kvorum_core::keyspace::KeyRange;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::command::{DeleteOp, PutOp};
-use crate::keyspace::KeyRange;
 use crate::network::error::HttpError;
 use crate::network::http::json_path::JsonPath;
 

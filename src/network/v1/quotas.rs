@@ -3,12 +3,12 @@
 use actix_web::HttpResponse;
 use bytes::Bytes;
 use kvorum_api::RemoveQuotaResponse;
+use kvorum_mvcc::Quota;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::kv::{InBase64, text_or_base64};
 use super::stamps::RetryHeaders;
-use crate::mvcc::Quota;
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::request::HttpRequestContext;
 use crate::network::http::streaming_body;

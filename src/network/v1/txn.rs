@@ -6,15 +6,15 @@
 
 use actix_web::HttpResponse;
 use kvorum_api::{CompareOperator, SortTarget};
+use kvorum_core::command::{Compare, MAX_TXN_DEPTH, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::{RangeRequest, RevisionBounds, Sort, SortBy};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::kv::Item;
 use super::op_json::{BytesField, DeleteBody, PutBody, object_with_keys};
 use super::stamps::RetryHeaders;
-use crate::command::{Compare, MAX_TXN_DEPTH, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
-use crate::error::Error;
-use crate::keyspace::{RangeRequest, RevisionBounds, Sort, SortBy};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::json_path::JsonPath;
 use crate::network::http::query::CONSISTENCY;

@@ -4,14 +4,14 @@ use actix_web::HttpResponse;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use kvorum_core::auth::Request;
+use kvorum_core::codec::{DecodeError, Writer as _, read_versioned};
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::{LargeValueBytes, Usage, UsageCursor, UsageGroup, UsagePosition, UsageQuery};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::kv::{InBase64, text_or_base64};
-use crate::auth::Request;
-use crate::codec::{DecodeError, Writer as _, read_versioned};
-use crate::keyspace::KeyRange;
-use crate::mvcc::{LargeValueBytes, Usage, UsageCursor, UsageGroup, UsagePosition, UsageQuery};
 use crate::network::error::{ErrorResponse, HttpError};
 use crate::network::http::query::CONSISTENCY;
 use crate::network::http::request::HttpRequestContext;

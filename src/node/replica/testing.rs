@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
+use kvorum_config::Config;
+use kvorum_core::memory_budget::MemoryBudget;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{Addrs, Replica, start_replica};
-use crate::config::Config;
-use crate::memory_budget::MemoryBudget;
 use crate::openraft_network::PeerHttpClient;
 use crate::raft_types::with_raft_state;
 use crate::service::{Caller, Credentials};

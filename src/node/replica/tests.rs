@@ -9,13 +9,13 @@ mod watches;
 
 use std::time::Duration;
 
+use kvorum_core::command::{Alarm, AlarmKind, Command, Write};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::{KeyRange, RangeRequest};
 use openraft::raft::{AppendEntriesRequest, VoteResponse};
 
 use super::testing::{NOWHERE, Node, eventually};
 use super::*;
-use crate::command::{Alarm, AlarmKind, Command, Write};
-use crate::error::Error;
-use crate::keyspace::{KeyRange, RangeRequest};
 use crate::openraft_network::forward::LeaderCommit;
 use crate::openraft_network::inbound::Headers;
 use crate::openraft_network::wire::{AppendRejection, AppendResponse, Message as _};

@@ -7,6 +7,9 @@ use std::sync::OnceLock;
 
 use bytes::BytesMut;
 use futures_util::stream;
+use kvorum_core::command::Command;
+use kvorum_core::memory_budget::MemoryBudget;
+use kvorum_mvcc::engine::EngineOptions;
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine as _;
 use openraft::vote::RaftLeaderId as _;
@@ -16,9 +19,6 @@ use tokio::sync::{oneshot, watch};
 
 use super::super::snapshot_receiver::{ReceiveError, Received, receive, verify_offer};
 use super::*;
-use crate::command::Command;
-use crate::engine::EngineOptions;
-use crate::memory_budget::MemoryBudget;
 use crate::openraft_network::inbound::PeerRejection;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
@@ -476,7 +476,7 @@ fn truncated_stream_is_rejected() {
         chunks.push(whole[kept].slice(..whole[kept].len() - 1));
         let error = received(chunks, Encoding::Binary, snapshots.path()).unwrap_err();
         assert!(error.to_string().contains("ends before"), "{error}");
-        let response = crate::error::Error::from(PeerRejection::Snapshot(error));
+        let response = kvorum_core::error::Error::from(PeerRejection::Snapshot(error));
         assert_eq!(response.code(), "unavailable", "the sender must not take it for a rejection");
         assert!(is_empty(snapshots.path()));
     }

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvorum_core::command::Command;
 use kvorum_test_support::check_decoder;
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::Command;
 use crate::{Entry, Member, Membership, StoredMembership};
 use openraft::EntryPayload;
 

@@ -19,11 +19,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
+use kvorum_core::memory_budget::FlowKey;
 use parking_lot::Mutex;
 use sha2::Sha256;
 use tokio::sync::oneshot;
 
-use crate::memory_budget::FlowKey;
 use crate::tasks::Handle;
 
 /// How long a successful check stays cached after its last use.

@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_core::memory_budget::FlowKey;
+
 use crate::admission::connections::Connections;
-use crate::memory_budget::FlowKey;
 use crate::service::Service;
 
 /// How long clients have to receive the errors of their requests.

@@ -9,10 +9,11 @@
 use std::sync::Weak;
 use std::time::Duration;
 
-use crate::auth::{AuthChange, AuthStore, ROOT};
-use crate::command::{Command, Write};
+use kvorum_core::auth::{AuthChange, AuthStore, ROOT};
+use kvorum_core::command::{Command, Write};
+use kvorum_core::error::Error;
+
 use crate::consensus::consistency::Consistency;
-use crate::error::Error;
 use crate::service::Service;
 
 /// Backoff after a failed attempt.
@@ -69,11 +70,12 @@ fn next_step(auth_store: &AuthStore, hash: &str) -> AuthChange {
 mod tests {
     use std::sync::Arc;
 
+    use kvorum_config::Secret;
+    use kvorum_core::auth::AuthError;
+
     use super::*;
     use crate::admission::client_info::Client;
     use crate::admission::connections::Authenticator;
-    use crate::auth::AuthError;
-    use crate::config::Secret;
     use crate::node::replica::testing::{NOWHERE, Node};
     use crate::service::Credentials;
 

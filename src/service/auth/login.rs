@@ -7,15 +7,15 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kvorum_api::ErrorCode;
+use kvorum_core::auth::{AuthChange, AuthError, PEER_KEY_PREFIX, Principal};
+use kvorum_core::command::{Command, Write};
+use kvorum_core::error::Error;
 use kvorum_jwt::SignError;
 
 use super::credentials::fingerprint;
-use crate::auth::{AuthChange, AuthError, PEER_KEY_PREFIX, Principal};
 use crate::backups::revision_times::unix_ms;
-use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
-use crate::error::Error;
 use crate::service::Service;
 use crate::service::probes::no_leader;
 

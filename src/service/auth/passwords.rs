@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use kvorum_core::auth::AuthError;
+use kvorum_core::error::Error;
+use kvorum_core::overload_limit::LimitKind;
 use tokio::sync::OnceCell;
 
 use super::bcrypt_pool::{BcryptPool, JobKey};
 use crate::admission::overload::OverloadReporter;
-use crate::auth::AuthError;
 use crate::context::NodeContext;
-use crate::error::Error;
-use crate::overload_limit::LimitKind;
 use crate::service::JwtProvider;
 
 /// Maximum password length; bcrypt ignores further bytes.
@@ -153,9 +153,9 @@ fn password_matches(password: &[u8], hash: &str, cost: u32) -> bool {
 mod tests {
     use std::time::Duration;
 
+    use kvorum_core::auth::{AuthChange, ROOT};
     use tokio::time::timeout;
 
-    use crate::auth::{AuthChange, ROOT};
     use crate::node::replica::testing::{NOWHERE, Node};
     use crate::service::metrics::MetricsVisibility;
     use crate::service::{Caller, Credentials};

@@ -3,11 +3,12 @@
 //! Alarms are part of the replicated state. The writes that they block are rejected at apply time,
 //! identically on every replica. Reads are rejected by the serving node while it knows of a corruption alarm.
 
+use kvorum_core::auth::Request;
+use kvorum_core::command::{Alarm, AlarmKind, Command, Idempotency, OutcomeResult, Write};
+use kvorum_core::error::Error;
+
 use super::Caller;
-use crate::auth::Request;
-use crate::command::{Alarm, AlarmKind, Command, Idempotency, OutcomeResult, Write};
 use crate::consensus::consistency::Consistency;
-use crate::error::Error;
 
 /// Approximate limit on active alarms. Member IDs are arbitrary numbers, and every change rewrites all
 /// alarms.

@@ -12,18 +12,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_config::RequestClass;
+use kvorum_core::command::{Command, Op, Subject, Target, Txn, Write};
+use kvorum_core::error::{Error, RETRY_AFTER};
+use kvorum_core::keyspace::KeyRange;
+use kvorum_core::overload_limit::LimitKind;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::{Caller, MAX_READ_TIMEOUT};
-use crate::command::{Command, Op, Subject, Target, Txn, Write};
-use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
-use crate::error::{Error, RETRY_AFTER};
-use crate::keyspace::KeyRange;
-use crate::overload_limit::LimitKind;
 
 /// The apply time that one caller may have in flight on a node, in microseconds.
 const WINDOW_US: u32 = 100_000;

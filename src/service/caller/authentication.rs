@@ -9,6 +9,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant as StdInstant};
 
 use bytes::Bytes;
+use kvorum_core::auth::{AuthError, AuthStore, Principal};
+use kvorum_core::error::Error;
 use kvorum_jwt::Claims;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
@@ -17,9 +19,7 @@ use tokio::sync::OnceCell;
 use crate::admission::client_info::Client;
 use crate::admission::connections::{AuthFuture, Authenticator, PreAuthPermit};
 use crate::admission::request_tracker::TrackedRequest;
-use crate::auth::{AuthError, AuthStore, Principal};
 use crate::deadline::Deadline;
-use crate::error::Error;
 use crate::service::Service;
 use crate::service::auth::credentials::{Credentials, fingerprint, split_token};
 use crate::service::auth::jwt::JwtProvider;
@@ -406,8 +406,9 @@ impl Caller {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::auth::{AuthChange, ROOT, Request};
+
     use super::*;
-    use crate::auth::{AuthChange, ROOT, Request};
     use crate::consensus::consistency::Consistency;
     use crate::node::replica::testing::{NOWHERE, Node};
 

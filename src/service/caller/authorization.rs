@@ -17,15 +17,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvorum_config::RequestClass;
+use kvorum_core::auth::{AuthError, AuthStore, Principal, Request};
+use kvorum_core::command::{Command, Txn, Write};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
 
 use crate::admission::controller::ConcurrencyPermit;
-use crate::auth::{AuthError, AuthStore, Principal, Request};
-use crate::command::{Command, Txn, Write};
-use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
 use crate::leases::MAX_LEASE_KEY_LOOKUPS;
 use crate::service::probes::no_leader;
 

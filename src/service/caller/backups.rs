@@ -1,17 +1,17 @@
 //! Client requests for backups and the archive status.
 
+use kvorum_config::RequestClass;
+use kvorum_core::auth::Request;
+use kvorum_core::error::Error;
 use tokio::sync::OwnedSemaphorePermit;
 
 use std::time::Duration;
 
 use super::Caller;
-use crate::auth::Request;
 use crate::backups::backup::Backup;
 use crate::backups::etcd_export::EtcdExport;
-use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
-use crate::error::Error;
 use crate::service::status::Round;
 use kvorum_api::{BackupStatus, ErrorCode};
 

@@ -5,19 +5,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Caller;
-use crate::NodeId;
-use crate::admission::controller::ConcurrencyPermit;
-use crate::admission::slow_log::SlowRequest;
-use crate::auth::{Principal, Request};
-use crate::backups::revision_times::unix_ms;
-use crate::command::{
+use kvorum_config::RequestClass;
+use kvorum_core::NodeId;
+use kvorum_core::auth::{Principal, Request};
+use kvorum_core::command::{
     AddressUpdate, Command, MemberAttributes, MemberChange, OutcomeResult, Write, dial_addr, member_id,
 };
-use crate::config::RequestClass;
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+
+use super::Caller;
+use crate::admission::controller::ConcurrencyPermit;
+use crate::admission::slow_log::SlowRequest;
+use crate::backups::revision_times::unix_ms;
 use crate::consensus::consistency::Consistency;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
 use crate::members::changes::learners::check_member;
 use crate::members::changes::list::ClusterMember;
 use crate::members::peers::handshake::HandshakeResponse;

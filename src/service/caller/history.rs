@@ -5,14 +5,14 @@
 //! revision at a point in time queries all members and takes the highest.
 
 use bytes::Bytes;
+use kvorum_config::RequestClass;
+use kvorum_core::auth::Request;
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::{ChangePage, ChangesQuery, ScanBudget, Store, Versions, VersionsQuery};
 
 use super::Caller;
-use crate::auth::Request;
-use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
-use crate::mvcc::{ChangePage, ChangesQuery, ScanBudget, Store, Versions, VersionsQuery};
 use crate::store::recovery::force_new_cluster::began_empty;
 
 /// Versions of a key, with their timestamps.

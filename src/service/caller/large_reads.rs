@@ -6,6 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use kvorum_core::auth::{Principal, Request};
+use kvorum_core::command::{Op, Txn, TxnOutcome};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::{KeyValue, RangeRequest, RangeResult};
+use kvorum_mvcc::{ItemLen, Paging, PinnedView, RangeTail, ResponseBudget, ScanBudget, Store};
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -13,13 +18,8 @@ use super::Caller;
 use super::authorization::RECHECK_INTERVAL;
 use super::reads::item_bytes;
 use super::txn::{reads_one_key, reads_single_keys};
-use crate::auth::{Principal, Request};
-use crate::command::{Op, Txn, TxnOutcome};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::keyspace::{KeyValue, RangeRequest, RangeResult};
-use crate::mvcc::{ItemLen, Paging, PinnedView, RangeTail, ResponseBudget, ScanBudget, Store};
 use crate::service::validate::{check_range, check_txn};
 use crate::store::MAX_PINNED_TIME;
 

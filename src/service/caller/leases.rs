@@ -10,18 +10,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 
 use bytes::Bytes;
+use kvorum_config::RequestClass;
+use kvorum_core::auth::{AuthError, Principal, Request};
+use kvorum_core::command::{Command, OutcomeResult, Write};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_core::memory_budget::ResponseReservation;
+use kvorum_mvcc::{ReadError, ResponseBudget, ScanBudget, Store};
 use tokio::time::Instant;
 
 use super::Caller;
-use crate::auth::{AuthError, Principal, Request};
-use crate::command::{Command, OutcomeResult, Write};
-use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
 use crate::leases::renewals::LeaseRenewed;
-use crate::memory_budget::ResponseReservation;
-use crate::mvcc::{ReadError, ResponseBudget, ScanBudget, Store};
 
 /// Maximum lease TTL, in seconds.
 pub const MAX_LEASE_TTL: i64 = 9_000_000_000;

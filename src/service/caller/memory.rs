@@ -4,16 +4,16 @@
 
 use std::sync::Arc;
 
+use kvorum_core::auth::Request;
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::{MemoryBudget, Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
+use kvorum_core::overload_limit::LimitKind;
+use kvorum_mvcc::{ReadError, ResponseBudget, ScanBudget, Store};
 use parking_lot::Mutex;
 
 use super::Caller;
 use super::authorization::RECHECK_INTERVAL;
-use crate::auth::Request;
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::memory_budget::{MemoryBudget, Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
-use crate::mvcc::{ReadError, ResponseBudget, ScanBudget, Store};
-use crate::overload_limit::LimitKind;
 
 /// The least that a read of unknown size waits for. Most responses need no more, however large they are.
 const MIN_RETRY_BYTES: usize = 2 << 20;

@@ -1,14 +1,14 @@
 //! Quota API: prefix quotas and the lease limit.
 
 use bytes::Bytes;
+use kvorum_core::auth::Request;
+use kvorum_core::command::{Command, OutcomeResult, QuotaChange, Write};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::Quota;
 
 use super::Caller;
-use crate::auth::Request;
-use crate::command::{Command, OutcomeResult, QuotaChange, Write};
 use crate::consensus::consistency::Consistency;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
-use crate::mvcc::Quota;
 use crate::service::validate::check_key;
 
 /// Soft limit on the number of quotas. All are held in memory, and a batch that changes one copies them all.

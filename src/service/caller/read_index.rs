@@ -1,12 +1,13 @@
 //! The wait that makes a read linearizable, on behalf of a caller.
 
+use kvorum_core::auth::Principal;
+use kvorum_core::error::Error;
+
 use super::Caller;
 use crate::admission::stages::StageTimer;
-use crate::auth::Principal;
 use crate::consensus::consistency::Consistency;
 use crate::consensus::read_index::Reader;
 use crate::deadline::Deadline;
-use crate::error::Error;
 use crate::service::probes::no_leader;
 
 impl Caller {

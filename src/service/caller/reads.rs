@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 
+use kvorum_config::RequestClass;
+use kvorum_core::auth::{AuthStore, Request};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::{KeyValue, Lookup, Page, RangeQuery, SalvagedRange, ScanBudget, Store};
+
 use crate::admission::controller::ConcurrencyPermit;
 use crate::admission::slow_log::SlowRequestTimer;
 use crate::admission::stages::Stage;
-use crate::auth::{AuthStore, Request};
-use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
 
 use super::Caller;
-use crate::mvcc::{KeyValue, Lookup, Page, RangeQuery, SalvagedRange, ScanBudget, Store};
 
 /// Returns the bytes of keys and values in `items`.
 pub(super) fn item_bytes(items: &[KeyValue]) -> usize {
@@ -208,10 +209,10 @@ mod tests {
 
     use futures_util::FutureExt as _;
     use futures_util::future::join_all;
+    use kvorum_core::command::Command;
+    use kvorum_core::keyspace::RangeRequest;
 
     use super::*;
-    use crate::command::Command;
-    use crate::keyspace::RangeRequest;
     use crate::node::replica::testing::{NOWHERE, Node};
 
     #[test]

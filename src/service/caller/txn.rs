@@ -7,15 +7,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvorum_core::auth::Request;
+use kvorum_core::command::{
+    Command, Idempotency, MAX_BUMPED_REVISION, Op, OutcomeResult, Txn, TxnOutcome, Write,
+};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::{KeyRange, RangeRequest, RangeResult};
+use kvorum_core::memory_budget::JSON_PERCENT;
+use kvorum_mvcc::{ResponseBudget, ScanBudget, Store};
+
 use super::Caller;
 use super::reads::item_bytes;
-use crate::auth::Request;
-use crate::command::{Command, Idempotency, MAX_BUMPED_REVISION, Op, OutcomeResult, Txn, TxnOutcome, Write};
 use crate::consensus::consistency::Consistency;
-use crate::error::Error;
-use crate::keyspace::{KeyRange, RangeRequest, RangeResult};
-use crate::memory_budget::JSON_PERCENT;
-use crate::mvcc::{ResponseBudget, ScanBudget, Store};
 use crate::service::validate::{check_range, check_txn};
 use crate::store::MAX_RESPONSE_BYTES;
 
@@ -202,9 +205,9 @@ pub(super) fn reads_single_keys(txn: &Txn) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use kvorum_core::command::{Compare, Relation, Target};
 
     use super::*;
-    use crate::command::{Compare, Relation, Target};
 
     fn one(key: &'static str) -> KeyRange {
         KeyRange::One(Bytes::from_static(key.as_bytes()))

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use kvorum_api::DiskUsage;
+use kvorum_core::auth::Request;
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::{FileUsage, LargeValueBytes, UsagePage, UsageQuery};
 
 use super::Caller;
-use crate::auth::Request;
 use crate::consensus::consistency::Consistency;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
-use crate::mvcc::{FileUsage, LargeValueBytes, UsagePage, UsageQuery};
 use crate::tasks;
 
 impl Caller {

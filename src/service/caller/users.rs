@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use kvorum_core::auth::{AuthChange, AuthStore, Permission, PermissionType, Principal, ROOT, Request};
+use kvorum_core::command::{Command, Write};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+
 use super::Caller;
-use crate::auth::{AuthChange, AuthStore, Permission, PermissionType, Principal, ROOT, Request};
-use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
 
 /// Memory for one name or permission of a listing, apart from its text.
 const LISTED_ITEM_BYTES: usize = 96;

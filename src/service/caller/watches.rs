@@ -6,14 +6,14 @@
 
 use std::collections::HashMap;
 
+use kvorum_config::RequestClass;
+use kvorum_core::auth::{AuthError, Principal};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_core::overload_limit::LimitKind;
 use tokio::sync::watch;
 
 use super::Caller;
-use crate::auth::{AuthError, Principal};
-use crate::config::RequestClass;
-use crate::error::Error;
-use crate::keyspace::KeyRange;
-use crate::overload_limit::LimitKind;
 use crate::watch::{ALL_WATCHERS, CancelReason, CreateWatchError, WatchMessage, WatchRequest, WatchSession};
 
 /// Why a watcher could not be created.

@@ -4,23 +4,23 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_config::RequestClass;
+use kvorum_core::NodeId;
+use kvorum_core::auth::{AuthError, Principal, Request};
+use kvorum_core::command::{
+    Alarm, AlarmKind, Command, Effect, Idempotency, Op, Outcome, OutcomeResult, Proposal, Subject, Txn, Write,
+};
+use kvorum_core::error::Error;
+use kvorum_core::memory_budget::FlowKey;
+use kvorum_mvcc::Store;
 use tokio::time::Instant;
 
 use super::Caller;
 use super::apply_time::has_op;
-use crate::NodeId;
 use crate::admission::controller::{AdmissionController, Requester, WriteLoad};
 use crate::admission::stages::StageTimer;
-use crate::auth::{AuthError, Principal, Request};
-use crate::command::{
-    Alarm, AlarmKind, Command, Effect, Idempotency, Op, Outcome, OutcomeResult, Proposal, Subject, Txn, Write,
-};
-use crate::config::RequestClass;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
-use crate::error::Error;
-use crate::memory_budget::FlowKey;
-use crate::mvcc::Store;
 use crate::service::Service;
 use crate::service::probes::no_leader;
 use crate::service::validate::{check_deleted_key, check_key, check_value};
@@ -372,7 +372,7 @@ impl Service {
             return None;
         };
         let store = self.node.state_machine.mvcc();
-        let rejection = crate::mvcc::cache_only(|| store.quota_rejection(key, value.len())).ok()??;
+        let rejection = kvorum_mvcc::cache_only(|| store.quota_rejection(key, value.len())).ok()??;
         Some(self.node.rejection_error(rejection, &command.principal, store.revision()))
     }
 }
@@ -381,8 +381,9 @@ impl Service {
 mod tests {
     use std::time::Duration;
 
+    use kvorum_core::command::FEATURE_LEVEL;
+
     use super::*;
-    use crate::command::FEATURE_LEVEL;
     use crate::node::replica::testing::{NOWHERE, Node};
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_api::Status;
+use kvorum_core::command::{Command, Outcome, OutcomeResult, Proposal};
 use openraft::EntryPayload;
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
@@ -18,7 +19,6 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::admission::stages::CommitTimes;
-use crate::command::{Command, Outcome, OutcomeResult, Proposal};
 use crate::members::bootstrap::join::JoinRequest;
 use crate::members::peers::handshake::{HandshakeRequest, HandshakeResponse};
 use crate::openraft_network::forward::{

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use kvorum_core::command::{Compare, DeleteOp, PutOp, Relation, Target};
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::{Compare, DeleteOp, PutOp, Relation, Target};
 
 fn bytes(key: &str) -> Bytes {
     Bytes::copy_from_slice(key.as_bytes())

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_core::auth::{AuthChange, AuthError, AuthStore};
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{Dump, Store, WriteSession};
 
 use super::corrupt;
 use super::idempotency::expire_stamps;
-use crate::auth::{AuthChange, AuthError, AuthStore};
-use crate::error::StorageError;
-use crate::mvcc::{Dump, Store, WriteSession};
 
 /// Metadata key of the auth store.
 const AUTH_STORE_KEY: &str = "access";

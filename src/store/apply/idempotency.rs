@@ -10,14 +10,14 @@
 //! stamp was issued. With a lower stamp it may have been, and the write is rejected.
 
 use bytes::{BufMut, Bytes};
+use kvorum_core::auth::Principal;
+use kvorum_core::codec::{DecodeError, Reader, put_bytes, read_versioned, versioned};
+use kvorum_core::command::{AlarmKind, Command, Idempotency, Outcome, OutcomeResult, Rejection};
+use kvorum_core::error::StorageError;
+use kvorum_core::mutants::Mutant;
+use kvorum_mvcc::{ResponseBudget, Store, WriteSession};
 
 use super::{AuthBatch, Context, alarm_rejection, corrupt, execute, rejected};
-use crate::auth::Principal;
-use crate::codec::{DecodeError, Reader, put_bytes, read_versioned, versioned};
-use crate::command::{AlarmKind, Command, Idempotency, Outcome, OutcomeResult, Rejection};
-use crate::error::StorageError;
-use crate::mutants::Mutant;
-use crate::mvcc::{ResponseBudget, Store, WriteSession};
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 

@@ -1,13 +1,13 @@
 //! Applies lease commands: grant, renew, revoke, and lease clock ticks.
 
 use bytes::Bytes;
+use kvorum_core::auth::{AuthStore, Principal, Request};
+use kvorum_core::command::{AlarmKind, OutcomeResult, Rejection};
+use kvorum_core::error::StorageError;
+use kvorum_core::mutants::Mutant;
+use kvorum_mvcc::{DeleteLimit, Lease, WriteSession};
 use twox_hash::XxHash3_64;
 
-use crate::auth::{AuthStore, Principal, Request};
-use crate::command::{AlarmKind, OutcomeResult, Rejection};
-use crate::error::StorageError;
-use crate::mutants::Mutant;
-use crate::mvcc::{DeleteLimit, Lease, WriteSession};
 use crate::store::lease_table::expiry;
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.

@@ -7,14 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes};
+use kvorum_core::NodeId;
+use kvorum_core::codec::{DecodeError, Reader, Writer as _, read_versioned, versioned};
+use kvorum_core::command::{
+    AddressUpdate, MemberAttributes, MemberChange, OutcomeResult, Rejection, dial_addr,
+};
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{Store, WriteSession};
 
 use super::{Context, corrupt};
-use crate::codec::{DecodeError, Reader, Writer as _, read_versioned, versioned};
-use crate::command::{AddressUpdate, MemberAttributes, MemberChange, OutcomeResult, Rejection, dial_addr};
-use crate::error::StorageError;
-use crate::mvcc::{Store, WriteSession};
+use crate::Membership;
 use crate::raft_types::has_vote;
-use crate::{Membership, NodeId};
 
 /// Key of the member attributes, in the same keyspace as idempotency keys.
 const ATTRIBUTES_KEY: &[u8] = b"m";

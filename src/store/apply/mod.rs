@@ -13,6 +13,15 @@ mod members;
 mod quotas;
 
 use bytes::Bytes;
+use kvorum_core::auth::{AuthError, Principal, Request};
+use kvorum_core::codec::DecodeError;
+use kvorum_core::command::{
+    Alarm, AlarmKind, Command, Condition, Effect, MAX_BUMPED_REVISION, Op, Outcome, OutcomeResult, Proposal,
+    Rejection, Write,
+};
+use kvorum_core::error::StorageError;
+use kvorum_core::mutants::Mutant;
+use kvorum_mvcc::{Author, DeleteLimit, Extent, ReadError, ResponseBudget, TxnLimits, WriteSession};
 
 use self::auth::apply_auth_change;
 pub use self::auth::{
@@ -28,15 +37,6 @@ pub use self::members::{
 };
 pub(super) use self::members::{change_membership, clear_member_attributes};
 use crate::Membership;
-use crate::auth::{AuthError, Principal, Request};
-use crate::codec::DecodeError;
-use crate::command::{
-    Alarm, AlarmKind, Command, Condition, Effect, MAX_BUMPED_REVISION, Op, Outcome, OutcomeResult, Proposal,
-    Rejection, Write,
-};
-use crate::error::StorageError;
-use crate::mutants::Mutant;
-use crate::mvcc::{Author, DeleteLimit, Extent, ReadError, ResponseBudget, TxnLimits, WriteSession};
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 

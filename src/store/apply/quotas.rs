@@ -1,8 +1,8 @@
 //! Applies quota changes.
 
-use crate::command::{OutcomeResult, QuotaChange};
-use crate::error::StorageError;
-use crate::mvcc::{Extent, WriteSession};
+use kvorum_core::command::{OutcomeResult, QuotaChange};
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{Extent, WriteSession};
 
 /// Maximum that one command scans to compute a quota's usage: a few milliseconds of work, because it blocks
 /// all writes. Part of the log's semantics; see `tests/agreement.rs`.

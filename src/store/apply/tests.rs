@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use kvorum_core::command::{FEATURE_LEVEL, Idempotency};
+use kvorum_mvcc::Store;
+use kvorum_mvcc::engine::EngineOptions;
 use kvorum_test_support::check_decoder;
 use proptest::prelude::*;
 use tempfile::TempDir;
@@ -11,9 +14,6 @@ use super::idempotency::{
     read_expiry_key,
 };
 use super::*;
-use crate::command::{FEATURE_LEVEL, Idempotency};
-use crate::engine::EngineOptions;
-use crate::mvcc::Store;
 
 mod agreement;
 mod alarms;
@@ -162,8 +162,9 @@ fn disk_space_of_a_large_range_delete_is_reclaimed_without_further_writes() {
     session.commit().unwrap();
     machine.mvcc().flush().unwrap();
     let before = machine.mvcc().disk_bytes();
-    let all = crate::command::DeleteOp { keys: crate::keyspace::KeyRange::all(), want_previous: false };
-    machine.run(&Command::new(Write::Txn(crate::command::Txn::from_op(Op::Delete(all)))));
+    let all =
+        kvorum_core::command::DeleteOp { keys: kvorum_core::keyspace::KeyRange::all(), want_previous: false };
+    machine.run(&Command::new(Write::Txn(kvorum_core::command::Txn::from_op(Op::Delete(all)))));
     let revision = machine.put("later", "v").revision;
     machine.run(&Command::new(Write::Compact { revision }));
     for _ in 0..6_000 {

@@ -8,12 +8,12 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
+use kvorum_config::locate_data_dir;
+use kvorum_core::error::StorageError;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use super::lock::lock;
 use super::{DataDirError, OPERATOR_TOKEN, RESTORING};
-use crate::config::locate_data_dir;
-use crate::error::StorageError;
 
 /// Creates `root` if needed and reserves it for a restore: no node starts there while the returned lock is
 /// held. It must be empty, apart from the leftovers of an interrupted restore.

@@ -5,11 +5,12 @@
 use std::fs;
 use std::path::Path;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
+
 use super::atomic_write::{create_subdirs, write_atomically};
 use super::identity::{FORMER_IDENTITY, Identity, force_new_cluster_at_start, read_identity, write_identity};
 use super::{ClusterId, ClusterState, DataDir, DataDirError, LogPosition};
-use crate::NodeId;
-use crate::error::StorageError;
 
 impl DataDir {
     /// Returns whether the node must force a new cluster from its state, which has no matching log. This ends

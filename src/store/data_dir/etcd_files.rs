@@ -15,15 +15,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use kvorum_config::{ETCD_MEMBER_DIR, etcd_data_dir};
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
 use parking_lot::Mutex;
 
 use super::atomic_write::{create_root, ensure_writable};
 use super::identity::{Identity, read_identity, write_identity};
 use super::lock::lock;
 use super::{DataDirError, sync_dir, write_atomically};
-use crate::NodeId;
-use crate::config::{ETCD_MEMBER_DIR, etcd_data_dir};
-use crate::error::StorageError;
 
 /// Name of the file that marks a node's data directory until its takeover is complete.
 pub const TAKEOVER: &str = "TAKEOVER";

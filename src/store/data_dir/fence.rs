@@ -7,11 +7,11 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
 use serde::{Deserialize, Serialize};
 
 use super::{DataDir, DataDirError, sync_dir, write_atomically};
-use crate::NodeId;
-use crate::error::StorageError;
 
 const FENCED: &str = "FENCED";
 

@@ -7,12 +7,13 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
 use serde::{Deserialize, Serialize};
 
 use super::atomic_write::write_atomically;
 use super::{DataDirError, FORMAT};
-use crate::error::StorageError;
-use crate::{LogId, NodeId};
+use crate::LogId;
 
 /// Name of the copy of the identity from before a recovery.
 pub(super) const FORMER_IDENTITY: &str = "IDENTITY.old";

@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kvorum_core::error::StorageError;
+
 use super::DataDirError;
-use crate::error::StorageError;
 
 /// How long to wait for the lock. The previous process may be exiting, and a child that it forked also holds
 /// the lock until it calls exec.

@@ -5,8 +5,9 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use kvorum_core::error::StorageError;
+
 use super::{DataDir, sync_dir, write_atomically};
-use crate::error::StorageError;
 
 /// A marker file, and whether it exists.
 #[derive(Debug)]

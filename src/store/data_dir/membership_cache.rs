@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
 use openraft::impls::leader_id_adv::LeaderId;
 use serde::{Deserialize, Serialize};
 
 use super::{DataDir, write_atomically};
-use crate::error::StorageError;
 use crate::raft_types::checked_membership;
-use crate::{LogId, Member, NodeId, StoredMembership};
+use crate::{LogId, Member, StoredMembership};
 
 /// Name of the cache file (JSON).
 const FILE_NAME: &str = "membership.json";

@@ -51,6 +51,8 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
 use parking_lot::Mutex;
 
 pub use self::atomic_write::{
@@ -65,8 +67,6 @@ use self::identity::{Identity, read_identity, write_identity};
 pub use self::lock::LockedDir;
 use self::lock::lock;
 pub use self::marker::Marker;
-use crate::NodeId;
-use crate::error::StorageError;
 
 /// Name of the file that holds the local operator's token.
 const OPERATOR_TOKEN: &str = "operator-token";

@@ -16,10 +16,11 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use kvorum_core::error::StorageError;
+
 use super::atomic_write::{create_root, ensure_writable, sync_dir, write_atomically};
 use super::identity::Identity;
 use super::{DataDirError, TAKEOVER, WalDirError};
-use crate::error::StorageError;
 
 const PREFIX: &str = "kvorum-";
 

@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kvorum_core::NodeId;
+use kvorum_core::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned, versioned};
+use kvorum_core::command::Proposal;
 use openraft::vote::RaftLeaderId as _;
 
-use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned, versioned};
-use crate::command::Proposal;
+use crate::Member;
 use crate::raft_types::checked_membership;
 pub use crate::{Entry, LogId, Membership, StoredMembership, Vote};
-use crate::{Member, NodeId};
 
 /// The term and node id of a leader.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;

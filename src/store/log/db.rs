@@ -10,6 +10,11 @@ use std::ops::Range;
 use std::path::Path;
 
 use bytes::Bytes;
+use kvorum_core::codec::DecodeError;
+use kvorum_core::error::StorageError;
+use kvorum_core::fd_limit::FdBudget;
+use kvorum_core::mutants::Mutant;
+use kvorum_mvcc::engine::{options_with_checksums, versioned_table_options};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode,
     LogLevel, Options, ReadOptions, WriteBatch, WriteOptions,
@@ -23,11 +28,6 @@ use super::codec::{
 use super::sync_watermark::{SyncWatermark, read_commit_index, read_watermark};
 #[cfg(not(feature = "simulation"))]
 use super::wal_verify::{Flushed, Visit, record_first_wal, verify_wal, visit_puts};
-use crate::codec::DecodeError;
-use crate::engine::{options_with_checksums, versioned_table_options};
-use crate::error::StorageError;
-use crate::fd_limit::FdBudget;
-use crate::mutants::Mutant;
 
 const LOGS: &str = "logs";
 const META: &str = "meta";
@@ -134,7 +134,7 @@ fn without_wal<T>(
     dir: &Path,
     open: impl FnOnce(Options) -> Result<T, rocksdb::Error>,
 ) -> Result<T, StorageError> {
-    crate::engine::check_manifest(dir)?;
+    kvorum_mvcc::engine::check_manifest(dir)?;
     let empty_dir = dir.join(NO_WAL);
     std::fs::create_dir_all(&empty_dir)
         .map_err(|error| StorageError::file("creating", &empty_dir, &error))?;
@@ -468,7 +468,7 @@ impl LogDb {
 
     #[cfg(not(feature = "simulation"))]
     pub(super) fn is_stalled_by_error(&self) -> bool {
-        crate::engine::is_stalled_by_error(&self.db)
+        kvorum_mvcc::engine::is_stalled_by_error(&self.db)
     }
 
     /// Writes a batch whose fsync is still in flight, so that a crash may or may not keep it.

@@ -5,9 +5,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use kvorum_core::metrics::{Buckets, Counter, Histogram};
 use parking_lot::Mutex;
-
-use crate::metrics::{Buckets, Counter, Histogram};
 
 /// Upper bounds, in entries, of the buckets of [`LogMetrics::batch_counts`]. An unbounded bucket follows the
 /// last one.

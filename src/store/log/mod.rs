@@ -34,6 +34,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
+use kvorum_core::command::Proposal;
+use kvorum_core::error::StorageError;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -45,8 +47,6 @@ pub(super) use self::shared::Shared;
 use self::shared::{Tail, closed, db_error};
 use self::writer::{NoProbe, Op, Probe, Request, WriterThread};
 use crate::TypeConfig;
-use crate::command::Proposal;
-use crate::error::StorageError;
 
 /// Maximum number of requests queued for the writer. Requests are small apart from their entries, whose size
 /// is limited by [`LogOptions::queue_bytes`].
@@ -110,7 +110,7 @@ pub struct RocksLogStore {
 }
 
 impl RocksLogStore {
-    /// Returns a check whether writes are [stalled by an error](crate::engine::is_stalled_by_error). It does not keep the
+    /// Returns a check whether writes are [stalled by an error](kvorum_mvcc::engine::is_stalled_by_error). It does not keep the
     /// log open, and returns `None` once that is closed.
     #[cfg(not(feature = "simulation"))]
     pub fn stall_check(&self) -> impl Fn() -> Option<bool> + Send + use<> {

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use kvorum_core::error::StorageError;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::{FatalHook, LogOptions};
-use crate::error::StorageError;
 use crate::store::log::cache::{Cached, TailCache};
 use crate::store::log::db::{Extent, LogDb};
 use crate::store::log::metrics::Counters;

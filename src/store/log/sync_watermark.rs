@@ -19,7 +19,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use crate::error::StorageError;
+use kvorum_core::error::StorageError;
+
 use crate::store::data_dir::write_atomically;
 
 /// Name of the file in the log directory. It holds a RocksDB sequence number and its CRC-32C, both

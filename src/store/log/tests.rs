@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+use kvorum_core::command::Proposal;
 use openraft::type_config::TypeConfigExt as _;
 use openraft::vote::RaftLeaderId as _;
 use parking_lot::Mutex;
@@ -21,7 +22,6 @@ use super::super::tests::{SEED, SplitMix64, seed_from_env};
 use super::codec::{LeaderId, Payload};
 use super::db::LogDb;
 use super::*;
-use crate::command::Proposal;
 
 type Flushed = oneshot::Receiver<Result<(), io::Error>>;
 

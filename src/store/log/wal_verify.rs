@@ -25,10 +25,10 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use kvorum_core::error::StorageError;
 use kvorum_rocksdb_manifest::{unmask_crc, varint};
 
 use super::sync_watermark::{read_first_wal, write_first_wal};
-use crate::error::StorageError;
 
 const BLOCK: usize = 32 * 1024;
 const HEADER: usize = 11;

@@ -11,6 +11,8 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kvorum_core::error::StorageError;
+use kvorum_core::mutants::Mutant;
 use openraft::storage::IOFlushed;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
@@ -18,8 +20,6 @@ use super::Shared;
 use super::codec::{Entry, LogId, Vote, entry_size};
 use super::db::{LogBatch, LogDb};
 use crate::TypeConfig;
-use crate::error::StorageError;
-use crate::mutants::Mutant;
 use crate::store::slow_warning::SlowWarning;
 
 /// Size of entries at which a batch accepts no more requests.

@@ -9,9 +9,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use kvorum_core::error::StorageError;
 use tokio::sync::watch;
-
-use crate::error::StorageError;
 
 /// Failed reads within this window count once, because one transient I/O fault may have caused them all.
 const IDEMPOTENCY_WINDOW: Duration = Duration::from_secs(1);
@@ -84,8 +83,9 @@ impl CorruptionTracker {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::codec::DecodeError;
+
     use super::*;
-    use crate::codec::DecodeError;
 
     fn database(reason: &str) -> StorageError {
         StorageError::Database { action: "reading a key", reason: reason.to_owned() }

@@ -22,19 +22,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use kvorum_core::NodeId;
+use kvorum_core::codec::{read_versioned, versioned};
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{EngineOptions, Lease, OLDEST_REVISION, RangeQuery, ReadError, ScanBudget, Store};
 use openraft::vote::RaftLeaderId as _;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{read_versioned, versioned};
-use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, Lease, OLDEST_REVISION, RangeQuery, ReadError, ScanBudget, Store};
 use crate::store::applied_state::Applied;
 use crate::store::apply;
 use crate::store::data_dir::{DataDir, DataDirError, sync_dir};
 use crate::store::generation;
 use crate::store::log::codec::LeaderId;
 use crate::store::snapshot::sync_files;
-use crate::{LogId, Member, Membership, NodeId, StoredMembership};
+use crate::{LogId, Member, Membership, StoredMembership};
 
 /// Metadata key that names the archive of the cluster whose state this one was bootstrapped from.
 const FORMER_ARCHIVE_KEY: &str = "former";

@@ -5,11 +5,11 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvorum_core::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::NodeId;
 use crate::store::data_dir::{DataDir, Marker};
 use crate::store::recovery::marker::{RepairMarker, Stage};
 

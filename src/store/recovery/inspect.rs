@@ -9,13 +9,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
+use kvorum_core::memory_budget::MemoryBudget;
+use kvorum_mvcc::{EngineOptions, OLDEST_REVISION, Store};
 use openraft::StorageHelper;
 use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
 use tokio::sync::watch;
 
-use crate::error::StorageError;
-use crate::memory_budget::MemoryBudget;
-use crate::mvcc::{EngineOptions, OLDEST_REVISION, Store};
 use crate::raft_types::can_share_log;
 use crate::store::applied_state::Applied;
 use crate::store::apply::load_auth_store;
@@ -27,7 +28,7 @@ use crate::store::log::db::{Extent, LogDb};
 use crate::store::log::{FatalHook, LogOptions, RocksLogStore};
 use crate::store::snapshot::{self, INSPECT_OPTIONS, SnapshotDir};
 use crate::store::state_machine::StateMachineStore;
-use crate::{Entry, LogId, NodeId, StoredMembership, TypeConfig};
+use crate::{Entry, LogId, StoredMembership, TypeConfig};
 
 /// Bytes of log entries read at a time.
 const ENTRIES_BYTES: usize = 8 << 20;
@@ -204,7 +205,7 @@ impl DataDirReport {
             return Ok(());
         }
         snapshot::link_files(&SnapshotDir::kept(state), copy.path())?;
-        let corrected = crate::engine::correct_single_bit(copy.path()).and_then(|_| copy.meta());
+        let corrected = kvorum_mvcc::engine::correct_single_bit(copy.path()).and_then(|_| copy.meta());
         let (_, Some(covered)) = Readability::classify(corrected)? else { return Ok(()) };
         // Skip the copy if a snapshot that was being installed is further ahead.
         if covered.last_log_id.map_or(0, |last| last.index) >= self.applied {

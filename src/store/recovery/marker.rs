@@ -13,10 +13,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kvorum_core::error::StorageError;
 use serde::{Deserialize, Serialize};
 
 use super::rebuild_state::{RecoveryBase, reset_state};
-use crate::error::StorageError;
 use crate::store::data_dir::{DataDir, create_dir, sync_dir, write_atomically};
 use crate::store::disk_space::DiskSpace;
 use crate::store::snapshot::remove_dir;

@@ -13,7 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::error::StorageError;
+use kvorum_core::error::StorageError;
+
 use crate::store::log::codec::Payload;
 use crate::store::log::db::visit_readable_entries;
 use crate::{Entry, LogId};
@@ -99,10 +100,10 @@ impl EntryPool {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_core::command::Command;
     use openraft::vote::RaftLeaderId as _;
 
     use super::*;
-    use crate::command::Command;
     use crate::store::log::codec::LeaderId;
 
     /// Merges `logs` and returns the result if it extends beyond `end`. Each log starts at index 1 and has

@@ -10,9 +10,10 @@
 
 use std::path::Path;
 
+use kvorum_core::error::StorageError;
+
 use super::inspect::read_log;
 use crate::LogId;
-use crate::error::StorageError;
 use crate::store::applied_state::Applied;
 use crate::store::data_dir::{DataDir, sync_dir};
 use crate::store::generation;

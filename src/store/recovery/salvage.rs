@@ -17,12 +17,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{EngineOptions, ReadError, Store, merge};
+
 use super::inspect::{DataDirReport, Readability, first_index, read_log, read_state, visit};
 use super::merge_logs::EntryPool;
 use super::verify_state::verify_state_offline;
 use crate::Entry;
-use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, ReadError, Store, merge};
 use crate::store::applied_state::Applied;
 use crate::store::apply::load_auth_store;
 use crate::store::data_dir::{DataDir, sync_dir};

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use crate::mvcc::{ReadError, ScanBudget, SortSpace, Store};
+use kvorum_mvcc::{ReadError, ScanBudget, SortSpace, Store};
+
 use crate::store::DiskSpace;
 use crate::store::data_dir::unlinked_file;
 

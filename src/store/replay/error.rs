@@ -3,9 +3,8 @@
 use std::fmt;
 
 use kvorum_archive::{Archive, ArchiveError, Position, Window};
+use kvorum_core::error::StorageError;
 use tokio::task::JoinError;
-
-use crate::error::StorageError;
 
 /// An archive object, identified by its start position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -21,6 +21,7 @@ use std::path::Path;
 use futures_util::future::join;
 use kvorum_archive::{Archive, ArchiveError, Mark, Position};
 use kvorum_backup_format::Header;
+use kvorum_mvcc::{EngineOptions, OLDEST_REVISION, ReadError, Store};
 
 pub use self::error::{Object, ReplayError};
 use self::plan::{ReplayPlan, mark_of};
@@ -29,7 +30,6 @@ use self::prefetch::Prefetcher;
 pub use self::revision_times::Times;
 use super::data_dir::create_dir;
 use super::snapshot::remove_dir;
-use crate::mvcc::{EngineOptions, OLDEST_REVISION, ReadError, Store};
 use crate::tasks;
 
 /// The recovery target.

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 
 use kvorum_archive::{Archive, Mark, Position, SegmentHeader, StoredObject};
 use kvorum_backup_format::{Decoder, FormatError, Header, Part};
+use kvorum_mvcc::OLDEST_REVISION;
 
 use super::{Object, ReplayError, Until};
-use crate::mvcc::OLDEST_REVISION;
 
 /// A plan for reaching a recovery target.
 #[derive(Debug, Clone, PartialEq, Eq)]

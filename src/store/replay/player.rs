@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use kvorum_archive::{Position, Segment, SegmentHeader};
 use kvorum_backup_format::{Decoder, Extractor, FormatError, Header, Part};
+use kvorum_core::auth::AuthStore;
+use kvorum_core::codec::Reader;
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{EngineOptions, ReadError, Store};
 
 use super::{Object, ReplayError};
-use crate::auth::AuthStore;
-use crate::codec::Reader;
-use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, ReadError, Store};
 use crate::store::applied_state::Applied;
 use crate::store::apply::{load_auth_store, with_auth_hash};
 use crate::store::entry_batch::{EntryBatch, decode_commands};

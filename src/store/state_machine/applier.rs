@@ -7,6 +7,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
+use kvorum_core::auth::AuthStore;
+use kvorum_core::command::Outcomes;
+use kvorum_core::error::StorageError;
+use kvorum_core::memory_budget::{MemoryBudget, UNCOUNTED_RESPONSE_BYTES};
+use kvorum_core::mutants::Mutant;
+use kvorum_mvcc::{ExpectedKeys, PinnedView, Store};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder};
 use parking_lot::Mutex;
@@ -14,12 +20,6 @@ use tokio::sync::watch;
 
 use super::StateMachineStore;
 use super::apply_timer::ApplyTimer;
-use crate::auth::AuthStore;
-use crate::command::Outcomes;
-use crate::error::StorageError;
-use crate::memory_budget::{MemoryBudget, UNCOUNTED_RESPONSE_BYTES};
-use crate::mutants::Mutant;
-use crate::mvcc::{ExpectedKeys, PinnedView, Store};
 use crate::store::LogReader;
 use crate::store::applied_state::Applied;
 use crate::store::apply::MAX_RESPONSE_BYTES;

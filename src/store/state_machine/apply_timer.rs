@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use kvorum_core::command::{Proposal, Subject};
 use parking_lot::Mutex;
 
-use crate::command::{Proposal, Subject};
 use crate::store::apply::Decoded;
 
 /// The time that a command took, once it is applied. Equal commands share the latest measurement.

@@ -12,11 +12,11 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
+use kvorum_core::error::StorageError;
 use parking_lot::Mutex;
 
 use super::StateMachineStore;
 use crate::SnapshotMeta;
-use crate::error::StorageError;
 use crate::store::snapshot::{self, SnapshotDir};
 
 /// Whether the state machine is degraded, and whether apply has halted.

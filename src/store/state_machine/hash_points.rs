@@ -7,12 +7,12 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::{Dump, Store};
 use parking_lot::Mutex;
 
 use super::StateMachineStore;
 use crate::LogId;
-use crate::error::StorageError;
-use crate::mvcc::{Dump, Store};
 use crate::store::applied_state::{self, Applied};
 use crate::store::apply::{auth_store_in_dump, load_auth_store, with_auth_hash};
 

@@ -28,6 +28,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use kvorum_core::NodeId;
+use kvorum_core::auth::AuthStore;
+use kvorum_core::command::{AlarmKind, Command};
+use kvorum_core::error::StorageError;
+use kvorum_core::metrics::Histogram;
+use kvorum_mvcc::engine::EngineOptions;
+use kvorum_mvcc::{OpCounts, Store};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -44,14 +51,8 @@ use super::event_cache::RecentEvents;
 use super::generation::{self, Generation};
 use super::lease_table::LeaseTable;
 use super::recovery::corruption_reports::{CorruptionReports, CorruptionTracker};
-use crate::auth::AuthStore;
-use crate::command::{AlarmKind, Command};
-use crate::engine::EngineOptions;
-use crate::error::StorageError;
-use crate::metrics::Histogram;
-use crate::mvcc::{OpCounts, Store};
+use crate::LogId;
 use crate::raft_types::has_vote;
-use crate::{LogId, NodeId};
 
 /// The state machine's cumulative metrics.
 #[derive(Debug, Default)]

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use kvorum_core::error::StorageError;
+use kvorum_core::memory_budget::MemoryBudget;
+use kvorum_mvcc::engine::EngineOptions;
 use tokio::sync::watch;
 
 use super::{
     Applier, ApplyCounters, CurrentAuthStore, DegradedMode, HashPoints, Progress, Shared, Snapshots, State,
     StateMachineStore,
 };
-use crate::engine::EngineOptions;
-use crate::error::StorageError;
-use crate::memory_budget::MemoryBudget;
 use crate::store::applied_state::Applied;
 use crate::store::auth_tokens::TokenTable;
 use crate::store::data_dir::{DataDir, Marker};

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use kvorum_core::error::StorageError;
+use kvorum_core::mutants::Mutant;
 use openraft::RaftSnapshotBuilder;
 use openraft::alias::SnapshotOf;
 use parking_lot::Mutex;
 
 use super::{Shared, StateMachineStore};
-use crate::error::StorageError;
-use crate::mutants::Mutant;
 use crate::store::applied_state::Applied;
 use crate::store::partial_snapshot::PartialSnapshot;
 use crate::store::snapshot::{self, SnapshotDir, StateCopy};

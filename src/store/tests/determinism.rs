@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
+use kvorum_core::auth::{Permission, PermissionType, Principal};
+use kvorum_core::command::QuotaChange;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::auth::{Permission, PermissionType, Principal};
-use crate::command::QuotaChange;
 
 fn key() -> impl Strategy<Value = Bytes> {
     prop_oneof![
@@ -209,7 +209,7 @@ async fn historical_read_in_batched_entry_is_rejected() {
     // Encode it by hand, because no leader writes such an entry.
     let mut bytes = vec![0xff, 3, 0, 0, 0];
     for command in [before, past, after] {
-        crate::codec::put_bytes(&mut bytes, command.as_bytes());
+        kvorum_core::codec::put_bytes(&mut bytes, command.as_bytes());
     }
     let entry = Entry { log_id: log_id(0), payload: Payload::Normal(Proposal::from_bytes(bytes.into())) };
     let node = Node::new();
@@ -437,7 +437,7 @@ async fn acknowledged_write_is_immediately_readable() {
         writer.await.unwrap();
     }
     let rejected = raft.client_write(Proposal::from_bytes(Bytes::from_static(b"\x00"))).await.unwrap();
-    assert!(matches!(rejected.data.0[0].result, crate::command::OutcomeResult::Rejected(_)));
+    assert!(matches!(rejected.data.0[0].result, kvorum_core::command::OutcomeResult::Rejected(_)));
     raft.client_write(Command::put("after", "v").encode()).await.unwrap();
     raft.shutdown().await.unwrap();
     log.close().await.unwrap();

@@ -1,7 +1,8 @@
 //! Tests the state after a restart, and the directories that startup rejects.
 
+use kvorum_core::error::StorageError;
+
 use super::*;
-use crate::error::StorageError;
 
 #[tokio::test]
 async fn state_survives_restart() {

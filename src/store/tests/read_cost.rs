@@ -1,8 +1,9 @@
 //! What writes read from the state. The unit tests of the MVCC crate cannot show this, because they run with tiny
 //! chunks, and take every miss of the block cache for a disk wait.
 
+use kvorum_mvcc::DeleteLimit;
+
 use super::*;
-use crate::mvcc::DeleteLimit;
 
 const KEYS: u64 = 20_000;
 const LEASES: u64 = 20;

@@ -2,11 +2,11 @@
 
 use kvorum_archive::{Archive, ChainEnd, Mark, Position, Segment, SegmentHeader, Target};
 use kvorum_backup_format::Header;
+use kvorum_core::codec::Writer as _;
+use kvorum_mvcc::{KeyValue, Lease, RangeQuery, Record};
 use twox_hash::XxHash3_64;
 
 use super::*;
-use crate::codec::Writer as _;
-use crate::mvcc::{KeyValue, Lease, RangeQuery, Record};
 use crate::store::apply::{load_auth_store, with_auth_hash};
 use crate::store::replay::{Object, ReplayError, Replayed, Until, replay, replay_with_fallback};
 

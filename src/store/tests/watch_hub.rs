@@ -1,8 +1,9 @@
 //! Tests the watch hub on a real store: events read from disk must equal those delivered at commit time.
 
+use kvorum_core::keyspace::Record;
+use kvorum_mvcc::ChangeKind;
+
 use super::*;
-use crate::keyspace::Record;
-use crate::mvcc::ChangeKind;
 use crate::watch::{CancelReason, WatchHub, WatchMessage, WatchOptions, WatchRequest, WatchSession};
 
 /// Revision, kind, key, new record and previous record.

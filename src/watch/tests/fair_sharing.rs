@@ -1,7 +1,8 @@
 //! One caller's watchers leave memory and catch-up to the others.
 
+use kvorum_core::memory_budget::FlowKey;
+
 use super::*;
-use crate::memory_budget::FlowKey;
 use crate::watch::CreateWatchError;
 
 fn session_of(fixture: &Fixture, user: &str) -> WatchSession {

@@ -6,6 +6,9 @@
 
 #![expect(dead_code, reason = "the server uses more of these files than the targets do")]
 
+// The server's files find the stub of their configuration under the name of the real crate.
+extern crate self as kvorum_config;
+
 /// The server's type configuration for Openraft.
 #[path = "../../../src"]
 mod server {
@@ -135,9 +138,9 @@ pub mod service {
 
     use bytes::Bytes;
 
-    use crate::command::Txn;
     use crate::config::Limits;
-    use crate::error::Error;
+    use kvorum_core::command::Txn;
+    use kvorum_core::error::Error;
 
     /// Validates a transaction as every API frontend does.
     ///
@@ -206,7 +209,7 @@ pub mod etcd_api {
         use kvorum_etcd_proto::etcdserverpb as pb;
         use tonic::Status;
 
-        use crate::command::{Txn, TxnOutcome};
+        use kvorum_core::command::{Txn, TxnOutcome};
 
         /// Converts a transaction of at most `max_operations` operations.
         ///
@@ -273,9 +276,7 @@ pub(crate) mod tasks {
     pub(crate) use openraft::TokioRuntime as Runtime;
 }
 
-pub use kvorum_core::{
-    NodeId, auth, codec, command, error, grpc_status, keyspace, memory_budget, overload_limit,
-};
+pub use config::{KEY_BYTES_CEILING, Limits, REQUEST_BYTES_CEILING};
 pub use server::raft_types::{
     self, Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };

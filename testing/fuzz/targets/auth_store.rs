@@ -7,9 +7,9 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use kvorum_fuzz::auth::{AuthChange, AuthStore, Principal, ROOT, Request, User};
-use kvorum_fuzz::codec::Reader;
-use kvorum_fuzz::keyspace::KeyRange;
+use kvorum_core::auth::{AuthChange, AuthStore, Principal, ROOT, Request, User};
+use kvorum_core::codec::Reader;
+use kvorum_core::keyspace::KeyRange;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {

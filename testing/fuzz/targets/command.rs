@@ -3,7 +3,7 @@
 #![no_main]
 
 use bytes::Bytes;
-use kvorum_fuzz::command::{Command, Outcome, OutcomeResult, Proposal};
+use kvorum_core::command::{Command, Outcome, OutcomeResult, Proposal};
 use kvorum_fuzz::etcd_api::services;
 use libfuzzer_sys::fuzz_target;
 

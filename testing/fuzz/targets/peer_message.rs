@@ -3,7 +3,7 @@
 #![no_main]
 
 use bytes::Bytes;
-use kvorum_fuzz::codec::{Encode, Reader};
+use kvorum_core::codec::{Encode, Reader};
 use kvorum_fuzz::openraft_network::forward::{
     ForwardRequest, ForwardResponse, ManageRequest, ManageResponse,
 };

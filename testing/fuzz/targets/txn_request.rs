@@ -6,12 +6,12 @@
 #![no_main]
 
 use bytes::Bytes;
+use kvorum_core::command::{Command, Op, Txn, Write};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
 use kvorum_etcd_proto::{etcdserverpb as pb, operations_in_txn};
-use kvorum_fuzz::command::{Command, Op, Txn, Write};
 use kvorum_fuzz::config::Limits;
-use kvorum_fuzz::error::Error;
 use kvorum_fuzz::etcd_api::services;
-use kvorum_fuzz::keyspace::KeyRange;
 use kvorum_fuzz::service::check_txn;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;

@@ -7,13 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum::NodeId;
-use kvorum::auth::{AuthChange, AuthError, Permission, PermissionType};
-use kvorum::command::{self, Command, Op, OpOutcome, OutcomeResult, PutOp, Relation, Target, TxnOutcome};
-use kvorum::error::Error;
-use kvorum::keyspace::{KeyRange, KeyValue, RangeRequest, Sort, SortBy};
 use kvorum::service::{Caller, Consistency, Credentials, Service};
 use kvorum::watch::{CancelReason, WatchEvent, WatchMessage, WatchRequest};
+use kvorum_core::NodeId;
+use kvorum_core::auth::{AuthChange, AuthError, Permission, PermissionType};
+use kvorum_core::command::{
+    self, Command, Op, OpOutcome, OutcomeResult, PutOp, Relation, Target, TxnOutcome,
+};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::{KeyRange, KeyValue, RangeRequest, Sort, SortBy};
 use kvorum_torture::history::{
     ClientApi, ClientRequest, Compare, Event, Nanos, Outcome, Page, Range, Record, Reply, Rpc, Step,
     StepResult, WatchLogEntry,
@@ -444,7 +446,7 @@ fn compare(compare: &Compare) -> command::Compare {
 }
 
 /// Converts a record to the history's representation.
-pub(crate) fn record(record: &kvorum::keyspace::Record) -> Record {
+pub(crate) fn record(record: &kvorum_core::keyspace::Record) -> Record {
     Record {
         value: String::from_utf8_lossy(&record.value).into_owned(),
         create_revision: record.create_revision,

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use kvorum::NodeId;
+use kvorum_core::NodeId;
 use kvorum_torture::rng::SeededRng;
 use rocksdb::disk::Crash;
 use tokio::time::{sleep, timeout};

@@ -7,9 +7,9 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kvorum::NodeId;
-use kvorum::error::Error;
 use kvorum::service::{Caller, ClusterMember, Consistency};
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use kvorum_torture::rng::SeededRng;
 use tokio::time::{Instant, sleep, timeout_at};
 

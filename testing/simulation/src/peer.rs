@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
-use kvorum::error::Error;
 use kvorum::openraft_network::Inbound;
 use kvorum::openraft_network::metrics::PeerCounters;
 use kvorum::service::Service;
 use kvorum::service::peers::{PeerRequest, PeerResponse};
 use kvorum::simulation::Handle;
+use kvorum_core::error::Error;
 use tokio::sync::mpsc;
 
 use crate::net::IncomingBody;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kvorum::NodeId;
-use kvorum::error::Error;
-use kvorum::keyspace::{KeyRange, RangeRequest};
-use kvorum::mvcc::{ResponseBudget, ScanBudget};
 use kvorum::simulation::Scope;
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::{KeyRange, RangeRequest};
+use kvorum_mvcc::{ResponseBudget, ScanBudget};
 use kvorum_torture::check::check;
 use kvorum_torture::history::{History, NodeState, Outcome};
 use kvorum_torture::rng::SeededRng;

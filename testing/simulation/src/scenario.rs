@@ -10,11 +10,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use kvorum::command::Command;
-use kvorum::error::Error;
+use kvorum::Vote;
 use kvorum::service::{Caller, Connectivity, Consistency};
 use kvorum::simulation::Scope;
-use kvorum::{NodeId, Vote};
+use kvorum_core::NodeId;
+use kvorum_core::command::Command;
+use kvorum_core::error::Error;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use rocksdb::disk::Crash;
 use serde::{Deserialize, Serialize};

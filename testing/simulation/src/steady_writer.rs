@@ -4,11 +4,11 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use kvorum::NodeId;
-use kvorum::command::Command;
-use kvorum::keyspace::KeyRange;
 use kvorum::service::{Caller, Consistency};
 use kvorum::watch::{WatchMessage, WatchRequest};
+use kvorum_core::NodeId;
+use kvorum_core::command::Command;
+use kvorum_core::keyspace::KeyRange;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 

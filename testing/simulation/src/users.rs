@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use kvorum::auth::{AuthChange, AuthError, Permission, PermissionType, ROOT};
-use kvorum::error::Error;
-use kvorum::keyspace::KeyRange;
+use kvorum_core::auth::{AuthChange, AuthError, Permission, PermissionType, ROOT};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::KeyRange;
 use kvorum_torture::history::keys;
 use tokio::time::{sleep, timeout};
 

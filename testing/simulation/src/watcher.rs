@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use kvorum::keyspace::KeyRange;
 use kvorum::watch::{WatchEvent, WatchMessage, WatchRequest};
+use kvorum_core::keyspace::KeyRange;
 use kvorum_torture::history::{ClientApi, WatchLog, WatchLogEntry};
 use kvorum_torture::rng::SeededRng;
 use kvorum_torture::workload::Readers;
@@ -72,7 +72,7 @@ impl Watcher {
     }
 
     /// Watches on one node until it goes down, or for a random time.
-    async fn follow(&self, node: kvorum::NodeId) {
+    async fn follow(&self, node: kvorum_core::NodeId) {
         let Some((scope, service)) = self.cluster.service(node) else { return };
         let from = self.resume_point.get() + 1;
         self.push_entry(WatchLogEntry::Opened { at: self.cluster.clock.now(), node, from_revision: from });

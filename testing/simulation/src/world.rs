@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hyper::{Request, Response};
-use kvorum::NodeId;
 use kvorum::openraft_network::http_client::SendError;
 use kvorum::openraft_network::transport::{PeerBody, PeerResponseBody, Purpose};
 use kvorum::simulation::{World, current_node};
+use kvorum_core::NodeId;
 use kvorum_torture::rng::SeededRng;
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 //! whether to log in again or fail.
 
 use futures_util::future::join_all;
-use kvorum::config::TimeSpan;
+use kvorum_config::TimeSpan;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -10,7 +10,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::{join_all, select_all};
 use http_body_util::{BodyExt as _, Full};
-use kvorum::config::TimeSpan;
+use kvorum_config::TimeSpan;
 use kvorum_etcd_proto::etcdserverpb::PutRequest;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use serde_json::json;
@@ -107,7 +107,7 @@ async fn succeeds(stream: &mut TcpStream) -> bool {
 
 /// Returns the addresses of the HTTP and etcd listeners.
 async fn ports(cluster: &TestCluster) -> [String; 2] {
-    kvorum::fd_limit::raise_limit();
+    kvorum_core::fd_limit::raise_limit();
     [cluster.addr(1).to_owned(), cluster.status(1).await.grpc_addr.unwrap()]
 }
 
@@ -172,7 +172,7 @@ async fn idle_unauthenticated_connections_do_not_block_clients() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_requests_do_not_block_leader_election() {
-    kvorum::fd_limit::raise_limit();
+    kvorum_core::fd_limit::raise_limit();
     let mut cluster = fast_auth_cluster().open_files(512).bootstrap(3).await;
     enable_auth(&cluster).await;
     cluster.converge().await;

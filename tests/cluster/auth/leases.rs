@@ -2,7 +2,7 @@
 //! their lifetime.
 
 use futures_util::stream;
-use kvorum::config::{Options, TimeSpan};
+use kvorum_config::{Options, TimeSpan};
 use kvorum_etcd_proto::etcdserverpb::LeaseKeepAliveRequest;
 use kvorum_etcd_proto::etcdserverpb::lease_client::LeaseClient;
 use serde_json::{Value, json};

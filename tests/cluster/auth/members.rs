@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
-use kvorum::config::Seconds;
+use kvorum_config::Seconds;
 use serde_json::{Value, json};
 
 use super::{AuthOutcome, base64, enable_auth, fast_auth_cluster, log_in};

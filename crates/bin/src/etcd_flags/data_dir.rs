@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kvorum::config::{ETCD_MEMBER_DIR, ETCD_NODE_DIR};
 use kvorum::store::data_dir::{IMPORTED, LOCK_OUT, RESTORING, TAKEOVER};
+use kvorum_config::{ETCD_MEMBER_DIR, ETCD_NODE_DIR};
 use kvorum_etcd_snapshot::{DirError, EtcdDir};
 
 use super::FlagError;

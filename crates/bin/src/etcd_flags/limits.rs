@@ -5,7 +5,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use kvorum::config::{
+use kvorum_config::{
     ByteSize, CompactionMode, KEY_BYTES_CEILING, KeepAlive, MIN_QUOTA_BYTES, Options, REQUEST_BYTES_CEILING,
     Seconds, TimeSpan, VALUE_BYTES_CEILING, Years,
 };

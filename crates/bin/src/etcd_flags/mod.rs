@@ -29,11 +29,12 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
+use kvorum_config::{ETCD_VERSION, ServeArgs};
+
 pub(crate) use self::error::FlagError;
 use self::flags::{FLAGS, Flag, FlagSupport, Kind};
 pub(crate) use self::gateway::GatewayOptions;
 pub(crate) use self::settings::Launch;
-use kvorum::config::{ETCD_VERSION, ServeArgs};
 
 /// A variable that many container images set for their own use, and that would otherwise map to `--version`.
 const VERSION_VARIABLE: &str = "ETCD_VERSION";

@@ -5,12 +5,12 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
-use kvorum::NodeId;
-use kvorum::command::{MemberAttributes, member_id};
-use kvorum::config::{
+use kvorum_config::{
     ClientListener, Config, ConfigError, EtcdClientSettings, EtcdNode, EtcdPeerSettings, EtcdPosition,
     InitialCluster, InitialMember, ListenAddr, LogFormat, Options, PeerListener, ServeArgs, etcd_data_dir,
 };
+use kvorum_core::NodeId;
+use kvorum_core::command::{MemberAttributes, member_id};
 use kvorum_etcd_snapshot::{EtcdDir, Member};
 use sha2::{Digest as _, Sha256};
 

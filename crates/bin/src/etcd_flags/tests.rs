@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
-use kvorum::config::{Config, HistoryRetention, JoinAs, ListenAddr, LogFormat, Options, TlsIdentity};
+use kvorum_config::{Config, HistoryRetention, JoinAs, ListenAddr, LogFormat, Options, TlsIdentity};
 
 use super::*;
 use crate::logging::{Output, Rotation};
@@ -53,7 +53,7 @@ fn file(text: &str) -> (tempfile::TempDir, String) {
     (dir, path)
 }
 
-fn etcd(config: &Config) -> &kvorum::config::EtcdNode {
+fn etcd(config: &Config) -> &kvorum_config::EtcdNode {
     config.etcd.as_ref().unwrap()
 }
 
@@ -135,9 +135,9 @@ fn kubeadm_flags_work_unchanged() {
     let config = launched.config;
     let node = etcd(&config);
     assert_eq!(config.network.advertise_addr, "10.0.0.2:2380");
-    assert_eq!(config.id, kvorum::command::member_id(&["https://10.0.0.2:2380".to_owned()]));
+    assert_eq!(config.id, kvorum_core::command::member_id(&["https://10.0.0.2:2380".to_owned()]));
     assert_eq!(config.raft.snapshot_log_entries, 10_000);
-    let addrs = |listeners: &[kvorum::config::ClientListener]| -> Vec<_> {
+    let addrs = |listeners: &[kvorum_config::ClientListener]| -> Vec<_> {
         listeners.iter().map(|it| (it.addr.clone(), it.uses_tls)).collect()
     };
     let port = |addr: &str| ListenAddr::Port(addr.to_owned());
@@ -391,7 +391,7 @@ fn only_one_initial_member_starts_from_restored_data() {
     // A restored node takes the id that its peers know it by. A recovered node keeps its own.
     let id =
         || launch(&["--data-dir", data_dir, "--initial-advertise-peer-urls=http://10.0.0.1:2380"]).config.id;
-    assert_eq!(id(), kvorum::command::member_id(&["http://10.0.0.1:2380".to_owned()]));
+    assert_eq!(id(), kvorum_core::command::member_id(&["http://10.0.0.1:2380".to_owned()]));
     fs::copy(&identity, dir.path().join("IDENTITY.old")).unwrap();
     assert_eq!((start(&[list]), id()), ([Ok(()), Ok(())], 1));
 }
@@ -484,7 +484,7 @@ fn cipher_suites_and_maximum_version_are_applied() {
     let Launch { config, notes, .. } = launch(&[suites, "--tls-max-version=TLS1.2"]);
     let tls = config.security.tls;
     assert_eq!(tls.cipher_suites.unwrap(), ["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"]);
-    assert_eq!(tls.max_version, Some(kvorum::config::TlsVersion::Tls12));
+    assert_eq!(tls.max_version, Some(kvorum_config::TlsVersion::Tls12));
     assert!(notes[0].ends_with("never offered: TLS_RSA_WITH_AES_128_CBC_SHA"), "{notes:?}");
     let mut env = Env::default();
     env.own.options.cluster_secret = Some("0123456789abcdef0123456789abcdef".to_owned().into());

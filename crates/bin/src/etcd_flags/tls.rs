@@ -3,8 +3,8 @@
 use std::env;
 use std::path::PathBuf;
 
-use kvorum::config::{Options, SecurityConfig, TlsIdentity, TlsSide, TlsVersion};
 use kvorum::node::tls12_cipher_suites;
+use kvorum_config::{Options, SecurityConfig, TlsIdentity, TlsSide, TlsVersion};
 
 use super::FlagError;
 use super::settings::Urls;

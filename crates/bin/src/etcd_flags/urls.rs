@@ -3,8 +3,8 @@
 use std::net::{IpAddr, UdpSocket};
 use std::path::PathBuf;
 
-use kvorum::command::dial_addr;
-use kvorum::config::{ClientListener, ListenAddr};
+use kvorum_config::{ClientListener, ListenAddr};
+use kvorum_core::command::dial_addr;
 
 use super::error::FlagError;
 

@@ -5,14 +5,12 @@
 //! and hands it over open.
 
 use bytes::Bytes;
-use kvorum::keyspace::KeyRange;
-use kvorum::mvcc::{
-    self, KeyValue, RangeQuery, ReadError, Record, ScanBudget, Store, Versions, VersionsQuery,
-};
 use kvorum::store::recovery::force_new_cluster::initial_store_dir;
 use kvorum::store::replay::Times;
 use kvorum_cli::history::{ArchiveArgs, Author, History, HistorySource, Item, KeyVersion, StoredState};
 use kvorum_cli::time_spec::PointInTime;
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::{KeyValue, RangeQuery, ReadError, Record, ScanBudget, Store, Versions, VersionsQuery};
 
 use super::report::Failure;
 use super::source::{Origin, RestoredState, SourceArgs};
@@ -128,9 +126,9 @@ impl HistorySource for ArchiveReader {
         let versions = items.into_iter().map(|version| {
             let item = version.record.map(|record| item(key.clone(), record));
             let author = version.author.map(|author| match author {
-                mvcc::Author::User(name) => Author::User { name },
-                mvcc::Author::Operator => Author::Operator,
-                mvcc::Author::LeaseExpiry => Author::LeaseExpiry,
+                kvorum_mvcc::Author::User(name) => Author::User { name },
+                kvorum_mvcc::Author::Operator => Author::Operator,
+                kvorum_mvcc::Author::LeaseExpiry => Author::LeaseExpiry,
             });
             KeyVersion::new(version.revision, item, self.times.time_of(version.revision), author)
         });

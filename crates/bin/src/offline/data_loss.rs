@@ -10,11 +10,12 @@
 
 use std::collections::BTreeSet;
 
-use kvorum::error::StorageError;
+use kvorum::LogId;
 use kvorum::store::data_dir::DataDir;
 use kvorum::store::recovery::inspect::DataDirReport;
 use kvorum::store::recovery::marker::{RepairMarker, Stage};
-use kvorum::{LogId, NodeId};
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
 
 /// A data directory and what was read from it.
 pub(super) type Directory<'a> = (&'a DataDir, &'a DataDirReport);

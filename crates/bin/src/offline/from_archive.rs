@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-use kvorum::error::StorageError;
-use kvorum::mvcc::Store;
 use kvorum::store::data_dir::create_dir;
 use kvorum::store::replay::{self, Object, ReplayError, Replayed, Until};
 use kvorum_archive::{Archive, Key, Position, Target, Window};
 use kvorum_cli::time_spec::{format_elapsed, format_time};
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::Store;
 use tokio::runtime::Runtime;
 
 use super::ENGINE_OPTIONS;

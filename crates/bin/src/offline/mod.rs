@@ -42,9 +42,9 @@ mod tests;
 mod unfence;
 
 use kvorum::backups::etcd_import::ENGINE_OPTIONS;
-use kvorum::config::Config;
 use kvorum::node::takeover;
 use kvorum::store::data_dir::{DataDir, DataDirError};
+use kvorum_config::Config;
 
 use self::report::{FAILED, Failure, USAGE, report};
 

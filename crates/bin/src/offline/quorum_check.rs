@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::{Args as _, FromArgMatches as _};
-use kvorum::config::{Config, ServeArgs};
 use kvorum::node::running_quorum::{RunningQuorum, running_quorum};
 use kvorum::store::data_dir::DataDir;
 use kvorum::store::recovery::inspect::DataDirReport;
+use kvorum_config::{Config, ServeArgs};
 
 use super::report::Failure;
 

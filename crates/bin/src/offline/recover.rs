@@ -16,8 +16,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kvorum::config::locate_data_dir;
-use kvorum::error::StorageError;
+use kvorum::Entry;
 use kvorum::store::apply::load_auth_store;
 use kvorum::store::data_dir::{
     ClusterState, DataDir, DataDirError, LogPosition, claim_restored, force_new_cluster_at_start, sync_dir,
@@ -30,8 +29,10 @@ use kvorum::store::recovery::inspect::{DataDirReport, Readability, committed_rev
 use kvorum::store::recovery::marker::{RepairMarker, Stage};
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
 use kvorum::store::recovery::verify_state::verify_state_offline;
-use kvorum::{Entry, NodeId};
 use kvorum_cli::{Format, OutputArgs, pluralize};
+use kvorum_config::locate_data_dir;
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 

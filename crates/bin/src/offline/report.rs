@@ -3,10 +3,10 @@
 use std::io::Write;
 use std::{fmt, io};
 
-use kvorum::error::StorageError;
-use kvorum::mvcc::ReadError;
 use kvorum::store::data_dir::DataDirError;
 use kvorum_cli::Format;
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::ReadError;
 use serde_json::Value;
 
 const SUCCESS: u8 = 0;

@@ -4,9 +4,6 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::builder::RangedU64ValueParser;
-use kvorum::NodeId;
-use kvorum::command::Alarm;
-use kvorum::mvcc::ScanBudget;
 use kvorum::store::apply::load_auth_store;
 use kvorum::store::recovery::force_new_cluster::{
     LeasedKeys, bump_revision, complete_state, count_keys, initial_store_dir, leased_keys, set_former_archive,
@@ -16,6 +13,9 @@ use kvorum_backup_format::Header;
 use kvorum_cli::history::undo_command;
 use kvorum_cli::time_spec::format_time;
 use kvorum_cli::{Format, OutputArgs, pluralize};
+use kvorum_core::NodeId;
+use kvorum_core::command::Alarm;
+use kvorum_mvcc::ScanBudget;
 use serde_json::{Value, json};
 
 use super::report::{Failure, Report};

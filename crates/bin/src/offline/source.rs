@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::RangedI64ValueParser;
 use kvorum::backups::etcd_import::{self, ChecksumPolicy, ImportSummary};
-use kvorum::command::FEATURE_LEVEL;
-use kvorum::mvcc::{OLDEST_REVISION, Store};
 use kvorum::store::data_dir::create_dir;
 use kvorum::store::recovery::verify_state::verify_state_offline;
 use kvorum::store::replay::{Replayed, Times};
 use kvorum_archive::{Mark, Target};
 use kvorum_backup_format::Header;
 use kvorum_cli::time_spec::parse_time;
+use kvorum_core::command::FEATURE_LEVEL;
+use kvorum_mvcc::{OLDEST_REVISION, Store};
 
 use super::ENGINE_OPTIONS;
 use super::from_archive::{ArchiveSource, Replay};

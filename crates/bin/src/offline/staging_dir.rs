@@ -11,11 +11,11 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
-use kvorum::NodeId;
-use kvorum::error::StorageError;
 use kvorum::store::data_dir::{
     RESTORING, create_dir, force_new_cluster_at_start, missing_dirs, remove_dir, reserve, sync_dir,
 };
+use kvorum_core::NodeId;
+use kvorum_core::error::StorageError;
 
 use super::report::Failure;
 

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use kvorum::backups::last_revision_time;
-use kvorum::config::ArchiveConfig;
 use kvorum::store::data_dir::ClusterId;
 use kvorum::store::replay;
 use kvorum_archive::{Position, Target};
 use kvorum_cli::time_spec::format_time;
+use kvorum_config::ArchiveConfig;
 
 /// How long to wait for the archive, which may have been lost with the cluster.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);

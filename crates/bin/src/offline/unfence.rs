@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use kvorum::config::locate_data_dir;
 use kvorum::store::data_dir::DataDir;
 use kvorum_cli::OutputArgs;
+use kvorum_config::locate_data_dir;
 use serde_json::json;
 
 use super::report::{Failure, Report};

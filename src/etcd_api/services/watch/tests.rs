@@ -1,8 +1,9 @@
 //! Tests the conversion of create requests to the hub's format.
 
+use kvorum_core::auth::AuthError;
+use kvorum_core::error::Error;
+
 use super::*;
-use crate::auth::AuthError;
-use crate::error::Error;
 
 fn request(key: &'static str, end: &'static str) -> pb::WatchCreateRequest {
     let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());

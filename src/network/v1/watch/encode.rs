@@ -178,11 +178,11 @@ pub(super) fn write_json(text: &mut Vec<u8>, data: &(impl Serialize + ?Sized)) {
 mod tests {
     use std::sync::Arc;
 
+    use kvorum_core::keyspace::Record;
+    use kvorum_mvcc::{ChangeKind, Event, RevisionEvents};
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::keyspace::Record;
-    use crate::mvcc::{ChangeKind, Event, RevisionEvents};
 
     fn record(value: impl Into<Bytes>) -> Record {
         Record { value: value.into(), create_revision: 2, mod_revision: 3, version: 2, lease: 7 }

@@ -1,9 +1,9 @@
 //! JSON representation of a watch event.
 
+use kvorum_mvcc::ChangeKind;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::mvcc::ChangeKind;
 use crate::network::v1::kv::{InBase64, Item, text_or_base64};
 use crate::watch::WatchEvent;
 

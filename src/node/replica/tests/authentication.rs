@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use kvorum_core::auth::{AuthChange, AuthError, MONITORING, Permission, PermissionType, ROOT};
+use kvorum_core::overload_limit::LimitKind;
+use kvorum_mvcc::RangeQuery;
 use tokio::task::JoinHandle;
 
 use super::*;
 use crate::admission::client_info::Client;
-use crate::auth::{AuthChange, AuthError, MONITORING, Permission, PermissionType, ROOT};
-use crate::mvcc::RangeQuery;
-use crate::overload_limit::LimitKind;
 use crate::service::{Caller, Credentials, WatchCallError};
 use crate::watch::WatchRequest;
 
@@ -237,7 +237,7 @@ fn denial_names_the_user_and_the_permission_but_no_key_of_a_lease() {
         ),
     ] {
         assert_eq!(error.to_string(), format!(r#"permission denied: user "bob" has no {lacks}"#));
-        assert_eq!(crate::grpc_status::from_error(&error).message(), "etcdserver: permission denied");
+        assert_eq!(kvorum_core::grpc_status::from_error(&error).message(), "etcdserver: permission denied");
     }
 }
 
@@ -419,7 +419,8 @@ fn quota_error_shows_usage_only_to_readers_of_its_prefix() {
     let (root, bob) = (with_names(&node, &["root"], None), with_names(&node, &["bob"], None));
     node.run(root.set_quota("b".into(), 1)).unwrap();
     // The first is rejected before it is proposed, and the second by apply.
-    for command in [Command::put("b", "v"), Command::put("b", "v").only_if(crate::command::Condition::Absent)]
+    for command in
+        [Command::put("b", "v"), Command::put("b", "v").only_if(kvorum_core::command::Condition::Absent)]
     {
         for (caller, shown) in [(&root, Some((1, 2))), (&bob, None)] {
             let error = node.run(caller.write(command.clone())).unwrap_err();

@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
+use kvorum_config::{RateLimit, RequestClass};
+use kvorum_core::auth::{AuthChange, ROOT};
+use kvorum_core::command::{DeleteOp, Op, Outcome, Txn};
 use tokio::task::JoinHandle;
 
 use super::*;
 use crate::admission::client_info::Client;
-use crate::auth::{AuthChange, ROOT};
-use crate::command::{DeleteOp, Op, Outcome, Txn};
-use crate::config::{RateLimit, RequestClass};
 use crate::service::{Caller, Credentials};
 use crate::watch::{WatchMessage, WatchRequest};
 
@@ -70,7 +70,9 @@ fn fair_share_sheds_only_the_greedy_client() {
     for write in greedy {
         match node.run(write).unwrap() {
             Ok(_) => {}
-            Err(error @ Error::Overloaded { limit: crate::overload_limit::LimitKind::FairShare, .. }) => {
+            Err(
+                error @ Error::Overloaded { limit: kvorum_core::overload_limit::LimitKind::FairShare, .. },
+            ) => {
                 assert!(error.to_string().starts_with("client 10.0.0.1 exceeds its fair share "), "{error}");
             }
             Err(other) => panic!("{other}"),

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use kvorum_config::{ConfigError, Limits, Options, ServeArgs};
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::{ConfigError, Limits, Options, ServeArgs};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -137,9 +137,9 @@ fn raft_accepts_the_smallest_config() {
 fn listed_ranges_match_validation() {
     // These follow the size of the state unless they are set, so they have no default.
     let defaults = Options {
-        disk_reserve_bytes: Some(crate::config::ByteSize(0)),
+        disk_reserve_bytes: Some(kvorum_config::ByteSize(0)),
         raft_log_entries_to_keep: Some(0),
-        raft_log_bytes_to_keep: Some(crate::config::ByteSize(0)),
+        raft_log_bytes_to_keep: Some(kvorum_config::ByteSize(0)),
         ..Options::defaults()
     };
     let defaults = toml::Table::try_from(defaults).unwrap();

@@ -1,9 +1,10 @@
 //! Watches on a full replica: tokens, permissions and limits.
 
+use kvorum_core::auth::{AuthChange, AuthError, Permission, PermissionType, ROOT};
+use kvorum_core::command::{DeleteOp, Op, Txn};
+
 use super::authentication::{jwt_options, log_in, with_auth, with_names, with_token};
 use super::*;
-use crate::auth::{AuthChange, AuthError, Permission, PermissionType, ROOT};
-use crate::command::{DeleteOp, Op, Txn};
 use crate::service::{WatchCallError, Watches};
 use crate::watch::{CancelReason, WatchMessage, WatchRequest};
 

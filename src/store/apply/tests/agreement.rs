@@ -7,12 +7,12 @@
 
 use std::path::Path;
 
+use kvorum_core::command::{Compare, DeleteOp, PutOp, QuotaChange, Relation, Target, Txn};
+use kvorum_core::keyspace::{KeyRange, RangeRequest};
+use kvorum_mvcc::Quota;
 use twox_hash::XxHash3_64;
 
 use super::*;
-use crate::command::{Compare, DeleteOp, PutOp, QuotaChange, Relation, Target, Txn};
-use crate::keyspace::{KeyRange, RangeRequest};
-use crate::mvcc::Quota;
 
 /// A state machine, with a digest of all its outcomes.
 struct Script {

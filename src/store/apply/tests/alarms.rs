@@ -1,8 +1,9 @@
 //! Tests which writes an active alarm rejects and which it allows.
 
+use kvorum_core::command::{DeleteOp, PutOp, Txn};
+use kvorum_core::keyspace::{KeyRange, RangeRequest};
+
 use super::*;
-use crate::command::{DeleteOp, PutOp, Txn};
-use crate::keyspace::{KeyRange, RangeRequest};
 
 const NO_SPACE: AlarmKind = AlarmKind::NoSpace;
 const CORRUPT: AlarmKind = AlarmKind::Corrupt;

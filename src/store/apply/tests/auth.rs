@@ -1,9 +1,10 @@
 //! Tests that apply authorizes each command before anything else.
 
+use kvorum_core::auth::{AuthChange, Permission, PermissionType, Principal};
+use kvorum_core::keyspace::KeyRange;
+use kvorum_mvcc::{ScanBudget, VersionsQuery};
+
 use super::*;
-use crate::auth::{AuthChange, Permission, PermissionType, Principal};
-use crate::keyspace::KeyRange;
-use crate::mvcc::{ScanBudget, VersionsQuery};
 
 fn text(text: &str) -> String {
     text.to_owned()
@@ -192,7 +193,7 @@ fn long_name_of_an_author_is_truncated() {
 fn lease_limit_holds_in_a_batch_and_after_a_restart_and_gives_a_user_half() {
     let mut machine = with_auth();
     let command = |user, write| Command::new(write).with_principal(by(user)).encode();
-    let limit = |limit| command("root", Write::Quota(crate::command::QuotaChange::Leases { limit }));
+    let limit = |limit| command("root", Write::Quota(kvorum_core::command::QuotaChange::Leases { limit }));
     let grant = |user, id| command(user, Write::LeaseGrant { id, ttl: 60 });
     let run = |machine: &Machine, proposals: &[Proposal]| -> Vec<_> {
         let is_over =

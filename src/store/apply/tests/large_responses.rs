@@ -1,8 +1,9 @@
 //! Tests the handling of large responses.
 
+use kvorum_core::command::{PutOp, Txn};
+use kvorum_core::keyspace::{KeyRange, RangeRequest, Sort, SortBy};
+
 use super::*;
-use crate::command::{PutOp, Txn};
-use crate::keyspace::{KeyRange, RangeRequest, Sort, SortBy};
 
 #[test]
 fn outcome_caching_is_independent_of_waiting_client() {

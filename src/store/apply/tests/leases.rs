@@ -1,8 +1,9 @@
 //! Tests the effect of lease commands on leases, their keys and the lease clock.
 
+use kvorum_core::command::{PutOp, Txn};
+use kvorum_mvcc::{Lease, LeaseChange};
+
 use super::*;
-use crate::command::{PutOp, Txn};
-use crate::mvcc::{Lease, LeaseChange};
 use crate::store::apply::leases::{MAX_KEYS_REVOKED, MIN_LEASE_TTL};
 use crate::store::lease_table::GRACE_PERIOD_MS;
 use crate::store::lease_table::expiry;

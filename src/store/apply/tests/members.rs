@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use kvorum_core::command::{AddressUpdate, MemberAttributes, MemberChange};
+
 use super::*;
 use crate::Member;
-use crate::command::{AddressUpdate, MemberAttributes, MemberChange};
 
 fn attributes(name: &str) -> MemberAttributes {
     let url = format!("http://{name}:2380");

@@ -1,11 +1,11 @@
 //! Tests quota enforcement, and checks the tracked usage against a full scan.
 
+use kvorum_core::command::{DeleteOp, PutOp, QuotaChange, Txn};
+use kvorum_core::keyspace::{KeyRange, RangeRequest};
+use kvorum_mvcc::{Quota, Quotas, ScanBudget};
 use proptest::collection::vec;
 
 use super::*;
-use crate::command::{DeleteOp, PutOp, QuotaChange, Txn};
-use crate::keyspace::{KeyRange, RangeRequest};
-use crate::mvcc::{Quota, Quotas, ScanBudget};
 
 /// The lease that some keys are attached to.
 const LEASE: i64 = 7;

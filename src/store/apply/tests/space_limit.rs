@@ -1,8 +1,9 @@
 //! Tests the space limit of commands. Its estimates are part of the log's semantics; see `agreement.rs`.
 
+use kvorum_core::command::{DeleteOp, PutOp, Txn};
+use kvorum_core::keyspace::KeyRange;
+
 use super::*;
-use crate::command::{DeleteOp, PutOp, Txn};
-use crate::keyspace::KeyRange;
 
 /// The estimate for deleting one key of `filled`.
 const KEY_BYTES: u64 = 4 * 4 + 100 + 900;

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use kvorum_core::auth::{AuthChange, Principal};
+use kvorum_core::command::QuotaChange;
+
 use super::*;
-use crate::auth::{AuthChange, Principal};
-use crate::command::QuotaChange;
 
 const STALE: OutcomeResult = OutcomeResult::Rejected(Rejection::StaleStamp);
 const LIFETIME: u64 = 100;

@@ -1,5 +1,6 @@
 //! Runs Openraft's storage test suite, with a state machine that only tracks its applied position.
 
+use kvorum_core::command::{Outcome, OutcomeResult, Outcomes};
 use openraft::StorageError as RaftError;
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -8,7 +9,6 @@ use tempfile::TempDir;
 
 use super::super::codec::StoredMembership;
 use super::*;
-use crate::command::{Outcome, OutcomeResult, Outcomes};
 
 #[derive(Default)]
 struct MemoryMachine {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 
+use kvorum_core::command::Proposal;
 use openraft::vote::RaftLeaderId as _;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -16,7 +17,6 @@ use super::super::codec::{Entry, LeaderId, LogId, Payload, Vote};
 use super::super::db::{LogBatch, LogDb, flushed};
 use super::super::sync_watermark::{SyncWatermark, read_watermark};
 use super::*;
-use crate::command::Proposal;
 
 const BUFFER: usize = 64 * 1024;
 

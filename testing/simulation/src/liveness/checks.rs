@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join4};
-use kvorum::command::{Command, DeleteOp, Op, PutOp, Txn, Write};
-use kvorum::error::Error;
-use kvorum::keyspace::{KeyRange, RangeRequest};
+use kvorum::Vote;
 use kvorum::service::Consistency::Linearizable;
 use kvorum::service::{Caller, Connectivity};
 use kvorum::watch::{WatchMessage, WatchRequest};
-use kvorum::{NodeId, Vote};
+use kvorum_core::NodeId;
+use kvorum_core::command::{Command, DeleteOp, Op, PutOp, Txn, Write};
+use kvorum_core::error::Error;
+use kvorum_core::keyspace::{KeyRange, RangeRequest};
 use kvorum_torture::history::keys;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, sleep, timeout};

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use kvorum::NodeId;
 use kvorum::service::{Caller, Consistency};
+use kvorum_core::NodeId;
 use kvorum_torture::rng::SeededRng;
 use rocksdb::disk::Crash;
 use tokio::sync::watch;

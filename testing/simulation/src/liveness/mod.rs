@@ -12,9 +12,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kvorum::NodeId;
-use kvorum::error::Error;
 use kvorum::service::Caller;
+use kvorum_core::NodeId;
+use kvorum_core::error::Error;
 use kvorum_torture::rng::SeededRng;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use kvorum::codec::Writer as _;
 use kvorum::store::recovery::force_new_cluster::former_archive;
 use kvorum_archive::{Archive, ChainEnd, Mark, Position, Segment, SegmentHeader, Target};
 use kvorum_cli::history::HistorySource as _;
+use kvorum_core::codec::Writer as _;
 
 use super::*;
 

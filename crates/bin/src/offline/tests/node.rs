@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvorum::config::Config;
-use kvorum::memory_budget::MemoryBudget;
 use kvorum::node::replica::{Addrs, Replica, start_replica};
 use kvorum::openraft_network::PeerHttpClient;
 use kvorum::service::{Caller, Credentials};
 use kvorum::store::FatalHook;
 use kvorum::store::data_dir::DataDir;
+use kvorum_config::Config;
+use kvorum_core::memory_budget::MemoryBudget;
 use tokio::runtime::{Builder, Runtime};
 
 /// An address on which nothing listens.
