@@ -256,28 +256,34 @@ impl Consensus {
         self.backlog.drain(timeout).await;
     }
 
-    /// Commits and applies `proposal` for `caller`, forwarding it if another node is the leader.
+    /// Commits and applies `proposal` for `flow_key`, forwarding it if another node is the leader.
     pub(crate) async fn commit(
         &self,
-        caller: FlowKey,
+        flow_key: FlowKey,
         proposal: &Proposal,
         deadline: Deadline,
         timer: &StageTimer,
     ) -> Result<Outcome, Error> {
-        self.commit_through(&self.forwarder, caller, proposal, deadline, timer).await
+        self.commit_through(&self.forwarder, flow_key, proposal, deadline, timer).await
     }
 
     async fn commit_through(
         &self,
         forwarder: &WriteQueue,
-        caller: FlowKey,
+        flow_key: FlowKey,
         proposal: &Proposal,
         deadline: Deadline,
         timer: &StageTimer,
     ) -> Result<Outcome, Error> {
         timer.enter(Stage::Forwarding);
         let attempt = || {
-            self.enqueue((!self.is_leader()).then_some(forwarder), caller, proposal.clone(), deadline, timer)
+            self.enqueue(
+                (!self.is_leader()).then_some(forwarder),
+                flow_key,
+                proposal.clone(),
+                deadline,
+                timer,
+            )
         };
         self.on_leader(deadline, attempt).await
     }
@@ -399,7 +405,7 @@ impl Consensus {
     async fn enqueue(
         &self,
         forwarder: Option<&WriteQueue>,
-        caller: FlowKey,
+        flow_key: FlowKey,
         proposal: Proposal,
         deadline: Deadline,
         timer: &StageTimer,
@@ -407,7 +413,7 @@ impl Consensus {
         let pending = if let Some(forwarder) = forwarder {
             self.counters.writes_forwarded.increment();
             timer.enter(Stage::Forwarding);
-            forwarder.enqueue(caller, proposal)?
+            forwarder.enqueue(flow_key, proposal)?
         } else if self.node.state_machine.has_no_state() {
             // Nothing may be proposed on top of a lost state, not even by this node's own tasks.
             return Err(ForwardError::Unavailable(
@@ -415,7 +421,7 @@ impl Consensus {
             ));
         } else {
             timer.enter(Stage::Admission);
-            self.proposer.enqueue(caller, proposal)?
+            self.proposer.enqueue(flow_key, proposal)?
         };
         let mut unfinished =
             UnfinishedWrite { node: &self.node, is_leader: forwarder.is_none(), timer: Some(timer) };

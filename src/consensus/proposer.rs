@@ -44,11 +44,12 @@ pub(super) fn start(
         let proposals: Vec<_> = proposals.into_iter().map(complete).collect();
         let entries = Proposal::batch_entries(proposals);
         let fullest = limits.get().map_or(0, |it| it.fullest);
-        propose(raft.clone(), Arc::clone(&timeline), entries, waiters, fullest, timeout)
+        write_entries(raft.clone(), Arc::clone(&timeline), entries, waiters, fullest, timeout)
     })
 }
 
-async fn propose(
+/// Hands `entries` to Raft, and responds to each of their writes once it is applied.
+async fn write_entries(
     raft: Raft,
     timeline: Arc<Timeline>,
     entries: Vec<(Proposal, usize)>,

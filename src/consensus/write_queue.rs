@@ -158,11 +158,11 @@ impl WriteQueue {
         Self { shared: Arc::new(CloseOnDrop(pending)) }
     }
 
-    /// Enqueues `proposal` behind the other writes of `caller`.
+    /// Enqueues `proposal` behind the other writes of `flow_key`.
     ///
     /// # Errors
     /// [`ForwardError::Unavailable`] if the node is stopping.
-    pub(super) fn enqueue(&self, caller: FlowKey, proposal: Proposal) -> Result<Pending, ForwardError> {
+    pub(super) fn enqueue(&self, flow_key: FlowKey, proposal: Proposal) -> Result<Pending, ForwardError> {
         let (responder, outcome) = oneshot::channel();
         let PendingBatch { limits, state, notify } = &*self.shared.0;
         let is_awaited = {
@@ -172,7 +172,7 @@ impl WriteQueue {
             }
             state.purge_cancelled();
             state.bytes += proposal.as_bytes().len();
-            state.jobs.push_back(caller, Job { proposal, responder });
+            state.jobs.push_back(flow_key, Job { proposal, responder });
             state.jobs.len() == state.awaited || state.bytes >= limits.bytes
         };
         if is_awaited {

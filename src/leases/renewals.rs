@@ -239,7 +239,7 @@ impl RenewalQueue {
             earliest = now + pacer.interval_after(jobs.len(), now);
             let renew = renew.clone();
             let proposal = tasks::spawn(async move {
-                propose(&renew, jobs).await;
+                renew_batch(&renew, jobs).await;
                 drop(permit);
             });
             let _ = timeout(delays.pipelining, proposal).await;
@@ -247,7 +247,7 @@ impl RenewalQueue {
     }
 }
 
-async fn propose(renew: &impl Renew, jobs: Vec<Job>) {
+async fn renew_batch(renew: &impl Renew, jobs: Vec<Job>) {
     let mut by_principal = BTreeMap::<_, Vec<_>>::new();
     for job in jobs {
         by_principal.entry(Arc::clone(&job.principal)).or_default().push(job);
@@ -255,12 +255,12 @@ async fn propose(renew: &impl Renew, jobs: Vec<Job>) {
     join_all(
         by_principal
             .into_iter()
-            .map(|(principal, jobs)| propose_for(renew, Arc::unwrap_or_clone(principal), jobs)),
+            .map(|(principal, jobs)| renew_as(renew, Arc::unwrap_or_clone(principal), jobs)),
     )
     .await;
 }
 
-async fn propose_for(renew: &impl Renew, principal: Principal, jobs: Vec<Job>) {
+async fn renew_as(renew: &impl Renew, principal: Principal, jobs: Vec<Job>) {
     match renew.renew(jobs.iter().map(|job| job.id).collect(), principal).await {
         Ok(Renewed { revision, ttls }) => {
             for (job, ttl) in jobs.into_iter().zip(ttls) {

@@ -266,14 +266,14 @@ impl Service {
     /// Like [`Self::write`], and records the stages in `timer`.
     async fn timed_write(
         &self,
-        caller: FlowKey,
+        flow_key: FlowKey,
         command: &Command,
         deadline: Deadline,
         timer: &StageTimer,
     ) -> Result<Outcome, Error> {
         self.stats.writes.increment();
         let started = Instant::now();
-        let result = self.propose(caller, command, deadline, timer).await;
+        let result = self.check_and_commit(flow_key, command, deadline, timer).await;
         match &result {
             Ok(_) => self.stats.write_latency.observe(started.elapsed()),
             Err(error) => self.stats.write_failures.add(error),
@@ -281,9 +281,10 @@ impl Service {
         result
     }
 
-    async fn propose(
+    /// Rejects early what apply would reject, then commits `command`. A rejection by apply becomes an [`Error`].
+    async fn check_and_commit(
         &self,
-        caller: FlowKey,
+        flow_key: FlowKey,
         command: &Command,
         deadline: Deadline,
         timer: &StageTimer,
@@ -295,8 +296,8 @@ impl Service {
             self.check_size(&proposal)?;
         }
         self.check_space(command, deadline).await?;
-        let outcome = self.consensus.commit(caller, &proposal, deadline, timer).await?;
-        let outcome = outcome.charged_to(|| self.admission.memory_of(caller));
+        let outcome = self.consensus.commit(flow_key, &proposal, deadline, timer).await?;
+        let outcome = outcome.charged_to(|| self.admission.memory_of(flow_key));
         self.consensus.backlog.record_completed(1);
         if let OutcomeResult::Rejected(rejection) = outcome.result {
             return Err(self.node.rejection_error(rejection, &command.principal, outcome.revision));
