@@ -302,7 +302,7 @@ checks() {
     local SHOW_WARNINGS=1
     step 'format' check_format
     step 'structure: layers and conventions' check_tidy
-    step 'structure: call cycles and sizes' scripts/shape.py
+    step 'structure: call cycles' scripts/shape.py
     step 'dependencies: bans, licenses, sources' \
         scripts/cargo-deny.sh --locked check --hide-inclusion-graph bans licenses sources
     step 'dependencies: minimum Rust version' check_rust_version

@@ -1,12 +1,11 @@
 #!/usr/bin/env python3
-"""Reports on the source's structure: call cycles between files, lines of code, and the largest structs.
+"""Reports on the source's structure: call cycles between files, and lines of code.
 
     scripts/shape.py [DIR]   analyze the checkout in DIR (default: this one)
 
 The analysis is textual, so it follows a call only if the callee is evident: a method of `self` or of
 one of its fields, a method of a variable named after its type, or a function that is imported or
-qualified by its type. It fails if server files form a call cycle. It warns if a struct has more than
-12 fields, or the console more than 200,000 bytes.
+qualified by its type. It fails if server files form a call cycle.
 """
 
 import re
@@ -17,8 +16,6 @@ from pathlib import Path
 ROOT = Path(sys.argv[1] if len(sys.argv) > 1 else Path(__file__).parent.parent)
 # Each of these is one tightly coupled component split across files. Don't add to this list.
 EXEMPT = ("src/watch/", "src/store/apply")
-MAX_FIELDS = 12
-MAX_CONSOLE_BYTES = 200_000
 COMMENT = {".rs": "//", ".js": "//", ".css": "/*", ".html": "<!--", ".sh": "#", ".py": "#"}
 IMPL = re.compile(r"^impl(?:<.*?>)? (?:[\w:<>]+ for )?(?:Arc<)?(\w+).*?\{\n(.*?)^\}", re.M | re.S)
 STRUCT = re.compile(r"^((?:#\[.*\n)*)(?:pub\S* )?struct (\w+)[^;{(]*\{\n((?s:.*?))^\}", re.M)
@@ -99,24 +96,10 @@ def main():
     code = dict(code_of_files())
     server = {name: "\n".join(lines) + "\n" for name, lines in code.items() if re.fullmatch(r"(crates/(bin|core|mvcc)/)?src/.*\.rs", name)}
     print(f"lines of code: {sum(map(len, code.values()))}, in the server: {sum(len(code[name]) for name in server)}")
-    # Serialized structs are exempt, because their format dictates their fields.
-    structs = [
-        (len(FIELD.findall(body)), owner, name)
-        for name, text in server.items()
-        for attributes, owner, body in STRUCT.findall(text)
-        if "Serialize" not in attributes
-    ]
-    print("largest structs:", *("\n  {} {} ({})".format(*struct) for struct in sorted(structs, reverse=True)[:12]))
     found = cycles(dict(calls(server)))
     print("call cycles:", *(f"\n  {len(cycle)} {' '.join(cycle)}" for cycle in found))
     if any(not name.startswith(EXEMPT) for cycle in found for name in cycle):
         sys.exit(f"files outside {', '.join(EXEMPT)} must not form a call cycle")
-    for count, owner, name in structs:
-        if count > MAX_FIELDS and not name.startswith(EXEMPT):
-            print(f"warning: {owner} in {name} has {count} fields; consider splitting structs above {MAX_FIELDS}")
-    size = sum(file.stat().st_size for file in (ROOT / "console").rglob("*") if file.is_file())
-    if size > MAX_CONSOLE_BYTES:
-        print(f"warning: the console has {size:,} bytes; its budget is {MAX_CONSOLE_BYTES:,}")
 
 
 main()

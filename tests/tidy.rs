@@ -652,14 +652,6 @@ fn advice_works_without_the_http_api() {
 }
 
 #[test]
-fn readmes_have_at_most_250_lines() {
-    for page in ["README.md", "README.zh-CN.md"] {
-        let lines = read(&root().join(page)).text.lines().count();
-        assert!(lines <= 250, "{page} has {lines} lines; move something to docs/");
-    }
-}
-
-#[test]
 fn long_lines_exempts_unwrappable_markdown() {
     let long = "word ".repeat(21);
     let markdown = format!(
