@@ -180,12 +180,16 @@ impl NodeContext {
     /// # Errors
     /// [`Error::Unavailable`] with the [divergence](Self::divergence), so that the client tries another node.
     pub(crate) fn ensure_not_diverged(&self) -> Result<(), Error> {
-        self.divergence().map_or(Ok(()), |reason| Err(Error::unavailable(reason)))
+        match self.divergence() {
+            Some(reason) => Err(Error::unavailable(reason)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the age of the Raft log's running fsync in seconds, if the disk has stalled.
     pub(crate) fn stalled_fsync_seconds(&self) -> Option<u64> {
-        Some(self.log.fsync_age().as_secs()).filter(|_| self.log.is_stalled())
+        let seconds = self.log.fsync_age().as_secs();
+        self.log.is_stalled().then_some(seconds)
     }
 
     /// Returns the reason that this node may not vote, if any.

@@ -30,7 +30,9 @@ impl Consensus {
     /// # Errors
     /// [`Error::Unavailable`] if the deadline passes first, or if they are still unresolved then under a leader.
     pub(super) async fn wait_tail_resolved(&self, deadline: Deadline) -> Result<(), Error> {
-        let (node, (tail, started)) = (&self.node, self.startup_tail);
+        let node = &self.node;
+        let (tail, started) = self.startup_tail;
+
         // An entry that replaces the tail is from a later leader, and so has a higher log id.
         let is_resolved = || node.state_machine.applied_log_id() >= tail;
         if is_resolved() {

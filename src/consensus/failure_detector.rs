@@ -60,11 +60,12 @@ impl LeaderFailureDetector {
             let current = status.borrow().clone();
             let node = self.transport.node_id();
             let is_voter = current.membership.voter_ids().any(|voter| voter == node);
-            let Some((leader, addr)) =
-                current.leader_addr().filter(|(leader, _)| is_voter && *leader != node)
-            else {
+            let Some((leader, addr)) = current.leader_addr() else { continue };
+            if !is_voter || leader == node {
                 continue;
-            };
+            }
+
+            // Campaign if the leader is gone, until the vote changes or Raft's own election timeout takes over.
             let failover = async {
                 if self.is_gone(&addr).await {
                     tracing::info!(leader, "leader closed its connections and refuses new ones");

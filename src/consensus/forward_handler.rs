@@ -8,9 +8,11 @@ use kvorum_core::memory_budget::FlowKey;
 use openraft::ServerState;
 use tokio::time::Instant;
 
+use super::write_queue::{Pending, ProposalResult};
 use super::{Consensus, timeout_error};
 use crate::LogId;
 use crate::admission::stages::CommitTimes;
+use crate::deadline::Deadline;
 use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse, LeaderCommit};
 use crate::openraft_network::inbound::Sender;
 use crate::store::SpaceReport;
@@ -115,9 +117,39 @@ impl Consensus {
         times: &mut CommitTimes,
     ) -> Vec<Result<Outcome, ForwardError>> {
         let count = proposals.len();
+        let flow_key = match self.check_forwarded(sender, &proposals) {
+            Ok(flow_key) => flow_key,
+            Err(error) => return vec![Err(error); count],
+        };
+        let _pending = match self.backlog.add_forwarded(flow_key, count) {
+            Ok(pending) => pending,
+            Err(error) => return vec![Err(ForwardError::Unavailable(error.to_string())); count],
+        };
+
+        // The sender waits to apply its writes, so their entries must reach it at once. It does not wait for renewals.
+        let _expedited = if let Some(node) = sender.node
+            && flow_key != FlowKey::default()
+        {
+            self.node.transport.peer_status().coalescer.thrifty.expedite(node)
+        } else {
+            None
+        };
+
+        // Enqueue all writes before waiting for any, so that they can share a batch.
+        let deadline = self.node.deadline();
+        let pending =
+            proposals.into_iter().map(|proposal| self.proposer.enqueue(flow_key, proposal)).collect();
+        let results = collect_results(pending, deadline, times).await;
+
+        self.backlog.record_completed(results.iter().filter(|result| result.is_ok()).count());
+        results
+    }
+
+    /// Checks that this node can decode all `proposals`, and returns the fair-share key under which they are queued.
+    fn check_forwarded(&self, sender: Sender, proposals: &[Proposal]) -> Result<FlowKey, ForwardError> {
         // The sender has queued its clients fairly, and they get one response, so they count as one caller here.
         let mut flow_key = sender.node.map(FlowKey::peer).unwrap_or_default();
-        for proposal in &proposals {
+        for proposal in proposals {
             match proposal.decode().map(|command| command.write) {
                 // Renewals are forwarded separately, and must not wait for any client's writes.
                 Ok(Write::LeaseRenew { .. }) => flow_key = FlowKey::default(),
@@ -125,38 +157,34 @@ impl Consensus {
                 // A node of a newer release may forward a command that this one cannot apply.
                 Err(error) => {
                     let reason = format!("node {} cannot propose the command: {error}", self.node.id());
-                    return vec![Err(ForwardError::Unavailable(reason)); count];
+                    return Err(ForwardError::Unavailable(reason));
                 }
             }
         }
-        let _pending = match self.backlog.add_forwarded(flow_key, count) {
-            Ok(pending) => pending,
-            Err(error) => return vec![Err(ForwardError::Unavailable(error.to_string())); count],
-        };
-        // The sender waits to apply its writes, but not its renewals.
-        let thrifty = &self.node.transport.peer_status().coalescer.thrifty;
-        let _expedited =
-            sender.node.filter(|_| flow_key != FlowKey::default()).map(|node| thrifty.expedite(node));
-        let deadline = self.node.deadline();
-        let mut pending = Vec::with_capacity(count);
-        for proposal in proposals {
-            pending.push(self.proposer.enqueue(flow_key, proposal));
-        }
-        let mut results = Vec::with_capacity(count);
-        let mut remaining = MAX_FORWARDED_RESPONSE_BYTES;
-        for pending in pending {
-            let result = match pending {
-                Ok(pending) => match tokio::time::timeout_at(deadline.at, pending.result()).await {
-                    Ok((result, own)) => result.inspect(|_| *times = own),
-                    Err(_) => Err(timeout_error(deadline)),
-                },
-                Err(stopping) => Err(stopping),
-            };
-            results.push(result.map(|outcome| limit_size(outcome, &mut remaining)));
-        }
-        self.backlog.record_completed(results.iter().filter(|result| result.is_ok()).count());
-        results
+        Ok(flow_key)
     }
+}
+
+/// Waits for the results of `writes` in order, and limits them to what fits in one response. Sets `times` to those of
+/// the last write that was applied.
+async fn collect_results(
+    writes: Vec<Result<Pending, ForwardError>>,
+    deadline: Deadline,
+    times: &mut CommitTimes,
+) -> Vec<ProposalResult> {
+    let mut results = Vec::with_capacity(writes.len());
+    let mut remaining = MAX_FORWARDED_RESPONSE_BYTES;
+    for write in writes {
+        let result = match write {
+            Ok(pending) => match tokio::time::timeout_at(deadline.at, pending.result()).await {
+                Ok((result, own)) => result.inspect(|_| *times = own),
+                Err(_) => Err(timeout_error(deadline)),
+            },
+            Err(stopping) => Err(stopping),
+        };
+        results.push(result.map(|outcome| limit_size(outcome, &mut remaining)));
+    }
+    results
 }
 
 /// Returns the outcome if it fits in the message's `remaining` bytes, else [`Rejection::ResponseUnavailable`].

@@ -18,13 +18,14 @@ use tokio::sync::watch;
 use super::raft_status::RaftStatus;
 use super::write_queue::{BatchLimits, ProposalResult, Responders, WriteQueue};
 use crate::admission::stages::CommitTimes;
+use crate::context::NodeContext;
 use crate::openraft_network::forward::{
     FORWARD, ForwardError, ForwardRequest, ForwardResponse, LeaderCommit,
 };
 use crate::openraft_network::transport::{PeerError, Purpose};
 use crate::openraft_network::{Inbound, Transport};
 use crate::store::log::timeline::Timeline;
-use crate::tasks::{Handle, spawn};
+use crate::tasks::spawn;
 
 /// Limits a request to what the leader should read and propose at once.
 const BATCH_LIMITS: BatchLimits = BatchLimits { eager_writes: 512, writes: 512, bytes: 1 << 20 };
@@ -42,80 +43,13 @@ pub(super) struct LocalProgress {
     pub(super) inbound: Inbound,
 }
 
-/// Starts a queue that forwards this node's writes to the leader. With `local`, it responds once they are applied here.
-pub(super) fn start(
-    transport: Transport,
-    raft_status: watch::Receiver<RaftStatus>,
-    local: Option<LocalProgress>,
-    runtime: &Handle,
-    timeout: Duration,
-    budget: Arc<MemoryBudget>,
-) -> WriteQueue {
-    WriteQueue::start(runtime, BATCH_LIMITS, move |proposals, waiters| {
-        let transport = transport.clone();
-        let budget = Arc::clone(&budget);
-        send(proposals, waiters, raft_status.clone(), transport, local.clone(), timeout, budget)
-    })
-}
+impl LocalProgress {
+    /// Waits until this node has applied `index`, and meanwhile passes the `commit` from `leader` on to Raft. Returns
+    /// `false` if the state machine has stopped.
+    async fn wait_applied(&mut self, index: u64, leader: NodeId, commit: Option<LeaderCommit>) -> bool {
+        let Self { applied, inbound, .. } = self;
 
-async fn send(
-    proposals: Vec<Proposal>,
-    mut waiters: Responders,
-    raft_status: watch::Receiver<RaftStatus>,
-    transport: Transport,
-    local: Option<LocalProgress>,
-    timeout: Duration,
-    budget: Arc<MemoryBudget>,
-) {
-    let leader = raft_status.borrow().leader_addr();
-    let response = match leader {
-        Some((id, _)) if id == transport.node_id() => {
-            // This node has been elected meanwhile; the caller retries and proposes locally.
-            Err(ForwardError::NotLeader { leader: None })
-        }
-        Some((id, addr)) => {
-            let exchange = exchange(proposals, id, &addr, &transport, timeout);
-            unless_deposed(raft_status, id, exchange).await.unwrap_or_else(|| {
-                Err(ForwardError::Unknown(format!(
-                    "node {id} was replaced as the leader before it responded"
-                )))
-            })
-        }
-        None => Err(ForwardError::NotLeader { leader: None }),
-    };
-    match response {
-        // Use a separate task, so that the next batch does not wait for this node to catch up.
-        Ok(mut response) => {
-            // Reserve memory now that this node holds the responses instead of the leader.
-            let results = response.results.into_iter().map(|result| result.map(|it| it.reserve_in(&budget)));
-            let Some(local) = local else {
-                return results.for_each(|result| waiters.respond(result, response.times));
-            };
-            response.results = results.collect();
-            drop(spawn(respond_once_applied(response, waiters, local, timeout)));
-        }
-        Err(error) => waiters.fail(&error),
-    }
-}
-
-/// A [`ForwardResponse::Write`] and its sender.
-struct LeaderResponse {
-    leader: NodeId,
-    results: Vec<ProposalResult>,
-    applied_index: u64,
-    times: CommitTimes,
-    commit: Option<LeaderCommit>,
-}
-
-async fn respond_once_applied(
-    LeaderResponse { leader, results, applied_index: index, times: on_leader, commit }: LeaderResponse,
-    mut waiters: Responders,
-    LocalProgress { mut applied, timeline, inbound }: LocalProgress,
-    timeout: Duration,
-) {
-    let since = Instant::now();
-    let reached = async {
-        // Raft may be too busy to respond, although it has the commit already.
+        // Raft may be too busy to respond, although it has the commit already. Only the applied index ends the wait.
         let learn = async {
             if let Some(commit) = commit {
                 inbound.learn_commit(leader, commit).await;
@@ -127,13 +61,102 @@ async fn respond_once_applied(
             reached = applied.wait_for(|applied| *applied >= index) => reached.is_ok(),
             never = learn => never,
         }
+    }
+}
+
+/// Starts a queue that forwards this node's writes to the leader. With `local`, it responds once they are applied here.
+pub(super) fn start(
+    node: &NodeContext,
+    raft_status: watch::Receiver<RaftStatus>,
+    local: Option<LocalProgress>,
+    budget: Arc<MemoryBudget>,
+) -> WriteQueue {
+    let transport = node.transport.clone();
+    let timeout = node.request_timeout();
+    WriteQueue::start(&node.runtime, BATCH_LIMITS, move |proposals, waiters| {
+        let transport = transport.clone();
+        let budget = Arc::clone(&budget);
+        send(proposals, waiters, raft_status.clone(), transport, local.clone(), timeout, budget)
+    })
+}
+
+/// Forwards one batch, and responds to its writes.
+async fn send(
+    proposals: Vec<Proposal>,
+    mut waiters: Responders,
+    raft_status: watch::Receiver<RaftStatus>,
+    transport: Transport,
+    local: Option<LocalProgress>,
+    timeout: Duration,
+    budget: Arc<MemoryBudget>,
+) {
+    let mut response = match send_to_leader(proposals, raft_status, &transport, timeout).await {
+        Ok(response) => response,
+        Err(error) => return waiters.fail(&error),
     };
+
+    // Reserve memory now that this node holds the responses instead of the leader.
+    let results = response.results.into_iter().map(|result| result.map(|it| it.reserve_in(&budget)));
+
+    if let Some(local) = local {
+        // Use a separate task, so that the next batch does not wait for this node to catch up.
+        response.results = results.collect();
+        drop(spawn(respond_once_applied(response, waiters, local, timeout)));
+    } else {
+        for result in results {
+            waiters.respond(result, response.times);
+        }
+    }
+}
+
+/// Sends `proposals` to the current leader, and waits for its response unless it is replaced.
+async fn send_to_leader(
+    proposals: Vec<Proposal>,
+    raft_status: watch::Receiver<RaftStatus>,
+    transport: &Transport,
+    timeout: Duration,
+) -> Result<LeaderResponse, ForwardError> {
+    let leader = raft_status.borrow().leader_addr();
+    let Some((id, addr)) = leader else { return Err(ForwardError::NotLeader { leader: None }) };
+    if id == transport.node_id() {
+        // This node has been elected meanwhile; the caller retries and proposes locally.
+        return Err(ForwardError::NotLeader { leader: None });
+    }
+
+    // A leader that is replaced may have appended the writes, so their outcome is unknown.
+    let exchange = exchange(proposals, id, &addr, transport, timeout);
+    unless_deposed(raft_status, id, exchange).await.unwrap_or_else(|| {
+        Err(ForwardError::Unknown(format!("node {id} was replaced as the leader before it responded")))
+    })
+}
+
+/// A [`ForwardResponse::Write`] and its sender.
+struct LeaderResponse {
+    leader: NodeId,
+    results: Vec<ProposalResult>,
+    applied_index: u64,
+    times: CommitTimes,
+    commit: Option<LeaderCommit>,
+}
+
+/// Delivers the leader's results once this node has applied the writes too (I1).
+async fn respond_once_applied(
+    response: LeaderResponse,
+    mut waiters: Responders,
+    mut local: LocalProgress,
+    timeout: Duration,
+) {
+    let LeaderResponse { leader, results, applied_index: index, times: on_leader, commit } = response;
+    let since = Instant::now();
+
+    // If all writes have failed, there is nothing to wait for.
     let is_applied = results.iter().all(Result::is_err)
-        || matches!(tokio::time::timeout(timeout, reached).await, Ok(true));
-    let times = on_leader + timeline.commit_times(index, since, Instant::now());
+        || matches!(tokio::time::timeout(timeout, local.wait_applied(index, leader, commit)).await, Ok(true));
+
+    let times = on_leader + local.timeline.commit_times(index, since, Instant::now());
     for result in results {
-        waiters
-            .respond(if is_applied { result } else { result.and(Err(apply_timeout_error(timeout))) }, times);
+        let result = if is_applied { result } else { result.and(Err(apply_timeout_error(timeout))) };
+        waiters.respond(result, times);
     }
 }
 
@@ -143,6 +166,7 @@ fn apply_timeout_error(timeout: Duration) -> ForwardError {
     ))
 }
 
+/// Sends one request with `proposals` to `leader`, and decodes the response.
 async fn exchange(
     proposals: Vec<Proposal>,
     leader: NodeId,

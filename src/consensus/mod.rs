@@ -50,7 +50,7 @@ use self::raft_status::{RaftStatus, no_leader_reason};
 use self::read_index::ReadIndex;
 use self::readiness::{Readiness, ReadinessProbe};
 use self::space_limits::SpaceLimits;
-use self::write_queue::{ProposalResult, WriteQueue};
+use self::write_queue::{Pending, ProposalResult, WriteQueue};
 use crate::admission::controller::AdmissionController;
 use crate::admission::stages::{Stage, StageTimer};
 use crate::context::NodeContext;
@@ -109,61 +109,31 @@ impl Consensus {
         inbound: Inbound,
         admission: &AdmissionController,
     ) -> Arc<Self> {
-        let NodeContext { config, raft, log, state_machine, data, transport, runtime, .. } = &**node;
+        let NodeContext { config, raft, log, state_machine, runtime, .. } = &**node;
         let counters = Arc::new(ConsensusCounters::default());
         let status = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
         let clock = IdempotencyClock::new(state_machine.clone(), status.clone());
         let space_limits = Arc::new(SpaceLimits::new(node, status.clone()));
-        let proposer = proposer::start(
-            raft.clone(),
-            clock,
-            Arc::clone(&space_limits),
-            log.timeline(),
-            runtime,
-            node.request_timeout(),
-        );
+        let proposer = proposer::start(node, clock, Arc::clone(&space_limits));
+
+        // Otherwise they are forwarded, and all but lease renewals wait until this node has applied them.
         let local = forwarder::LocalProgress {
             applied: state_machine.watch_applied(),
             timeline: log.timeline(),
             inbound,
         };
-        let [forwarder, renewal_forwarder] = [Some(local), None].map(|local| {
-            let timeout = node.request_timeout();
-            let memory = Arc::clone(admission.memory());
-            forwarder::start(transport.clone(), status.clone(), local, runtime, timeout, memory)
-        });
+        let forwarder = forwarder::start(node, status.clone(), Some(local), Arc::clone(admission.memory()));
+        let renewal_forwarder = forwarder::start(node, status.clone(), None, Arc::clone(admission.memory()));
+
         let read_index = ReadIndex::new(node, status.clone(), Arc::clone(&counters));
-        let probe = ReadinessProbe {
-            node: data.node_id(),
-            advertised: node.addrs.advertise.clone(),
-            raft: raft.clone(),
-            read_index: read_index.clone(),
-            transport: transport.clone(),
-            vote_guard: node.vote_guard.clone(),
-            applied: state_machine.watch_applied(),
-            status: status.clone(),
-            heartbeat_interval: config.raft.heartbeat_interval,
-            campaign_delay: config.raft.campaign_delay(),
-            started: tokio::time::Instant::now(),
-        };
-        let readiness = Readiness::start(probe, runtime);
-        let failure_detector = LeaderFailureDetector {
-            raft: raft.clone(),
-            transport: transport.clone(),
-            vote_guard: node.vote_guard.clone(),
-            status: status.clone(),
-            timeout: config.raft.election_timeout_max,
-        };
-        runtime.spawn(failure_detector.run());
-        runtime.spawn(heartbeat_suppression::run(raft.clone(), transport.clone(), status.clone()));
-        runtime.spawn(detect_pauses(transport.clone(), config.raft.heartbeat_interval, status.clone()));
-        runtime.spawn(track_membership(transport.clone(), status.clone()));
+        let readiness = start_readiness_probe(node, &read_index, &status);
+        start_monitors(node, &status);
+
         let backlog = Backlog::new(node.id(), config.limits.max_inflight_requests);
         let has_join_list = config.etcd.is_some() || !config.network.join.is_empty();
         let blocker = Mutex::new((!has_join_list).then(|| INIT_HINT.to_owned()));
-        let node = Arc::clone(node);
         Arc::new(Self {
-            node,
+            node: Arc::clone(node),
             raft_status: status,
             proposer,
             forwarder,
@@ -190,7 +160,11 @@ impl Consensus {
             && self.node.data.cluster_state().is_none()
             && self.node.vote_guard.claimed_by().is_none();
         let is_taking_over = self.node.data.etcd_files().is_taking_over();
-        let blocker = (is_outside || is_taking_over).then(|| self.blocker.lock().clone())??;
+        if !is_outside && !is_taking_over {
+            return None;
+        }
+
+        let blocker = self.blocker.lock().clone()?;
         Some(format!("node {} is not initialized: {blocker}", self.node.id()))
     }
 
@@ -221,7 +195,8 @@ impl Consensus {
 
     /// Sends this node's free disk space to the leader now, instead of with the next readiness probe.
     pub(crate) async fn report_space(&self) {
-        if let Some((leader, addr)) = self.raft_status().leader_addr().filter(|(id, _)| *id != self.node.id())
+        if let Some((leader, addr)) = self.raft_status().leader_addr()
+            && leader != self.node.id()
         {
             let sent = self.read_index.request_commit_index(leader, &addr);
             // The next probe repeats it.
@@ -247,8 +222,9 @@ impl Consensus {
     /// Estimates how long a new write would wait behind the backlog; `None` if unknown. Without a leader
     /// there is no estimate, since the next one may be elected at any time.
     pub(crate) fn expected_wait(&self) -> Option<Duration> {
-        let expected = self.backlog.expected_wait(self.counters.leader_changes.get());
-        expected.filter(|_| self.raft_status.borrow().leader.is_some())
+        let expected = self.backlog.expected_wait(self.counters.leader_changes.get())?;
+        let has_leader = self.raft_status.borrow().leader.is_some();
+        has_leader.then_some(expected)
     }
 
     /// Rejects new writes and waits up to `timeout` for all pending ones to complete.
@@ -277,13 +253,9 @@ impl Consensus {
     ) -> Result<Outcome, Error> {
         timer.enter(Stage::Forwarding);
         let attempt = || {
-            self.enqueue(
-                (!self.is_leader()).then_some(forwarder),
-                flow_key,
-                proposal.clone(),
-                deadline,
-                timer,
-            )
+            // The leader may change between attempts, so each chooses its queue anew.
+            let forwarder = if self.is_leader() { None } else { Some(forwarder) };
+            self.enqueue(forwarder, flow_key, proposal.clone(), deadline, timer)
         };
         self.on_leader(deadline, attempt).await
     }
@@ -331,22 +303,12 @@ impl Consensus {
 
             // Marked before the leader is read, so that any later change ends the backoff below.
             status.borrow_and_update();
-            // Until a takeover is complete, an operator may still return to etcd's data.
-            let is_taking_over = self.node.data.etcd_files().is_taking_over();
-            let has_leader = self.raft_status.borrow().leader.is_some() && !is_taking_over;
-            if !has_leader && let Some(reason) = self.bootstrap_blocker() {
-                return Err(Error::unavailable(reason).without_cluster(true));
-            }
+            let has_leader = self.check_leader()?;
 
             // An attempt that starts too late to get a response could only turn "not executed" into
             // "unknown".
             if deadline.has_passed() {
-                let reason = match last_failure {
-                    Some(failure) => failure,
-                    None if has_leader => "the deadline passed before the first attempt".to_owned(),
-                    None => self.describe_missing_leader(),
-                };
-                return Err(Error::unavailable(reason));
+                return Err(self.deadline_error(last_failure, has_leader));
             }
 
             let failure = if has_leader {
@@ -363,6 +325,30 @@ impl Consensus {
             };
             backoff = next_backoff;
         }
+    }
+
+    /// Returns whether there is a leader that may be sent requests.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if there is none because this node has no cluster, so that waiting would not help.
+    fn check_leader(&self) -> Result<bool, Error> {
+        // Until a takeover is complete, an operator may still return to etcd's data.
+        let is_taking_over = self.node.data.etcd_files().is_taking_over();
+        let has_leader = self.raft_status.borrow().leader.is_some() && !is_taking_over;
+        if !has_leader && let Some(reason) = self.bootstrap_blocker() {
+            return Err(Error::unavailable(reason).without_cluster(true));
+        }
+        Ok(has_leader)
+    }
+
+    /// Returns the error for a request that reached its deadline without being executed.
+    fn deadline_error(&self, last_failure: Option<String>, has_leader: bool) -> Error {
+        let reason = match last_failure {
+            Some(failure) => failure,
+            None if has_leader => "the deadline passed before the first attempt".to_owned(),
+            None => self.describe_missing_leader(),
+        };
+        Error::unavailable(reason)
     }
 
     /// Describes why an attempt was not executed.
@@ -410,18 +396,9 @@ impl Consensus {
         deadline: Deadline,
         timer: &StageTimer,
     ) -> ProposalResult {
-        let pending = if let Some(forwarder) = forwarder {
-            self.counters.writes_forwarded.increment();
-            timer.enter(Stage::Forwarding);
-            forwarder.enqueue(flow_key, proposal)?
-        } else if self.node.state_machine.has_no_state() {
-            // Nothing may be proposed on top of a lost state, not even by this node's own tasks.
-            return Err(ForwardError::Unavailable(
-                "the leader has lost its state and is transferring leadership".to_owned(),
-            ));
-        } else {
-            timer.enter(Stage::Admission);
-            self.proposer.enqueue(flow_key, proposal)?
+        let pending = match forwarder {
+            Some(forwarder) => self.enqueue_forwarded(forwarder, flow_key, proposal, timer)?,
+            None => self.enqueue_local(flow_key, proposal, timer)?,
         };
         let mut unfinished =
             UnfinishedWrite { node: &self.node, is_leader: forwarder.is_none(), timer: Some(timer) };
@@ -435,6 +412,75 @@ impl Consensus {
         unfinished.timer = None;
         result
     }
+
+    /// Queues `proposal` to be sent to the leader.
+    fn enqueue_forwarded(
+        &self,
+        forwarder: &WriteQueue,
+        flow_key: FlowKey,
+        proposal: Proposal,
+        timer: &StageTimer,
+    ) -> Result<Pending, ForwardError> {
+        self.counters.writes_forwarded.increment();
+        timer.enter(Stage::Forwarding);
+        forwarder.enqueue(flow_key, proposal)
+    }
+
+    /// Queues `proposal` to be appended to this leader's log.
+    fn enqueue_local(
+        &self,
+        flow_key: FlowKey,
+        proposal: Proposal,
+        timer: &StageTimer,
+    ) -> Result<Pending, ForwardError> {
+        // Nothing may be proposed on top of a lost state, not even by this node's own tasks.
+        if self.node.state_machine.has_no_state() {
+            return Err(ForwardError::Unavailable(
+                "the leader has lost its state and is transferring leadership".to_owned(),
+            ));
+        }
+
+        timer.enter(Stage::Admission);
+        self.proposer.enqueue(flow_key, proposal)
+    }
+}
+
+/// Starts the task that probes whether `node` has a leader and has caught up with it.
+fn start_readiness_probe(
+    node: &NodeContext,
+    read_index: &ReadIndex,
+    status: &watch::Receiver<RaftStatus>,
+) -> Readiness {
+    let probe = ReadinessProbe {
+        node: node.id(),
+        advertised: node.addrs.advertise.clone(),
+        raft: node.raft.clone(),
+        read_index: read_index.clone(),
+        transport: node.transport.clone(),
+        vote_guard: node.vote_guard.clone(),
+        applied: node.state_machine.watch_applied(),
+        status: status.clone(),
+        heartbeat_interval: node.config.raft.heartbeat_interval,
+        campaign_delay: node.config.raft.campaign_delay(),
+        started: Instant::now(),
+    };
+    Readiness::start(probe, &node.runtime)
+}
+
+/// Starts the tasks that react to a failed leader, a lost quorum, a pause of this process and a membership change.
+fn start_monitors(node: &NodeContext, status: &watch::Receiver<RaftStatus>) {
+    let NodeContext { config, raft, transport, runtime, .. } = node;
+    let failure_detector = LeaderFailureDetector {
+        raft: raft.clone(),
+        transport: transport.clone(),
+        vote_guard: node.vote_guard.clone(),
+        status: status.clone(),
+        timeout: config.raft.election_timeout_max,
+    };
+    runtime.spawn(failure_detector.run());
+    runtime.spawn(heartbeat_suppression::run(raft.clone(), transport.clone(), status.clone()));
+    runtime.spawn(detect_pauses(transport.clone(), config.raft.heartbeat_interval, status.clone()));
+    runtime.spawn(track_membership(transport.clone(), status.clone()));
 }
 
 /// Runs the pause detector until Raft stops.
@@ -465,7 +511,8 @@ struct UnfinishedWrite<'a> {
 
 impl Drop for UnfinishedWrite<'_> {
     fn drop(&mut self) {
-        let (NodeContext { log, state_machine, .. }, Some(timer)) = (self.node, self.timer) else { return };
+        let Some(timer) = self.timer else { return };
+        let NodeContext { log, state_machine, .. } = self.node;
         timer.reassign(|waited| {
             if log.fsync_age() > waited / 2 {
                 Stage::Fsync
@@ -494,7 +541,8 @@ async fn retry<T, F: Future<Output = Result<T, Error>>>(
     loop {
         match attempt(deadline).await {
             Err(Error::Unknown { .. } | Error::Unavailable { .. }) if deletion_progress() != seen => {
-                (deadline, seen) = (new_deadline(), deletion_progress());
+                deadline = new_deadline();
+                seen = deletion_progress();
             }
             Err(Error::Unknown { .. }) if Instant::now() + INTERNAL_RETRY_BACKOFF < deadline.at => {
                 tokio::time::sleep(INTERNAL_RETRY_BACKOFF).await;

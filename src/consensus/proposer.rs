@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
 use kvorum_core::NodeId;
-use kvorum_core::command::{OutcomeResult, Proposal, Rejection};
+use kvorum_core::command::{Outcome, OutcomeResult, Outcomes, Proposal, Rejection};
 use openraft::errors::{ClientWriteError, Fatal};
 use openraft::raft::{WriteOption, WriteResult};
 use tokio::time::Instant;
@@ -16,9 +16,9 @@ use super::raft_status::{describe_fatal, leader_of};
 use super::space_limits::SpaceLimits;
 use super::write_queue::{BatchLimits, Responders, WriteQueue};
 use crate::admission::stages::CommitTimes;
+use crate::context::NodeContext;
 use crate::openraft_network::forward::ForwardError;
 use crate::store::log::timeline::Timeline;
-use crate::tasks::Handle;
 use crate::{Raft, TypeConfig};
 
 /// While one batch is fsynced and replicated, the next accumulates from this node's clients and from
@@ -27,25 +27,38 @@ const BATCH_LIMITS: BatchLimits = BatchLimits { eager_writes: 1_024, writes: 4_0
 
 /// Starts the queue that appends writes to the leader's log. On any other node they are rejected.
 pub(super) fn start(
-    raft: Raft,
+    node: &NodeContext,
     clock: IdempotencyClock,
     space_limits: Arc<SpaceLimits>,
-    timeline: Arc<Timeline>,
-    runtime: &Handle,
-    timeout: Duration,
 ) -> WriteQueue {
-    WriteQueue::start(runtime, BATCH_LIMITS, move |proposals, waiters| {
-        // Read the clock as late as possible: a write may have been queued under a previous leader.
-        let now = clock.read();
-        let limits = OnceCell::new();
-        let limit =
-            |proposal: &Proposal| space_limits.select(*limits.get_or_init(|| space_limits.get()), proposal);
-        let complete = |proposal: Proposal| proposal.proposed_at(now).with_space_limit(limit);
-        let proposals: Vec<_> = proposals.into_iter().map(complete).collect();
+    let raft = node.raft.clone();
+    let timeline = node.log.timeline();
+    let timeout = node.request_timeout();
+    WriteQueue::start(&node.runtime, BATCH_LIMITS, move |proposals, waiters| {
+        let (proposals, fullest) = complete_proposals(proposals, &clock, &space_limits);
         let entries = Proposal::batch_entries(proposals);
-        let fullest = limits.get().map_or(0, |it| it.fullest);
         write_entries(raft.clone(), Arc::clone(&timeline), entries, waiters, fullest, timeout)
     })
+}
+
+/// Adds the leader's time and space limit to `proposals`, so that all replicas apply them alike. Also returns the
+/// voter that set the space limit, or zero if no proposal has one.
+fn complete_proposals(
+    proposals: Vec<Proposal>,
+    clock: &IdempotencyClock,
+    space_limits: &SpaceLimits,
+) -> (Vec<Proposal>, NodeId) {
+    // Read the clock as late as possible: a write may have been queued under a previous leader.
+    let now = clock.read();
+
+    // The limits are computed once per batch, and only if a proposal needs them.
+    let limits = OnceCell::new();
+    let limit =
+        |proposal: &Proposal| space_limits.select(*limits.get_or_init(|| space_limits.get()), proposal);
+
+    let proposals =
+        proposals.into_iter().map(|proposal| proposal.proposed_at(now).with_space_limit(limit)).collect();
+    (proposals, limits.get().map_or(0, |it| it.fullest))
 }
 
 /// Hands `entries` to Raft, and responds to each of their writes once it is applied.
@@ -78,42 +91,57 @@ async fn respond_all(
     until: Instant,
     timeout: Duration,
 ) {
-    for count in counts {
-        match tokio::time::timeout_at(until, written.next()).await {
-            Ok(Some(Ok(Ok(response)))) => {
-                let times = times(response.log_id.index);
-                debug_assert_eq!(
-                    response.response.0.len(),
-                    *count,
-                    "each write of an entry gets its own outcome"
-                );
-                let mut outcomes = response.response.0.into_iter().map(|mut outcome| {
-                    if let OutcomeResult::Rejected(Rejection::InsufficientSpace { member, .. }) =
-                        &mut outcome.result
-                    {
-                        *member = fullest;
-                    }
-                    outcome
-                });
-                for _ in 0..*count {
-                    let lost =
-                        || ForwardError::Unknown("the log entry had no outcome for the write".to_owned());
-                    waiters.respond(outcomes.next().ok_or_else(lost), times);
-                }
+    for &count in counts {
+        // Stop waiting at the timeout, so that this batch does not block later ones forever.
+        let Ok(next) = tokio::time::timeout_at(until, written.next()).await else {
+            return waiters.fail(&ForwardError::Unknown(format!("no response within {timeout:?}")));
+        };
+
+        match next {
+            Some(Ok(Ok(applied))) => {
+                let times = times(applied.log_id.index);
+                respond_applied(&mut waiters, count, applied.response, fullest, times);
             }
-            Ok(Some(Ok(Err(error)))) => {
-                let failure = classify_error(error);
-                (0..*count).for_each(|_| waiters.respond(Err(failure.clone()), CommitTimes::default()));
-            }
+            Some(Ok(Err(error))) => respond_failed(&mut waiters, count, &classify_error(error)),
             // The stream has ended in both cases, and must not be polled again.
-            Ok(Some(Err(fatal))) => return waiters.fail(&ForwardError::Unknown(describe_fatal(&fatal))),
-            Ok(None) => return waiters.fail(&ForwardError::Unknown("the leader is stopping".to_owned())),
-            // Stop waiting, so that this batch does not block later ones forever.
-            Err(_) => {
-                return waiters.fail(&ForwardError::Unknown(format!("no response within {timeout:?}")));
-            }
+            Some(Err(fatal)) => return waiters.fail(&ForwardError::Unknown(describe_fatal(&fatal))),
+            None => return waiters.fail(&ForwardError::Unknown("the leader is stopping".to_owned())),
         }
     }
+}
+
+/// Delivers the `outcomes` of an applied entry to its `count` writes.
+fn respond_applied(
+    waiters: &mut Responders,
+    count: usize,
+    outcomes: Outcomes,
+    fullest: NodeId,
+    times: CommitTimes,
+) {
+    debug_assert_eq!(outcomes.0.len(), count, "each write of an entry gets its own outcome");
+    let mut outcomes = outcomes.0.into_iter();
+    for _ in 0..count {
+        let result = match outcomes.next() {
+            Some(outcome) => Ok(name_fullest_voter(outcome, fullest)),
+            None => Err(ForwardError::Unknown("the log entry had no outcome for the write".to_owned())),
+        };
+        waiters.respond(result, times);
+    }
+}
+
+/// Fails the `count` writes of an entry with `error`.
+fn respond_failed(waiters: &mut Responders, count: usize, error: &ForwardError) {
+    for _ in 0..count {
+        waiters.respond(Err(error.clone()), CommitTimes::default());
+    }
+}
+
+/// Names `fullest` in a rejection for lack of space. Apply knows the limit, but not which voter set it.
+fn name_fullest_voter(mut outcome: Outcome, fullest: NodeId) -> Outcome {
+    if let OutcomeResult::Rejected(Rejection::InsufficientSpace { member, .. }) = &mut outcome.result {
+        *member = fullest;
+    }
+    outcome
 }
 
 /// Classifies an error from Openraft. Only a redirect means that the write was definitely not executed; a
@@ -133,6 +161,7 @@ mod tests {
     use kvorum_core::memory_budget::FlowKey;
 
     use super::*;
+    use crate::tasks::Handle;
 
     /// Returns a stream that, like Raft's, panics if polled after its end.
     fn finite_stream(

@@ -140,8 +140,9 @@ impl QuorumCheck {
                 reply = replies.next() => reply,
                 () = &mut hedge_timer, if !uncontacted.is_empty() => {
                     // Deprioritize them for the next round; their latency is recorded if they respond.
-                    let silent = fastest.iter().filter(|voter| !confirmed.contains(voter));
-                    silent.for_each(|voter| self.latencies.lock().record(*voter, None));
+                    for voter in fastest.iter().filter(|voter| !confirmed.contains(voter)) {
+                        self.latencies.lock().record(*voter, None);
+                    }
                     None
                 }
             };

@@ -289,7 +289,9 @@ impl ReadIndex {
     async fn confirm(&self) -> Confirmation {
         let deadline = Instant::now() + self.inner.timeout;
         let before = self.inner.raft.metrics().borrow_watched().vote;
-        let known = cfg!(debug_assertions).then(|| self.inner.log.committed()).flatten();
+
+        // Take the index before the heartbeats are sent, so that they prove this node still led at that point.
+        let known = if cfg!(debug_assertions) { self.inner.log.committed() } else { None };
         let index = self.committed(deadline).await?;
         debug_assert!(
             known.is_none_or(|known| known.index <= index),

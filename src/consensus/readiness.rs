@@ -139,7 +139,7 @@ impl Readiness {
             (report.vote, report.state.has_leader())
         };
         let status = self.status.borrow();
-        status.leader.filter(|_| has_leader || status.vote != vote)
+        if has_leader || status.vote != vote { status.leader } else { None }
     }
 
     /// Returns the seconds of writes that this node may lack, at most its uptime; zero while it is ready.

@@ -42,26 +42,28 @@ impl Consensus {
             }
             Consistency::Linearizable => {
                 self.counters.reads_linearizable.increment();
-                // A read-index request has no side effects, so unlike a write it can be retried when its
-                // outcome is unknown.
-                let confirm = || async {
-                    self.read_index.get(reader).await.map_err(|error| match error {
-                        ForwardError::Unknown(reason) => ForwardError::Unavailable(reason),
-                        other @ (ForwardError::NotLeader { .. }
-                        | ForwardError::NotMember
-                        | ForwardError::Unavailable(_)) => other,
-                    })
-                };
+                let confirm = || self.try_read_index(reader);
                 let confirmed = tokio::time::timeout_at(deadline.at, self.on_leader(deadline, confirm)).await;
                 let index = confirmed.unwrap_or_else(|_| Err(self.read_timeout_error(deadline)))?;
                 if let Some(timer) = timer
-                    .filter(|_| self.node.state_machine.applied_index().load(Ordering::Acquire) < index.index)
+                    && self.node.state_machine.applied_index().load(Ordering::Acquire) < index.index
                 {
                     timer.enter(Stage::Apply);
                 }
                 self.wait_applied(index, deadline).await
             }
         }
+    }
+
+    /// Makes one attempt to get a read index. That has no side effects, so unlike a write it can be retried when its
+    /// outcome is unknown.
+    async fn try_read_index(&self, reader: Reader) -> Result<LogId, ForwardError> {
+        self.read_index.get(reader).await.map_err(|error| match error {
+            ForwardError::Unknown(reason) => ForwardError::Unavailable(reason),
+            other @ (ForwardError::NotLeader { .. }
+            | ForwardError::NotMember
+            | ForwardError::Unavailable(_)) => other,
+        })
     }
 
     /// Applies the commits that the leader may have deferred because this node has no watchers. Gives up once they

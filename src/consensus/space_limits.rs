@@ -97,8 +97,12 @@ impl Limits {
                 .filter(|it| alarms.contains(&Alarm { kind: AlarmKind::LowDisk, member: it.id }));
             full.map(|it| field(&it.report).max(floor(it))).fold(limit, u64::min)
         };
-        let ((limit, fullest), quorum) = (lowest(|it| it.limit), of_quorum(|it| it.limit));
-        let [any, small] = [SMALL_RANGE_BYTES, SMALL_BYTES].map(|bytes| limit.max(quorum.min(after(bytes))));
+
+        // A command must fit on every voter, except that a few bytes need only fit on a quorum.
+        let (limit, fullest) = lowest(|it| it.limit);
+        let quorum = of_quorum(|it| it.limit);
+        let any = limit.max(quorum.min(after(SMALL_RANGE_BYTES)));
+        let small = limit.max(quorum.min(after(SMALL_BYTES)));
         Self { any, small, background: of_quorum(|it| it.background_limit), fullest }
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use kvorum_core::command::{Outcome, Proposal};
 use kvorum_core::memory_budget::FlowKey;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use crate::admission::fair_queue::FairQueue;
@@ -131,6 +131,22 @@ impl Responders {
 }
 
 impl State {
+    /// Appends `job`, and returns whether the batching task must be woken: the queue now has as many writes as that
+    /// waits for, or a full batch.
+    fn push(&mut self, flow_key: FlowKey, job: Job, limits: &BatchLimits) -> bool {
+        self.purge_cancelled();
+        self.bytes += job.proposal.as_bytes().len();
+        self.jobs.push_back(flow_key, job);
+        self.jobs.len() == self.awaited || self.bytes >= limits.bytes
+    }
+
+    /// Removes the next job, taking the callers in turn.
+    fn pop(&mut self) -> Option<Job> {
+        let job = self.jobs.pop_front()?;
+        self.bytes -= job.proposal.as_bytes().len();
+        Some(job)
+    }
+
     /// Removes cancelled writes, once the queue's memory use has doubled since the last purge.
     fn purge_cancelled(&mut self) {
         let memory = |state: &Self| state.bytes + state.jobs.len() * JOB_OVERHEAD_BYTES;
@@ -170,10 +186,7 @@ impl WriteQueue {
             if state.is_stopped {
                 return Err(ForwardError::Unavailable("the node is stopping".to_owned()));
             }
-            state.purge_cancelled();
-            state.bytes += proposal.as_bytes().len();
-            state.jobs.push_back(flow_key, Job { proposal, responder });
-            state.jobs.len() == state.awaited || state.bytes >= limits.bytes
+            state.push(flow_key, Job { proposal, responder }, limits)
         };
         if is_awaited {
             notify.notify_one();
@@ -197,6 +210,21 @@ impl Drop for Batches {
 }
 
 impl Batches {
+    /// Lets writes accumulate until no small batch is in flight, and then returns the permit for the next. Returns
+    /// earlier, without a permit, once there are enough writes for a large batch or the time `latest` has come.
+    async fn accumulate(
+        &self,
+        small_batch_permits: &Arc<Semaphore>,
+        latest: Instant,
+    ) -> Option<OwnedSemaphorePermit> {
+        tokio::select! {
+            biased;
+            permit = Arc::clone(small_batch_permits).acquire_owned() => permit.ok(),
+            _ = self.wait_for_writes(self.0.limits.eager_writes) => None,
+            () = tokio::time::sleep_until(latest) => None,
+        }
+    }
+
     /// Waits for `count` writes or a full batch. Returns `false` if the queue is closed and empty.
     async fn wait_for_writes(&self, count: usize) -> bool {
         loop {
@@ -224,13 +252,11 @@ impl Batches {
         let mut bytes = 0;
         while proposals.len() < limits.writes
             && bytes < limits.bytes
-            && let Some(Job { proposal, responder }) = state.jobs.pop_front()
+            && let Some(Job { proposal, responder }) = state.pop()
         {
-            let size = proposal.as_bytes().len();
-            state.bytes -= size;
             // A write that was cancelled while queued must not take effect later.
             if !responder.is_closed() {
-                bytes += size;
+                bytes += proposal.as_bytes().len();
                 proposals.push(proposal);
                 responders.push(responder);
             }
@@ -240,6 +266,7 @@ impl Batches {
     }
 }
 
+/// Passes one batch after another to `submit`, until the queue is closed and empty.
 async fn run<F>(batches: Batches, submit: impl Fn(Vec<Proposal>, Responders) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
@@ -250,12 +277,8 @@ where
     let mut last_started = Instant::now();
     loop {
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
-        let small_batch_permit = tokio::select! {
-            biased;
-            small_batch_permit = Arc::clone(&small_batch_permits).acquire_owned() => small_batch_permit.ok(),
-            _ = batches.wait_for_writes(batches.0.limits.eager_writes) => None,
-            () = tokio::time::sleep_until(last_started + MAX_BATCH_DELAY) => None,
-        };
+        let small_batch_permit =
+            batches.accumulate(&small_batch_permits, last_started + MAX_BATCH_DELAY).await;
         if !batches.wait_for_writes(1).await {
             return;
         }

@@ -81,7 +81,8 @@ impl LeaseClock {
         }
         // Discard the time that ticks did not keep up with. Otherwise the clock would jump forward once they
         // resume.
-        (self.clock, self.since) = (limit, now);
+        self.clock = limit;
+        self.since = now;
         limit.max(replicated)
     }
 

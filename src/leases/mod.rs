@@ -156,7 +156,8 @@ impl Leases {
             return None;
         }
         // Apply does not see these renewals, so leave it those whose keys cannot all be checked here.
-        let (state_machine, mut lookups) = (&self.node.state_machine, MAX_LEASE_KEY_LOOKUPS);
+        let state_machine = &self.node.state_machine;
+        let mut lookups = MAX_LEASE_KEY_LOOKUPS;
         let mut attached =
             |lease, from: &Bytes| state_machine.mvcc().nearby_lease_key(lease, from, &mut lookups);
         if state_machine.auth_store().authorize(principal, Request::Renew(ids), &mut attached).ok()?.is_some()

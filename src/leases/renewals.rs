@@ -137,7 +137,8 @@ impl Renewals {
     pub(super) fn new(overload: OverloadReporter) -> (Self, RenewalQueue) {
         let (added, receiver) = mpsc::channel(1);
         let queue = RenewalQueue { jobs: Arc::default(), added: receiver, expedited: Arc::default() };
-        let (jobs, expedited) = (Arc::downgrade(&queue.jobs), Arc::clone(&queue.expedited));
+        let jobs = Arc::downgrade(&queue.jobs);
+        let expedited = Arc::clone(&queue.expedited);
         (Self { overload, jobs, capacity: Arc::default(), added, expedited }, queue)
     }
 
@@ -197,7 +198,8 @@ impl Renewals {
         mut permits: OwnedSemaphorePermit,
     ) -> Vec<oneshot::Receiver<Result<LeaseRenewed, Error>>> {
         let Some(jobs) = self.jobs.upgrade() else { return Vec::new() };
-        let (mut jobs, mut replies) = (jobs.lock(), Vec::with_capacity(ids.len()));
+        let mut jobs = jobs.lock();
+        let mut replies = Vec::with_capacity(ids.len());
         for (id, permit) in ids.iter().zip(std::iter::from_fn(|| permits.split(1))) {
             let (reply, renewed) = oneshot::channel();
             jobs.push_back(caller, (Job { id: *id, principal: Arc::clone(principal), reply }, permit));

@@ -63,7 +63,9 @@ async fn run(service: Weak<Service>, mut polls: watch::Receiver<Statuses>) {
     while polls.changed().await.is_ok() {
         let Some(service) = service.upgrade() else { return };
         let round = service.compare(&mut polls.borrow().clone());
-        logged.update(&round).iter().for_each(Event::log);
+        for event in logged.update(&round) {
+            event.log();
+        }
         *service.config_check.lock() = round.check;
     }
 }
@@ -135,22 +137,31 @@ impl Logged {
                 }
             }
             if is_new {
-                let (setting, advice) = (mismatch.setting.as_str(), mismatch.advice.as_str());
+                let setting = mismatch.setting.as_str();
+                let advice = mismatch.advice.as_str();
                 events.push(Event::Mismatch { setting, values: describe(&mismatch.values), advice });
             }
         }
         self.mismatches.retain(|setting, known| {
             let remains = check.mismatches.iter().any(|mismatch| mismatch.setting == *setting)
                 || known.keys().any(|node| unreachable.contains(node));
-            events.extend((!remains).then(|| Event::MismatchResolved { setting: setting.clone() }));
+            if !remains {
+                events.push(Event::MismatchResolved { setting: setting.clone() });
+            }
             remains
         });
 
         if let Some(reason) = &check.backup_stopped {
-            events.extend((self.stopped != *leader).then_some(Event::Stopped { reason }));
+            if self.stopped != *leader {
+                events.push(Event::Stopped { reason });
+            }
             self.stopped = *leader;
-        } else if leader.is_some() && (self.stopped != *leader || unreachable.is_empty()) {
-            events.extend(self.stopped.take().map(|_| Event::Resumed));
+        } else if self.stopped.is_some()
+            && leader.is_some()
+            && (self.stopped != *leader || unreachable.is_empty())
+        {
+            self.stopped = None;
+            events.push(Event::Resumed);
         }
 
         for fault in check.backup_errors.iter().filter(|fault| self.faults.insert(fault.node_id)) {
@@ -160,7 +171,9 @@ impl Logged {
             let remains = check.backup_errors.iter().any(|fault| fault.node_id == *node)
                 || unreachable.contains(node)
                 || leader.is_none();
-            events.extend((!remains).then_some(Event::FaultResolved { node: *node }));
+            if !remains {
+                events.push(Event::FaultResolved { node: *node });
+            }
             remains
         });
         events

@@ -111,7 +111,8 @@ impl SampleState {
         if second != self.second {
             let follows = second == self.second + 1;
             self.previous_ops = if follows { self.ops } else { 0 };
-            (self.second, self.ops) = (second, 0);
+            self.second = second;
+            self.ops = 0;
         }
         self.ops = self.ops.saturating_add(1);
         let weight = 1 + self.ops.max(self.previous_ops) / SAMPLES_PER_SECOND;
@@ -201,11 +202,13 @@ impl Table {
         let first = self.first();
         let minutes = (self.minute - first) as usize + 1;
         let loads = self.prefixes.iter().map(|(prefix, counts)| {
-            let (mut reads, mut writes) = (vec![0; minutes], vec![0; minutes]);
+            let mut reads = vec![0; minutes];
+            let mut writes = vec![0; minutes];
             for minute in &counts.minutes {
                 let at = minute.at.saturating_sub(first) as usize;
                 if let (Some(reads), Some(writes)) = (reads.get_mut(at), writes.get_mut(at)) {
-                    (*reads, *writes) = (minute.reads, minute.writes);
+                    *reads = minute.reads;
+                    *writes = minute.writes;
                 }
             }
             PrefixLoad { prefix: Bytes::copy_from_slice(prefix), reads, writes }

@@ -64,9 +64,15 @@ impl Service {
     pub fn raft_metrics(&self, visibility: &MetricsVisibility) -> Value {
         let metrics = self.node.metrics();
         let membership = &metrics.membership_config;
-        let visible = membership.nodes().filter(|_| *visibility != MetricsVisibility::Public);
-        let nodes: serde_json::Map<_, _> =
-            visible.map(|(id, member)| (id.to_string(), json!({"addr": member.addr}))).collect();
+
+        // The members' addresses are not public.
+        let mut nodes = serde_json::Map::new();
+        if *visibility != MetricsVisibility::Public {
+            for (id, member) in membership.nodes() {
+                nodes.insert(id.to_string(), json!({"addr": member.addr}));
+            }
+        }
+
         let replication = metrics.replication.as_ref().map(|replication| {
             let entries = replication.iter().map(|(id, log_id)| (id.to_string(), json!(log_id)));
             Value::Object(entries.collect())
@@ -92,8 +98,10 @@ impl Service {
 
     /// Returns the metrics that only the etcd API exposes.
     pub fn etcd_metrics(&self) -> EtcdMetrics {
-        let (store, space, quota) =
-            (self.node.state_machine.mvcc(), &self.node.space, self.node.backend_quota.read());
+        let store = self.node.state_machine.mvcc();
+        let space = &self.node.space;
+        let quota = self.node.backend_quota.read();
+
         let used_bytes = quota.map_or_else(|| store.kept_bytes(None), |(used, _)| used);
         // Unflushed data is in use, but not on disk yet.
         let total_bytes = store.disk_bytes().max(used_bytes);
@@ -160,7 +168,7 @@ impl Service {
         let metrics = self.node.metrics();
         let version = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
         out.gauges("build_info", "Build information in the labels; the value is always 1", [(version, 1)]);
-        let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |it| it.index);
+
         let is_leader = u64::from(metrics.state == ServerState::Leader);
         out.gauge("node_id", "Id of this node", metrics.id);
         out.gauge("raft_term", "Current term", metrics.current_term);
@@ -187,6 +195,8 @@ impl Service {
         let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
         out.gauge("raft_is_voter", "Whether this node is a voter (0 or 1)", is_voter);
         out.gauge("raft_voters", "Voters in the membership", metrics.membership_config.voter_ids().count());
+
+        let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |it| it.index);
         out.gauge("raft_last_log_index", "Index of the last log entry", metrics.last_log_index.unwrap_or(0));
         out.gauge(
             "raft_committed_index",
@@ -288,7 +298,9 @@ impl Service {
         );
         let syncs = "Latency of fsyncing a snapshot received from a peer";
         out.histogram("snapshot_sync_duration_seconds", syncs, apply.snapshot_syncs.read());
-        let (work, reads) = (*apply.ops.lock(), &self.stats.reads);
+
+        let work = *apply.ops.lock();
+        let reads = &self.stats.reads;
         out.counter("store_puts", "Puts executed", work.puts as u64);
         out.counter("store_deletes", "Deletes of a key or a range", work.deletes as u64);
         out.counter(
@@ -383,7 +395,9 @@ impl Service {
     }
 
     fn collect_request_metrics(&self, out: &mut MetricSet) {
-        let (requests, counters) = (&self.stats, &self.consensus.counters);
+        let requests = &self.stats;
+        let counters = &self.consensus.counters;
+
         out.counter("writes", "Write requests received by this node", requests.writes.get());
         out.counter("writes_forwarded", "Writes forwarded to the leader", counters.writes_forwarded.get());
         let failures = requests.write_failures.read().into_iter();

@@ -166,8 +166,8 @@ struct CounterReading {
 impl CounterReading {
     fn since(&self, earlier: &Self) -> StepMetrics {
         let seconds = self.at.duration_since(earlier.at).as_secs_f64().max(1.0);
-        let (writes, log_syncs) =
-            (self.writes.since(&earlier.writes), self.log_syncs.since(&earlier.log_syncs));
+        let writes = self.writes.since(&earlier.writes);
+        let log_syncs = self.log_syncs.since(&earlier.log_syncs);
         let p50_p99 = |times: Buckets| Some([times.percentile_us(50)?, times.percentile_us(99)?]);
         StepMetrics {
             reads: self.reads.saturating_sub(earlier.reads) as f64 / seconds,
@@ -202,7 +202,8 @@ impl Service {
 
     /// Fetches from each peer all samples newer than the last one held for that peer.
     async fn fetch_samples(&self) {
-        let (membership, history) = (self.consensus.raft_status().membership, &self.stats.history);
+        let membership = self.consensus.raft_status().membership;
+        let history = &self.stats.history;
         let others = membership.nodes().filter(|(id, _)| *id != &self.node.id() && self.node.is_member());
         let requests = others.map(|(id, _)| async move {
             let request = PeerStatusRequest { samples_after: Some(history.last_step(*id)) };
@@ -227,7 +228,8 @@ async fn run(service: Weak<Service>, mut previous: CounterReading) -> Option<()>
         let now_ms = unix_ms();
         tokio::time::sleep(Duration::from_millis(STEP_MS - now_ms % STEP_MS)).await;
         let service = service.upgrade()?;
-        let (current, now_ms) = (service.read_counters(), unix_ms());
+        let current = service.read_counters();
+        let now_ms = unix_ms();
         let sample = Sample {
             // Round, because the timer and the wall clock may differ slightly.
             step: (now_ms + STEP_MS / 2) / STEP_MS,

@@ -96,22 +96,7 @@ impl Service {
         let node = Arc::new(node);
         let authenticator = PasswordAuthenticator::new(&node, signed_tokens, admission.overload.clone());
         let consensus = Consensus::start(&node, inbound, &admission);
-        let defaults = WatchOptions::default();
-        let progress_interval = node.config.etcd.as_ref().and_then(|etcd| etcd.progress_interval);
-        let progress_interval = progress_interval.unwrap_or(defaults.progress_interval);
-        // etcd splits responses 512 KiB above `--max-request-bytes`, and clients size their buffers by that.
-        let message_bytes = defaults.message_bytes.min(node.limits().max_value_bytes + (512 << 10));
-        let host = node.config.storage.host;
-        let options = WatchOptions {
-            progress_interval,
-            max_watchers: host.scaled(defaults.max_watchers),
-            key_bytes: node.limits().max_inflight_bytes / 2,
-            retained_bytes: usize::try_from(host.memory / 4).unwrap_or(usize::MAX),
-            total_queue_bytes: host.scaled(defaults.total_queue_bytes),
-            message_bytes,
-            ..defaults
-        };
-        let watch = WatchHub::start(node.state_machine.clone(), options, &node.runtime);
+        let watch = WatchHub::start(node.state_machine.clone(), watch_options(&node), &node.runtime);
         let members = Members::start(&consensus);
         let leases = Leases::start(&consensus, admission.overload.clone());
         let backups = Backups::start(&members, admission.overload.clone());
@@ -136,5 +121,22 @@ impl Service {
             service.node.runtime.spawn(auth::initial_root::run(Arc::downgrade(&service)));
         }
         service
+    }
+}
+
+/// Derives the limits of the watch hub from the configuration of `node` and the size of its host.
+fn watch_options(node: &NodeContext) -> WatchOptions {
+    let defaults = WatchOptions::default();
+    let progress_interval = node.config.etcd.as_ref().and_then(|etcd| etcd.progress_interval);
+    let host = node.config.storage.host;
+    WatchOptions {
+        progress_interval: progress_interval.unwrap_or(defaults.progress_interval),
+        max_watchers: host.scaled(defaults.max_watchers),
+        key_bytes: node.limits().max_inflight_bytes / 2,
+        retained_bytes: usize::try_from(host.memory / 4).unwrap_or(usize::MAX),
+        total_queue_bytes: host.scaled(defaults.total_queue_bytes),
+        // etcd splits responses 512 KiB above `--max-request-bytes`, and clients size their buffers by that.
+        message_bytes: defaults.message_bytes.min(node.limits().max_value_bytes + (512 << 10)),
+        ..defaults
     }
 }

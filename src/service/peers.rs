@@ -146,7 +146,8 @@ impl Service {
                 let request =
                     ForwardRequest::decode(body).map_err(|error| Error::Invalid(error.to_string()))?;
                 let response = self.consensus.handle_forwarded(sender, request).await;
-                let (body, reservations) = (response.encode(), response.reservations());
+                let body = response.encode();
+                let reservations = response.reservations();
                 inbound.exchange(rpc.header(HEADER_FROM)).sent(body.len());
                 return Ok((FORWARD, PeerResponse::Reserved(body, reservations)));
             }

@@ -40,9 +40,10 @@ impl ListenAddrs {
         nodes: &[(NodeId, &str)],
     ) -> Vec<SecurityWarning> {
         let security = &config.security;
-        let (clients, peers) = (&security.tls.clients, &security.tls.peers);
-        let (has_clients, has_plain) =
-            (is_beyond_loopback(&self.clients), is_beyond_loopback(&self.plaintext_clients));
+        let clients = &security.tls.clients;
+        let peers = &security.tls.peers;
+        let has_clients = is_beyond_loopback(&self.clients);
+        let has_plain = is_beyond_loopback(&self.plaintext_clients);
         let has_secret = security.secret().is_some();
         // With etcd's flags, Kvorum's own options are given as variables.
         let disable = |option: &str| {

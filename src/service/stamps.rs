@@ -23,7 +23,8 @@ pub const STAMP_HEADER: &str = "x-kvorum-stamp";
 impl Service {
     /// Returns a stamp, unless this node has no cluster or has not applied any of its log yet.
     pub fn stamp(&self) -> Option<String> {
-        let (cluster, index) = (self.node.data.cluster_state()?.cluster_id, self.stamp_index());
+        let cluster = self.node.data.cluster_state()?.cluster_id;
+        let index = self.stamp_index();
         (index > 0).then(|| format!("{cluster}-{index}"))
     }
 

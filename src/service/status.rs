@@ -139,8 +139,10 @@ impl Service {
 
     /// Adds this node's status to those of its peers if it is a member, and compares their settings.
     pub(super) fn compare(&self, statuses: &mut Statuses) -> Round {
-        statuses
-            .extend(self.members.peers.addr_of(self.node.id()).map(|_| (self.node.id(), Ok(self.status()))));
+        if self.members.peers.addr_of(self.node.id()).is_some() {
+            statuses.insert(self.node.id(), Ok(self.status()));
+        }
+
         let unreachable: BTreeSet<_> =
             statuses.iter().filter(|(_, it)| it.is_err()).map(|(id, _)| *id).collect();
         let leader = self
@@ -148,8 +150,14 @@ impl Service {
             .readiness
             .leader()
             .filter(|leader| statuses.get(leader).is_some_and(Result::is_ok));
-        let reports = statuses.values().flatten().filter(|_| self.node.is_member()).map(Report::from);
-        Round { check: check_reports(reports, leader), leader, unreachable }
+
+        // A node that is not a member has no cluster whose settings it could compare.
+        let reports: Vec<_> = if self.node.is_member() {
+            statuses.values().flatten().map(Report::from).collect()
+        } else {
+            Vec::new()
+        };
+        Round { check: check_reports(reports.into_iter(), leader), leader, unreachable }
     }
 
     /// Queries every member for its status.
@@ -171,7 +179,9 @@ impl Service {
             let lag = last_log_index.zip(matched_index).map(|(last, matched)| last.saturating_sub(matched));
             // Operators wait for a lag of 0 before they stop the next node.
             let lag = lag.filter(|lag| *lag > 0 || !status.as_ref().is_ok_and(|it| it.cannot_vote.is_some()));
-            let (error, status) = (status.as_ref().err().cloned(), status.ok());
+
+            let error = status.as_ref().err().cloned();
+            let status = status.ok();
             MemberStatus {
                 id: *id,
                 name: self.members.changes.name_of(*id),

@@ -61,7 +61,8 @@ pub(super) fn check_range(request: &RangeRequest) -> Result<(), Error> {
 pub(super) fn check_txn(txn: &Txn, limits: &Limits) -> Result<(), Error> {
     check_operations(txn, limits, 0, 1)?;
     // A flat transaction has three lists.
-    let (count, limit) = (txn.total_ops(), MAX_TOTAL_OPS.max(3 * limits.max_txn_ops));
+    let count = txn.total_ops();
+    let limit = MAX_TOTAL_OPS.max(3 * limits.max_txn_ops);
     if count > limit {
         return Err(Error::TooManyOperations { count, limit });
     }
@@ -76,26 +77,32 @@ pub(super) fn check_txn(txn: &Txn, limits: &Limits) -> Result<(), Error> {
 /// Rejects a range bound that is longer than the successor of any key. Apply copies and compares the bounds
 /// of a range many times.
 fn check_bounds(txn: &Txn) -> Result<(), Error> {
-    let check = |keys: &KeyRange| {
-        let size = match keys {
-            KeyRange::One(_) => 0,
-            KeyRange::From(start) => start.len(),
-            KeyRange::Between { start, end } => start.len().max(end.len()),
-        };
-        if size <= MAX_BOUND_BYTES {
-            return Ok(());
+    for compare in &txn.compares {
+        check_bound_size(&compare.keys)?;
+    }
+    for op in txn.success.iter().chain(&txn.failure) {
+        match op {
+            Op::Put(_) => {}
+            Op::Delete(delete) => check_bound_size(&delete.keys)?,
+            Op::Range(request) => check_bound_size(&request.keys)?,
+            Op::Txn(nested) => check_bounds(nested)?,
         }
-        Err(Error::Invalid(format!(
-            "the start or end of a range has {size} bytes; a write allows {MAX_BOUND_BYTES}"
-        )))
+    }
+    Ok(())
+}
+
+fn check_bound_size(keys: &KeyRange) -> Result<(), Error> {
+    let size = match keys {
+        KeyRange::One(_) => 0,
+        KeyRange::From(start) => start.len(),
+        KeyRange::Between { start, end } => start.len().max(end.len()),
     };
-    txn.compares.iter().try_for_each(|compare| check(&compare.keys))?;
-    txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
-        Op::Put(_) => Ok(()),
-        Op::Delete(delete) => check(&delete.keys),
-        Op::Range(request) => check(&request.keys),
-        Op::Txn(nested) => check_bounds(nested),
-    })
+    if size <= MAX_BOUND_BYTES {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "the start or end of a range has {size} bytes; a write allows {MAX_BOUND_BYTES}"
+    )))
 }
 
 /// Rejects an empty single key. A range may start at the empty key, which sorts before all keys.

@@ -62,7 +62,8 @@ impl LeaderChangeLogger {
                 } else {
                     tracing::info!(leader = id, term, previous, "following leader");
                 }
-                (self.leader, self.previous) = (leader, Some(id));
+                self.leader = leader;
+                self.previous = Some(id);
             }
             self.logged_not_ready = None;
             return;
@@ -78,7 +79,8 @@ impl LeaderChangeLogger {
         let reason = state.not_ready_reason(self.node).unwrap_or_default();
         let seconds = leaderless_for.as_secs();
         tracing::warn!(code = "no_leader", previous = self.previous, seconds, reason, "no confirmed leader");
-        (self.leader, self.logged_not_ready) = (None, Some(state.clone()));
+        self.leader = None;
+        self.logged_not_ready = Some(state.clone());
     }
 
     /// Logs the membership if it has changed.

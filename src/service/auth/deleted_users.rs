@@ -17,14 +17,17 @@ const GRACE_PERIOD: Duration = Duration::from_secs(5);
 impl Service {
     /// Starts closing the busy `connections` of each user that is deleted, until the service is dropped.
     pub fn disconnect_deleted_users(self: &Arc<Self>, connections: Arc<Connections>) {
-        let (service, store) = (Arc::downgrade(self), &self.node.state_machine);
-        let (mut changes, mut known) = (store.watch_auth_store(), store.auth_store_arc());
+        let service = Arc::downgrade(self);
+        let store = &self.node.state_machine;
+        let mut changes = store.watch_auth_store();
+        let mut known = store.auth_store_arc();
         let auth_store = move || Some(service.upgrade()?.node.state_machine.auth_store_arc());
         self.node.runtime.spawn(async move {
             while let (Ok(()), Some(current)) = (changes.changed().await, auth_store()) {
                 for (name, _) in known.users().filter(|(name, _)| current.user(name).is_err()) {
-                    let (name, connections, auth_store) =
-                        (name.clone(), Arc::clone(&connections), auth_store.clone());
+                    let name = name.clone();
+                    let connections = Arc::clone(&connections);
+                    let auth_store = auth_store.clone();
                     crate::tasks::spawn(async move {
                         tokio::time::sleep(GRACE_PERIOD).await;
                         if auth_store().is_some_and(|store| store.is_enabled() && store.user(&name).is_err())

@@ -39,8 +39,11 @@ impl Service {
             return Err(Error::unavailable("no leader"));
         }
         self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
-        let hash = self.node.config.security.initial_root_password_hash.as_ref();
-        let Some(hash) = hash.filter(|_| self.node.awaits_root()) else { return Ok(()) };
+        let Some(hash) = &self.node.config.security.initial_root_password_hash else { return Ok(()) };
+        if !self.node.awaits_root() {
+            return Ok(());
+        }
+
         self.ensure_peer_key(self.node.request_timeout()).await?;
         let step = next_step(&self.node.state_machine.auth_store_arc(), hash.expose());
         let is_last = step == AuthChange::Enable;
@@ -55,7 +58,8 @@ impl Service {
 }
 
 fn next_step(auth_store: &AuthStore, hash: &str) -> AuthChange {
-    let (name, hash) = (ROOT.to_owned(), hash.to_owned());
+    let name = ROOT.to_owned();
+    let hash = hash.to_owned();
     match auth_store.user(ROOT) {
         Err(_) => AuthChange::AddUser { name, hash, no_password: false },
         // Restored data may already contain a `root` user.

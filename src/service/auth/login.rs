@@ -35,7 +35,8 @@ pub(in crate::service) async fn track_freshness(weak: Weak<Service>) {
     };
     while let Some(service) = weak.upgrade() {
         let state_machine = service.node.state_machine.clone();
-        let (is_enabled, started) = (state_machine.auth_store().is_enabled(), Instant::now());
+        let is_enabled = state_machine.auth_store().is_enabled();
+        let started = Instant::now();
         let mut interval = state_machine.tokens().ttl() / 10;
         if is_enabled {
             match service.consensus.wait_for(Consistency::Linearizable, service.node.deadline()).await {

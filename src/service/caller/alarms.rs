@@ -25,24 +25,35 @@ impl Caller {
         if raised && known.len() >= MAX_ALARMS && !known.contains(&alarm) {
             return Err(Error::Invalid(format!("{} alarms are raised; disarm some of them", known.len())));
         }
-        let Alarm { kind, member } = alarm;
-        let mut set = (0, false);
+
         // Disarming `NoSpace` also disarms the automatic alarms, which clients see under the same name. They are
         // raised again if a disk is still full.
-        let implied = AlarmKind::AUTOMATIC.into_iter().filter(|_| kind == AlarmKind::NoSpace && !raised);
-        for kind in implied.chain([kind]) {
+        let mut kinds = Vec::new();
+        if alarm.kind == AlarmKind::NoSpace && !raised {
+            kinds.extend(AlarmKind::AUTOMATIC);
+        }
+        kinds.push(alarm.kind);
+
+        let mut revision = 0;
+        let mut was_raised = false;
+        for kind in kinds {
+            let mut command = Command::new(Write::Alarm { kind, member: alarm.member, raised });
             // Each command needs its own idempotency key. No client can send one with a NUL byte.
-            let idempotency = self.idempotency.as_deref().filter(|_| kind != alarm.kind).map(|given| {
-                Idempotency { key: [given.key.as_ref(), &[0, kind.tag()]].concat().into(), ..given.clone() }
-            });
-            let command = Command { idempotency, ..Command::new(Write::Alarm { kind, member, raised }) };
+            if kind != alarm.kind
+                && let Some(given) = self.idempotency.as_deref()
+            {
+                let key = [given.key.as_ref(), &[0, kind.tag()]].concat().into();
+                command.idempotency = Some(Idempotency { key, ..given.clone() });
+            }
+
             let outcome = self.write(command).await?;
-            let OutcomeResult::Alarm { was_raised } = outcome.result else {
+            let OutcomeResult::Alarm { was_raised: was_kind_raised } = outcome.result else {
                 return Err(self.service.node.unexpected("an alarm"));
             };
-            set = (outcome.revision, set.1 || was_raised);
+            revision = outcome.revision;
+            was_raised |= was_kind_raised;
         }
-        let (revision, was_raised) = set;
+
         if was_raised != raised {
             let action = if raised { "raised" } else { "disarmed" };
             tracing::warn!(

@@ -80,10 +80,12 @@ impl ApplyAccount {
 
     /// Records the time that a write of so many `reads` took to apply.
     fn charge(&self, reads: u32, took: Duration, has_delayed_others: bool) {
-        let (took, mut read_us) = (took.min(MAX_DEBT), self.read_us.lock());
+        let took = took.min(MAX_DEBT);
+        let mut read_us = self.read_us.lock();
         *read_us = (took.as_micros() as u32 / reads).max(*read_us / 2).max(MIN_READ_US);
         if has_delayed_others {
-            let (now, mut paid_at) = (Instant::now(), self.paid_at.lock());
+            let now = Instant::now();
+            let mut paid_at = self.paid_at.lock();
             *paid_at = (now.max(*paid_at) + took).min(now + MAX_DEBT);
         }
     }
@@ -110,7 +112,8 @@ impl Drop for ApplyPermit<'_> {
         // A proposed write completes even if its client is gone.
         if let Some(settle) = self.settle.take() {
             let service = &self.caller.service;
-            let (consensus, deadline) = (Arc::clone(&service.consensus), service.node.deadline());
+            let consensus = Arc::clone(&service.consensus);
+            let deadline = service.node.deadline();
             service.node.runtime.spawn(async move {
                 tokio::time::sleep(COMMIT_TIME).await;
                 let _ = consensus.wait_for(Consistency::Linearizable, deadline).await;
@@ -155,7 +158,10 @@ impl Caller {
         &self,
         command: &Command,
     ) -> Result<Option<ApplyPermit<'_>>, Error> {
-        let (node, admission, flow_key) = (&self.service.node, &self.service.admission, self.flow_key());
+        let node = &self.service.node;
+        let admission = &self.service.admission;
+        let flow_key = self.flow_key();
+
         let reads = match command.write.traits().subject {
             Subject::Txn(txn) => count_reads(txn),
             Subject::Lease(_) => READS_PER_RANGE,
@@ -194,8 +200,10 @@ impl Caller {
                 RETRY_AFTER,
             ));
         };
-        let (measurement, admission) =
-            (node.state_machine.apply_timer().measure(&command.encode()), Arc::clone(admission));
+
+        // The cost is known only after apply, so the permit charges it when it is released.
+        let measurement = node.state_machine.apply_timer().measure(&command.encode());
+        let admission = Arc::clone(admission);
         let settle = move || {
             if let Some(took) = *measurement.lock() {
                 account.charge(reads, took, admission.has_other_waiters(flow_key));

@@ -66,7 +66,9 @@ impl Token {
     /// Parses a token. A node that issues JWTs accepts simple tokens too, so that a cluster can migrate one
     /// node at a time.
     fn parse(text: &str, signed: Option<&JwtProvider>) -> Self {
-        if let Some(verifier) = signed.filter(|_| kvorum_jwt::looks_like_jwt(text)) {
+        if let Some(verifier) = signed
+            && kvorum_jwt::looks_like_jwt(text)
+        {
             return Self::Jwt { text: text.to_owned(), claims: OnceLock::new(), verifier: verifier.clone() };
         }
         let (secret_part, from) = split_token(text);
@@ -313,11 +315,10 @@ impl Caller {
     /// Waits until this node can identify the caller. It may not yet have applied a login that another node
     /// served, and verifying a password is slow.
     pub(super) async fn authenticate(&self, deadline: Deadline) -> Result<(), Error> {
-        let is_authenticated =
-            |presented: &&Arc<PresentedCredentials>| presented.is_secret || presented.principal.is_some();
-        let Some(presented) = self.presented.as_ref().filter(|presented| !is_authenticated(presented)) else {
+        let Some(presented) = &self.presented else { return Ok(()) };
+        if presented.is_secret || presented.principal.is_some() {
             return Ok(());
-        };
+        }
         if !self.service.node.state_machine.auth_store().is_enabled() {
             return Ok(());
         }
@@ -326,7 +327,9 @@ impl Caller {
                 // Catch up with the leader, not with the untrusted index in the token.
                 self.service.await_latest_logins(deadline).await?;
             }
-            if let Some(preauth) = self.preauth.as_ref().filter(|_| self.known_principal().is_some()) {
+            if let Some(preauth) = &self.preauth
+                && self.known_principal().is_some()
+            {
                 preauth.mark_authenticated();
             }
             return Ok(());
@@ -380,7 +383,8 @@ impl Caller {
     /// Verifies the password and returns the auth revision at which it is valid. Waits for the check as long
     /// as the client does, even beyond the request timeout.
     async fn verify(&self, name: &str, password: &str) -> Result<u64, Error> {
-        let (service, from) = (&self.service, self.client_addr);
+        let service = &self.service;
+        let from = self.client_addr;
         if let Some(at) = service.authenticator.verify_cached(name, password, from) {
             return Ok(at);
         }

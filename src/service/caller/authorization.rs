@@ -97,7 +97,8 @@ impl Caller {
     }
 
     async fn revoked(&self, request: Request<'_>) -> Error {
-        let (caller, mut changes) = (self.for_stream(), self.service.node.state_machine.watch_auth_store());
+        let caller = self.for_stream();
+        let mut changes = self.service.node.state_machine.watch_auth_store();
         // A change may have preceded the subscription.
         let mut is_checked = false;
         loop {

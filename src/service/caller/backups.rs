@@ -75,7 +75,8 @@ impl Caller {
         });
         let fault = check.backup_errors.first().map(|it| format!("node {}: {}", it.node_id, it.message));
         status.blocking_error = status.blocking_error.or(fault);
-        (status.stopped, status.mismatches) = (check.backup_stopped.or(no_leader), check.mismatches);
+        status.stopped = check.backup_stopped.or(no_leader);
+        status.mismatches = check.mismatches;
         Ok(status)
     }
 

@@ -169,7 +169,11 @@ impl Caller {
         let _permit = self.authorize_membership_change().await?;
         self.service.members.peers.require_current_quorum().await?;
         self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
-        let (members, update) = (&self.service.members, AddressUpdate { id, addr });
+        let members = &self.service.members;
+        let update = AddressUpdate { id, addr };
+
+        // A member with attributes is updated through its peer URLs. Reuse its current or former ones if they include
+        // the address.
         if let Some(attributes) =
             members.changes.known_members().into_iter().find(|it| it.id == id).and_then(|it| it.attributes)
         {
@@ -407,7 +411,8 @@ impl Caller {
             )));
         }
         check_peer_urls(&peer_urls)?;
-        let (id, url) = (member_id(&peer_urls), peer_urls.join(","));
+        let id = member_id(&peer_urls);
+        let url = peer_urls.join(",");
         if self.service.consensus.raft_status().membership.get_node(&id).is_some() {
             let message = format!(
                 "member ids are derived from the initial peer URL, and member {id:x} was added with {url}; give the new member another port or a name"

@@ -54,7 +54,8 @@ struct StreamedResponse {
 impl StreamedResponse {
     async fn next_page(&self, index: usize) -> Result<Option<Vec<KeyValue>>, Error> {
         let Some(tail) = self.replace(index, None)? else { return Ok(None) };
-        let (node, caller) = (&self.caller.service.node, self.caller.flow_key());
+        let node = &self.caller.service.node;
+        let caller = self.caller.flow_key();
         let (page, rest) = node.scan(caller, self.deadline, move |_, budget| tail.next_page(budget)).await?;
         self.replace(index, rest).map(|_| Some(page))
     }
@@ -85,7 +86,10 @@ impl Caller {
         check_range(&request)?;
         let keys = request.keys.clone();
         let guard = self.begin_read(Request::Read(&keys), request.at, consistency).await?;
-        let (store, paging) = (self.service.node.state_machine.clone(), self.paging(item_len));
+
+        // Read the first items from a pinned view, from which the tail is read later.
+        let store = self.service.node.state_machine.clone();
+        let paging = self.paging(item_len);
         let read = move |_: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             PinnedView::new(store.pinned_store())?.read(&request, paging, response_budget, budget)
         };
@@ -117,11 +121,15 @@ impl Caller {
         }
         check_txn(&txn, self.limits())?;
         self.service.stats.txns.increment();
-        let (is_point_read, txn) = (reads_single_keys(&txn), Arc::new(txn));
+        let is_point_read = reads_single_keys(&txn);
+        let txn = Arc::new(txn);
         let requested = Arc::clone(&txn);
         let guard =
             self.begin_read(Request::Txn(&requested), requested.max_read_revision(), consistency).await?;
-        let (store, paging) = (self.service.node.state_machine.clone(), self.paging(item_len));
+
+        // Read the first items from a pinned view, from which the tails are read later.
+        let store = self.service.node.state_machine.clone();
+        let paging = self.paging(item_len);
         let read = move |_: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             PinnedView::new(store.pinned_store())?.read_txn(&txn, paging, response_budget, budget)
         };
@@ -152,8 +160,10 @@ impl Caller {
             return sizes.iter().map(|_| None).collect();
         }
         let deadline = Deadline::after(self.client_timeout.unwrap_or(Duration::MAX).min(MAX_PINNED_TIME));
-        let (caller, finished) = (self.for_stream_of(principal), CancellationToken::new());
-        let (unread, guard) = (Mutex::new(Ok(tails)), finished.clone().drop_guard());
+        let caller = self.for_stream_of(principal);
+        let finished = CancellationToken::new();
+        let unread = Mutex::new(Ok(tails));
+        let guard = finished.clone().drop_guard();
         let response =
             Arc::new(StreamedResponse { caller: caller.clone(), deadline, unread, _finished: guard });
         let weak = Arc::downgrade(&response);
@@ -178,7 +188,8 @@ impl Caller {
 
     /// Waits until a view of `revision` has reached its `deadline`, or keeps a full disk from being freed.
     async fn view_expired(&self, revision: i64, deadline: Deadline) -> Error {
-        let (node, pinned_at) = (&self.service.node, tokio::time::Instant::now());
+        let node = &self.service.node;
+        let pinned_at = tokio::time::Instant::now();
         while !deadline.has_passed() {
             tokio::time::sleep(RECHECK_INTERVAL).await;
             if node.state_machine.must_unpin(revision, pinned_at.elapsed()) {

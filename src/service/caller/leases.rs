@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::Caller;
 use crate::consensus::consistency::Consistency;
+use crate::deadline::Deadline;
 use crate::leases::renewals::LeaseRenewed;
 
 /// Maximum lease TTL, in seconds.
@@ -220,7 +221,10 @@ impl Caller {
             Ok(principal) => return leases.renew_all(ids, principal, self.flow_key()).await,
             Err(error) => error,
         };
-        let (mut allowed, mut principal) = (Vec::new(), Principal::Anonymous);
+
+        // Renew the leases up to the first one that is denied. The rest fail with the batch's error.
+        let mut allowed = Vec::new();
+        let mut principal = Principal::Anonymous;
         if error.is_permission_denied() {
             for id in ids {
                 let Ok(authorized) = self.authorize(Request::Renew(&[*id])).await else { break };
@@ -251,29 +255,46 @@ impl Caller {
         let remaining = service.node.state_machine.leases().remaining(id, StdInstant::now());
         let revision = service.node.revision();
         let Some((lease, ttl)) = remaining else {
-            let (keys, reservation) = Default::default();
-            return Ok(LeaseStatus { revision, id, ttl: -1, granted_ttl: 0, keys, reservation });
+            return Ok(LeaseStatus {
+                revision,
+                id,
+                ttl: -1,
+                granted_ttl: 0,
+                keys: Vec::new(),
+                reservation: ResponseReservation::default(),
+            });
         };
-        let (keys, reservation) = if keys {
-            let (principal, state_machine) =
-                (self.authorize_until(deadline, request).await?, service.node.state_machine.clone());
-            let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
-                let (keys, auth_store) =
-                    (attached_keys(store, id, response_budget, budget)?, state_machine.auth_store_arc());
-                // The checks so far may have overlooked keys, and others may have been attached since.
-                let denial = keys
-                    .iter()
-                    .find_map(|key| auth_store.authorize_read(&principal, &KeyRange::One(key.clone())));
-                Ok(denial.map_or(Ok(keys), Err))
-            };
-            let deadline = self.read_deadline(deadline);
-            let (keys, reservation) =
-                self.until_revoked(request, self.read_with_budget(deadline, false, usize::MAX, read)).await?;
-            (keys?, reservation)
-        } else {
-            Default::default()
-        };
+
+        let (keys, reservation) =
+            if keys { self.read_lease_keys(id, deadline).await? } else { Default::default() };
         Ok(LeaseStatus { revision, id, ttl, granted_ttl: lease.ttl, keys, reservation })
+    }
+
+    /// Returns the keys of lease `id` and their memory reservation, if the caller may read all of them.
+    async fn read_lease_keys(
+        &self,
+        id: i64,
+        deadline: Deadline,
+    ) -> Result<(Vec<Bytes>, ResponseReservation), Error> {
+        let request = Request::LeaseKeys(id);
+        let principal = self.authorize_until(deadline, request).await?;
+
+        let state_machine = self.service.node.state_machine.clone();
+        let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
+            let keys = attached_keys(store, id, response_budget, budget)?;
+
+            // The checks so far may have overlooked keys, and others may have been attached since.
+            let auth_store = state_machine.auth_store_arc();
+            let denial = keys
+                .iter()
+                .find_map(|key| auth_store.authorize_read(&principal, &KeyRange::One(key.clone())));
+            Ok(denial.map_or(Ok(keys), Err))
+        };
+
+        let deadline = self.read_deadline(deadline);
+        let (keys, reservation) =
+            self.until_revoked(request, self.read_with_budget(deadline, false, usize::MAX, read)).await?;
+        Ok((keys?, reservation))
     }
 
     /// Returns all live leases.
@@ -287,8 +308,10 @@ impl Caller {
         let reservation =
             self.reserve_listing(node.state_machine.leases().len() * LISTED_LEASE_BYTES).await?;
         let principal = self.authorize(Request::ClusterInfo).await?;
-        let (auth_store, state_machine) = (node.state_machine.auth_store_arc(), node.state_machine.clone());
-        // There may be a million.
+        let auth_store = node.state_machine.auth_store_arc();
+        let state_machine = node.state_machine.clone();
+
+        // There may be a million leases, so listing them runs as a scan.
         let ids = node
             .scan(self.flow_key(), self.read_deadline(self.deadline()), move |_, _| {
                 Ok(Arc::new(state_machine.leases().ids()))
@@ -298,15 +321,19 @@ impl Caller {
             // A few disk reads per lease cost as much as a range scan.
             let _permit = self.admit(RequestClass::Ranges, &principal)?;
             let ids = Arc::clone(&ids);
-            let authorize = move |store: &Store, budget: &ScanBudget<'_>| {
+            let authorize = move |store: &Store, budget: &ScanBudget<'_>| -> Result<_, ReadError> {
                 let mut attached = |lease, from: &Bytes| -> Result<_, ReadError> {
                     budget.count(from.len())?;
                     Ok(store.first_lease_key(lease, from)?)
                 };
-                let authorize = |id: &i64| {
-                    auth_store.authorize(&principal, Request::LeaseKeys(*id), &mut attached).transpose()
-                };
-                ids.iter().find_map(authorize).transpose()
+                for id in ids.iter() {
+                    if let Some(denial) =
+                        auth_store.authorize(&principal, Request::LeaseKeys(*id), &mut attached)?
+                    {
+                        return Ok(Some(denial));
+                    }
+                }
+                Ok(None)
             };
             if let Some(denial) =
                 node.scan(self.flow_key(), self.read_deadline(self.deadline()), authorize).await?
@@ -335,7 +362,10 @@ fn attached_keys(
         if page.is_empty() {
             return Ok(keys);
         }
-        page.iter().try_for_each(|key| budget.count(key.len()))?;
+
+        for key in &page {
+            budget.count(key.len())?;
+        }
         // Each key is also charged for its `Bytes` handle.
         if !response_budget.take_bytes(page.iter().map(|key| key.len() + size_of::<Bytes>()).sum()) {
             return Ok(keys);

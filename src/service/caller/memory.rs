@@ -54,7 +54,8 @@ impl Caller {
         // A request that waits is in flight.
         self.record_upload(0)?;
         let budget = self.memory_budget();
-        let (bytes, deadline) = (bytes.min(budget.capacity()), self.read_deadline(self.deadline()));
+        let bytes = bytes.min(budget.capacity());
+        let deadline = self.read_deadline(self.deadline());
         self.until_revoked(request, self.wait_for_memory(&budget, bytes, deadline)).await
     }
 
@@ -80,7 +81,8 @@ impl Caller {
         request: Request<'_>,
         read: impl Fn() -> Read,
     ) -> Result<(T, ResponseReservation), E> {
-        let (mut waited, mut deadline) = (None, None);
+        let mut waited = None;
+        let mut deadline = None;
         loop {
             let (response, bytes) = read().await?;
             if bytes <= UNCOUNTED_RESPONSE_BYTES {
@@ -114,7 +116,9 @@ impl Caller {
         + Sync
         + 'static,
     ) -> Result<(T, ResponseReservation), Error> {
-        let (node, memory, read) = (&self.service.node, self.memory_budget(), Arc::new(read));
+        let node = &self.service.node;
+        let memory = self.memory_budget();
+        let read = Arc::new(read);
         let mut reservation = memory.reserve();
         loop {
             let mut budget = ResponseBudget::tracked(max_bytes, reservation);
@@ -122,7 +126,8 @@ impl Caller {
             if is_point_read {
                 (result, budget) = self.read_points(deadline, budget, &read).await?;
             } else {
-                let (read, slot) = (Arc::clone(&read), Mutex::new(budget));
+                let read = Arc::clone(&read);
+                let slot = Mutex::new(budget);
                 let scan = move |store: &Store, scan_budget: &ScanBudget<'_>| {
                     // A scan may start over, and keeps its reservation if it does.
                     let mut budget = slot.lock();

@@ -19,21 +19,26 @@ impl Caller {
         deadline: Deadline,
         timer: Option<&StageTimer>,
     ) -> Result<(), Error> {
-        self.service.consensus.wait_on(Reader::ApiWorker, consistency, deadline, timer).await.map_err(
-            |error| {
-                let auth_store = self.service.node.state_machine.auth_store();
-                let is_known = match self.principal(&auth_store) {
-                    Ok(Principal::User { name, at }) => auth_store.is_login_valid(&name, at),
-                    Ok(Principal::Operator) => true,
-                    Ok(Principal::Anonymous) | Err(_) => !auth_store.is_enabled(),
-                };
-                if is_known || matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() }
-            },
-        )?;
+        let waited = self.service.consensus.wait_on(Reader::ApiWorker, consistency, deadline, timer).await;
+        if let Err(error) = waited {
+            let shows_cause = self.may_see_cause() || matches!(error, Error::ReadTimeout(_));
+            return Err(if shows_cause { error } else { no_leader() });
+        }
+
         match consistency {
             // `etcdctl endpoint health` is such a read.
             Consistency::Linearizable => self.service.members.changes.wait_for_promotion(deadline).await,
             Consistency::Local => Ok(()),
+        }
+    }
+
+    /// Returns whether the caller is authenticated as far as this node knows, or need not be.
+    fn may_see_cause(&self) -> bool {
+        let auth_store = self.service.node.state_machine.auth_store();
+        match self.principal(&auth_store) {
+            Ok(Principal::User { name, at }) => auth_store.is_login_valid(&name, at),
+            Ok(Principal::Operator) => true,
+            Ok(Principal::Anonymous) | Err(_) => !auth_store.is_enabled(),
         }
     }
 }

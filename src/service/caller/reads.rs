@@ -54,9 +54,11 @@ impl Caller {
         // Start timing only now, because password verification is deliberately slow.
         let mut timer = self.service.stats.slow.time(request, self.client_addr);
         // Capture the auth store before authorizing, so that no later change is missed.
-        let auth_store =
-            Some(self.service.node.state_machine.auth_store()).filter(|auth_store| auth_store.is_enabled());
-        let auth_store = auth_store.map(|auth_store| Arc::clone(&auth_store));
+        let auth_store = {
+            let current = self.service.node.state_machine.auth_store();
+            current.is_enabled().then(|| Arc::clone(&current))
+        };
+
         let class = read_class(request);
         let admitted = async {
             let mut permit = None;

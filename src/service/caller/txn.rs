@@ -56,7 +56,8 @@ impl Caller {
     }
 
     async fn read_txn(&self, txn: Txn, consistency: Consistency) -> Result<(i64, TxnOutcome), Error> {
-        let (is_point_read, txn) = (reads_single_keys(&txn), Arc::new(txn));
+        let is_point_read = reads_single_keys(&txn);
+        let txn = Arc::new(txn);
         let requested = Arc::clone(&txn);
         let guard =
             self.begin_read(Request::Txn(&requested), requested.max_read_revision(), consistency).await?;

@@ -23,7 +23,8 @@ impl Caller {
         query: UsageQuery,
         consistency: Consistency,
     ) -> Result<(UsagePage, Option<DiskUsage>), Error> {
-        let (keys, is_all) = (KeyRange::prefix(query.prefix.clone()), query.prefix.is_empty());
+        let keys = KeyRange::prefix(query.prefix.clone());
+        let is_all = query.prefix.is_empty();
         let mut guard = self.begin_read(Request::Read(&keys), None, consistency).await?;
         // Pages are long by design, and would displace the slow requests that the operator is investigating.
         guard.timer.discard();

@@ -141,7 +141,8 @@ impl Watches {
             if let (WatchMessage::LargeRevision { events, .. }, Some(principal)) =
                 (&mut message, &self.principal)
             {
-                let (store, principal) = (self.caller.service.node.state_machine.clone(), principal.clone());
+                let store = self.caller.service.node.state_machine.clone();
+                let principal = principal.clone();
                 events.authorize_with(move |keys| store.auth_store().authorize_read(&principal, keys));
             }
             // Check after dequeuing: every auth change that precedes the message is visible by now.

@@ -16,8 +16,8 @@ use kvorum_mvcc::Store;
 use tokio::time::Instant;
 
 use super::Caller;
-use super::apply_time::has_op;
-use crate::admission::controller::{AdmissionController, Requester, WriteLoad};
+use super::apply_time::{ApplyPermit, has_op};
+use crate::admission::controller::{AdmissionController, ConcurrencyPermit, Requester, WriteLoad};
 use crate::admission::stages::StageTimer;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
@@ -83,6 +83,20 @@ impl Drop for StoredResponse<'_> {
     }
 }
 
+/// Charges the caller what its write has actually cost, in bytes of the `stored` response and in `apply_time`.
+fn settle_costs(
+    result: &Result<Outcome, Error>,
+    stored: Option<&mut StoredResponse<'_>>,
+    apply_time: Option<ApplyPermit<'_>>,
+) {
+    if let Some(stored) = stored {
+        stored.bytes = result.as_ref().map_or(0, item_bytes).min(MAX_CACHED_BYTES);
+    }
+    if let Some(permit) = apply_time {
+        permit.release();
+    }
+}
+
 /// Returns the bytes of keys and values in the response of a write.
 fn item_bytes(outcome: &Outcome) -> usize {
     match &outcome.result {
@@ -129,8 +143,11 @@ impl Caller {
         stamp: Option<&[u8]>,
     ) -> Result<Option<Idempotency>, Error> {
         let Some(key) = key else {
-            let message = "X-Kvorum-Stamp has no effect without an Idempotency-Key; send both";
-            return stamp.map_or(Ok(None), |_| Err(Error::Invalid(message.to_owned())));
+            if stamp.is_some() {
+                let message = "X-Kvorum-Stamp has no effect without an Idempotency-Key; send both";
+                return Err(Error::Invalid(message.to_owned()));
+            }
+            return Ok(None);
         };
         let idempotency = self.idempotency(Bytes::copy_from_slice(key))?;
         let stamp = stamp.map(|stamp| self.service.parse_stamp(stamp)).transpose()?;
@@ -173,15 +190,9 @@ impl Caller {
         if let Some(idempotency) = &self.idempotency {
             command.idempotency.get_or_insert_with(|| Idempotency::clone(idempotency));
         }
-        // Other kinds of write are validated by the methods that build them.
-        if let Subject::Key { key, value_bytes, .. } = command.write.traits().subject {
-            if let Some(value_bytes) = value_bytes {
-                check_key(key, self.limits())?;
-                check_value(value_bytes, self.limits())?;
-            } else {
-                check_deleted_key(key)?;
-            }
-        }
+        self.check_key_and_value(&command.write)?;
+
+        // The command carries its principal, so that apply can authorize it again at its position in the log.
         let principal = self.authorize_latest(Request::Write(&command)).await?;
         let command = command.with_principal(principal.clone());
         let mut timer = self.service.stats.slow.time(Request::Write(&command), self.client_addr);
@@ -194,61 +205,98 @@ impl Caller {
         result
     }
 
+    /// Validates a write to a single key. Other kinds of write are validated by the methods that build them.
+    fn check_key_and_value(&self, write: &Write) -> Result<(), Error> {
+        let Subject::Key { key, value_bytes, .. } = write.traits().subject else { return Ok(()) };
+        if let Some(value_bytes) = value_bytes {
+            check_key(key, self.limits())?;
+            check_value(value_bytes, self.limits())
+        } else {
+            check_deleted_key(key)
+        }
+    }
+
+    /// Passes `command` through admission control, and commits it.
     async fn write_authorized(&self, command: &Command, timer: &StageTimer) -> Result<Outcome, Error> {
-        let Service { admission, consensus, node, .. } = &*self.service;
-        let (class, requester) = (command.write.traits().class, self.requester(&command.principal));
-        let frees_space =
-            || !command.write.may_add() && node.state_machine.mvcc().alarm_of(AlarmKind::NoSpace).is_some();
-        let admitted = admission.admit_write(
-            class,
-            requester,
-            WriteLoad { pending: consensus.backlog.len(), expected: consensus.expected_wait() },
-            self.client_timeout(),
-            frees_space,
-        );
-        let rejected = |error: &Error| self.service.stats.record_rejected_write(error);
-        let _permit = admitted.inspect_err(rejected)?;
+        let Service { admission, stats, .. } = &*self.service;
+        let requester = self.requester(&command.principal);
+        let rejected = |error: &Error| stats.record_rejected_write(error);
+
+        // The write needs a concurrency permit and, if it may be expensive to apply, a share of the apply time.
+        let _permit = self.acquire_write_permit(command, requester).inspect_err(rejected)?;
         let apply_time = self.acquire_apply_time(command).await.inspect_err(rejected)?;
         let mut stored = may_store_items(command).then(|| StoredResponse {
             admission,
             requester,
             bytes: MAX_CACHED_BYTES,
         });
-        let result = async {
-            if class == RequestClass::Writes && (command.write.may_add() || stored.is_some()) {
-                let bytes = || written_bytes(&command.write, &node.state_machine.mvcc());
-                admission.admit_bytes(requester, bytes).inspect_err(rejected)?;
-            }
-            self.service.stats.prefix_sampler.record(Request::Write(command));
-            self.service.timed_write(self.flow_key(), command, self.deadline(), timer).await
-        }
-        .await;
+        let result =
+            match self.admit_written_bytes(command, requester, stored.is_some()).inspect_err(rejected) {
+                Ok(()) => {
+                    stats.prefix_sampler.record(Request::Write(command));
+                    self.service.timed_write(self.flow_key(), command, self.deadline(), timer).await
+                }
+                Err(error) => Err(error),
+            };
+
+        // A write whose outcome is unknown may still be applied, so its costs are not known yet.
         if !matches!(result, Err(Error::Unknown { .. })) {
-            if let Some(stored) = &mut stored {
-                stored.bytes = result.as_ref().map_or(0, item_bytes).min(MAX_CACHED_BYTES);
-            }
-            if let Some(permit) = apply_time {
-                permit.release();
-            }
+            settle_costs(&result, stored.as_mut(), apply_time);
         }
         match result {
             // This node had not yet applied the entry that enabled authentication.
             Err(Error::Auth(AuthError::Anonymous))
                 if command.principal == Principal::Anonymous && self.has_credentials() =>
             {
-                consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
-                let command =
-                    command.clone().with_principal(self.authorize_latest(Request::Write(command)).await?);
-                self.service.timed_write(self.flow_key(), &command, self.deadline(), timer).await
+                self.retry_authenticated(command, timer).await
             }
-            // Apply reports only the fact. This node now has the same permissions, and can say which is missing.
-            Err(denied @ Error::Auth(AuthError::Denied)) => {
-                match self.check_permission(Request::Write(command)) {
-                    Err(explained @ Error::PermissionDenied(_)) => Err(explained),
-                    Ok(_) | Err(_) => Err(denied),
-                }
-            }
+            Err(denied @ Error::Auth(AuthError::Denied)) => Err(self.explain_denied_write(command, denied)),
             result => result,
+        }
+    }
+
+    /// Acquires a concurrency permit for `command`, given the backlog of writes and the client's timeout.
+    fn acquire_write_permit(
+        &self,
+        command: &Command,
+        requester: Requester<'_>,
+    ) -> Result<ConcurrencyPermit<'_>, Error> {
+        let Service { admission, consensus, node, .. } = &*self.service;
+        let class = command.write.traits().class;
+        let load = WriteLoad { pending: consensus.backlog.len(), expected: consensus.expected_wait() };
+        let frees_space =
+            || !command.write.may_add() && node.state_machine.mvcc().alarm_of(AlarmKind::NoSpace).is_some();
+        admission.admit_write(class, requester, load, self.client_timeout(), frees_space)
+    }
+
+    /// Applies the limits on written bytes to `command`, if it may add data or `stores_response`.
+    fn admit_written_bytes(
+        &self,
+        command: &Command,
+        requester: Requester<'_>,
+        stores_response: bool,
+    ) -> Result<(), Error> {
+        let Service { admission, node, .. } = &*self.service;
+        let write = &command.write;
+        if write.traits().class == RequestClass::Writes && (write.may_add() || stores_response) {
+            admission.admit_bytes(requester, || written_bytes(write, &node.state_machine.mvcc()))?;
+        }
+        Ok(())
+    }
+
+    /// Catches up with the leader, and commits `command` for the principal that the caller's credentials then identify.
+    async fn retry_authenticated(&self, command: &Command, timer: &StageTimer) -> Result<Outcome, Error> {
+        self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
+        let command = command.clone().with_principal(self.authorize_latest(Request::Write(command)).await?);
+        self.service.timed_write(self.flow_key(), &command, self.deadline(), timer).await
+    }
+
+    /// Returns an error that names the permission that `command` lacks, or else `denied`. Apply reports only the fact,
+    /// but this node now has the same permissions.
+    fn explain_denied_write(&self, command: &Command, denied: Error) -> Error {
+        match self.check_permission(Request::Write(command)) {
+            Err(explained @ Error::PermissionDenied(_)) => explained,
+            Ok(_) | Err(_) => denied,
         }
     }
 }
@@ -297,6 +345,17 @@ impl Service {
         }
         self.check_space(command, deadline).await?;
         let outcome = self.consensus.commit(flow_key, &proposal, deadline, timer).await?;
+        self.complete_write(flow_key, command, outcome)
+    }
+
+    /// Converts the `outcome` of the applied `command` to the client's result.
+    fn complete_write(
+        &self,
+        flow_key: FlowKey,
+        command: &Command,
+        outcome: Outcome,
+    ) -> Result<Outcome, Error> {
+        // From here on, the response counts against the caller's share of the memory budget.
         let outcome = outcome.charged_to(|| self.admission.memory_of(flow_key));
         self.consensus.backlog.record_completed(1);
         if let OutcomeResult::Rejected(rejection) = outcome.result {
@@ -325,7 +384,8 @@ impl Service {
     }
 
     fn check_size(&self, proposal: &Proposal) -> Result<(), Error> {
-        let (size, limit) = (proposal.as_bytes().len(), self.node.limits().max_request_bytes);
+        let size = proposal.as_bytes().len();
+        let limit = self.node.limits().max_request_bytes;
         if size <= limit {
             return Ok(());
         }
@@ -335,18 +395,30 @@ impl Service {
     /// Rejects a write that apply would reject for lack of disk space or for a quota, before it uses log space on
     /// every node: such a client often keeps retrying.
     async fn check_space(&self, command: &Command, deadline: Deadline) -> Result<(), Error> {
-        let rejection = || {
-            let no_space = self.member_without_space(&command.write).map(|member| Error::NoSpace { member });
-            no_space.or_else(|| self.quota_error(command))
-        };
-        // A lagging node could reject a write that fits by now, or has been executed. If it cannot catch up by read
-        // index, leave the decision to apply.
-        if rejection().is_none()
-            || self.consensus.wait_for(Consistency::Linearizable, deadline).await.is_err()
-        {
+        if self.space_error(command).is_none() {
             return Ok(());
         }
-        rejection().filter(|_| !self.node.has_recorded_outcome(command)).map_or(Ok(()), Err)
+
+        // A lagging node could reject a write that fits by now, or has been executed. If it cannot catch up by read
+        // index, leave the decision to apply.
+        if self.consensus.wait_for(Consistency::Linearizable, deadline).await.is_err() {
+            return Ok(());
+        }
+        let Some(error) = self.space_error(command) else { return Ok(()) };
+
+        // A retry gets the outcome of its first attempt, even on a full disk.
+        if self.node.has_recorded_outcome(command) {
+            return Ok(());
+        }
+        Err(error)
+    }
+
+    /// Returns the error for `command` if, in this node's state, a full disk or a quota leaves no room for it.
+    fn space_error(&self, command: &Command) -> Option<Error> {
+        if let Some(member) = self.member_without_space(&command.write) {
+            return Some(Error::NoSpace { member });
+        }
+        self.quota_error(command)
     }
 
     /// Returns the first member that has no space for `write`. When this node's reserve is nearly exhausted, that
@@ -357,10 +429,15 @@ impl Service {
             // The corruption alarm takes precedence in the error.
             return None;
         }
-        let (alarm, space) = (store.alarm_of(AlarmKind::NoSpace), &self.node.space);
-        if let Some(Alarm { member, .. }) = alarm.filter(|_| write.may_add()) {
+
+        let alarm = store.alarm_of(AlarmKind::NoSpace);
+        if let Some(Alarm { member, .. }) = alarm
+            && write.may_add()
+        {
             return Some(member);
         }
+
+        let space = &self.node.space;
         let is_short = write.traits().effect >= Effect::Changes && space.fullest().level() == Level::Critical;
         // Otherwise the other members accept the same write, so rejecting it here would save no space.
         (is_short && (alarm.is_some() || space.own_level() == Level::Critical)).then(|| self.node.id())
