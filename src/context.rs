@@ -371,6 +371,7 @@ impl NodeContext {
             }
             Rejection::Auth(error) => Error::Auth(error),
             Rejection::QuotaExceeded { prefix, limit, bytes } => {
+                // Only a principal that may read the whole prefix learns its usage.
                 let denial = self
                     .state_machine
                     .auth_store()

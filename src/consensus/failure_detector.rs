@@ -57,6 +57,8 @@ impl LeaderFailureDetector {
                 let _ = self.raft.trigger().reset_backoff([]).await;
                 continue;
             }
+
+            // A peer has closed a connection. Only a voter that follows another node can act on that.
             let current = status.borrow().clone();
             let node = self.transport.node_id();
             let is_voter = current.membership.voter_ids().any(|voter| voter == node);
@@ -99,16 +101,19 @@ impl LeaderFailureDetector {
         // target would skip the pre-vote and override the other nodes' leases, so the request names no node.
         let transfer = TransferLeaderRequest::new(vote, ANY_NODE, None);
         let _ = self.raft.handle_transfer_leader(transfer).await;
+
         loop {
             // Repeated every round, because the leader's last heartbeat may still have been in flight.
             self.transport.peer_status().record_leader_suspected();
             sleep(Duration::from_millis(1 + getrandom::u64().unwrap_or(0) % MAX_JITTER_MS)).await;
+
             // The cached status lags slightly, and another round would disrupt an election that has already
             // started.
             let is_unchanged = with_raft_state(&self.raft, move |state| *state.vote_ref() == vote).await;
             if !matches!(is_unchanged, Ok(true)) || !self.vote_guard.may_campaign() {
                 return;
             }
+
             let _ = self.raft.trigger().elect(true).await;
             if !self.is_gone(addr).await {
                 return;

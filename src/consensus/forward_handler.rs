@@ -83,6 +83,7 @@ impl Consensus {
         if !is_voter {
             return;
         }
+
         let metrics = self.node.metrics();
         let matched = metrics.replication.and_then(|followers| *followers.get(&node)?);
         // A new leader has no match index yet, but the node's log reaches at least what it has applied.

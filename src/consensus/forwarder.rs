@@ -180,6 +180,8 @@ async fn exchange(
         .call_as(Purpose::Forward, leader, addr, "/forward", FORWARD, body, timeout)
         .await
         .map_err(|error| to_forward_error(&error))?;
+
+    // The leader has received the writes, so an unusable response leaves their outcome unknown.
     match ForwardResponse::decode(response) {
         Ok(ForwardResponse::Write { results, applied_index, times, commit }) if results.len() == expected => {
             Ok(LeaderResponse { leader, results, applied_index, times, commit })
@@ -207,6 +209,7 @@ pub(super) async fn unless_deposed<T>(
         }
         tokio::time::sleep(DEPOSED_LEADER_GRACE).await;
     };
+
     tokio::select! {
         biased;
         response = call => Some(response),

@@ -49,6 +49,8 @@ impl IdempotencyClock {
             (status.state == ServerState::Leader).then_some(status.vote.leader_id.term)
         };
         let Some(term) = term else { return 0 };
+
+        // The inherited value is final once an entry of this term is applied, and with it all earlier ones.
         let inherited = || {
             let applied = self.state_machine.applied_log_id()?;
             // A failure to read the state is handled elsewhere.

@@ -66,12 +66,16 @@ impl LatencyEstimator {
         if ahead < self.min_queue.load(Ordering::Relaxed) {
             self.min_queue.store(ahead, Ordering::Relaxed);
         }
+
+        // The first write after the end of a period ends it, and no other write waits for that.
         let now_ms = now.duration_since(self.since).as_millis() as u64;
         if now_ms >= self.ends_ms.load(Ordering::Relaxed)
             && let Some(mut last) = self.last.try_lock()
         {
             self.end_period(&mut last, ahead, leader_changes, now_ms);
         }
+
+        // The measured rate says nothing about a short queue, or one far longer than it was measured with.
         let us_per_write = self.us_per_write.load(Ordering::Relaxed);
         let is_known = us_per_write > 0
             && ahead >= MIN_QUEUE_LEN
@@ -84,6 +88,8 @@ impl LatencyEstimator {
             // Another write has just ended the period.
             return;
         }
+
+        // A period in which the leader changed gives no estimate.
         let completed = self.completed.load(Ordering::Relaxed);
         let min_queue = self.min_queue.swap(ahead, Ordering::Relaxed).min(ahead);
         let took_us = (now_ms - last.finished_ms) * 1_000;
@@ -95,10 +101,12 @@ impl LatencyEstimator {
             min_queue,
             us_per_write: if leader_changes == last.leader_changes { us_per_write } else { 0 },
         };
+
         // Use the faster of the two periods, if both have an estimate.
         let fastest = if last.us_per_write == 0 { 0 } else { now.us_per_write.min(last.us_per_write) };
         self.us_per_write.store(fastest, Ordering::Relaxed);
         self.measured_queue.store(now.min_queue.min(last.min_queue), Ordering::Relaxed);
+
         *last = now;
         self.ends_ms.store(now_ms + PERIOD_MS, Ordering::Relaxed);
     }

@@ -112,6 +112,8 @@ impl Consensus {
         let NodeContext { config, raft, log, state_machine, runtime, .. } = &**node;
         let counters = Arc::new(ConsensusCounters::default());
         let status = raft_status::watch_raft_status(raft, runtime, Arc::clone(&counters));
+
+        // While this node leads, writes go through the proposer.
         let clock = IdempotencyClock::new(state_machine.clone(), status.clone());
         let space_limits = Arc::new(SpaceLimits::new(node, status.clone()));
         let proposer = proposer::start(node, clock, Arc::clone(&space_limits));
@@ -320,6 +322,7 @@ impl Consensus {
                 self.describe_missing_leader()
             };
             last_failure = Some(failure);
+
             let Some(next_backoff) = wait_to_retry(&mut status, backoff, deadline.at).await else {
                 return Err(Error::unavailable("the node is stopping"));
             };
@@ -400,10 +403,14 @@ impl Consensus {
             Some(forwarder) => self.enqueue_forwarded(forwarder, flow_key, proposal, timer)?,
             None => self.enqueue_local(flow_key, proposal, timer)?,
         };
+
+        // If the write times out or is cancelled, the guard attributes its wait to a stage.
         let mut unfinished =
             UnfinishedWrite { node: &self.node, is_leader: forwarder.is_none(), timer: Some(timer) };
         let waited = tokio::time::timeout_at(deadline.at, pending.result()).await;
         let (result, commit) = waited.map_err(|_| timeout_error(deadline))?;
+
+        // Only an applied write has commit times. An attempt that was not executed counts as forwarding time.
         match &result {
             Ok(_) => timer.record_commit(commit),
             Err(ForwardError::Unknown(_)) => return result,

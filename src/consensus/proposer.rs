@@ -73,6 +73,7 @@ async fn write_entries(
     let started = std::time::Instant::now();
     let until = Instant::now() + timeout;
     let times = |index| timeline.commit_times(index, started, std::time::Instant::now());
+
     let (entries, counts): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
     match raft.client_write_many(entries, WriteOption::default()).await {
         Ok(written) => respond_all(written, &counts, waiters, fullest, times, until, timeout).await,

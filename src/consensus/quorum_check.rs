@@ -129,10 +129,12 @@ impl QuorumCheck {
         let _decided_on_return = round.decided.drop_guard_ref();
         let send = |voter| self.send_heartbeat(voter, &round);
 
+        // Start with the fastest voters. The others are contacted only if one of those is slow or fails.
         let (fastest, mut uncontacted) = self.latencies.lock().partition(membership, me);
         let mut replies: FuturesUnordered<_> = fastest.iter().copied().map(send).collect();
         let mut hedge_timer = pin!(tokio::time::sleep(HEDGE_DELAY));
         let mut confirmed = BTreeSet::from([me]);
+
         while !is_quorum(membership, &confirmed) {
             // `None` if the contacted voters have all responded, or the hedge delay has passed.
             let reply = tokio::select! {
@@ -155,6 +157,7 @@ impl QuorumCheck {
                 Some(Reply::Inconclusive) | None => replies.extend(uncontacted.drain(..).map(send)),
             }
         }
+
         self.finish_in_background(replies);
         Ok(())
     }
@@ -167,14 +170,17 @@ impl QuorumCheck {
         let transport = self.transport.clone();
         let latencies = Arc::clone(&self.latencies);
         let turn = self.wait_for_turn(voter, &round.decided);
+
         async move {
             let Some(_unanswered) = turn.await else { return Reply::Inconclusive };
+
             let started = Instant::now();
             let received =
                 transport.call(Purpose::Confirmation, voter, &addr, "/append", body, timeout).await;
             let response =
                 received.ok().and_then(|bytes| AppendResponse::decode(transport.encoding(), bytes).ok());
             latencies.lock().record(voter, response.is_some().then(|| started.elapsed()));
+
             match response {
                 // A conflict is about the log. The voter has accepted the vote before it got that far.
                 Some(Success | Rejected(Conflict { .. })) => Reply::Confirmed(voter),

@@ -51,6 +51,7 @@ pub(super) fn watch_raft_status(
         }
     };
     let (sender, receiver) = watch::channel(read(&metrics));
+
     runtime.spawn(async move {
         let mut leader_vote = None;
         while metrics.changed().await.is_ok() {
@@ -59,6 +60,7 @@ pub(super) fn watch_raft_status(
             if now.leader.is_some() && leader_vote.replace(now.vote) != Some(now.vote) {
                 counters.leader_changes.increment();
             }
+
             sender.send_if_modified(|status| {
                 let changed = *status != now;
                 *status = now;

@@ -124,11 +124,15 @@ impl RoundOwner {
         if waiting.is_empty() {
             return None;
         }
+
+        // New readers wait for this round, but only so long. Each slow round still in flight extends that time.
         let delay = DELAY_PER_SLOW_ROUND.saturating_mul(u32::try_from(slow_rounds).unwrap_or(u32::MAX));
         let mut round = pin!(this.round(kind, waiting));
         if tokio::time::timeout(PIPELINING_DELAY + delay, &mut round).await.is_ok() {
             return Some(self);
         }
+
+        // Give up the ownership, so that the next round can start while this one finishes.
         let _slow = Arc::clone(&this.queue(kind).lock().slow_rounds);
         drop(self);
         round.await;
@@ -225,6 +229,7 @@ impl ReadIndex {
             queue.waiting.push(sender);
             mem::replace(&mut queue.busy, true)
         };
+
         if !was_busy {
             let owner = RoundOwner(self.clone(), kind);
             match reader {
@@ -260,12 +265,14 @@ impl ReadIndex {
             QueueKind::Local => self.request_from_leader().await,
             QueueKind::Leader => self.confirm().await,
         };
+
         if started.elapsed() > SLOW_THRESHOLD {
             counters.read_index_slow.increment();
         }
         if result.is_err() {
             counters.read_index_failed.increment();
         }
+
         for reader in waiting {
             let _ = reader.send(result.clone());
         }
@@ -297,6 +304,7 @@ impl ReadIndex {
             known.is_none_or(|known| known.index <= index),
             "a read index covers all that was committed before its round (I7)"
         );
+
         let (vote, membership) = {
             let metrics = self.inner.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -308,6 +316,7 @@ impl ReadIndex {
         if vote != before || !vote.is_committed() || vote.leader_id().node_id != transport.node_id() {
             return Err(ForwardError::NotLeader { leader: None });
         }
+
         let remaining = deadline.saturating_duration_since(Instant::now());
         match self.inner.leadership.confirm(vote, membership.membership(), remaining).await {
             Ok(()) => Ok(LogId::new(vote.leader_id, index)),
@@ -326,6 +335,7 @@ impl ReadIndex {
         if let Some(index) = self.idle_last_index() {
             return Ok(index);
         }
+
         // Reads must not trigger heartbeats, which may be suppressed (`heartbeat_suppression.rs`).
         let options = LinearizerOption::new(None, false);
         let linearizer_future = self.inner.raft.get_read_linearizer(options);
@@ -384,6 +394,8 @@ impl ReadIndex {
             let leader = self.inner.status.borrow().leader_addr().filter(|(id, _)| *id != me);
             return Err(ForwardError::NotLeader { leader });
         }
+
+        // A sole voter is a quorum by itself.
         let is_sole_voter = metrics.membership_config.voter_ids().all(|voter| voter == me);
         let since_ack = metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed());
         let pauses = &self.inner.transport.peer_status().pauses;
@@ -454,6 +466,7 @@ impl ReadIndex {
             body,
             self.inner.timeout,
         );
+
         let Some(result) = unless_deposed(self.inner.status.clone(), leader, call).await else {
             return Err(ForwardError::NotLeader { leader: None });
         };

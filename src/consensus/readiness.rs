@@ -200,6 +200,7 @@ impl ReadinessProbe {
         let mut last_had_leader = self.started;
         let mut lag = LagTracker::new(self.started);
         let mut logger = LeaderChangeLogger::new(self.node, self.advertised.clone());
+
         loop {
             let latest = status.borrow_and_update().clone();
             logger.log_membership(&latest.membership);
@@ -220,6 +221,7 @@ impl ReadinessProbe {
                 last_had_leader = Instant::now();
             }
             let leaderless_for = self.pauses().running_time(last_had_leader);
+
             // A request that has timed out during a pause says nothing about the leader, so it is repeated at once. A
             // process that is paused all the time still reports the loss of its leader in the end.
             let is_inconclusive = !state.has_leader() && self.was_paused_since(started_at);
@@ -235,6 +237,7 @@ impl ReadinessProbe {
             let current_at = lag.current_at(*self.applied.borrow());
             reports.send_replace(ProbeReport { state, vote: latest.vote, started_at, current_at });
 
+            // A change of the Raft status, or a request, starts the next probe early.
             tokio::select! {
                 biased;
                 changed = status.changed() => if changed.is_err() { return },
@@ -282,6 +285,8 @@ impl ReadinessProbe {
                 self.probe_without_leader(status).await
             };
         };
+
+        // The node is ready if it applies the leader's commit index in time, and the leader's messages reach it.
         let behind = |committed| ReadinessState::Behind { applied: *self.applied.borrow(), committed };
         let request = self.pauses().timeout(started_at, PROBE_TIMEOUT, self.committed(status)).await;
         if let Some(Ok(index)) = request {
@@ -294,6 +299,8 @@ impl ReadinessProbe {
                 (false, true) => behind(Some(index)),
             };
         }
+
+        // The leader gave no commit index. Tell a removal from a node that is still joining, and from a lost leader.
         let hears_leader = self.has_recent_heartbeat(leader).await;
         match request {
             Some(Err(ForwardError::NotMember)) if !hears_leader => ReadinessState::Removed,

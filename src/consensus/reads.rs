@@ -45,6 +45,7 @@ impl Consensus {
                 let confirm = || self.try_read_index(reader);
                 let confirmed = tokio::time::timeout_at(deadline.at, self.on_leader(deadline, confirm)).await;
                 let index = confirmed.unwrap_or_else(|_| Err(self.read_timeout_error(deadline)))?;
+
                 if let Some(timer) = timer
                     && self.node.state_machine.applied_index().load(Ordering::Acquire) < index.index
                 {

@@ -81,11 +81,15 @@ pub(crate) struct Limits {
 impl Limits {
     /// Derives the limits from `voters`, the bytes that are `copied` so far, and the active `alarms`.
     fn new(voters: &[VoterSpace], membership: &Membership, copied: u64, alarms: &[Alarm]) -> Self {
+        // A stale report still allows a few more bytes, so that a stopped voter does not block small writes.
         let after = |bytes| copied.saturating_add(bytes);
         let floor = |it: &VoterSpace| if it.is_stale { after(SMALL_BYTES) } else { 0 };
         let lowest = |field: fn(&SpaceReport) -> u64| {
             voters.iter().map(|it| (field(&it.report).max(floor(it)), it.id)).min().unwrap_or_default()
         };
+
+        // The highest limit for which a quorum of running voters has room. A voter with a low-disk alarm lowers it to
+        // its own.
         let of_quorum = |field: fn(&SpaceReport) -> u64| {
             let mut running = voters.iter().filter(|it| !it.is_stale).collect::<Vec<_>>();
             let mut ids = BTreeSet::new();

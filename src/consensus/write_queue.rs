@@ -188,6 +188,7 @@ impl WriteQueue {
             }
             state.push(flow_key, Job { proposal, responder }, limits)
         };
+
         if is_awaited {
             notify.notify_one();
         }
@@ -249,6 +250,7 @@ impl Batches {
         let expected = state.jobs.len().min(limits.writes);
         let mut proposals = Vec::with_capacity(expected);
         let mut responders = Vec::with_capacity(expected);
+
         let mut bytes = 0;
         while proposals.len() < limits.writes
             && bytes < limits.bytes
@@ -261,6 +263,7 @@ impl Batches {
                 responders.push(responder);
             }
         }
+
         debug_assert!(!state.jobs.is_empty() || state.bytes == 0, "the size of the queue is exact (I10)");
         (proposals, responders)
     }
@@ -275,6 +278,7 @@ where
     // Small batches run one at a time.
     let small_batch_permits = Arc::new(Semaphore::new(1));
     let mut last_started = Instant::now();
+
     loop {
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let small_batch_permit =
@@ -282,10 +286,14 @@ where
         if !batches.wait_for_writes(1).await {
             return;
         }
+
+        // The batch is empty if all of its writes were cancelled.
         let (proposals, responders) = batches.next();
         if proposals.is_empty() {
             continue;
         }
+
+        // The batch runs in a task of its own, which holds the permits until it completes.
         last_started = Instant::now();
         let submitted = submit(proposals, Responders(responders.into_iter()));
         tasks::spawn(async move {

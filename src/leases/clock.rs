@@ -65,6 +65,7 @@ impl LeaseClock {
 
     /// Returns the running time, given the current replicated time.
     pub(super) fn read(&mut self, replicated: u64, now: Instant) -> u64 {
+        // A long gap between reads means that this node was stalled, which must not count against the leases.
         let gap = now.saturating_duration_since(self.last_read);
         self.last_read = now;
         let ignores_limits = Mutant::DeposedLessor.is_active();
@@ -73,12 +74,14 @@ impl LeaseClock {
         }
         let elapsed = now.saturating_duration_since(self.since).as_millis();
         let running = self.clock.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX));
+
         // Limit the lead against the replicated time of the previous read. A tick applied since then may have
         // been queued for long, and grants ahead of it in the log were counted from that earlier time.
         let limit = std::mem::replace(&mut self.last_replicated, replicated).saturating_add(GRACE_PERIOD_MS);
         if running <= limit || ignores_limits {
             return running.max(replicated);
         }
+
         // Discard the time that ticks did not keep up with. Otherwise the clock would jump forward once they
         // resume.
         self.clock = limit;

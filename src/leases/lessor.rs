@@ -86,6 +86,8 @@ pub(super) async fn run<L: Leader>(
             .await
             .map(|status| LeaderTerm::from_status(&status));
         let Ok(Some(leader_term)) = leader_term else { return };
+
+        // Each term starts with a new lessor.
         let mut lessor = Lessor {
             node: &node,
             status: &mut status,
@@ -137,14 +139,17 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
             }
             self.sleep(RETRY_BACKOFF).await?;
         }
+
         let mut clock = None;
         while self.is_leader() {
+            // Lease time stands still while there are no leases.
             let mut upcoming = self.node()?.leases().upcoming();
             if upcoming.is_empty() {
                 clock = None;
                 self.wait_for_work().await?;
                 continue;
             }
+
             // Ticks that can delete nothing would only fill the log.
             let space = self.node()?.space();
             let is_overdue = upcoming.first_expiry.is_some_and(|first| first <= upcoming.clock);
@@ -155,6 +160,7 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
             }
             upcoming.has_ending &= space == SpaceFor::Everything;
             upcoming.first_expiry.take_if(|_| space == SpaceFor::Nothing);
+
             if let Err(error) = self.round(&mut clock, &upcoming).await? {
                 tracing::debug!(%error, "lease tick failed; retrying");
                 // The tick may still commit, so restart the clock from the replicated time.
@@ -202,12 +208,14 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
     async fn expire_due(&mut self, node: &L, time: u64) -> Result<Duration, ForwardError> {
         // A deposed leader must not expire leases.
         node.confirm().await?;
+
         let leases = node.leases();
         let due = leases.due(time, self.batch_size);
         // Expired or revoked leases with keys left come last: clients already see them as gone.
         let chunks = (self.batch_size - due.len()) / CHUNK_WEIGHT;
         let ending = leases.ending(if node.space() == SpaceFor::Everything { chunks } else { 0 });
         let batch: Vec<_> = due.iter().chain(ending.iter().cycle().take(chunks)).copied().collect();
+
         let started = Instant::now();
         if Mutant::DeposedLessor.is_active() {
             // The mutant keeps trying to expire what was due by its own clock while it was partitioned.
@@ -217,12 +225,15 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
         } else {
             self.tick(node, time, batch).await?;
         }
+
+        // Other writes wait behind the batch, so adapt its size to the delay that it has caused.
         let cost = started.elapsed().saturating_sub(self.tick_latency);
         if cost > TARGET_WRITE_DELAY {
             self.batch_size = (self.batch_size / 2).max(MIN_EXPIRY_BATCH);
         } else if cost < TARGET_WRITE_DELAY / 3 {
             self.batch_size = (self.batch_size * 2).min(MAX_LEASES_EXPIRED);
         }
+
         let expired = due.iter().filter(|id| leases.get(**id).is_none_or(|lease| lease.ending)).count();
         node.count_expired(expired);
         // A long key may not have fitted, and repeating the tick at once would only fill the log.

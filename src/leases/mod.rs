@@ -79,6 +79,7 @@ impl Leases {
             space_waits: Counter::default(),
             space_wait_reported: Mutex::default(),
         });
+
         let weak = Arc::downgrade(&leases);
         queue.start(weak.clone(), &node.runtime);
         node.runtime.spawn(lessor::run(
@@ -144,6 +145,8 @@ impl Leases {
         {
             return None;
         }
+
+        // Catch up with the leader. After a timeout, renewals go through the log for a while.
         let deadline = Deadline::after(READ_INDEX_TIMEOUT);
         let catch_up = async {
             let index = self.consensus.read_index.get(Reader::ApiWorker).await.ok()?;
@@ -155,6 +158,7 @@ impl Leases {
             }
             return None;
         }
+
         // Apply does not see these renewals, so leave it those whose keys cannot all be checked here.
         let state_machine = &self.node.state_machine;
         let mut lookups = MAX_LEASE_KEY_LOOKUPS;
@@ -165,6 +169,7 @@ impl Leases {
         {
             return None;
         }
+
         // Read the revision first, so that the leases are known to have been alive at it.
         let revision = self.node.revision();
         let renewed = ids.iter().map(|id| Some(LeaseRenewed { revision, ttl: fresh(id)? }));
@@ -177,11 +182,13 @@ impl Renew for Weak<Leases> {
         let Some(leases) = self.upgrade() else {
             return Err(Error::Unknown { reason: "the node is stopping".to_owned() });
         };
+
         let requested = ids.len();
         let Outcome { revision, result } = leases.consensus.commit_renewals(ids, principal).await?;
         if let OutcomeResult::Rejected(rejection) = result {
             return Err(leases.node.rejection_error(rejection, &Principal::Operator, revision));
         }
+
         if let OutcomeResult::LeasesRenewed { ttls } = result
             && ttls.len() == requested
         {
@@ -239,6 +246,7 @@ impl Leader for Arc<Leases> {
                 "cannot expire leases while the alarm {alarm} is active"
             )));
         }
+
         let command = Command::new(Write::LeaseTick { term, clock, expired });
         let deadline = self.node.deadline();
         let outcome = if Mutant::DeposedLessor.is_active() {
@@ -250,6 +258,7 @@ impl Leader for Arc<Leases> {
         } else {
             self.consensus.propose(command.encode(), deadline).await?
         };
+
         if let OutcomeResult::Rejected(rejection) = outcome.result {
             return Err(ForwardError::Unavailable(rejection.to_string()));
         }

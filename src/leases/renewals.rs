@@ -164,6 +164,8 @@ impl Renewals {
             };
             replies.extend(self.enqueue(ids, &principal, caller, permits));
         }
+
+        // A renewal that was not queued or got no reply fails, because the node is stopping.
         let mut renewed = Vec::with_capacity(ids.len());
         for reply in replies {
             renewed.push(reply.await.unwrap_or_else(|_| Err(self.shutdown_error())));
@@ -206,6 +208,7 @@ impl Renewals {
             replies.push(renewed);
         }
         drop(jobs);
+
         // It fails only if a wakeup is pending, or the node is stopping.
         let _ = self.added.try_send(());
         replies
@@ -226,19 +229,24 @@ impl RenewalQueue {
         let mut earliest = Instant::now();
         let mut pacer = Pacer { delays, drained_at: earliest };
         let inflight = Arc::new(Semaphore::new(MAX_INFLIGHT_PROPOSALS));
+
         while let Ok(permit) = Arc::clone(&inflight).acquire_owned().await {
+            // Wait for a renewal, then let more accumulate unless the batch is full, due or expedited.
             while self.jobs.lock().is_empty() {
                 let Some(()) = self.added.recv().await else { return };
             }
             if self.jobs.lock().len() < MAX_BATCH && Instant::now() < earliest {
                 let _ = timeout_at(earliest, self.expedited.notified()).await;
             }
+
             let jobs: Vec<_> = {
                 let mut queued = self.jobs.lock();
                 std::iter::from_fn(|| queued.pop_front()).take(MAX_BATCH).map(|(job, _)| job).collect()
             };
             let now = Instant::now();
             earliest = now + pacer.interval_after(jobs.len(), now);
+
+            // The next batch waits for this one, but no longer than the pipelining delay.
             let renew = renew.clone();
             let proposal = tasks::spawn(async move {
                 renew_batch(&renew, jobs).await;

@@ -33,6 +33,8 @@ impl Service {
     /// location and the fingerprint of its key.
     pub(super) fn collect_config_metrics(&self, out: &mut MetricSet, shows_target: bool) {
         let check = self.config_check.lock().clone();
+
+        // Every shared setting has a series, so that it reads 0 while the members agree.
         let mut series: BTreeMap<_, _> =
             self.node.config.shared_settings().into_keys().map(|setting| (setting, String::new())).collect();
         for mut mismatch in check.mismatches {
@@ -52,6 +54,7 @@ impl Service {
             "Whether a cluster-wide setting differs between members (0 or 1)",
             series,
         );
+
         let is_stopped = u64::from(check.backup_stopped.is_some());
         out.gauge("backup_stopped", "Whether the leader should be archiving and is not (0 or 1)", is_stopped);
         self.backups.collect_metrics(out, !check.backup_errors.is_empty());
@@ -128,6 +131,8 @@ impl Logged {
     /// Records a round, and returns what has changed.
     fn update<'a>(&mut self, Round { check, leader, unreachable }: &'a Round) -> Vec<Event<'a>> {
         let mut events = Vec::new();
+
+        // A mismatch is reported again only if a node has a value that was not reported yet.
         for mismatch in &check.mismatches {
             let known = self.mismatches.entry(mismatch.setting.clone()).or_default();
             let mut is_new = false;
@@ -142,6 +147,8 @@ impl Logged {
                 events.push(Event::Mismatch { setting, values: describe(&mismatch.values), advice });
             }
         }
+
+        // It is not resolved while one of its nodes is unreachable, since that node's value is unknown.
         self.mismatches.retain(|setting, known| {
             let remains = check.mismatches.iter().any(|mismatch| mismatch.setting == *setting)
                 || known.keys().any(|node| unreachable.contains(node));
@@ -151,6 +158,7 @@ impl Logged {
             remains
         });
 
+        // A stopped backup is reported once per leader.
         if let Some(reason) = &check.backup_stopped {
             if self.stopped != *leader {
                 events.push(Event::Stopped { reason });
@@ -164,6 +172,7 @@ impl Logged {
             events.push(Event::Resumed);
         }
 
+        // A fault is reported once per node, and is resolved only if both that node and a leader are reachable.
         for fault in check.backup_errors.iter().filter(|fault| self.faults.insert(fault.node_id)) {
             events.push(Event::Fault { node: fault.node_id, reason: &fault.message });
         }

@@ -116,6 +116,7 @@ impl SampleState {
         }
         self.ops = self.ops.saturating_add(1);
         let weight = 1 + self.ops.max(self.previous_ops) / SAMPLES_PER_SECOND;
+
         // Sample at random: taking every nth operation would alias with periodic workloads.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 17;

@@ -173,6 +173,7 @@ impl Service {
         out.gauge("node_id", "Id of this node", metrics.id);
         out.gauge("raft_term", "Current term", metrics.current_term);
         out.gauge("raft_is_leader", "Whether this node is the leader (0 or 1)", is_leader);
+
         let leader = self.consensus.readiness.leader();
         out.gauge(
             "raft_has_leader",
@@ -192,6 +193,7 @@ impl Service {
         );
         let changes = self.consensus.counters.leader_changes.get();
         out.counter("raft_leader_changes", "Leader changes seen by this node", changes);
+
         let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
         out.gauge("raft_is_voter", "Whether this node is a voter (0 or 1)", is_voter);
         out.gauge("raft_voters", "Voters in the membership", metrics.membership_config.voter_ids().count());
@@ -220,6 +222,7 @@ impl Service {
             "Appends that thrifty replication delayed",
             coalescer.deferred_appends.get(),
         );
+
         let peers = self.node.transport.collect_metrics();
         let label = |id: &NodeId| vec![("peer", id.to_string())];
         let counts =
@@ -232,6 +235,7 @@ impl Service {
             "Acknowledgements that a lagging follower held while writes waited for them",
             counts(|peer| peer.flow_control_waits),
         );
+
         let late = peers.iter().map(|(_, peer)| peer.late_heartbeats).sum();
         out.counter(
             "raft_late_heartbeats",
@@ -284,6 +288,7 @@ impl Service {
             self.node.log.fsync_age().as_secs(),
         );
         out.gauge("raft_log_cache_bytes", "Bytes of Raft log entries cached in memory", log.cache_bytes);
+
         let apply = self.node.state_machine.counters();
         out.counter("applied_entries", "Log entries applied", get(&apply.entries));
         let batches = "Latency of applying a batch of log entries";
@@ -314,6 +319,7 @@ impl Service {
             work.txns as u64 + reads.txns.get(),
         );
         out.counter("leases_granted", "Leases granted", work.grants as u64);
+
         let store = self.node.state_machine.mvcc();
         let removed = "Old versions and tombstones removed by compaction";
         out.counter("compacted_versions", removed, store.compacted_versions());
@@ -329,6 +335,7 @@ impl Service {
         out.gauge("state_bytes", "Size of the state on disk, in bytes", store.disk_bytes());
         out.gauge("raft_log_bytes", "Size of the Raft log on disk, in bytes", self.node.data.log_bytes());
         self.collect_integrity_metrics(out);
+
         let space = &self.node.space;
         out.gauge("disk_free_bytes", "Free bytes on the data directory's file system", space.usage().free);
         out.gauge("disk_total_bytes", "Total bytes on the data directory's file system", space.usage().total);
@@ -349,6 +356,7 @@ impl Service {
             "Purges by this leader of log entries that a learner or the archive still needed",
             self.maintenance.retention_exceeded.get(),
         );
+
         if let Some((used, limit)) = self.node.backend_quota.read() {
             let help = "State size in bytes above which writes that add data are rejected";
             out.gauge("state_quota_bytes", help, limit);
@@ -383,6 +391,7 @@ impl Service {
             "Whether a member or a listed peer of this node serves another cluster (0 or 1)",
             u64::from(self.node.transport.peer_status().split_brain().is_some()),
         );
+
         let hash_checks = health.hash_checks.load(Ordering::Relaxed);
         out.counter("hash_checks", "Hash checks of this node's data against its peers", hash_checks);
         let scrubbed = health.scrubbed_bytes.load(Ordering::Relaxed);
@@ -405,6 +414,7 @@ impl Service {
         out.counters("writes_failed", "Failed writes, by error code", failures);
         let times = "Latency of executed writes, from request to response";
         out.histogram("write_duration_seconds", times, requests.write_latency.read());
+
         out.counter("reads_linearizable", "Linearizable reads", counters.reads_linearizable.get());
         out.counter("reads_local", "Local reads", counters.reads_local.get());
         out.counter(
@@ -415,8 +425,10 @@ impl Service {
         let slow = counters.read_index_slow.get();
         out.counter("read_index_slow_rounds", "Read index rounds that took more than half a second", slow);
         out.counter("read_index_failed_rounds", "Failed read index rounds", counters.read_index_failed.get());
+
         out.counter("txns", "Transaction requests received by this node", requests.txns.get());
         requests.slow.collect_metrics(out);
+
         out.gauge("leases", "Live leases", self.node.state_machine.leases().len());
         out.gauge(
             "lease_limit",
@@ -432,6 +444,7 @@ impl Service {
         );
         let help = "Minutes in which lease expiry has waited for disk space on this leader";
         out.counter("lease_expiry_delays", help, self.leases.space_waits.get());
+
         self.admission.collect_metrics(out);
     }
 }

@@ -225,6 +225,8 @@ async fn run(service: Weak<Service>, mut previous: CounterReading) -> Option<()>
     loop {
         tokio::time::sleep(FETCH_DELAY).await;
         service.upgrade()?.fetch_samples().await;
+
+        // Sample at multiples of the step, so that the samples of all members line up.
         let now_ms = unix_ms();
         tokio::time::sleep(Duration::from_millis(STEP_MS - now_ms % STEP_MS)).await;
         let service = service.upgrade()?;

@@ -102,6 +102,7 @@ impl Service {
         let backups = Backups::start(&members, admission.overload.clone());
         let maintenance = Maintenance::start(&members, &backups, watch.clone());
         let stats = Stats::new(&node.config.logging);
+
         let service = Arc::new(Self {
             node,
             consensus,
@@ -116,6 +117,8 @@ impl Service {
             stats,
             config_check: Mutex::default(),
         });
+
+        // These tasks need the whole service, and hold it weakly so that they do not keep the node alive.
         service.node.runtime.spawn(auth::login::track_freshness(Arc::downgrade(&service)));
         if service.node.awaits_root() {
             service.node.runtime.spawn(auth::initial_root::run(Arc::downgrade(&service)));

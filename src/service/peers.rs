@@ -105,10 +105,12 @@ impl Service {
             return self
                 .json(&self.members.peers.handle_handshake(parse(&handshake)?, rpc.knows_secret()).await?);
         }
+
         let sender = check_sender(inbound, &rpc)?;
         if let Some(peer) = sender.node {
             self.node.transport.peer_status().record_call_from(peer);
         }
+
         // Any other content type is parsed as JSON, so that a plain `curl -d` works.
         let content_type = rpc.header("content-type").unwrap_or_default();
         let is_stream = [BINARY_STREAM, JSON_STREAM].contains(&content_type);
@@ -116,6 +118,8 @@ impl Service {
             BINARY | BINARY_STREAM => (Encoding::Binary, BINARY, BINARY_STREAM),
             _ => (Encoding::Json, JSON, JSON_STREAM),
         };
+
+        // Streams and snapshots are processed as they arrive.
         match path {
             "/append" if is_stream => {
                 let exchange = inbound.exchange(rpc.header(HEADER_FROM));
@@ -132,6 +136,9 @@ impl Service {
             }
             _ => {}
         }
+
+        // All other requests are read in full. Raft's RPCs respond in the request's encoding; the rest return early
+        // with their own content type.
         let body = read(inbound, &mut rpc, MAX_FRAME_BYTES).await?;
         let response = match path {
             "/append" if rpc.header(HEADER_CONFIRM).is_some() => {

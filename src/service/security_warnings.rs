@@ -45,6 +45,7 @@ impl ListenAddrs {
         let has_clients = is_beyond_loopback(&self.clients);
         let has_plain = is_beyond_loopback(&self.plaintext_clients);
         let has_secret = security.secret().is_some();
+
         // With etcd's flags, Kvorum's own options are given as variables.
         let disable = |option: &str| {
             if config.etcd.is_some() {
@@ -61,6 +62,8 @@ impl ListenAddrs {
                 command: command.to_owned(),
             });
         };
+
+        // Peer authentication. If it is configured but still optional, name the option that makes it mandatory.
         if is_beyond_loopback(&self.peers) && !security.authenticates_peers() {
             let message = "unauthenticated peers are still accepted; disable this once the rollout has reached all nodes";
             if has_secret {
@@ -76,6 +79,8 @@ impl ListenAddrs {
                 warn("peer_auth_disabled", message, "(umask 077; openssl rand -hex 32 >secret)");
             }
         }
+
+        // Encryption of client connections.
         let plain = "client data and passwords cross the network unencrypted";
         let is_plain = has_plain || (has_clients && (!clients.is_enabled() || clients.allows_plaintext));
         if is_plain && !clients.is_enabled() {
@@ -95,6 +100,8 @@ impl ListenAddrs {
                 format!("{plain} unless clients use TLS; once all do, disable plaintext on each node");
             warn("tls_disabled", &message, &disable("allow-plaintext"));
         }
+
+        // Client authentication, which mandatory client certificates can provide as well as users.
         if !has_users && (is_plain || (has_clients && clients.trusted_ca_file.is_none())) {
             let message =
                 "authentication is disabled, so anyone who can reach a node can read and write all keys";

@@ -48,6 +48,7 @@ impl Service {
                 "X-Kvorum-Stamp is malformed; send a value from GET /v1/stamp unchanged".to_owned(),
             )
         })?;
+
         match self.node.data.cluster_state() {
             Some(own) if own.cluster_id == cluster => Ok(index),
             Some(_) => Err(Error::StaleStamp),

@@ -74,6 +74,7 @@ impl Service {
         let disk = self.node.space.usage();
         let index = |log_id: Option<crate::LogId>| log_id.map(|it| it.index);
         let unready = Some(self.members.state()).filter(|state| *state != NodeState::Ready);
+
         Status {
             node_id: self.node.id(),
             name: self.members.changes.name_of(self.node.id()),
@@ -167,6 +168,7 @@ impl Service {
         let voters: BTreeSet<_> = membership.voter_ids().collect();
         let mut statuses = self.members.peers.fetch_statuses(Purpose::Forward).await;
         let Round { check: config_check, leader: leader_id, .. } = self.compare(&mut statuses);
+
         let pending_updates = self.members.changes.pending_address_updates();
         let nodes = membership.nodes().filter_map(|(id, it)| Some((id, &it.addr, statuses.remove(id)?)));
         let members = nodes.map(|(id, addr, status)| {
@@ -199,6 +201,8 @@ impl Service {
             }
         });
         let members: Vec<_> = members.collect();
+
+        // A member that was added as a voter, but does not vote yet, gets advice of its own.
         let added =
             self.members.changes.known_members().into_iter().chain(self.members.changes.pending_members());
         let unpromoted = added.filter(|it| !it.is_learner && !voters.contains(&it.id));

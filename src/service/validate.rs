@@ -60,6 +60,7 @@ pub(super) fn check_range(request: &RangeRequest) -> Result<(), Error> {
 /// [`Error::TooLarge`] for each key and value, and last [`Error::DuplicateKey`].
 pub(super) fn check_txn(txn: &Txn, limits: &Limits) -> Result<(), Error> {
     check_operations(txn, limits, 0, 1)?;
+
     // A flat transaction has three lists.
     let count = txn.total_ops();
     let limit = MAX_TOTAL_OPS.max(3 * limits.max_txn_ops);
@@ -69,6 +70,7 @@ pub(super) fn check_txn(txn: &Txn, limits: &Limits) -> Result<(), Error> {
     if !txn.is_read_only() {
         check_bounds(txn)?;
     }
+
     write_set(&txn.success)?;
     write_set(&txn.failure)?;
     Ok(())
@@ -128,6 +130,7 @@ fn check_operations(txn: &Txn, limits: &Limits, outer_ops: usize, depth: usize) 
     if depth > MAX_TXN_DEPTH {
         return Err(Error::Invalid(format!("transactions are nested more than {MAX_TXN_DEPTH} levels deep")));
     }
+
     for compare in &txn.compares {
         check_key_range(&compare.keys)?;
     }

@@ -68,6 +68,8 @@ impl LeaderChangeLogger {
             self.logged_not_ready = None;
             return;
         }
+
+        // Warn only if the kind of cause differs from the last one logged, and the leader has been missing for a while.
         let is_logged = self.logged_not_ready.as_ref().is_some_and(|logged| logged.is_same_kind(state));
         // A node that is not in a cluster yet is not expected to have a leader.
         if is_logged
@@ -76,6 +78,7 @@ impl LeaderChangeLogger {
         {
             return;
         }
+
         let reason = state.not_ready_reason(self.node).unwrap_or_default();
         let seconds = leaderless_for.as_secs();
         tracing::warn!(code = "no_leader", previous = self.previous, seconds, reason, "no confirmed leader");
@@ -90,9 +93,12 @@ impl LeaderChangeLogger {
         if is_changing || self.members == *membership.log_id() {
             return;
         }
+
         self.members = *membership.log_id();
         let (voters, learners) = format_members(membership);
         tracing::info!(voters, learners, "cluster membership");
+
+        // Check this node's address only when its entry in the membership changes.
         let known = membership.get_node(&self.node).map(|member| member.addr.clone());
         if self.known != known {
             self.known = known;

@@ -183,6 +183,8 @@ impl JobQueue {
         if self.waiters.len() <= MAX_WAITING {
             return;
         }
+
+        // Count the waiters per address, and within an address per connection and per user name.
         let groups = |JobKey { from, port, name, .. }| {
             [(from, None, None), (from, Some(port), None), (from, None, Some(name))]
         };
@@ -190,6 +192,8 @@ impl JobQueue {
         for group in self.waiters.iter().flat_map(|waiter| groups(waiter.job_key)) {
             *sizes.entry(group).or_default() += 1;
         }
+
+        // Of equal loads, `max_by_key` returns the last, which is the newest waiter.
         let loads = self.waiters.iter().map(|waiter| groups(waiter.job_key).map(|group| sizes.get(&group)));
         let loads = loads.map(|[address, connection, name]| (address, connection.max(name)));
         if let Some((newest, _)) = loads.enumerate().max_by_key(|(_, load)| *load) {

@@ -22,6 +22,7 @@ impl Service {
         let mut changes = store.watch_auth_store();
         let mut known = store.auth_store_arc();
         let auth_store = move || Some(service.upgrade()?.node.state_machine.auth_store_arc());
+
         self.node.runtime.spawn(async move {
             while let (Ok(()), Some(current)) = (changes.changed().await, auth_store()) {
                 for (name, _) in known.users().filter(|(name, _)| current.user(name).is_err()) {
@@ -30,6 +31,7 @@ impl Service {
                     let auth_store = auth_store.clone();
                     crate::tasks::spawn(async move {
                         tokio::time::sleep(GRACE_PERIOD).await;
+                        // The user may have been created again, or authentication disabled, in the meantime.
                         if auth_store().is_some_and(|store| store.is_enabled() && store.user(&name).is_err())
                         {
                             connections.close_busy_of(FlowKey::user(&name));

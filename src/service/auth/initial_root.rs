@@ -38,6 +38,8 @@ impl Service {
         if !self.consensus.has_leader() {
             return Err(Error::unavailable("no leader"));
         }
+
+        // Catch up first, because another member may have completed the steps.
         self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
         let Some(hash) = &self.node.config.security.initial_root_password_hash else { return Ok(()) };
         if !self.node.awaits_root() {

@@ -33,6 +33,7 @@ pub(in crate::service) async fn track_freshness(weak: Weak<Service>) {
     else {
         return;
     };
+
     while let Some(service) = weak.upgrade() {
         let state_machine = service.node.state_machine.clone();
         let is_enabled = state_machine.auth_store().is_enabled();
@@ -44,6 +45,8 @@ pub(in crate::service) async fn track_freshness(weak: Weak<Service>) {
                 Err(_) => interval = interval.min(RETRY_BACKOFF),
             }
         }
+
+        // Do not keep the node alive while waiting.
         drop((service, state_machine));
         if is_enabled {
             tokio::time::sleep(interval).await;
@@ -68,9 +71,12 @@ impl Service {
         from: Option<SocketAddr>,
     ) -> Result<String, Error> {
         self.await_root(self.node.deadline()).await?;
+
+        // If the user is modified while the password is verified, the login starts again.
         let mut attempts = 0;
         loop {
             attempts += 1;
+
             // The read index makes users that were created through other nodes visible here.
             let caught_up = self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await;
             // The client is not authenticated yet, and the detailed reasons name members.
@@ -84,8 +90,11 @@ impl Service {
             if !self.node.state_machine.auth_store().is_enabled() {
                 return Err(AuthError::NotEnabled.into());
             }
+
             // Bypass the password cache: the cost of bcrypt also limits how fast a client can create tokens.
             let (at, token) = self.authenticator.verify_password(name, password, from).await?;
+
+            // A JWT is valid on all members without a log entry.
             if let Some(signed) = &self.authenticator.jwt {
                 let auth_store = self.node.state_machine.auth_store_arc();
                 if !auth_store.is_login_valid(name, at) {
@@ -96,6 +105,8 @@ impl Service {
                 }
                 return signed.sign(name, auth_store.revision()).map_err(|error| signing_error(&error));
             }
+
+            // A simple token must be committed.
             // Start the deadline before waiting for an identical login, so that their timeouts do not add up
             // on failure.
             let deadline = self.node.deadline();

@@ -67,6 +67,7 @@ impl PasswordAuthenticator {
         if password.is_empty() {
             return Ok(String::new());
         }
+
         let cost = self.bcrypt_pool.cost;
         let job_key = JobKey::new(from, "", None);
         let hashed = self.bcrypt_pool.run(job_key, move || bcrypt::hash_with_result(password, cost)).await;
@@ -111,6 +112,7 @@ impl PasswordAuthenticator {
         password: &str,
         from: Option<SocketAddr>,
     ) -> Result<(u64, Arc<SharedToken>), Error> {
+        // An unknown user gets an empty hash, which never verifies.
         let (at, hash) = {
             let auth_store = self.node.state_machine.auth_store();
             let user = auth_store.user(name).ok();
@@ -119,6 +121,7 @@ impl PasswordAuthenticator {
             }
             (auth_store.revision(), user.map(|user| user.hash.clone()).unwrap_or_default())
         };
+
         let job_key = self.job_key(name, password, &hash, from);
         let password: Vec<u8> = password.bytes().take(MAX_PASSWORD_BYTES).collect();
         let bcrypt_pool = Arc::clone(&self.bcrypt_pool);
@@ -129,6 +132,7 @@ impl PasswordAuthenticator {
                 Arc::<SharedToken>::default()
             })
         };
+
         let result = self.bcrypt_pool.run(job_key, work).await.ok_or_else(|| self.overloaded())?;
         let token = Option::clone(&result).ok_or(AuthError::WrongPassword)?;
         self.bcrypt_pool.cache_success(job_key, at);

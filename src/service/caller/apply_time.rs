@@ -83,6 +83,7 @@ impl ApplyAccount {
         let took = took.min(MAX_DEBT);
         let mut read_us = self.read_us.lock();
         *read_us = (took.as_micros() as u32 / reads).max(*read_us / 2).max(MIN_READ_US);
+
         if has_delayed_others {
             let now = Instant::now();
             let mut paid_at = self.paid_at.lock();
@@ -167,19 +168,21 @@ impl Caller {
             Subject::Lease(_) => READS_PER_RANGE,
             Subject::Key { .. } | Subject::Authenticated | Subject::Store | Subject::Internal => 0,
         };
-        // A kept value counts against that limit with its current size, which a write in flight may change. Only one
-        // such put at a time can therefore be undercharged.
+        // A kept value counts against a limit on written bytes with its current size, which a write in flight may
+        // change. Such a put takes the whole window, so that only one at a time can be undercharged.
         let is_exclusive = has_op(&command.write, |op| matches!(op, Op::Put(put) if put.value.is_none()))
             && admission.has_byte_limit(self.requester(&command.principal));
         if reads <= SINGLE_KEY_READS && !is_exclusive {
             return Ok(None);
         }
+
         // Nobody retries the cleanup after an abandoned lock.
         let deadline = if self.is_exempt {
             Deadline::after(MAX_READ_TIMEOUT)
         } else {
             self.read_deadline(self.deadline())
         };
+
         let account = self.service.apply_accounts.get(flow_key, Arc::default);
         let acquire = Box::pin(async {
             if is_exclusive {

@@ -192,6 +192,7 @@ impl Caller {
         {
             return Err(AuthError::Anonymous.into());
         }
+
         self.authenticate(self.deadline()).await?;
         let mut principal = self.principal(&state_machine.auth_store());
         if principal == Err(AuthError::Denied) {
@@ -199,6 +200,7 @@ impl Caller {
             self.service.await_latest_logins(self.deadline()).await?;
             principal = self.principal(&state_machine.auth_store());
         }
+
         let principal = principal?;
         self.charge_to(&principal);
         if let Some(tracked) = &self.tracked {
@@ -219,6 +221,8 @@ impl Caller {
         if !auth_store.is_enabled() {
             return Ok(Principal::Anonymous);
         }
+
+        // A token takes precedence over a password, and either over a client certificate.
         match (&presented.token, &presented.login) {
             (Some(Token::Simple { fingerprint, from: _ }), _) => {
                 let found = self.service.node.state_machine.tokens().find(fingerprint, StdInstant::now());
@@ -322,6 +326,7 @@ impl Caller {
         if !self.service.node.state_machine.auth_store().is_enabled() {
             return Ok(());
         }
+
         if presented.token.is_some() {
             if self.token_validity(presented).is_none() {
                 // Catch up with the leader, not with the untrusted index in the token.
@@ -334,6 +339,7 @@ impl Caller {
             }
             return Ok(());
         }
+
         if let Some((name, password)) = &presented.login {
             let verified =
                 presented.verified.get_or_try_init(|| Box::pin(self.verify_once(name, password))).await;
@@ -388,11 +394,14 @@ impl Caller {
         if let Some(at) = service.authenticator.verify_cached(name, password, from) {
             return Ok(at);
         }
+
         let check = || async {
             let checking = service.authenticator.verify_password(name, password, from);
             let checked = tokio::time::timeout(self.client_timeout.unwrap_or(Duration::MAX), checking).await;
             checked.unwrap_or_else(|_| Err(service.authenticator.overloaded())).map(|(at, _)| at)
         };
+
+        // A failed check is repeated only if the auth store has changed since it began.
         let auth_store = service.node.state_machine.auth_store_arc();
         match check().await {
             Err(Error::Auth(error)) => {

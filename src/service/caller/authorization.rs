@@ -55,6 +55,9 @@ impl Caller {
             let was_on = self.service.node.state_machine.auth_store().is_enabled();
             self.authenticate(deadline).await?;
             let checked = self.check_permission(request);
+
+            // If authentication was enabled in between, a denial may only mean that the credentials are not verified
+            // yet.
             let is_on = self.service.node.state_machine.auth_store().is_enabled();
             if checked.is_ok() || was_on || !is_on {
                 let principal = checked?;
@@ -215,9 +218,11 @@ impl Caller {
         }
         let principal = principal?;
         self.charge_to(&principal);
+
         if !auth_store.is_enabled() {
             return self.check_secret(request, &auth_store).map(|()| principal);
         }
+
         let attached = || {
             let mut lookups = MAX_LEASE_KEY_LOOKUPS;
             move |lease, from: &Bytes| state_machine.mvcc().nearby_lease_key(lease, from, &mut lookups)
@@ -250,6 +255,7 @@ impl Caller {
         if self.has_secret() {
             return Ok(());
         }
+
         // The certificate is then all that protects the keys.
         if self.has_borrowed_certificate() {
             return Err(Error::Unauthorized(
@@ -258,18 +264,22 @@ impl Caller {
                     .to_owned(),
             ));
         }
+
+        // A cluster with an initial root password serves no other caller until it has enabled authentication.
         // Use the given auth store, not a newer one that may have been applied since.
         if self.service.node.config.security.initial_root_password_hash.is_some()
             && auth_store.was_never_enabled()
         {
             return Err(no_leader());
         }
+
         let has_secret = self.service.node.secret().is_some();
         if has_secret && matches!(request, Request::Manage | Request::Backup) {
             return Err(Error::Unauthorized(
                 "this request needs the cluster secret as `Authorization: Bearer SECRET`".to_owned(),
             ));
         }
+
         // A user created now remains valid once authentication is enabled. etcd's tools cannot send the
         // secret, so loopback clients are exempt.
         let touches_users =
@@ -285,6 +295,7 @@ impl Caller {
                     .to_owned(),
             ));
         }
+
         // A client that obtains the peer key now could impersonate a member even after authentication is
         // enabled.
         if auth_store.peer_key().is_some() && matches!(request, Request::Backup) {

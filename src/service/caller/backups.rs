@@ -57,6 +57,8 @@ impl Caller {
     /// An unreachable archive is reported in the status instead.
     pub async fn backup_status(&self) -> Result<BackupStatus, Error> {
         let principal = self.authorize(Request::ClusterInfo).await?;
+
+        // Query the archive and the members concurrently.
         let service = &self.service;
         let checking = async {
             let _permit = self.admit(RequestClass::Administration, &principal)?;
@@ -66,6 +68,7 @@ impl Caller {
         };
         let (mut status, round) = tokio::join!(service.backups.backup_status(self.timeout()), checking);
         let Round { check, leader, .. } = round?;
+
         // Also on a node without `archive_url`: it cannot know how the unreachable members are configured.
         let no_leader = leader.is_none().then(|| {
             let id = service.node.id();

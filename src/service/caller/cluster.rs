@@ -185,6 +185,7 @@ impl Caller {
                 .set_peer_urls(id, known.unwrap_or_else(|| vec![self.service.node.peer_url(&update.addr)]))
                 .await;
         }
+
         if let Some(change) = members.changes.plan_address_update(&update)? {
             if matches!(change, MemberChange::UpdateAddress { next: Some(_), .. }) {
                 members.peers.reject_wrong_port(&update.addr).await?;
@@ -397,6 +398,7 @@ impl Caller {
         votes: bool,
     ) -> Result<(NodeId, MemberAttributes), Error> {
         let _permit = self.authorize_membership_change().await?;
+
         let unstarted = self
             .service
             .members
@@ -410,6 +412,7 @@ impl Caller {
                 "there are already {unstarted} unstarted members; start or remove some"
             )));
         }
+
         check_peer_urls(&peer_urls)?;
         let id = member_id(&peer_urls);
         let url = peer_urls.join(",");
@@ -419,6 +422,7 @@ impl Caller {
             );
             return Err(Error::Conflict { code: ErrorCode::NodeIdInUse, message });
         }
+
         self.service.members.changes.require_own_addr().await?;
         self.service.members.peers.require_current_quorum().await?;
         let attributes =

@@ -68,12 +68,14 @@ impl Caller {
     ) -> Result<(ChangePage, Vec<Option<u64>>), Error> {
         self.catch_up_and_authorize(Request::ClusterInfo, consistency, self.deadline()).await?;
         let node = &self.service.node;
+
         // Pin the revision before reading the auth store, so that no write made after a permission was
         // revoked is returned.
         query.before = Some(query.before.unwrap_or(i64::MAX).min(node.revision() + 1));
         let principal = self.authorize(Request::ClusterInfo).await?;
         let _permit = self.admit(RequestClass::Ranges, &principal)?;
         node.ensure_no_corrupt_alarm()?;
+
         let auth_store = node.state_machine.auth_store_arc();
         let read = move |store: &Store, budget: &ScanBudget<'_>| {
             let may_read =
@@ -81,6 +83,7 @@ impl Caller {
             query.read(store, may_read, budget)
         };
         let page = node.scan(self.flow_key(), self.deadline(), read).await?;
+
         let revision_times = &self.service.backups.revision_times;
         let times_ms = page.items.iter().map(|item| revision_times.time_of(item.revision)).collect();
         Ok((page, times_ms))

@@ -83,6 +83,7 @@ impl Caller {
         if reads_one_key(&request) || request.count_only {
             return self.read(request, consistency).await.map(|(revision, found)| (revision, found, None));
         }
+
         check_range(&request)?;
         let keys = request.keys.clone();
         let guard = self.begin_read(Request::Read(&keys), request.at, consistency).await?;
@@ -97,6 +98,7 @@ impl Caller {
         let principal = guard.timer.principal.clone();
         let ((revision, head, tail), counted) =
             self.end_read(guard, read, |((_, head, _), _)| item_bytes(&head.items)).await?;
+
         let tail = tail.and_then(|tail| {
             let txn = Arc::new(Txn::from_op(Op::Range(RangeRequest::new(keys))));
             self.stream_tails(principal, txn, revision, vec![Some(tail)]).pop()?
@@ -119,6 +121,7 @@ impl Caller {
             let (revision, outcome) = self.txn(txn, None, consistency).await?;
             return Ok((revision, outcome, Vec::new()));
         }
+
         check_txn(&txn, self.limits())?;
         self.service.stats.txns.increment();
         let is_point_read = reads_single_keys(&txn);
@@ -137,6 +140,7 @@ impl Caller {
         let principal = guard.timer.principal.clone();
         let ((revision, outcome, tails), counted) =
             self.end_read(guard, read, |((_, outcome, _), _)| outcome.item_bytes(0)).await?;
+
         self.count_txn_reads(&requested, &outcome);
         Ok((
             revision,
@@ -159,6 +163,8 @@ impl Caller {
         if sizes.iter().all(Option::is_none) {
             return sizes.iter().map(|_| None).collect();
         }
+
+        // The streams share the unread tails. Dropping the last of them ends the task below.
         let deadline = Deadline::after(self.client_timeout.unwrap_or(Duration::MAX).min(MAX_PINNED_TIME));
         let caller = self.for_stream_of(principal);
         let finished = CancellationToken::new();
@@ -166,6 +172,8 @@ impl Caller {
         let guard = finished.clone().drop_guard();
         let response =
             Arc::new(StreamedResponse { caller: caller.clone(), deadline, unread, _finished: guard });
+
+        // If the view expires or the permission is revoked, the error replaces the tails.
         let weak = Arc::downgrade(&response);
         self.service.node.runtime.spawn(finished.run_until_cancelled_owned(async move {
             let expired = async { Err(caller.view_expired(revision, deadline).await) };
@@ -174,6 +182,7 @@ impl Caller {
                 *response.unread.lock() = ended;
             }
         }));
+
         let pages = |index| {
             let next = move |response: Arc<StreamedResponse>| async move {
                 Ok(response.next_page(index).await?.map(|page| (page, response)))

@@ -94,6 +94,8 @@ impl Caller {
         if id != 0 {
             return self.grant(id, ttl).await;
         }
+
+        // A random ID may be taken already.
         let mut taken = 0;
         for _ in 0..MAX_ID_ATTEMPTS {
             match self.grant(self.generate_lease_id()?, ttl).await {
@@ -133,6 +135,8 @@ impl Caller {
     pub async fn lease_revoke(&self, id: i64) -> Result<i64, Error> {
         let deadline = Instant::now() + REVOKE_TIMEOUT;
         let mut revoked_at = None;
+
+        // A lease with many keys takes several commands.
         loop {
             match self.write(Command::new(Write::LeaseRevoke { id })).await {
                 Ok(outcome) => {
@@ -142,6 +146,7 @@ impl Caller {
                     if !more {
                         return Ok(outcome.revision);
                     }
+                    // Another command with the same idempotency key would only get the recorded outcome.
                     if self.idempotency.is_some() {
                         return self.wait_until_revoked(id, outcome.revision, deadline).await;
                     }
@@ -154,6 +159,7 @@ impl Caller {
                 },
                 Err(error) => return Err(error),
             }
+
             // The leader continues the revocation, throttled so that other writes can proceed.
             let state_machine = &self.service.node.state_machine;
             let mut applied = state_machine.watch_applied();
@@ -232,6 +238,7 @@ impl Caller {
                 allowed.push(*id);
             }
         }
+
         let mut renewed = leases.renew_all(&allowed, principal, self.flow_key()).await;
         renewed.resize(ids.len(), Err(error));
         renewed
@@ -251,6 +258,7 @@ impl Caller {
         let deadline = self.verify_pending_password(self.deadline()).await?;
         let request = if keys { Request::LeaseKeys(id) } else { Request::ClusterInfo };
         self.catch_up_and_authorize(request, consistency, deadline).await?;
+
         let service = &self.service;
         let remaining = service.node.state_machine.leases().remaining(id, StdInstant::now());
         let revision = service.node.revision();
@@ -317,6 +325,8 @@ impl Caller {
                 Ok(Arc::new(state_machine.leases().ids()))
             })
             .await?;
+
+        // A caller that may not read all keys is authorized lease by lease.
         if auth_store.authorize_read(&principal, &KeyRange::all()).is_some() {
             // A few disk reads per lease cost as much as a range scan.
             let _permit = self.admit(RequestClass::Ranges, &principal)?;
@@ -341,6 +351,7 @@ impl Caller {
                 return Err(denial.into());
             }
         }
+
         Ok(LeaseList { revision: node.revision(), ids: Arc::unwrap_or_clone(ids), reservation })
     }
 }

@@ -88,11 +88,14 @@ impl Caller {
             if bytes <= UNCOUNTED_RESPONSE_BYTES {
                 return Ok((response, ResponseReservation::default()));
             }
+
             let budget = self.memory_budget();
             let mut reservation = waited.take().unwrap_or_else(|| budget.reserve());
             if reservation.grow_in_order(bytes.saturating_sub(reservation.bytes())) {
                 return Ok((response, reservation.into()));
             }
+
+            // Hold no memory while waiting for more. The response is built again afterwards.
             drop((response, reservation));
             let deadline = *deadline.get_or_insert_with(|| self.read_deadline(self.deadline()));
             let wait = self.wait_for_memory(&budget, bytes, deadline);
@@ -141,10 +144,13 @@ impl Caller {
                     () = starves_others(&memory) => return Err(self.memory_error()),
                 };
             }
+
             if budget.used_more_than(max_bytes) {
                 return Err(Error::ResponseTooLarge { limit: max_bytes });
             }
             let Some(needed) = budget.denied_bytes() else { return Ok((result, budget.into_reservation())) };
+
+            // The budget had too little memory. Release what the read holds, wait for more, and read again.
             drop((result, budget));
             // The read stopped where it was denied, so it may need much more. Asking for most of the budget would
             // wait for an idle node, and leave nothing for writes.
@@ -168,6 +174,7 @@ impl Caller {
             budget.restart();
             read(store, budget, &ScanBudget::unlimited())
         };
+
         let node = &self.service.node;
         if let Some(found) = node.try_read_inline(|store| attempt(store, &mut budget)) {
             return Ok((found?, budget));

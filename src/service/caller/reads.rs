@@ -53,6 +53,7 @@ impl Caller {
         let deadline = self.verify_pending_password(self.deadline()).await?;
         // Start timing only now, because password verification is deliberately slow.
         let mut timer = self.service.stats.slow.time(request, self.client_addr);
+
         // Capture the auth store before authorizing, so that no later change is missed.
         let auth_store = {
             let current = self.service.node.state_machine.auth_store();
@@ -61,6 +62,7 @@ impl Caller {
 
         let class = read_class(request);
         let admitted = async {
+            // Admit the read before it causes a read index round, unless only catching up could grant the permission.
             let mut permit = None;
             if consistency != Consistency::Local
                 && let Some(principal) = self.preauthorize(deadline, request).await?
@@ -70,15 +72,19 @@ impl Caller {
                 timer.stages.enter(Stage::ReadIndex);
             }
             self.wait_for_read_index(consistency, deadline, Some(&timer.stages)).await?;
+
             // Authorize again: before catching up, this node may have considered authentication disabled.
             let principal = self.authorize_until(deadline, request).await?;
             let permit = permit.map_or_else(|| self.admit(class, &principal), Ok)?;
             timer.principal = Some(principal);
+
             if consistency == Consistency::Local {
                 self.catch_up_to(at).await;
             }
             self.service.node.ensure_no_corrupt_alarm().map(|()| permit)
         };
+
+        // A read that fails here may have been slow too.
         let permit = match admitted.await {
             Ok(permit) => permit,
             Err(error) => {
@@ -86,6 +92,7 @@ impl Caller {
                 return Err(error);
             }
         };
+
         timer.stages.enter(Stage::Scan);
         self.service.stats.prefix_sampler.record(request);
         self.service.stats.reads.ranges.increment();
@@ -181,6 +188,7 @@ impl Caller {
     ) -> Result<SalvagedRange, Error> {
         let keys = query.keys();
         let guard = self.begin_read(Request::Read(&keys), query.at, consistency).await?;
+
         let read =
             move |store: &Store, budget: &ScanBudget<'_>| store.range_skipping_corruption(&query, budget);
         let readable = self.service.node.scan(self.flow_key(), guard.deadline, read);
@@ -188,6 +196,8 @@ impl Caller {
             if let SalvagedRange::Page { page, .. } = readable { item_bytes(&page.items) } else { 0 }
         };
         let readable = self.end_read(guard, readable, size).await?;
+
+        // The read succeeds, but the node must still learn of the corruption.
         if let SalvagedRange::Page { corruption: Some(corruption), .. }
         | SalvagedRange::Gap { corruption, .. } = &readable
         {

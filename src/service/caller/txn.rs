@@ -61,6 +61,7 @@ impl Caller {
         let requested = Arc::clone(&txn);
         let guard =
             self.begin_read(Request::Txn(&requested), requested.max_read_revision(), consistency).await?;
+
         let read = move |store: &Store, response_budget: &mut ResponseBudget, budget: &ScanBudget<'_>| {
             let found = store.read_txn(&txn, response_budget, budget);
             response_budget.reserve_copy(JSON_PERCENT);
@@ -69,6 +70,7 @@ impl Caller {
         let read = self.read_with_budget(guard.deadline, is_point_read, MAX_RESPONSE_BYTES, read);
         let ((revision, outcome), counted) =
             self.end_read(guard, read, |((_, outcome), _)| outcome.item_bytes(0)).await?;
+
         self.count_txn_reads(&requested, &outcome);
         Ok((revision, TxnOutcome { counted, ..outcome }))
     }
@@ -159,6 +161,7 @@ impl Caller {
                 self.node_id()
             ))
         };
+
         // A compaction takes effect when it is applied. This node may have forwarded it to the leader and not
         // applied it yet.
         let mut applied = self.service.node.state_machine.watch_applied();
@@ -169,6 +172,8 @@ impl Caller {
             Ok(Err(_)) => return Err(self.service.node.state_machine_stopped()),
             Err(_) => return Err(still_running("has not applied the compaction yet")),
         }
+
+        // Wait until the old versions are removed, then have the files rewritten without them.
         let state_machine = self.service.node.state_machine.clone();
         let freed = async {
             // Polled, because a blocking wait would outlive a client that gives up.

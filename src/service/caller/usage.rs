@@ -28,12 +28,14 @@ impl Caller {
         let mut guard = self.begin_read(Request::Read(&keys), None, consistency).await?;
         // Pages are long by design, and would displace the slow requests that the operator is investigating.
         guard.timer.discard();
+
         let page = self
             .service
             .node
             .scan(self.flow_key(), guard.deadline, move |store, budget| query.read(store, budget));
         let page =
             self.end_read(guard, page, |page| page.groups.keys().map(|group| group.name.len()).sum()).await?;
+
         let disk = if is_all && page.next.is_none() {
             Some(self.disk_usage(page.large_values).await?)
         } else {

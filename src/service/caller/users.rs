@@ -145,6 +145,7 @@ impl Caller {
         let description = format!("{change:?}");
         let is_enabling = change == AuthChange::Enable;
         let command = Command::new(Write::Auth(change));
+
         let by = match self.authorize_latest(Request::Write(&command)).await? {
             Principal::User { name, at: _ } => format!("user {name:?}"),
             Principal::Operator => "an operator".to_owned(),
@@ -153,12 +154,14 @@ impl Caller {
         let from = self
             .client_addr
             .map_or_else(|| "this machine".to_owned(), |from| from.ip().to_canonical().to_string());
+
         // Log before the write too: if the caller disconnects, the change still commits but the second line
         // is never logged.
         tracing::info!(change = description, by, from, "auth change requested");
         self.service.ensure_peer_key(self.timeout()).await?;
         self.write(command).await?;
         tracing::info!(change = description, by, from, "auth change applied");
+
         // Unlike `kvorum auth enable`, etcd's tools cannot ask for confirmation first.
         if is_enabling && !self.service.node.config.security.authenticates_peers() {
             tracing::warn!(

@@ -73,6 +73,7 @@ impl Watches {
             // Or else a write that another node has just acknowledged would be reported as new.
             self.caller.service.consensus.apply_deferred_commits().await;
         }
+
         // Refresh before authorizing the new watcher, so that any later permission change applies to it too.
         self.reauthorize_if_changed();
         let principal = self.caller.authorize_watch(&request.keys).await?;
@@ -82,6 +83,7 @@ impl Watches {
             self.principal = Some(principal);
         }
         self.session.charge_to(self.caller.flow_key());
+
         let created = self.session.create(request);
         if let Err(CreateWatchError::TooMany { .. } | CreateWatchError::KeysTooLarge) = created {
             self.caller.service.admission.overload.record(LimitKind::Streams, None);
@@ -145,6 +147,7 @@ impl Watches {
                 let principal = principal.clone();
                 events.authorize_with(move |keys| store.auth_store().authorize_read(&principal, keys));
             }
+
             // Check after dequeuing: every auth change that precedes the message is visible by now.
             self.reauthorize_if_changed();
             if let Some(message) = self.filter_message(message) {

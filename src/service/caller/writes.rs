@@ -149,6 +149,7 @@ impl Caller {
             }
             return Ok(None);
         };
+
         let idempotency = self.idempotency(Bytes::copy_from_slice(key))?;
         let stamp = stamp.map(|stamp| self.service.parse_stamp(stamp)).transpose()?;
         Ok(Some(Idempotency { stamp, ..idempotency }))
@@ -195,10 +196,13 @@ impl Caller {
         // The command carries its principal, so that apply can authorize it again at its position in the log.
         let principal = self.authorize_latest(Request::Write(&command)).await?;
         let command = command.with_principal(principal.clone());
+
+        // Start timing only now, because password verification is deliberately slow.
         let mut timer = self.service.stats.slow.time(Request::Write(&command), self.client_addr);
         timer.principal = Some(principal);
         let result = self.write_authorized(&command, &timer.stages).await;
         timer.finish(&result, item_bytes);
+
         if let (Some(tracked), Ok(outcome)) = (&self.tracked, &result) {
             tracked.record_revision(outcome.revision);
         }
@@ -225,6 +229,8 @@ impl Caller {
         // The write needs a concurrency permit and, if it may be expensive to apply, a share of the apply time.
         let _permit = self.acquire_write_permit(command, requester).inspect_err(rejected)?;
         let apply_time = self.acquire_apply_time(command).await.inspect_err(rejected)?;
+
+        // A response that is stored for retries counts at its maximum size until the outcome is known.
         let mut stored = may_store_items(command).then(|| StoredResponse {
             admission,
             requester,
@@ -243,6 +249,7 @@ impl Caller {
         if !matches!(result, Err(Error::Unknown { .. })) {
             settle_costs(&result, stored.as_mut(), apply_time);
         }
+
         match result {
             // This node had not yet applied the entry that enabled authentication.
             Err(Error::Auth(AuthError::Anonymous))
@@ -322,6 +329,7 @@ impl Service {
         self.stats.writes.increment();
         let started = Instant::now();
         let result = self.check_and_commit(flow_key, command, deadline, timer).await;
+
         match &result {
             Ok(_) => self.stats.write_latency.observe(started.elapsed()),
             Err(error) => self.stats.write_failures.add(error),
@@ -337,13 +345,16 @@ impl Service {
         deadline: Deadline,
         timer: &StageTimer,
     ) -> Result<Outcome, Error> {
+        // Join the backlog first, so that a shutdown either waits for this write or rejects it.
         let _pending = self.consensus.backlog.add_local()?;
+
         let proposal = command.encode();
         self.check_feature_level(&proposal, deadline).await?;
         if let Write::Txn(_) = command.write {
             self.check_size(&proposal)?;
         }
         self.check_space(command, deadline).await?;
+
         let outcome = self.consensus.commit(flow_key, &proposal, deadline, timer).await?;
         self.complete_write(flow_key, command, outcome)
     }
@@ -358,6 +369,7 @@ impl Service {
         // From here on, the response counts against the caller's share of the memory budget.
         let outcome = outcome.charged_to(|| self.admission.memory_of(flow_key));
         self.consensus.backlog.record_completed(1);
+
         if let OutcomeResult::Rejected(rejection) = outcome.result {
             return Err(self.node.rejection_error(rejection, &command.principal, outcome.revision));
         }
@@ -371,11 +383,13 @@ impl Service {
         if needed <= self.node.feature_level() {
             return Ok(());
         }
+
         let mut applied = self.node.state_machine.watch_applied();
         let raised = applied.wait_for(|_| needed <= self.node.feature_level());
         if let Ok(Ok(_)) = tokio::time::timeout_at(deadline.at, raised).await {
             return Ok(());
         }
+
         let agreed = self.node.feature_level();
         let reason = format!(
             "this request requires feature level {needed}, but the cluster is at {agreed}; upgrade all members, and if `auto_finalize` is off, run `kvorum upgrade finalize` (with etcd's flags, it needs KVORUM_HTTP_ADDR)"
