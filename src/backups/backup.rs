@@ -46,8 +46,12 @@ pub struct Backup {
 impl Backups {
     /// Checkpoints the state and starts streaming it. `permit` is held until the checkpoint is removed.
     pub(crate) async fn create(&self, permit: OwnedSemaphorePermit) -> Result<Backup, Error> {
-        let (node, cluster) = (self.node.id(), self.node.cluster_id().unwrap_or_default());
-        let (state_machine, space) = (self.node.state_machine.clone(), Arc::clone(&self.node.space));
+        let node = self.node.id();
+        let cluster = self.node.cluster_id().unwrap_or_default();
+        let state_machine = self.node.state_machine.clone();
+        let space = Arc::clone(&self.node.space);
+
+        // One blocking task takes the checkpoint, reports its revision, and then streams it.
         let (started, started_rx) = oneshot::channel();
         let (sender, chunks) = mpsc::channel(CHUNK_QUEUE_LEN);
         self.node.runtime.spawn_blocking(move || {
@@ -124,7 +128,8 @@ pub(super) fn backup_header(
 ) -> Result<Header, StorageError> {
     let (revision, state_hash) = with_auth_hash(store.state_hash(), load_auth_store(store)?.hash());
     // Revisions from before a recovery are restored from the former cluster's backups, which have no gap.
-    let (compacted, release) = (store.contiguous_since(), env!("CARGO_PKG_VERSION").to_owned());
+    let compacted = store.contiguous_since();
+    let release = env!("CARGO_PKG_VERSION").to_owned();
     Ok(Header { cluster_id, node_id, revision, compacted, state_hash, created_ms, release })
 }
 

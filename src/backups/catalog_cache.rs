@@ -104,7 +104,8 @@ impl CatalogCache {
             should_start
         });
         if should_start {
-            let (cache, source) = (Arc::clone(self), source.clone());
+            let cache = Arc::clone(self);
+            let source = source.clone();
             // Detach it so that it completes even if the caller leaves; otherwise the next caller would start
             // over.
             runtime.spawn(async move {

@@ -164,16 +164,16 @@ impl Samples {
         let Some((header, samples)) = file.split_at_checked(HEADER_BYTES) else { return Self::default() };
         let Some(cluster) = header.strip_prefix(&MAGIC).and_then(number) else { return Self::default() };
         let mut entries: VecDeque<Mark> = VecDeque::new();
-        let (mut left, mut count) = (samples, 0);
+        let mut left = samples;
         while let Some((sample, rest)) = left.split_at_checked(SAMPLE_BYTES)
             && let Some(sample) = decode(sample)
             && entries.back().is_none_or(|last| last.revision < sample.revision)
         {
             entries.push_back(sample);
-            (left, count) = (rest, count + 1);
+            left = rest;
         }
         // Appending after a corrupt record would be useless, so rewrite the file.
-        let in_file = left.is_empty().then_some(count);
+        let in_file = left.is_empty().then_some(entries.len());
         Self { cluster: Some(ClusterId(cluster)), entries, unsaved: 0, in_file }
     }
 

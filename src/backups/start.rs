@@ -19,7 +19,8 @@ use crate::members::Members;
 impl Backups {
     /// Spawns the tasks. They exit with Raft, and hold only weak references while they sleep.
     pub(crate) fn start(members: &Arc<Members>, overload: OverloadReporter) -> Arc<Self> {
-        let (node, consensus) = (&members.node, &members.consensus);
+        let node = &members.node;
+        let consensus = &members.consensus;
         let backups = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),

@@ -54,7 +54,10 @@ impl Backups {
             None => Listing::default(),
         };
         let latest_ms = self.last_archived_ms(&listing);
-        (status.latest_restorable_ms, status.lag_ms) = (latest_ms, Some(self.archive_lag_ms(latest_ms)));
+        status.latest_restorable_ms = latest_ms;
+        status.lag_ms = Some(self.archive_lag_ms(latest_ms));
+
+        // The archiver's own error takes precedence over a failed or unfinished listing.
         let Listing { catalog, last_test_restore, failure } = listing;
         let unknown = catalog.is_none().then(|| "the archive is being listed; retry shortly".to_owned());
         let metrics = self.archiver.metrics();
@@ -66,7 +69,9 @@ impl Backups {
             let windows =
                 windows.map(|it| ArchiveWindow { from: archive_point(it.from), to: archive_point(it.to) });
             status.windows = windows.collect();
-            (status.bases, status.segments, status.bytes) = (bases, segments, bytes);
+            status.bases = bases;
+            status.segments = segments;
+            status.bytes = bytes;
         }
         status
     }
@@ -96,7 +101,9 @@ impl Backups {
         if self.node.config.archive.is_none() {
             return;
         }
-        let (shipped, listing) = (self.archiver.metrics(), self.catalog_cache.latest());
+        let shipped = self.archiver.metrics();
+        let listing = self.catalog_cache.latest();
+
         let lag = self.archive_lag_ms(self.last_archived_ms(&listing)) / 1_000;
         out.gauge("backup_lag_seconds", "Age of the latest restorable point in the archive", lag);
         let needs_attention = u64::from(member_has_error || shipped.blocking_error.is_some());

@@ -88,7 +88,8 @@ struct Tester {
 impl Tester {
     /// Returns `None` if the node belongs to no cluster.
     fn new(backups: &Backups) -> Option<Self> {
-        let (raft_status, node) = (backups.consensus.raft_status(), backups.node.id());
+        let raft_status = backups.consensus.raft_status();
+        let node = backups.node.id();
         let is_member = raft_status.membership.get_node(&node).is_some();
         Some(Self {
             node,
@@ -142,8 +143,10 @@ impl Tester {
         tracing::info!("starting a test restore");
         match self.restore(newest.bytes).await {
             Ok(Verified { replayed, keys }) => {
-                (check.base, check.end) = (Some(replayed.base), Some(replayed.newest));
-                (check.keys, check.bytes) = (keys, replayed.bytes);
+                check.base = Some(replayed.base);
+                check.end = Some(replayed.newest);
+                check.keys = keys;
+                check.bytes = replayed.bytes;
                 tracing::info!(revision = replayed.revision, keys, "test restore succeeded");
             }
             Err(reason) => {

@@ -172,7 +172,8 @@ impl Integrity {
         let fingerprints = self.fetch_fingerprints(&members, None).await;
         let Some(revision) = fingerprints.values().map(|it| it.revision).min() else { return false };
         let fingerprints = self.fetch_fingerprints(&members, Some(revision)).await;
-        let hashes: BTreeSet<_> = fingerprints.values().map(|it| it.hash.filter(|_| it.is_healthy)).collect();
+        let hashes: BTreeSet<_> =
+            fingerprints.values().map(|it| if it.is_healthy { it.hash } else { None }).collect();
         fingerprints.len() == others.len() && hashes.len() == 1 && !hashes.contains(&None)
     }
 }

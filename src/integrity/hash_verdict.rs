@@ -55,7 +55,10 @@ pub(super) fn quorum_hash(
 
 /// Returns the verdict for node `me`, given the members' `hashes` at one revision.
 pub(super) fn evaluate(me: NodeId, voters: &[BTreeSet<NodeId>], hashes: &BTreeMap<NodeId, u64>) -> Verdict {
-    let Some(mine) = hashes.get(&me).filter(|_| hashes.len() > 1) else { return Verdict::Unknown };
+    let Some(mine) = hashes.get(&me) else { return Verdict::Unknown };
+    if hashes.len() == 1 {
+        return Verdict::Unknown;
+    }
     if hashes.values().all(|hash| hash == mine) {
         return Verdict::Same;
     }

@@ -21,7 +21,8 @@ pub(super) async fn persist_membership(
         // A joining node knows no members at first.
         if current != saved && !current.addrs.is_empty() {
             let Some(node) = node.upgrade() else { return };
-            let (data, cached_membership) = (Arc::clone(&node.data), current.clone());
+            let data = Arc::clone(&node.data);
+            let cached_membership = current.clone();
             drop(node);
             match tasks::spawn_blocking(move || cached_membership.save(&data)).await {
                 Ok(Ok(())) => saved = current,

@@ -110,7 +110,8 @@ impl Integrity {
     /// Starts the configured background tasks. They exit with Raft and hold only weak references while they
     /// wait.
     pub(crate) fn start(members: &Arc<Members>, watch: WatchHub) -> Arc<Self> {
-        let (node, consensus) = (&members.node, &members.consensus);
+        let node = &members.node;
+        let consensus = &members.consensus;
         let raft_status = || consensus.raft_status.clone();
         let integrity = Arc::new(Self {
             node: Arc::clone(node),
@@ -174,7 +175,8 @@ impl Integrity {
 
     /// Handles a confirmed hash mismatch.
     async fn handle_mismatch(&self, comparison: &Comparison, verdict: Verdict) {
-        let (revision, groups) = (comparison.revision, comparison.groups());
+        let revision = comparison.revision;
+        let groups = comparison.groups();
         let is_undecided = verdict == Verdict::Split;
         let mismatch = match verdict {
             Verdict::Unknown | Verdict::Same => return,

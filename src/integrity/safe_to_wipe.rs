@@ -103,7 +103,9 @@ impl QuarantinedNode {
         {
             *self.last_leader.lock() = Some((from, addr.to_owned()));
         }
-        let (node, blocker) = (self.data.node_id(), self.blocker.lock());
+
+        let node = self.data.node_id();
+        let blocker = self.blocker.lock();
         let code = if request.is_some() { ErrorCode::CorruptLog } else { ErrorCode::Unavailable };
         (
             code,
@@ -184,20 +186,16 @@ impl QuarantinedNode {
         let query = async |(id, addr): (NodeId, String)| {
             self.handshake(id, &addr).await.ok().filter(|response| response.cluster_id == self.cluster())
         };
+        let voters = cached_membership.other_voter_addrs(node);
         let mut responses: Vec<_> =
-            join_all(cached_membership.other_voter_addrs(node).into_iter().map(query))
-                .await
-                .into_iter()
-                .flatten()
-                .collect();
+            join_all(voters.into_iter().map(query)).await.into_iter().flatten().collect();
+
         // A member withholds the membership if authentication has been enabled since, and then the sender
         // cannot be trusted.
-        let leader = self
-            .last_leader
-            .lock()
-            .take()
-            .filter(|_| responses.iter().all(|response| response.membership.is_some()));
-        if let Some(leader) = leader {
+        let leader = self.last_leader.lock().take();
+        if let Some(leader) = leader
+            && responses.iter().all(|response| response.membership.is_some())
+        {
             responses.extend(query(leader).await);
         }
         let responses = responses.into_iter().filter_map(|response| response.membership);
@@ -237,13 +235,11 @@ fn progress(
 ) -> Result<Vec<LogProgress>, String> {
     let voters_with =
         |health| responses.iter().filter(|(_, it)| *it == health).map(|(id, _)| *id).collect::<Vec<_>>();
-    let (unhealthy, non_voting, unreachable) = (
-        voters_with(VoterHealth::Unhealthy),
-        voters_with(VoterHealth::CannotVote),
-        voters_with(VoterHealth::Unreachable),
-    );
+    let unhealthy = voters_with(VoterHealth::Unhealthy);
+    let non_voting = voters_with(VoterHealth::CannotVote);
     let other_cluster = voters_with(VoterHealth::OtherCluster);
-    let unreachable = [unreachable, other_cluster.clone()].concat();
+    let unreachable = [voters_with(VoterHealth::Unreachable), other_cluster.clone()].concat();
+
     let progress = responses
         .iter()
         .filter_map(|(_, it)| if let VoterHealth::Healthy(it) = it { Some(*it) } else { None });
@@ -251,38 +247,46 @@ fn progress(
     let has_leader = progress.iter().any(|it| it.leader.is_some_and(|leader| leader != node));
     let mut voting = cached_membership.other_voters(node);
     voting.retain(|id| !non_voting.contains(id));
+    let has_quorum = is_quorum(&cached_membership.voters, &voting);
+
+    // These obstacles may need an operator.
     if !other_cluster.is_empty() && !has_leader {
-        Err(format!(
+        return Err(format!(
             "voters {other_cluster:?} belong to another cluster. If it was recovered from this one, join this node to it with an empty data directory"
-        ))
-    } else if has_leader && progress.iter().any(|it| it.members > cached_membership.index) {
-        Err("the membership has changed since this node last saw it; if this persists, move its data directory aside and start it with an empty one".to_owned())
-    } else if !has_leader && !is_quorum(&cached_membership.voters, &voting) {
-        Err(format!(
+        ));
+    }
+    if has_leader && progress.iter().any(|it| it.members > cached_membership.index) {
+        return Err("the membership has changed since this node last saw it; if this persists, move its data directory aside and start it with an empty one".to_owned());
+    }
+    if !has_leader && !has_quorum {
+        return Err(format!(
             "the voters with intact logs, {:?}, are not a quorum: {RECOVERY_ADVICE}",
             Vec::from_iter(voting)
-        ))
-    } else if !unreachable.is_empty() {
+        ));
+    }
+    if !unreachable.is_empty() {
         // A membership change needs a leader.
         let advice = if has_leader {
             "replace them (`kvorum member replace`, or `etcdctl member remove` and then `member add`)"
         } else {
             RECOVERY_ADVICE
         };
-        Err(format!(
+        return Err(format!(
             "voters {unreachable:?} are unreachable; start them, and this node gets a full copy automatically. If they are permanently lost, {advice}"
-        ))
-    } else if !unhealthy.is_empty()
-        || !non_voting.is_empty() && !is_quorum(&cached_membership.voters, &voting)
-    {
-        Err(format!("voters {:?} are missing data too; retrying", [unhealthy, non_voting].concat()))
-    } else if progress.iter().any(|it| it.members != cached_membership.index) {
-        Err("another voter has a different membership; retrying".to_owned())
-    } else if !is_quorum(&cached_membership.voters, &voting) {
-        Err("there is no quorum without this node yet; retrying".to_owned())
-    } else {
-        Ok(progress)
+        ));
     }
+
+    // These may pass by themselves.
+    if !unhealthy.is_empty() || (!non_voting.is_empty() && !has_quorum) {
+        return Err(format!("voters {:?} are missing data too; retrying", [unhealthy, non_voting].concat()));
+    }
+    if progress.iter().any(|it| it.members != cached_membership.index) {
+        return Err("another voter has a different membership; retrying".to_owned());
+    }
+    if !has_quorum {
+        return Err("there is no quorum without this node yet; retrying".to_owned());
+    }
+    Ok(progress)
 }
 
 #[cfg(test)]

@@ -84,7 +84,8 @@ async fn set_pending(node: &Weak<NodeContext>, is_pending: bool) -> Option<()> {
 /// dropped.
 async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<bool> {
     let rate = if is_urgent { URGENT_BYTES_PER_SEC } else { BYTES_PER_SEC };
-    let (mut read, started) = (0, Instant::now());
+    let mut read = 0;
+    let started = Instant::now();
     for database in [Database::State, Database::Log] {
         // A state that could not be opened has no files to read.
         if matches!(database, Database::State) && node.upgrade()?.state_machine.has_no_state() {
@@ -177,9 +178,11 @@ async fn resume_scan(
     mut scan: FileVerifier,
     rate: u64,
 ) -> Option<(FileVerifier, Result<Option<u64>, StorageError>)> {
-    let (runtime, node) = (node.upgrade()?.runtime.clone(), node.clone());
+    let runtime = node.upgrade()?.runtime.clone();
+    let node = node.clone();
     let task = runtime.spawn_blocking(move || {
-        let (mut read, started) = (0_u64, Instant::now());
+        let mut read = 0_u64;
+        let started = Instant::now();
         let outcome = scan.resume(&mut |bytes| {
             let Some(node) = node.upgrade() else { return ControlFlow::Break(()) };
             node.health.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -27,7 +27,8 @@ impl Integrity {
     /// Returns whether this node's log is contiguous from a local snapshot, or from its first entry. Reads
     /// the whole snapshot.
     pub(super) async fn has_recovery_base(&self) -> bool {
-        let (store, purged) = (self.node.state_machine.clone(), self.node.log.purged());
+        let store = self.node.state_machine.clone();
+        let purged = self.node.log.purged();
         let check = tasks::spawn_blocking(move || store.snapshots().can_rebuild_from(purged));
         check.await.unwrap_or(false)
     }

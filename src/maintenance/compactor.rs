@@ -49,7 +49,8 @@ pub(super) async fn run(
     loop {
         let Some(maintenance) = maintenance.upgrade() else { return };
         let due = maintenance.sample_revision(&mut sampler);
-        if let Some(revision) = due.filter(|_| maintenance.consensus.is_leader())
+        if let Some(revision) = due
+            && maintenance.consensus.is_leader()
             && let Err(error) = maintenance.compact_as_leader(revision).await
         {
             tracing::debug!(revision, %error, "auto-compaction failed; will retry");
@@ -90,11 +91,14 @@ struct RevisionSampler {
 impl RevisionSampler {
     /// Starts with the samples in `marks`, as if the last one had been taken `now`.
     fn resume(retention: HistoryRetention, marks: Vec<Mark>, now: Instant) -> Self {
-        let (mut samples, mut by, mut later_ms) = (VecDeque::new(), now, 0_u64);
+        let mut samples = VecDeque::new();
+        let mut by = now;
+        let mut later_ms = 0_u64;
         for Mark { time_ms, revision } in marks.into_iter().rev() {
             let gap = Duration::from_millis(later_ms.saturating_sub(time_ms));
             let Some(earlier) = by.checked_sub(gap.min(retention.time / GAP_DIVISOR)) else { break };
-            (by, later_ms) = (earlier, time_ms);
+            by = earlier;
+            later_ms = time_ms;
             samples.push_front(Sample { revision, by });
         }
         Self { retention, samples }
@@ -119,7 +123,8 @@ impl Maintenance {
     /// Samples this node's revision, and returns the revision to compact to, if any.
     fn sample_revision(&self, sampler: &mut RevisionSampler) -> Option<i64> {
         let store = self.node.state_machine.mvcc();
-        let (revision, compacted) = (store.revision(), store.compacted_revision());
+        let revision = store.revision();
+        let compacted = store.compacted_revision();
         // Read the clock after the revision, so that no revision appears older than it is.
         let due = sampler.record(revision, compacted, Instant::now());
         // The revisions that a recovery has skipped do not count as retained ones.

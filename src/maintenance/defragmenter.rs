@@ -35,27 +35,45 @@ const MIN_STALE_BYTES: u64 = 1 << 20;
 /// A request for a thorough defragmentation.
 pub(super) type Request = oneshot::Sender<Result<(), Error>>;
 
+/// The measures whose change makes another defragmentation worthwhile.
+struct Baseline {
+    reclaimed_revision: i64,
+    effort: Effort,
+    idempotency_records: u64,
+}
+
 /// Defragments whenever it is due or requested, until the node is dropped.
 pub(super) async fn run(maintenance: Weak<Maintenance>, mut receiver: mpsc::Receiver<Request>) {
-    // The reclaimed revision at the last defragmentation, that one's effort, and the most idempotency records since.
-    let mut last = (0, Effort::Routine, 0);
-    let (mut earliest, mut latest) = (Instant::now(), Instant::now() + MAX_INTERVAL);
+    // As of the last defragmentation, but with the most idempotency records since.
+    let mut last = Baseline { reclaimed_revision: 0, effort: Effort::Routine, idempotency_records: 0 };
+    let mut earliest = Instant::now();
+    let mut latest = Instant::now() + MAX_INTERVAL;
     loop {
         let mut requests = Vec::new();
         let count =
             tokio::time::timeout(POLL_INTERVAL, receiver.recv_many(&mut requests, MAX_REQUESTS)).await;
-        let Some(maintenance) = maintenance.upgrade().filter(|_| count != Ok(0)) else { return };
+        let Some(maintenance) = maintenance.upgrade() else { return };
+        let is_closed = count == Ok(0);
+        if is_closed {
+            return;
+        }
+
         let is_short =
             maintenance.node.space.level().min(maintenance.node.backend_quota.level()) < Level::Ample;
         let effort = if is_short || !requests.is_empty() { Effort::Thorough } else { Effort::Routine };
-        let due = (
-            maintenance.node.state_machine.mvcc().reclaimed_revision(),
+        let current = Baseline {
+            reclaimed_revision: maintenance.node.state_machine.mvcc().reclaimed_revision(),
             effort,
-            maintenance.idempotency_records(),
-        );
-        last.2 = last.2.max(due.2);
-        let has_expired_records = is_short && due.2 < last.2 / 2;
-        let start = if due.0 != last.0 || due.1 > last.1 || has_expired_records { earliest } else { latest };
+            idempotency_records: maintenance.idempotency_records(),
+        };
+        last.idempotency_records = last.idempotency_records.max(current.idempotency_records);
+
+        // Start soon if there is more to free than last time. A request never waits.
+        let has_expired_records = is_short && current.idempotency_records < last.idempotency_records / 2;
+        let has_more_to_free = current.reclaimed_revision != last.reclaimed_revision
+            || current.effort > last.effort
+            || has_expired_records;
+        let start = if has_more_to_free { earliest } else { latest };
         if requests.is_empty() && (Instant::now() < start || maintenance.needs_log_for_repair()) {
             continue;
         }
@@ -63,9 +81,12 @@ pub(super) async fn run(maintenance: Weak<Maintenance>, mut receiver: mpsc::Rece
         let now = Instant::now();
         if let Err(error) = &result {
             tracing::warn!(code = "defragmentation_failed", %error, "failed to defragment; retrying");
-            (earliest, latest) = (now + RETRY_INTERVAL, now + RETRY_INTERVAL);
+            earliest = now + RETRY_INTERVAL;
+            latest = now + RETRY_INTERVAL;
         } else {
-            (last, earliest, latest) = (due, now + MIN_INTERVAL, now + MAX_INTERVAL);
+            last = current;
+            earliest = now + MIN_INTERVAL;
+            latest = now + MAX_INTERVAL;
         }
         for request in requests {
             // Its client may have given up.
@@ -96,8 +117,10 @@ impl Maintenance {
     }
 
     async fn defragment(&self, effort: Effort, is_requested: bool) -> Result<(), Error> {
-        let (mut work, mut store) = (Defragmentation::new(effort), self.node.state_machine.pinned_store());
-        let (mut before, mut is_snapshot_new) = (store.disk_bytes(), false);
+        let mut work = Defragmentation::new(effort);
+        let mut store = self.node.state_machine.pinned_store();
+        let mut before = store.disk_bytes();
+        let mut is_snapshot_new = false;
         loop {
             // A compaction that meets a corrupt file stops all writes.
             if self.needs_log_for_repair() {
@@ -105,7 +128,8 @@ impl Maintenance {
             }
             if !std::ptr::eq(&raw const *store, &raw const *self.node.state_machine.mvcc()) {
                 // A peer's snapshot has replaced the state.
-                (work, store) = (Defragmentation::new(effort), self.node.state_machine.pinned_store());
+                work = Defragmentation::new(effort);
+                store = self.node.state_machine.pinned_store();
                 before = store.disk_bytes();
             }
             let space = Arc::clone(&self.node.space);
@@ -142,7 +166,8 @@ impl Maintenance {
 
     /// Builds a new snapshot, if there is one, even if nothing has been applied since.
     async fn replace_snapshot(&self) -> Result<(), Error> {
-        let (snapshots, deadline) = (self.node.state_machine.snapshots(), Instant::now() + SNAPSHOT_TIMEOUT);
+        let snapshots = self.node.state_machine.snapshots();
+        let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
         let name = || snapshots.current().map(|(_, name)| name);
         // The first new snapshot may have been begun too early.
         for _ in 0..2 {
@@ -163,7 +188,8 @@ impl Maintenance {
     }
 
     fn unfinished(&self, reason: &str) -> Error {
-        let (node, compacted) = (self.node.id(), self.node.state_machine.mvcc().compacted_revision());
+        let node = self.node.id();
+        let compacted = self.node.state_machine.mvcc().compacted_revision();
         Error::StillRunning(format!(
             "revision {compacted} is compacted, but node {node} {reason}; it will free the remaining space when it can"
         ))

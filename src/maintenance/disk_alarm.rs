@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use kvorum_core::NodeId;
 use kvorum_core::command::{Alarm, AlarmKind, Command, Write};
-use kvorum_core::error::Error;
+use kvorum_core::error::{Error, StorageError};
 use openraft::Instant as _;
 use tokio::time::Instant;
 
@@ -109,11 +109,16 @@ fn quorum_alarms(
     raised: &BTreeSet<NodeId>,
     is_new: bool,
 ) -> BTreeSet<NodeId> {
-    let (mut short, mut with_room) = (BTreeSet::new(), BTreeSet::new());
+    let mut short = BTreeSet::new();
+    let mut with_room = BTreeSet::new();
     for voter in voters.iter().filter(|it| !it.is_stale) {
         let is_raised = raised.contains(&voter.id);
         let is_short = alarm_change(voter.report.level(), is_raised).unwrap_or(is_raised);
-        if is_short { &mut short } else { &mut with_room }.insert(voter.id);
+        if is_short {
+            short.insert(voter.id);
+        } else {
+            with_room.insert(voter.id);
+        }
     }
     if is_quorum(membership, &with_room) {
         BTreeSet::new()
@@ -142,7 +147,8 @@ impl AbsenceTracker {
 impl Maintenance {
     /// Measures free disk space and, if there is a quota, the size of the state.
     async fn check_space(&self) {
-        let (space, backend_quota) = (Arc::clone(&self.node.space), Arc::clone(&self.node.backend_quota));
+        let space = Arc::clone(&self.node.space);
+        let backend_quota = Arc::clone(&self.node.backend_quota);
         let state_machine = self.node.state_machine.clone();
         let counted_up_to = self.has_small_quota().then_some(SMALL_QUOTA);
         // Counting scans the whole state, and a nearly full disk is checked far too often for that.
@@ -158,7 +164,10 @@ impl Maintenance {
             }
             space.refresh_report(&state_machine)?;
             space.measure_low_disks(&dirs);
-            space.disks().try_for_each(DiskSpace::ensure_ballast)
+            for disk in space.disks() {
+                disk.ensure_ballast()?;
+            }
+            Ok::<_, StorageError>(())
         });
         if let Ok(Err(error)) = checked.await {
             tracing::warn!(code = "disk_check_failed", %error, "failed to check disk space");
@@ -174,7 +183,7 @@ impl Maintenance {
         let headroom = |disk: &DiskSpace| disk.usage().free.checked_sub(disk.reserve());
         let disk_headroom = self.node.space.disks().filter_map(headroom).min();
         let quota_headroom = self.node.backend_quota.read().and_then(|(used, limit)| limit.checked_sub(used));
-        let quota_headroom = quota_headroom.filter(|_| !self.has_small_quota());
+        let quota_headroom = if self.has_small_quota() { None } else { quota_headroom };
         check_interval_for(disk_headroom, MIN_CHECK_INTERVAL)
             .min(check_interval_for(quota_headroom, MIN_QUOTA_CHECK_INTERVAL))
     }
@@ -212,7 +221,8 @@ impl Maintenance {
 
     /// On the leader, raises or disarms `QuorumLowDisk` according to the voters' reports.
     async fn update_quorum_alarms(&self, leadership: &mut Option<(Vote, Instant)>) -> Result<(), Error> {
-        let (status, kind) = (self.consensus.raft_status(), AlarmKind::QuorumLowDisk);
+        let status = self.consensus.raft_status();
+        let kind = AlarmKind::QuorumLowDisk;
         if !self.consensus.has_quorum() {
             *leadership = None;
             return Ok(());
@@ -245,8 +255,9 @@ impl Maintenance {
 
     /// Raises or disarms this node's alarm according to free space and the quota.
     async fn update_own_alarm(&self) -> Result<(), Error> {
-        let (member, space, backend_quota) =
-            (self.node.id(), self.node.space.fullest(), &self.node.backend_quota);
+        let member = self.node.id();
+        let space = self.node.space.fullest();
+        let backend_quota = &self.node.backend_quota;
         let is_raised = self.node.state_machine.mvcc().alarms().contains(&low_disk(member));
         // A node with corrupt data keeps its whole log, however long the repair takes.
         let own_level =
@@ -259,8 +270,14 @@ impl Maintenance {
             return Ok(());
         }
         self.set_low_disk(member, raise).await?;
-        let (free, reserve) = (space.usage().free, space.reserve());
-        if let Some((used, quota)) = backend_quota.read().filter(|_| raise && own_level > level) {
+
+        // Name the quota as the cause if it is tighter than the disk.
+        let free = space.usage().free;
+        let reserve = space.reserve();
+        if let Some((used, quota)) = backend_quota.read()
+            && raise
+            && own_level > level
+        {
             tracing::warn!(
                 code = "no_space",
                 used,
@@ -296,7 +313,10 @@ impl Maintenance {
             absences.0.clear();
             return;
         }
-        let (metrics, now) = (self.node.metrics(), Instant::now());
+
+        // An absent member cannot disarm its own alarm, which would block the cluster's writes indefinitely.
+        let metrics = self.node.metrics();
+        let now = Instant::now();
         for member in others {
             let is_member = metrics.membership_config.get_node(&member).is_some();
             let last_heartbeat = metrics

@@ -50,7 +50,8 @@ pub(crate) struct Maintenance {
 impl Maintenance {
     /// Spawns the tasks. They exit with Raft, and hold only weak references while they wait.
     pub(crate) fn start(members: &Arc<Members>, backups: &Backups, watch: WatchHub) -> Arc<Self> {
-        let (node, consensus) = (&members.node, &members.consensus);
+        let node = &members.node;
+        let consensus = &members.consensus;
         let (defragment_requests, requests) = mpsc::channel(defragmenter::MAX_REQUESTS);
         let maintenance = Arc::new(Self {
             node: Arc::clone(node),

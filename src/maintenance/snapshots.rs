@@ -35,9 +35,11 @@ const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Triggers snapshots and log purges, and records the commit index of an idle log, until the node is dropped.
 pub(super) async fn run(maintenance: Weak<Maintenance>) {
-    let (mut stale_bytes, mut measured_at) = (0, Instant::now());
+    let mut stale_bytes = 0;
+    let mut measured_at = Instant::now();
     // The indexes of the last requested purge, and of the last whose files are deleted.
-    let (mut last_purge_request, mut dropped) = (0, 0);
+    let mut last_purge_request = 0;
+    let mut dropped = 0;
     #[cfg(not(feature = "simulation"))]
     let mut recorded_commit = None;
     loop {
@@ -62,14 +64,15 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
         let extent = maintenance.log_extent(stale_bytes);
         let retention = maintenance.retention;
         if retention.is_due(&extent) {
-            let (is_overdue, is_stale) =
-                (retention.is_overdue(extent.log_bytes, &extent), retention.is_stale(&extent));
+            let is_overdue = retention.is_overdue(extent.log_bytes, &extent);
+            let is_stale = retention.is_stale(&extent);
             maintenance.node.state_machine.snapshots().request(is_overdue, is_stale);
             if maintenance.node.raft.trigger().snapshot().await.is_err() {
                 return;
             }
             // The new snapshot has not been measured yet.
-            (stale_bytes, measured_at) = (0, Instant::now());
+            stale_bytes = 0;
+            measured_at = Instant::now();
         }
         maintenance.purge_log(&retention, &extent, &mut last_purge_request).await;
     }
@@ -122,12 +125,9 @@ impl Maintenance {
         // Raft's snapshot is only a placeholder while the state is unreadable.
         let snapshot = snapshot.min(self.node.state_machine.snapshots().index());
         let log = &self.node.log;
-        let by_entries = snapshot.saturating_sub(retention.keep_entries);
-        let by_fixed_limits = log.purge_index_keeping(snapshot, retention.keep_bytes).max(by_entries);
-        let by_state_size =
-            retention.proportional_bytes(extent).map(|bytes| log.purge_index_keeping(snapshot, bytes));
-        let by_shortage = self.early_purge_index(retention, extent, snapshot);
-        let wanted = by_fixed_limits.min(by_state_size.unwrap_or(snapshot)).max(by_shortage);
+        let wanted = self.retention_purge_index(retention, extent, snapshot);
+
+        // Keep more for the learners that can still catch up from the log, and for the archive.
         let can_catch_up = |matched: &u64| {
             *matched >= purged.max(*last_purge_request)
                 && self.node.space.log_disk().level() == Level::Ample
@@ -165,6 +165,17 @@ impl Maintenance {
             upto = upto.min(self.archived_index().unwrap_or(0));
         }
         upto.min(self.peers.least_applied_index(extent.log_shortage.absence_grace()))
+    }
+
+    /// Returns the index up to which the retention limits allow the log before `snapshot` to be purged.
+    fn retention_purge_index(&self, retention: &Retention, extent: &LogExtent, snapshot: u64) -> u64 {
+        let log = &self.node.log;
+        let by_entries = snapshot.saturating_sub(retention.keep_entries);
+        let by_fixed_limits = log.purge_index_keeping(snapshot, retention.keep_bytes).max(by_entries);
+        let by_state_size =
+            retention.proportional_bytes(extent).map(|bytes| log.purge_index_keeping(snapshot, bytes));
+        let by_shortage = self.early_purge_index(retention, extent, snapshot);
+        by_fixed_limits.min(by_state_size.unwrap_or(snapshot)).max(by_shortage)
     }
 
     /// Warns of the archive and of each of the `learners`, if its last entry is among those that are `purged` now.

@@ -257,13 +257,20 @@ impl DiskSpace {
     pub fn refresh_report(&self, state_machine: &StateMachineStore) -> Result<(), StorageError> {
         let store = state_machine.mvcc();
         let applied = state_machine.applied_index().load(Ordering::Acquire);
-        self.log.as_deref().map(Self::refresh).transpose()?;
+        if let Some(log) = self.log.as_deref() {
+            log.refresh()?;
+        }
+
         // In this order, data that is written or flushed meanwhile counts twice instead of not at all.
         let copied = store.copied_bytes();
         let unflushed = store.memory_bytes().write_buffers;
         let free = self.refresh()?.free;
         let state_bytes = store.disk_bytes();
-        self.disks().for_each(|disk| disk.refit_reserve(state_bytes));
+        for disk in self.disks() {
+            disk.refit_reserve(state_bytes);
+        }
+
+        // The limits are on the total of copied bytes, so they also count the commands applied after this report.
         let (bulk, small) = spare_bytes(free.saturating_sub(unflushed), self.reserve());
         // A node that applies nothing needs no space for it, and its count may be that of an empty state.
         let limit =

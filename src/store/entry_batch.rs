@@ -16,7 +16,7 @@ use openraft::EntryPayload;
 
 use super::applied_state::Applied;
 use super::apply::{self, AuthBatch, Context, Decoded};
-use crate::{Entry, StoredMembership};
+use crate::{Entry, LogId, Membership, StoredMembership};
 
 /// Size at which a write batch accepts no more entries; even a short delete command can produce many changes.
 /// Batch boundaries do not affect the resulting state (I3).
@@ -109,43 +109,55 @@ impl<'a> EntryBatch<'a> {
         max_response_bytes: Option<usize>,
         mut on_outcome: impl FnMut(Outcome),
     ) -> Result<(), StorageError> {
-        let Self { session, auth, applied, has_membership } = self;
-        let term = entry.log_id.committed_leader_id().term;
-        let index = entry.log_id.index;
-        for (proposal, command) in commands {
-            on_outcome(match command {
-                Ok(command) => apply::apply(
-                    session,
-                    auth,
-                    command,
-                    Context {
-                        proposal,
-                        term,
-                        index,
-                        membership: applied.membership.membership(),
-                        max_response_bytes,
-                    },
-                )?,
-                Err(rejection) => {
-                    let result = OutcomeResult::Rejected(rejection.clone());
-                    Outcome { revision: session.revision(), result }
-                }
-            });
+        for command in commands {
+            on_outcome(self.apply_command(entry.log_id, command, max_response_bytes)?);
         }
         match &entry.payload {
             EntryPayload::Normal(_) => {}
             EntryPayload::Membership(membership) => {
-                apply::change_membership(session, applied.membership.membership(), membership)?;
-                applied.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
-                *has_membership = true;
-                on_outcome(Outcome { revision: session.revision(), result: OutcomeResult::Nothing });
+                self.apply_membership(entry.log_id, membership)?;
+                on_outcome(self.outcome(OutcomeResult::Nothing));
             }
-            EntryPayload::Blank => {
-                on_outcome(Outcome { revision: session.revision(), result: OutcomeResult::Nothing });
-            }
+            EntryPayload::Blank => on_outcome(self.outcome(OutcomeResult::Nothing)),
         }
-        applied.log_id = Some(entry.log_id);
+
+        self.applied.log_id = Some(entry.log_id);
         Ok(())
+    }
+
+    /// Applies one command of the entry `log_id`. A command that could not be decoded is rejected.
+    fn apply_command(
+        &mut self,
+        log_id: LogId,
+        (proposal, command): &Decoded,
+        max_response_bytes: Option<usize>,
+    ) -> Result<Outcome, StorageError> {
+        let command = match command {
+            Ok(command) => command,
+            Err(rejection) => return Ok(self.outcome(OutcomeResult::Rejected(rejection.clone()))),
+        };
+
+        let context = Context {
+            proposal,
+            term: log_id.committed_leader_id().term,
+            index: log_id.index,
+            membership: self.applied.membership.membership(),
+            max_response_bytes,
+        };
+        apply::apply(&mut self.session, &mut self.auth, command, context)
+    }
+
+    /// Switches to the `membership` of the entry `log_id`.
+    fn apply_membership(&mut self, log_id: LogId, membership: &Membership) -> Result<(), StorageError> {
+        apply::change_membership(&mut self.session, self.applied.membership.membership(), membership)?;
+        self.applied.membership = StoredMembership::new(Some(log_id), membership.clone());
+        self.has_membership = true;
+        Ok(())
+    }
+
+    /// Returns the outcome with `result` at the batch's current revision.
+    fn outcome(&self, result: OutcomeResult) -> Outcome {
+        Outcome { revision: self.session.revision(), result }
     }
 }
 
@@ -154,7 +166,6 @@ mod tests {
     use kvorum_core::command::{Compare, Proposal, PutOp, Relation, Target};
 
     use super::*;
-    use crate::LogId;
     use crate::store::log::codec::LeaderId;
 
     #[test]

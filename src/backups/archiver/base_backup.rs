@@ -61,7 +61,9 @@ pub(super) async fn create(
     handles: NodeHandles,
     revision_times: &RevisionTimes,
 ) -> Result<BaseBackup, ArchiverError> {
-    let (runtime, started_ms) = (handles.runtime.clone(), unix_ms());
+    let runtime = handles.runtime.clone();
+    let started_ms = unix_ms();
+
     // Use one of the node's normal-priority threads, since other work may wait for the flush.
     let result = runtime.spawn_blocking(move || copy(handles)).await;
     let mut backup = result.map_err(|_| ArchiverError::NotLeader)??;
@@ -92,7 +94,9 @@ pub(super) async fn upload(
     at: Position,
     leave_pending: bool,
 ) -> Result<Uploaded, ArchiverError> {
-    let (space, files) = (Arc::clone(&backup.space), Arc::clone(&backup.files));
+    let space = Arc::clone(&backup.space);
+    let files = Arc::clone(&backup.files);
+
     let mut writer = archive.write_base(&at).await?;
     let written = tokio::select! {
         written = write(&mut writer, backup, leave_pending) => written,

@@ -113,10 +113,15 @@ impl Archiver {
         // Never spend more than half of the time on base backups.
         self.base_retry = Retry { not_before: Some(Instant::now() + took), ..Retry::default() };
         self.state.progress.update(|metrics| metrics.bytes_total += bytes);
-        if !is_current_timeline {
-            return;
+        if is_current_timeline {
+            self.adopt_base(StoredObject::base(at, bytes), log_bytes, begins_chain);
         }
-        let base = StoredObject::base(at, bytes);
+    }
+
+    /// Makes the uploaded `base` the chain's latest base backup, and a prune due. `log_bytes` of log lie between the
+    /// previous base backup and this one.
+    fn adopt_base(&mut self, base: StoredObject, log_bytes: u64, begins_chain: bool) {
+        let at = base.begin;
         match &mut self.chain {
             // Another leader may have uploaded a newer one.
             Chain::Intact(tail) if tail.base.begin < at => {
@@ -124,11 +129,8 @@ impl Archiver {
                 tail.log_bytes = tail.log_bytes.saturating_sub(log_bytes);
             }
             Chain::Broken if begins_chain => {
-                self.chain = Chain::Intact(ChainTail::new(
-                    ChainEnd { position: at, checksum: String::new() },
-                    base,
-                    0,
-                ));
+                let end = ChainEnd { position: at, checksum: String::new() };
+                self.chain = Chain::Intact(ChainTail::new(end, base, 0));
             }
             Chain::Unknown | Chain::Broken | Chain::Intact(_) => {}
         }

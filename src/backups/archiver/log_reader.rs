@@ -37,7 +37,11 @@ pub(super) async fn read_segment_data(
 ) -> Result<SegmentData, ArchiverError> {
     let last = hash_points.last().map_or(begin, |point| point.next_index);
     let mut hash_points = hash_points.iter().filter(|point| point.next_index > begin).peekable();
-    let (mut entries, mut next, mut reached) = (Vec::new(), begin, None);
+
+    // A segment must end at a hash point, so remember the last one passed, and the length of the entries up to it.
+    let mut entries = Vec::new();
+    let mut next = begin;
+    let mut reached = None;
     'log: while next < last {
         let chunk = read(handles, next, last).await?;
         if chunk.first().is_none_or(|first| first.log_id.index != next) {

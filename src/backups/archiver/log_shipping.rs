@@ -12,7 +12,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvorum_archive::{Archive, ChainEnd, Position, Segment, SegmentHeader, StoredObject};
+use kvorum_archive::{Archive, ChainEnd, Mark, Position, Segment, SegmentHeader, StoredObject};
 use kvorum_core::command::Write;
 use kvorum_core::mutants::Mutant;
 
@@ -20,7 +20,7 @@ use super::base_backup::BaseBackup;
 use super::error::ArchiverError;
 use super::log_reader::{SegmentData, read_segment_data};
 use super::{Archiver, NodeHandles};
-use crate::backups::revision_times::unix_ms;
+use crate::backups::revision_times::{RevisionTimes, unix_ms};
 use crate::store::HashPoint;
 
 /// How often an idle cluster writes a segment to record that nothing has changed.
@@ -65,7 +65,8 @@ pub(super) struct ChainTail {
 impl ChainTail {
     /// Creates the tail of a chain that consists of `base` and `log_bytes` of subsequent log.
     pub(super) fn new(end: ChainEnd, base: StoredObject, log_bytes: u64) -> Self {
-        let (seen, shipped) = (end.position, Instant::now());
+        let seen = end.position;
+        let shipped = Instant::now();
         Self { end, state_hash: None, shipped, base, log_bytes, seen, predecessor_recorded: false }
     }
 
@@ -87,6 +88,14 @@ impl ChainTail {
     /// Returns whether any log entry has been shipped since the latest base backup.
     fn has_entries(&self) -> bool {
         self.end.position.index > self.base.begin.index
+    }
+
+    /// Moves the tail past a shipped segment, which has `bytes` of entries.
+    fn advance(&mut self, end: ChainEnd, state_hash: u64, bytes: u64) {
+        self.end = end;
+        self.state_hash = Some(state_hash);
+        self.shipped = Instant::now();
+        self.log_bytes += bytes;
     }
 }
 
@@ -165,7 +174,8 @@ impl Archiver {
                 SegmentData { entries: Vec::new(), end: last }
             };
             let is_last = batch.end == last;
-            let recorded_ms = self.state.revision_times.time_of(batch.end.revision).filter(|_| !is_last);
+            let recorded_ms =
+                if is_last { None } else { self.state.revision_times.time_of(batch.end.revision) };
             let time_ms =
                 clamp_time(begin.time_ms, recorded_ms.map_or(now_ms, |time_ms| time_ms.min(now_ms)));
             let end = Position { index: batch.end.next_index, revision: batch.end.revision, time_ms };
@@ -179,9 +189,7 @@ impl Archiver {
             let follows_base = begin == tail.base.begin || Some(begin) == uploading;
             let marks = if follows_base {
                 let oldest = node_handles()?.state_machine.mvcc().compacted_revision();
-                let mut marks = self.state.revision_times.marks(0, end.revision);
-                marks.retain(|mark| mark.revision >= oldest);
-                marks
+                marks_since(&self.state.revision_times, oldest, end.revision)
             } else {
                 self.state.revision_times.marks(begin.time_ms, end.revision)
             };
@@ -196,10 +204,9 @@ impl Archiver {
             };
             let bytes = batch.entries.len() as u64;
             let segment = Segment { header, entries: batch.entries.into() };
-            let sum = archive.append(&segment).await?;
-            tail.end = ChainEnd { position: end, checksum: sum };
-            (tail.state_hash, tail.shipped) = (Some(batch.end.state_hash), Instant::now());
-            tail.log_bytes += bytes;
+            let checksum = archive.append(&segment).await?;
+
+            tail.advance(ChainEnd { position: end, checksum }, batch.end.state_hash, bytes);
             self.state.progress.update(|metrics| {
                 metrics.record_end(end);
                 metrics.segments_total += 1;
@@ -210,6 +217,13 @@ impl Archiver {
             }
         }
     }
+}
+
+/// Returns the recorded times of the revisions from `oldest` to `last`.
+fn marks_since(revision_times: &RevisionTimes, oldest: i64, last: i64) -> Vec<Mark> {
+    let mut marks = revision_times.marks(0, last);
+    marks.retain(|mark| mark.revision >= oldest);
+    marks
 }
 
 /// Returns the hash points after entry `index` at which a segment can end, the current state last, and the

@@ -44,8 +44,11 @@ impl Archiver {
     /// cluster's first timeline.
     pub(super) async fn find_timeline(&mut self, main: &Archive) -> Result<(), ArchiverError> {
         let all = main.timelines().await?;
-        let (mut intact, mut unusable, mut is_foreign): (Option<(&Archive, ChainTail)>, _, _) =
-            (None, None, false);
+
+        // Of the timelines that this cluster can continue, find the one that reaches furthest.
+        let mut intact: Option<(&Archive, ChainTail)> = None;
+        let mut unusable = None;
+        let mut is_foreign = false;
         for timeline in &all {
             match self.find_end(timeline, all.len() > 1).await? {
                 TimelineEnd::Intact(found) => {
@@ -72,7 +75,9 @@ impl Archiver {
                 (main.clone(), Chain::Broken)
             }
         };
-        (self.timeline, self.chain) = (Some(timeline), chain);
+
+        self.timeline = Some(timeline);
+        self.chain = chain;
         self.record_other_timelines(&all).await
     }
 
@@ -166,7 +171,10 @@ impl Archiver {
             match self.log_matches(&archive, &stray, Horizon::All).await {
                 Ok(true) => {}
                 Err(ArchiverError::Target(error)) if is_unusable(&error) => {}
-                Ok(false) => (self.timeline, self.chain) = (Some(new_timeline(main)), Chain::Broken),
+                Ok(false) => {
+                    self.timeline = Some(new_timeline(main));
+                    self.chain = Chain::Broken;
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -209,13 +217,17 @@ impl Archiver {
             let confirmed = timeline.predecessors().await?;
             others.retain(|other| confirmed.iter().all(|predecessor| predecessor != other));
         }
-        let (own, target) = (timeline.cluster_id(), self.state.options.redacted_target());
-        self.other_timelines = (!others.is_empty()).then(|| {
-            format!(
+
+        self.other_timelines = if others.is_empty() {
+            None
+        } else {
+            let own = timeline.cluster_id();
+            let target = self.state.options.redacted_target();
+            Some(format!(
                 "another cluster with the same id is also archived here, as {}: one runs on a copy of the other's data directory, or an older copy was put back; stop the copy or give it another target, then confirm the correct timeline. If it is this cluster: kvorum backup confirm {own} --from {target}",
                 others.join(", ")
-            )
-        });
+            ))
+        };
         Ok(())
     }
 }

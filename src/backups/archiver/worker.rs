@@ -26,8 +26,13 @@ const PROBE_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::
 pub(crate) fn start(state: ArchiverState) {
     // If the thread does not start, or hangs while it opens the target, the archiver is reported as stalled.
     let now = Some(Instant::now());
-    state.progress.update(|metrics| (metrics.health.started, metrics.health.busy_since) = (now, now));
-    let (raft_status, archiver) = (state.raft_status.clone(), Archiver::new(state));
+    state.progress.update(|metrics| {
+        metrics.health.started = now;
+        metrics.health.busy_since = now;
+    });
+
+    let raft_status = state.raft_status.clone();
+    let archiver = Archiver::new(state);
     let spawned = thread::Builder::new()
         .name("kvorum-archive".to_owned())
         .spawn(move || run_thread(archiver, raft_status));
@@ -180,11 +185,14 @@ impl Archiver {
     async fn poll_progress(&mut self, main: &Archive) -> Result<(), ArchiverError> {
         let archive = self.find_timeline_as_follower(main).await?;
         let ArchiveMetrics { archived, timeline, .. } = self.state.progress.metrics();
-        let known = archived.filter(|_| timeline.as_deref() == Some(archive.cluster_id()));
-        let next = match known {
-            // Listing only the new segments is cheap, and accounts for all but the last one.
-            Some(known) => archive.segments(&known).await?.pop().map(|segment| segment.begin),
-            None => None,
+
+        // Listing only the new segments is cheap, and accounts for all but the last one.
+        let next = if let Some(known) = archived
+            && timeline.as_deref() == Some(archive.cluster_id())
+        {
+            archive.segments(&known).await?.pop().map(|segment| segment.begin)
+        } else {
+            None
         };
         let end = match next {
             Some(next) => Some(next),
@@ -211,7 +219,10 @@ impl Archiver {
             Ok(()) => None,
             Err(error) => Some(error.to_string()),
         };
-        let (has_failed, archive) = (failure.is_some(), self.state.options.redacted_target());
+        let has_failed = failure.is_some();
+
+        // Log only the first failure and the recovery, not every retry.
+        let archive = self.state.options.redacted_target();
         match &failure {
             Some(error) if !self.is_failing => {
                 tracing::warn!(code = "archiving_failed", error, archive, "archiving failed; retrying");
@@ -228,7 +239,7 @@ impl Archiver {
         self.is_failing = has_failed;
         // Without a base backup to continue from, no log is archived either.
         let lacks_base = matches!(self.chain, Chain::Broken);
-        let error = failure.clone().or_else(|| self.base_retry.failure.clone().filter(|_| lacks_base));
+        let error = if !has_failed && lacks_base { self.base_retry.failure.clone() } else { failure.clone() };
         self.state.progress.update(|metrics| {
             metrics.failures_total += u64::from(has_failed);
             metrics.health.error = error;
@@ -296,7 +307,8 @@ impl Archiver {
                 metrics.record_end(end.position);
                 metrics.base_bytes = base.bytes;
                 if let Some(seen_ms) = seen_ms {
-                    (metrics.last_shipped_ms, metrics.last_advanced) = (seen_ms, Some(Instant::now()));
+                    metrics.last_shipped_ms = seen_ms;
+                    metrics.last_advanced = Some(Instant::now());
                 }
             });
         }

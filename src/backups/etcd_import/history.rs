@@ -84,7 +84,9 @@ impl<'a> HistoryLoader<'a> {
             return Ok(());
         }
         self.advance_to(self.revision - 1)?;
-        let (store, changes, keys) = (self.store, std::mem::take(&mut self.changes), &mut self.keys);
+        let store = self.store;
+        let changes = std::mem::take(&mut self.changes);
+        let keys = &mut self.keys;
         let session = self.session.get_or_insert_with(|| store.begin());
         session.at_one_revision(|session| {
             for (key, record) in changes {
@@ -111,6 +113,9 @@ impl<'a> HistoryLoader<'a> {
     }
 
     fn commit(&mut self) -> Result<(), StorageError> {
-        self.session.take().map_or(Ok(()), |session| session.commit().map(drop))
+        if let Some(session) = self.session.take() {
+            session.commit()?;
+        }
+        Ok(())
     }
 }

@@ -278,7 +278,9 @@ impl<'a> Snapshot<'a> {
         if last > MAX_BUMPED_REVISION {
             return Err(self.invalid_change(last));
         }
-        let (oldest, revision) = (self.oldest(), requested.unwrap_or(last));
+
+        let oldest = self.oldest();
+        let revision = requested.unwrap_or(last);
         if (oldest..=last).contains(&revision) {
             return Ok((revision, last));
         }
@@ -317,7 +319,9 @@ impl<'a> Snapshot<'a> {
     ) -> Result<BTreeSet<i64>, EtcdImportError> {
         let mut loader = HistoryLoader::begin(store, oldest)?;
         // By key hash, not counters: a later change to a key can undo the reason for counting it.
-        let (mut too_large, mut expired) = (HashSet::new(), HashMap::new());
+        let mut too_large = HashSet::new();
+        let mut expired = HashMap::new();
+
         let mut last_logged = Instant::now();
         for event in self.reader.keys() {
             let (at, event) = event.map_err(|error| self.unreadable(error))?;
@@ -328,8 +332,12 @@ impl<'a> Snapshot<'a> {
                 tracing::info!(revision = at.main, last_revision = summary.revision, "import is in progress");
                 last_logged = Instant::now();
             }
-            let sub = u32::try_from(at.sub).ok().filter(|_| is_valid_change(at.main, &event));
-            let sub = sub.ok_or_else(|| self.invalid_change(at.main))?;
+
+            let sub = match u32::try_from(at.sub) {
+                Ok(sub) if is_valid_change(at.main, &event) => sub,
+                Ok(_) | Err(_) => return Err(self.invalid_change(at.main)),
+            };
+
             let key = event.key().clone();
             let key_hash = XxHash3_64::oneshot(&key);
             too_large.remove(&key_hash);

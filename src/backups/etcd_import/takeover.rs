@@ -57,7 +57,8 @@ pub(crate) fn scan(database: &Path, is_running: bool) -> Result<DatabaseReport, 
         if is_running { &mut reader.keys_newest_first() } else { &mut reader.keys() };
     let mut oversized = None;
     // By key hash: the keys whose latest version has an unknown lease, and in reverse order all that were seen.
-    let (mut orphans, mut seen) = (HashMap::new(), HashSet::new());
+    let mut orphans = HashMap::new();
+    let mut seen = HashSet::new();
     for event in events {
         let (_, event) = event?;
         let key = event.key();
@@ -81,12 +82,17 @@ pub(crate) fn scan(database: &Path, is_running: bool) -> Result<DatabaseReport, 
             .refusals
             .push(format!("the lease ID {} is not supported; revoke that lease in etcd", i64::MIN));
     }
-    report.refusals.extend(orphans.values().min().map(|key| {
-        format!("the key {key} has a lease that does not exist (such keys: {}); delete it in etcd, or put it again", orphans.len())
-    }));
-    report.refusals.extend(oversized.map(|key| format!(
-        "the key {key} exceeds the limit of {KEY_BYTES_CEILING} bytes, or its value that of {VALUE_BYTES_CEILING}; delete all such keys in etcd, and run `etcdctl compact --physical` with the current revision"
-    )));
+    if let Some(key) = orphans.values().min() {
+        report.refusals.push(format!(
+            "the key {key} has a lease that does not exist (such keys: {}); delete it in etcd, or put it again",
+            orphans.len()
+        ));
+    }
+    if let Some(key) = oversized {
+        report.refusals.push(format!(
+            "the key {key} exceeds the limit of {KEY_BYTES_CEILING} bytes, or its value that of {VALUE_BYTES_CEILING}; delete all such keys in etcd, and run `etcdctl compact --physical` with the current revision"
+        ));
+    }
     Ok(report)
 }
 

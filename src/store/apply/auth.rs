@@ -56,8 +56,8 @@ pub fn auth_store_in_dump(dump: &Dump<'_>) -> Result<AuthStore, StorageError> {
 }
 
 fn decode_auth_store(stored: Option<Bytes>) -> Result<AuthStore, StorageError> {
-    let auth_store = stored.map(AuthStore::decode).transpose();
-    auth_store.map(Option::unwrap_or_default).map_err(|source| corrupt("users and roles", source))
+    let Some(stored) = stored else { return Ok(AuthStore::default()) };
+    AuthStore::decode(stored).map_err(|source| corrupt("users and roles", source))
 }
 
 /// Combines the hash of the keys with that of the auth store, which has no key revision. Replicas at the same

@@ -104,8 +104,8 @@ pub(super) fn change(
         MemberChange::UpdateAddress { expected, next } => {
             let stored = decode_address_update(session.idempotency_get(ADDRESS_UPDATE_KEY)?)?;
             if stored == *expected {
-                session
-                    .idempotency_put(Bytes::from_static(ADDRESS_UPDATE_KEY), versioned(VERSION, next).into());
+                let encoded = versioned(VERSION, next);
+                session.idempotency_put(Bytes::from_static(ADDRESS_UPDATE_KEY), encoded.into());
             }
             return Ok(OutcomeResult::Nothing);
         }

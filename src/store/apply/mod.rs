@@ -17,7 +17,7 @@ use kvorum_core::auth::{AuthError, Principal, Request};
 use kvorum_core::codec::DecodeError;
 use kvorum_core::command::{
     Alarm, AlarmKind, Command, Condition, Effect, MAX_BUMPED_REVISION, Op, Outcome, OutcomeResult, Proposal,
-    Rejection, Write,
+    Rejection, Txn, Write,
 };
 use kvorum_core::error::StorageError;
 use kvorum_core::mutants::Mutant;
@@ -98,28 +98,32 @@ pub type Decoded = (Proposal, Result<Command, Rejection>);
 /// # Errors
 /// [`StorageError::NewerRelease`] for a command from a newer release. The node must stop.
 pub fn decode(entry: &Proposal) -> Result<Vec<Decoded>, StorageError> {
-    let undecodable = |error: DecodeError| Rejection::Undecodable(error.to_string());
     let commands = match entry.commands() {
         Ok(commands) => commands,
-        Err(error) => return Ok(vec![(entry.clone(), Err(undecodable(error)))]),
+        Err(error) => return Ok(vec![(entry.clone(), Err(undecodable(&error)))]),
     };
     let is_batch = commands.len() > 1;
-    let decoded = commands.into_iter().map(|proposal| {
-        let command = match proposal.decode() {
-            // The leader never batches such a command: a batched entry is only committed to the store at its
-            // end.
-            Ok(command) if is_batch && reads_history(&command) => {
-                Err(Rejection::Undecodable("historical read in a batched entry".to_owned()))
-            }
-            Ok(command) => Ok(command),
-            Err(source @ DecodeError::Version { found, known, .. }) if found > known => {
-                return Err(StorageError::NewerRelease(source));
-            }
-            Err(error) => Err(undecodable(error)),
-        };
-        Ok((proposal, command))
-    });
-    decoded.collect()
+    commands.into_iter().map(|proposal| decode_command(proposal, is_batch)).collect()
+}
+
+/// Decodes one command of an entry, which `is_batch` if it has several.
+fn decode_command(proposal: Proposal, is_batch: bool) -> Result<Decoded, StorageError> {
+    let command = match proposal.decode() {
+        // The leader never batches such a command: a batched entry is only committed to the store at its end.
+        Ok(command) if is_batch && reads_history(&command) => {
+            Err(Rejection::Undecodable("historical read in a batched entry".to_owned()))
+        }
+        Ok(command) => Ok(command),
+        Err(source @ DecodeError::Version { found, known, .. }) if found > known => {
+            return Err(StorageError::NewerRelease(source));
+        }
+        Err(error) => Err(undecodable(&error)),
+    };
+    Ok((proposal, command))
+}
+
+fn undecodable(error: &DecodeError) -> Rejection {
+    Rejection::Undecodable(error.to_string())
 }
 
 /// Returns whether `command` reads old revisions, which requires a session with no pending changes.
@@ -145,26 +149,34 @@ pub fn apply(
     context: Context<'_>,
 ) -> Result<Outcome, StorageError> {
     // Authorize first, so that neither an alarm nor a cached outcome bypasses the check.
-    let mut attached = |lease, from: &Bytes| session.first_lease_key(lease, from);
-    if let Some(denial) =
-        auth.auth_store.authorize(&command.principal, Request::Write(command), &mut attached)?
-    {
-        return Ok(rejected(session, Rejection::Auth(denial)));
+    if let Some(rejection) = auth_rejection(session, auth, command)? {
+        return Ok(rejected(session, rejection));
     }
     session.set_author(author(command));
-    match command.idempotency.as_ref().filter(|_| command.write != Write::ExpireIdempotency) {
-        None => match alarm_rejection(session, &command.write) {
-            Some(rejection) => Ok(rejected(session, rejection)),
-            None => execute(
-                session,
-                auth,
-                command,
-                context,
-                &mut ResponseBudget::new(context.max_response_bytes.unwrap_or(0)),
-            ),
-        },
-        Some(idempotency) => execute_idempotent(session, auth, command, idempotency, context),
+
+    // A command with an idempotency key executes at most once. `ExpireIdempotency` uses the field only for its time.
+    if let Some(idempotency) = &command.idempotency
+        && command.write != Write::ExpireIdempotency
+    {
+        return execute_idempotent(session, auth, command, idempotency, context);
     }
+
+    if let Some(rejection) = alarm_rejection(session, &command.write) {
+        return Ok(rejected(session, rejection));
+    }
+    let mut budget = ResponseBudget::new(context.max_response_bytes.unwrap_or(0));
+    execute(session, auth, command, context, &mut budget)
+}
+
+/// Returns the rejection if the principal of `command` may not execute it.
+fn auth_rejection(
+    session: &mut WriteSession<'_>,
+    auth: &AuthBatch,
+    command: &Command,
+) -> Result<Option<Rejection>, StorageError> {
+    let mut attached = |lease, from: &Bytes| session.first_lease_key(lease, from);
+    let denial = auth.auth_store.authorize(&command.principal, Request::Write(command), &mut attached)?;
+    Ok(denial.map(Rejection::Auth))
 }
 
 /// Returns the author of the revisions that `command` makes.
@@ -190,14 +202,19 @@ fn alarm_rejection(session: &WriteSession<'_>, write: &Write) -> Option<Rejectio
         return Some(Rejection::Corrupt { member });
     }
     // Inspect the write only if the alarm is raised.
-    let alarm = session.alarm_of(AlarmKind::NoSpace).filter(|_| write.may_add())?;
-    Some(Rejection::NoSpace { member: alarm.member })
+    if let Some(Alarm { member, .. }) = session.alarm_of(AlarmKind::NoSpace)
+        && write.may_add()
+    {
+        return Some(Rejection::NoSpace { member });
+    }
+    None
 }
 
 fn rejected(session: &WriteSession<'_>, rejection: Rejection) -> Outcome {
     Outcome { revision: session.revision(), result: OutcomeResult::Rejected(rejection) }
 }
 
+/// Executes the write of `command`, which is authorized and not forbidden by an alarm.
 fn execute(
     session: &mut WriteSession<'_>,
     auth: &mut AuthBatch,
@@ -205,40 +222,11 @@ fn execute(
     context: Context<'_>,
     budget: &mut ResponseBudget,
 ) -> Result<Outcome, StorageError> {
-    let disk_bytes = command.space_limit.unwrap_or(u64::MAX).saturating_sub(session.copied_bytes());
-    let removed = DeleteLimit { disk_bytes, ..MAX_REMOVAL };
+    let removed = delete_limit(session, command);
     let result = match &command.write {
-        Write::Put { key, value, lease } => {
-            let mut denial = check_preconditions(session, command.condition, key, *lease)?;
-            if denial.is_none() {
-                denial = session.quota_rejection(key, value.len())?;
-            }
-            if let Some(rejection) = denial {
-                OutcomeResult::Rejected(rejection)
-            } else {
-                let applied = session.put(key.clone(), value.clone(), *lease)?;
-                OutcomeResult::Put { created: applied.created, version: applied.version }
-            }
-        }
-        Write::Delete { key } => {
-            if let Some(rejection) = check_preconditions(session, command.condition, key, 0)? {
-                OutcomeResult::Rejected(rejection)
-            } else {
-                let deleted = session.delete(key.clone())?;
-                OutcomeResult::Deleted { count: u64::from(deleted.is_some()) }
-            }
-        }
-        Write::Txn(txn) => {
-            match session.run(
-                txn,
-                context.max_response_bytes.is_some(),
-                budget,
-                TxnLimits { removed, ..TXN_LIMITS },
-            )? {
-                Ok(applied) => OutcomeResult::Txn(applied),
-                Err(rejection) => OutcomeResult::Rejected(rejection),
-            }
-        }
+        Write::Put { key, value, lease } => put_key(session, command.condition, key, value, *lease)?,
+        Write::Delete { key } => delete_key(session, command.condition, key)?,
+        Write::Txn(txn) => run_txn(session, txn, context, budget, removed)?,
         Write::Compact { revision } => compact(session, *revision)?,
         Write::LeaseGrant { id, ttl } => grant(session, *id, *ttl, &auth.auth_store, &command.principal)?,
         Write::LeaseRevoke { id } => revoke(session, *id, removed)?,
@@ -265,28 +253,83 @@ fn execute(
             Ok(()) => OutcomeResult::Nothing,
             Err(denial) => OutcomeResult::Rejected(Rejection::Auth(denial)),
         },
-        Write::Login { name, token, at, time_ms } => {
-            if !auth.auth_store.is_enabled() {
-                OutcomeResult::Rejected(Rejection::Auth(AuthError::NotEnabled))
-            } else if auth.auth_store.is_login_valid(name, *at) {
-                auth.logins.push(Login {
-                    token: token.clone(),
-                    name: name.clone(),
-                    at: *at,
-                    time_ms: *time_ms,
-                });
-                OutcomeResult::Nothing
-            } else {
-                OutcomeResult::Rejected(Rejection::Auth(AuthError::WrongPassword))
-            }
-        }
+        Write::Login { name, token, at, time_ms } => record_login(auth, name, token, *at, *time_ms),
         Write::ExpireIdempotency => {
-            idempotency::expire(session, command.idempotency.as_ref().map_or(0, |it| it.proposed_at_ms))?
+            let now_ms = command.idempotency.as_ref().map_or(0, |it| it.proposed_at_ms);
+            idempotency::expire(session, now_ms)?
         }
         Write::Quota(change) => quotas::change(session, change)?,
         Write::Member(change) => members::change(session, change, context)?,
     };
     Ok(Outcome { revision: session.revision(), result })
+}
+
+/// Returns the most that `command` may delete. Deleted data is copied into the history, which takes disk space.
+fn delete_limit(session: &WriteSession<'_>, command: &Command) -> DeleteLimit {
+    let disk_bytes = command.space_limit.unwrap_or(u64::MAX).saturating_sub(session.copied_bytes());
+    DeleteLimit { disk_bytes, ..MAX_REMOVAL }
+}
+
+/// Sets `key` to `value`, unless a precondition fails or a quota would be exceeded.
+fn put_key(
+    session: &mut WriteSession<'_>,
+    condition: Option<Condition>,
+    key: &Bytes,
+    value: &Bytes,
+    lease: i64,
+) -> Result<OutcomeResult, StorageError> {
+    if let Some(rejection) = check_preconditions(session, condition, key, lease)? {
+        return Ok(OutcomeResult::Rejected(rejection));
+    }
+    if let Some(rejection) = session.quota_rejection(key, value.len())? {
+        return Ok(OutcomeResult::Rejected(rejection));
+    }
+
+    let applied = session.put(key.clone(), value.clone(), lease)?;
+    Ok(OutcomeResult::Put { created: applied.created, version: applied.version })
+}
+
+/// Deletes `key`, unless `condition` fails.
+fn delete_key(
+    session: &mut WriteSession<'_>,
+    condition: Option<Condition>,
+    key: &Bytes,
+) -> Result<OutcomeResult, StorageError> {
+    if let Some(rejection) = check_preconditions(session, condition, key, 0)? {
+        return Ok(OutcomeResult::Rejected(rejection));
+    }
+
+    let deleted = session.delete(key.clone())?;
+    Ok(OutcomeResult::Deleted { count: u64::from(deleted.is_some()) })
+}
+
+/// Runs `txn`, whose deletions may remove at most `removed`.
+fn run_txn(
+    session: &mut WriteSession<'_>,
+    txn: &Txn,
+    context: Context<'_>,
+    budget: &mut ResponseBudget,
+    removed: DeleteLimit,
+) -> Result<OutcomeResult, StorageError> {
+    let wants_responses = context.max_response_bytes.is_some();
+    let limits = TxnLimits { removed, ..TXN_LIMITS };
+    Ok(match session.run(txn, wants_responses, budget, limits)? {
+        Ok(applied) => OutcomeResult::Txn(applied),
+        Err(rejection) => OutcomeResult::Rejected(rejection),
+    })
+}
+
+/// Adds a login to the batch, if the password that was verified at the auth revision `at` is still valid.
+fn record_login(auth: &mut AuthBatch, name: &str, token: &Bytes, at: u64, time_ms: u64) -> OutcomeResult {
+    if !auth.auth_store.is_enabled() {
+        return OutcomeResult::Rejected(Rejection::Auth(AuthError::NotEnabled));
+    }
+    if !auth.auth_store.is_login_valid(name, at) {
+        return OutcomeResult::Rejected(Rejection::Auth(AuthError::WrongPassword));
+    }
+
+    auth.logins.push(Login { token: token.clone(), name: name.to_owned(), at, time_ms });
+    OutcomeResult::Nothing
 }
 
 /// Returns the rejection if a single-key write's condition fails or its lease does not exist.

@@ -252,7 +252,10 @@ fn rename(from: &Path, to: &Path) -> Result<(), StorageError> {
     if from.exists() {
         fs::rename(from, to).map_err(|error| StorageError::file("moving", from, &error))?;
     }
-    [to, from].into_iter().filter_map(Path::parent).try_for_each(sync_dir)
+    for parent in [to, from].into_iter().filter_map(Path::parent) {
+        sync_dir(parent)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -82,7 +82,10 @@ impl DataDir {
 
 /// Fails with [`DataDirError::Fenced`] if the node in `root` is fenced.
 pub(super) fn ensure_not_fenced(root: &Path) -> Result<(), DataDirError> {
-    read(root)?.map_or(Ok(()), |fence| Err(DataDirError::Fenced { path: root.to_owned(), fence }))
+    match read(root)? {
+        Some(fence) => Err(DataDirError::Fenced { path: root.to_owned(), fence }),
+        None => Ok(()),
+    }
 }
 
 fn read(root: &Path) -> Result<Option<Fence>, StorageError> {

@@ -277,7 +277,9 @@ impl DataDir {
         let identity_path = root.join("IDENTITY");
         if !identity_path.exists() {
             ensure_no_unrelated_files(root, &[])?;
-            wal_dir.map_or(Ok(()), |dir| wal_dir::ensure_unused(root, dir))?;
+            if let Some(dir) = wal_dir {
+                wal_dir::ensure_unused(root, dir)?;
+            }
         }
         create_root(root)?;
         let lock = lock(root)?;

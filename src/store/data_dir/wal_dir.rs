@@ -36,7 +36,10 @@ pub(super) fn link(root: &Path, identity: &Identity, wal_dir: Option<&Path>) -> 
             if identity.force_new_cluster {
                 return rename_for_new_cluster(root, &fs::canonicalize(log).map_err(failed)?);
             }
-            return wal_dir.map_or(Ok(()), |dir| claim(root, &dir, &name));
+            return match wal_dir {
+                Some(dir) => claim(root, &dir, &name),
+                None => Ok(()),
+            };
         }
         if identity.cluster_id.is_some() {
             return Err(missing(root, fs::read_link(&log).unwrap_or(log)));
@@ -77,7 +80,9 @@ fn new_name() -> io::Result<String> {
 
 /// Points `root` and the log `name` in `wal_dir` at each other. Writes only if one has moved, as a disk may be full.
 fn claim(root: &Path, wal_dir: &Path, name: &str) -> Result<(), DataDirError> {
-    let (log, link, temporary) = (wal_dir.join(name), root.join("log"), root.join("log.new"));
+    let log = wal_dir.join(name);
+    let link = root.join("log");
+    let temporary = root.join("log.new");
     let failed = |error: io::Error| StorageError::file("linking", &link, &error);
     ensure_not_shared(root, &log)?;
     if fs::read_link(&link).ok().as_ref() != Some(&log) {

@@ -166,9 +166,13 @@ pub(in crate::store) fn visit_readable_entries(
         }
     };
     let nothing = Flushed { oldest: 0, sequence: 0 };
-    let flushed = match exists(dir)?.then(|| visit_tables(dir, begin, visit)) {
-        Some(Err(error)) if error.is_corruption() => nothing,
-        read => read.transpose()?.unwrap_or(nothing),
+    let flushed = if exists(dir)? {
+        match visit_tables(dir, begin, visit) {
+            Err(error) if error.is_corruption() => nothing,
+            read => read?,
+        }
+    } else {
+        nothing
     };
     visit_puts(dir, flushed, visit)
 }
@@ -216,7 +220,8 @@ fn visit_tables(dir: &Path, begin: u64, visit: Visit<'_>) -> Result<Flushed, Sto
 /// Checks that the log has lost nothing that was fsynced. Modifies nothing.
 #[cfg(not(feature = "simulation"))]
 fn verify(dir: &Path) -> Result<(), StorageError> {
-    let synced = read_watermark(dir)?.filter(|_| !Mutant::VoteAfterLoss.is_active());
+    let watermark = read_watermark(dir)?;
+    let synced = if Mutant::VoteAfterLoss.is_active() { None } else { watermark };
     verify_wal(dir, flushed(dir)?, synced)
 }
 
@@ -305,13 +310,15 @@ impl LogDb {
     /// Advances the sync watermark to cover all writes so far.
     #[cfg(not(feature = "simulation"))]
     fn advance_watermark(&self) -> Result<(), StorageError> {
-        self.synced.as_ref().map_or(Ok(()), |watermark| watermark.advance(self.db.latest_sequence_number()))
+        let Some(watermark) = &self.synced else { return Ok(()) };
+        watermark.advance(self.db.latest_sequence_number())
     }
 
     /// Records that the durable entry at `index` is committed, without an fsync.
     #[cfg(not(feature = "simulation"))]
     pub(in crate::store) fn set_commit_index(&self, index: u64) -> Result<(), StorageError> {
-        self.synced.as_ref().map_or(Ok(()), |watermark| watermark.set_commit_index(index))
+        let Some(watermark) = &self.synced else { return Ok(()) };
+        watermark.set_commit_index(index)
     }
 
     /// Fsyncs the sync watermark at shutdown.

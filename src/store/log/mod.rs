@@ -38,7 +38,7 @@ use kvorum_core::command::Proposal;
 use kvorum_core::error::StorageError;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use self::cache::Cached;
 use self::codec::{Entry, LogId, Payload, Vote, entry_size};
@@ -183,13 +183,15 @@ impl RocksLogStore {
     pub(crate) async fn record_idle_commit(&self, recorded: &mut Option<LogId>) {
         let committed = self.committed();
         let shared = Arc::clone(&self.shared);
-        if let Some(id) = committed.filter(|_| committed > *recorded && committed == *shared.durable.borrow())
+        if let Some(id) = committed
+            && committed > *recorded
+            && committed == *shared.durable.borrow()
         {
             let written =
                 crate::tasks::spawn_blocking(move || shared.with_db(|db| db.set_commit_index(id.index)))
                     .await;
             // The writer reports a failing disk.
-            *recorded = committed.filter(|_| matches!(written, Ok(Ok(()))));
+            *recorded = if matches!(written, Ok(Ok(()))) { committed } else { None };
         }
     }
 
@@ -298,6 +300,7 @@ impl RocksLogStore {
         Ok(())
     }
 
+    /// Makes `entries` readable and queues them. The writer calls `flushed` after their fsync.
     async fn append_entries(
         &self,
         entries: Vec<Entry>,
@@ -305,9 +308,8 @@ impl RocksLogStore {
     ) -> Result<(), StorageError> {
         self.shared.check()?;
         let bytes = entries.iter().map(entry_size).sum::<usize>();
-        let units = bytes.min(self.shared.options.queue_bytes).div_ceil(BYTES_PER_PERMIT).max(1);
-        let units = u32::try_from(units).unwrap_or(u32::MAX);
-        let permit = Arc::clone(&self.queue_budget).acquire_many_owned(units).await.map_err(|_| closed())?;
+        let permit = self.reserve_queue_bytes(bytes).await?;
+
         // The clones share the proposals' bytes. Make them outside the lock.
         let cached = entries.iter().cloned().map(Cached::new).collect::<Vec<_>>();
         self.enqueue(move |tail| {
@@ -317,9 +319,17 @@ impl RocksLogStore {
         .await
     }
 
+    /// Waits until the queue has room for `bytes` of entries. If they exceed its whole budget, waits for all of it.
+    async fn reserve_queue_bytes(&self, bytes: usize) -> Result<OwnedSemaphorePermit, StorageError> {
+        let units = bytes.min(self.shared.options.queue_bytes).div_ceil(BYTES_PER_PERMIT).max(1);
+        let units = u32::try_from(units).unwrap_or(u32::MAX);
+        Arc::clone(&self.queue_budget).acquire_many_owned(units).await.map_err(|_| closed())
+    }
+
     async fn save_vote_durably(&self, vote: Vote) -> Result<(), StorageError> {
         self.shared.check()?;
-        let (started, (done, synced)) = (Instant::now(), oneshot::channel());
+        let started = Instant::now();
+        let (done, synced) = oneshot::channel();
         self.enqueue(move |_| Ok(Op::Vote { vote, done })).await?;
         synced.await.map_err(|_| closed())??;
         self.shared.tail.lock().vote_saved = Some(started..Instant::now());

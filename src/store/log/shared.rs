@@ -82,20 +82,21 @@ impl Shared {
         let next = last.map_or(0, |last| last.index() + 1);
         let cache = TailCache::new(next, options.cache_bytes);
         let sizes = LogSizes::from_files(db.files()?);
-        let first = first.unwrap_or(next);
+        let tail = Tail {
+            cache,
+            sizes,
+            first: first.unwrap_or(next),
+            last,
+            purged,
+            committed,
+            vote,
+            vote_saved: None,
+            seq: 0,
+            removals: 0,
+        };
+
         Ok(Self {
-            tail: Mutex::new(Tail {
-                cache,
-                sizes,
-                first,
-                last,
-                purged,
-                committed,
-                vote,
-                vote_saved: None,
-                seq: 0,
-                removals: 0,
-            }),
+            tail: Mutex::new(tail),
             durable: watch::Sender::new(last),
             durably_purged: AtomicU64::new(0),
             counters: Counters::default(),
@@ -111,7 +112,10 @@ impl Shared {
 
     /// Fails if an earlier write has failed.
     pub(in crate::store) fn check_poison(&self) -> Result<(), StorageError> {
-        self.failure.get().map_or(Ok(()), |first| Err(StorageError::Poisoned(Box::new(first.clone()))))
+        match self.failure.get() {
+            Some(first) => Err(StorageError::Poisoned(Box::new(first.clone()))),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn check(&self) -> Result<(), StorageError> {

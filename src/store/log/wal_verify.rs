@@ -131,7 +131,10 @@ fn check_reaches(dir: &Path, end: Option<End>, flushed: Flushed, synced: u64) ->
 /// # Errors
 /// [`StorageError`] on I/O errors.
 pub(in crate::store) fn record_first_wal(dir: &Path) -> Result<(), StorageError> {
-    files(dir)?.last().map_or(Ok(()), |(number, _)| write_first_wal(dir, *number))
+    match files(dir)?.last() {
+        Some((number, _)) => write_first_wal(dir, *number),
+        None => Ok(()),
+    }
 }
 
 /// Callback that receives the key and value of each put, or `None` for a gap of unreadable records.
@@ -316,7 +319,11 @@ impl Header {
         Some(Self { crc, len, code, log: u32::from_le_bytes([n0, n1, n2, n3]) })
     }
 
-    fn kind(&self) -> Option<Kind> {
+    /// Returns the fragment's type, if it is valid and the fragment belongs to `log`.
+    fn kind_in(&self, log: u32) -> Option<Kind> {
+        if self.log != log {
+            return None;
+        }
         Kind::ALL.into_iter().find(|kind| kind.code() == self.code)
     }
 }
@@ -329,7 +336,7 @@ fn seed(kind: Kind, log: u32) -> u32 {
 /// Returns the fragment at `at` if it is intact and belongs to `log`.
 fn fragment(block: &[u8], at: usize, log: u32) -> Option<(Kind, &[u8])> {
     let header = Header::at(block, at)?;
-    let kind = header.kind().filter(|_| header.log == log)?;
+    let kind = header.kind_in(log)?;
     let payload = block.get(at + HEADER..)?.get(..header.len)?;
     (crc32c::crc32c_append(seed(kind, log), payload) == header.crc).then_some((kind, payload))
 }
@@ -346,8 +353,9 @@ fn skip_corrupt(block: &[u8], at: usize, log: u32) -> Option<usize> {
     {
         return Some(at + HEADER + header.len);
     }
-    let kind = header.kind().filter(|_| header.log == log)?;
+
     // Only the length is corrupt: another length matches the checksum.
+    let kind = header.kind_in(log)?;
     let mut crc = seed(kind, log);
     for (len, byte) in rest.iter().enumerate() {
         if crc == header.crc {

@@ -280,6 +280,7 @@ impl<P: Probe> Writer<P> {
         self.complete(result, effects, None);
     }
 
+    /// Encodes `requests` into one batch, without writing it.
     fn prepare(&self, requests: Vec<Request>) -> Prepared {
         *self.shared.counters.sync_started.lock() = Some(Instant::now());
         debug_assert!(
@@ -300,17 +301,27 @@ impl<P: Probe> Writer<P> {
         Prepared { batch, effects, end, filled }
     }
 
+    /// Writes and fsyncs a batch, and then notifies its waiters.
     fn write(&mut self, prepared: Prepared) {
         let Prepared { batch, effects, end, filled } = prepared;
         let shared = Arc::clone(&self.shared);
         let result = filled.and_then(|()| shared.with_db(|db| self.commit(db, batch, &effects)));
-        let started = shared.counters.sync_started.lock().take();
-        if let Some(started) = started.filter(|_| effects.entries > 0) {
-            *shared.counters.last_sync.lock() = started.elapsed();
-        }
+        self.record_latency(&effects);
         self.complete(result, effects, end);
     }
 
+    /// Records that no batch is waiting for the disk any more, and how long this one took if it had entries.
+    fn record_latency(&self, effects: &BatchEffects) {
+        let counters = &self.shared.counters;
+        let started = counters.sync_started.lock().take();
+        if let Some(started) = started
+            && effects.entries > 0
+        {
+            *counters.last_sync.lock() = started.elapsed();
+        }
+    }
+
+    /// Adds `op` to `batch`, and its waiter, if any, to `effects`.
     fn add(db: &LogDb, batch: &mut LogBatch, effects: &mut BatchEffects, op: Op) {
         match op {
             Op::Append { entries, flushed, permit } => {
@@ -358,6 +369,7 @@ impl<P: Probe> Writer<P> {
         }
     }
 
+    /// Makes `batch` durable with one write and one fsync.
     fn commit(&mut self, db: &LogDb, batch: LogBatch, effects: &BatchEffects) -> Result<(), StorageError> {
         self.shared.check_poison()?;
         if batch.is_empty() {
@@ -374,27 +386,32 @@ impl<P: Probe> Writer<P> {
         let took = started.elapsed();
         self.probe.after_sync()?;
         self.shared.counters.record_batch(effects.entries, effects.bytes as u64, took);
-        if let Some(slow) = self.slow.record(took, Instant::now()) {
-            let count = slow.count;
-            let longest = slow.longest;
-            let entries = effects.entries;
-            let bytes = effects.bytes;
-            tracing::warn!(
-                code = "slow_fsync",
-                ?took,
-                entries,
-                bytes,
-                count,
-                ?longest,
-                "slow Raft log fsync; all writes are delayed"
-            );
-        }
-        self.committed = self.committed.max(effects.committed);
-        self.purged = effects.purged.or(self.purged);
-        self.shared.durably_purged.store(self.purged.map_or(0, |id| id.index()), Ordering::Release);
+        self.warn_if_slow(took, effects);
+        self.record_written_ids(effects);
         Ok(())
     }
 
+    fn warn_if_slow(&mut self, took: Duration, effects: &BatchEffects) {
+        let Some(slow) = self.slow.record(took, Instant::now()) else { return };
+        tracing::warn!(
+            code = "slow_fsync",
+            ?took,
+            entries = effects.entries,
+            bytes = effects.bytes,
+            count = slow.count,
+            longest = ?slow.longest,
+            "slow Raft log fsync; all writes are delayed"
+        );
+    }
+
+    /// Records the committed and purged log ids that are now durable. The purged files may then be deleted.
+    fn record_written_ids(&mut self, effects: &BatchEffects) {
+        self.committed = self.committed.max(effects.committed);
+        self.purged = effects.purged.or(self.purged);
+        self.shared.durably_purged.store(self.purged.map_or(0, |id| id.index()), Ordering::Release);
+    }
+
+    /// Passes the `result` of a batch to its waiters, in queue order.
     fn complete(
         &mut self,
         result: Result<(), StorageError>,
@@ -402,27 +419,32 @@ impl<P: Probe> Writer<P> {
         end: Option<(u64, Option<LogId>)>,
     ) {
         match result {
-            Ok(()) => {
-                if let Some((seq, last)) = end {
-                    // Update before notifying: a caller whose write is acknowledged must see it in the
-                    // store's state.
-                    self.shared.written(seq, effects.vote);
-                    self.shared.timeline.durable.record(last.map_or(0, |last| last.index), Instant::now());
-                    self.shared.durable.send_if_modified(|durable| mem::replace(durable, last) != last);
-                }
-                for waiter in effects.waiters {
-                    waiter.notify(Ok(()));
-                }
-            }
-            Err(error) => {
-                let first = self.shared.poison(&error);
-                for waiter in effects.waiters {
-                    waiter.notify(Err(error.clone()));
-                }
-                if first {
-                    (self.shared.fatal)(&error);
-                }
-            }
+            Ok(()) => self.acknowledge(effects, end),
+            Err(error) => self.fail(effects, &error),
+        }
+    }
+
+    fn acknowledge(&self, effects: BatchEffects, end: Option<(u64, Option<LogId>)>) {
+        // Update before notifying: a caller whose write is acknowledged must see it in the store's state.
+        if let Some((seq, last)) = end {
+            self.shared.written(seq, effects.vote);
+            self.shared.timeline.durable.record(last.map_or(0, |last| last.index), Instant::now());
+            self.shared.durable.send_if_modified(|durable| mem::replace(durable, last) != last);
+        }
+
+        for waiter in effects.waiters {
+            waiter.notify(Ok(()));
+        }
+    }
+
+    /// Fails the batch's requests and all later ones. The first failure also calls the fatal hook.
+    fn fail(&self, effects: BatchEffects, error: &StorageError) {
+        let is_first = self.shared.poison(error);
+        for waiter in effects.waiters {
+            waiter.notify(Err(error.clone()));
+        }
+        if is_first {
+            (self.shared.fatal)(error);
         }
     }
 }

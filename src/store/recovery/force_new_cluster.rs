@@ -270,9 +270,15 @@ pub fn leased_keys(store: &Store) -> Result<LeasedKeys, StorageError> {
             let mut from = None;
             loop {
                 let keys = store.lease_keys(lease.id, from.as_deref(), LEASES_PER_BATCH)?;
-                *if lease.ending { &mut found.expired } else { &mut found.live } += keys.len() as u64;
-                let named = if lease.ending { MAX_NAMED - found.first_expired.len() } else { 0 };
-                found.first_expired.extend(keys.iter().take(named).cloned());
+                if lease.ending {
+                    found.expired += keys.len() as u64;
+                    let room = MAX_NAMED - found.first_expired.len();
+                    found.first_expired.extend(keys.iter().take(room).cloned());
+                } else {
+                    found.live += keys.len() as u64;
+                }
+
+                // Only a full page can be followed by another.
                 from = keys.into_iter().nth(LEASES_PER_BATCH - 1);
                 if from.is_none() {
                     break;

@@ -107,8 +107,8 @@ impl DataDirReport {
         // A node that stopped while installing a peer's snapshot has it ahead of its state, and installs it
         // at the next start. An unreadable one is ignored.
         let newest = snapshot::finished_in(&data.snapshots())?.into_iter().next();
-        if let Some(newest) =
-            newest.filter(|newest| newest.meta().is_ok_and(|meta| meta.last_log_id > report.end))
+        if let Some(newest) = newest
+            && newest.meta().is_ok_and(|meta| meta.last_log_id > report.end)
         {
             let ahead = Readability::classify(report.inspect_state(newest.path().to_owned()))?.0;
             if !matches!(report.state, Readability::Corrupt(_)) {
@@ -348,7 +348,9 @@ pub(in crate::store) fn visit(
         let mut entries = Vec::new();
         log.read(next, end, ENTRIES_BYTES, &mut entries)?;
         next += entries.len() as u64;
-        entries.iter().try_for_each(&mut visit)?;
+        for entry in &entries {
+            visit(entry)?;
+        }
     }
     Ok(())
 }

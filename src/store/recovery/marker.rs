@@ -191,20 +191,8 @@ pub fn begin_repair(
         Scope::Everything => vec![data.log(), data.state(), data.snapshots()],
     };
     let copy = corrupt_dir(data);
-    // If the copy exists, an interrupted start has already chosen to keep the files and moved some.
-    let is_kept = copy.exists() || has_space_for_copy(data, space);
-    if is_kept {
-        create_dir(&copy)?;
-    }
-    for part in parts {
-        if !is_kept || !set_aside(&part, &copy)? {
-            empty(&part)?;
-        }
-    }
-    if is_kept {
-        sync_dir(&copy)?;
-    }
-    sync_dir(data.root())?;
+    let is_kept = clear_parts(data, space, &parts, &copy)?;
+
     let corruption = &marker.corruption;
     let disposition = if is_kept {
         format!("moved to {}", copy.display())
@@ -236,6 +224,33 @@ pub fn begin_repair(
     .write(data)
 }
 
+/// Empties the directories `parts`. Moves them into `copy` if that exists or there is enough `space`, and returns
+/// whether that is the case.
+fn clear_parts(
+    data: &DataDir,
+    space: &DiskSpace,
+    parts: &[PathBuf],
+    copy: &Path,
+) -> Result<bool, StorageError> {
+    // If the copy exists, an interrupted start has already chosen to keep the files and moved some.
+    let is_kept = copy.exists() || has_space_for_copy(data, space);
+    if is_kept {
+        create_dir(copy)?;
+    }
+
+    for part in parts {
+        if !is_kept || !set_aside(part, copy)? {
+            empty(part)?;
+        }
+    }
+
+    if is_kept {
+        sync_dir(copy)?;
+    }
+    sync_dir(data.root())?;
+    Ok(is_kept)
+}
+
 /// Returns whether there is enough disk space to keep the old files next to the new ones.
 fn has_space_for_copy(data: &DataDir, space: &DiskSpace) -> bool {
     let free = space.usage().free.saturating_sub(space.reserve());
@@ -259,7 +274,11 @@ fn bytes_in(dir: &Path) -> u64 {
 fn set_aside(part: &Path, copy: &Path) -> Result<bool, StorageError> {
     // The target of a symlink must stay where it is.
     let is_dir = fs::symlink_metadata(part).is_ok_and(|metadata| metadata.is_dir());
-    let Some(name) = part.file_name().filter(|_| is_dir) else { return Ok(false) };
+    if !is_dir {
+        return Ok(false);
+    }
+
+    let Some(name) = part.file_name() else { return Ok(false) };
     if fs::rename(part, copy.join(name)).is_err() {
         return Ok(false);
     }

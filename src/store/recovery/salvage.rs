@@ -17,6 +17,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kvorum_core::auth::AuthStore;
 use kvorum_core::error::StorageError;
 use kvorum_mvcc::{EngineOptions, ReadError, Store, merge};
 
@@ -120,7 +121,10 @@ impl SalvageSource {
         };
         if !beyond.is_empty() {
             advance(&dir, options, |next, apply| {
-                beyond.iter().filter(|entry| entry.log_id.index >= next).try_for_each(apply)
+                for entry in beyond.iter().filter(|entry| entry.log_id.index >= next) {
+                    apply(entry)?;
+                }
+                Ok(())
             })?;
         }
         let store = Store::open(&dir, options)?;
@@ -204,7 +208,9 @@ fn merge_copies(
     }
     let repaired = merge(&stores, dir, options);
     drop(stores);
-    advanced.iter().try_for_each(|own| remove_dir(own))?;
+    for own in &advanced {
+        remove_dir(own)?;
+    }
     repaired
 }
 
@@ -222,12 +228,8 @@ fn advance(
     let applied = Applied::load(&store)?;
     let auth_store = Arc::new(load_auth_store(&store)?);
     let next = applied.log_id.map_or(0, |last| last.index + 1);
-    let write = |batch: EntryBatch<'_>| {
-        let EntryBatch { mut session, auth, applied, has_membership } = batch;
-        applied.put(&mut session, has_membership);
-        session.commit()?;
-        Ok::<_, StorageError>((applied, auth.auth_store))
-    };
+
+    // The callback cannot move out of a variable that it captures, so the batch is in an `Option`.
     let mut batch = Some(EntryBatch::new(&store, applied, auth_store));
     let mut batched = 0;
     entries(next, &mut |entry| {
@@ -235,13 +237,23 @@ fn advance(
         if let Some(full) =
             batch.take_if(|batch| batch.is_full_for(&commands) || batched >= ENTRIES_PER_BATCH)
         {
-            let (applied, auth_store) = write(full)?;
+            let (applied, auth_store) = commit(full)?;
             batched = 0;
             batch = Some(EntryBatch::new(&store, applied, auth_store));
         }
         batched += 1;
-        batch.as_mut().map_or(Ok(()), |batch| batch.apply(entry, &commands, None, drop))
+        let Some(batch) = &mut batch else { return Ok(()) };
+        batch.apply(entry, &commands, None, drop)
     })?;
-    batch.map_or(Ok(()), |batch| write(batch).map(drop))?;
+
+    batch.map(commit).transpose()?;
     store.close()
+}
+
+/// Commits `batch`, and returns the applied state and the auth store from which the next one starts.
+fn commit(batch: EntryBatch<'_>) -> Result<(Applied, Arc<AuthStore>), StorageError> {
+    let EntryBatch { mut session, auth, applied, has_membership } = batch;
+    applied.put(&mut session, has_membership);
+    session.commit()?;
+    Ok((applied, auth.auth_store))
 }

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use futures_util::future::join;
-use kvorum_archive::{Archive, ArchiveError, Mark, Position};
+use kvorum_archive::{Archive, ArchiveError, Mark, Position, StoredObject};
 use kvorum_backup_format::Header;
 use kvorum_mvcc::{EngineOptions, OLDEST_REVISION, ReadError, Store};
 
@@ -198,59 +198,100 @@ async fn replay_avoiding(
     avoided: &BTreeSet<Object>,
     progress: &(dyn Fn(u64, u64) + Send + Sync),
 ) -> Result<(Replayed, Store), ReplayError> {
-    let cluster_id = archive.cluster_id().to_owned();
     let ReplayPlan { base, segments, revision: wanted, time_ms } =
         ReplayPlan::find(archive, until, avoided).await?;
     let total = base.bytes + segments.iter().map(|segment| segment.bytes).sum::<u64>();
     let header = download_base(archive, &base.begin, dir, |read| progress(read, total)).await?;
-    let mut player = {
-        let dir = dir.to_owned();
-        let options = options.clone();
-        let cluster_id = cluster_id.clone();
-        blocking(move || Player::open(&dir, &options, &cluster_id, base.begin, &header)).await?
-    };
-    let mut reached = base.begin;
-    let mut verified_segments = 0;
-    let mut read = base.bytes;
-    let mut times = Times::default();
-    let mut prefetcher = Prefetcher::new(archive.clone(), segments);
-    while let Some((stored, segment, checksum)) = prefetcher.next().await? {
-        reached = reached.max(segment.header.end);
-        times.record(segment.header.marks.iter().copied().chain([mark_of(&segment.header.end)]));
-        let wanted = wanted.filter(|_| prefetcher.is_done());
-        let (next, is_verified) = blocking(move || player.play(&segment, checksum, wanted)).await?;
-        player = next;
-        verified_segments += u64::from(is_verified);
-        read += stored.bytes;
-        progress(read, total);
-    }
-    let finished = {
-        let dir = dir.to_owned();
-        let options = options.clone();
-        blocking(move || player.finish(wanted, &dir, &options)).await?
-    };
-    let (newest, end_error, time_ms) = if until == Until::Newest {
-        (reached, None, Some(reached.time_ms))
-    } else {
-        let (end, error_text) = end_of(archive).await?;
-        (end.unwrap_or(reached), error_text, time_ms)
-    };
-    let Finished { store, revision, state_hash, is_rewound } = finished;
+    let player = open_base(archive, base.begin, header, dir, options).await?;
+    let (player, summary) =
+        play_segments(archive, player, &base, segments, wanted, |read| progress(read, total)).await?;
+    let Finished { store, revision, state_hash, is_rewound } =
+        finish_at(player, wanted, dir, options).await?;
+
+    // Only a replay to the end has seen where the archive ends.
+    let Played { reached, mut times, verified_segments, bytes } = summary;
+    let is_to_end = until == Until::Newest;
+    let (end, end_error) = if is_to_end { (None, None) } else { end_of(archive).await? };
+    let time_ms = if is_to_end { Some(reached.time_ms) } else { time_ms };
     times.record(time_ms.map(|time_ms| Mark { time_ms, revision }));
     let replayed = Replayed {
-        cluster_id,
+        cluster_id: archive.cluster_id().to_owned(),
         base: base.begin,
         revision,
         time_ms,
         times,
-        newest,
+        newest: end.unwrap_or(reached),
         end_error,
         state_hash,
         verified_segments,
-        bytes: read,
+        bytes,
         is_rewound,
     };
     Ok((replayed, store))
+}
+
+/// Opens and verifies the base backup at `begin`, which has been downloaded into `dir`.
+async fn open_base(
+    archive: &Archive,
+    begin: Position,
+    header: Header,
+    dir: &Path,
+    options: &EngineOptions,
+) -> Result<Player, ReplayError> {
+    let dir = dir.to_owned();
+    let options = options.clone();
+    let cluster_id = archive.cluster_id().to_owned();
+    blocking(move || Player::open(&dir, &options, &cluster_id, begin, &header)).await
+}
+
+/// A summary of the log segments that a replay has applied.
+struct Played {
+    /// The end of the furthest segment, or else the position of the base backup.
+    reached: Position,
+    times: Times,
+    verified_segments: u64,
+    /// Bytes read from the archive, including the base backup.
+    bytes: u64,
+}
+
+/// Applies the `segments` after `base`, the last one only up to the revision `wanted`. Reports the bytes read to
+/// `progress`.
+async fn play_segments(
+    archive: &Archive,
+    mut player: Player,
+    base: &StoredObject,
+    segments: Vec<StoredObject>,
+    wanted: Option<i64>,
+    progress: impl Fn(u64),
+) -> Result<(Player, Played), ReplayError> {
+    let mut summary =
+        Played { reached: base.begin, times: Times::default(), verified_segments: 0, bytes: base.bytes };
+    let mut prefetcher = Prefetcher::new(archive.clone(), segments);
+    while let Some((stored, segment, checksum)) = prefetcher.next().await? {
+        summary.reached = summary.reached.max(segment.header.end);
+        summary.times.record(segment.header.marks.iter().copied().chain([mark_of(&segment.header.end)]));
+
+        let stop_at = if prefetcher.is_done() { wanted } else { None };
+        let (next, is_verified) = blocking(move || player.play(&segment, checksum, stop_at)).await?;
+        player = next;
+
+        summary.verified_segments += u64::from(is_verified);
+        summary.bytes += stored.bytes;
+        progress(summary.bytes);
+    }
+    Ok((player, summary))
+}
+
+/// Ends the replay in `dir`, and rewinds any revisions after `wanted`.
+async fn finish_at(
+    player: Player,
+    wanted: Option<i64>,
+    dir: &Path,
+    options: &EngineOptions,
+) -> Result<Finished, ReplayError> {
+    let dir = dir.to_owned();
+    let options = options.clone();
+    blocking(move || player.finish(wanted, &dir, &options)).await
 }
 
 /// Downloads the base backup at `begin` into `dir`, and reports the bytes received to `progress`.

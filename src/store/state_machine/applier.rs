@@ -12,7 +12,7 @@ use kvorum_core::command::Outcomes;
 use kvorum_core::error::StorageError;
 use kvorum_core::memory_budget::{MemoryBudget, UNCOUNTED_RESPONSE_BYTES};
 use kvorum_core::mutants::Mutant;
-use kvorum_mvcc::{ExpectedKeys, PinnedView, Store};
+use kvorum_mvcc::{Committed, ExpectedKeys, OpCounts, PinnedView, Store, WriteSession};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder};
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ use super::StateMachineStore;
 use super::apply_timer::ApplyTimer;
 use crate::store::LogReader;
 use crate::store::applied_state::Applied;
-use crate::store::apply::MAX_RESPONSE_BYTES;
+use crate::store::apply::{Decoded, Login, MAX_RESPONSE_BYTES};
 use crate::store::entry_batch::{EntryBatch, compacts, decode_commands, point_keys};
 use crate::store::slow_warning::SlowWarning;
 use crate::tasks::run_blocking;
@@ -92,6 +92,21 @@ impl Applier {
         *self.advanced_at.lock() = Instant::now();
     }
 
+    fn warn_if_slow(&self, took: Duration, last: LogId, entries: usize, bytes: usize) {
+        if let Some(slow) = self.slow.lock().record(took, Instant::now()) {
+            tracing::warn!(
+                code = "slow_apply",
+                %last,
+                ?took,
+                entries,
+                bytes,
+                count = slow.count,
+                longest = ?slow.longest,
+                "slow apply; all writes are delayed"
+            );
+        }
+    }
+
     /// Spends the time that the simulation charges for executing `entries`.
     #[cfg(feature = "simulation")]
     async fn simulate_execution(&self, entries: usize) {
@@ -144,6 +159,18 @@ impl<'a> PendingApply<'a> {
         }
         Self { batch, responses: Vec::new(), entries: 0, started: Instant::now() }
     }
+
+    /// Checks, in debug builds, that `entry` is the next one to apply.
+    fn debug_assert_next(&self, entry: &Entry) {
+        let previous = self.batch.applied.log_id;
+        // Openraft's test suite skips indexes.
+        let follows = |index| cfg!(test) || index + 1 == entry.log_id.index;
+        debug_assert!(
+            previous.is_none_or(|previous| follows(previous.index) && previous < entry.log_id),
+            "entries are applied once each, in log order (I3): {} after {previous:?}",
+            entry.log_id
+        );
+    }
 }
 
 impl StateMachineStore {
@@ -172,18 +199,13 @@ impl StateMachineStore {
             None => entries.right_stream(),
         };
         while let Some(first) = entries.next().await {
-            let mut batch = vec![first?];
-            let mut bytes = payload_bytes(&batch);
-            while batch.len() < MAX_BATCH_ENTRIES && bytes < MAX_BATCH_BYTES {
-                let Some(Some(next)) = entries.next().now_or_never() else { break };
-                batch.push(next?);
-                bytes += payload_bytes(batch.last());
-            }
+            let batch = take_batch(first?, &mut entries)?;
             self.apply_batch(batch).await?;
         }
         Ok(())
     }
 
+    /// Applies `batch` once it is durable in this node's own log.
     async fn apply_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let Some(last) = batch.last().map(|(entry, _)| entry.log_id) else {
             return Ok(());
@@ -197,21 +219,8 @@ impl StateMachineStore {
         self.record_hash_point(entries, bytes);
         let is_disk_bound = self.mvcc().last_writer_wait().is_some_and(|at| at.elapsed() < DISK_BOUND_PERIOD);
         run_blocking(is_disk_bound || is_large(&batch), || self.commit_batch(batch))?;
-        let took = started.elapsed();
-        if let Some(slow) = self.shared.applier.slow.lock().record(took, Instant::now()) {
-            let count = slow.count;
-            let longest = slow.longest;
-            tracing::warn!(
-                code = "slow_apply",
-                %last,
-                ?took,
-                entries,
-                bytes,
-                count,
-                ?longest,
-                "slow apply; all writes are delayed"
-            );
-        }
+
+        self.shared.applier.warn_if_slow(started.elapsed(), last, entries, bytes);
         Ok(())
     }
 
@@ -242,14 +251,7 @@ impl StateMachineStore {
             &keys,
         );
         for (entry, responder) in entries.iter().zip(responders) {
-            let previous = pending.batch.applied.log_id;
-            // Openraft's test suite skips indexes.
-            let follows = |index| cfg!(test) || index + 1 == entry.log_id.index;
-            debug_assert!(
-                previous.is_none_or(|previous| follows(previous.index) && previous < entry.log_id),
-                "entries are applied once each, in log order (I3): {} after {previous:?}",
-                entry.log_id
-            );
+            pending.debug_assert_next(entry);
             let commands = decode_commands(entry)?;
             if pending.batch.is_full_for(&commands) {
                 let applied = pending.batch.applied.clone();
@@ -259,34 +261,64 @@ impl StateMachineStore {
             if compacts(&commands) {
                 self.shared.recent.retain_view(PinnedView::new(self.pinned_store())?);
             }
-            if let Some(first) = commands.get(..1)
-                && Mutant::ApplyTwice.is_active()
-                && !self.shared.applier.has_applied.swap(true, Ordering::Relaxed)
-            {
-                pending.batch.apply(entry, first, None, drop)?;
-            }
-            let mut outcomes = Vec::with_capacity(commands.len().max(1));
-            // A response beyond the memory budget would be discarded, so it is not built.
-            let max_bytes =
-                self.shared.applier.inflight.capacity().clamp(UNCOUNTED_RESPONSE_BYTES, MAX_RESPONSE_BYTES);
-            let mut record_time = self.apply_timer().start(&commands);
-            pending.batch.apply(entry, &commands, responder.as_ref().map(|_| max_bytes), |outcome| {
-                record_time();
-                // Charge the memory budget only now, so that it cannot affect the stored state.
-                outcomes.push(outcome.reserve_in(&self.shared.applier.inflight));
-            })?;
-            debug_assert_eq!(outcomes.len(), commands.len().max(1), "each command has one outcome");
-            if entry.log_id.index <= self.shared.applier.replayed_to {
-                // Tokens do not survive a restart, so skip the logins that are being reapplied.
-                pending.batch.auth.logins.clear();
-            }
-            pending.entries += 1;
-            self.shared.applier.record_progress();
-            if let Some(responder) = responder {
-                pending.responses.push((responder, Outcomes(outcomes)));
-            }
+
+            self.apply_entry(&mut pending, entry, &commands, responder)?;
         }
         self.commit_and_respond(pending)
+    }
+
+    /// Applies the `commands` of `entry` to `pending`, which holds the response until it commits.
+    fn apply_entry(
+        &self,
+        pending: &mut PendingApply<'_>,
+        entry: &Entry,
+        commands: &[Decoded],
+        responder: Option<ApplyResponder<TypeConfig>>,
+    ) -> Result<(), StorageError> {
+        let applier = &self.shared.applier;
+        if let Some(first) = commands.get(..1)
+            && Mutant::ApplyTwice.is_active()
+            && !applier.has_applied.swap(true, Ordering::Relaxed)
+        {
+            pending.batch.apply(entry, first, None, drop)?;
+        }
+
+        let outcomes = self.execute_commands(&mut pending.batch, entry, commands, responder.is_some())?;
+
+        // Tokens do not survive a restart, so skip the logins that are being reapplied.
+        if entry.log_id.index <= applier.replayed_to {
+            pending.batch.auth.logins.clear();
+        }
+
+        pending.entries += 1;
+        applier.record_progress();
+        if let Some(responder) = responder {
+            pending.responses.push((responder, outcomes));
+        }
+        Ok(())
+    }
+
+    /// Executes the `commands` of `entry` in `batch`, and returns their outcomes.
+    fn execute_commands(
+        &self,
+        batch: &mut EntryBatch<'_>,
+        entry: &Entry,
+        commands: &[Decoded],
+        has_responder: bool,
+    ) -> Result<Outcomes, StorageError> {
+        // A response beyond the memory budget would be discarded, so it is not built.
+        let inflight = &self.shared.applier.inflight;
+        let max_bytes = inflight.capacity().clamp(UNCOUNTED_RESPONSE_BYTES, MAX_RESPONSE_BYTES);
+
+        let mut outcomes = Vec::with_capacity(commands.len().max(1));
+        let mut record_time = self.apply_timer().start(commands);
+        batch.apply(entry, commands, has_responder.then_some(max_bytes), |outcome| {
+            record_time();
+            // Charge the memory budget only now, so that it cannot affect the stored state.
+            outcomes.push(outcome.reserve_in(inflight));
+        })?;
+        debug_assert_eq!(outcomes.len(), commands.len().max(1), "each command has one outcome");
+        Ok(Outcomes(outcomes))
     }
 
     /// Commits the batch, notifies watchers, and sends the responses.
@@ -300,26 +332,14 @@ impl StateMachineStore {
             "the state is never ahead of the durable log (I1)"
         );
         debug_assert!(revision >= self.mvcc().revision(), "revisions only increase (I11)");
-        // Publish the auth store before any later change becomes readable.
-        let must_flush = auth.auth_store.is_enabled();
-        let auth_changed = self.shared.auth_store.publish(auth.auth_store);
-        let committed = session.commit()?;
-        if auth_changed && must_flush {
-            // A node that crashes must not restart with an older auth store and serve by it.
-            self.shared.state.generation.load().mvcc().flush()?;
-        }
-        self.shared.leases.apply(&committed.leases);
-        #[expect(clippy::disallowed_methods, reason = "tokens are not part of the replicated state")]
-        self.shared.tokens.add(auth.logins, Instant::now(), SystemTime::now());
-        match committed.revisions {
-            Some(revisions) => self.shared.recent.push(revisions),
-            // A watcher created meanwhile reads these events from the store.
-            None => self.shared.recent.reset(revision),
-        }
+        let committed = self.commit_session(session, auth.auth_store)?;
+
+        // Publish the applied index after the changes, so that its waiters see them.
+        let op_counts = committed.op_counts;
+        self.publish_changes(committed, auth.logins, revision);
         self.shared.progress.publish(applied);
-        self.shared.counters.entries.fetch_add(entries, Ordering::Relaxed);
-        self.shared.counters.ops.lock().add(committed.op_counts);
-        self.shared.counters.batches.observe(started.elapsed());
+        self.record_batch_metrics(entries, op_counts, started);
+
         // Respond last: a client that receives a revision must be able to read it.
         debug_assert_eq!(
             self.mvcc().revision(),
@@ -331,6 +351,59 @@ impl StateMachineStore {
         }
         Ok(())
     }
+
+    /// Writes `session` to the store, and makes `auth_store` the current one.
+    fn commit_session(
+        &self,
+        session: WriteSession<'_>,
+        auth_store: Arc<AuthStore>,
+    ) -> Result<Committed, StorageError> {
+        // Publish the auth store before any later change becomes readable.
+        let must_flush = auth_store.is_enabled();
+        let auth_changed = self.shared.auth_store.publish(auth_store);
+        let committed = session.commit()?;
+
+        // A node that crashes must not restart with an older auth store and serve by it.
+        if auth_changed && must_flush {
+            self.shared.state.generation.load().mvcc().flush()?;
+        }
+        Ok(committed)
+    }
+
+    /// Passes the changes of a batch that ends at `revision` to the lease table, the token table and the watchers.
+    fn publish_changes(&self, committed: Committed, logins: Vec<Login>, revision: i64) {
+        let Committed { leases, revisions, .. } = committed;
+        self.shared.leases.apply(&leases);
+        #[expect(clippy::disallowed_methods, reason = "tokens are not part of the replicated state")]
+        self.shared.tokens.add(logins, Instant::now(), SystemTime::now());
+        match revisions {
+            Some(revisions) => self.shared.recent.push(revisions),
+            // A watcher created meanwhile reads these events from the store.
+            None => self.shared.recent.reset(revision),
+        }
+    }
+
+    fn record_batch_metrics(&self, entries: u64, op_counts: OpCounts, started: Instant) {
+        let counters = &self.shared.counters;
+        counters.entries.fetch_add(entries, Ordering::Relaxed);
+        counters.ops.lock().add(op_counts);
+        counters.batches.observe(started.elapsed());
+    }
+}
+
+/// Returns `first` and the following `entries` that are available without waiting, up to the limits of a batch.
+fn take_batch(
+    first: EntryResponder<TypeConfig>,
+    entries: &mut (impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin),
+) -> io::Result<Vec<EntryResponder<TypeConfig>>> {
+    let mut batch = vec![first];
+    let mut bytes = payload_bytes(&batch);
+    while batch.len() < MAX_BATCH_ENTRIES && bytes < MAX_BATCH_BYTES {
+        let Some(Some(next)) = entries.next().now_or_never() else { break };
+        batch.push(next?);
+        bytes += payload_bytes(batch.last());
+    }
+    Ok(batch)
 }
 
 /// Returns whether applying the entries may be slow, which is true unless they are a few small writes. A
