@@ -70,6 +70,7 @@ impl Backups {
                 Err(error) => drop(started.send(Err(error))),
             }
         });
+
         let started =
             started_rx.await.unwrap_or_else(|_| Err(backup_error(node, "the backup thread exited")));
         let revision = started?;

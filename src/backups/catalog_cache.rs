@@ -93,6 +93,7 @@ impl CatalogCache {
         deadline: Instant,
         runtime: &Handle,
     ) -> Listing {
+        // Claim the refresh atomically, so that concurrent callers share one.
         let now = Instant::now();
         let should_start = self.latest.send_if_modified(|latest| {
             let is_fresh =
@@ -103,6 +104,7 @@ impl CatalogCache {
             }
             should_start
         });
+
         if should_start {
             let cache = Arc::clone(self);
             let source = source.clone();
@@ -116,6 +118,7 @@ impl CatalogCache {
                 cache.record(refresh.unwrap_or_else(|_| Refresh::failed(timed_out())));
             });
         }
+
         self.wait(deadline).await;
         self.latest()
     }
@@ -140,6 +143,8 @@ impl CatalogCache {
                 MIN_REFRESH_INTERVAL
             };
             latest.ended = Some((now, interval));
+
+            // A part that failed keeps its previous value.
             let listing = &mut latest.listing;
             listing.failure = None;
             match last_test_restore {

@@ -163,6 +163,7 @@ impl Samples {
     fn read(file: &[u8]) -> Self {
         let Some((header, samples)) = file.split_at_checked(HEADER_BYTES) else { return Self::default() };
         let Some(cluster) = header.strip_prefix(&MAGIC).and_then(number) else { return Self::default() };
+
         let mut entries: VecDeque<Mark> = VecDeque::new();
         let mut left = samples;
         while let Some((sample, rest)) = left.split_at_checked(SAMPLE_BYTES)
@@ -172,6 +173,7 @@ impl Samples {
             entries.push_back(sample);
             left = rest;
         }
+
         // Appending after a corrupt record would be useless, so rewrite the file.
         let in_file = left.is_empty().then_some(entries.len());
         Self { cluster: Some(ClusterId(cluster)), entries, unsaved: 0, in_file }
@@ -218,9 +220,12 @@ pub(super) async fn run(
         if !revision_times.record(cluster, Mark { time_ms: unix_ms(), revision }) {
             continue;
         }
+
         let samples = revision_times.clone();
         // Disk I/O may block.
         let Ok(saved) = tasks::spawn_blocking(move || samples.save()).await else { return };
+
+        // Warn only of the first failure in a row.
         if let Err(error) = &saved
             && is_saved
         {

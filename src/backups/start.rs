@@ -34,16 +34,20 @@ impl Backups {
             overload,
             started: Instant::now(),
         });
+
         // All of these read the wall clock, which the simulation does not have.
         if cfg!(feature = "simulation") {
             return backups;
         }
+
+        // Revision times are sampled even without an archive, because auto-compaction resumes from them.
         let weak = Arc::downgrade(node);
         let state = move || {
             let node = weak.upgrade()?;
             Some((node.data.cluster_state().map(|it| it.cluster_id), node.revision()))
         };
         node.runtime.spawn(revision_times::run(backups.revision_times.clone(), state));
+
         if let Some(options) = &node.config.archive {
             archiver::worker::start(backups.archiver_state(options.clone()));
             #[cfg(not(feature = "simulation"))]
@@ -73,6 +77,7 @@ impl Backups {
                 runtime: node.runtime.clone(),
             })
         };
+
         ArchiverState {
             node_id: self.node.id(),
             options,

@@ -44,6 +44,7 @@ impl Backups {
         let mut status = BackupStatus { cluster_id: self.node.cluster_id(), ..BackupStatus::default() };
         let Some(config) = &self.node.config.archive else { return status };
         status.target = Some(config.redacted_target());
+
         let listing = match self.archive_location() {
             // Wait only half the timeout, to respond even if the target does not.
             Some(source) => {
@@ -53,6 +54,7 @@ impl Backups {
             }
             None => Listing::default(),
         };
+
         let latest_ms = self.last_archived_ms(&listing);
         status.latest_restorable_ms = latest_ms;
         status.lag_ms = Some(self.archive_lag_ms(latest_ms));
@@ -64,6 +66,7 @@ impl Backups {
         status.last_error = metrics.last_error.or(failure).or(unknown);
         status.blocking_error = metrics.blocking_error;
         status.last_test_restore = last_test_restore.and_then(completed_test_restore);
+
         if let Some(Catalog { windows, bases, segments, bytes }) = catalog {
             let windows = windows.into_iter();
             let windows =
@@ -112,11 +115,13 @@ impl Backups {
             "Whether the archive has a problem that needs operator action",
             needs_attention,
         );
+
         let bytes = listing.catalog.map_or(0, |catalog| catalog.bytes);
         out.gauge("backup_bytes", "Size of the archive in bytes at the last listing", bytes);
         out.counter("backup_segments", "Log segments archived by this node", shipped.segments_total);
         out.counter("backup_shipped_bytes", "Bytes archived by this node", shipped.bytes_total);
         out.counter("backup_failures", "Failed archiving attempts", shipped.failures_total);
+
         let ended = listing.last_test_restore.as_ref().and_then(|check| check.finished_ms);
         // If there has never been a test restore, count from the node's start.
         let since = ended.unwrap_or_else(|| unix_ms().saturating_sub(self.archive_lag_ms(None)));

@@ -120,6 +120,7 @@ impl Tester {
     async fn test(&self) -> Result<bool, ArchiveError> {
         let archive = self.job.source.open().await?;
         let Some(newest) = archive.bases().await?.pop() else { return Ok(false) };
+
         // Encryption keys are rolled out node by node, and the first encrypted base backup appears only once
         // a leader has the key.
         let is_unencrypted =
@@ -127,6 +128,8 @@ impl Tester {
         if is_unencrypted && archive.authenticated_bases().await?.is_empty() {
             return Ok(false);
         }
+
+        // Claim the interval in the archive, so that other nodes skip it.
         let started_ms = unix_ms();
         let mut check = TestRestoreRecord {
             node_id: self.node,
@@ -140,6 +143,7 @@ impl Tester {
         };
         let day = started_ms / millis(self.job.source.config.check_interval).max(1);
         let Some(claim) = archive.claim_test_restore(day, &check).await? else { return Ok(true) };
+
         tracing::info!("starting a test restore");
         match self.restore(newest.bytes).await {
             Ok(Verified { replayed, keys }) => {
@@ -154,6 +158,8 @@ impl Tester {
                 check.error = Some(reason);
             }
         }
+
+        // Record the result in the archive, where every node can read it.
         check.finished_ms = Some(unix_ms());
         archive.report_test_restore(&claim, &check).await?;
         self.catalog_cache.record_test_restore(check);

@@ -34,6 +34,7 @@ pub(super) async fn persist_membership(
                 Err(_) => return,
             }
         }
+
         if raft_status.changed().await.is_err() {
             return;
         }

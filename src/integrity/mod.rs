@@ -70,6 +70,7 @@ async fn run(
         (integrity.node.state_machine.watch_corruption(), integrity.node.health.is_corrupt())
     });
     let Some((mut corruption, is_corrupt)) = initial else { return };
+
     // Tokio treats a sleep of `Duration::MAX` as a deadline in the far future.
     let interval = interval.unwrap_or(Duration::MAX);
     let mut delay = if is_corrupt { RECHECK_DELAY.min(interval) } else { interval };
@@ -79,6 +80,8 @@ async fn run(
             _ = corruption.changed() => {}
             () = tokio::time::sleep(delay) => {}
         }
+
+        // A single report may be a transient read error.
         let is_confirmed = corruption.borrow_and_update().count > 1;
         let Some(integrity) = integrity.upgrade() else { return };
         if is_confirmed || integrity.node.health.is_corrupt() {
@@ -119,6 +122,7 @@ impl Integrity {
             members: Arc::clone(members),
             watch,
         });
+
         node.runtime.spawn(remove_corrupt_copy(Arc::downgrade(&integrity), raft_status()));
         if node.config.storage.auto_repair {
             let interval = node.config.storage.corrupt_check_interval;
@@ -149,6 +153,7 @@ impl Integrity {
         if first == Verdict::Unknown {
             return;
         }
+
         if first == Verdict::Same {
             self.node.health.set_hash_mismatch(None, false);
             if self.node.state_machine.is_unverified()
@@ -163,6 +168,8 @@ impl Integrity {
             }
             return;
         }
+
+        // Act on a mismatch only if a second comparison reaches the same kind of verdict.
         tokio::time::sleep(delay).await;
         let Some(second) = self.compare_hashes().await else { return };
         let verdict = second.verdict(me);
@@ -193,6 +200,8 @@ impl Integrity {
                 "the members' data differs at revision {revision}, and no quorum agrees on one version ({groups})"
             ),
         };
+
+        // This node is not known to be the corrupt one, so it only reports the mismatch.
         tracing::error!(code = "hash_mismatch", detail = %mismatch, "state hash mismatch between members");
         self.node.health.set_hash_mismatch(Some(mismatch), is_undecided);
     }
@@ -256,6 +265,7 @@ impl Integrity {
         if !self.node.config.storage.auto_repair {
             return false;
         }
+
         match restart_for_repair(&self.node.data, &corruption) {
             Ok(purpose) => {
                 tracing::warn!(

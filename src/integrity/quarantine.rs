@@ -47,6 +47,7 @@ fn check_repair_limit(marker: &RepairMarker) -> Result<(), String> {
 /// # Errors
 /// The reason why a restart would not help, with advice for the operator.
 pub fn restart_for_repair(data: &DataDir, corruption: &StorageError) -> Result<&'static str, String> {
+    // Corruption is confirmed if it recurs soon after the restart that was to recheck it.
     let is_confirmed = match RepairMarker::load(data).filter(|last| last.applies_to(data)) {
         Some(last) if last.stage == Stage::Confirmed => {
             return Err("the repair at startup failed (see the log); it is retried at every start".to_owned());
@@ -62,6 +63,8 @@ pub fn restart_for_repair(data: &DataDir, corruption: &StorageError) -> Result<&
     } else {
         (Stage::Suspected, "to check it again")
     };
+
+    // The marker tells the next start what to do.
     let log_corrupt =
         matches!(corruption, StorageError::CorruptLog { .. } | StorageError::LogBehindState { .. });
     let marker =
@@ -78,9 +81,13 @@ impl Integrity {
         if *health.repair_scheduled.borrow() {
             return;
         }
+
+        // Keep the corrupt state from spreading to other members.
         let cached_membership = CachedMembership::from_membership(&self.consensus.raft_status().membership);
         self.node.transport.withhold_snapshots();
         let is_new = health.record_corruption(corruption);
+
+        // Stop serving clients, unless this node has the last copy of the data and can still read it.
         // A diverged state is not readable in this sense: the node would serve wrong data.
         let is_readable = !self.node.state_machine.has_no_state() && self.has_corrupt_files();
         let is_last_copy = is_readable
@@ -96,6 +103,7 @@ impl Integrity {
             // Clients resume on another node. Do not wait for one that is not reading its stream.
             let _ = tokio::time::timeout(STEP_TIMEOUT, self.watch.stop()).await;
         }
+
         // The log is intact. While there is no leader, the others may need entries that only this node has.
         let may_lead = if is_last_copy {
             !self.node.state_machine.apply_halted()
@@ -107,6 +115,7 @@ impl Integrity {
         if !may_lead && tokio::time::timeout(STEP_TIMEOUT, resignation).await.is_err() {
             tracing::warn!(code = "leader_transfer_failed", "leadership transfer timed out");
         }
+
         // Back off: the node may be needed for serving, and each attempt reads and sends a whole state.
         if !health.peer_check_is_due(
             self.node.config.storage.corrupt_check_interval.unwrap_or(REPAIR_RETRY_INTERVAL),

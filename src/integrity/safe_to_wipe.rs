@@ -134,6 +134,7 @@ impl QuarantinedNode {
         if cached_membership.other_voters(node).is_empty() {
             return Err("no other node has the data, so restore a backup (`kvorum restore`)".to_owned());
         }
+
         loop {
             while let Some(newer) = self.newer_membership(&cached_membership).await {
                 cached_membership = newer;
@@ -141,6 +142,8 @@ impl QuarantinedNode {
             let Err(blocker) = self.check_safe_to_wipe(&cached_membership, detection_time).await else {
                 return Ok(());
             };
+
+            // Log each new reason once.
             if std::mem::replace(&mut *self.blocker.lock(), blocker.clone()) != blocker {
                 tracing::error!(
                     code = "corrupt_log",
@@ -198,6 +201,7 @@ impl QuarantinedNode {
         {
             responses.extend(query(leader).await);
         }
+
         let responses = responses.into_iter().filter_map(|response| response.membership);
         let newest = responses.max_by_key(|cached_membership| cached_membership.index)?;
         (newest.index > cached_membership.index && newest.addrs.contains_key(&node)).then_some(newest)

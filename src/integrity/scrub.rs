@@ -44,6 +44,7 @@ pub(super) async fn run(node: Weak<NodeContext>, interval: Option<Duration>) -> 
     let slot = u32::try_from(node.upgrade()?.id() % STAGGER_SLOTS).unwrap_or_default();
     let mut delay = interval / INTERVAL_SLOTS * (1 + slot);
     loop {
+        // Unless a scrub is already pending, wait for the next regular one or for a report of corruption.
         if !node.upgrade()?.health.is_scrub_pending()
             && let Ok(reported) = tokio::time::timeout(delay, corruption.changed()).await
         {
@@ -52,6 +53,7 @@ pub(super) async fn run(node: Weak<NodeContext>, interval: Option<Duration>) -> 
         }
         corruption.mark_unchanged();
         let is_urgent = node.upgrade()?.health.is_scrub_pending();
+
         // Reads may find corruption meanwhile, also of a kind that no checksum shows.
         let mut reports = corruption.clone();
         let keep_log = async {
@@ -64,6 +66,8 @@ pub(super) async fn run(node: Weak<NodeContext>, interval: Option<Duration>) -> 
             has_passed = read_all(&node, is_urgent) => has_passed?,
             never = keep_log => never,
         };
+
+        // A report during the scrub calls for another one, even if this one has passed.
         let is_suspect = corruption.has_changed().ok()?;
         if has_passed || is_suspect {
             set_pending(&node, is_suspect).await?;
@@ -91,6 +95,8 @@ async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<bool> {
         if matches!(database, Database::State) && node.upgrade()?.state_machine.has_no_state() {
             continue;
         }
+
+        // A read error may be transient, so the scrub rereads once before it gives up on corruption.
         let mut scan = database.start_scan(node.upgrade()?.as_ref());
         let mut is_retry = false;
         loop {
@@ -124,6 +130,7 @@ async fn read_all(node: &Weak<NodeContext>, is_urgent: bool) -> Option<bool> {
             }
         }
     }
+
     let seconds = started.elapsed().as_secs();
     let node = node.upgrade()?;
     if node.state_machine.has_no_state() {
@@ -187,6 +194,8 @@ async fn resume_scan(
             let Some(node) = node.upgrade() else { return ControlFlow::Break(()) };
             node.health.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
             drop(node);
+
+            // Sleep while the scan is ahead of its rate limit.
             read += bytes;
             let due = Duration::from_millis(read.saturating_mul(1_000) / rate);
             let delay = due.saturating_sub(started.elapsed());
@@ -195,6 +204,8 @@ async fn resume_scan(
             }
             ControlFlow::Continue(())
         });
+
+        // Corruption in a state that has been replaced no longer matters.
         if let (Err(error), Some(node)) = (&outcome, node.upgrade())
             && !database.is_replaced(&scan, &node)
         {

@@ -47,6 +47,8 @@ impl Integrity {
         if members.is_empty() {
             return Err("the state can no longer be rebuilt from its log".to_owned());
         }
+
+        // The peer sends the snapshot in a request of its own, so its arrival decides, not the response.
         let mut errors = Vec::new();
         for (id, addr) in members {
             let received = self.node.state_machine.await_repair_snapshot();
@@ -84,10 +86,13 @@ impl Integrity {
                 "it has applied the log up to index {applied}, but {past} is needed"
             )));
         }
+
         let raft_status = self.consensus.raft_status();
         let Some(addr) = raft_status.membership.get_node(&to).map(|member| member.addr.clone()) else {
             return Err(Error::NotFound(format!("node {to} is not a member")));
         };
+
+        // Send a fresh copy of the state, which is known to reach `past`, instead of the last snapshot.
         let state_machine = self.node.state_machine.clone();
         let copying = tasks::spawn_blocking(move || {
             let copy = state_machine.copy()?;
@@ -97,6 +102,7 @@ impl Integrity {
             .await
             .map_err(|error| Error::unavailable(format!("copying the state was interrupted: {error}")))?;
         let (meta, copy) = copied.map_err(|error| Error::unavailable(error.to_string()))?;
+
         tracing::info!(to, log_id = ?meta.last_log_id, "sending state to a corrupt member");
         let snapshot = Snapshot { meta, snapshot: copy.files.clone() };
         let never = std::future::pending();

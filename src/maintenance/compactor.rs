@@ -48,6 +48,8 @@ pub(super) async fn run(
     let mut sampler = RevisionSampler::resume(retention, marks, Instant::now());
     loop {
         let Some(maintenance) = maintenance.upgrade() else { return };
+
+        // Every node samples, so that a new leader can compact at once.
         let due = maintenance.sample_revision(&mut sampler);
         if let Some(revision) = due
             && maintenance.consensus.is_leader()
@@ -55,6 +57,7 @@ pub(super) async fn run(
         {
             tracing::debug!(revision, %error, "auto-compaction failed; will retry");
         }
+
         drop(maintenance);
         let has_stopped =
             tokio::time::timeout(sample_interval(retention), raft_status.wait_for(|_| false)).await.is_ok();

@@ -77,6 +77,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>, mut receiver: mpsc::Rece
         if requests.is_empty() && (Instant::now() < start || maintenance.needs_log_for_repair()) {
             continue;
         }
+
         let result = maintenance.defragment(effort, !requests.is_empty()).await;
         let now = Instant::now();
         if let Err(error) = &result {
@@ -88,6 +89,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>, mut receiver: mpsc::Rece
             earliest = now + MIN_INTERVAL;
             latest = now + MAX_INTERVAL;
         }
+
         for request in requests {
             // Its client may have given up.
             let _ = request.send(result.clone());
@@ -132,6 +134,8 @@ impl Maintenance {
                 store = self.node.state_machine.pinned_store();
                 before = store.disk_bytes();
             }
+
+            // Each step may use only part of the space that is free when it starts.
             let space = Arc::clone(&self.node.space);
             let step = tasks::spawn_blocking(move || {
                 let free = space.refresh().map(|usage| usable_bytes(usage.free, space.reserve()));
@@ -139,10 +143,12 @@ impl Maintenance {
             });
             let status;
             (status, work, store) = step.await.map_err(|error| self.node.internal(error))?;
+
             match status.map_err(|error| self.node.read_error(error.into()))? {
                 DefragmentationStatus::Running => is_snapshot_new = false,
                 DefragmentationStatus::AwaitingReaders => tokio::time::sleep(WAIT_INTERVAL).await,
                 DefragmentationStatus::NeedsSpace(bytes) => {
+                    // Replacing the snapshot frees the old files that only it still links to.
                     if is_snapshot_new || self.stale_bytes().await < MIN_STALE_BYTES {
                         return Err(self.unfinished(&format!("needs {bytes} bytes of free disk space")));
                     }
@@ -152,11 +158,14 @@ impl Maintenance {
                 DefragmentationStatus::Done => break,
             }
         }
+
         let freed = before.saturating_sub(store.disk_bytes());
         if freed >= MIN_STALE_BYTES {
             tracing::info!(freed, ?effort, "defragmented the state");
         }
-        // Otherwise the retention policy decides, which tolerates more.
+
+        // Replace the snapshot now only if the space is wanted. Otherwise the retention policy decides, which
+        // tolerates more.
         let is_urgent = is_requested || self.node.space.level() < Level::Ample;
         if is_urgent && (freed >= MIN_STALE_BYTES || self.stale_bytes().await >= MIN_STALE_BYTES) {
             self.replace_snapshot().await?;
@@ -169,6 +178,7 @@ impl Maintenance {
         let snapshots = self.node.state_machine.snapshots();
         let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
         let name = || snapshots.current().map(|(_, name)| name);
+
         // The first new snapshot may have been begun too early.
         for _ in 0..2 {
             let old = name();

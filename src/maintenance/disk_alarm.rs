@@ -66,6 +66,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
         // Check even without a reserve: disk metrics are exported, and an alarm may be left over from a run
         // that had one.
         maintenance.check_space().await;
+
         {
             let mut updating = pin!(maintenance.update_alarms(&mut monitor));
             // Without a quorum this takes a long time, during which the disk may fill up.
@@ -76,6 +77,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
                 }
             }
         }
+
         let interval = maintenance.space_check_interval();
         let level_changed = Arc::clone(&maintenance.consensus.space_limits.level_changed);
         drop(maintenance);
@@ -120,6 +122,7 @@ fn quorum_alarms(
             with_room.insert(voter.id);
         }
     }
+
     if is_quorum(membership, &with_room) {
         BTreeSet::new()
     } else if is_new && is_quorum(membership, &(&membership.voter_ids().collect::<BTreeSet<_>>() - &short)) {
@@ -154,6 +157,7 @@ impl Maintenance {
         // Counting scans the whole state, and a nearly full disk is checked far too often for that.
         let is_due = counted_up_to.is_none() || backend_quota.is_due(MAX_CHECK_INTERVAL / 2);
         let dirs = [self.node.data.state(), self.node.data.snapshots(), self.node.data.log()];
+
         // Some file systems are slow to respond.
         let checked = tasks::spawn_blocking(move || {
             if is_due {
@@ -227,13 +231,17 @@ impl Maintenance {
             *leadership = None;
             return Ok(());
         }
+
+        // A new leader may not have the reports of all voters yet.
         leadership.take_if(|(vote, _)| *vote != status.vote);
         let is_new = leadership.get_or_insert((status.vote, Instant::now())).1.elapsed() < STALE_AGE;
+
         let alarms = self.node.state_machine.mvcc().alarms();
         let raised = alarms.iter().filter(|alarm| alarm.kind == kind).map(|alarm| alarm.member).collect();
         let membership = status.membership.membership();
         let wanted =
             quorum_alarms(membership, &self.consensus.space_limits.voters(membership), &raised, is_new);
+
         for member in (&wanted - &raised).into_iter().chain(&raised - &wanted) {
             let raised = wanted.contains(&member);
             // It is not forwarded, because the reports of a deposed leader are outdated.
@@ -259,12 +267,14 @@ impl Maintenance {
         let space = self.node.space.fullest();
         let backend_quota = &self.node.backend_quota;
         let is_raised = self.node.state_machine.mvcc().alarms().contains(&low_disk(member));
+
         // A node with corrupt data keeps its whole log, however long the repair takes.
         let own_level =
             if self.node.health.is_corrupt() { Level::Ample } else { self.node.space.own_level() };
         // A standby must not stop the writes of the voters.
         let level =
             if self.consensus.is_learner() { Level::Ample } else { own_level.min(backend_quota.level()) };
+
         let Some(raise) = alarm_change(level, is_raised) else { return Ok(()) };
         if self.consensus.raft_status().membership.get_node(&member).is_none() {
             return Ok(());
@@ -327,6 +337,7 @@ impl Maintenance {
                 .flatten();
             let is_alive =
                 last_heartbeat.is_some_and(|last_heartbeat| last_heartbeat.elapsed() < MAX_HEARTBEAT_AGE);
+
             if (!is_member || absences.record(member, is_alive, now))
                 && self.set_low_disk(member, false).await.is_ok()
             {

@@ -64,6 +64,7 @@ impl Maintenance {
             retention_exceeded: Counter::default(),
             integrity: Integrity::start(members, watch),
         });
+
         let weak = || Arc::downgrade(&maintenance);
         node.runtime.spawn(disk_alarm::run(weak()));
         #[cfg(not(feature = "simulation"))]
@@ -76,6 +77,8 @@ impl Maintenance {
             node.config.serving.idempotency_ttl,
             consensus.raft_status.clone(),
         ));
+
+        // The compactor resumes from the recorded revision times, so that a restart does not reset their age.
         if let Some(history_retention) = node.config.storage.history_retention {
             let marks = node.data.cluster_state().map(|state| backups.revision_times.all(state.cluster_id));
             node.runtime.spawn(compactor::run(

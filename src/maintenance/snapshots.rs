@@ -49,6 +49,8 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
         maintenance.node.log.record_idle_commit(&mut recorded_commit).await;
         maintenance.node.log.drop_purged_files(&mut dropped).await;
         maintenance.expire_partial_snapshot();
+
+        // Build no snapshot of a state that may be corrupt.
         if maintenance.needs_log_for_repair() {
             // Unless the log is complete, a repair starts from the snapshot and needs nothing before it.
             let extent = maintenance.log_extent(0);
@@ -57,10 +59,12 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
             }
             continue;
         }
+
         if measured_at.elapsed() >= STALE_SCAN_INTERVAL || maintenance.node.space.level() < Level::Ample {
             stale_bytes = maintenance.stale_bytes().await;
             measured_at = Instant::now();
         }
+
         let extent = maintenance.log_extent(stale_bytes);
         let retention = maintenance.retention;
         if retention.is_due(&extent) {
@@ -136,12 +140,14 @@ impl Maintenance {
         let learners = self.learner_progress();
         let wanted = learners.values().copied().filter(can_catch_up).fold(wanted, u64::min);
         let upto = self.purgeable(wanted, snapshot, extent);
+
         if upto > purged.max(*last_purge_request) && self.node.raft.trigger().purge_log(upto).await.is_ok() {
             if is_leader {
                 self.report_given_up(purged.max(*last_purge_request)..upto, &learners);
             }
             *last_purge_request = upto;
         }
+
         // Entries kept for the archive do not count against followers.
         let unarchived_bytes = log.bytes_after(upto).saturating_sub(log.bytes_after(wanted));
         let log_bytes = log.bytes_after(purged).saturating_sub(unarchived_bytes);
@@ -244,6 +250,8 @@ impl Maintenance {
                 ),
             });
         };
+
+        // Wait for a snapshot that covers everything applied so far.
         let trigger = self.node.raft.trigger();
         let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
         loop {
@@ -263,6 +271,8 @@ impl Maintenance {
             return Err(self.node.internal("the snapshot that was just built is missing"));
         };
         let log_id = meta.last_log_id.unwrap_or(applied);
+
+        // Purge the log before it, except for what the archive still needs.
         let upto = self.purgeable(log_id.index, log_id.index, &self.log_extent(0));
         if upto > 0 {
             trigger.purge_log(upto).await.map_err(|fatal| self.node.internal(fatal))?;
@@ -272,6 +282,7 @@ impl Maintenance {
             let is_purged = |purged: crate::LogId| purged.index >= upto;
             self.wait_metrics(wait_until, |metrics| metrics.purged.is_some_and(is_purged)).await;
         }
+
         let leader = log_id.committed_leader_id();
         Ok(SnapshotInfo {
             snapshot_id,

@@ -265,6 +265,7 @@ impl DiskSpace {
         let copied = store.copied_bytes();
         let unflushed = store.memory_bytes().write_buffers;
         let free = self.refresh()?.free;
+
         let state_bytes = store.disk_bytes();
         for disk in self.disks() {
             disk.refit_reserve(state_bytes);
@@ -276,6 +277,7 @@ impl DiskSpace {
         let limit =
             |bytes| if state_machine.apply_halted() { u64::MAX } else { copied.saturating_add(bytes) };
         let [limit, background_limit] = [bulk.max(small), bulk].map(limit);
+
         let fullest = self.fullest();
         *self.report.lock() = SpaceReport {
             applied,
@@ -375,6 +377,7 @@ impl DiskSpace {
         if free >= self.ballast_bytes() {
             return Ok(());
         }
+
         let path = self.ballast();
         let ballast = fs::metadata(&path).map_or(0, |ballast| ballast.len());
         match fs::remove_file(&path) {

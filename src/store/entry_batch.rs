@@ -112,6 +112,8 @@ impl<'a> EntryBatch<'a> {
         for command in commands {
             on_outcome(self.apply_command(entry.log_id, command, max_response_bytes)?);
         }
+
+        // Raft's own entries have no commands, but each still has one outcome.
         match &entry.payload {
             EntryPayload::Normal(_) => {}
             EntryPayload::Membership(membership) => {

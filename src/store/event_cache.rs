@@ -95,18 +95,24 @@ impl RecentEvents {
     /// Adds the events of a batch that is committed and visible to readers.
     pub fn push(&self, batch: Vec<RevisionEvents>) {
         let Some(last) = batch.last().map(|events| events.revision) else { return };
+
+        // Collect the evicted events, to free them outside the lock.
         let mut evicted = VecDeque::new();
         {
             let mut ring = self.ring.lock();
             if ring.is_enabled {
                 for events in batch {
+                    // The cached revisions must be consecutive.
                     if events.revision != ring.revision.saturating_add(1) {
                         evicted.append(&mut ring.clear());
                     }
+
                     let bytes = retained_bytes(&events);
                     ring.revision = events.revision;
                     ring.bytes += bytes;
                     ring.events.push_back((Arc::new(events), bytes));
+
+                    // The newest revision stays, even if it alone exceeds the limit.
                     while ring.bytes > self.limit && ring.events.len() > 1 {
                         let Some(oldest) = ring.events.pop_front() else { break };
                         ring.bytes -= oldest.1;

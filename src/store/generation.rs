@@ -112,6 +112,7 @@ impl Removals {
             close_and_remove(store, &path);
             return;
         }
+
         let work = move || close_and_remove(store, &path);
         match std::thread::Builder::new().name("kvorum-remove".to_owned()).spawn(work) {
             Ok(thread) => {
@@ -176,11 +177,13 @@ pub(super) fn open_current(state: &Path, options: &EngineOptions) -> Result<Gene
                 ),
             });
         }
+
         let generation = Generation::open(state, FIRST, options)?;
         sync_dir(state)?;
         set_current(state, FIRST)?;
         return Ok(generation);
     };
+
     let current = name_of(number);
     // Creating an empty state instead would lose acknowledged writes.
     if !others.contains(&current) {
@@ -189,6 +192,8 @@ pub(super) fn open_current(state: &Path, options: &EngineOptions) -> Result<Gene
             reason: format!("{} is missing, but CURRENT names it", state.join(current).display()),
         });
     }
+
+    // Remove the other generations only once the current one has opened.
     let generation = Generation::open(state, number, options)?;
     for name in others.into_iter().filter(|name| *name != current) {
         remove_dir(&state.join(name))?;

@@ -112,6 +112,7 @@ impl LeaseTable {
         if changes.is_empty() {
             return;
         }
+
         let mut inner = self.inner.write();
         let was_empty = inner.leases.is_empty();
         let had_ending = !inner.ending.is_empty();
@@ -125,11 +126,13 @@ impl LeaseTable {
                 }
             }
         }
+
         let is_empty = inner.leases.is_empty();
         if was_empty && !is_empty {
             // The clock does not advance while there are no leases.
             inner.clock_seen = Instant::now();
         }
+
         let has_work = (was_empty && !is_empty) || (!had_ending && !inner.ending.is_empty());
         drop(inner);
         if has_work {

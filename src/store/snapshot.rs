@@ -331,11 +331,13 @@ pub(super) fn recover(snapshots: &Path) -> Result<Option<(SnapshotMeta, Snapshot
     for unfinished in names(snapshots)?.iter().filter(|name| name.starts_with(UNFINISHED)) {
         remove_dir(&snapshots.join(unfinished))?;
     }
+
     let mut names = finished(snapshots)?;
     let newest = names.pop().map(|name| SnapshotDir::kept(snapshots.join(name)));
     for superseded in names {
         remove_dir(&snapshots.join(superseded))?;
     }
+
     let Some(dir) = newest else { return Ok(None) };
     match dir.meta() {
         Ok(meta) => Ok(Some((meta, dir))),

@@ -67,6 +67,7 @@ pub(super) async fn create(
     // Use one of the node's normal-priority threads, since other work may wait for the flush.
     let result = runtime.spawn_blocking(move || copy(handles)).await;
     let mut backup = result.map_err(|_| ArchiverError::NotLeader)??;
+
     // The live state keeps advancing during the flush, so use the revision's own time.
     let recorded_ms = revision_times.time_of(backup.hash_point.revision).unwrap_or(backup.time_ms);
     backup.time_ms = recorded_ms.max(started_ms).min(backup.time_ms);
@@ -102,6 +103,7 @@ pub(super) async fn upload(
         written = write(&mut writer, backup, leave_pending) => written,
         () = wait_for_disk_pressure(&space, &files) => Err(ArchiverError::LowDisk),
     };
+
     // The remaining steps may be slow and no longer need the files.
     drop(files);
     if let Err(error) = written {

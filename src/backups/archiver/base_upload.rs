@@ -92,6 +92,8 @@ impl Archiver {
             let reason = error.to_string();
             Err(StorageError::Database { action: "uploading a base backup to the archive", reason }.into())
         };
+
+        // An upload that was to start a chain is left pending. Complete it only if a new chain is still needed.
         let (uploaded, begins_chain) = match task.await.unwrap_or_else(on_join_error) {
             Ok(Uploaded::Complete(bytes)) => (Ok(bytes), false),
             Ok(Uploaded::Pending(writer)) if is_current_timeline && matches!(self.chain, Chain::Broken) => {
@@ -108,6 +110,7 @@ impl Archiver {
                 return;
             }
         };
+
         let took = started.elapsed();
         tracing::info!(revision = at.revision, bytes, ?took, "base backup archived");
         // Never spend more than half of the time on base backups.
@@ -143,10 +146,12 @@ impl Archiver {
         if !self.prune_retry.is_due() {
             return;
         }
+
         let keep_ms = millis(self.state.options.retention);
         // Base backups are at least daily, so keeping one per day of retention stops a clock that is far
         // ahead from pruning too much.
         let min_bases = usize::try_from(keep_ms / DAY_MS + 1).unwrap_or(usize::MAX);
+
         match archive.prune(unix_ms().saturating_sub(keep_ms), min_bases).await {
             Ok(Pruned { objects, bytes }) => {
                 if objects > 0 {

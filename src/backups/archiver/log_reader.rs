@@ -47,6 +47,7 @@ pub(super) async fn read_segment_data(
         if chunk.first().is_none_or(|first| first.log_id.index != next) {
             return Err(ArchiverError::Gap("entries were purged before they could be archived"));
         }
+
         for entry in &chunk {
             entries.field(entry);
             if entries.len() > TARGET_SEGMENT_BYTES && reached.is_some() {
@@ -63,6 +64,8 @@ pub(super) async fn read_segment_data(
             }
         }
     }
+
+    // The entries after that hash point are left for the next segment.
     let Some((length, end)) = reached else {
         return Err(ArchiverError::Gap("the log ends before the applied state"));
     };

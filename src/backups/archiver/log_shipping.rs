@@ -147,6 +147,8 @@ impl Archiver {
     ) -> Result<Option<u64>, ArchiverError> {
         let Chain::Intact(tail) = &mut self.chain else { return Ok(None) };
         let node_handles = || (self.state.node)().ok_or(ArchiverError::NotLeader);
+
+        // Segments end at hash points, so that a replay can verify them. With a base backup, stop at its point.
         let first = tail.end.position.index;
         let (mut hash_points, mut now_ms) = read_hash_points(node_handles()?, first).await?;
         if let Some(base_backup) = base_backup {
@@ -158,6 +160,7 @@ impl Archiver {
             // Right after an election, this node may not have applied all committed entries yet.
             return Ok(None);
         };
+
         // Entries that change no key, such as lease grants, wait for a later segment, unless there will be none.
         let is_idle = !self.is_stopping
             && tail.has_entries()
@@ -166,6 +169,7 @@ impl Archiver {
         if (base_backup.is_none() && is_idle) || (base_backup.is_some() && last.next_index == first) {
             return Ok(Some(now_ms));
         }
+
         loop {
             let begin = tail.end.position;
             let batch = if last.next_index > begin.index {
@@ -173,6 +177,8 @@ impl Archiver {
             } else {
                 SegmentData { entries: Vec::new(), end: last }
             };
+
+            // The last segment ends now. An earlier one ends when its revision was reached, if that is known.
             let is_last = batch.end == last;
             let recorded_ms =
                 if is_last { None } else { self.state.revision_times.time_of(batch.end.revision) };
@@ -183,6 +189,7 @@ impl Archiver {
                 // Neither the log nor the clock has advanced.
                 return Ok(Some(now_ms));
             }
+
             // The MVCC history in a base backup can be restored even if the log before it is lost or corrupt,
             // so the first segment after the backup carries the timestamps of that history.
             let uploading = self.base_upload.as_ref().map(|uploading| uploading.at);
@@ -193,6 +200,7 @@ impl Archiver {
             } else {
                 self.state.revision_times.marks(begin.time_ms, end.revision)
             };
+
             let header = SegmentHeader {
                 node_id: self.state.node_id,
                 release: env!("CARGO_PKG_VERSION").to_owned(),

@@ -61,6 +61,8 @@ impl Archiver {
                 TimelineEnd::Empty => {}
             }
         }
+
+        // Without one, start a new chain. It must not go into the timeline of another cluster.
         let (timeline, chain) = match (intact, unusable) {
             (Some((timeline, found)), _) => (timeline.clone(), Chain::Intact(found)),
             (None, Some(timeline)) => (timeline.clone(), Chain::Broken),
@@ -93,6 +95,8 @@ impl Archiver {
         let (Some(end), Some(base)) = (end, timeline.bases().await?.pop()) else {
             return Ok(TimelineEnd::Empty);
         };
+
+        // The timeline is this cluster's if its last entries match the local log.
         let segments = timeline.segments(&base.begin).await?;
         // Later segments are empty: they only record that nothing changed.
         let last = segments.iter().rfind(|segment| segment.begin.index < end.position.index);
@@ -107,6 +111,7 @@ impl Archiver {
             Err(ArchiverError::Target(error)) if is_unusable(&error) => return Ok(report_unusable(&error)),
             Err(error) => return Err(error),
         }
+
         let log_bytes = segments.iter().map(|segment| segment.bytes).sum();
         Ok(TimelineEnd::Intact(ChainTail::new(end, base, log_bytes)))
     }
@@ -156,6 +161,7 @@ impl Archiver {
         let (Chain::Intact(tail), Some(archive)) = (&mut self.chain, self.timeline.clone()) else {
             return Ok(());
         };
+
         if !archive.bases().await?.iter().any(|base| base.begin == tail.base.begin) {
             tracing::warn!(
                 code = "archive_chain_broken",
@@ -165,6 +171,8 @@ impl Archiver {
             self.chain = Chain::Broken;
             return Ok(());
         }
+
+        // Look for a segment from another writer since the last check.
         let seen = std::mem::replace(&mut tail.seen, tail.end.position);
         if let Some(stray) = archive.stray_segment(&seen, &tail.end).await? {
             // A deposed leader may have written it, with the same entries as this node's.
@@ -187,6 +195,8 @@ impl Archiver {
         main: &Archive,
     ) -> Result<Archive, ArchiverError> {
         let all = main.timelines().await?;
+
+        // Among several timelines, take the one that matches this node's applied log furthest.
         let mut found = None;
         if all.len() > 1 {
             let NodeHandles { state_machine, .. } = self.node_handles()?;
@@ -202,6 +212,7 @@ impl Archiver {
                 }
             }
         }
+
         let timeline = found.map(|(_, timeline)| timeline).or(all.first()).unwrap_or(main).clone();
         self.timeline = Some(timeline.clone());
         self.record_other_timelines(&all).await?;

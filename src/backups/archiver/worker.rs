@@ -48,6 +48,7 @@ pub(crate) fn start(state: ArchiverState) {
 fn run_thread(archiver: Archiver, mut raft_status: watch::Receiver<RaftStatus>) {
     // On Linux this affects only this thread and those it spawns. If it fails, they run at normal priority.
     let _ = rustix::process::nice(10);
+
     let built = Builder::new_current_thread().max_blocking_threads(MAX_IO_THREADS).enable_all().build();
     let runtime = match built {
         Ok(runtime) => runtime,
@@ -60,6 +61,7 @@ fn run_thread(archiver: Archiver, mut raft_status: watch::Receiver<RaftStatus>) 
             return;
         }
     };
+
     runtime.block_on(async {
         tokio::select! {
             // The sender is dropped when Raft shuts down.
@@ -67,6 +69,7 @@ fn run_thread(archiver: Archiver, mut raft_status: watch::Receiver<RaftStatus>) 
             () = archiver.run() => {}
         }
     });
+
     // Do not wait for I/O on a hung file system.
     runtime.shutdown_background();
 }
@@ -78,9 +81,12 @@ impl Archiver {
         self.state.progress.update(|metrics| metrics.health.resolved_target = resolved);
         // No cluster id is needed to identify the target's own directory.
         self.record_dir_id(&target.archive("")).await;
+
         let mut delay = self.state.options.interval;
         loop {
             self.probe(&target).await;
+
+            // The leader extends the archive, and a follower only tracks its progress.
             let Some(cluster) = (self.state.node)().map(|handles| handles.cluster_id) else { return };
             let is_leader = self.state.raft_status.borrow().state == ServerState::Leader;
             let result = match cluster.map(|cluster| target.archive(&cluster)) {
@@ -89,15 +95,19 @@ impl Archiver {
                 None => None,
             };
             let has_failed = result.is_some_and(|result| self.record_result(&result));
+
             // Only a leader backs off, so that a new leader does not start late.
             delay = if has_failed && is_leader { delay * 2 } else { self.state.options.interval };
             delay = delay.min(MAX_BACKOFF.max(self.state.options.interval));
+
+            // Waiting for the next iteration does not count as a stall.
             self.state.progress.update(|metrics| metrics.health.busy_since = None);
             if tokio::time::timeout(delay, self.state.progress.stop_requested.notified()).await.is_ok() {
                 break;
             }
             self.state.progress.update(|metrics| metrics.health.busy_since = Some(Instant::now()));
         }
+
         if let Err(error) = self.ship_last(&target).await {
             tracing::warn!(code = "archive_incomplete", %error, "failed to archive the last writes before stopping");
         }
@@ -113,6 +123,7 @@ impl Archiver {
             Err(ArchiverError::NotLeader) => return Ok(()),
             found => found?,
         };
+
         if matches!(self.chain, Chain::Broken) {
             // Leave it to a successor. Among several timelines, the next start could not recognize its own by a base
             // backup alone.
@@ -124,6 +135,7 @@ impl Archiver {
                 self.await_base_backup(&archive).await;
             }
         }
+
         let no_chain = ArchiverError::Gap("it has no usable base backup");
         self.ship(&archive, None).await?.ok_or(no_chain)?;
         self.record_predecessor(&archive).await
@@ -198,6 +210,7 @@ impl Archiver {
             Some(next) => Some(next),
             None => archive.end().await?.map(|end| end.position),
         };
+
         if let Some(end) = end {
             self.known_dir_id = archive.dir_identity().await?;
             self.state.progress.update(|metrics| {
@@ -237,6 +250,7 @@ impl Archiver {
             Some(_) | None => {}
         }
         self.is_failing = has_failed;
+
         // Without a base backup to continue from, no log is archived either.
         let lacks_base = matches!(self.chain, Chain::Broken);
         let error = if !has_failed && lacks_base { self.base_retry.failure.clone() } else { failure.clone() };
@@ -294,12 +308,14 @@ impl Archiver {
     async fn extend_archive(&mut self, archive: &Archive) -> Result<(), ArchiverError> {
         self.finish_base_backup(archive).await;
         self.prune(archive).await;
+
         self.ensure_entry_after_base().await?;
         let seen_ms = self.ship(archive, None).await?;
         if self.is_base_backup_due() {
             self.start_base_backup(archive).await?;
         }
         self.record_predecessor(archive).await?;
+
         if let Chain::Intact(ChainTail { end, base, .. }) = &self.chain {
             self.known_dir_id = self.dir_id();
             self.state.progress.update(|metrics| {

@@ -83,6 +83,7 @@ impl<'a> HistoryLoader<'a> {
         if self.changes.is_empty() {
             return Ok(());
         }
+
         self.advance_to(self.revision - 1)?;
         let store = self.store;
         let changes = std::mem::take(&mut self.changes);
@@ -97,6 +98,7 @@ impl<'a> HistoryLoader<'a> {
             }
             Ok(())
         })?;
+
         if session.size_in_bytes() >= BATCH_BYTES { self.commit() } else { Ok(()) }
     }
 

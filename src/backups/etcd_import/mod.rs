@@ -342,6 +342,8 @@ impl<'a> Snapshot<'a> {
             let key_hash = XxHash3_64::oneshot(&key);
             too_large.remove(&key_hash);
             expired.remove(&key_hash);
+
+            // A put that cannot be imported becomes a deletion, so that no older value takes its place.
             let record = match event {
                 etcd::Event::Delete { .. } => None,
                 etcd::Event::Put(put)
@@ -366,6 +368,7 @@ impl<'a> Snapshot<'a> {
             };
             loader.add(at.main, sub, key, record)?;
         }
+
         summary.keys = loader.finish(summary.revision)?;
         summary.keys_skipped = too_large.len();
         summary.keys_expired = expired.len();

@@ -50,11 +50,14 @@ pub(crate) struct DatabaseReport {
 pub(crate) fn scan(database: &Path, is_running: bool) -> Result<DatabaseReport, etcd::ReadError> {
     let open = || etcd::Reader::open(File::open(database)?);
     let mut report = DatabaseReport { refusals: metadata_refusals(&open()?)?, state_bytes: 0 };
+
     // A running etcd has moved on by now.
     let reader = open()?;
     let leases = reader.leases().map(|lease| lease.map(|it| it.id)).collect::<Result<HashSet<_>, _>>()?;
     let events: &mut dyn Iterator<Item = _> =
         if is_running { &mut reader.keys_newest_first() } else { &mut reader.keys() };
+
+    // Estimate the size of the state, and find the keys that cannot be imported.
     let mut oversized = None;
     // By key hash: the keys whose latest version has an unknown lease, and in reverse order all that were seen.
     let mut orphans = HashMap::new();
@@ -67,9 +70,11 @@ pub(crate) fn scan(database: &Path, is_running: bool) -> Result<DatabaseReport, 
         if is_latest {
             orphans.remove(&key_hash);
         }
+
         report.state_bytes += (2 * key.len() + CHANGE_OVERHEAD_BYTES) as u64;
         let etcd::Event::Put(put) = &event else { continue };
         report.state_bytes += put.value.len() as u64;
+
         if key.len() > KEY_BYTES_CEILING || put.value.len() > VALUE_BYTES_CEILING {
             oversized = Some(show_key(key));
         }
@@ -77,6 +82,8 @@ pub(crate) fn scan(database: &Path, is_running: bool) -> Result<DatabaseReport, 
             orphans.insert(key_hash, show_key(key));
         }
     }
+
+    // Report one example of each kind of problem.
     if leases.contains(&i64::MIN) {
         report
             .refusals
@@ -107,12 +114,14 @@ fn metadata_refusals(reader: &etcd::Reader) -> Result<Vec<String>, etcd::ReadErr
             "the data is from etcd {version}, and only 3.4 to 3.7 are supported; restore a snapshot instead"
         ));
     }
+
     if reader.alarms()?.iter().any(|alarm| alarm.kind == etcd::Alarm::CORRUPT) {
         refusals.push(
             "etcd has a CORRUPT alarm; replace the member that `etcdctl alarm list` names, and disarm it"
                 .to_owned(),
         );
     }
+
     if let Err(error) = AuthStore::from_etcd(reader.auth()?, String::new()) {
         refusals.push(format!("a user or role cannot be imported ({error}); replace it in etcd"));
     }
@@ -148,6 +157,7 @@ fn build_state(data: &DataDir, database: &Path, options: &EngineOptions) -> Resu
     store.close()?;
     complete_state(&data.state())?;
     sync_dir(data.root())?;
+
     tracing::info!(summary = %summary, "imported etcd's database");
     if summary.keys_expired > 0 {
         tracing::warn!(

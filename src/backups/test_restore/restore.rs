@@ -96,6 +96,8 @@ impl RestoreJob {
     fn restore_and_verify(&self, result_tx: &mut oneshot::Sender<Outcome>) -> Outcome {
         let scratch = Scratch(&self.data_dir);
         let store = scratch.recreate().map_err(text)?;
+
+        // Replay the archive, but give way to a filling disk or a shutdown.
         let runtime = Builder::new_current_thread().enable_all().build().map_err(text)?;
         let replayed = runtime.block_on(async {
             tokio::select! {
@@ -106,6 +108,8 @@ impl RestoreJob {
         })?;
         // Dropping the runtime waits for tasks that still use the directory.
         drop(runtime);
+
+        // Scan the restored state, which stops for the same reasons.
         let is_space_short = Cell::new(false);
         let should_continue = || {
             thread::sleep(SCAN_SLEEP);

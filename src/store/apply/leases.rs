@@ -110,6 +110,7 @@ impl Revoker {
     /// Revokes `lease` and deletes its keys at one revision. If no command could, marks it as `ending` and deletes some
     /// of them.
     fn revoke(&mut self, session: &mut WriteSession<'_>, lease: Lease) -> Result<Revocation, StorageError> {
+        // A command's first lease may use the whole limit. If even that is too little, its keys go in steps.
         let is_first = self.budget.keys == MAX_KEYS_REVOKED as u64;
         let step = DeleteLimit { keys: self.budget.keys.min(KEYS_PER_REVOKE_STEP as u64), ..self.budget };
         let whole = if is_first { self.max } else { self.budget };
@@ -117,10 +118,13 @@ impl Revoker {
         if !plan.is_complete && !lease.ending && is_first {
             plan = session.plan_lease_deletion(lease.id, step)?;
         }
+
+        // A later lease that does not fit waits for a command in which it may fit as a whole.
         let is_complete = plan.is_complete;
         if !is_complete && (plan.size.keys == 0 || !(lease.ending || is_first)) {
             return Ok(Revocation::Deferred);
         }
+
         self.budget = self.budget.saturating_sub(plan.size);
         session.delete_lease_keys(plan)?;
         if is_complete {

@@ -74,6 +74,7 @@ pub(super) fn change(
 ) -> Result<OutcomeResult, StorageError> {
     let by_member = decode(session.idempotency_get(ATTRIBUTES_KEY)?)?;
     let mut members = Members { membership, by_member };
+
     let result = match change {
         // The leader that has checked this change is deposed, so its checks may no longer hold.
         MemberChange::Remove { term, .. } | MemberChange::SetIntent { term, .. } if *term != entry_term => {
@@ -113,6 +114,7 @@ pub(super) fn change(
     if let Err(rejection) = result {
         return Ok(OutcomeResult::Rejected(rejection));
     }
+
     session.idempotency_put(Bytes::from_static(ATTRIBUTES_KEY), encode(&members.by_member).into());
     Ok(OutcomeResult::Nothing)
 }

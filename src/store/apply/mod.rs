@@ -232,6 +232,7 @@ fn execute(
         Write::LeaseRevoke { id } => revoke(session, *id, removed)?,
         Write::LeaseRenew { ids } => renew(session, ids, &auth.auth_store, &command.principal)?,
         Write::LeaseTick { term, clock, expired } => {
+            // A deposed leader's clock must never take effect.
             let is_deposed = *term != context.term;
             if !is_deposed || Mutant::DeposedLessor.is_active() {
                 tick(session, *clock, expired, removed, is_deposed)?;

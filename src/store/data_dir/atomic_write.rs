@@ -43,6 +43,7 @@ pub(super) fn ensure_no_unrelated_files(root: &Path, own: &[&str]) -> Result<(),
     if !own.contains(&RESTORING) && root.join(RESTORING).exists() {
         return Err(DataDirError::RestoreIncomplete(root.into()));
     }
+
     let entries = match fs::read_dir(root) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),

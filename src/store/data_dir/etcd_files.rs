@@ -203,12 +203,14 @@ impl EtcdFiles {
         let dir = etcd_data_dir(&self.root);
         let member = dir.join(ETCD_MEMBER_DIR);
         let is_locked_out = self.is_locked_out();
+
         for name in ["wal", "snap"] {
             if is_locked_out && member.join(name).is_dir() {
                 create_root(&self.root.join(IMPORTED))?;
                 rename(&member.join(name), &self.root.join(IMPORTED).join(name))?;
             }
         }
+
         if keeps_etcd_out && !member.join("snap").is_file() {
             create_root(&member)?;
             // etcd may have left it empty.
@@ -216,6 +218,8 @@ impl EtcdFiles {
             let text = "This data directory is Kvorum's. This file keeps etcd from starting an empty cluster in it.\n";
             write_atomically(&member, "snap", text.as_bytes())?;
         }
+
+        // Lift the lock-out last, so that it stays in effect if an earlier step fails.
         if !is_locked_out {
             return Ok(());
         }

@@ -24,6 +24,7 @@ pub(super) fn lock(root: &Path) -> Result<File, DataDirError> {
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
         file.map_err(|error| StorageError::file("opening", &path, &error))
     };
+
     let mut file = open()?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {

@@ -274,6 +274,7 @@ impl DataDir {
         node_id: NodeId,
         wal_dir: Option<&Path>,
     ) -> Result<Self, DataDirError> {
+        // Check a new directory before creating anything in it, so that a wrong path is left untouched.
         let identity_path = root.join("IDENTITY");
         if !identity_path.exists() {
             ensure_no_unrelated_files(root, &[])?;
@@ -283,6 +284,7 @@ impl DataDir {
         }
         create_root(root)?;
         let lock = lock(root)?;
+
         // Check again: another process may have initialized the directory before we got the lock.
         let identity = if identity_path.exists() {
             read_identity(&identity_path)?
@@ -292,6 +294,8 @@ impl DataDir {
             write_identity(root, &identity)?;
             identity
         };
+
+        // Refuse a directory that this release or this node must not run on.
         if identity.format > FORMAT {
             return Err(DataDirError::NewerFormat { path: root.into(), found: identity.format });
         }
@@ -306,6 +310,7 @@ impl DataDir {
             return Err(DataDirError::RecoveryIncomplete(root.into()));
         }
         fence::ensure_not_fenced(root)?;
+
         // A crash can leave one behind, and it is as large as the state.
         if let Err(error) = remove_test_restore(root) {
             tracing::warn!(
@@ -314,6 +319,7 @@ impl DataDir {
                 "failed to remove a leftover test restore, which still uses disk space"
             );
         }
+
         wal_dir::link(root, &identity, wal_dir)?;
         create_subdirs(root)?;
         Self::locked(root, &identity, lock)

@@ -30,6 +30,8 @@ pub(super) fn link(root: &Path, identity: &Identity, wal_dir: Option<&Path>) -> 
     let failed = |error: io::Error| StorageError::file("linking", &link, &error);
     let name = fs::read_link(&link).ok().and_then(|it| log_name(&it));
     let wal_dir = wal_dir.map(std::path::absolute).transpose().map_err(failed)?;
+
+    // The directory already links to a log. A missing one may be replaced only while the node has no cluster.
     if let Some(name) = name {
         let log = wal_dir.as_ref().map_or_else(|| link.clone(), |dir| dir.join(&name));
         if log.try_exists().map_err(failed)? {
@@ -46,6 +48,8 @@ pub(super) fn link(root: &Path, identity: &Identity, wal_dir: Option<&Path>) -> 
         }
         fs::remove_file(&link).map_err(failed)?;
     }
+
+    // Create a new log. The link can replace only an empty directory, because an existing log is never moved.
     let Some(wal_dir) = wal_dir else { return Ok(()) };
     let name = new_name().map_err(failed)?;
     if fs::remove_dir(&link).is_err_and(|error| error.kind() != ErrorKind::NotFound) {
@@ -85,11 +89,13 @@ fn claim(root: &Path, wal_dir: &Path, name: &str) -> Result<(), DataDirError> {
     let temporary = root.join("log.new");
     let failed = |error: io::Error| StorageError::file("linking", &link, &error);
     ensure_not_shared(root, &log)?;
+
     if fs::read_link(&link).ok().as_ref() != Some(&log) {
         let _ = fs::remove_file(&temporary);
         symlink(&log, &temporary).and_then(|()| fs::rename(&temporary, &link)).map_err(failed)?;
         sync_dir(root)?;
     }
+
     let root = fs::canonicalize(root).map_err(failed)?;
     if owner(&log).as_ref() != Some(&root) {
         write_atomically(wal_dir, &format!("{name}.owner"), root.as_os_str().as_bytes())?;

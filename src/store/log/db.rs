@@ -165,6 +165,8 @@ pub(in crate::store) fn visit_readable_entries(
             visit(read_stored_entry(index, Bytes::copy_from_slice(value)).ok());
         }
     };
+
+    // If the database is missing or too corrupt to open, assume that its SST files cover nothing of the WAL.
     let nothing = Flushed { oldest: 0, sequence: 0 };
     let flushed = if exists(dir)? {
         match visit_tables(dir, begin, visit) {
@@ -193,6 +195,8 @@ fn visit_tables(dir: &Path, begin: u64, visit: Visit<'_>) -> Result<Flushed, Sto
         #[cfg(test)]
         options: Options::default(),
     };
+
+    // An iterator stops at the first corrupt block, so start a new one after each.
     let end = log.files()?.last().map_or(0, |(last, _)| last + 1);
     let mut next = begin;
     while next < end {
@@ -213,6 +217,7 @@ fn visit_tables(dir: &Path, begin: u64, visit: Visit<'_>) -> Result<Flushed, Sto
             Err(error) => return Err(error),
         }
     }
+
     let oldest = log.db.property_int_value(OLDEST_WAL).map_err(failed("reading the log"))?;
     Ok(Flushed { oldest: oldest.unwrap_or_default(), sequence: log.db.latest_sequence_number() })
 }
@@ -247,9 +252,12 @@ impl LogDb {
     /// errors.
     pub(in crate::store) fn open(dir: &Path, write_buffer_bytes: usize) -> Result<Self, StorageError> {
         create_dir_durably(dir)?;
+
+        // Verify before opening, because RocksDB's recovery silently drops everything after a bad record.
         // The simulated database has no files.
         #[cfg(not(feature = "simulation"))]
         verify(dir)?;
+
         #[cfg_attr(
             feature = "simulation",
             expect(unused_mut, reason = "the simulation has no sync watermark")
@@ -257,6 +265,7 @@ impl LogDb {
         let mut log = Self::open_with(dir, write_buffer_bytes, |options, dir, families| {
             DB::open_cf_descriptors(options, dir, families)
         })?;
+
         #[cfg(not(feature = "simulation"))]
         {
             record_first_wal(dir)?;
@@ -293,6 +302,7 @@ impl LogDb {
         let mut options = database_options(write_buffer_bytes);
         #[cfg(test)]
         options.enable_statistics();
+
         let db = open(&options, dir, families).map_err(failed("opening the log"))?;
         Ok(Self {
             db,
@@ -360,6 +370,7 @@ impl LogDb {
         let committed = self.read_meta("the committed log id", COMMITTED, read_stored_log_id)?;
         let purged = self.read_meta("the purged log id", PURGED, read_stored_log_id)?;
 
+        // Find the first and the last entry after the purged prefix.
         let start = purged.map_or(0, |purged| purged.index() + 1);
         let mut iterator = self.db.raw_iterator_cf(self.column_family(LOGS));
         iterator.seek(start.to_be_bytes());
@@ -375,6 +386,7 @@ impl LogDb {
         }
         iterator.status().map_err(failed("reading the log"))?;
 
+        // The log must continue from the purged prefix, and reach the committed entry.
         if let (Some(first), Some(purged)) = (first, purged)
             && first != start
         {
@@ -387,6 +399,8 @@ impl LogDb {
             let committed = committed.map(|id| id.to_string()).unwrap_or_default();
             return Err(inconsistent(format!("the log ends at {end}, but {committed} is committed")));
         }
+
+        // The commit index that was recorded while the log was idle may be ahead of the stored log id.
         let mut entries = Vec::new();
         let [known, end] = [committed.max(purged), last].map(|id| id.map_or(0, |id| id.index()));
         if known < self.commit_index && self.commit_index <= end {
@@ -434,6 +448,7 @@ impl LogDb {
         options.fill_cache(false);
         let mut iterator = self.db.raw_iterator_cf_opt(self.column_family(LOGS), options);
         iterator.seek(start.to_be_bytes());
+
         let mut bytes = 0;
         let mut expected = start;
         while let Some((key, value)) = iterator.item() {
@@ -452,6 +467,8 @@ impl LogDb {
             expected += 1;
             iterator.next();
         }
+
+        // The iterator also ends on an error, and at the end of a log that is too short.
         iterator.status().map_err(failed("reading the log"))?;
         if expected < end {
             return Err(inconsistent(format!("entry {expected} is missing")));
@@ -548,26 +565,33 @@ fn database_options(write_buffer_bytes: usize) -> Options {
     let mut options = options_with_checksums();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
+
     // After a power loss the last record may be torn, but it was never acknowledged. This mode keeps
     // everything up to the first bad record and nothing after it, so the log never has a hole. It also allows
     // WAL recycling. WAL verification has already ensured that any bad record is at the end.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+
     // Overwriting an old file in place avoids the file system journal commit that a growing file costs on
     // every fsync. WAL files are freed five at a time, when the meta column family is flushed, and all of
     // them are recycled.
     options.set_recycle_log_file_num(6);
+
     options.set_manifest_preallocation_size(64 * 1024);
     // By default it grows to 1 GiB until a restart, which then has to read it all.
     options.set_max_manifest_file_size(16 * MIB);
+
     options.set_wal_compression_type(DBCompressionType::None);
     // The rarely flushed meta column family would otherwise keep every old WAL file alive.
     options.set_max_total_wal_size(4 * write_buffer_bytes as u64);
     options.set_allow_concurrent_memtable_write(false);
+
     // A quarter of the jobs are flushes, on threads shared by all databases in the process. With two, the log
     // never waits behind a flush of the state.
     options.set_max_background_jobs(8);
     options.set_bytes_per_sync(MIB as u64);
     options.set_max_open_files(FdBudget::current().log as i32);
+
+    // These concern RocksDB's own diagnostic log.
     options.set_max_log_file_size(8 * MIB);
     options.set_keep_log_file_num(4);
     options.set_log_level(LogLevel::Warn);

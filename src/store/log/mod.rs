@@ -291,9 +291,12 @@ impl RocksLogStore {
         // Reserve the slot first, so that no await, cancellation or other request can come between updating
         // the tail and enqueuing the update.
         let slot = self.queue.reserve().await.map_err(|_| closed())?;
+
         let mut tail = self.shared.tail.lock();
         let op = prepare(&mut tail)?;
         debug_assert!(tail.purged <= tail.last, "the log ends at or after its purged prefix");
+
+        // Send under the lock, so that the writer receives the requests in the order in which they changed the tail.
         tail.seq += 1;
         slot.send(Request { op, seq: tail.seq, last: tail.last, committed: tail.committed });
         self.shared.counters.set_cache_bytes(tail.cache.bytes());
@@ -307,11 +310,15 @@ impl RocksLogStore {
         flushed: IOFlushed<TypeConfig>,
     ) -> Result<(), StorageError> {
         self.shared.check()?;
+
+        // Wait while the writer is too far behind, so that a slow disk cannot exhaust memory.
         let bytes = entries.iter().map(entry_size).sum::<usize>();
         let permit = self.reserve_queue_bytes(bytes).await?;
 
         // The clones share the proposals' bytes. Make them outside the lock.
         let cached = entries.iter().cloned().map(Cached::new).collect::<Vec<_>>();
+
+        // From here on, the entries are read from the cache, so replication need not wait for the fsync.
         self.enqueue(move |tail| {
             tail.append(&entries, cached, bytes as u64)?;
             Ok(Op::Append { entries, flushed, permit })
@@ -338,6 +345,7 @@ impl RocksLogStore {
 
     async fn truncate_durably(&self, last: Option<LogId>) -> Result<(), StorageError> {
         self.shared.check()?;
+
         let (done, synced) = oneshot::channel();
         let mut removed = None;
         self.enqueue(|tail| {
@@ -350,6 +358,8 @@ impl RocksLogStore {
             Ok(Op::Truncate { range, done })
         })
         .await?;
+
+        // Free the removed entries outside the lock.
         drop(removed);
         synced.await.map_err(|_| closed())?
     }
@@ -469,6 +479,8 @@ impl LogReader {
         if !entries.iter().any(|(entry, _)| is_empty(entry)) {
             return stream::iter(entries).map(Ok).boxed();
         }
+
+        // Pad the stream with `None`, so that a log that ends early yields an error instead of fewer entries.
         let start = entries.first().map_or(0, |(entry, _)| entry.log_id.index());
         let loaded =
             self.stream(start..start + entries.len() as u64).map(Some).chain(stream::repeat_with(|| None));

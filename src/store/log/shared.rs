@@ -79,6 +79,8 @@ impl Shared {
     pub(super) fn open(dir: &Path, options: LogOptions, fatal: FatalHook) -> Result<Self, StorageError> {
         let db = LogDb::open(dir, options.write_buffer_bytes)?;
         let Extent { vote, committed, purged, first, last } = db.load()?;
+
+        // The cache starts empty, so all existing entries are read from disk.
         let next = last.map_or(0, |last| last.index() + 1);
         let cache = TailCache::new(next, options.cache_bytes);
         let sizes = LogSizes::from_files(db.files()?);
@@ -194,14 +196,17 @@ impl Shared {
         end: u64,
         budget: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
+        // Clamp the range to the entries that the log has now.
         let (mut next, end, removals) = {
             let tail = self.tail.lock();
             let end = end.min(tail.last.map_or(0, |last| last.index() + 1));
             (start.max(tail.first), end, tail.removals)
         };
+
         let mut entries = Vec::new();
         let mut remaining = budget;
         while next < end {
+            // Copy from the cache in chunks, so that a long read does not hold the lock against appends.
             let before = entries.len();
             let below_cache = {
                 let tail = self.tail.lock();
@@ -216,6 +221,7 @@ impl Shared {
                     None
                 }
             };
+
             if let Some(disk_end) = below_cache {
                 // Entries below the cache are on disk. Read them without the lock, because the disk may be
                 // slow.
@@ -227,6 +233,7 @@ impl Shared {
                 remaining -= bytes.min(remaining);
                 entries = found;
             }
+
             let got = (entries.len() - before) as u64;
             let wanted = below_cache.map_or((end - next).min(COPY_CHUNK as u64), |disk_end| disk_end - next);
             next += got;

@@ -38,12 +38,15 @@ impl LogSizes {
     pub(in crate::store) fn append(&mut self, last: u64, bytes: u64) {
         let total = self.marks.back().map_or(0, |mark| mark.bytes) + bytes;
         let mark = Mark { index: last, bytes: total };
+
         // The last mark keeps moving until it is a full step past the previous one.
         let before = self.marks.len().checked_sub(2).and_then(|before| self.marks.get(before)).copied();
         match (before, self.marks.back_mut()) {
             (Some(before), Some(end)) if end.bytes < before.bytes + self.step => *end = mark,
             _ => self.marks.push_back(mark),
         }
+
+        // Bound the memory by halving the resolution.
         if self.marks.len() > MAX_MARKS {
             self.step *= 2;
             let mut nth = 0_usize;

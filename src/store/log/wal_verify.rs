@@ -57,12 +57,14 @@ pub(in crate::store) fn verify_wal(
 ) -> Result<(), StorageError> {
     let files = files(dir)?;
     let missing_oldest = missing_oldest_file(dir, flushed, &files)?;
+
     let mut end: Option<End> = None;
     for (number, path) in files {
         let is_obsolete = flushed.is_some_and(|flushed| number < flushed.oldest);
         if is_obsolete {
             continue;
         }
+
         let scan = FileScan::from_file(&path, number)?;
         // A crash tears only the last batch.
         if let Some(later) = scan.later {
@@ -93,6 +95,8 @@ pub(in crate::store) fn verify_wal(
             end = Some(End { path, stop: scan.stop, next });
         }
     }
+
+    // A lost tail looks like a torn write, so only the sync watermark reveals it.
     match (flushed, synced) {
         (Some(flushed), Some(synced)) => check_reaches(dir, end, flushed, synced),
         _ => Ok(()),
@@ -186,6 +190,7 @@ fn visit_intact_batches(path: &Path, number: u64, mut visit: impl FnMut(&[u8])) 
                 continue;
             };
             at += HEADER + payload.len();
+
             if kind.begins() {
                 batch = Some(Vec::new());
             }
@@ -196,6 +201,7 @@ fn visit_intact_batches(path: &Path, number: u64, mut visit: impl FnMut(&[u8])) 
                 visit(&complete);
             }
         }
+
         if !blocks.advance()? {
             return Ok(());
         }
@@ -347,6 +353,7 @@ fn skip_corrupt(block: &[u8], at: usize, log: u32) -> Option<usize> {
     let header = Header::at(block, at)?;
     let rest = block.get(at + HEADER..)?;
     let stated = rest.get(..header.len);
+
     // Only the type or the log number is corrupt: the rest matches the checksum.
     if let Some(payload) = stated
         && Kind::ALL.into_iter().any(|kind| crc32c::crc32c_append(seed(kind, log), payload) == header.crc)
@@ -363,6 +370,7 @@ fn skip_corrupt(block: &[u8], at: usize, log: u32) -> Option<usize> {
         }
         crc = crc32c::crc32c_append(crc, std::slice::from_ref(byte));
     }
+
     // The payload or the checksum is corrupt.
     stated.map(|payload| at + HEADER + payload.len())
 }
@@ -425,15 +433,20 @@ impl FileScan {
                 }
                 at = 0;
             }
+
+            // Recovery stops at a corrupt fragment, and at one that is out of place in its batch.
             let Some((kind, payload)) = fragment(&blocks.block, at, log) else { return Ok(at) };
             if kind.begins() == in_batch {
                 return Ok(at);
             }
+
+            // Only the batch's header is needed, and it may span fragments.
             if kind.begins() {
                 batch_header.clear();
             }
             let missing = BATCH_HEADER - batch_header.len();
             batch_header.extend(payload.iter().take(missing));
+
             at += HEADER + payload.len();
             in_batch = !kind.ends();
             self.stop = blocks.start + at as u64;

@@ -96,6 +96,7 @@ impl WriterThread {
         // Create it outside the thread, which may only start after the first requests.
         let writer = Writer::new(Arc::clone(&shared), probe);
         let guard = PanicIsFatal(shared);
+
         #[cfg(not(feature = "simulation"))]
         let handle = thread::Builder::new()
             .name("kvorum-log".to_owned())
@@ -115,6 +116,7 @@ impl WriterThread {
             });
             None
         };
+
         Ok(Self { handle, exited })
     }
 
@@ -255,6 +257,7 @@ impl<P: Probe> Writer<P> {
             bytes += next.op.bytes();
             requests.push(next);
         }
+
         if requests.iter().any(|request| matches!(request.op, Op::Close)) {
             // Requests that are already queued are still written.
             queue.close();
@@ -269,6 +272,7 @@ impl<P: Probe> Writer<P> {
             let tail = self.shared.tail.lock();
             (tail.last, tail.committed)
         };
+
         let mut effects = BatchEffects::default();
         let shared = Arc::clone(&self.shared);
         let result = shared.with_db(|db| {
@@ -287,8 +291,11 @@ impl<P: Probe> Writer<P> {
             requests.is_sorted_by(|one, next| one.seq + 1 == next.seq),
             "the disk receives the requests in the order of the tail"
         );
+
+        // The last request describes the log as it will be after the whole batch.
         let end = requests.last().map(|request| (request.seq, request.last));
         let committed = requests.last().and_then(|request| request.committed);
+
         let mut effects = BatchEffects::default();
         let mut batch = LogBatch::with_capacity(requests.iter().map(|request| request.op.bytes()).sum());
         let filled = self.shared.with_db(|db| {
@@ -375,6 +382,7 @@ impl<P: Probe> Writer<P> {
         if batch.is_empty() {
             return Ok(());
         }
+
         self.probe.before_write()?;
         let started = Instant::now();
         debug_assert!(
@@ -385,6 +393,7 @@ impl<P: Probe> Writer<P> {
         db.write(batch)?;
         let took = started.elapsed();
         self.probe.after_sync()?;
+
         self.shared.counters.record_batch(effects.entries, effects.bytes as u64, took);
         self.warn_if_slow(took, effects);
         self.record_written_ids(effects);

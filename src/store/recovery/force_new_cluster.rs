@@ -75,9 +75,12 @@ pub fn adopt_state(
     if generation::current(&data.state())?.is_none() {
         return Err(DataDirError::RestoredStateMissing(data.state()));
     }
+
     remove_log(data)?;
     let generation = generation::open_current(&data.state(), options)?;
     let store = generation.mvcc();
+
+    // Record the new membership as if one more entry had been applied.
     let id = data.node_id();
     // Term 0, like the first entry of every new cluster, sorts before everything that a leader writes.
     let log_id = LogId::new(LeaderId::new(0, id), Applied::load(store)?.index() + 1);
@@ -87,12 +90,14 @@ pub fn adopt_state(
     let applied = Applied { log_id: Some(log_id), membership };
     let mut session = store.begin();
     applied.put(&mut session, true);
+
     // Otherwise the former cluster's unstarted members would be admitted to the new one.
     apply::clear_member_attributes(&mut session);
     // Otherwise a node with `initial_root_password_hash` would start with authentication disabled.
     if let Some(auth_store) = apply::load_auth_store(store)?.as_never_enabled() {
         apply::save_auth_store(&mut session, &auth_store).expect("it has the size of the stored one");
     }
+
     session.commit()?;
     store.flush()?;
     Ok(log_id)
@@ -260,12 +265,14 @@ pub struct LeasedKeys {
 pub fn leased_keys(store: &Store) -> Result<LeasedKeys, StorageError> {
     /// Maximum number of expired keys that are named.
     const MAX_NAMED: usize = 10;
+
     let mut found = LeasedKeys::default();
     let mut after = i64::MIN;
     loop {
         let leases = store.leases(after, LEASES_PER_BATCH)?;
         let Some(last) = leases.last() else { return Ok(found) };
         after = last.id;
+
         for lease in leases {
             let mut from = None;
             loop {

@@ -72,6 +72,7 @@ impl StorageHealth {
         let due = last.as_ref().filter(|last| auto_repair && last.is_pending(data));
         let corruption = due.map(|last| last.corruption.clone());
         let last_peer_check = corruption.is_some().then(Instant::now);
+
         let scrub_marker = Marker::load(data, SCRUB_PENDING);
         Self {
             node: data.node_id(),

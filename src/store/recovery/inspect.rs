@@ -104,6 +104,7 @@ impl DataDirReport {
             None if report.state == Readability::Intact => report.state = Readability::Missing,
             None => {}
         }
+
         // A node that stopped while installing a peer's snapshot has it ahead of its state, and installs it
         // at the next start. An unreadable one is ignored.
         let newest = snapshot::finished_in(&data.snapshots())?.into_iter().next();
@@ -115,11 +116,14 @@ impl DataDirReport {
                 report.state = ahead;
             }
         }
+
         if RocksLogStore::exists(&data.log())? {
             let log = LogDb::open_read_only(&data.log());
             let inspected = log.and_then(|log| report.inspect_log(&log));
             report.record_log_result(inspected)?;
         }
+
+        // If corruption hides the membership, fall back to the cached copy.
         if report.memberships.is_empty() && report.state.corruption().or(report.log.corruption()).is_some() {
             let cached = CachedMembership::load(data)
                 .and_then(|cached_membership| cached_membership.into_membership(data.node_id()));
@@ -199,6 +203,7 @@ impl DataDirReport {
         else {
             return Ok(());
         };
+
         let state = generation::dir(&data.state(), number);
         let copy = SnapshotDir::incoming(&data.snapshots(), "repaired")?;
         if !state.exists() {
@@ -207,6 +212,7 @@ impl DataDirReport {
         snapshot::link_files(&SnapshotDir::kept(state), copy.path())?;
         let corrected = kvorum_mvcc::engine::correct_single_bit(copy.path()).and_then(|_| copy.meta());
         let (_, Some(covered)) = Readability::classify(corrected)? else { return Ok(()) };
+
         // Skip the copy if a snapshot that was being installed is further ahead.
         if covered.last_log_id.map_or(0, |last| last.index) >= self.applied {
             self.inspect_state(copy.path().to_owned())?;

@@ -199,6 +199,8 @@ pub fn begin_repair(
     } else {
         "deleted; not enough disk space to keep a copy".to_owned()
     };
+
+    // The state can be rebuilt locally. A node without a log needs a full copy from its peers.
     if let Scope::State(base) = scope {
         reset_state(data, base)?;
         tracing::warn!(
@@ -215,6 +217,8 @@ pub fn begin_repair(
             "Raft log is corrupt; waiting for a full copy from peers"
         );
     }
+
+    // Update the marker last, so that the next start repeats an interrupted repair.
     RepairMarker {
         stage: Stage::Repaired,
         snapshot: None,

@@ -42,6 +42,8 @@ pub fn find_recovery_base(
 ) -> Result<Option<RecoveryBase>, StorageError> {
     let Extent { last, purged, .. } = read_log(data)?;
     let begins_at = purged.map_or(0, |purged| purged.index);
+
+    // Take the newest readable snapshot. If the log does not reach back to it, it reaches no older one either.
     let mut covered = None;
     for candidate in snapshot::finished_in(&data.snapshots())? {
         if wanted.is_some_and(|wanted| candidate.id() != wanted) {
@@ -64,6 +66,7 @@ pub fn find_recovery_base(
             Err(error) => return Err(error),
         }
     }
+
     // The log must not have lost its tail either. Compare it with the state, if that is readable enough.
     let applied = applied_in(&data.state());
     let reached = covered.as_ref().and_then(|(last, _)| *last).max(last);
@@ -71,6 +74,8 @@ pub fn find_recovery_base(
         let show = |id: Option<LogId>| id.map_or_else(|| "nothing".to_owned(), |id| id.to_string());
         return Err(StorageError::LogBehindState { last: show(last), applied: show(applied) });
     }
+
+    // Without a snapshot, a log that was never purged can rebuild the state from nothing.
     Ok(match covered {
         Some((_, snapshot)) => Some(RecoveryBase::Snapshot(snapshot)),
         None if purged.is_none() && wanted.is_none() => Some(RecoveryBase::Empty),

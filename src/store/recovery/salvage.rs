@@ -65,6 +65,8 @@ impl SalvageSource {
         let has_log = own.log == Readability::Intact;
         let begin =
             if has_log { first_index(&read_log(data)?) } else { own.end.map_or(0, |last| last.index + 1) };
+
+        // Prefer this node's own files: a snapshot, or else a log that was never purged.
         for snapshot in snapshot::finished_in(&data.snapshots())? {
             match read_state(snapshot.path()) {
                 Ok(next) if next >= begin => return Ok(Some(Self::Copy(snapshot.path().to_owned()))),
@@ -75,6 +77,8 @@ impl SalvageSource {
         if has_log && begin == 0 {
             return Ok(Some(Self::Log));
         }
+
+        // Next best is another node's intact state, if this node's log continues from it.
         let far_enough = |copy: &DataDirReport| {
             let (dir, next) = copy.location.as_ref()?;
             (*next >= begin).then(|| dir.clone())
@@ -83,6 +87,8 @@ impl SalvageSource {
         if let Some(dir) = intact.find_map(|other| far_enough(other)) {
             return Ok(Some(Self::Copy(dir)));
         }
+
+        // Only corrupt copies remain. Use one whose errors could be corrected, or else merge several.
         let copies = [own].into_iter().chain(others.iter().copied());
         if let Some(dir) = copies.clone().filter(|copy| copy.repaired.is_some()).find_map(far_enough) {
             return Ok(Some(Self::BitCorrected(dir)));
@@ -110,6 +116,7 @@ impl SalvageSource {
         let state = data.state();
         let number = generation::unused(&state, generation::current(&state).ok().flatten().unwrap_or(0));
         let dir = generation::dir(&state, number);
+
         let repaired = match self {
             Self::Log => 0,
             Self::Copy(from) => {
@@ -119,6 +126,7 @@ impl SalvageSource {
             Self::BitCorrected(from) => merge(&[Store::open_read_only(from, options)?], &dir, options)?,
             Self::Merged(copies) => merge_copies(data, copies, &dir, options)?,
         };
+
         if !beyond.is_empty() {
             advance(&dir, options, |next, apply| {
                 for entry in beyond.iter().filter(|entry| entry.log_id.index >= next) {
@@ -127,6 +135,8 @@ impl SalvageSource {
                 Ok(())
             })?;
         }
+
+        // The state must be verified and durable before it may be installed.
         let store = Store::open(&dir, options)?;
         let verified = verify_state_offline(&store, &dir).map_err(ReadError::into_storage_error)?;
         store.close()?;
@@ -194,7 +204,9 @@ fn merge_copies(
     let mut stores = copies.iter().map(|copy| open_read_only(copy)).collect::<Result<Vec<_>, _>>()?;
     let reached = stores.iter().map(next).collect::<Result<Vec<_>, _>>()?;
     let furthest = reached.iter().copied().max().unwrap_or(0);
-    // Only the new directory is modified.
+
+    // Copies can be merged only at the same entry. Advance those that are behind, each in a new directory, so that
+    // the originals are not modified.
     let mut advanced = Vec::new();
     for ((store, copy), reached) in stores.iter_mut().zip(copies).zip(reached) {
         if reached < furthest {
@@ -206,6 +218,7 @@ fn merge_copies(
             advanced.push(own);
         }
     }
+
     let repaired = merge(&stores, dir, options);
     drop(stores);
     for own in &advanced {

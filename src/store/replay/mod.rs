@@ -113,6 +113,8 @@ pub async fn replay_with_fallback(
             Ok((replayed, store)) => return Ok((replayed, store, errors)),
             Err(failure) => failure,
         };
+
+        // Start over without the corrupt object. If no plan is left, the first corrupt object is the cause to report.
         let corrupt_object =
             if let ReplayError::BadObject { object, .. } = &failure { Some(*object) } else { None };
         let has_no_plan = matches!(failure, ReplayError::OutOfRange { .. } | ReplayError::Empty(_));
@@ -201,6 +203,8 @@ async fn replay_avoiding(
     let ReplayPlan { base, segments, revision: wanted, time_ms } =
         ReplayPlan::find(archive, until, avoided).await?;
     let total = base.bytes + segments.iter().map(|segment| segment.bytes).sum::<u64>();
+
+    // Restore the base backup, apply the log after it, and rewind whatever lies beyond the target.
     let header = download_base(archive, &base.begin, dir, |read| progress(read, total)).await?;
     let player = open_base(archive, base.begin, header, dir, options).await?;
     let (player, summary) =
@@ -214,6 +218,7 @@ async fn replay_avoiding(
     let (end, end_error) = if is_to_end { (None, None) } else { end_of(archive).await? };
     let time_ms = if is_to_end { Some(reached.time_ms) } else { time_ms };
     times.record(time_ms.map(|time_ms| Mark { time_ms, revision }));
+
     let replayed = Replayed {
         cluster_id: archive.cluster_id().to_owned(),
         base: base.begin,

@@ -39,6 +39,8 @@ impl ReplayPlan {
         if bases.is_empty() {
             return Err(ReplayError::Empty(archive.cluster_id().to_owned()));
         }
+
+        // Prefer to apply the log after the last base backup before the target.
         let is_before = |base: &&StoredObject| match until {
             Until::Newest => true,
             Until::Revision(revision) => base.begin.revision <= revision,
@@ -50,11 +52,14 @@ impl ReplayPlan {
         {
             return Ok(plan);
         }
+
+        // That log is missing or ends too early, but the history in the next base backup may reach the target.
         if let Some(base) = bases.iter().find(|base| !is_before(base))
             && let Some(plan) = Self::rewind(archive, *base, until).await?
         {
             return Ok(plan);
         }
+
         // When working around a corrupt object, the caller reports that error instead.
         let windows = if avoided.is_empty() { archive.catalog().await?.windows } else { Vec::new() };
         Err(ReplayError::OutOfRange { cluster_id: archive.cluster_id().to_owned(), windows })
@@ -69,6 +74,7 @@ impl ReplayPlan {
         until: Until,
         avoided: &BTreeSet<Object>,
     ) -> Result<Option<Self>, ReplayError> {
+        // Keep the segments that begin before the target. None of them can be skipped.
         let mut segments = archive.segments(&base.begin).await?;
         let is_needed = |segment: &StoredObject| match until {
             Until::Newest => true,
@@ -81,6 +87,8 @@ impl ReplayPlan {
         if segments.iter().any(|segment| avoided.contains(&Object::Segment(segment.begin))) {
             return Ok(None);
         }
+
+        // Find the target's revision and time in the last segment, or else in the base backup itself.
         let Position { revision: first, time_ms: started_ms, .. } = base.begin;
         let found = match (until, segments.last()) {
             (Until::Newest, _) => {
@@ -98,6 +106,7 @@ impl ReplayPlan {
                     let time_ms = Some(header.end.time_ms);
                     return Ok(is_all.then_some(Self { base, segments, revision: None, time_ms }));
                 }
+
                 let reached = reached_by(&header, time_ms);
                 if reached.revision == header.begin.revision {
                     // All earlier segments are needed, but nothing of this one.
@@ -108,6 +117,7 @@ impl ReplayPlan {
                 Some((reached.revision, reached.time_ms))
             }
         };
+
         Ok(found.map(|(revision, time_ms)| Self {
             base,
             segments,
@@ -136,6 +146,7 @@ impl ReplayPlan {
                 (mark.revision, Some(mark.time_ms))
             }
         };
+
         let header = base_header(archive, &base.begin).await?;
         let readable = header.compacted.max(OLDEST_REVISION)..=header.revision;
         let plan = Self { base, segments: Vec::new(), revision: Some(revision), time_ms };

@@ -194,10 +194,12 @@ impl StateMachineStore {
         &self,
         entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
     ) -> io::Result<()> {
+        // Raft passes entries without their proposals, to bound its memory (I10). Load them as they are needed.
         let mut entries = match self.shared.applier.log.get() {
             Some(log) => log.load_proposals(entries.try_collect().await?).left_stream(),
             None => entries.right_stream(),
         };
+
         while let Some(first) = entries.next().await {
             let batch = take_batch(first?, &mut entries)?;
             self.apply_batch(batch).await?;
@@ -211,12 +213,15 @@ impl StateMachineStore {
             return Ok(());
         };
         self.shared.applier.wait_until_durable(&last).await?;
+
         let entries = batch.len();
         #[cfg(feature = "simulation")]
         self.shared.applier.simulate_execution(entries).await;
         let bytes = payload_bytes(&batch);
         let started = Instant::now();
         self.record_hash_point(entries, bytes);
+
+        // A batch that may be slow must not hold up the Raft tasks that share this thread.
         let is_disk_bound = self.mvcc().last_writer_wait().is_some_and(|at| at.elapsed() < DISK_BOUND_PERIOD);
         run_blocking(is_disk_bound || is_large(&batch), || self.commit_batch(batch))?;
 
@@ -242,6 +247,8 @@ impl StateMachineStore {
         let store = generation.mvcc();
         let has_watchers = self.shared.recent.is_enabled();
         let (entries, responders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+
+        // The keys to prefetch are computed only if a lookup has waited for the disk.
         let keys = LazyLock::new(|| self.expected_keys(&entries));
         let mut pending = PendingApply::new(
             store,
@@ -250,20 +257,26 @@ impl StateMachineStore {
             has_watchers,
             &keys,
         );
+
         for (entry, responder) in entries.iter().zip(responders) {
             pending.debug_assert_next(entry);
             let commands = decode_commands(entry)?;
+
+            // Commit early if the write batch is large, or if this entry must see the earlier ones committed.
             if pending.batch.is_full_for(&commands) {
                 let applied = pending.batch.applied.clone();
                 self.commit_and_respond(pending)?;
                 pending = PendingApply::new(store, applied, self.auth_store_arc(), has_watchers, &keys);
             }
+
+            // Watchers that are behind may still need the history that a compaction discards.
             if compacts(&commands) {
                 self.shared.recent.retain_view(PinnedView::new(self.pinned_store())?);
             }
 
             self.apply_entry(&mut pending, entry, &commands, responder)?;
         }
+
         self.commit_and_respond(pending)
     }
 
@@ -325,6 +338,8 @@ impl StateMachineStore {
     fn commit_and_respond(&self, pending: PendingApply<'_>) -> Result<(), StorageError> {
         let PendingApply { batch, responses, entries, started } = pending;
         let EntryBatch { mut session, auth, applied, has_membership } = batch;
+
+        // The applied log id commits atomically with the data, so that a restart applies no entry twice.
         applied.put(&mut session, has_membership);
         let revision = session.revision();
         debug_assert!(

@@ -86,10 +86,13 @@ impl StateMachineStore {
         inflight: Arc<MemoryBudget>,
     ) -> Result<Self, StorageError> {
         let snapshots = Snapshots::recover(data.snapshots())?;
+
+        // Load the parts of the state that are also kept in memory.
         let leases = LeaseTable::default();
         leases.load(generation.mvcc())?;
         let auth_store = ArcSwap::from_pointee(apply::load_auth_store(generation.mvcc())?);
         let recent = RecentEvents::new(generation.mvcc().revision(), EVENT_CACHE_BYTES);
+
         let index = applied.index();
         let generation = ArcSwap::from_pointee(generation);
         let unverified = Marker::load(data, "state-unverified");

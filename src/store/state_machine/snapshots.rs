@@ -208,6 +208,8 @@ impl StateMachineStore {
     /// state intact, and no leftovers.
     pub(super) fn install(&self, meta: &SnapshotMeta, received: &SnapshotDir) -> Result<(), StorageError> {
         let Shared { state, snapshots, progress, leases, auth_store, recent, counters, .. } = &*self.shared;
+
+        // Open the snapshot as a new generation beside the current one, and check that it is the announced one.
         let previous = state.generation.load_full();
         let number = generation::unused(&state.dir, previous.number());
         let generation = previous.successor(&state.dir, number, received, &state.options)?;
@@ -219,6 +221,7 @@ impl StateMachineStore {
                 reason: format!("its metadata was announced as {meta:?}, but is {actual:?}"),
             });
         }
+
         // Keep a local snapshot first: once the state is installed, the log below it may be purged at any
         // time, and the node must still be able to serve followers. After a crash before the switch, Openraft
         // finds the snapshot ahead of the state and installs it.
@@ -231,16 +234,21 @@ impl StateMachineStore {
             progress.publish(applied.clone());
             std::thread::sleep(Duration::from_millis(500));
         }
+
+        // From here on, a restart opens the new generation.
         state.switch_to(&generation)?;
+
         // Load these before publishing the applied index, so that its waiters see them.
         leases.load(generation.mvcc())?;
         auth_store.publish(Arc::new(apply::load_auth_store(generation.mvcc())?));
         let revision = generation.mvcc().revision();
         state.generation.store(Arc::new(generation));
+
         // Reset only after the switch: watchers that fall back to the store must find everything up to this
         // revision there.
         recent.reset(revision);
         progress.publish(applied);
+
         // A pinned view can keep it open for an hour, beside the growing cache of its successor.
         previous.mvcc().shrink_cache();
         previous.retire();
@@ -285,6 +293,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachineStore {
                     );
                 }
             }
+
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(max_backoff);
         }
