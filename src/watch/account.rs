@@ -71,7 +71,9 @@ impl Account {
     /// Charges the `size` bytes of `events` until the result is dropped. Returns `None` if they do not fit.
     pub(super) fn charge(&self, events: &Arc<RevisionEvents>, size: usize) -> Option<Arc<Reservation>> {
         let mut last = self.last.lock();
-        if let Some(charge) = last.1.upgrade().filter(|_| last.0.as_ptr() == Arc::as_ptr(events)) {
+        if let Some(charge) = last.1.upgrade()
+            && last.0.as_ptr() == Arc::as_ptr(events)
+        {
             return Some(charge);
         }
         let charge = Arc::new(self.reserve(size)?);

@@ -90,7 +90,7 @@ impl Hub {
     pub(super) fn begin_batch(&self) -> Option<CatchUpBatch> {
         let mut registry = self.registry.lock();
         let is_oldest_next = std::mem::take(&mut registry.is_oldest_next);
-        let oldest = is_oldest_next.then(|| self.oldest_waiting(&registry)).flatten();
+        let oldest = if is_oldest_next { self.oldest_waiting(&registry) } else { None };
         let is_its_turn = oldest.is_none();
         let (queue, from) = oldest.or_else(|| self.next_in_turn(&registry))?;
         registry.is_oldest_next = is_its_turn;
@@ -150,29 +150,7 @@ impl Hub {
         for queue in &queues {
             queue.suspend_reads();
         }
-        let mut delivered_up_to = batch.from - 1;
-        let mut budget = DELIVERIES_PER_BATCH;
-        let mut unblocked = served.len();
-        'serving: loop {
-            for events in &read {
-                if budget == 0 || unblocked == 0 {
-                    break 'serving;
-                }
-                let (delivered, blocked) = self.deliver(&index, events);
-                budget = budget.saturating_sub(1 + delivered);
-                unblocked = unblocked.saturating_sub(blocked);
-                delivered_up_to = events.revision;
-            }
-            if delivered_up_to >= registry.cursor {
-                break;
-            }
-            // Dispatch is blocked by the lock, so the remaining gap is small and cannot grow.
-            match self.read_cached(delivered_up_to.saturating_add(1), REVISIONS_PER_STEP) {
-                Some(events) if !events.is_empty() => read = events,
-                Some(_) | None => break,
-            }
-        }
-
+        let delivered_up_to = self.deliver_history(&registry, &index, served.len(), batch.from, &mut read);
         for queue in &queues {
             queue.resume_reads();
         }
@@ -196,11 +174,49 @@ impl Hub {
         registry.respond_to_progress_requests();
     }
 
+    /// Delivers `read`, which starts at `from`, and then cached revisions to `index`, which has `watchers` entries.
+    /// Stops when it reaches dispatch, runs out of revisions or deliveries, or all watchers are blocked. Returns the
+    /// last delivered revision.
+    fn deliver_history(
+        &self,
+        registry: &Registry,
+        index: &Index,
+        watchers: usize,
+        from: i64,
+        read: &mut Vec<Arc<RevisionEvents>>,
+    ) -> i64 {
+        let mut delivered_up_to = from - 1;
+        let mut budget = DELIVERIES_PER_BATCH;
+        let mut unblocked = watchers;
+        loop {
+            for events in &*read {
+                if budget == 0 || unblocked == 0 {
+                    return delivered_up_to;
+                }
+                let (delivered, blocked) = self.deliver(index, events);
+                budget = budget.saturating_sub(1 + delivered);
+                unblocked = unblocked.saturating_sub(blocked);
+                delivered_up_to = events.revision;
+            }
+
+            if delivered_up_to >= registry.cursor {
+                break;
+            }
+            // Dispatch is blocked by the lock, so the remaining gap is small and cannot grow.
+            match self.read_cached(delivered_up_to.saturating_add(1), REVISIONS_PER_STEP) {
+                Some(events) if !events.is_empty() => *read = events,
+                Some(_) | None => break,
+            }
+        }
+        delivered_up_to
+    }
+
     /// Offers one revision to the watchers in `index`. Returns how many it was offered to, and how many of
     /// those have a full queue and get nothing more in this batch.
     fn deliver(&self, index: &Index, events: &Arc<RevisionEvents>) -> (usize, usize) {
         let size = retained_bytes(events);
-        let (mut delivered, mut blocked) = (0, 0);
+        let mut delivered = 0;
+        let mut blocked = 0;
         index.matching(events, |watcher| {
             if watcher.next() > events.revision || watcher.is(WatcherState::Blocked) {
                 return;

@@ -55,7 +55,8 @@ impl EventPages {
     /// # Errors
     /// As for [`Self::next`].
     pub async fn measure(&self, size: impl Fn(&WatchEvent) -> usize) -> Result<usize, Error> {
-        let (mut pages, mut total) = (Self { is_counted: false, ..self.clone() }, 0);
+        let mut pages = Self { is_counted: false, ..self.clone() };
+        let mut total = 0;
         while let Some((events, _)) = pages.next().await? {
             total += events.iter().map(&size).sum::<usize>();
         }
@@ -108,7 +109,8 @@ impl EventPages {
             return Err(denial.to_string());
         }
         let revision = Arc::clone(&self.revision);
-        let (runtime, caller) = (Handle::current(), self.watcher.queue.caller());
+        let runtime = Handle::current();
+        let caller = self.watcher.queue.caller();
         let read = self
             .hub
             .page_reads

@@ -74,7 +74,7 @@ impl History for StateMachineStore {
         let read = || {
             let latest = PinnedView::new(self.pinned_store())?;
             let is_compacted = from <= *latest.revisions().start();
-            let retained = is_compacted.then(|| self.recent().retained_view(from)).flatten();
+            let retained = if is_compacted { self.recent().retained_view(from) } else { None };
             retained.unwrap_or(latest).events(from, limit, max_bytes, keys)
         };
         read().inspect_err(|error| {

@@ -362,9 +362,11 @@ impl Hub {
         self.fast_forward_if_idle(&mut registry);
         // Read after enabling the event cache, and under the lock: dispatch must not pass a revision between
         // this read and the watcher's insertion.
-        let (revision, compacted) = (self.history.revision(), self.history.compacted());
-        let (from, progress) = (request.from, request.progress);
-        let from = from.map(|from| from.max(OLDEST_REVISION));
+        let revision = self.history.revision();
+        let compacted = self.history.compacted();
+
+        let progress = request.progress;
+        let from = request.from.map(|from| from.max(OLDEST_REVISION));
         let from = if Mutant::WatchGap.is_active() { from.map(|from| from.max(compacted)) } else { from };
         // The oldest revision is that of the empty store, and has no events.
         let next = from.map_or(revision.saturating_add(1), |from| from.max(OLDEST_REVISION + 1));
@@ -476,19 +478,24 @@ impl Hub {
     /// Those whose session's queue is full become unsynced.
     pub(super) fn dispatch(&self, events: &Arc<RevisionEvents>) -> (usize, u32) {
         let size = retained_bytes(events);
-        let (mut delivered, mut sessions, mut last_session) = (0, 0, 0);
-        let mut behind = Vec::new();
         let mut registry = self.registry.lock();
         if events.revision <= registry.cursor {
             return (0, 0);
         }
+
+        let mut delivered = 0;
+        let mut sessions = 0;
+        let mut last_session = 0;
+        let mut behind = Vec::new();
         registry.synced.matching(events, |watcher| {
             if watcher.next() > events.revision {
                 return;
             }
             delivered += 1;
-            sessions +=
-                u32::from(std::mem::replace(&mut last_session, watcher.queue.number) != watcher.queue.number);
+            if watcher.queue.number != last_session {
+                last_session = watcher.queue.number;
+                sessions += 1;
+            }
             if !watcher.queue.offer(watcher, events, size, &self.options, &self.counters) {
                 behind.push(Arc::clone(watcher));
             }
@@ -625,7 +632,8 @@ pub(super) async fn read_history(
         reason: error.to_string(),
     })??;
     for large in read.iter().filter_map(|events| events.large.as_ref()).map(Arc::downgrade) {
-        let (history, pinned_at) = (Arc::downgrade(&hub.history), tokio::time::Instant::now());
+        let history = Arc::downgrade(&hub.history);
+        let pinned_at = tokio::time::Instant::now();
         tasks::spawn(async move {
             loop {
                 tokio::time::sleep(UNPIN_CHECK_INTERVAL).await;
@@ -680,12 +688,15 @@ async fn dispatch_all(hub: &Arc<Hub>) {
         };
         match events {
             Ok(events) if !events.is_empty() => {
-                let (mut delivered, mut fan_out) = (0, 0);
                 let is_caught_up =
                     events.last().is_some_and(|last| last.revision >= hub.history.recent().revision());
+
+                let mut delivered = 0;
+                let mut fan_out = 0;
                 for events in &events {
                     let (watchers, sessions) = hub.dispatch(events);
-                    (delivered, fan_out) = (delivered + watchers, fan_out.max(sessions));
+                    delivered += watchers;
+                    fan_out = fan_out.max(sessions);
                     if delivered >= DELIVERIES_PER_SLICE {
                         delivered = 0;
                         tokio::task::yield_now().await;

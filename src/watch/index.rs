@@ -123,7 +123,10 @@ impl Index {
                     .filter(|kind| watcher.wants(Kinds::from_kind(*kind)))
                     .any(|kind| large.may_change(kind, &watcher.keys))
             };
-            return self.all().into_iter().filter(may_want).for_each(found);
+            for watcher in self.all().into_iter().filter(may_want) {
+                found(watcher);
+            }
+            return;
         }
         let lookup = self.lookups.get().wrapping_add(1);
         self.lookups.set(lookup);
@@ -141,12 +144,16 @@ impl Index {
                     matched.push(group);
                 }
             };
-            keys.iter().filter_map(|key| self.keys.get(*key)).for_each(&mut mark);
+            for group in keys.iter().filter_map(|key| self.keys.get(*key)) {
+                mark(group);
+            }
             self.ranges.containing(&keys, mark);
         }
         for group in matched {
             let kinds = group.kinds.get();
-            group.watchers.iter().filter(|watcher| watcher.wants(kinds)).for_each(&mut found);
+            for watcher in group.watchers.iter().filter(|watcher| watcher.wants(kinds)) {
+                found(watcher);
+            }
         }
     }
 

@@ -226,7 +226,7 @@ impl WatchEvent {
 
     /// Returns the previous record, if it was requested, existed and has not been compacted.
     pub fn previous(&self) -> Option<&Record> {
-        self.event().previous.as_ref().filter(|_| self.with_previous)
+        if self.with_previous { self.event().previous.as_ref() } else { None }
     }
 
     /// Returns the size of the key and of the included values, in bytes.

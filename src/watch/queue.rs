@@ -224,8 +224,10 @@ impl State {
 /// Returns the bytes that `event` adds to a message.
 fn message_bytes(event: &Event, with_previous: bool) -> usize {
     let value = event.record.as_ref().map_or(0, |record| record.value.len());
-    let previous = event.previous.as_ref().filter(|_| with_previous);
-    let previous = previous.map_or(0, |record| EVENT_OVERHEAD + event.key.len() + record.value.len());
+    let previous = match &event.previous {
+        Some(record) if with_previous => EVENT_OVERHEAD + event.key.len() + record.value.len(),
+        Some(_) | None => 0,
+    };
     EVENT_OVERHEAD + event.key.len() + value + previous
 }
 
@@ -273,7 +275,7 @@ impl Queue {
             }
             let bytes = state.cost(events, size);
             let is_accepted = state.accepts(bytes, options, counters);
-            let charge = is_accepted.then(|| state.account.charge(events, size)).flatten();
+            let charge = if is_accepted { state.account.charge(events, size) } else { None };
             if charge.is_none() && (state.revisions > 0 || size > UNCHARGED_BYTES) {
                 state.rejected = Some(size);
                 return false;
@@ -282,7 +284,8 @@ impl Queue {
             state.bytes += bytes;
             counters.queue_bytes.fetch_add(bytes, Ordering::Relaxed);
             let was_empty = state.items.is_empty();
-            let (watcher, events) = (Arc::clone(watcher), Arc::clone(events));
+            let watcher = Arc::clone(watcher);
+            let events = Arc::clone(events);
             state.items.push_back(Item::Events { watcher, events, bytes, charge });
             was_empty
         };
@@ -367,7 +370,8 @@ impl Queue {
 
     /// Pops the next message, with about `max_bytes` of events at most.
     pub(super) fn pop(&self, max_bytes: usize, hub: &Arc<Hub>) -> Option<Popped> {
-        let (mut state, counters) = (self.state.lock(), &hub.counters);
+        let counters = &hub.counters;
+        let mut state = self.state.lock();
         state.sending.clear();
         state.sending.shrink_to(MAX_IDLE_CAPACITY);
         let mut popped = Popped { message: WatchMessage::Closed, canceled: None };
@@ -380,7 +384,8 @@ impl Queue {
         if let Some(Item::Events { watcher, events, .. }) = state.items.front()
             && let Some(large) = &events.large
         {
-            let (id, revision) = (watcher.id, events.revision);
+            let id = watcher.id;
+            let revision = events.revision;
             let events = EventPages::new(Arc::clone(hub), Arc::clone(watcher), Arc::clone(large));
             popped.message = WatchMessage::LargeRevision { id, revision, events };
             state.pop_revision(counters);

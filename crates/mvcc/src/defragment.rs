@@ -120,9 +120,10 @@ impl Defragmentation {
     /// [`StorageError::CorruptFile`] or [`StorageError::Database`] if a file is corrupt or cannot be written, and
     /// [`StorageError::File`] if it cannot be read.
     pub fn step(&mut self, store: &Store, free_bytes: u64) -> Result<DefragmentationStatus, StorageError> {
-        let (db, Some(reclaimer)) = (&store.shared.db, &store.shared.reclaimer) else {
-            return Ok(DefragmentationStatus::Done);
-        };
+        let db = &store.shared.db;
+        let Some(reclaimer) = &store.shared.reclaimer else { return Ok(DefragmentationStatus::Done) };
+
+        // A step that cannot run yet stays in the queue.
         let space = match self.steps.front() {
             Some(Step::PlanValues { sequence, .. }) if db.has_view_before(*sequence) => {
                 return Ok(DefragmentationStatus::AwaitingReaders);
@@ -154,23 +155,7 @@ impl Defragmentation {
         let key_bytes = db.sst_bytes(db.family(VALUES));
         let mut next = Vec::new();
         match step {
-            Step::Begin => {
-                let is_due = match self.effort {
-                    Effort::Routine => reclaimer.obsolete_bytes() >= key_bytes.max(MIN_GARBAGE_BYTES),
-                    // Expired responses count against the quota until their memtable is flushed.
-                    Effort::Thorough => {
-                        db.disk_bytes() + reclaimer.obsolete_bytes() >= MIN_GARBAGE_BYTES
-                            || db.memtable_bytes(db.family(schema::IDEMPOTENCY)) >= MIN_ROUTINE_BYTES / 2
-                    }
-                };
-                if is_due {
-                    next.push(Step::Flush);
-                } else if are_changes_fragmented(store, self.effort) {
-                    // The changes too need a flush and the end of older views, but the values stay as they are.
-                    next.push(Step::PlanValues { sequence: db.sequence(), obsolete_bytes: 0 });
-                    db.flush()?;
-                }
-            }
+            Step::Begin => next.extend(self.begin(store, reclaimer, key_bytes)?),
             Step::Flush => {
                 let obsolete_bytes = reclaimer.obsolete_bytes();
                 next.push(Step::PlanValues { sequence: db.sequence(), obsolete_bytes });
@@ -186,16 +171,7 @@ impl Defragmentation {
                 db.compact_range(db.family(family), start.as_deref(), end.as_deref());
             }
             Step::Settle(bytes) => reclaimer.settle(bytes),
-            Step::PlanRelocation => {
-                let mut files = db.blob_files(db.family(VALUES))?;
-                let merged = store.shared.merged_blob_files.load(Ordering::Relaxed);
-                let is_tiny = |file: &BlobFile| file.bytes < TINY_FILE_BYTES && file.number > merged;
-                if files.iter().filter(|file| is_tiny(file)).count() >= MIN_MERGED_FILES {
-                    next.extend(files.extract_if(.., |file| is_tiny(file)).map(Step::Relocate));
-                    next.push(Step::FinishMerge);
-                }
-                next.extend(fragmented(files, self.effort).into_iter().map(Step::Relocate));
-            }
+            Step::PlanRelocation => next = self.plan_relocation(store)?,
             Step::FinishMerge => {
                 let newest = db.blob_files(db.family(VALUES))?.iter().map(|file| file.number).max();
                 store.shared.merged_blob_files.store(newest.unwrap_or(0), Ordering::Relaxed);
@@ -206,7 +182,9 @@ impl Defragmentation {
                 let can_continue = matches!(self.steps.front(), Some(Step::Relocate(file))
                     if 2 * file.live_bytes() + key_bytes + db.memory().write_buffers <= free_bytes / 2
                         && reclaimer.obsolete_bytes() < RELOCATED_PER_COMPACTION.max(4 * key_bytes));
-                next.extend((!can_continue).then_some(Step::Flush));
+                if !can_continue {
+                    next.push(Step::Flush);
+                }
             }
             Step::PlanChanges => {
                 if are_changes_fragmented(store, self.effort) {
@@ -222,6 +200,52 @@ impl Defragmentation {
             Step::PlanOthers => next = plan_others(store)?,
         }
         Ok(next)
+    }
+
+    /// Returns the step that starts on the reclaimed data, or `None` if there is too little of it.
+    fn begin(
+        &self,
+        store: &Store,
+        reclaimer: &Reclaimer,
+        key_bytes: u64,
+    ) -> Result<Option<Step>, StorageError> {
+        let db = &*store.shared.db;
+        let is_due = match self.effort {
+            Effort::Routine => reclaimer.obsolete_bytes() >= key_bytes.max(MIN_GARBAGE_BYTES),
+            // Expired responses count against the quota until their memtable is flushed.
+            Effort::Thorough => {
+                db.disk_bytes() + reclaimer.obsolete_bytes() >= MIN_GARBAGE_BYTES
+                    || db.memtable_bytes(db.family(schema::IDEMPOTENCY)) >= MIN_ROUTINE_BYTES / 2
+            }
+        };
+        if is_due {
+            return Ok(Some(Step::Flush));
+        }
+        if !are_changes_fragmented(store, self.effort) {
+            return Ok(None);
+        }
+
+        // The changes too need a flush and the end of older views, but the values stay as they are.
+        let sequence = db.sequence();
+        db.flush()?;
+        Ok(Some(Step::PlanValues { sequence, obsolete_bytes: 0 }))
+    }
+
+    /// Returns the steps that merge the tiny blob files, if there are many, and rewrite the fragmented ones.
+    fn plan_relocation(&self, store: &Store) -> Result<Vec<Step>, StorageError> {
+        let db = &*store.shared.db;
+        let mut files = db.blob_files(db.family(VALUES))?;
+        let mut steps = Vec::new();
+
+        let merged = store.shared.merged_blob_files.load(Ordering::Relaxed);
+        let is_tiny = |file: &BlobFile| file.bytes < TINY_FILE_BYTES && file.number > merged;
+        if files.iter().filter(|file| is_tiny(file)).count() >= MIN_MERGED_FILES {
+            steps.extend(files.extract_if(.., |file| is_tiny(file)).map(Step::Relocate));
+            steps.push(Step::FinishMerge);
+        }
+
+        steps.extend(fragmented(files, self.effort).into_iter().map(Step::Relocate));
+        Ok(steps)
     }
 }
 

@@ -117,7 +117,9 @@ impl Dump<'_> {
         changes.first()?;
         while let Some((_, stored)) = changes.entry() {
             let change = StoredChange::decode(stored).map_err(corrupt_change)?;
-            change.replaced.map_or(Ok(()), |replaced| visit(change.key, replaced))?;
+            if let Some(replaced) = change.replaced {
+                visit(change.key, replaced)?;
+            }
             changes.step()?;
         }
         Ok(())

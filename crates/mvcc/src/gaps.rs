@@ -184,44 +184,76 @@ impl<'a, F: Fn(&[u8]) -> bool> GapCursor<'a, F> {
         known.moves.update(|moves| moves + 1);
         known.trim();
         let mut gaps = known.ranges.borrow_mut();
-        if !gaps.contains(&self.from) {
-            if may_step { self.short.step() } else { self.short.seek(&self.from) }?;
-            if self.settle()? {
-                return Ok(());
-            }
+
+        // Usually the next live entry is near, and there is nothing to remember.
+        if !gaps.contains(&self.from) && self.try_short_move(may_step)? {
+            return Ok(());
         }
         let from = Bytes::copy_from_slice(&self.from);
+        if self.cross_gaps(known, &mut gaps, &from)? {
+            self.remember_crossed(known, &mut gaps, from);
+        }
+        Ok(())
+    }
+
+    /// Moves the short cursor to the first live entry at or after `self.from`. Returns `false` if that is too far away.
+    fn try_short_move(&mut self, may_step: bool) -> Result<bool, StorageError> {
+        if may_step {
+            self.short.step()?;
+        } else {
+            self.short.seek(&self.from)?;
+        }
+        self.settle()
+    }
+
+    /// Moves to the first live entry at or after `from`, scanning only between the `gaps` of `known`. Returns `false`
+    /// if they then cover the rest of the scan.
+    fn cross_gaps(&mut self, known: &Gaps, gaps: &mut KeySet, from: &Bytes) -> Result<bool, StorageError> {
         loop {
             let is_in_scan = |start: &Bytes| self.end.as_ref().is_none_or(|end| start < end);
-            let Some(start) = gaps.first_outside(&from).filter(is_in_scan) else {
+            let Some(start) = gaps.first_outside(from).filter(is_in_scan) else {
                 self.position = Position::End;
-                return Ok(());
+                return Ok(false);
             };
-            if start != from {
+
+            // A live entry may closely follow a known gap. At `from` itself, a short move has already failed.
+            if start != *from {
                 self.short.seek(&start)?;
                 if self.settle()? {
-                    break;
+                    return Ok(true);
                 }
             }
             // The bound keeps RocksDB from stepping through the next known gap.
             let end = gaps.next_start(&start).into_iter().chain(self.end.clone()).min();
-            let scan = Scan { end: end.as_deref().map(Vec::from), ..Scan::default() };
-            let mut cursor = self.entries.cursor(self.family, scan);
-            cursor.seek(&start)?;
-            while cursor.key().is_some_and(&self.is_dead) {
-                cursor.step()?;
+            if self.try_long_move(&start, end.as_deref())? {
+                return Ok(true);
             }
-            if cursor.key().is_some() {
-                self.position = Position::AfterGap(cursor);
-                break;
-            }
-            known.add_to(&mut gaps, &KeyRange::from_bounds(start, end));
+            known.add_to(gaps, &KeyRange::from_bounds(start, end));
         }
+    }
+
+    /// Moves to the first live entry in `[start, end)`, however far away. Returns `false` if there is none.
+    fn try_long_move(&mut self, start: &[u8], end: Option<&[u8]>) -> Result<bool, StorageError> {
+        let scan = Scan { end: end.map(Vec::from), ..Scan::default() };
+        let mut cursor = self.entries.cursor(self.family, scan);
+        cursor.seek(start)?;
+        while cursor.key().is_some_and(&self.is_dead) {
+            cursor.step()?;
+        }
+
+        let is_found = cursor.key().is_some();
+        if is_found {
+            self.position = Position::AfterGap(cursor);
+        }
+        Ok(is_found)
+    }
+
+    /// Remembers the keys from `from` to the cursor's position as a gap, unless it is already known.
+    fn remember_crossed(&self, known: &Gaps, gaps: &mut KeySet, from: Bytes) {
         let end = self.key().map(Bytes::copy_from_slice).or_else(|| self.end.clone());
         if gaps.first_outside(&from) != end {
-            known.add_to(&mut gaps, &KeyRange::from_bounds(from, end));
+            known.add_to(gaps, &KeyRange::from_bounds(from, end));
         }
-        Ok(())
     }
 
     /// Completes a short move. Returns `false` if the next live entry is too far away.

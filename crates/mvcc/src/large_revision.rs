@@ -150,7 +150,9 @@ impl LargeRevision {
         let events = pinned.with(|view| -> Result<Vec<Event>, ReadError> {
             let mut changes = changes_from(view, self.revision, subs.start)?;
             let mut run = ChangeRun::default();
-            while let Some((position, stored)) = changes.entry().filter(|_| run.len() < subs.len()) {
+            while let Some((position, stored)) = changes.entry()
+                && run.len() < subs.len()
+            {
                 let stored = StoredChange::decode(stored).map_err(corrupt_change)?;
                 run.push(Change::from_stored(position, &stored).map_err(corrupt_change)?, &stored);
                 changes.step()?;

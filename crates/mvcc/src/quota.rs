@@ -187,8 +187,9 @@ impl Store {
         }
         let revision = shared.head().revision;
         let rejection = put_rejection(&self.quotas(), key, value, || self.value_len(key))?;
-        // Otherwise the quotas and the key may be from different revisions.
-        Ok(rejection.filter(|_| shared.is_settled_at(revision)))
+
+        // Unless the store has stayed at `revision`, the quotas and the key may be from different revisions.
+        if rejection.is_some() && shared.is_settled_at(revision) { Ok(rejection) } else { Ok(None) }
     }
 
     /// Returns the length of the key's current value without loading it, or `None` if the key is absent.

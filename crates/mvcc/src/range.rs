@@ -87,7 +87,10 @@ impl Source for View<'_> {
         scan_budget: &ScanBudget<'_>,
         visit: Visitor<'_>,
     ) -> Result<(), ReadError> {
-        let at = at.filter(|_| !Mutant::IgnoreRevision.is_active()).unwrap_or(self.head.revision);
+        let at = match at {
+            Some(at) if !Mutant::IgnoreRevision.is_active() => at,
+            Some(_) | None => self.head.revision,
+        };
         let bounds = Bounds::from_range(keys, count_only);
         let values = ScanValues::new(self, &bounds, at);
         View::walk(self, &bounds, at, scan_budget, |key, stored| {
@@ -245,7 +248,11 @@ pub(super) fn read_range(
         Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
     (result.items, result.more, result.truncated) = collector.finish();
-    if let Some(rest) = rest.filter(|_| !result.truncated) {
+
+    // The count includes the keys beyond the limit.
+    if let Some(rest) = rest
+        && !result.truncated
+    {
         result.count += source.count(&rest, request.at, scan_budget)?;
     }
     Ok(result)
@@ -384,7 +391,7 @@ pub(super) fn eval_compare(
         let wants_value = matches!(compare.target, Target::Value(_));
         let record = source.point(key, wants_value)?;
         // A value that was not requested may be present or not, depending on the replica's caches.
-        let value = record.as_ref().filter(|_| wants_value).map_or(0, |record| record.value.len());
+        let value = if wants_value && let Some(record) = &record { record.value.len() } else { 0 };
         scan_budget.count(key.len() + value)?;
         return Ok(match record {
             Some(record) => record_matches(compare, &record, &record.value),

@@ -66,7 +66,8 @@ struct Entry(Box<[u8]>);
 
 impl Entry {
     fn new(key: &[u8], record: &LazyRecord) -> Self {
-        let (record, author) = (record.header(), record.author());
+        let author = record.author();
+        let record = record.header();
         let mut bytes =
             Vec::with_capacity(2 + key.len() + RECORD_HEADER_BYTES + author.len() + record.value.len());
         bytes.extend_from_slice(&(key.len() as u16).to_le_bytes());
@@ -78,7 +79,10 @@ impl Entry {
     /// Returns the encoded record if this is the entry for `key`.
     fn record_of(&self, key: &[u8]) -> Option<&[u8]> {
         let (length, rest) = self.0.split_first_chunk()?;
-        rest.strip_prefix(key).filter(|_| usize::from(u16::from_le_bytes(*length)) == key.len())
+        if usize::from(u16::from_le_bytes(*length)) != key.len() {
+            return None;
+        }
+        rest.strip_prefix(key)
     }
 }
 

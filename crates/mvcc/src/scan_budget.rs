@@ -95,11 +95,14 @@ impl<'a> ScanBudget<'a> {
     /// Polls before one of many ranges is read. RocksDB steps over tombstones without reporting them, so a range
     /// may take long although it counts no key.
     pub(super) fn begin_range(&self, keys: &KeyRange) -> Result<(), ReadError> {
-        match self.may_continue.filter(|_| !matches!(keys, KeyRange::One(_))) {
-            Some(may_continue) if may_continue(self.intervals.get()) => self.count_keys(KEYS_PER_RANGE),
-            Some(_) => Err(ReadError::Stopped),
-            None => Ok(()),
+        let Some(may_continue) = self.may_continue else { return Ok(()) };
+        if matches!(keys, KeyRange::One(_)) {
+            return Ok(());
         }
+        if !may_continue(self.intervals.get()) {
+            return Err(ReadError::Stopped);
+        }
+        self.count_keys(KEYS_PER_RANGE)
     }
 
     fn poll(&self) -> Result<(), ReadError> {

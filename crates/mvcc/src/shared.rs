@@ -66,7 +66,10 @@ impl Shared {
         if Mutant::EarlyCompaction.is_active() && at == head.compacted && at < head.revision {
             return Err(ReadError::Compacted { requested: at, oldest: at + 1 });
         }
-        self.gap_end(at).map_or(Ok(()), |oldest| Err(ReadError::Compacted { requested: at, oldest }))
+        if let Some(oldest) = self.gap_end(at) {
+            return Err(ReadError::Compacted { requested: at, oldest });
+        }
+        Ok(())
     }
 
     pub(super) fn family(&self, name: &str) -> ColumnFamily<'_> {

@@ -127,6 +127,34 @@ impl WriteSession<'_> {
         if let Some(rejection) = self.validate(&plan, &mut effects, &scan_budget, limits)? {
             return Ok(Err(rejection));
         }
+        let copied_bytes = match self.check_limits(&effects, limits)? {
+            Ok(bytes) => bytes,
+            Err(rejection) => return Ok(Err(rejection)),
+        };
+        if let Some(rejection) = self.txn_quota_rejection(&effects)? {
+            return Ok(Err(rejection));
+        }
+
+        self.meta.copied_bytes = self.meta.copied_bytes.saturating_add(copied_bytes);
+        let operations = |counts: &OpCounts| counts.puts + counts.deletes + counts.ranges;
+        let before = operations(self.op_counts());
+        let done =
+            self.at_one_revision(|session| session.execute(&plan, wants_responses, response_budget))?;
+        self.op_counts().txns += usize::from(operations(self.op_counts()) > before + 1);
+
+        // The changes stand even if their responses did not fit.
+        if response_budget.is_exhausted() {
+            return Ok(Err(Rejection::ResponseUnavailable { revision: self.revision() }));
+        }
+        Ok(Ok(done))
+    }
+
+    /// Checks what a transaction rewrites, deletes and returns against `limits`. Returns the bytes that it would copy.
+    fn check_limits(
+        &mut self,
+        effects: &Effects<'_>,
+        limits: TxnLimits,
+    ) -> Result<Result<u64, Rejection>, StorageError> {
         for (bytes, max_bytes) in [
             (effects.rewritten_bytes, limits.rewritten_bytes),
             (effects.overwritten_bytes, limits.overwritten_bytes),
@@ -160,19 +188,7 @@ impl WriteSession<'_> {
             let Extent { keys, bytes } = limits.returned;
             return Ok(Err(Rejection::DeletionTooLarge { max_keys: keys, max_bytes: bytes }));
         }
-        if let Some(rejection) = self.txn_quota_rejection(&effects)? {
-            return Ok(Err(rejection));
-        }
-        self.meta.copied_bytes = self.meta.copied_bytes.saturating_add(rewritten + tally.used().disk_bytes);
-        let operations = |counts: &OpCounts| counts.puts + counts.deletes + counts.ranges;
-        let before = operations(self.op_counts());
-        let done =
-            self.at_one_revision(|session| session.execute(&plan, wants_responses, response_budget))?;
-        self.op_counts().txns += usize::from(operations(self.op_counts()) > before + 1);
-        if response_budget.is_exhausted() {
-            return Ok(Err(Rejection::ResponseUnavailable { revision: self.revision() }));
-        }
-        Ok(Ok(done))
+        Ok(Ok(rewritten + tally.used().disk_bytes))
     }
 
     fn plan<'t>(&mut self, txn: &'t Txn, scan_budget: &ScanBudget<'_>) -> Result<Plan<'t>, ReadError> {
@@ -234,9 +250,11 @@ impl WriteSession<'_> {
     ) -> Result<(), ReadError> {
         match (&request.keys, request.at) {
             (KeyRange::One(key), None) => {
-                let record =
-                    self.overlay.get_lazy(key)?.filter(|_| !request.count_only && !request.keys_only);
-                return scan_budget.count(key.len() + record.map_or(0, |record| record.value().len()));
+                let record = self.overlay.get_lazy(key)?;
+                let wants_value = !request.count_only && !request.keys_only;
+                let value_bytes =
+                    if wants_value && let Some(record) = &record { record.value().len() } else { 0 };
+                return scan_budget.count(key.len() + value_bytes);
             }
             (_, Some(at)) => self.check_readable(at)?,
             (keys, None) => {
@@ -325,7 +343,10 @@ impl WriteSession<'_> {
     /// twice.
     fn txn_quota_rejection(&mut self, effects: &Effects<'_>) -> Result<Option<Rejection>, StorageError> {
         let Some(mut growth) = self.growth() else { return Ok(None) };
-        effects.puts.iter().for_each(|(key, value)| growth.add(key, *value));
+        for (key, value) in &effects.puts {
+            growth.add(key, *value);
+        }
+
         // Read the replaced values only if the additions alone exceed a quota.
         if growth.rejection().is_none() {
             return Ok(None);
@@ -394,8 +415,11 @@ impl WriteSession<'_> {
         let value = put.value.clone().or_else(|| kept.map(|kept| kept.value.clone())).unwrap_or_default();
         let lease = put.lease.or(kept.map(|kept| kept.lease)).unwrap_or_default();
         let done = self.put(put.key.clone(), value, lease)?;
-        let previous =
-            previous.filter(|_| returns_previous).map(|record| KeyValue { key: put.key.clone(), record });
+
+        if !returns_previous {
+            return Ok(OpOutcome::Put { revision: done.revision, previous: None });
+        }
+        let previous = previous.map(|record| KeyValue { key: put.key.clone(), record });
         let previous = previous.filter(|previous| response_budget.take(previous));
         Ok(OpOutcome::Put { revision: done.revision, previous })
     }

@@ -239,7 +239,10 @@ impl Tally<'_> {
             }
             self.scan_budget.count(stored.len())?;
             self.scanned += 1;
-            if let Some(replaced) = change.replaced.filter(|_| change.key.starts_with(&self.query.prefix)) {
+
+            if let Some(replaced) = change.replaced
+                && change.key.starts_with(&self.query.prefix)
+            {
                 let (_, value) = Record::decode(replaced).map_err(corrupt_record)?;
                 self.page.large_values.history =
                     self.page.large_values.history.saturating_add(separate_bytes(value));

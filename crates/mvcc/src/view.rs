@@ -602,9 +602,9 @@ impl<'a> View<'a> {
             } else {
                 None
             };
-            let (key, latest) = match current.entry().filter(|_| is_current) {
-                Some((key, latest)) => (key, Some(latest)),
-                None => (indexed_key.as_slice(), None),
+            let (key, latest) = match current.entry() {
+                Some((key, latest)) if is_current => (key, Some(latest)),
+                Some(_) | None => (indexed_key.as_slice(), None),
             };
             let found = self.version_at(key, latest, indexed_change, at, scan_budget)?;
 

@@ -27,6 +27,7 @@ use self::lookahead::ExpectedKeys;
 use self::overlay::{KEY_OVERHEAD_BYTES, Overlay};
 use crate::alarm::Alarms;
 use crate::engine::{Batch, ColumnFamily};
+use crate::gaps::Gaps;
 use crate::large_values::LazyRecord;
 use crate::lease::LeaseDelta;
 use crate::quota::QuotaDelta;
@@ -206,16 +207,25 @@ impl<'a> WriteSession<'a> {
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Result<PutResult, StorageError> {
         self.op_counts().puts += 1;
         let previous = self.overlay.peek(&key)?;
+        let record = self.next_record(previous.as_ref(), value, lease);
+        let result =
+            PutResult { revision: record.mod_revision, created: previous.is_none(), version: record.version };
+
+        self.change(ChangeKind::Put, &key, previous.as_ref(), Some(&record))?;
+
+        // Later commands of the batch read the record from the overlay, and the commit writes it from there.
+        self.overlay.set_record(key, Some(LazyRecord::loaded(record, self.log.author.clone())));
+        Ok(result)
+    }
+
+    /// Returns the record that the next change writes if it replaces `previous` with `value`.
+    fn next_record(&self, previous: Option<&LazyRecord>, value: Bytes, lease: i64) -> Record {
         let (revision, _) = self.log.next_position();
-        let (create_revision, version) = match previous.as_ref().map(LazyRecord::header) {
+        let (create_revision, version) = match previous.map(LazyRecord::header) {
             Some(record) => (record.create_revision, record.version + 1),
             None => (revision, 1),
         };
-        let created = previous.is_none();
-        let record = Record { value, create_revision, mod_revision: revision, version, lease };
-        self.change(ChangeKind::Put, &key, previous.as_ref(), Some(&record))?;
-        self.overlay.set_record(key, Some(LazyRecord::loaded(record, self.log.author.clone())));
-        Ok(PutResult { revision, created, version })
+        Record { value, create_revision, mod_revision: revision, version, lease }
     }
 
     /// Deletes `key` and returns the revision. If the key is absent, takes no revision and returns `None`.
@@ -311,16 +321,23 @@ impl<'a> WriteSession<'a> {
     ) -> Result<(), StorageError> {
         self.log_change(kind, key, previous, record)?;
         self.log.written_bytes += KEY_OVERHEAD_BYTES + key.len();
+        self.update_current_keys(key, previous.is_some(), record.is_some());
+
+        let lease_before = previous.map_or(0, |previous| previous.header().lease);
+        let lease_after = record.map_or(0, |record| record.lease);
+        self.move_attachment(key, lease_before, lease_after);
+        Ok(())
+    }
+
+    /// Removes a deleted key from the current keys, and records a creation or deletion for the cached key counts.
+    fn update_current_keys(&mut self, key: &Bytes, existed: bool, exists: bool) {
         // A new record is written at commit.
-        if record.is_none() {
+        if !exists {
             self.batch.delete(self.families.current, key);
         }
-        if previous.is_some() != record.is_some() {
-            self.overlay.created.push((key.clone(), if record.is_some() { 1 } else { -1 }));
+        if existed != exists {
+            self.overlay.created.push((key.clone(), if exists { 1 } else { -1 }));
         }
-        let lease_before = previous.map_or(0, |previous| previous.header().lease);
-        self.move_attachment(key, lease_before, record.map_or(0, |record| record.lease));
-        Ok(())
     }
 
     /// Stores a blob under the caller's `name`, atomically with this batch.
@@ -356,6 +373,14 @@ impl<'a> WriteSession<'a> {
             self.hints.lease_key_gaps = lease_key_gaps;
             return Ok(Committed { op_counts: self.committed.op_counts, ..Committed::default() });
         }
+
+        self.complete_batch()?;
+        self.write_and_publish(lease_key_gaps)
+    }
+
+    /// Adds what is written once per batch: the new records, the idempotency entries and the metadata.
+    fn complete_batch(&mut self) -> Result<(), StorageError> {
+        // Staged changes must be stored before the head that makes them part of the state.
         self.log.staging.finish(&mut self.batch)?;
         self.add_in_order();
         self.idempotency.add_to(&mut self.batch, self.families.idempotency);
@@ -367,6 +392,11 @@ impl<'a> WriteSession<'a> {
                 &self.meta.copied_bytes.to_le_bytes(),
             );
         }
+        Ok(())
+    }
+
+    /// Writes the complete batch, and updates what readers and the next session keep in memory.
+    fn write_and_publish(mut self, lease_key_gaps: Gaps) -> Result<Committed, StorageError> {
         // Overestimate: unused capacity costs nothing, but a batch that outgrows its capacity is copied.
         self.hints.batch_capacity = (2 * self.batch.size_in_bytes()).min(MAX_PREALLOCATED_BYTES);
         self.overlay.update_caches(self.log.head.revision);

@@ -124,7 +124,10 @@ impl<'a> Request<'a> {
             }
             Self::Renew(leases) => {
                 check(RequiredPermission::Authenticated)?;
-                leases.iter().try_for_each(|lease| check(RequiredPermission::WriteLeaseKeys(*lease)))
+                for lease in leases {
+                    check(RequiredPermission::WriteLeaseKeys(*lease))?;
+                }
+                Ok(())
             }
             Self::AuthStatus => Ok(()),
             Self::ClusterInfo => check(RequiredPermission::Authenticated),
@@ -204,7 +207,10 @@ fn check_txn<'a, E>(
                     check(RequiredPermission::Read(key.clone()))?;
                 }
                 check(RequiredPermission::Write(key))?;
-                if let Some(lease) = put.lease.filter(|lease| *lease != 0 && leases.insert(*lease)) {
+                if let Some(lease) = put.lease
+                    && lease != 0
+                    && leases.insert(lease)
+                {
                     check(RequiredPermission::WriteLeaseKeys(lease))?;
                 }
             }

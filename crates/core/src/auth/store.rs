@@ -202,11 +202,10 @@ impl AuthStore {
     /// Returns a copy that [was never enabled](Self::was_never_enabled), if authentication was enabled and
     /// then disabled. It is for a restored cluster, which has no earlier logins to invalidate.
     pub fn as_never_enabled(&self) -> Option<Self> {
-        (!self.enabled && !self.was_never_enabled()).then(|| Self {
-            min_login_revision: 0,
-            hash: OnceLock::new(),
-            ..self.clone()
-        })
+        if self.enabled || self.was_never_enabled() {
+            return None;
+        }
+        Some(Self { min_login_revision: 0, hash: OnceLock::new(), ..self.clone() })
     }
 
     /// Returns the auth revision, which counts changes to the store.
@@ -356,7 +355,9 @@ impl AuthStore {
 
     fn merge_permissions(&self, roles: &BTreeSet<String>) -> MergedPermissions {
         let mut merged = MergedPermissions::default();
-        roles.iter().filter_map(|name| self.roles.get(name)).for_each(|role| merged.add(role));
+        for role in roles.iter().filter_map(|name| self.roles.get(name)) {
+            merged.add(role);
+        }
         merged
     }
 
@@ -399,105 +400,31 @@ impl AuthStore {
     /// # Errors
     /// The [`AuthError`] that says why the change is invalid.
     pub fn with_change(&self, change: &AuthChange) -> Result<Option<Self>, AuthError> {
-        let mut store = Self { hash: OnceLock::new(), ..self.clone() };
+        // Change a copy, which is discarded if the change turns out to be invalid.
         let revision = self.revision.saturating_add(1);
+        let mut store = Self { revision, hash: OnceLock::new(), ..self.clone() };
+
         match change {
             AuthChange::Enable => return self.with_auth_enabled(),
-            AuthChange::SetPeerKey { key } => {
-                let is_first = self.peer_key.is_empty() && !key.is_empty();
-                // The revision stays the same, since no permission changes.
-                return Ok(is_first.then(|| Self { peer_key: key.clone(), ..store }));
-            }
-            AuthChange::Disable => {
-                if !self.enabled {
-                    return Ok(None);
-                }
-                store.enabled = false;
-                store.min_login_revision = revision;
-            }
-            AuthChange::AddUser { name, hash, no_password } => {
-                if name.is_empty() {
-                    return Err(AuthError::EmptyUserName);
-                }
-                if self.users.contains_key(name) {
-                    return Err(AuthError::UserExists);
-                }
-                let user = User {
-                    hash: hash.clone(),
-                    no_password: *no_password,
-                    roles: BTreeSet::new(),
-                    since: revision,
-                    merged: OnceLock::new(),
-                };
-                store.users.insert(name.clone(), Arc::new(user));
-            }
-            AuthChange::DeleteUser { name } => {
-                self.protect_root(name == ROOT)?;
-                store.users.remove(name).ok_or(AuthError::UserNotFound)?;
-            }
-            AuthChange::SetPassword { name, hash } => {
-                store.change_user(name, |user| {
-                    user.hash.clone_from(hash);
-                    user.since = revision;
-                })?;
-            }
+            AuthChange::SetPeerKey { key } => return Ok(self.with_first_peer_key(key)),
+
+            AuthChange::Disable if !self.enabled => return Ok(None),
+            AuthChange::Disable => store.disable(),
+            AuthChange::AddUser { name, hash, no_password } => store.add_user(name, hash, *no_password)?,
+            AuthChange::DeleteUser { name } => store.delete_user(name)?,
+            AuthChange::SetPassword { name, hash } => store.set_password(name, hash)?,
             AuthChange::GrantRole { user, role } => {
-                let existing = self.user(user)?;
-                if role != ROOT {
-                    self.role(role)?;
-                }
-                if existing.roles.contains(role) {
+                let is_new = store.grant_role(user, role)?;
+                if !is_new {
                     return Ok(None);
                 }
-                store.change_user(user, |user| _ = user.roles.insert(role.clone()))?;
             }
-            AuthChange::RevokeRole { user, role } => {
-                self.protect_root(user == ROOT && role == ROOT)?;
-                if !self.user(user)?.roles.contains(role) {
-                    return Err(AuthError::RoleNotGranted);
-                }
-                store.change_user(user, |user| _ = user.roles.remove(role))?;
-            }
-            AuthChange::AddRole { name } => {
-                if name.is_empty() {
-                    return Err(AuthError::EmptyRoleName);
-                }
-                if name == MONITORING || self.roles.contains_key(name) {
-                    return Err(AuthError::RoleExists);
-                }
-                store.roles.insert(name.clone(), Arc::default());
-            }
-            AuthChange::DeleteRole { name } => {
-                self.protect_root(name == ROOT)?;
-                protect_built_in(name)?;
-                store.roles.remove(name).ok_or(AuthError::RoleNotFound)?;
-                store.change_users_with_role(name, |user| _ = user.roles.remove(name));
-            }
-            AuthChange::GrantKeys { role, grant } => {
-                protect_built_in(role)?;
-                if !is_valid_range(&grant.keys) {
-                    return Err(AuthError::NoKeys);
-                }
-                store.change_role(role, |role| {
-                    // Match etcd's order: permissions with the same start key stay in insertion order.
-                    if let Some(existing) = role.permissions.iter_mut().find(|old| old.keys == grant.keys) {
-                        existing.permission = grant.permission;
-                    } else {
-                        role.permissions.push(grant.clone());
-                        role.permissions.sort_by(|one, other| one.keys.start().cmp(other.keys.start()));
-                    }
-                    Ok(())
-                })?;
-            }
-            AuthChange::RevokeKeys { role, keys } => {
-                store.change_role(role, |role| {
-                    let before = role.permissions.len();
-                    role.permissions.retain(|existing| existing.keys != *keys);
-                    (role.permissions.len() < before).then_some(()).ok_or(AuthError::PermissionNotGranted)
-                })?;
-            }
+            AuthChange::RevokeRole { user, role } => store.revoke_role(user, role)?,
+            AuthChange::AddRole { name } => store.add_role(name)?,
+            AuthChange::DeleteRole { name } => store.delete_role(name)?,
+            AuthChange::GrantKeys { role, grant } => store.grant_keys(role, grant)?,
+            AuthChange::RevokeKeys { role, keys } => store.revoke_keys(role, keys)?,
         }
-        store.revision = revision;
         Ok(Some(store))
     }
 
@@ -510,6 +437,129 @@ impl AuthStore {
             return Err(AuthError::NoRootRole);
         }
         Ok(Some(Self { enabled: true, hash: OnceLock::new(), ..self.clone() }))
+    }
+
+    /// Returns the store with the peer key set, or `None` if it already has one or `key` is empty.
+    fn with_first_peer_key(&self, key: &str) -> Option<Self> {
+        if !self.peer_key.is_empty() || key.is_empty() {
+            return None;
+        }
+        // The revision stays the same, since no permission changes.
+        Some(Self { peer_key: key.to_owned(), hash: OnceLock::new(), ..self.clone() })
+    }
+
+    /// Disables authentication, and invalidates all earlier logins.
+    fn disable(&mut self) {
+        self.enabled = false;
+        self.min_login_revision = self.revision;
+    }
+
+    fn add_user(&mut self, name: &str, hash: &str, no_password: bool) -> Result<(), AuthError> {
+        if name.is_empty() {
+            return Err(AuthError::EmptyUserName);
+        }
+        if self.users.contains_key(name) {
+            return Err(AuthError::UserExists);
+        }
+
+        let user = User {
+            hash: hash.to_owned(),
+            no_password,
+            roles: BTreeSet::new(),
+            since: self.revision,
+            merged: OnceLock::new(),
+        };
+        self.users.insert(name.to_owned(), Arc::new(user));
+        Ok(())
+    }
+
+    fn delete_user(&mut self, name: &str) -> Result<(), AuthError> {
+        self.protect_root(name == ROOT)?;
+        self.users.remove(name).ok_or(AuthError::UserNotFound)?;
+        Ok(())
+    }
+
+    /// Sets the password hash of a user, and invalidates the user's earlier logins.
+    fn set_password(&mut self, name: &str, hash: &str) -> Result<(), AuthError> {
+        let revision = self.revision;
+        self.change_user(name, |user| {
+            hash.clone_into(&mut user.hash);
+            user.since = revision;
+        })
+    }
+
+    /// Grants `role` to `user`. Returns `false` if the user already has it.
+    fn grant_role(&mut self, user: &str, role: &str) -> Result<bool, AuthError> {
+        let existing = self.user(user)?;
+        // The root role can be granted without having been added.
+        if role != ROOT {
+            self.role(role)?;
+        }
+        if existing.roles.contains(role) {
+            return Ok(false);
+        }
+
+        self.change_user(user, |user| _ = user.roles.insert(role.to_owned()))?;
+        Ok(true)
+    }
+
+    fn revoke_role(&mut self, user: &str, role: &str) -> Result<(), AuthError> {
+        self.protect_root(user == ROOT && role == ROOT)?;
+        if !self.user(user)?.roles.contains(role) {
+            return Err(AuthError::RoleNotGranted);
+        }
+        self.change_user(user, |user| _ = user.roles.remove(role))
+    }
+
+    fn add_role(&mut self, name: &str) -> Result<(), AuthError> {
+        if name.is_empty() {
+            return Err(AuthError::EmptyRoleName);
+        }
+        if name == MONITORING || self.roles.contains_key(name) {
+            return Err(AuthError::RoleExists);
+        }
+        self.roles.insert(name.to_owned(), Arc::default());
+        Ok(())
+    }
+
+    /// Deletes a role, and revokes it from all users.
+    fn delete_role(&mut self, name: &str) -> Result<(), AuthError> {
+        self.protect_root(name == ROOT)?;
+        protect_built_in(name)?;
+        self.roles.remove(name).ok_or(AuthError::RoleNotFound)?;
+        self.change_users_with_role(name, |user| _ = user.roles.remove(name));
+        Ok(())
+    }
+
+    /// Adds a permission to `role`, replacing any on exactly the same keys.
+    fn grant_keys(&mut self, role: &str, grant: &Permission) -> Result<(), AuthError> {
+        protect_built_in(role)?;
+        if !is_valid_range(&grant.keys) {
+            return Err(AuthError::NoKeys);
+        }
+
+        self.change_role(role, |role| {
+            // Match etcd's order: permissions with the same start key stay in insertion order.
+            if let Some(existing) = role.permissions.iter_mut().find(|old| old.keys == grant.keys) {
+                existing.permission = grant.permission;
+            } else {
+                role.permissions.push(grant.clone());
+                role.permissions.sort_by(|one, other| one.keys.start().cmp(other.keys.start()));
+            }
+            Ok(())
+        })
+    }
+
+    /// Removes the permission on exactly `keys` from `role`.
+    fn revoke_keys(&mut self, role: &str, keys: &KeyRange) -> Result<(), AuthError> {
+        self.change_role(role, |role| {
+            let before = role.permissions.len();
+            role.permissions.retain(|existing| existing.keys != *keys);
+            if role.permissions.len() == before {
+                return Err(AuthError::PermissionNotGranted);
+            }
+            Ok(())
+        })
     }
 
     /// Rejects a change that would lock out the `root` user.
@@ -570,12 +620,14 @@ impl AuthStore {
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         read_versioned(bytes, "users and roles", FORMAT_VERSION, |r| {
             let enabled = r.bool("auth enabled flag")?;
-            let (revision, min_login_revision) = (r.u64("auth revision")?, r.u64("minimum login revision")?);
+            let revision = r.u64("auth revision")?;
+            let min_login_revision = r.u64("minimum login revision")?;
             let peer_key = r.string("peer key")?;
             let mut users = BTreeMap::new();
             for _ in 0..r.u32("users")? {
                 let name = r.string("user")?;
-                let (hash, no_password) = (r.string("password hash")?, r.bool("no password")?);
+                let hash = r.string("password hash")?;
+                let no_password = r.bool("no password")?;
                 let since = r.u64("user revision")?;
                 let roles = r.list("roles", |r| r.string("role"))?.into_iter().collect();
                 let user = User { hash, no_password, roles, since, merged: OnceLock::new() };

@@ -21,27 +21,52 @@ const IDEMPOTENT_TXN_OPS: usize = 8;
 /// Maximum bytes of commands in an entry, not counting the last one.
 const MAX_BYTES: usize = 1 << 20;
 
+/// The small writes that are being collected for one entry.
+#[derive(Default)]
+struct OpenBatch {
+    commands: Vec<Proposal>,
+    bytes: usize,
+    ops: usize,
+}
+
+impl OpenBatch {
+    /// Returns whether a command of `ops` operations may be added.
+    fn has_room_for(&self, ops: usize) -> bool {
+        self.ops + ops <= MAX_OPS && self.bytes < MAX_BYTES
+    }
+
+    fn push(&mut self, command: Proposal, ops: usize) {
+        self.ops += ops;
+        self.bytes += command.as_bytes().len();
+        self.commands.push(command);
+    }
+
+    /// Empties the batch. Returns its entry and the number of commands, or `None` if it had none.
+    fn take_entry(&mut self) -> Option<(Proposal, usize)> {
+        Proposal::from_commands(std::mem::take(self).commands)
+    }
+}
+
 impl Proposal {
     /// Packs commands, in order, into as few log entries as possible. Returns each entry with its number of
     /// commands.
     pub fn batch_entries(commands: Vec<Self>) -> Vec<(Self, usize)> {
         let mut entries = Vec::new();
-        let (mut batch, mut bytes, mut total_ops) = (Vec::new(), 0, 0);
+        let mut batch = OpenBatch::default();
         for command in commands {
-            let ops = command.small_write_ops();
-            if ops.is_none_or(|ops| total_ops + ops > MAX_OPS) || bytes >= MAX_BYTES {
-                entries.extend(Self::from_commands(std::mem::take(&mut batch)));
-                (bytes, total_ops) = (0, 0);
-            }
-            if let Some(ops) = ops {
-                total_ops += ops;
-                bytes += command.as_bytes().len();
-                batch.push(command);
-            } else {
+            // Anything but a small write gets an entry of its own, after the commands that precede it.
+            let Some(ops) = command.small_write_ops() else {
+                entries.extend(batch.take_entry());
                 entries.push((command, 1));
+                continue;
+            };
+
+            if !batch.has_room_for(ops) {
+                entries.extend(batch.take_entry());
             }
+            batch.push(command, ops);
         }
-        entries.extend(Self::from_commands(batch));
+        entries.extend(batch.take_entry());
         entries
     }
 
@@ -97,7 +122,8 @@ impl Proposal {
             WriteTag::LeaseRenew => r.u32("leases").ok().map(|count| (count as usize).max(1)),
             WriteTag::Txn => {
                 let txn = Txn::decode_from(&mut r).ok()?;
-                (txn.has_only_point_ops() && !txn.may_keep_value()).then(|| txn.total_ops().max(min_ops))
+                let is_small = txn.has_only_point_ops() && !txn.may_keep_value();
+                if is_small { Some(txn.total_ops().max(min_ops)) } else { None }
             }
             WriteTag::Compact
             | WriteTag::LeaseRevoke
@@ -128,6 +154,15 @@ enum JsonEntry {
 }
 
 impl JsonEntry {
+    /// Decodes the commands of a log entry.
+    fn decode(entry: &Proposal) -> Result<Self, DecodeError> {
+        if !entry.is_batch() {
+            return Ok(Self::One(Box::new(entry.decode()?)));
+        }
+        let commands = entry.commands()?.iter().map(Proposal::decode).collect::<Result<_, _>>()?;
+        Ok(Self::Several(commands))
+    }
+
     /// Returns the log entry, or `None` for an empty batch.
     fn encode(&self) -> Option<Proposal> {
         match self {
@@ -143,15 +178,13 @@ impl JsonEntry {
 
 impl Serialize for Proposal {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let readable = if self.is_batch() {
-            self.commands()
-                .and_then(|commands| commands.iter().map(Self::decode).collect())
-                .map(JsonEntry::Several)
-        } else {
-            self.decode().map(Box::new).map(JsonEntry::One)
-        };
-        let exact = readable.ok().filter(|entry| entry.encode().as_ref() == Some(self));
-        exact.unwrap_or_else(|| JsonEntry::Raw { raw: self.as_bytes().clone() }).serialize(serializer)
+        // Use the readable form only if it encodes to the same bytes again.
+        if let Ok(readable) = JsonEntry::decode(self)
+            && readable.encode().as_ref() == Some(self)
+        {
+            return readable.serialize(serializer);
+        }
+        JsonEntry::Raw { raw: self.as_bytes().clone() }.serialize(serializer)
     }
 }
 

@@ -201,7 +201,10 @@ pub fn url_addr(url: &str) -> &str {
 /// Returns the `host:port` that peers dial for a peer URL, or `None` for a Unix socket or port 0. As in Go, a
 /// wildcard address means this machine.
 pub fn dial_addr(url: &str) -> Option<String> {
-    let addr = Some(url_addr(url)).filter(|_| url.starts_with("http"))?;
+    if !url.starts_with("http") {
+        return None;
+    }
+    let addr = url_addr(url);
     let (host, port) =
         addr.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok_and(|port| port > 0))?;
     let is_wildcard = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());

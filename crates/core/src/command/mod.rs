@@ -518,13 +518,58 @@ fn read_level_and_principal(r: &mut Reader) -> Result<Principal, DecodeError> {
 
 /// Reads everything that precedes the write.
 fn read_header(r: &mut Reader) -> Result<CommandHeader, DecodeError> {
-    let (principal, condition) = (read_level_and_principal(r)?, read_condition(r)?);
+    let principal = read_level_and_principal(r)?;
+    let condition = read_condition(r)?;
     Ok(CommandHeader {
         principal,
         condition,
         idempotency: read_idempotency(r)?,
         space_limit: read_space_limit(r)?,
     })
+}
+
+/// Reads the write, which follows the header.
+fn read_write(r: &mut Reader) -> Result<Write, DecodeError> {
+    Ok(match WriteTag::decode_from(r)? {
+        WriteTag::Put => {
+            Write::Put { key: r.bytes("key")?, lease: r.i64("lease")?, value: r.bytes("value")? }
+        }
+        WriteTag::Delete => Write::Delete { key: r.bytes("key")? },
+        WriteTag::Txn => Write::Txn(Txn::decode_from(r)?),
+        WriteTag::Compact => Write::Compact { revision: r.i64("revision")? },
+        WriteTag::LeaseGrant => Write::LeaseGrant { id: r.i64("lease")?, ttl: r.i64("time to live")? },
+        WriteTag::LeaseRevoke => Write::LeaseRevoke { id: r.i64("lease")? },
+        WriteTag::LeaseRenew => Write::LeaseRenew { ids: r.list("leases", |r| r.i64("lease"))? },
+        WriteTag::LeaseTick => Write::LeaseTick {
+            term: r.u64("term")?,
+            clock: r.u64("lease clock")?,
+            expired: r.list("leases", |r| r.i64("lease"))?,
+        },
+        WriteTag::Alarm => Write::Alarm {
+            kind: AlarmKind::from_tag(r.u8("alarm kind")?)?,
+            member: r.u64("member")?,
+            raised: r.bool("raised")?,
+        },
+        WriteTag::FeatureLevel => Write::FeatureLevel { term: r.u64("term")?, level: r.u8("level")? },
+        WriteTag::BumpRevision => Write::BumpRevision { revision: r.i64("revision")? },
+        WriteTag::Auth => Write::Auth(AuthChange::decode_from(r)?),
+        WriteTag::Login => Write::Login {
+            name: r.string("user")?,
+            token: r.bytes("token")?,
+            at: r.u64("auth revision")?,
+            time_ms: r.u64("login time")?,
+        },
+        WriteTag::Quota => Write::Quota(QuotaChange::decode_from(r)?),
+        WriteTag::Member => Write::Member(MemberChange::decode_from(r)?),
+        WriteTag::ExpireIdempotency => Write::ExpireIdempotency,
+    })
+}
+
+/// The parts of a command that its fingerprint covers. The condition and the write are still encoded.
+struct RequestParts {
+    principal: Principal,
+    condition: Bytes,
+    write: Bytes,
 }
 
 /// An encoded [`Command`], or a batch of them in one log entry (`command/entry.rs`): Openraft's application
@@ -553,25 +598,38 @@ impl Proposal {
     /// hashes the bytes in the log, which are the same on all replicas regardless of how each release would
     /// encode them.
     pub fn fingerprint(&self) -> u64 {
-        let bytes = &self.0;
-        let mut r = Reader::new(bytes.clone());
-        let read = |r: &Reader| bytes.len() - r.remaining();
-        let origin = read_level_and_principal(&mut r);
-        let condition_start = read(&r);
-        let condition = origin.and_then(|principal| Ok((principal, read_condition(&mut r)?)));
-        let condition_end = read(&r);
-        let token = condition
-            .and_then(|(principal, _)| Ok((principal, read_idempotency(&mut r)?, read_space_limit(&mut r)?)));
-        // A command that does not decode is never executed.
-        let (principal, body) = match token {
-            Ok((principal, ..)) => (principal, bytes.slice(read(&r)..)),
-            Err(_) => (Principal::Anonymous, Bytes::new()),
-        };
-        let mut before = vec![self.feature_level()];
+        let RequestParts { principal, condition, write } = self.request_parts();
+
+        let mut header = vec![self.feature_level()];
         // The auth revision may change between two attempts of the same write.
-        before.field(&principal.without_auth_revision());
-        before.extend_from_slice(&bytes.slice(condition_start..condition_end));
-        XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(&before), &body)
+        header.field(&principal.without_auth_revision());
+        header.extend_from_slice(&condition);
+        XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(&header), &write)
+    }
+
+    /// Returns the parts that the fingerprint covers. They are incomplete if the header does not decode, but such a
+    /// command is never executed.
+    fn request_parts(&self) -> RequestParts {
+        let mut parts =
+            RequestParts { principal: Principal::Anonymous, condition: Bytes::new(), write: Bytes::new() };
+        let mut r = Reader::new(self.0.clone());
+        let Ok(principal) = read_level_and_principal(&mut r) else { return parts };
+
+        let condition_start = self.offset_of(&r);
+        let is_condition_valid = read_condition(&mut r).is_ok();
+        parts.condition = self.0.slice(condition_start..self.offset_of(&r));
+
+        // The write follows the idempotency key and the space limit, which are skipped.
+        if is_condition_valid && read_idempotency(&mut r).is_ok() && read_space_limit(&mut r).is_ok() {
+            parts.principal = principal;
+            parts.write = self.0.slice(self.offset_of(&r)..);
+        }
+        parts
+    }
+
+    /// Returns how many of the proposal's bytes `r` has read.
+    fn offset_of(&self, r: &Reader) -> usize {
+        self.0.len() - r.remaining()
     }
 
     /// Sets the proposal time of a command with an idempotency key to `now`, keeping the key's lifetime.
@@ -596,7 +654,8 @@ impl Proposal {
 
     /// Returns a copy in which `field` replaces the bytes that `r` has read last.
     fn overwrite_last_read(&self, r: &Reader, field: &[u8]) -> Self {
-        let (end, mut bytes) = (self.0.len() - r.remaining(), self.0.to_vec());
+        let end = self.offset_of(r);
+        let mut bytes = self.0.to_vec();
         if let Some(slot) = bytes.get_mut(end - field.len()..end) {
             slot.copy_from_slice(field);
         }
@@ -611,39 +670,7 @@ impl Proposal {
             return Err(DecodeError::Version { what: "command", found: level, known: FEATURE_LEVEL });
         }
         let CommandHeader { principal, condition, idempotency, space_limit } = read_header(&mut r)?;
-        let write = match WriteTag::decode_from(&mut r)? {
-            WriteTag::Put => {
-                Write::Put { key: r.bytes("key")?, lease: r.i64("lease")?, value: r.bytes("value")? }
-            }
-            WriteTag::Delete => Write::Delete { key: r.bytes("key")? },
-            WriteTag::Txn => Write::Txn(Txn::decode_from(&mut r)?),
-            WriteTag::Compact => Write::Compact { revision: r.i64("revision")? },
-            WriteTag::LeaseGrant => Write::LeaseGrant { id: r.i64("lease")?, ttl: r.i64("time to live")? },
-            WriteTag::LeaseRevoke => Write::LeaseRevoke { id: r.i64("lease")? },
-            WriteTag::LeaseRenew => Write::LeaseRenew { ids: r.list("leases", |r| r.i64("lease"))? },
-            WriteTag::LeaseTick => Write::LeaseTick {
-                term: r.u64("term")?,
-                clock: r.u64("lease clock")?,
-                expired: r.list("leases", |r| r.i64("lease"))?,
-            },
-            WriteTag::Alarm => Write::Alarm {
-                kind: AlarmKind::from_tag(r.u8("alarm kind")?)?,
-                member: r.u64("member")?,
-                raised: r.bool("raised")?,
-            },
-            WriteTag::FeatureLevel => Write::FeatureLevel { term: r.u64("term")?, level: r.u8("level")? },
-            WriteTag::BumpRevision => Write::BumpRevision { revision: r.i64("revision")? },
-            WriteTag::Auth => Write::Auth(AuthChange::decode_from(&mut r)?),
-            WriteTag::Login => Write::Login {
-                name: r.string("user")?,
-                token: r.bytes("token")?,
-                at: r.u64("auth revision")?,
-                time_ms: r.u64("login time")?,
-            },
-            WriteTag::Quota => Write::Quota(QuotaChange::decode_from(&mut r)?),
-            WriteTag::Member => Write::Member(MemberChange::decode_from(&mut r)?),
-            WriteTag::ExpireIdempotency => Write::ExpireIdempotency,
-        };
+        let write = read_write(&mut r)?;
         r.finish()?;
         Ok(Command { write, condition, idempotency, principal, space_limit })
     }

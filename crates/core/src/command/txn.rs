@@ -298,21 +298,8 @@ fn read_range_request(r: &mut Reader) -> Result<RangeRequest, DecodeError> {
     let keys = KeyRange::decode_from(r)?;
     let at = r.option("revision", |r| r.i64("revision"))?;
     let limit = r.option("limit", |r| r.u64("limit"))?;
-    let sort = r.option("sort", |r| {
-        let by = match r.u8("sort target")? {
-            1 => SortBy::Key,
-            2 => SortBy::Version,
-            3 => SortBy::CreateRevision,
-            4 => SortBy::ModRevision,
-            5 => SortBy::Value,
-            tag => return Err(DecodeError::UnknownTag { field: "sort target", tag }),
-        };
-        let flags = r.u8("sort flags")?;
-        if flags & !(DESCENDING | FIRST_ONLY) != 0 {
-            return Err(DecodeError::UnknownTag { field: "sort flags", tag: flags });
-        }
-        Ok(Sort { by, descending: flags & DESCENDING != 0, first_only: flags & FIRST_ONLY != 0 })
-    })?;
+    let sort = r.option("sort", read_sort)?;
+
     let flags = r.u8("range flags")?;
     if flags & !(KEYS_ONLY | COUNT_ONLY) != 0 {
         return Err(DecodeError::UnknownTag { field: "range flags", tag: flags });
@@ -334,4 +321,21 @@ fn read_range_request(r: &mut Reader) -> Result<RangeRequest, DecodeError> {
         count_only: flags & COUNT_ONLY != 0,
         revisions: revisions.unwrap_or_default(),
     })
+}
+
+fn read_sort(r: &mut Reader) -> Result<Sort, DecodeError> {
+    let by = match r.u8("sort target")? {
+        1 => SortBy::Key,
+        2 => SortBy::Version,
+        3 => SortBy::CreateRevision,
+        4 => SortBy::ModRevision,
+        5 => SortBy::Value,
+        tag => return Err(DecodeError::UnknownTag { field: "sort target", tag }),
+    };
+
+    let flags = r.u8("sort flags")?;
+    if flags & !(DESCENDING | FIRST_ONLY) != 0 {
+        return Err(DecodeError::UnknownTag { field: "sort flags", tag: flags });
+    }
+    Ok(Sort { by, descending: flags & DESCENDING != 0, first_only: flags & FIRST_ONLY != 0 })
 }

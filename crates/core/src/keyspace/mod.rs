@@ -80,8 +80,11 @@ impl KeyValue {
     #[inline]
     pub fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         let key = r.bytes("key")?;
-        let (create_revision, mod_revision) = (r.i64("create revision")?, r.i64("mod revision")?);
-        let (version, lease, value) = (r.i64("version")?, r.i64("lease")?, r.bytes("value")?);
+        let create_revision = r.i64("create revision")?;
+        let mod_revision = r.i64("mod revision")?;
+        let version = r.i64("version")?;
+        let lease = r.i64("lease")?;
+        let value = r.bytes("value")?;
         Ok(Self { key, record: Record { value, create_revision, mod_revision, version, lease } })
     }
 }
@@ -110,8 +113,8 @@ impl fmt::Display for KeyRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const MAX_BYTES: usize = 128;
         let quoted = |key: &[u8]| {
-            let (shown, more) =
-                key.get(..MAX_BYTES).filter(|_| key.len() > MAX_BYTES).map_or((key, ""), |head| (head, "…"));
+            let shown = key.get(..MAX_BYTES).unwrap_or(key);
+            let more = if key.len() > MAX_BYTES { "…" } else { "" };
             match str::from_utf8(shown) {
                 Ok(text) => format!("{text:?}{more}"),
                 Err(_) => format!("\"{}\"{more}", shown.escape_ascii()),

@@ -60,7 +60,10 @@ impl KeySet {
 
     /// Removes one key, which splits its range. Returns whether the set contained it.
     pub fn remove(&mut self, key: &Bytes) -> bool {
-        let found = self.0.range::<Bytes, _>(..=key).next_back().filter(|_| self.contains(key));
+        if !self.contains(key) {
+            return false;
+        }
+        let found = self.0.range::<Bytes, _>(..=key).next_back();
         let Some((start, end)) = found.map(|(start, end)| (start.clone(), end.clone())) else { return false };
         self.0.remove(&start);
         self.insert(start, Some(key.clone()));

@@ -72,9 +72,12 @@ impl FlowKey {
 
     /// Returns this caller's element of `buckets`, or `None` for an unidentified caller.
     pub fn bucket<T>(self, buckets: &[T]) -> Option<&T> {
+        if self == Self::default() {
+            return None;
+        }
         // Index by the high bits, which are the best mixed.
         let index = (u128::from(self.0) * buckets.len() as u128) >> 64;
-        buckets.get(index as usize).filter(|_| self != Self::default())
+        buckets.get(index as usize)
     }
 }
 

@@ -155,10 +155,13 @@ impl MemoryBudget {
 
     /// Returns whether this fair share may grow for a request that already holds `own`.
     fn is_within_share(&self, own: usize, demand: Demand) -> bool {
-        let (root, held) = (self.root(), self.reserved());
+        let root = self.root();
+        let held = self.reserved();
+
         // Exclude the request's own bytes: a caller's only request may use the whole budget, and often grows
         // chunk by chunk. Exclude reads, which leave headroom by a rule of their own.
-        let (others, free) = (held.saturating_sub(own), root.available());
+        let others = held.saturating_sub(own);
+        let free = root.available();
         let is_fair =
             may_hold_more(others.saturating_sub(self.reserved_by_reads.load(Ordering::SeqCst)), free);
         let is_allowed = match demand {
@@ -236,7 +239,7 @@ impl MemoryBudget {
             return reservation;
         }
         // A read that needs an almost idle node would hold up all that come after it.
-        let queue = Some(&self.read_queue).filter(|_| bytes <= self.capacity() / 4 * 3);
+        let queue = if bytes <= self.capacity() / 4 * 3 { Some(&self.read_queue) } else { None };
         self.wait_until(queue, bytes, || reservation.grow_with_headroom(bytes)).await;
         reservation
     }
@@ -264,15 +267,18 @@ impl MemoryBudget {
             Some(queue) => Some(queue.lock().await),
             None => None,
         };
-        let (root, mut starved) = (self.root(), None);
+
+        let root = self.root();
+        let mut starved = None;
         loop {
             let released = root.released.notified();
             if grow() {
                 return;
             }
             let is_modest = self.share().is_some_and(|share| share.reserved() + bytes <= root.max / 3);
-            starved = (is_modest && root.available() < bytes + self.reserved_by_reads.load(Ordering::SeqCst))
-                .then(|| starved.unwrap_or_else(|| Starved::new(root)));
+            let is_starved =
+                is_modest && root.available() < bytes + self.reserved_by_reads.load(Ordering::SeqCst);
+            starved = if is_starved { starved.or_else(|| Some(Starved::new(root))) } else { None };
             released.await;
         }
     }
@@ -451,7 +457,8 @@ impl ResponseReservation {
             return true;
         }
         // The write has been executed, so its response is dropped only to keep the last sixteenth for other callers.
-        let (before, max) = (share.reserved.fetch_add(reservation.bytes, Ordering::SeqCst), share.root().max);
+        let before = share.reserved.fetch_add(reservation.bytes, Ordering::SeqCst);
+        let max = share.root().max;
         reservation.budget = share;
         before == 0 || before + reservation.bytes <= max - max / 16
     }

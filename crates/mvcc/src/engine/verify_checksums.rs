@@ -124,14 +124,8 @@ pub fn check_file(
     progress: ProgressFn<'_>,
 ) -> Result<Option<u64>, StorageError> {
     let path = dir.join(&file.name);
-    let failed = |action| {
-        let path = path.clone();
-        move |error: io::Error| {
-            let is_missing = error.kind() == ErrorKind::NotFound;
-            if is_missing { missing(&path) } else { StorageError::file(action, &path, &error) }
-        }
-    };
-    let mut source = open_uncached(&path).map_err(failed("opening"))?;
+    let mut source = open_uncached(&path).map_err(|error| file_error("opening", &path, &error))?;
+
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut checksum = 0;
     let mut read = 0;
@@ -140,7 +134,7 @@ pub fn check_file(
             Ok(0) => break,
             Ok(bytes) => bytes,
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-            Err(error) => return Err(failed("reading")(error)),
+            Err(error) => return Err(file_error("reading", &path, &error)),
         };
         checksum = crc32c::crc32c_append(checksum, chunk.get(..bytes).unwrap_or_default());
         read += bytes as u64;
@@ -152,6 +146,11 @@ pub fn check_file(
     let _ = fadvise(&source, 0, None, Advice::DontNeed);
     file.check(checksum).map_err(|fault| StorageError::from_manifest_error(dir, &fault))?;
     Ok(Some(read))
+}
+
+/// Converts an error from `action` on the data file at `path`.
+fn file_error(action: &'static str, path: &Path, error: &io::Error) -> StorageError {
+    if error.kind() == ErrorKind::NotFound { missing(path) } else { StorageError::file(action, path, error) }
 }
 
 /// Opens a file and evicts it from the page cache, which may hold an intact copy of data that is corrupt on
@@ -239,15 +238,16 @@ fn check_records(dir: &Path) -> Result<(), StorageError> {
     let families =
         DB::list_cf(&options, dir).map_err(|error| database_error("listing the column families", &error))?;
     let outcome = DB::open_cf_for_read_only(&options, dir, &families, false).and_then(|db| {
-        families.iter().try_for_each(|family| {
+        for family in &families {
             let handle = db.cf_handle(family).expect("the database was opened with all column families");
             let mut records = db.raw_iterator_cf(handle);
             records.seek_to_first();
             while records.item().is_some() {
                 records.next();
             }
-            records.status()
-        })
+            records.status()?;
+        }
+        Ok(())
     });
     // RocksDB's message does not always include the path.
     outcome.map_err(|error| {

@@ -15,7 +15,7 @@ use kvorum_core::error::StorageError;
 use kvorum_core::keyspace::{KeyRange, RangeRequest, RangeResult};
 
 use crate::large_values::LazyRecord;
-use crate::range::{ITEM_BYTES, ScanItem, Source, read_range, read_txn, size};
+use crate::range::{ITEM_BYTES, ScanItem, Source, Visitor, read_range, read_txn, size};
 use crate::view::View;
 use crate::{KeyValue, PinnedView, ReadError, Record, ResponseBudget, ScanBudget, history};
 
@@ -167,7 +167,11 @@ impl Reader<'_> {
             head.more = true;
             head.count += Source::count(view, &rest, request.at, self.scan_budget)?;
         }
-        if let Some(last) = head.items.last().filter(|_| tail.items > 0) {
+
+        // The tail resumes after the head.
+        if tail.items > 0
+            && let Some(last) = head.items.last()
+        {
             tail.request.keys = request.keys.after(&last.key);
         }
         Ok(head)
@@ -232,37 +236,25 @@ impl RangeTail {
         &self,
         scan_budget: &ScanBudget<'_>,
     ) -> Result<(Vec<KeyValue>, Option<Self>), ReadError> {
+        let mut page = PageBuilder { items: Vec::new(), bytes: 0, rest: self.clone() };
+        self.visit_unread(scan_budget, &mut |found| page.add(found))?;
+        Ok(page.finish()?)
+    }
+
+    /// Visits the unread part of the range in the order of the response, until `visit` breaks.
+    fn visit_unread(&self, scan_budget: &ScanBudget<'_>, visit: Visitor<'_>) -> Result<(), ReadError> {
         let request = &self.request;
-        let mut rest = self.clone();
-        let mut page = Vec::new();
-        let mut page_bytes = 0;
-        let mut add = |found: &ScanItem<'_>| {
-            if !is_wanted(request, found) {
-                return Ok(ControlFlow::Continue(()));
-            }
-            let (in_memory, encoded) = self.measure(found);
-            page_bytes += in_memory;
-            if page_bytes > self.paging.page_bytes && !page.is_empty() {
-                return Ok(ControlFlow::Break(()));
-            }
-            page.push(found.to_item(request.keys_only)?);
-            rest.items -= 1;
-            rest.encoded_bytes -= encoded;
-            Ok(if rest.items == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-        };
         self.view.with(|view| {
             let Some(sorted) = &self.sorted else {
-                return Source::walk(view, &request.keys, request.at, false, scan_budget, &mut add);
+                return Source::walk(view, &request.keys, request.at, false, scan_budget, &mut *visit);
             };
             for item in sorted.iter().skip(sorted.len() - self.items) {
-                if look_up(view, request, item, scan_budget, &mut add)?.is_break() {
+                if look_up(view, request, item, scan_budget, &mut *visit)?.is_break() {
                     break;
                 }
             }
             Ok(())
-        })?;
-        rest.request.keys = request.keys.after(&page.last().ok_or_else(vanished)?.key);
-        Ok((page, Some(rest).filter(|rest| rest.items > 0)))
+        })
     }
 
     /// Returns the bytes that `found` takes in memory and encoded, without loading its value.
@@ -270,6 +262,44 @@ impl RangeTail {
         let key = found.key.len();
         let value = if self.request.keys_only { 0 } else { found.value.len() };
         (key + value + ITEM_BYTES, (self.paging.item_len)(&found.header, key, value))
+    }
+}
+
+/// Moves items from the front of a tail into a page.
+struct PageBuilder {
+    items: Vec<KeyValue>,
+    /// Memory of the wanted items that were offered, including one that did not fit.
+    bytes: usize,
+    rest: RangeTail,
+}
+
+impl PageBuilder {
+    /// Loads `found` if it is wanted and fits. Breaks once the page is full or the tail is empty.
+    fn add(&mut self, found: &ScanItem<'_>) -> Result<ControlFlow<()>, StorageError> {
+        let rest = &mut self.rest;
+        if !is_wanted(&rest.request, found) {
+            return Ok(ControlFlow::Continue(()));
+        }
+
+        // A page takes its first item whatever its size.
+        let (in_memory, encoded) = rest.measure(found);
+        self.bytes += in_memory;
+        if self.bytes > rest.paging.page_bytes && !self.items.is_empty() {
+            return Ok(ControlFlow::Break(()));
+        }
+
+        self.items.push(found.to_item(rest.request.keys_only)?);
+        rest.items -= 1;
+        rest.encoded_bytes -= encoded;
+        Ok(if rest.items == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    }
+
+    /// Returns the page, and the tail that remains after it, if any.
+    fn finish(self) -> Result<(Vec<KeyValue>, Option<RangeTail>), StorageError> {
+        let Self { items, mut rest, .. } = self;
+        let last = items.last().ok_or_else(vanished)?;
+        rest.request.keys = rest.request.keys.after(&last.key);
+        Ok((items, (rest.items > 0).then_some(rest)))
     }
 }
 

@@ -107,7 +107,8 @@ pub(crate) fn next_readable_key<E>(
         match attempt(&start)? {
             Probe::Corrupt => corrupt = start,
             Probe::Read(first) => {
-                (intact, found) = (Some(start), first);
+                intact = Some(start);
+                found = first;
                 break;
             }
         }
@@ -118,7 +119,8 @@ pub(crate) fn next_readable_key<E>(
             Probe::Corrupt => corrupt = middle,
             Probe::Read(first) => {
                 max_len = max_len.max(first.as_ref().map_or(0, Vec::len) + EXTRA_PROBE_BYTES);
-                (intact, found) = (Some(middle), first);
+                intact = Some(middle);
+                found = first;
             }
         }
     }

@@ -100,7 +100,9 @@ impl WriteSession<'_> {
         while let Some(start) = next {
             let chunk = self.range_chunk(&KeyRange::from_bounds(start, range.end()))?;
             next = chunk.next;
-            chunk.items.into_iter().try_for_each(|item| self.extend_run(&mut run, item, 0))?;
+            for item in chunk.items {
+                self.extend_run(&mut run, item, 0)?;
+            }
         }
         let count = run.keys as u64;
         self.end_run(run);
@@ -158,7 +160,11 @@ impl WriteSession<'_> {
                     }
                     session.extend_run(&mut run, item, GROUP_KEYS.into())?;
                 }
-                let Some(start) = chunk.next.filter(|_| remaining > 0) else { break };
+
+                if remaining == 0 {
+                    break;
+                }
+                let Some(start) = chunk.next else { break };
                 chunk = session.lease_chunk(id, &start, remaining, is_scattered)?;
             }
             session.end_run(run);
@@ -246,7 +252,8 @@ impl WriteSession<'_> {
 
     /// Deletes the next key of `run`, whose first `min_points` keys get point tombstones.
     fn extend_run(&mut self, run: &mut Run, item: Item, min_points: usize) -> Result<(), StorageError> {
-        let (Item { key, record, .. }, position) = (item, run.keys);
+        let Item { key, record, .. } = item;
+        let position = run.keys;
         let lease = record.header().lease;
         run.keys += 1;
         let is_group_full = lease != 0 && {
