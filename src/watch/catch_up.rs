@@ -89,14 +89,19 @@ impl Hub {
     /// Chooses the history to read next. Returns `None` if no session is waiting.
     pub(super) fn begin_batch(&self) -> Option<CatchUpBatch> {
         let mut registry = self.registry.lock();
+
+        // Alternate between the oldest revision that a watcher needs and the session whose turn it is.
         let is_oldest_next = std::mem::take(&mut registry.is_oldest_next);
         let oldest = if is_oldest_next { self.oldest_waiting(&registry) } else { None };
         let is_its_turn = oldest.is_none();
         let (queue, from) = oldest.or_else(|| self.next_in_turn(&registry))?;
         registry.is_oldest_next = is_its_turn;
 
+        // The more watchers wait at the first revision, the fewer changes one batch can deliver.
         let at_start = registry.unsynced_of(queue.number, from, from).take(WATCHERS_PER_BATCH).count();
         let changes = (DELIVERIES_PER_BATCH / at_start.max(1)).clamp(MIN_CHANGES, self.read_size.get());
+
+        // Other sessions share the read if it may cover their next revision.
         let last = from.saturating_add_unsigned(MAX_REVISIONS as u64);
         let backlog = self.backlog.lock();
         let others = backlog.iter().take(SESSIONS_PER_BATCH).filter(|other| other.number != queue.number);
@@ -136,6 +141,8 @@ impl Hub {
     pub(super) fn finish_batch(&self, batch: &CatchUpBatch, mut read: Vec<Arc<RevisionEvents>>) {
         let last = read.last().map_or(batch.from, |events| events.revision);
         let mut registry = self.registry.lock();
+
+        // The lock was not held during the read, so serve only the watchers that still need what it covers.
         let is_served =
             |watcher: &&Arc<Watcher>| watcher.is(WatcherState::Unsynced) && watcher.next() <= last;
         let served: Vec<_> = batch.watchers.iter().filter(is_served).cloned().collect();
@@ -147,6 +154,7 @@ impl Hub {
             index.insert(Arc::clone(watcher));
         }
 
+        // Suspend reads during the delivery, so that a client does not get the batch in many small messages.
         for queue in &queues {
             queue.suspend_reads();
         }
@@ -155,6 +163,7 @@ impl Hub {
             queue.resume_reads();
         }
 
+        // A blocked watcher waits at the revision that its queue rejected. The others continue after the batch.
         for watcher in served {
             if watcher.is(WatcherState::Blocked) {
                 watcher.set_state(WatcherState::Unsynced);
@@ -164,6 +173,7 @@ impl Hub {
                 registry.insert(watcher);
             }
         }
+
         if batch.is_its_turn {
             batch.queue.finish_batch(delivered_up_to.saturating_add(2));
         }

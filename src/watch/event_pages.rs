@@ -108,6 +108,7 @@ impl EventPages {
         if let Some(denial) = self.authorize.as_ref().and_then(|authorize| authorize(&self.watcher.keys)) {
             return Err(denial.to_string());
         }
+
         let revision = Arc::clone(&self.revision);
         let runtime = Handle::current();
         let caller = self.watcher.queue.caller();
@@ -116,6 +117,7 @@ impl EventPages {
             .page_reads
             .run(&runtime, caller, move |_| revision.read_page(number, with_previous))
             .await;
+
         let page = read.map_err(|error| format!("reading the events was interrupted: {error}"))?;
         page.map_err(|error| match error {
             ReadError::Storage(error) => {

@@ -360,6 +360,7 @@ impl Hub {
         }
         self.record_watcher_count(&registry, before);
         self.fast_forward_if_idle(&mut registry);
+
         // Read after enabling the event cache, and under the lock: dispatch must not pass a revision between
         // this read and the watcher's insertion.
         let revision = self.history.revision();
@@ -379,16 +380,20 @@ impl Hub {
             compacted,
             charges,
         ));
+
+        // Queue the confirmation first, so that it precedes every other message for the watcher.
         queue.created(id, revision);
         if progress {
             self.schedule_progress(&mut registry, &watcher, self.now_ms());
         }
+
         // The client's state is that of the revision before its start, which a recovery may have lost.
         let oldest = compacted.max(self.history.gap_end(next - 1).unwrap_or(0));
         if from.is_some_and(|from| from < oldest) {
             self.cancel_compacted(&mut registry, &watcher, oldest);
             return Ok(watcher);
         }
+
         // Dispatch delivers one revision at a time. A start revision that is already committed is served by
         // catch-up, in one message, even if dispatch has not reached it yet.
         if next <= self.history.recent().revision() {
@@ -501,6 +506,8 @@ impl Hub {
             }
         });
         registry.cursor = events.revision;
+
+        // A slow client must not hold up dispatch. Catch-up serves its watchers from this revision on.
         count(&self.counters.fell_behind, behind.len());
         for watcher in behind {
             registry.remove_synced(&watcher);
@@ -631,6 +638,8 @@ pub(super) async fn read_history(
         action: "reading watch history",
         reason: error.to_string(),
     })??;
+
+    // A large revision pins a view of the store, which a slow client must not hold indefinitely.
     for large in read.iter().filter_map(|events| events.large.as_ref()).map(Arc::downgrade) {
         let history = Arc::downgrade(&hub.history);
         let pinned_at = tokio::time::Instant::now();
@@ -686,6 +695,7 @@ async fn dispatch_all(hub: &Arc<Hub>) {
             // A watcher of any key may be added during the read.
             None => read_history(hub, from, hub.read_size.get(), None).await,
         };
+
         match events {
             Ok(events) if !events.is_empty() => {
                 let is_caught_up =
@@ -702,11 +712,14 @@ async fn dispatch_all(hub: &Arc<Hub>) {
                         tokio::task::yield_now().await;
                     }
                 }
+
+                // After a delivery to many sessions, pause so that the revisions that follow share messages.
                 if is_caught_up && fan_out >= MIN_PAUSED_SESSIONS {
                     tokio::time::sleep((PAUSE_PER_SESSION * fan_out).min(MAX_PAUSE)).await;
                 } else {
                     tokio::task::yield_now().await;
                 }
+
                 // While writes keep coming, this loop does not end.
                 hub.notify_progress(hub.now_ms());
             }

@@ -116,6 +116,7 @@ impl Index {
     /// Calls `found` once for each watcher that has a change in `events` within its range and of a kind that
     /// it wants. For a large revision, also for some that have none.
     pub(super) fn matching<'a>(&'a self, events: &RevisionEvents, mut found: impl FnMut(&'a Arc<Watcher>)) {
+        // The events of a large revision are not in memory, so ask its summary about every watcher.
         if let Some(large) = &events.large {
             let may_want = |watcher: &&Arc<Watcher>| {
                 let kinds = [ChangeKind::Put, ChangeKind::Delete].into_iter();
@@ -128,6 +129,9 @@ impl Index {
             }
             return;
         }
+
+        // Collect the groups that match, with their kinds of change. The number of this lookup marks a group as already
+        // collected.
         let lookup = self.lookups.get().wrapping_add(1);
         self.lookups.set(lookup);
         let mut matched = Vec::new();
@@ -149,6 +153,7 @@ impl Index {
             }
             self.ranges.containing(&keys, mark);
         }
+
         for group in matched {
             let kinds = group.kinds.get();
             for watcher in group.watchers.iter().filter(|watcher| watcher.wants(kinds)) {

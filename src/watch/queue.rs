@@ -187,10 +187,13 @@ impl State {
             if !Arc::ptr_eq(next, watcher) || events.large.is_some() {
                 break;
             }
+
             let with_previous = watcher.with_previous(events.revision);
             let event_at = |at| WatchEvent { source: Arc::clone(events), index: at, with_previous };
             let wanted = events.events.iter().enumerate().skip(self.fragment_offset);
             let wanted = wanted.filter(|(_, event)| watcher.wants_event(event));
+
+            // Only the first revision of a message may be split. A later one is added whole or not at all.
             let may_split = batch.is_empty() && watcher.fragment;
             if !batch.is_empty() {
                 // Stop summing at the limit: a revision may have a million events.
@@ -201,6 +204,7 @@ impl State {
                     break;
                 }
             }
+
             for (at, event) in wanted {
                 let size = message_bytes(event, with_previous);
                 if may_split && !batch.is_empty() && batch_bytes + size > max_bytes {
@@ -210,6 +214,7 @@ impl State {
                 batch_bytes += size;
                 batch.push(event_at(at));
             }
+
             let was_fragmented = std::mem::take(&mut self.fragment_offset) > 0;
             self.pop_revision(counters);
             // Clients that merge fragments keep one header, so all fragments must have the same header.
@@ -273,6 +278,9 @@ impl Queue {
             if state.lifecycle != Lifecycle::Open {
                 return true;
             }
+
+            // The revision must fit both the queue and the account, except that an empty queue always accepts a small
+            // one.
             let bytes = state.cost(events, size);
             let is_accepted = state.accepts(bytes, options, counters);
             let charge = if is_accepted { state.account.charge(events, size) } else { None };
@@ -280,6 +288,7 @@ impl Queue {
                 state.rejected = Some(size);
                 return false;
             }
+
             state.revisions += 1;
             state.bytes += bytes;
             counters.queue_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -289,6 +298,7 @@ impl Queue {
             state.items.push_back(Item::Events { watcher, events, bytes, charge });
             was_empty
         };
+
         // The reader only waits after finding the queue empty.
         if was_empty {
             self.wake.notify_one();
@@ -374,6 +384,7 @@ impl Queue {
         let mut state = self.state.lock();
         state.sending.clear();
         state.sending.shrink_to(MAX_IDLE_CAPACITY);
+
         let mut popped = Popped { message: WatchMessage::Closed, canceled: None };
         if state.lifecycle != Lifecycle::Open {
             return Some(popped);
@@ -381,6 +392,9 @@ impl Queue {
         if state.reads_suspended {
             return None;
         }
+
+        // A large revision is a message of its own, and consecutive small ones of one watcher share a message. Every
+        // other item is one message.
         if let Some(Item::Events { watcher, events, .. }) = state.items.front()
             && let Some(large) = &events.large
         {
@@ -417,6 +431,8 @@ impl Queue {
                 Item::Events { .. } => unreachable!("handled by the branches above"),
             };
         }
+
+        // An idle session should not keep the memory of a burst.
         if state.items.is_empty() && state.items.capacity() > MAX_IDLE_CAPACITY {
             state.items = VecDeque::new();
         }

@@ -95,6 +95,7 @@ impl Watcher {
         if request.no_delete {
             wants = wants.without(Kinds::from_kind(ChangeKind::Delete));
         }
+
         Self {
             number,
             id,

@@ -59,6 +59,7 @@ impl Store {
     pub fn bulk_load(&self) -> Result<BulkLoader<'_>, StorageError> {
         let shared = &*self.shared;
         let guard = shared.write_lock.lock();
+
         let current = shared.family(CURRENT);
         let mut keys = shared.db.cursor(current, Scan::default());
         keys.first()?;
@@ -68,6 +69,7 @@ impl Store {
                 reason: "the directory already contains data; choose an empty directory".to_owned(),
             });
         }
+
         Ok(BulkLoader {
             shared,
             current,
@@ -108,6 +110,7 @@ impl BulkLoader<'_> {
             self.log_change(main, kept, kind, key);
             self.watchable = Some((main, kept + 1));
         }
+
         let before = self.loaded_record(key)?;
         // Delete first, because an earlier change of the same revision may have used the same value key.
         if let Some(before) = before.filter(|before| before.is_separate) {
@@ -124,16 +127,21 @@ impl BulkLoader<'_> {
             }
             None => self.batch.delete(self.current, key),
         }
+
         let lease_before = before.map_or(0, |before| before.lease);
         let lease = record.map_or(0, |record| record.lease);
         store_attachment(&mut self.batch, self.lease_keys, key, lease_before, lease);
         self.keys = self.keys + u64::from(record.is_some()) - u64::from(before.is_some());
+
+        // The database cannot return this record until the batch is written, so remember it for later changes to the
+        // key.
         let loaded = record.map(|record| LoadedRecord {
             mod_revision: record.mod_revision,
             lease: record.lease,
             is_separate: record.value.len() >= LARGE_VALUE_BYTES,
         });
         self.pending.insert(key.into(), loaded);
+
         if self.batch.size_in_bytes() >= BATCH_BYTES {
             self.shared.db.write(std::mem::take(&mut self.batch))?;
             self.pending.clear();

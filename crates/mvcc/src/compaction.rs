@@ -99,6 +99,7 @@ impl Reclaimer {
             written: Counter::default(),
             obsolete_bytes: Mutex::new(obsolete_bytes),
         });
+
         #[cfg(not(feature = "simulation"))]
         let thread = {
             let worker = Arc::clone(&progress);
@@ -194,6 +195,7 @@ impl Progress {
         let mut flush_at = Instant::now();
         loop {
             let target = {
+                // Wait until there are revisions to reclaim, or the flush of earlier deletions is due.
                 let mut state = self.state.lock();
                 while state.done >= state.target && !state.stopping {
                     if !self.has_removed.load(Ordering::Relaxed) {
@@ -207,11 +209,13 @@ impl Progress {
                 }
                 (state.done < state.target).then_some(state.target)
             };
+
             if let Some(target) = target {
                 if !self.run_once(db, target) {
                     return;
                 }
             } else {
+                // Nothing is left to reclaim. RocksDB can compact the tombstones only once they are flushed.
                 self.has_removed.store(false, Ordering::Relaxed);
                 if let Err(error) = db.flush() {
                     tracing::error!(

@@ -135,6 +135,7 @@ impl Defragmentation {
         if space > free_bytes {
             return Ok(DefragmentationStatus::NeedsSpace(space));
         }
+
         let Some(step) = self.steps.pop_front() else { return Ok(DefragmentationStatus::Done) };
         for next in self.run(step, store, reclaimer, free_bytes - space)?.into_iter().rev() {
             self.steps.push_front(next);
@@ -153,6 +154,7 @@ impl Defragmentation {
         let db = &*store.shared.db;
         // Compacting the tombstones of values rewrites the keys of all, so it should free at least as much.
         let key_bytes = db.sst_bytes(db.family(VALUES));
+
         let mut next = Vec::new();
         match step {
             Step::Begin => next.extend(self.begin(store, reclaimer, key_bytes)?),

@@ -107,12 +107,15 @@ impl Dump<'_> {
                 stored: Bytes::copy_from_slice(stored),
             })
         };
+
+        // A version is either current, or stored in the change that replaced it.
         let mut current = db.cursor(shared.family(CURRENT), ALL);
         current.first()?;
         while let Some((key, stored)) = current.entry() {
             visit(key, stored)?;
             current.step()?;
         }
+
         let mut changes = db.cursor(shared.family(CHANGES), head.changes_after(head.oldest()));
         changes.first()?;
         while let Some((_, stored)) = changes.entry() {
@@ -151,6 +154,7 @@ impl Dump<'_> {
             upcoming = next()?;
         }
 
+        // Join each later change with the version that it wrote. Both are in revision order.
         let View { shared, db, head, .. } = &self.view;
         let mut changes = db.cursor(shared.family(CHANGES), head.changes_after(base_revision));
         changes.first()?;

@@ -189,6 +189,7 @@ impl<'a, F: Fn(&[u8]) -> bool> GapCursor<'a, F> {
         if !gaps.contains(&self.from) && self.try_short_move(may_step)? {
             return Ok(());
         }
+
         let from = Bytes::copy_from_slice(&self.from);
         if self.cross_gaps(known, &mut gaps, &from)? {
             self.remember_crossed(known, &mut gaps, from);
@@ -223,6 +224,7 @@ impl<'a, F: Fn(&[u8]) -> bool> GapCursor<'a, F> {
                     return Ok(true);
                 }
             }
+
             // The bound keeps RocksDB from stepping through the next known gap.
             let end = gaps.next_start(&start).into_iter().chain(self.end.clone()).min();
             if self.try_long_move(&start, end.as_deref())? {

@@ -146,6 +146,7 @@ impl LargeRevision {
         if let Some(events) = loaded.upgrade() {
             return Ok(events);
         }
+
         let pinned = self.view.lock().clone().ok_or(ReadError::Stopped)?;
         let events = pinned.with(|view| -> Result<Vec<Event>, ReadError> {
             let mut changes = changes_from(view, self.revision, subs.start)?;
@@ -157,6 +158,7 @@ impl LargeRevision {
                 run.push(Change::from_stored(position, &stored).map_err(corrupt_change)?, &stored);
                 changes.step()?;
             }
+
             let with_previous = with_previous && self.revision > view.head.compacted;
             let event = |records: history::ChangeRecords| {
                 let record = records.after(view)?;
@@ -165,6 +167,7 @@ impl LargeRevision {
             };
             run.into_records().map(event).collect()
         })?;
+
         let events = Arc::new(RevisionEvents::new(self.revision, events));
         *loaded = Arc::downgrade(&events);
         Ok(events)

@@ -79,6 +79,8 @@ impl ChangesQuery {
         let revision = view.head.revision;
         let oldest = view.head.oldest();
         let mut page = ChangePage { revision, oldest, items: Vec::new(), next: None };
+
+        // Scan the requested revisions that are still retained, newest first.
         let first = self.after.clamp(oldest, revision) + 1;
         let before = self.before.unwrap_or(i64::MAX).clamp(first, revision + 1);
         if first == before {

@@ -71,6 +71,7 @@ impl Store {
             items: Vec::new(),
             more: false,
         };
+
         let before = query.before.unwrap_or(i64::MAX);
         let mut iter = VersionIter::new(&view, &query.key, before.saturating_sub(1))?;
         let mut remaining_bytes = query.max_bytes;
@@ -81,12 +82,15 @@ impl Store {
             if revision >= before {
                 continue;
             }
+
+            // A page takes its first version whatever its size.
             let bytes = if query.without_values { 0 } else { bytes };
             if found.items.len() >= query.limit || (bytes > remaining_bytes && !found.items.is_empty()) {
                 found.more = true;
                 break;
             }
             remaining_bytes = remaining_bytes.saturating_sub(bytes);
+
             let author = author_of(&view, revision, stored.as_deref())?;
             let record = match stored {
                 Some(stored) if query.without_values => {
@@ -139,6 +143,8 @@ impl<'a, 'v> VersionIter<'a, 'v> {
             let stored = self.stored.take();
             let record = stored.as_deref().map(Record::decode).transpose().map_err(corrupt_record)?;
             let record = record.map(|(record, _)| record);
+
+            // Find the change that led to this state: the put of the record, or else the last deletion of the key.
             let (revision, change) = if let Some(record) = record {
                 if record.mod_revision <= oldest {
                     return Ok(Some((record.mod_revision, stored)));
@@ -149,10 +155,13 @@ impl<'a, 'v> VersionIter<'a, 'v> {
                 let Some(deletion) = deletion.filter(|deletion| deletion.revision() > oldest) else { break };
                 (deletion.revision(), Some(deletion))
             };
+
+            // The record that it replaced is the state one revision earlier.
             self.at = Some(revision - 1);
             if let Some(change) = change {
                 self.stored = change.replaced(view, key)?;
             }
+
             // A key that was put and deleted in one revision never existed at any revision.
             if stored.is_some() || self.stored.is_some() {
                 return Ok(Some((revision, stored)));

@@ -185,6 +185,7 @@ impl Store {
         if shared.quotas.load().is_empty() {
             return Ok(None);
         }
+
         let revision = shared.head().revision;
         let rejection = put_rejection(&self.quotas(), key, value, || self.value_len(key))?;
 

@@ -222,17 +222,21 @@ pub(super) fn read_range(
     if response_budget.is_exhausted() {
         return Ok(RangeResult { truncated: true, ..RangeResult::default() });
     }
+
+    // One key at the current revision needs no cursor.
     if let (KeyRange::One(key), None) = (&request.keys, request.at) {
         let wants_value = !request.count_only && !request.keys_only;
         let record = source.point(key, wants_value)?;
         scan_budget.count(key.len() + record.as_ref().map_or(0, |record| record.value.len()))?;
         return Ok(read_one(record, key, request, response_budget));
     }
+
     let mut result = RangeResult::default();
     if request.count_only {
         result.count = source.count(&request.keys, request.at, scan_budget)?;
         return Ok(result);
     }
+
     let mut collector = RangeCollector::new(request, response_budget);
     // The rest of the range, whose keys only need to be counted.
     let mut rest = None;
@@ -398,6 +402,7 @@ pub(super) fn eval_compare(
             None => absent_key_matches(compare),
         });
     }
+
     let mut is_empty = true;
     let mut all_match = true;
     source.walk(&compare.keys, None, false, scan_budget, &mut |found| {
@@ -496,6 +501,7 @@ pub(super) fn read_txn(
         scan_budget.begin_range(&compare.keys)?;
         succeeded = succeeded && eval_compare(view, compare, scan_budget)?;
     }
+
     let ops = if succeeded { &txn.success } else { &txn.failure };
     let mut responses = Vec::with_capacity(ops.len());
     for op in ops {

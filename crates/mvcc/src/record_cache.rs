@@ -167,6 +167,8 @@ impl RecordCache {
                 matches!(record.value(), StoredValue::Inline(value) if key.len() + value.len() <= MAX_BYTES)
             });
             let entry = small.map(|record| Entry::new(&key, &record));
+
+            // The old entry is outdated, so remove it even if there is no new one.
             let Some(set) = self.set(number, entry.is_some()) else { continue };
             eviction.bytes += bytes_of(entry.as_ref());
             let evicted = {
@@ -175,6 +177,8 @@ impl RecordCache {
                 [replaced, entry.and_then(|entry| set.push(tag, entry))]
             };
             eviction.bytes -= evicted.iter().map(|evicted| bytes_of(evicted.as_ref())).sum::<usize>();
+
+            // Evict from the sets in turn until the cache fits its limit.
             while eviction.bytes > self.max_bytes {
                 let evicted = self.set(eviction.next, false).and_then(|set| set.write().remove_oldest());
                 eviction.bytes -= bytes_of(evicted.as_ref());

@@ -47,6 +47,8 @@ impl Store {
         if revision == newest {
             return Ok(());
         }
+
+        // Undo the newest change first, one batch at a time.
         let mut changes = shared.db.cursor(shared.family(CHANGES), shared.head().changes_after(revision));
         changes.last()?;
         loop {
@@ -58,6 +60,9 @@ impl Store {
                 changes.step_back()?;
             }
             let mut batch = undo.into_batch()?;
+
+            // The last batch also resets what may depend on an undone change. Only that batch sets the head, so that an
+            // interrupted rewind can be resumed.
             let is_last = changes.key().is_none();
             if is_last {
                 let idempotency = shared.family(IDEMPOTENCY);
@@ -69,6 +74,7 @@ impl Store {
                 shared.reset_quota_counts(&mut batch);
                 batch.put(shared.family(META), HEAD_KEY, &Head { revision, hash, compacted }.encode());
             }
+
             shared.db.write(batch)?;
             if is_last {
                 return Ok(());
@@ -83,6 +89,7 @@ impl Store {
     pub fn keys_changed_since(&self, revision: i64) -> Result<u64, ReadError> {
         let shared = &*self.shared;
         shared.check_readable(&shared.head(), revision)?;
+
         let mut changes = shared.db.cursor(shared.family(CHANGES), shared.head().changes_after(revision));
         changes.first()?;
         let mut keys = 0;
@@ -140,6 +147,8 @@ impl<'a> UndoBatch<'a> {
         let stored = StoredChange::decode(value).map_err(corrupt_change)?;
         let Change { main, sub, kind, key, .. } =
             Change::from_stored(position, &stored).map_err(corrupt_change)?;
+
+        // Take the record that the change wrote, and put back the one that it replaced.
         let restored = match self.keys.entry(key.to_vec()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
@@ -164,6 +173,8 @@ impl<'a> UndoBatch<'a> {
                 reason: format!("the change at revision {main} does not match its key's record"),
             });
         }
+
+        // Delete the change, with its large value and its history entry.
         if let Some((_, StoredValue::Separate(_))) = written {
             self.batch.delete(shared.family(VALUES), &schema::value_key(main, &key));
         }
@@ -176,6 +187,7 @@ impl<'a> UndoBatch<'a> {
             }
         }
         self.batch.delete(shared.family(CHANGES), position);
+
         self.changes += 1;
         self.bytes += value.len();
         Ok(())
@@ -187,6 +199,7 @@ impl<'a> UndoBatch<'a> {
         let shared = &*store.shared;
         let current = shared.family(CURRENT);
         let lease_keys = shared.family(LEASE_KEYS);
+
         for (key, RestoredKey { lease: before, record }) in keys {
             let lease = match &record {
                 None => {
@@ -196,6 +209,7 @@ impl<'a> UndoBatch<'a> {
                 Some(stored) => {
                     batch.put(current, &key, stored);
                     let id = Record::decode(stored).map_err(corrupt_record)?.0.lease;
+                    // A lease that no longer exists returns as ended, so that the key does not stay forever.
                     if id != 0 && store.lease(id)?.is_none() {
                         batch.put(shared.family(LEASES), &schema::lease_key(id), &Lease::ended(id).encode());
                     }

@@ -85,6 +85,7 @@ pub(super) fn discard(db: &Db, revision: i64) -> Result<(), StorageError> {
     if db.get(db.family(META), STAGED_KEY)?.is_none() {
         return Ok(());
     }
+
     let changes = db.family(CHANGES);
     let history = db.family(HISTORY);
     let mut staged = db.cursor(changes, Scan { bypass_cache: true, ..Scan::default() });
@@ -102,6 +103,8 @@ pub(super) fn discard(db: &Db, revision: i64) -> Result<(), StorageError> {
         }
         staged.step()?;
     }
+
+    // Remove the marker last, so that an interrupted discard is repeated.
     batch.delete(db.family(META), STAGED_KEY);
     db.write(batch)
 }

@@ -76,6 +76,7 @@ impl Store {
             db.get(db.family(schema::META), schema::REVISION_GAPS_KEY)?.as_deref().unwrap_or_default(),
         );
         db.fit_cache(db.family(schema::CURRENT));
+
         Ok(Self {
             shared: Arc::new(Shared {
                 reclaimer,
@@ -333,6 +334,8 @@ fn stored_head(db: &Db, dir: &Path) -> Result<Option<Head>, StorageError> {
         .map(|bytes| Head::decode(&bytes))
         .transpose()
         .map_err(|source| StorageError::Corrupt { what: "the state's head", source })?;
+
+    // Only a new store may lack a format version.
     let Some(format) = db.get(meta, FORMAT_KEY)? else {
         return match head {
             None => Ok(None),
@@ -350,6 +353,7 @@ fn stored_head(db: &Db, dir: &Path) -> Result<Option<Head>, StorageError> {
             dir.display()
         )));
     }
+
     match head {
         Some(head) => Ok(Some(head)),
         None => Err(open_error(format!("{} holds state without a revision", dir.display()))),

@@ -118,6 +118,7 @@ impl WriteSession<'_> {
         response_budget: &mut ResponseBudget,
         limits: TxnLimits,
     ) -> Result<Result<TxnOutcome, Rejection>, StorageError> {
+        // Choose the branches and check everything first, because an executed operation cannot be undone.
         let scan_budget = ScanBudget::fixed(limits.scanned);
         let plan = match self.plan(txn, &scan_budget) {
             Ok(plan) => plan,
@@ -170,6 +171,8 @@ impl WriteSession<'_> {
                 member: 0,
             }));
         }
+
+        // The deletions may use only the memory and disk space that the puts leave.
         let by_puts =
             DeleteLimit { memory_bytes: 2 * rewritten, disk_bytes: rewritten, ..DeleteLimit::default() };
         let mut tally = DeleteTally::new(self.shared, limits.removed.saturating_sub(by_puts));
@@ -183,6 +186,8 @@ impl WriteSession<'_> {
         if !fits {
             return Ok(Err(tally.rejection()));
         }
+
+        // A client must not lose deleted records that it asked for, so check in advance that they fit.
         let mut remaining = limits.returned;
         if !self.all_deleted(&effects.returned, |it| remaining.take(it.key.len() + it.value.len()))? {
             let Extent { keys, bytes } = limits.returned;
@@ -309,6 +314,7 @@ impl WriteSession<'_> {
         deleted: &Deletions<'_>,
         mut accept: impl FnMut(Deleted<'_>) -> bool,
     ) -> Result<bool, StorageError> {
+        // A single key that a range also covers is visited with that range.
         for key in deleted.keys.iter().filter(|key| !deleted.ranges.contains(key)) {
             if let Some(record) = self.overlay.get_lazy(key)?
                 && !accept(Deleted {
@@ -321,6 +327,7 @@ impl WriteSession<'_> {
                 return Ok(false);
             }
         }
+
         for keys in &deleted.parts {
             let mut is_accepted = true;
             let mut positions = 0..;
@@ -403,6 +410,7 @@ impl WriteSession<'_> {
         wants_responses: bool,
         response_budget: &mut ResponseBudget,
     ) -> Result<OpOutcome, StorageError> {
+        // Load the previous value only if it is returned or kept. Keeping the lease needs only the header.
         let returns_previous = put.want_previous && wants_responses;
         let previous = if returns_previous || put.value.is_none() {
             self.get(&put.key)?
@@ -411,6 +419,7 @@ impl WriteSession<'_> {
         } else {
             None
         };
+
         let kept = previous.as_ref();
         let value = put.value.clone().or_else(|| kept.map(|kept| kept.value.clone())).unwrap_or_default();
         let lease = put.lease.or(kept.map(|kept| kept.lease)).unwrap_or_default();

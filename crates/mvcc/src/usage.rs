@@ -137,6 +137,8 @@ impl UsageQuery {
         let page =
             UsagePage { revision, groups: BTreeMap::new(), history_scanned: 0.0, large_values, next: None };
         let mut tally = Tally { query: self, scan_budget, page, scanned: 0, name_bytes: 0 };
+
+        // Count the current records first, and then the history. The cursor may be in either.
         let (from, last) = match position {
             UsagePosition::Key(from) => {
                 if let Some(next) = tally.count_records(&view, from)? {
@@ -146,6 +148,7 @@ impl UsageQuery {
             }
             UsagePosition::Change { main, sub, last } => ((main, sub), last.clamp(0, revision)),
         };
+
         // The versions that the oldest readable revision replaced are already compacted.
         let next = tally.count_changes(&view, from.max((oldest + 1, 0)), last)?;
         #[expect(clippy::cast_precision_loss, reason = "the fraction only shows progress")]
@@ -226,6 +229,7 @@ impl Tally<'_> {
         if from.0 > last {
             return Ok(None);
         }
+
         let [start, end] =
             [from, (last + 1, 0)].map(|(main, sub)| Some(schema::change_key(main, sub).to_vec()));
         let mut changes = view.cursor(CHANGES, Scan { start, end, bypass_cache: true, max_skipped: None });

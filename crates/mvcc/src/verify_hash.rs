@@ -79,12 +79,15 @@ fn sort_versions(
         if scanned < SAMPLE_INTERVAL || scanned % SAMPLE_INTERVAL == 0 {
             compare_with_ordinary_read(view, &version, budget)?;
         }
+
         let has_change = version.revision > view.head.oldest();
         let (_, value) = Record::decode(&version.stored).map_err(corrupt_record)?;
         if !has_change && matches!(value, StoredValue::Inline(_)) {
             // The scan has read all of it.
             return Ok(());
         }
+
+        // Without space, a version is read now, unless the verification of its change will look it up.
         if has_room && sorter.would_spill(&version) {
             has_room = (space.has_room_for)(sorter.next_file_bytes());
         }
@@ -106,6 +109,8 @@ fn verify_changes(
     budget: &ScanBudget<'_>,
 ) -> Result<u64, ReadError> {
     let View { shared, db, head, .. } = view;
+
+    // No retained hash covers the oldest versions, so they are only read.
     let mut reached = head.oldest();
     let mut ahead = next()?;
     while let Some(version) = ahead.take_if(|version| version.revision <= reached) {
@@ -133,6 +138,8 @@ fn verify_changes(
                 ahead = next()?;
             }
         }
+
+        // Find the record that the change wrote. One that was left out of the sort is looked up.
         let sorted =
             written.binary_search_by(|version| version.key.cmp(&key)).ok().and_then(|at| written.get(at));
         let record = match (kind, sorted) {
@@ -144,6 +151,7 @@ fn verify_changes(
             (ChangeKind::Put, None) => record_at(view, &key, main)?,
         };
         budget.count(record.as_ref().map_or(0, |record| record.value.len()))?;
+
         hash = schema::next_hash(&mut scratch, hash, (main, sub), &key, record.as_ref());
         if hash != expected {
             return Err(mismatch(main).into());
@@ -151,6 +159,8 @@ fn verify_changes(
         verified += 1;
         changes.step()?;
     }
+
+    // The chain must end at the head, and account for every sorted version.
     if (reached, hash) != (head.revision, head.hash) || unexplained > 0 || ahead.is_some() {
         return Err(mismatch(head.revision).into());
     }

@@ -154,6 +154,8 @@ impl Store {
         if revision == Head::EMPTY.revision {
             return Ok(Head::EMPTY.hash);
         }
+
+        // The hash of a revision is that of its last change.
         let mut cursor = shared.db.cursor(shared.family(CHANGES), Scan::default());
         cursor.seek_for_prev(&schema::change_key(revision, u32::MAX))?;
         let last = cursor
@@ -162,6 +164,8 @@ impl Store {
             .transpose()
             .map_err(corrupt_change)?
             .filter(|change| change.main == revision);
+
+        // Check again, because a compaction may have removed the change in the meantime.
         shared.check_readable(&shared.head(), revision)?;
         last.map(|change| change.hash).ok_or_else(|| {
             ReadError::Storage(StorageError::Database {
@@ -245,6 +249,7 @@ impl<'a> View<'a> {
         if from < oldest {
             return Err(ReadError::Compacted { requested: from, oldest });
         }
+
         let mut visited = 0;
         let mut last = None;
         let mut cursor = self.db.cursor(self.shared.family(CHANGES), Scan::default());
@@ -252,6 +257,8 @@ impl<'a> View<'a> {
         while let Some((key, value)) = cursor.entry() {
             let stored = StoredChange::decode(value).map_err(corrupt_change)?;
             let change = Change::from_stored(key, &stored).map_err(corrupt_change)?;
+
+            // Changes beyond the head are not committed yet. The limit applies only between revisions.
             let begins_revision = last != Some(change.main);
             if change.main > self.head.revision || (begins_revision && visited >= limit) {
                 break;
@@ -321,7 +328,9 @@ impl<'a> View<'a> {
         let mut revision = None;
         let mut revision_bytes = 0;
         let mut is_too_large = false;
+
         self.visit_changes(from, usize::MAX, |change, stored| {
+            // Stop only between revisions.
             let begins_revision = revision != Some(change.main);
             if begins_revision {
                 if run.len() >= limit || skipped >= crate::MAX_SKIPPED_CHANGES {
@@ -331,10 +340,12 @@ impl<'a> View<'a> {
                 revision = Some(change.main);
                 revision_bytes = 0;
             }
+
             if keys.is_some_and(|keys| !keys.contains(&change.key)) {
                 skipped += 1;
                 return ControlFlow::Continue(());
             }
+
             // A revision that does not fit in memory is left out whole, for the caller to read page by page.
             revision_bytes += stored.event_bytes();
             is_too_large = revision_bytes > max_revision_bytes;
@@ -342,9 +353,11 @@ impl<'a> View<'a> {
                 run.remove_last(change.main);
                 return ControlFlow::Break(());
             }
+
             run.push(change, stored);
             ControlFlow::Continue(())
         })?;
+
         let last_complete = if is_too_large { previous_revision } else { revision };
         Ok((run, last_complete))
     }
@@ -385,18 +398,23 @@ impl<'a> View<'a> {
                 let prefix = query.separator.as_ref().and_then(|separator| separator.common_prefix(key));
                 let value =
                     if query.keys_only || prefix.is_some() { StoredValue::Inline(&[]) } else { value };
+
+                // A page takes its first item whatever its size.
                 let size = key.len() + value.len();
                 if page.items.len() >= query.limit || (size > remaining_bytes && !page.items.is_empty()) {
                     page.more = true;
                     return Ok(ControlFlow::Break(()));
                 }
                 remaining_bytes = remaining_bytes.saturating_sub(size);
+
                 let record = Record { value: read_value(&values, key, &header, value)?, ..header };
                 let key = Bytes::copy_from_slice(prefix.unwrap_or(key));
                 resume_at = prefix.and_then(|_| KeyRange::prefix(key.clone()).end());
                 page.items.push(KeyValue { key, record });
                 Ok(if prefix.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
             })?;
+
+            // A common prefix stands for all its keys, so the scan resumes after them.
             let Some(start) = resume_at else { return Ok(()) };
             bounds.start = start;
         }

@@ -367,6 +367,7 @@ impl<'a> WriteSession<'a> {
     /// [`StorageError`] if the write fails. The batch may then be lost, and every later commit returns
     /// [`StorageError::Poisoned`].
     pub fn commit(mut self) -> Result<Committed, StorageError> {
+        // The quotas come first, so that a session that changed nothing else does not count as untouched.
         self.quotas.add_to(&mut self.batch, self.families.meta);
         let lease_key_gaps = std::mem::take(&mut self.overlay.gaps.lease_keys).without(&self.leases.attached);
         if self.is_untouched() {
@@ -382,8 +383,10 @@ impl<'a> WriteSession<'a> {
     fn complete_batch(&mut self) -> Result<(), StorageError> {
         // Staged changes must be stored before the head that makes them part of the state.
         self.log.staging.finish(&mut self.batch)?;
+
         self.add_in_order();
         self.idempotency.add_to(&mut self.batch, self.families.idempotency);
+
         self.batch.put(self.families.meta, HEAD_KEY, &self.log.head.encode());
         if self.meta.copied_bytes != self.shared.copied_bytes.load(Ordering::Acquire) {
             self.batch.put(
@@ -399,12 +402,16 @@ impl<'a> WriteSession<'a> {
     fn write_and_publish(mut self, lease_key_gaps: Gaps) -> Result<Committed, StorageError> {
         // Overestimate: unused capacity costs nothing, but a batch that outgrows its capacity is copied.
         self.hints.batch_capacity = (2 * self.batch.size_in_bytes()).min(MAX_PREALLOCATED_BYTES);
+
+        // Update the caches first, so that no reader sees the new revision with an outdated cache entry.
         self.overlay.update_caches(self.log.head.revision);
         self.shared.commit(self.batch, self.log.head, self.meta.alarms, self.quotas.into_changed())?;
         if let Some(level) = self.meta.feature_level {
             self.shared.feature_level.store(level, Ordering::Release);
         }
         self.shared.copied_bytes.store(self.meta.copied_bytes, Ordering::Release);
+
+        // These hints describe the committed state, so the next session gets them only if the write succeeded.
         self.hints.lease_key_gaps = lease_key_gaps;
         if let Some(counts) = &mut self.hints.lease_counts {
             counts.merge(&self.leases.counts);

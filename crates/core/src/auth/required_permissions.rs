@@ -196,9 +196,11 @@ fn check_txn<'a, E>(
     if Mutant::UncheckedTxn.is_active() {
         return Ok(());
     }
+
     for compare in &txn.compares {
         check(RequiredPermission::Read(compare.keys.clone()))?;
     }
+
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
             Op::Put(put) => {

@@ -273,6 +273,7 @@ impl AuthStore {
         if !self.enabled {
             return Ok(None);
         }
+
         let user = match principal {
             Principal::Operator => return Ok(None),
             Principal::Anonymous => None,
@@ -283,6 +284,8 @@ impl AuthStore {
                 self.users.get(name).map(|user| (name, &**user))
             }
         };
+
+        // An anonymous request is denied only if it requires a permission.
         let mut check = |required: RequiredPermission<'_>| match user {
             None => Err(CheckError::Denied(AuthError::Anonymous)),
             Some((name, user)) => match self.has_permission(name, user, &required, attached) {
@@ -376,6 +379,7 @@ impl AuthStore {
         if user.is_root() {
             return Ok(vec![ROOT.to_owned()]);
         }
+
         let covers = |merged: &MergedPermissions| {
             (!permission_type.allows_read() || merged.read.covers(keys))
                 && (!permission_type.allows_write() || merged.write.covers(keys))
@@ -383,6 +387,7 @@ impl AuthStore {
         if !covers(&self.merge_permissions(&user.roles)) {
             return Ok(Vec::new());
         }
+
         let mut granting = user.roles.clone();
         // Drop every role that the others make redundant.
         for role in &user.roles {
@@ -405,6 +410,7 @@ impl AuthStore {
         let mut store = Self { revision, hash: OnceLock::new(), ..self.clone() };
 
         match change {
+            // These two keep the auth revision.
             AuthChange::Enable => return self.with_auth_enabled(),
             AuthChange::SetPeerKey { key } => return Ok(self.with_first_peer_key(key)),
 
@@ -623,6 +629,7 @@ impl AuthStore {
             let revision = r.u64("auth revision")?;
             let min_login_revision = r.u64("minimum login revision")?;
             let peer_key = r.string("peer key")?;
+
             let mut users = BTreeMap::new();
             for _ in 0..r.u32("users")? {
                 let name = r.string("user")?;
@@ -633,6 +640,7 @@ impl AuthStore {
                 let user = User { hash, no_password, roles, since, merged: OnceLock::new() };
                 users.insert(name, Arc::new(user));
             }
+
             let mut roles = BTreeMap::new();
             for _ in 0..r.u32("roles")? {
                 roles.insert(

@@ -76,6 +76,7 @@ impl Proposal {
         if count <= 1 {
             return commands.pop().map(|only| (only, 1));
         }
+
         let sizes = commands.iter().map(|command| size_of::<u32>() + command.as_bytes().len());
         let mut out = Vec::with_capacity(1 + size_of::<u32>() + sizes.sum::<usize>());
         out.tag(BATCH_MARKER).list(&commands);
@@ -94,6 +95,7 @@ impl Proposal {
         if !self.is_batch() {
             return Ok(vec![self.clone()]);
         }
+
         let mut r = Reader::new(self.as_bytes().clone());
         r.u8("mark")?;
         let commands = r.list("commands", |r| r.bytes("command").map(Self::from_bytes))?;
@@ -117,6 +119,7 @@ impl Proposal {
     fn small_write_ops(&self) -> Option<usize> {
         let mut r = Reader::new(self.as_bytes().clone());
         let min_ops = if read_header(&mut r).ok()?.idempotency.is_some() { IDEMPOTENT_TXN_OPS } else { 1 };
+
         match WriteTag::decode_from(&mut r).ok()? {
             WriteTag::Put | WriteTag::Delete | WriteTag::LeaseGrant => Some(1),
             WriteTag::LeaseRenew => r.u32("leases").ok().map(|count| (count as usize).max(1)),

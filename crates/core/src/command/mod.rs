@@ -665,10 +665,13 @@ impl Proposal {
     /// Decodes the command; keys and values share the proposal's memory.
     pub fn decode(&self) -> Result<Command, DecodeError> {
         let mut r = Reader::new(self.0.clone());
+
+        // Check the feature level first, because a newer command may have another layout.
         let level = r.clone().u8("feature level")?;
         if !(FIRST_FEATURE_LEVEL..=FEATURE_LEVEL).contains(&level) {
             return Err(DecodeError::Version { what: "command", found: level, known: FEATURE_LEVEL });
         }
+
         let CommandHeader { principal, condition, idempotency, space_limit } = read_header(&mut r)?;
         let write = read_write(&mut r)?;
         r.finish()?;

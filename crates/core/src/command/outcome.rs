@@ -453,6 +453,7 @@ fn read_txn(r: &mut Reader, depth: usize) -> Result<TxnOutcome, DecodeError> {
     let Some(depth) = depth.checked_sub(1) else {
         return Err(DecodeError::TooDeep { field: "nested response", limit: MAX_TXN_DEPTH });
     };
+
     let succeeded = r.bool("succeeded")?;
     let responses = r.list("responses", |r| match r.u8("response")? {
         1 => Ok(OpOutcome::Put {

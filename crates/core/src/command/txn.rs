@@ -304,6 +304,7 @@ fn read_range_request(r: &mut Reader) -> Result<RangeRequest, DecodeError> {
     if flags & !(KEYS_ONLY | COUNT_ONLY) != 0 {
         return Err(DecodeError::UnknownTag { field: "range flags", tag: flags });
     }
+
     let revisions = r.option("revision bounds", |r| {
         Ok(RevisionBounds {
             min_mod: r.i64("min mod revision")?,
@@ -312,6 +313,7 @@ fn read_range_request(r: &mut Reader) -> Result<RangeRequest, DecodeError> {
             max_create: r.i64("max create revision")?,
         })
     })?;
+
     Ok(RangeRequest {
         keys,
         at,

@@ -120,6 +120,7 @@ impl fmt::Display for KeyRange {
                 Err(_) => format!("\"{}\"{more}", shown.escape_ascii()),
             }
         };
+
         match self {
             Self::One(key) => write!(f, "key {}", quoted(key)),
             // No key is empty, so etcd writes the first one as a zero byte.

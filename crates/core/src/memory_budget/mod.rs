@@ -164,6 +164,7 @@ impl MemoryBudget {
         let free = root.available();
         let is_fair =
             may_hold_more(others.saturating_sub(self.reserved_by_reads.load(Ordering::SeqCst)), free);
+
         let is_allowed = match demand {
             Demand::Read => true,
             Demand::Body => is_fair,
@@ -271,10 +272,12 @@ impl MemoryBudget {
         let root = self.root();
         let mut starved = None;
         loop {
+            // Subscribe before trying, so that no release is missed.
             let released = root.released.notified();
             if grow() {
                 return;
             }
+
             let is_modest = self.share().is_some_and(|share| share.reserved() + bytes <= root.max / 3);
             let is_starved =
                 is_modest && root.available() < bytes + self.reserved_by_reads.load(Ordering::SeqCst);

@@ -176,6 +176,8 @@ impl Db {
             .collect();
         let inner =
             open(&database, descriptors).map_err(|error| database_error("opening the database", &error))?;
+
+        // With an external WAL, no write uses RocksDB's own, so there is none to sync.
         let mut buffered = WriteOptions::default();
         buffered.disable_wal(wal == Wal::External);
         let mut synced = WriteOptions::default();
@@ -183,6 +185,7 @@ impl Db {
             Wal::Internal => synced.set_sync(true),
             Wal::External => synced.disable_wal(true),
         }
+
         let db = Self {
             inner,
             families: families.iter().map(|f| f.name).chain([DEFAULT_FAMILY]).collect(),

@@ -218,8 +218,10 @@ impl Tuning {
         options.set_atomic_flush(wal == Wal::External);
         options.set_write_buffer_manager(&self.write_buffer);
         options.set_max_background_jobs(2);
+
         // Each open file costs a descriptor and a few KiB of memory. Other files are reopened on demand.
         options.set_max_open_files(FdBudget::current().state as i32);
+
         // Write back incrementally, so that the fsync at the end of a file does not stall the Raft log's
         // fsyncs.
         options.set_bytes_per_sync(MIB as u64);
@@ -228,6 +230,7 @@ impl Tuning {
         options.set_max_manifest_file_size(16 * MIB);
         // The default of 4 MiB per database is a lot on a small disk.
         options.set_manifest_preallocation_size(64 * KIB);
+
         // There is a single writer, for which concurrent inserts only add atomic operations.
         options.set_allow_concurrent_memtable_write(false);
         // Nothing reads RocksDB's statistics dumps.
@@ -264,19 +267,23 @@ impl Tuning {
         options.set_disable_auto_compactions(!self.auto_compaction);
         options.set_write_buffer_size(memtable_bytes(self.write_buffer_bytes));
         options.set_max_write_buffer_number(3);
+
         // Each flush adds a small file to every column family, and each L0 compaction rewrites the level
         // below.
         options.set_level_zero_file_num_compaction_trigger(8);
         options.set_level_compaction_dynamic_level_bytes(true);
         options.set_max_bytes_for_level_base((8 * self.write_buffer_bytes).min(MAX_BASE_LEVEL_BYTES) as u64);
+
         // A compaction rewrites every file it touches, so keep files small in the first two levels. Below
         // those, grow them per level, or a large store would have more files than can be kept open.
         options.set_target_file_size_base(
             memtable_bytes(self.write_buffer_bytes).min(MAX_BASE_FILE_BYTES) as u64
         );
         options.set_target_file_size_multiplier(4);
+
         // Freshly flushed data is rewritten soon, so compressing it would cost more than it saves.
         options.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
+
         match workload {
             Workload::Lookup | Workload::HotLookup => {
                 table.set_block_size(8 * KIB);

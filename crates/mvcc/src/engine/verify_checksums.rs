@@ -142,6 +142,7 @@ pub fn check_file(
             return Ok(None);
         }
     }
+
     // Do not displace useful pages from the page cache.
     let _ = fadvise(&source, 0, None, Advice::DontNeed);
     file.check(checksum).map_err(|fault| StorageError::from_manifest_error(dir, &fault))?;
@@ -235,6 +236,7 @@ fn check_records(dir: &Path) -> Result<(), StorageError> {
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
     options.set_max_open_files(MAX_OPEN_FILES);
+
     let families =
         DB::list_cf(&options, dir).map_err(|error| database_error("listing the column families", &error))?;
     let outcome = DB::open_cf_for_read_only(&options, dir, &families, false).and_then(|db| {
@@ -249,6 +251,7 @@ fn check_records(dir: &Path) -> Result<(), StorageError> {
         }
         Ok(())
     });
+
     // RocksDB's message does not always include the path.
     outcome.map_err(|error| {
         let reason = format!("{error} (in {})", dir.display());

@@ -114,6 +114,7 @@ impl Reader<'_> {
         view: &mut View<'_>,
         request: &RangeRequest,
     ) -> Result<(RangeResult, Option<RangeTail>), ReadError> {
+        // These reads have no tail, so an ordinary read serves them.
         let is_point_read = matches!(request.keys, KeyRange::One(_)) && request.at.is_none();
         if request.count_only
             || (is_point_read && self.paging.head_bytes > 0)
@@ -124,6 +125,7 @@ impl Reader<'_> {
                 self.paging.head_bytes.saturating_sub(found.items.iter().map(size).sum());
             return Ok((found, None));
         }
+
         let mut tail = RangeTail {
             view: self.pinned.clone(),
             request: request.clone(),
@@ -163,6 +165,8 @@ impl Reader<'_> {
                 ControlFlow::Continue(())
             })
         })?;
+
+        // The count includes the keys beyond the limit.
         if let Some(rest) = beyond_limit {
             head.more = true;
             head.count += Source::count(view, &rest, request.at, self.scan_budget)?;

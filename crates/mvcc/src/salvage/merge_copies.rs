@@ -62,10 +62,13 @@ impl Merger<'_> {
         if !copy.shared.db.has_family(family) {
             return Ok(());
         }
+
         while let Err(corruption) = self.copy_readable(family, &mut start, end, copy) {
             if !corruption.is_corruption() || (others.is_empty() && family != VALUES) {
                 return Err(corruption);
             }
+
+            // Find where this copy becomes readable again.
             let next = next_readable_key(&start, end, |start| {
                 let mut cursor = copy.shared.db.cursor(copy.shared.family(family), scan_from(start, end));
                 match cursor.first() {
@@ -74,12 +77,15 @@ impl Merger<'_> {
                     Err(error) => Err(error),
                 }
             })?;
+
+            // Fill the range in between from the next copy. Without one, look up the referenced values one by one.
             if others.is_empty() {
                 self.look_up_values(&start, next.as_deref().or(end), &corruption)?;
             } else {
                 self.repaired += 1;
                 self.copy(family, start, next.as_deref().or(end), others)?;
             }
+
             let Some(next) = next else { return Ok(()) };
             start = next;
         }
@@ -148,12 +154,14 @@ impl Merger<'_> {
             }
             Ok::<_, StorageError>(())
         };
+
         let mut records = self.target.cursor(self.target.family(CURRENT), Scan::default());
         records.first()?;
         while let Some((key, stored)) = records.entry() {
             collect(key, stored)?;
             records.step()?;
         }
+
         let mut changes = self.target.cursor(self.target.family(CHANGES), Scan::default());
         changes.first()?;
         while let Some((position, stored)) = changes.entry() {

@@ -51,15 +51,20 @@ impl Store {
         let view = View::new(&self.shared)?;
         let at = query.at.unwrap_or(view.head.revision);
         view.shared.check_readable(&view.head, at)?;
+
         let mut page = Page { revision: view.head.revision, at, items: Vec::new(), more: false, count: None };
         let corruption = match view.fill(query, scan_budget, &mut page) {
             Err(ReadError::Storage(error)) if error.is_corruption() => error,
             read => return read.map(|()| SalvagedRange::Page { page, corruption: None }),
         };
+
+        // Return the readable keys first. The next page then starts at the corruption.
         if !page.items.is_empty() {
             page.more = true;
             return Ok(SalvagedRange::Page { page, corruption: Some(corruption) });
         }
+
+        // Not even one key was readable, so search for the first key after the corruption.
         let next = next_readable_key(&query.start, query.end.as_deref(), |start| {
             let rest = Bounds { start: start.to_vec().into(), end: query.end.clone(), bypass_cache: true };
             let mut first = None;
@@ -99,6 +104,7 @@ pub(crate) fn next_readable_key<E>(
     let mut intact = end.map(<[u8]>::to_vec);
     let mut found = None;
     let mut max_len = from.len();
+
     // Probe from near to far, to skip as little as possible.
     for start in successors(from) {
         if intact.as_ref().is_some_and(|intact| start >= *intact) {
@@ -113,6 +119,8 @@ pub(crate) fn next_readable_key<E>(
             }
         }
     }
+
+    // Bisect between the two, to find readable keys that the probes have jumped over.
     max_len = max_len.max(found.as_ref().map_or(0, Vec::len)) + EXTRA_PROBE_BYTES;
     while let Some(middle) = between(&corrupt, intact.as_deref(), max_len) {
         match attempt(&middle)? {

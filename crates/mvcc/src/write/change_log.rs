@@ -190,6 +190,7 @@ impl WriteSession<'_> {
         };
         let scratch = &mut self.log.scratch;
         batch.put(self.families.changes, &schema::change_key(revision, sub), scratch);
+
         if previous.is_some_and(|previous| history::is_indexed(kind, sub, previous.header())) {
             scratch.clear();
             schema::history_key(scratch, key, revision);
@@ -206,12 +207,14 @@ impl WriteSession<'_> {
     fn record_event(&mut self, change: &NewChange<'_>) -> Result<(), StorageError> {
         let &NewChange { revision, kind, key, previous, record, .. } = change;
         let Some(revisions) = &mut self.committed.revisions else { return Ok(()) };
+
         let value_bytes = previous.map_or(0, |it| it.value().len()) + record.map_or(0, |it| it.value.len());
         self.log.event_bytes += size_of::<Event>() + key.len() + value_bytes;
         if self.log.event_bytes > MAX_EVENT_BYTES {
             self.committed.revisions = None;
             return Ok(());
         }
+
         let previous = previous.map(|previous| self.overlay.lookahead.load(key, previous)).transpose()?;
         let event = Event {
             kind,

@@ -86,6 +86,8 @@ impl WriteSession<'_> {
         const MAX_PREFETCH: usize = 256;
         let name = Bytes::copy_from_slice(prefix);
         let front = self.idempotency.fronts.get(prefix).unwrap_or(&name).clone();
+
+        // Find the first stored entry that the session has not touched, reading more whenever none is left.
         let unread = || Prefetch { entries: VecDeque::new(), next: Some(front.to_vec()) };
         let prefetch = self.idempotency.prefetch.entry(name.clone()).or_insert_with(unread);
         loop {
@@ -94,6 +96,7 @@ impl WriteSession<'_> {
                 prefetch.entries.pop_front();
             }
             let Some(from) = prefetch.next.take_if(|_| prefetch.entries.is_empty()) else { break };
+
             // Bound the scan, so that it does not step over another prefix's tombstones.
             let end = KeyRange::prefix(name.clone()).end().map(Vec::from);
             let mut cursor =
@@ -109,6 +112,8 @@ impl WriteSession<'_> {
                 cursor.step()?;
             }
         }
+
+        // An entry that the session has set may precede it.
         let in_batch = self
             .idempotency
             .entries
@@ -116,6 +121,7 @@ impl WriteSession<'_> {
             .take_while(|(key, _)| key.starts_with(prefix))
             .find_map(|(key, value)| Some((key.clone(), value.clone()?)));
         let first = in_batch.into_iter().chain(prefetch.entries.front().cloned()).min();
+
         if let Some((key, _)) = &first {
             self.idempotency.fronts.insert(name, key.clone());
         }

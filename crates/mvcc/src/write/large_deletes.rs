@@ -146,14 +146,18 @@ impl WriteSession<'_> {
         let mut run = Run::default();
         self.op_counts().deletes += remaining;
         self.meta.copied_bytes = self.meta.copied_bytes.saturating_add(size.disk_bytes);
+
         self.at_one_revision(|session| {
             loop {
                 let is_scattered = chunk.is_scattered();
                 chunk.items.truncate(remaining);
                 remaining -= chunk.items.len();
+
+                // The deletion of the remaining keys resumes after these, and so skips their tombstones.
                 if !is_complete && let Some(last) = chunk.items.last() {
                     session.leases.swept.insert(id, Some(last.key.clone()));
                 }
+
                 for item in chunk.items {
                     if !item.is_adjacent {
                         session.end_run(std::mem::take(&mut run));
@@ -260,12 +264,16 @@ impl WriteSession<'_> {
             let count = run.lease_keys.entry(lease).or_default();
             std::mem::replace(count, GROUP_KEYS.min(*count + 1)) == GROUP_KEYS
         };
+
         let prefers_point = run.span.is_none()
             && (self.overlay.absent.len() < POINT_KEYS || position < LONG_RUN_KEYS)
             && self.size_in_bytes() < POINT_BYTES;
         if position < min_points || prefers_point || self.overlay.records.contains_key(&key) {
             return self.remove_record(key, &record);
         }
+
+        // Leave the key to the run's range tombstone. Its attachment is left to one only after the first `GROUP_KEYS`
+        // of its lease.
         self.log_change(ChangeKind::Delete, &key, Some(&record), None)?;
         let span = || (key.clone(), Bytes::new());
         run.span.get_or_insert_with(span).1 = key.clone();
@@ -274,6 +282,7 @@ impl WriteSession<'_> {
         } else if lease != 0 {
             self.batch.delete(self.families.lease_keys, &index_key(lease, &key));
         }
+
         // Evicting is safe before the commit: readers then find the record in the database.
         self.shared.record_cache.update([(key, None)]);
         Ok(())

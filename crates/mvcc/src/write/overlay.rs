@@ -121,10 +121,12 @@ impl<'a> Overlay<'a> {
     ) -> Result<(), ReadError> {
         let upper = bounds.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let mut changed = self.records.range((Bound::Included(bounds.start.clone()), upper)).peekable();
+
         // If a deleted key is put again, its stored record is still irrelevant, so the gap remains valid.
         let gaps = Some(&self.gaps.current);
         let is_deleted = |key: &[u8]| self.is_deleted(key);
         let mut stored = GapCursor::open(self.shared, schema::CURRENT, bounds.scan(), gaps, is_deleted)?;
+
         loop {
             // The session's record takes precedence over the stored one.
             let changed_first = match (changed.peek(), stored.key()) {
@@ -133,8 +135,11 @@ impl<'a> Overlay<'a> {
                 (None, Some(_)) => false,
                 (Some((key, _)), Some(stored)) => key.as_ref() <= stored,
             };
+
             let flow = if changed_first {
                 let Some((key, record)) = changed.next() else { return Ok(()) };
+
+                // Skip the stored record that the session has replaced.
                 if stored.key() == Some(key.as_ref()) {
                     stored.step()?;
                 }

@@ -49,6 +49,7 @@ impl WriteSession<'_> {
             Some(end) => KeyRange::Between { start, end },
             None => KeyRange::From(start),
         };
+
         let mut remaining = max;
         let mut counted = 0;
         let mut next = None;
@@ -62,6 +63,7 @@ impl WriteSession<'_> {
             Ok(ControlFlow::Break(()))
         });
         walked.map_err(ReadError::into_storage_error)?;
+
         if let Some(quota) = Arc::make_mut(&mut self.quotas.all).get_mut(&prefix) {
             quota.used += counted;
             quota.next = next;

@@ -25,6 +25,7 @@ impl AuthStore {
                 options: Some(etcd::UserOptions { no_password: user.no_password }),
             })
             .collect();
+
         let mut roles: Vec<_> = self
             .roles()
             .map(|(name, role)| etcd::Role {
@@ -36,6 +37,7 @@ impl AuthStore {
             let name = Bytes::from_static(MONITORING.as_bytes());
             roles.push(etcd::Role { name, permissions: Vec::new() });
         }
+
         if users.is_empty() && roles.is_empty() && !self.is_enabled() {
             return etcd::Auth::default();
         }
@@ -56,6 +58,7 @@ impl AuthStore {
         if revision == FIRST_REVISION {
             return Ok((Self::default(), 0));
         }
+
         let mut skipped = 0;
         let mut roles = BTreeMap::new();
         for etcd::Role { name, permissions } in auth.roles {
@@ -64,6 +67,8 @@ impl AuthStore {
                 skipped += permissions.len();
                 continue;
             }
+
+            // Keep the first valid permission on each range.
             let all = permissions.len();
             let mut known = BTreeSet::new();
             let grants = permissions.into_iter().filter_map(grant);
@@ -72,6 +77,7 @@ impl AuthStore {
             grants.sort_by(|one, other| one.keys.start().cmp(other.keys.start()));
             roles.insert(name, Arc::new(Role { permissions: grants }));
         }
+
         let mut users = BTreeMap::new();
         for user in auth.users {
             // Drop unknown roles, or the user would silently gain one that is created later.
@@ -85,6 +91,7 @@ impl AuthStore {
             };
             users.insert(text("user name", &user.name)?, Arc::new(known));
         }
+
         let enabled = auth.enabled;
         let all =
             Self { enabled, revision, min_login_revision: 0, peer_key, users, roles, hash: OnceLock::new() };
