@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use http_body_util::Full;
-use hyper::{Method, Request as HttpRequest, Response, StatusCode, header};
+use hyper::{Method, Request as HttpRequest, Response, StatusCode, Uri, header};
 use kvorum_core::command::{Alarm, AlarmKind};
 use kvorum_core::metrics::{ExpositionFormat, MetricSet};
 use kvorum_etcd_proto::METHODS;
@@ -190,6 +190,38 @@ impl Check {
     }
 }
 
+/// Runs all `checks`. The response lists their results if one has failed, or if it `is_verbose`.
+async fn run_checks(source: &dyn HealthSource, checks: Vec<Check>, is_verbose: bool) -> Response<Body> {
+    let mut report = String::new();
+    let mut failed = false;
+    for check in checks {
+        let name = check.name();
+        let line = match check.run(source).await {
+            Ok(()) => writeln!(report, "[+]{name} ok"),
+            Err(reason) => {
+                failed = true;
+                writeln!(report, "[-]{name} failed: {reason}")
+            }
+        };
+        line.expect("writing to a String cannot fail");
+    }
+
+    if failed {
+        return text(StatusCode::SERVICE_UNAVAILABLE, report);
+    }
+    text(StatusCode::OK, if is_verbose { report + "ok\n" } else { "ok\n".to_owned() })
+}
+
+/// Returns the decoded query parameters of `uri`.
+fn query(uri: &Uri) -> form_urlencoded::Parse<'_> {
+    form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes())
+}
+
+/// Returns the names that the query of `uri` excludes from a probe.
+fn excluded_checks(uri: &Uri) -> BTreeSet<String> {
+    query(uri).filter(|(name, _)| name == "exclude").map(|(_, value)| value.into_owned()).collect()
+}
+
 /// An HTTP request for health, version or metrics, rather than an RPC.
 pub(super) enum Probe {
     Version,
@@ -210,47 +242,45 @@ impl Probe {
     /// Parses `request` as a probe, if it is one.
     pub(super) fn from_request<B>(request: &HttpRequest<B>) -> Option<Self> {
         let uri = request.uri();
-        let query = || form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-        let excluded = || -> BTreeSet<String> {
-            query().filter(|(name, _)| name == "exclude").map(|(_, value)| value.into_owned()).collect()
-        };
-        let checks = |all: &[Check], rest: &str| {
-            let checks: Vec<_> = match rest.strip_prefix('/') {
-                Some(one) => vec![*all.iter().find(|check| check.name() == one)?],
-                None if rest.is_empty() => {
-                    // As in etcd, unknown names, which other versions may have, are ignored.
-                    let excluded = excluded();
-                    all.iter().copied().filter(|check| !excluded.contains(check.name())).collect()
-                }
-                None => return None,
-            };
-            let is_verbose = query().any(|(name, _)| name == "verbose");
-            Some(Self::Checks { checks, is_verbose })
-        };
         let probe = match uri.path() {
             "/version" => Self::Version,
             "/metrics" => {
                 let request_context = RequestContext::from_extensions(request.extensions());
-                let credentials = request.headers().get(header::AUTHORIZATION);
-                let credentials = credentials.map(|credentials| {
-                    Credentials::from_authorization(credentials.to_str().unwrap_or_default())
-                });
-                let credentials =
-                    Credentials { client: request_context.client.clone(), ..credentials.unwrap_or_default() };
+                let presented = match request.headers().get(header::AUTHORIZATION) {
+                    Some(value) => Credentials::from_authorization(value.to_str().unwrap_or_default()),
+                    None => Credentials::default(),
+                };
+                let credentials = Credentials { client: request_context.client.clone(), ..presented };
                 Self::Metrics(credentials, request_context.preauth_permit().cloned())
             }
             "/health" => {
-                let is_serializable = query().any(|(name, value)| name == "serializable" && value == "true");
-                Self::Health { excluded: excluded(), is_serializable }
+                let is_serializable =
+                    query(uri).any(|(name, value)| name == "serializable" && value == "true");
+                Self::Health { excluded: excluded_checks(uri), is_serializable }
             }
             path => match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
-                (Some(rest), _) => checks(Check::LIVE, rest)?,
-                (None, Some(rest)) => checks(Check::READY, rest)?,
+                (Some(rest), _) => Self::checks(Check::LIVE, rest, uri)?,
+                (None, Some(rest)) => Self::checks(Check::READY, rest, uri)?,
                 (None, None) => return None,
             },
         };
         let is_allowed = [Method::GET, Method::HEAD].contains(request.method());
         Some(if is_allowed { probe } else { Self::MethodNotAllowed })
+    }
+
+    /// Selects among `all` checks by the `rest` of the path after `/livez` or `/readyz`, and by the query of `uri`.
+    fn checks(all: &[Check], rest: &str, uri: &Uri) -> Option<Self> {
+        let checks: Vec<_> = match rest.strip_prefix('/') {
+            Some(one) => vec![*all.iter().find(|check| check.name() == one)?],
+            None if rest.is_empty() => {
+                // As in etcd, unknown names, which other versions may have, are ignored.
+                let excluded = excluded_checks(uri);
+                all.iter().copied().filter(|check| !excluded.contains(check.name())).collect()
+            }
+            None => return None,
+        };
+        let is_verbose = query(uri).any(|(name, _)| name == "verbose");
+        Some(Self::Checks { checks, is_verbose })
     }
 
     /// Strips the password or token. A probe port is often reachable from networks that the client port is
@@ -291,25 +321,7 @@ impl Probe {
                     }
                 }
             }
-            Self::Checks { checks, is_verbose } => {
-                let mut report = String::new();
-                let mut failed = false;
-                for check in checks {
-                    let name = check.name();
-                    let line = match check.run(source).await {
-                        Ok(()) => writeln!(report, "[+]{name} ok"),
-                        Err(reason) => {
-                            failed = true;
-                            writeln!(report, "[-]{name} failed: {reason}")
-                        }
-                    };
-                    line.expect("writing to a String cannot fail");
-                }
-                if failed {
-                    return text(StatusCode::SERVICE_UNAVAILABLE, report);
-                }
-                text(StatusCode::OK, if is_verbose { report + "ok\n" } else { "ok\n".to_owned() })
-            }
+            Self::Checks { checks, is_verbose } => run_checks(source, checks, is_verbose).await,
             Self::MethodNotAllowed => {
                 let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed".to_owned());
                 response.headers_mut().insert(header::ALLOW, header::HeaderValue::from_static("GET, HEAD"));

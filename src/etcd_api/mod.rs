@@ -64,7 +64,7 @@ use health::{Health, Probe};
 use crate::admission::client_info::Client;
 use crate::admission::controller::AdmissionController;
 pub use crate::admission::controller::MAX_STREAMED_BYTES;
-use crate::admission::cors::{Origin, OriginError, OriginPolicy};
+use crate::admission::cors::{CorsRequest, Origin, OriginError, OriginPolicy};
 
 /// The etcd version whose API is served, as reported by `/version` and `Status`.
 pub const ETCD_VERSION: &str = kvorum_config::ETCD_VERSION;
@@ -125,15 +125,15 @@ pub struct EtcdApi {
 impl EtcdApi {
     /// Serves `services`, together with reflection and health checks based on `health`.
     pub fn new(services: Dispatch, health: Arc<dyn HealthSource>, options: EtcdOptions) -> Self {
-        let (v1, v1alpha) = (reflection(), reflection());
         let services = services
             .with(Health::server(Arc::clone(&health)))
-            .with(v1.build_v1().expect("the descriptors were compiled with this crate"))
-            .with(v1alpha.build_v1alpha().expect("the descriptors were compiled with this crate"));
-        let node = Arc::clone(&health);
+            .with(reflection().build_v1().expect("the descriptors were compiled with this crate"))
+            .with(reflection().build_v1alpha().expect("the descriptors were compiled with this crate"));
+
         let limit = max_message_bytes(options.max_request_bytes);
-        let (metrics, has_leader) =
-            (GrpcMetrics::new(&options.admission, options.extensive_metrics), move || node.has_leader());
+        let metrics = GrpcMetrics::new(&options.admission, options.extensive_metrics);
+        let node = Arc::clone(&health);
+        let has_leader = move || node.has_leader();
         let node = Arc::clone(&health);
         let is_taking_over = move || node.is_taking_over();
         let interceptor = Interceptor::new(
@@ -181,16 +181,7 @@ impl EtcdApi {
                 } else {
                     self.route(request)
                 };
-                Box::pin(async move {
-                    let mut response = future.await?;
-                    for (name, value) in cors.headers() {
-                        // The values echo request headers, so they are always valid.
-                        if let Ok(value) = HeaderValue::from_str(&value) {
-                            response.headers_mut().append(name, value);
-                        }
-                    }
-                    Ok(response)
-                })
+                with_cors_headers(future, cors)
             }
             Err(error) => {
                 let mut response = gateway::error_response(&Status::permission_denied(error.to_string()));
@@ -239,7 +230,8 @@ impl EtcdApi {
         }
         match Probe::from_request(&request) {
             Some(probe) => {
-                let (health, metrics) = (Arc::clone(&self.health), Arc::clone(self.metrics()));
+                let health = Arc::clone(&self.health);
+                let metrics = Arc::clone(self.metrics());
                 Box::pin(async move { Ok(probe.respond(health, &metrics).await) })
             }
             None if request.version() == Version::HTTP_11 => {
@@ -263,7 +255,8 @@ impl EtcdApi {
 
     /// Handles a request on a listener that serves only probes.
     fn probe<B>(&self, request: &Request<B>) -> ResponseFuture {
-        let (health, metrics) = (Arc::clone(&self.health), Arc::clone(self.metrics()));
+        let health = Arc::clone(&self.health);
+        let metrics = Arc::clone(self.metrics());
         let probe = Probe::from_request(request).map(Probe::without_secrets);
         Box::pin(async move {
             let Some(probe) = probe else { return Ok(unknown_path()) };
@@ -287,16 +280,22 @@ impl EtcdApi {
         }
         let request_context: &mut RequestContext =
             request.extensions_mut().get_mut().expect("every request has a context");
-        let meter = match method.map_or(Ok(UploadMeter::default()), |method| {
-            self.interceptor.admit_json_body(method, request_context)
-        }) {
+        let admitted = match method {
+            Some(method) => self.interceptor.admit_json_body(method, request_context),
+            None => Ok(UploadMeter::default()),
+        };
+        let meter = match admitted {
             Ok(upload) => upload,
             Err(status) => return Box::pin(async move { Ok(gateway::error_response(&status)) }),
         };
-        let (caller, tracked) = (request_context.flow_key(), request_context.tracked.clone());
+        let caller = request_context.flow_key();
+        let tracked = request_context.tracked.clone();
+
+        // A single request is charged to the memory budget. A stream of requests is charged for its unfinished one.
         let admission = self.interceptor.admission();
         let bytes = RequestBytes::new(&admission.memory_of(caller), &admission.overload);
-        let counted = method.is_some_and(|method| !method.client_streaming).then_some(bytes);
+        let has_one_request = method.is_some_and(|method| !method.client_streaming);
+        let counted = has_one_request.then_some(bytes);
         let is_unary = method.is_some_and(|method| !method.server_streaming);
         let budget = is_unary.then(|| admission.memory_of(caller));
         let mut gateway = self.gateway.clone();
@@ -327,11 +326,15 @@ impl EtcdApi {
             });
             let mut response = gateway.handle(request).await;
             // A long response holds memory there until it has been read.
-            if let Some(budget) = budget.filter(|_| response.body().size_hint().exact().is_none()) {
+            if let Some(budget) = budget
+                && response.body().size_hint().exact().is_none()
+            {
                 response.extensions_mut().insert(budget);
             }
             // A request whose body was rejected never reached the interceptor.
-            if let Some(tracked) = tracked.filter(|_| !response.status().is_success()) {
+            if let Some(tracked) = tracked
+                && !response.status().is_success()
+            {
                 tracked.finish(response.status().as_str());
             }
             Ok(response)
@@ -391,6 +394,20 @@ fn check_origin<B>(origins: &OriginPolicy, request: &Request<B>) -> Result<Origi
     let header = |name: &'static str| request.headers().get(name).map(HeaderValue::as_bytes);
     let uses_tls = RequestContext::from_extensions(request.extensions()).client.uses_tls;
     origins.check(request.method().as_str(), request.uri().path(), uses_tls, header)
+}
+
+/// Adds the headers that let a cross-origin page read the response.
+fn with_cors_headers(future: ResponseFuture, cors: CorsRequest) -> ResponseFuture {
+    Box::pin(async move {
+        let mut response = future.await?;
+        for (name, value) in cors.headers() {
+            // The values echo request headers, so they are always valid.
+            if let Ok(value) = HeaderValue::from_str(&value) {
+                response.headers_mut().append(name, value);
+            }
+        }
+        Ok(response)
+    })
 }
 
 fn is_grpc<B>(request: &Request<B>) -> bool {

@@ -53,7 +53,10 @@ struct PendingUpgrade {
 impl Upgrade {
     /// Responds to a WebSocket handshake. Returns `None` for any other request.
     pub(super) fn handshake(&self, request: &mut Request<Incoming>, api: &EtcdApi) -> Option<Response<Body>> {
-        let key = request.headers().get(header::SEC_WEBSOCKET_KEY).filter(|_| api.serves_gateway)?;
+        if !api.serves_gateway {
+            return None;
+        }
+        let key = request.headers().get(header::SEC_WEBSOCKET_KEY)?;
         let is_streaming = method_at(request.uri().path()).is_some_and(|method| method.client_streaming);
         if request.method() != Method::GET || !is_streaming || !upgrades_to(request.headers(), "websocket") {
             return None;

@@ -250,11 +250,11 @@ fn render(caller: &Caller, page: &Page, first: bool) -> Result<(Bytes, Option<By
         if !first || n > 0 {
             json.push(b',');
         }
-        let text = put_json_string(&mut json, &item.key) && {
+        let is_text = put_json_string(&mut json, &item.key) && {
             json.push(b':');
             put_json_string(&mut json, &item.record.value)
         };
-        if !text {
+        if !is_text {
             return Err(HttpError::invalid(format!(
                 "the key or value of {:?} is not UTF-8; GET /v1/kv lists and GET /v1/kv/{{key}} reads it",
                 String::from_utf8_lossy(&item.key)

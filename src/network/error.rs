@@ -124,7 +124,8 @@ impl HttpError {
 
     /// Returns the JSON body sent to the client.
     pub(super) fn to_body(&self) -> ErrorResponse {
-        let (code, message) = (self.code(), truncate_message(self.to_string()));
+        let code = self.code();
+        let message = truncate_message(self.to_string());
         ErrorResponse { error: ErrorBody { code, message, details: self.details() } }
     }
 

@@ -272,7 +272,8 @@ pub(super) async fn update_member(mut ctx: HttpRequestContext) -> Result<HttpRes
 pub(super) async fn remove_member(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
     let query = ctx.query(&["successor", "force"])?;
-    let (successor, force) = (query.number("successor", 1)?.map(i64::unsigned_abs), query.flag("force")?);
+    let successor = query.number("successor", 1)?.map(i64::unsigned_abs);
+    let force = query.flag("force")?;
     let id = ctx.path_number("id")?;
     let _permit = ctx.admit().await?;
     match successor {

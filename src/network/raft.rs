@@ -146,8 +146,8 @@ impl<'a> Body<'a> {
     fn push(&mut self, chunk: &[u8]) -> Result<(), Error> {
         let size = self.bytes.len() + chunk.len();
         if size > self.max_bytes {
-            let (what, limit) = ("the message", self.max_bytes);
-            return Err(Error::TooLarge { what, size, limit, option: "not configurable" });
+            let limit = self.max_bytes;
+            return Err(Error::TooLarge { what: "the message", size, limit, option: "not configurable" });
         }
         let before = self.budget.0.fetch_add(chunk.len(), Ordering::Relaxed);
         // Released when the body is dropped, even if it is rejected.

@@ -24,6 +24,7 @@ use super::v1::{
     watch,
 };
 use super::{api, console, management, openapi, status};
+use crate::admission::request_metrics::RequestTimer;
 use crate::admission::request_tracker::{RequestSource, RequestTracker, TRACEPARENT, TrackedRequest};
 
 /// Metric label for methods and paths that are not in the table.
@@ -198,29 +199,15 @@ impl RouteTable {
     /// Wraps `handler` in a route that records metrics under `method` and `path`, and tracks the request if
     /// tracking is enabled.
     fn instrumented(&self, method: &str, path: &'static str, handler: Rc<BoxedHandler>) -> Route {
-        let (route_metrics, tracker) = (self.metrics.for_route(method, path), self.tracker.clone());
+        let route_metrics = self.metrics.for_route(method, path);
+        let tracker = self.tracker.clone();
         web::to(move |request: HttpRequest, payload: web::Payload| {
             let timer = route_metrics.begin(CLIENT_CLOSED);
-            // Omit the query: the path holds at most a key, but the query may hold much more.
-            let name = || [request.method().as_str(), " ", request.path()].concat().into();
-            let traceparent = || request.headers().get(TRACEPARENT).map(HeaderValue::as_bytes);
-            let record =
-                tracker.as_ref().map(|tracker| tracker.begin(API, name, request.peer_addr(), traceparent()));
+            let record = tracker.as_ref().map(|tracker| begin_tracking(tracker, &request));
             let renewal = stamps::Renewal::for_request(&request);
-            handler(request, payload.into_inner(), record.clone()).map(move |result| {
-                if let (Some(record), Err(error)) = (&record, &result) {
-                    record.record_error(error.code().label());
-                }
-                let mut response = result.unwrap_or_else(|error| error.error_response());
-                if let Some(renewal) = renewal {
-                    renewal.add_to(&mut response);
-                }
-                timer.finish(status_label(response.status()));
-                if let Some(record) = record {
-                    record.finish(response.status().as_str());
-                }
-                response
-            })
+
+            handler(request, payload.into_inner(), record.clone())
+                .map(move |result| finish_request(result, record, renewal, timer))
         })
     }
 
@@ -257,21 +244,15 @@ impl RouteTable {
     pub(super) fn configure(mut self, config: &mut ServiceConfig) {
         config.default_service(self.rejecting(OTHER, || HttpError::UnknownPath));
         for Entry { path, matching, routes } in std::mem::take(&mut self.entries) {
-            let mut methods: Vec<&str> = Vec::new();
-            for (method, _) in &routes {
-                methods.push(method.as_str());
-                if method == Method::GET {
-                    methods.push("HEAD");
-                }
-            }
-            let allow = methods.join(", ");
+            let allow = allow_header(&routes);
             let reject = self.rejecting(path, move || HttpError::MethodNotAllowed { allow: allow.clone() });
             match matching {
                 Matching::Exact => {
-                    let resource = web::resource(path).default_service(reject);
-                    config.service(
-                        routes.into_iter().fold(resource, |resource, (_, route)| resource.route(route)),
-                    );
+                    let mut resource = web::resource(path).default_service(reject);
+                    for (_, route) in routes {
+                        resource = resource.route(route);
+                    }
+                    config.service(resource);
                 }
                 // A scope only compares its prefix, whereas a tail pattern would run a regular expression
                 // over every key.
@@ -285,6 +266,51 @@ impl RouteTable {
             }
         }
     }
+}
+
+/// Starts tracking `request` under its method and path.
+fn begin_tracking(tracker: &RequestTracker, request: &HttpRequest) -> Arc<TrackedRequest> {
+    // Omit the query: the path holds at most a key, but the query may hold much more.
+    let name = || [request.method().as_str(), " ", request.path()].concat().into();
+    let traceparent = request.headers().get(TRACEPARENT).map(HeaderValue::as_bytes);
+    tracker.begin(API, name, request.peer_addr(), traceparent)
+}
+
+/// Turns the `result` of a handler into the response, and records its outcome.
+fn finish_request(
+    result: Result<HttpResponse, HttpError>,
+    tracked: Option<Arc<TrackedRequest>>,
+    renewal: Option<stamps::Renewal>,
+    timer: RequestTimer,
+) -> HttpResponse {
+    if let Some(tracked) = &tracked
+        && let Err(error) = &result
+    {
+        tracked.record_error(error.code().label());
+    }
+
+    let mut response = result.unwrap_or_else(|error| error.error_response());
+    if let Some(renewal) = renewal {
+        renewal.add_to(&mut response);
+    }
+
+    timer.finish(status_label(response.status()));
+    if let Some(tracked) = tracked {
+        tracked.finish(response.status().as_str());
+    }
+    response
+}
+
+/// Returns the `Allow` header of a path with these `routes`.
+fn allow_header(routes: &[(Method, Route)]) -> String {
+    let mut methods: Vec<&str> = Vec::new();
+    for (method, _) in routes {
+        methods.push(method.as_str());
+        if method == Method::GET {
+            methods.push("HEAD");
+        }
+    }
+    methods.join(", ")
 }
 
 // RFC 9110 §9.1: a server that supports GET must support HEAD. Actix omits the body.

@@ -76,7 +76,8 @@ pub async fn serve_unavailable(
 
 async fn serve_connection(stream: TcpStream, acceptor: Arc<Acceptor>, node: Arc<Unavailable>) {
     let Some(accepted) = acceptor.accept(stream).await else { return };
-    let (is_for_peers, has_cluster_secret) = (accepted.is_for_peers, accepted.knows_secret);
+    let is_for_peers = accepted.is_for_peers;
+    let has_cluster_secret = accepted.knows_secret;
     let service = service_fn(|request| respond(request, is_for_peers, has_cluster_secret, &node));
     let mut http = http1::Builder::new();
     // A client that has disconnected needs no response.
@@ -94,7 +95,8 @@ async fn respond(
     let is_health = head.uri.path() == "/health";
     let (liveness, error) = match node {
         Unavailable::Quarantined(node) => {
-            let peer = is_for_peers.then(|| PeerRequest::from_headers(header, has_cluster_secret)).flatten();
+            let peer =
+                if is_for_peers { PeerRequest::from_headers(header, has_cluster_secret) } else { None };
             let (code, message) = node.reject(peer);
             let error = json!({ "code": code, "message": message, "details": { "corrupt_log": true } });
             (is_health.then_some("alive"), error)

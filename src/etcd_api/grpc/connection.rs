@@ -61,7 +61,9 @@ impl Connection {
     /// Returns a guard that closes the connection if the client stops reading a response, which holds memory in
     /// `budget`.
     pub(in crate::etcd_api) fn stall_guard(&self, budget: Option<Arc<MemoryBudget>>) -> StallGuard {
-        let (shared, watched, mut seen) = (Arc::clone(&self.0), Arc::clone(&self.0), 0);
+        let shared = Arc::clone(&self.0);
+        let watched = Arc::clone(&self.0);
+        let mut seen = 0;
         let held = budget.clone();
         let is_in_the_way = move || {
             // A client that reads other responses is not stalled, but shares a slow link among many.

@@ -86,7 +86,10 @@ impl AuthorityRewriter {
     /// Returns the estimated memory of the frames read since the last call, or `None` if the protocol is not
     /// HTTP/2.
     pub(in crate::etcd_api) fn take_memory_estimate(&mut self) -> Option<usize> {
-        (!matches!(self.parser, FrameParser::None)).then(|| std::mem::take(&mut self.memory.bytes))
+        if matches!(self.parser, FrameParser::None) {
+            return None;
+        }
+        Some(std::mem::take(&mut self.memory.bytes))
     }
 
     /// Reads from `stream`, passing at most `headers_budget` `HEADERS` frames and decrementing it for each.
@@ -320,7 +323,9 @@ fn decode_huffman(code: &[u8]) -> Vec<u8> {
     let mut bits = code.iter().flat_map(|byte| (0..8).rev().map(move |bit| u32::from(byte >> bit & 1)));
     // The code is canonical: codes of equal length are consecutive, and shorter codes come first.
     'text: loop {
-        let (mut code, mut first, mut before) = (0, 0, 0);
+        let mut code = 0;
+        let mut first = 0;
+        let mut before = 0;
         for count in CODE_LENGTH_COUNTS {
             let Some(bit) = bits.next() else { break 'text };
             code = code << 1 | bit;

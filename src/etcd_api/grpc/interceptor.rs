@@ -18,7 +18,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::header::HeaderName;
 use hyper::{HeaderMap, Request, Response};
 use kvorum_core::grpc_status::{no_leader, stopped, too_many_requests};
-use kvorum_core::memory_budget::{FlowKey, Reservation, ResponseReservation};
+use kvorum_core::memory_budget::{FlowKey, MemoryBudget, Reservation, ResponseReservation};
 use kvorum_core::overload_limit::LimitKind;
 use kvorum_etcd_proto::{Method, method, take_gzip};
 use parking_lot::Mutex;
@@ -102,6 +102,102 @@ impl Drop for InFlightRequest {
     }
 }
 
+/// What the path of a request says about it.
+#[derive(Clone, Copy)]
+struct RequestKind {
+    /// `None` if the path is not that of an etcd method.
+    method: Option<&'static Method>,
+    is_streaming: bool,
+    is_probe: bool,
+}
+
+impl RequestKind {
+    fn of(path: &str) -> Self {
+        let method = method(path);
+        // Non-etcd methods may stream (reflection does), and are cheap.
+        let is_streaming = method.is_none_or(|method| method.client_streaming || method.server_streaming);
+        Self { method, is_streaming, is_probe: path == HEALTH_CHECK }
+    }
+
+    /// Returns the name under which the request is counted.
+    fn name(self) -> &'static str {
+        self.method.map_or(OTHER, |method| method.path)
+    }
+
+    /// Returns whether the client sends a single message.
+    fn has_one_request(self) -> bool {
+        self.method.is_some_and(|method| !method.client_streaming)
+    }
+}
+
+/// What an admitted request holds until its response is ready.
+struct AdmittedRequest {
+    in_flight: InFlightRequest,
+    kind: RequestKind,
+    caller: FlowKey,
+    connection: Option<Connection>,
+    /// The memory of the request, if it has a single message.
+    bytes: Option<RequestBytes>,
+}
+
+/// What only the response of a stream needs.
+struct StreamContext {
+    termination: Termination,
+    shared: Arc<Shared>,
+}
+
+impl AdmittedRequest {
+    /// Attaches the request's permits to `response`, whose body then records the outcome.
+    fn observe(mut self, mut response: Response<Body>, stream: Option<StreamContext>) -> Response<Body> {
+        // The latency of a unary request excludes the time that its client takes to read.
+        if !self.kind.is_streaming {
+            self.in_flight.timer.stop();
+        }
+        let counted = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
+
+        // A status in the headers means that no message follows.
+        self.in_flight.record_status(response.headers());
+        if self.in_flight.code.is_some() {
+            return response;
+        }
+
+        response.map(|body| match stream {
+            Some(stream) => Body::new(self.stream_body(body, counted, stream)),
+            None => Body::new(self.unary_body(body, counted)),
+        })
+    }
+
+    /// Wraps the body of a unary response, for which `counted` has been reserved.
+    fn unary_body(self, body: Body, counted: ResponseReservation) -> ObservedBody {
+        let Self { in_flight, connection, bytes, .. } = self;
+        let pending_response = connection.as_ref().map(Connection::track_response);
+        let body = MeteredResponse::new(body, in_flight.name, bytes, counted, connection);
+        ObservedBody { body, in_flight, termination: None, backlog: None, pending_response }
+    }
+
+    /// Wraps the body of a stream's response, for which `counted` has been reserved.
+    fn stream_body(self, body: Body, counted: ResponseReservation, stream: StreamContext) -> ObservedBody {
+        let Self { in_flight, kind, caller, connection, bytes } = self;
+        let StreamContext { termination, shared } = stream;
+        let name = in_flight.name;
+        let body = shared.metrics.count_sent(name, body);
+
+        // A large read is charged to the memory budget instead, and times out if it waits.
+        let needs_backlog_permit = !kind.is_probe && counted.budget().is_none();
+        let backlog = if needs_backlog_permit && let Some(connection) = &connection {
+            let permits = shared.admission.backlogged_streams.share_of(caller);
+            Some(StreamBacklog::new(permits, connection.clone(), name == LEASE_KEEP_ALIVE))
+        } else {
+            None
+        };
+
+        // A stream's messages are not charged to the account of its request.
+        drop(bytes);
+        let body = MeteredResponse::new(body, name, None, counted, connection);
+        ObservedBody { body, in_flight, termination: Some(termination), backlog, pending_response: None }
+    }
+}
+
 /// Admits requests and passes them to the services. Clones share their counters.
 #[derive(Clone)]
 pub(in crate::etcd_api) struct Interceptor {
@@ -136,17 +232,15 @@ impl Interceptor {
         has_leader: impl Fn() -> bool + Send + Sync + 'static,
         is_taking_over: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
-        let (metrics, has_leader) = (Arc::new(metrics), Box::new(has_leader));
-        let closed = watch::Sender::new(false);
         let shared = Shared {
             services,
             admission,
-            metrics,
+            metrics: Arc::new(metrics),
             max_message_bytes,
             body_timeout,
-            has_leader,
+            has_leader: Box::new(has_leader),
             is_taking_over: Box::new(is_taking_over),
-            closed,
+            closed: watch::Sender::new(false),
         };
         Self { shared: Arc::new(shared), is_gateway: false }
     }
@@ -192,17 +286,13 @@ impl Interceptor {
         let gate = if self.is_gateway { AuthGate::default() } else { RequestContext::auth_gate(&request) };
         let (head, body) = request.into_parts();
         let Some(bytes) = bytes else {
-            let (admission, preauth_permit) = (self.admission(), upload.preauth_permit().cloned());
-            let account = || RequestBytes::new(&admission.streamed.share_of(caller), &admission.overload);
-            let meter = |body| Body::new(StreamMeter::new(body, account()));
-            let body = Body::new(Metered { body: gate.guard(body, None), meter: upload });
-            let body = meter(self.metrics().count_received(name, body));
-            let body =
-                if is_gzip { meter(inflate(body, MAX_STREAMED_BYTES, gate, preauth_permit)) } else { body };
-            return self.shared.services.call(Request::from_parts(head, read_ahead(body, account())));
+            let body = self.meter_stream(body, name, caller, upload, gate, is_gzip);
+            return self.shared.services.call(Request::from_parts(head, body));
         };
-        let (shared, prepayment) =
-            (Arc::clone(&self.shared), self.prepayment(caller, bytes, upload.preauth_permit().is_some()));
+
+        // A single message is read in full, within its limits, before the service sees it.
+        let shared = Arc::clone(&self.shared);
+        let prepayment = self.prepayment(caller, bytes, upload.preauth_permit().is_some());
         let limits = MessageLimits {
             gate,
             upload,
@@ -221,6 +311,32 @@ impl Interceptor {
         })
     }
 
+    /// Wraps the body of a request stream, so that its messages are counted, charged to `caller` and decompressed.
+    fn meter_stream(
+        &self,
+        body: Body,
+        name: &'static str,
+        caller: FlowKey,
+        upload: UploadMeter,
+        gate: AuthGate,
+        is_gzip: bool,
+    ) -> Body {
+        let admission = self.admission();
+        let preauth_permit = upload.preauth_permit().cloned();
+        let account = || RequestBytes::new(&admission.streamed.share_of(caller), &admission.overload);
+
+        let body = Body::new(Metered { body: gate.guard(body, None), meter: upload });
+        let body = self.metrics().count_received(name, body);
+        let mut body = Body::new(StreamMeter::new(body, account()));
+
+        // A compressed message is charged both as it arrives and decompressed.
+        if is_gzip {
+            let inflated = inflate(body, MAX_STREAMED_BYTES, gate, preauth_permit);
+            body = Body::new(StreamMeter::new(inflated, account()));
+        }
+        read_ahead(body, account())
+    }
+
     /// Returns the means to reserve memory for a large request that is charged to `bytes`.
     pub(in crate::etcd_api) fn prepayment(
         &self,
@@ -235,6 +351,14 @@ impl Interceptor {
             body_timeout: self.shared.body_timeout,
             is_unauthenticated,
         }
+    }
+
+    /// Rejects a request that this node cannot serve at present.
+    fn check_available(&self, kind: RequestKind, headers: &HeaderMap) -> Result<(), Status> {
+        if kind.method.is_some() && (self.shared.is_taking_over)() {
+            return Err(self.takeover_rejection(kind.is_streaming));
+        }
+        self.check_leader(kind.is_streaming, headers)
     }
 
     /// Rejects a unary request that requires a leader while there is none. Streams survive an election, and
@@ -296,11 +420,11 @@ impl Interceptor {
         name: &str,
         request_context: &RequestContext,
     ) -> Result<Option<Reservation>, Status> {
-        let permit = request_context
-            .preauth_permit()
-            .is_none()
-            .then(|| self.admission().admit_headers(Api::Etcd, request_context.flow_key(), "POST", name));
-        permit.transpose().map_err(|_| too_many_requests(LimitKind::InflightRequests))
+        if request_context.preauth_permit().is_some() {
+            return Ok(None);
+        }
+        let permit = self.admission().admit_headers(Api::Etcd, request_context.flow_key(), "POST", name);
+        permit.map(Some).map_err(|_| too_many_requests(LimitKind::InflightRequests))
     }
 
     /// Admits the body of a JSON request, which is read before the request reaches the interceptor.
@@ -313,7 +437,8 @@ impl Interceptor {
         method: &Method,
         request_context: &mut RequestContext,
     ) -> Result<UploadMeter, Status> {
-        let (json, is_streaming) = (self.for_gateway(), method.client_streaming || method.server_streaming);
+        let json = self.for_gateway();
+        let is_streaming = method.client_streaming || method.server_streaming;
         json.track(method.path, is_streaming, request_context);
         let admitted = UploadMeter::from_context(request_context).and_then(|upload| {
             let mut upload = upload.unwrap_or_default();
@@ -329,6 +454,63 @@ impl Interceptor {
         })
     }
 
+    /// Counts a request and acquires its permits. Returns them with its body's meter and its pre-auth permit.
+    ///
+    /// # Errors
+    /// The status with which the request is rejected. It is then counted with that outcome.
+    fn accept(
+        &self,
+        request: &mut Request<Body>,
+        kind: RequestKind,
+    ) -> Result<(AdmittedRequest, UploadMeter, Option<Arc<PreAuthPermit>>), Status> {
+        let header_bytes: usize =
+            request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        let available = self.check_available(kind, request.headers());
+
+        // A JSON request has an account already, in which the memory for this body is reserved.
+        let json_bytes: Option<RequestBytes> = request.extensions_mut().remove();
+        let request_context: &mut RequestContext =
+            request.extensions_mut().get_mut().expect("every request has a context");
+        let connection = request_context.connection.clone();
+        let caller = request_context.flow_key();
+        let budget = self.admission().memory_of(caller);
+        let bytes = if kind.has_one_request() {
+            Some(json_bytes.unwrap_or_else(|| RequestBytes::new(&budget, &self.admission().overload)))
+        } else {
+            None
+        };
+
+        // Start counting before anything can fail, so that rejections are counted too.
+        let mut in_flight = self.begin(kind.name(), kind.is_streaming, request_context);
+        let upload = self
+            .admit(&mut in_flight, bytes.as_ref(), kind.is_streaming, kind.is_probe, request_context)
+            .and(available)
+            .and_then(|()| self.charge(header_bytes, &budget, request_context))
+            .inspect_err(|status| in_flight.code = Some(status.code()))?;
+
+        let preauth_permit = request_context.preauth_permit().cloned();
+        Ok((AdmittedRequest { in_flight, kind, caller, connection, bytes }, upload, preauth_permit))
+    }
+
+    /// Reserves the memory of a request's headers in `budget`, and returns the meter for its body.
+    fn charge(
+        &self,
+        header_bytes: usize,
+        budget: &Arc<MemoryBudget>,
+        request_context: &mut RequestContext,
+    ) -> Result<UploadMeter, Status> {
+        let Some(reserved) = budget.reserve_response(header_bytes) else {
+            return Err(RequestBytes::new(budget, &self.admission().overload).reject(0));
+        };
+        request_context.header_bytes = reserved;
+
+        // A JSON body has already been charged in its original encoding.
+        if self.is_gateway {
+            return Ok(UploadMeter::default());
+        }
+        Ok(UploadMeter::from_context(request_context)?.unwrap_or_default())
+    }
+
     /// Acquires the request's permit, and for a stream also one of its connection. `body` is its memory.
     fn admit(
         &self,
@@ -338,22 +520,45 @@ impl Interceptor {
         is_probe: bool,
         request_context: &mut RequestContext,
     ) -> Result<(), Status> {
-        let (admission, closed) = (self.admission(), &self.shared.closed);
         if is_streaming {
-            if *closed.borrow() {
-                return Err(stopped());
-            }
-            // An unauthenticated stream needs one too, because it leaves the pre-auth pool once it authenticates.
-            let path = if is_probe { HEALTH_CHECK } else { in_flight.name };
-            in_flight.permit = Some(admission.admit_stream(request_context.flow_key(), path)?);
-            in_flight.body = body.filter(|_| in_flight.name == RANGE_STREAM).cloned();
-            in_flight.connection_permit = request_context
-                .connection
-                .as_ref()
-                .map(|connection| connection.acquire_long_running(&admission.overload))
-                .transpose()?;
-            return Ok(());
+            self.admit_stream(in_flight, body, is_probe, request_context)
+        } else {
+            self.admit_unary(in_flight, body, request_context)
         }
+    }
+
+    /// Acquires a stream's permits on the node and on its connection. `body` is the memory of its request.
+    fn admit_stream(
+        &self,
+        in_flight: &mut InFlightRequest,
+        body: Option<&RequestBytes>,
+        is_probe: bool,
+        request_context: &RequestContext,
+    ) -> Result<(), Status> {
+        if *self.shared.closed.borrow() {
+            return Err(stopped());
+        }
+
+        // An unauthenticated stream needs a permit too, because it leaves the pre-auth pool once it authenticates.
+        let admission = self.admission();
+        let path = if is_probe { HEALTH_CHECK } else { in_flight.name };
+        in_flight.permit = Some(admission.admit_stream(request_context.flow_key(), path)?);
+        if in_flight.name == RANGE_STREAM {
+            in_flight.body = body.cloned();
+        }
+        if let Some(connection) = &request_context.connection {
+            in_flight.connection_permit = Some(connection.acquire_long_running(&admission.overload)?);
+        }
+        Ok(())
+    }
+
+    /// Acquires a unary request's permit. `body` is its memory.
+    fn admit_unary(
+        &self,
+        in_flight: &mut InFlightRequest,
+        body: Option<&RequestBytes>,
+        request_context: &mut RequestContext,
+    ) -> Result<(), Status> {
         let permit = self.acquire_permit(in_flight.name, request_context)?;
         if !BLOCKING_METHODS.contains(&in_flight.name) {
             in_flight.permit = permit;
@@ -364,9 +569,9 @@ impl Interceptor {
             .insert(Arc::new(Mutex::new(WaitState::InFlight { _permit: permit, body: body.cloned() })));
         request_context.waiting = Some(WaitHandle {
             state: Arc::downgrade(wait_state),
-            admission: Arc::clone(admission),
+            admission: Arc::clone(self.admission()),
             connection: request_context.connection.clone(),
-            closed: closed.subscribe(),
+            closed: self.shared.closed.subscribe(),
             tracked: in_flight.tracked.clone(),
         });
         Ok(())
@@ -383,92 +588,53 @@ impl Service<Request<Body>> for Interceptor {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let method = method(request.uri().path());
-        // Non-etcd methods may stream (reflection does), and are cheap.
-        let is_streaming = method.is_none_or(|method| method.client_streaming || method.server_streaming);
-        let is_probe = request.uri().path() == HEALTH_CHECK;
-        let header_bytes =
-            request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-        self.metrics().record_client_version(is_streaming, request.headers());
-        let available = if method.is_some() && (self.shared.is_taking_over)() {
-            Err(self.takeover_rejection(is_streaming))
-        } else {
-            self.check_leader(is_streaming, request.headers())
+        let kind = RequestKind::of(request.uri().path());
+        self.metrics().record_client_version(kind.is_streaming, request.headers());
+
+        let (admitted, upload, preauth_permit) = match self.accept(&mut request, kind) {
+            Ok(admitted) => admitted,
+            Err(status) => return Box::pin(async move { Ok(status.into_http()) }),
         };
-        // A JSON request has an account already, in which the memory for this body is reserved.
-        let bytes = request.extensions_mut().remove();
-        let request_context: &mut RequestContext =
-            request.extensions_mut().get_mut().expect("every request has a context");
-        let (connection, caller) = (request_context.connection.clone(), request_context.flow_key());
-        let (budget, overload) = (&self.admission().memory_of(caller), &self.admission().overload);
-        let has_one_request = method.is_some_and(|method| !method.client_streaming);
-        let bytes = has_one_request.then(|| bytes.unwrap_or_else(|| RequestBytes::new(budget, overload)));
-        let mut in_flight =
-            self.begin(method.map_or(OTHER, |method| method.path), is_streaming, request_context);
-        let admitted = self
-            .admit(&mut in_flight, bytes.as_ref(), is_streaming, is_probe, request_context)
-            .and(available);
-        let over_budget = || RequestBytes::new(budget, overload).reject(0);
-        let admitted = admitted.and_then(|()| {
-            request_context.header_bytes = budget.reserve_response(header_bytes).ok_or_else(over_budget)?;
-            // A JSON body has already been charged in its original encoding.
-            if self.is_gateway { Ok(None) } else { UploadMeter::from_context(request_context) }
-        });
-        let upload = match admitted {
-            Ok(upload) => upload,
-            Err(status) => {
-                in_flight.code = Some(status.code());
-                return Box::pin(async move { Ok(status.into_http()) });
-            }
-        };
-        let preauth_permit = request_context.preauth_permit().cloned();
+
+        // A stream outlives its service's future, so its body must watch for shutdown, the deadline and eviction.
         let deadline = deadline(request.headers());
-        let termination = is_streaming
-            .then(|| termination(self.shared.closed.subscribe(), deadline, preauth_permit.clone()));
-        let name = in_flight.name;
-        let shared = is_streaming.then(|| Arc::clone(&self.shared));
-        let mut future = self.dispatch(request, name, caller, upload.unwrap_or_default(), bytes.as_ref());
-        if preauth_permit.is_some() {
-            future = Box::pin(async move {
-                tokio::select! {
-                    biased;
-                    status = evicted(preauth_permit) => Ok(status.into_http()),
-                    response = future => response,
-                }
-            });
-        }
+        let stream = kind.is_streaming.then(|| StreamContext {
+            termination: termination(self.shared.closed.subscribe(), deadline, preauth_permit.clone()),
+            shared: Arc::clone(&self.shared),
+        });
+
+        let future = self.dispatch(request, kind.name(), admitted.caller, upload, admitted.bytes.as_ref());
+        let future = until_evicted(future, preauth_permit);
         Box::pin(async move {
-            let response = match deadline {
-                None => future.await,
-                Some(deadline) => tokio::time::timeout(deadline, future)
-                    .await
-                    .unwrap_or_else(|_| Ok(deadline_exceeded().into_http())),
-            };
-            let Ok(mut response) = response;
-            if !is_streaming {
-                in_flight.timer.stop();
-            }
-            let counted = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
-            in_flight.record_status(response.headers());
-            Ok(response.map(|body| {
-                if in_flight.code.is_some() {
-                    return body;
-                }
-                let body =
-                    if let Some(shared) = &shared { shared.metrics.count_sent(name, body) } else { body };
-                // A large read is charged to the memory budget instead, and times out if it waits.
-                let backlog = shared.filter(|_| !is_probe && counted.budget().is_none()).and_then(|it| {
-                    let permits = it.admission.backlogged_streams.share_of(caller);
-                    Some(StreamBacklog::new(permits, connection.clone()?, name == LEASE_KEEP_ALIVE))
-                });
-                let pending_response =
-                    connection.as_ref().filter(|_| !is_streaming).map(Connection::track_response);
-                let body =
-                    MeteredResponse::new(body, name, bytes.filter(|_| !is_streaming), counted, connection);
-                Body::new(ObservedBody { body, in_flight, termination, backlog, pending_response })
-            }))
+            let response = until_deadline(future, deadline).await;
+            Ok(admitted.observe(response, stream))
         })
     }
+}
+
+/// Ends an unauthenticated request with a status if it is evicted before its response is ready.
+fn until_evicted(future: ResponseFuture, preauth_permit: Option<Arc<PreAuthPermit>>) -> ResponseFuture {
+    if preauth_permit.is_none() {
+        return future;
+    }
+    Box::pin(async move {
+        tokio::select! {
+            biased;
+            status = evicted(preauth_permit) => Ok(status.into_http()),
+            response = future => response,
+        }
+    })
+}
+
+/// Waits for a response, but no longer than the client's `deadline`.
+async fn until_deadline(future: ResponseFuture, deadline: Option<Duration>) -> Response<Body> {
+    let Ok(response) = match deadline {
+        None => future.await,
+        Some(deadline) => tokio::time::timeout(deadline, future)
+            .await
+            .unwrap_or_else(|_| Ok(deadline_exceeded().into_http())),
+    };
+    response
 }
 
 /// Resolves with the status at which a stream must be ended early.

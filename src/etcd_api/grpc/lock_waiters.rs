@@ -53,11 +53,10 @@ impl WaitHandle {
             && let state @ WaitState::InFlight { .. } = &mut *state.lock()
         {
             let AdmissionController { waiting, overload, .. } = &*self.admission;
-            let connection_permit = self
-                .connection
-                .as_ref()
-                .map(|connection| connection.acquire_long_running(overload))
-                .transpose()?;
+            let connection_permit = match &self.connection {
+                Some(connection) => Some(connection.acquire_long_running(overload)?),
+                None => None,
+            };
             let Some(permit) = waiting.try_reserve(caller, 1) else {
                 overload.record(LimitKind::LockWaiters, None);
                 return Err(too_many_requests(LimitKind::LockWaiters));

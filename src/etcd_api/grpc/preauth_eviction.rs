@@ -54,7 +54,8 @@ impl StreamExecutor {
         permit: &Arc<PreAuthPermit>,
         future: ResponseFuture,
     ) -> ResponseFuture {
-        let (permit, (chunks, unsent)) = (Arc::clone(permit), watch::channel(()));
+        let permit = Arc::clone(permit);
+        let (chunks, unsent) = watch::channel(());
         *self.next.lock() = Some(PreAuthRequest { permit: Arc::clone(&permit), chunks });
         let track_chunk = move |data: Bytes| {
             permit.grow(data.len());
@@ -73,7 +74,9 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
             tokio::spawn(stream);
             return;
         };
-        let (conn_state, stream) = (Arc::clone(&self.conn_state), Box::pin(stream));
+
+        let conn_state = Arc::clone(&self.conn_state);
+        let stream = Box::pin(stream);
         tokio::spawn(async move {
             tokio::select! {
                 biased;

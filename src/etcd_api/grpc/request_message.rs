@@ -34,9 +34,13 @@ pub(super) struct MessageLimits {
 /// stalls, which would hold its permit forever.
 pub(super) async fn read_message(body: Body, limits: MessageLimits) -> Result<Bytes, Status> {
     let MessageLimits { gate, upload, prepayment, max_bytes, is_gzip, is_txn } = limits;
-    let (bytes, timeout) = (&prepayment.bytes, prepayment.body_timeout);
+    let bytes = &prepayment.bytes;
+    let timeout = prepayment.body_timeout;
     let charge = |length| if bytes.receive(length) { Ok(()) } else { Err(bytes.reject(0)) };
-    let (mut body, mut message, mut is_paid) = (TimeoutBody::new(body, timeout), Bytes::new(), false);
+
+    let mut body = TimeoutBody::new(body, timeout);
+    let mut message = Bytes::new();
+    let mut is_paid = false;
     while let Some(frame) = body.frame().await {
         let Ok(chunk) = frame?.into_data() else { continue };
         let length = chunk.len();

@@ -104,7 +104,9 @@ where
             return Poll::Ready(Some(Ok(self.next_chunk())));
         }
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
-            self.guard.iter().for_each(StallGuard::pause);
+            if let Some(guard) = &self.guard {
+                guard.pause();
+            }
             return Poll::Pending;
         };
         let is_large =

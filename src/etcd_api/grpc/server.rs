@@ -1,5 +1,6 @@
 //! The server for etcd clients: gRPC and JSON, over HTTP/2 and HTTP/1.1, on one port.
 
+use std::convert::Infallible;
 use std::future::{pending, poll_fn};
 use std::io;
 use std::net::SocketAddr;
@@ -9,11 +10,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use http_body_util::BodyExt as _;
 use hyper::Version;
-use hyper::body::Incoming;
-use hyper::header::HeaderValue;
+use hyper::body::{Body as HttpBody, Incoming};
+use hyper::header::{HeaderMap, HeaderValue};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -26,6 +28,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::either::Either;
+use tonic::Status;
 
 use super::connection::{Connection, MAX_STREAMS};
 use super::h2_authority_fix::AuthorityRewriter;
@@ -35,10 +38,10 @@ use super::preauth_eviction::StreamExecutor;
 use super::request_body::DrainOnDrop;
 use super::request_context::RequestContext;
 use crate::admission::client_info::Client;
-use crate::admission::connections::{ConnectionState, Connections};
+use crate::admission::connections::{ConnectionState, Connections, OpenRequest, PreAuthPermit};
 use crate::admission::sockets;
 use crate::etcd_api::websocket::Upgrade;
-use crate::etcd_api::{EtcdApi, UnknownPath};
+use crate::etcd_api::{EtcdApi, ResponseFuture, UnknownPath};
 
 /// Length of the HTTP/2 connection preface.
 const PREFACE_BYTES: usize = 24;
@@ -196,7 +199,9 @@ async fn serve(
     options: ServerOptions,
     mut phase: watch::Receiver<Phase>,
 ) {
-    let (port, options) = (sockets::port(&options.acceptor, true), Arc::new(options));
+    let port = sockets::port(&options.acceptor, true);
+    let options = Arc::new(options);
+
     let mut connections = JoinSet::new();
     while *phase.borrow_and_update() == Phase::Serving {
         tokio::select! {
@@ -207,7 +212,10 @@ async fn serve(
                 Ok((stream, address)) => {
                     let permit = options.connections.admit(address, port).await;
                     let Some(permit) = permit else { continue };
-                    let (api, options, phase) = (api.clone(), Arc::clone(&options), phase.clone());
+
+                    let api = api.clone();
+                    let options = Arc::clone(&options);
+                    let phase = phase.clone();
                     connections.spawn(async move {
                         let served = pin!(async {
                             if let Some(established) = handshake(stream, &permit, &options.acceptor, phase.clone()).await {
@@ -310,7 +318,9 @@ async fn handshake(
 /// Adds to the response for an unknown path which port was reached. The caller may be a peer or an HTTP API
 /// client.
 fn add_port_info<B>(mut response: hyper::Response<B>, port_info: Option<PortInfo>) -> hyper::Response<B> {
-    if let Some(info) = port_info.filter(|_| response.extensions().get::<UnknownPath>().is_some()) {
+    if let Some(info) = port_info
+        && response.extensions().get::<UnknownPath>().is_some()
+    {
         let info = HeaderValue::try_from(info.to_string()).expect("port info is ASCII");
         response.headers_mut().insert(PortInfo::HEADER, info);
     }
@@ -323,6 +333,7 @@ fn headers_too_large<B: Default>() -> hyper::Response<B> {
     response
 }
 
+/// Serves the requests of a connection, and then its WebSocket session if the client has requested one.
 async fn serve_connection(
     (stream, client): (Socket, Client),
     conn_state: &Arc<ConnectionState>,
@@ -330,63 +341,47 @@ async fn serve_connection(
     options: &ServerOptions,
     mut phase: watch::Receiver<Phase>,
 ) {
-    let (remote, shared, streams) = (client.addr, Connection::default(), StreamExecutor::new(conn_state));
-    let counts = Arc::new(Counts { received: AtomicUsize::new(0), headers_budget: AtomicUsize::new(0) });
-    let (metrics, rewriter) = (Arc::clone(api.metrics()), AuthorityRewriter::default());
-    let stream = CountingSocket {
+    let handler = RequestHandler::new(client, conn_state, api, options);
+    let socket = CountingSocket {
         stream,
-        rewriter,
+        rewriter: AuthorityRewriter::default(),
         conn_state: Arc::clone(conn_state),
-        counts: Arc::clone(&counts),
-        metrics,
+        counts: Arc::clone(&handler.counts),
+        metrics: Arc::clone(handler.api.metrics()),
     };
-    let (upgrade, session_api, port_info) = (Upgrade::default(), api.clone(), options.acceptor.port_info());
-    let service = service_fn(|mut request: hyper::Request<Incoming>| {
-        // A request has arrived, so the preface check is satisfied.
-        counts.received.fetch_max(PREFACE_BYTES, Ordering::Relaxed);
-        let (headers, is_exclusive) = (request.headers(), request.version() != Version::HTTP_2);
-        let sizes = || headers.iter().map(|(name, value)| name.as_str().len() + value.len());
-        let header = |name: &str| headers.get(name).map(HeaderValue::as_bytes);
-        // Hyper's buffer can outgrow its limit, depending on how the bytes arrive.
-        let is_too_large = is_exclusive && sizes().sum::<usize>() > MAX_HEADER_BYTES;
-        let client = Client { is_foreign_page: api.origins.is_foreign_page(header), ..client.clone() };
-        let auth_state = conn_state.receive(&client, header, sizes(), is_exclusive);
-        let request_context = RequestContext::new(client, Some(shared.clone()), auth_state.clone(), headers);
-        let (preauth_permit, mut open) = (request_context.preauth_permit().cloned(), conn_state.open());
-        request.extensions_mut().insert(request_context);
-        let mut future = if auth_state.is_none() {
-            conn_state.record_rejection();
-            api.log_unrouted(&request, hyper::StatusCode::SERVICE_UNAVAILABLE);
-            conn_state.close();
-            Box::pin(pending())
-        } else if is_too_large {
-            api.respond(&request, headers_too_large())
-        } else if options.only_probes {
-            api.probe(&request)
-        } else if let Some(response) = upgrade.handshake(&mut request, &api) {
-            api.respond(&request, response)
-        } else if is_exclusive {
-            api.handle(request)
-        } else {
-            let guards = preauth_permit.clone().map(|permit| (permit, open.take()));
-            api.handle(request.map(|body| DrainOnDrop::new(body, guards)))
-        };
-        if let Some(preauth_permit) = preauth_permit.filter(|_| !is_exclusive) {
-            future = streams.track(&preauth_permit, future);
-        }
-        // The request's guards must live until its response has been sent.
-        let hold_guards = move |status| {
-            let _guards = (&auth_state, &open);
-            status
-        };
-        future
-            .map_ok(move |response| add_port_info(response, port_info).map(|body| body.map_err(hold_guards)))
-    });
-    let builder = builder(options, streams.clone());
+
+    let mut stalled = pin!(handler.connection.abandoned());
+    if !serve_requests(socket, &handler, options, &mut phase, stalled.as_mut()).await {
+        return;
+    }
+
+    // After a WebSocket handshake, the HTTP library has handed the socket over to the session.
+    let Some(session) = handler.upgrade.session(handler.api.clone()) else { return };
+    tokio::select! {
+        () = session => {}
+        // The sender is dropped only after this task has been aborted.
+        _ = phase.wait_for(|phase| *phase == Phase::Closed) => {}
+        () = stalled => {}
+    }
+}
+
+/// Passes the HTTP requests on `socket` to `handler`. Returns `true` once they have ended in order, and `false` if the
+/// connection has failed or must be closed. `stalled` completes when the client has stopped reading.
+async fn serve_requests(
+    socket: CountingSocket,
+    handler: &RequestHandler,
+    options: &ServerOptions,
+    phase: &mut watch::Receiver<Phase>,
+    mut stalled: Pin<&mut impl Future<Output = ()>>,
+) -> bool {
+    let RequestHandler { conn_state, connection, counts, .. } = handler;
+    let remote = handler.client.addr;
+    let service = service_fn(|request: hyper::Request<Incoming>| handler.handle(request));
+    let builder = builder(options, handler.streams.clone());
     let mut serving =
-        pin!(builder.serve_connection_with_upgrades(TokioIo::new(CoalescingStream::new(stream)), service));
+        pin!(builder.serve_connection_with_upgrades(TokioIo::new(CoalescingStream::new(socket)), service));
+
     let mut handshake_timer = pin!(tokio::time::sleep(options.handshake_timeout));
-    let mut stalled = pin!(shared.abandoned());
     let mut awaiting_preface = true;
     loop {
         let poll_with_budget = poll_fn(|context| {
@@ -398,37 +393,148 @@ async fn serve_connection(
             result = poll_with_budget => {
                 if let Err(error) = result {
                     tracing::debug!(?remote, error, "connection failed");
-                    return;
+                    return false;
                 }
-                break;
+                return true;
             }
             () = handshake_timer.as_mut(), if awaiting_preface => {
                 if counts.received.load(Ordering::Relaxed) < PREFACE_BYTES {
                     tracing::debug!(?remote, "closed connection: no request within the handshake timeout");
-                    return;
+                    return false;
                 }
                 awaiting_preface = false;
             }
             () = stalled.as_mut() => {
                 tracing::debug!(?remote, "closed connection: client is not reading responses");
-                return;
+                return false;
             }
-            () = shared.drain_requested() => serving.as_mut().graceful_shutdown(),
+            () = connection.drain_requested() => serving.as_mut().graceful_shutdown(),
             changed = phase.changed() => {
                 if changed.is_err() || *phase.borrow() == Phase::Closed {
-                    return;
+                    return false;
                 }
                 serving.as_mut().graceful_shutdown();
             }
         }
     }
-    let Some(session) = upgrade.session(session_api) else { return };
-    tokio::select! {
-        () = session => {}
-        // The sender is dropped only after this task has been aborted.
-        _ = phase.wait_for(|phase| *phase == Phase::Closed) => {}
-        () = stalled => {}
+}
+
+/// The result of a request. Its errors are responses too.
+type Reply<B> = Result<hyper::Response<B>, Infallible>;
+
+/// Handles the requests of one connection.
+struct RequestHandler {
+    api: EtcdApi,
+    client: Client,
+    conn_state: Arc<ConnectionState>,
+    connection: Connection,
+    streams: StreamExecutor,
+    counts: Arc<Counts>,
+    upgrade: Upgrade,
+    port_info: Option<PortInfo>,
+    only_probes: bool,
+}
+
+impl RequestHandler {
+    fn new(client: Client, conn_state: &Arc<ConnectionState>, api: EtcdApi, options: &ServerOptions) -> Self {
+        Self {
+            api,
+            client,
+            conn_state: Arc::clone(conn_state),
+            connection: Connection::default(),
+            streams: StreamExecutor::new(conn_state),
+            counts: Arc::new(Counts { received: AtomicUsize::new(0), headers_budget: AtomicUsize::new(0) }),
+            upgrade: Upgrade::default(),
+            port_info: options.acceptor.port_info(),
+            only_probes: options.only_probes,
+        }
     }
+
+    /// Starts a request whose headers have arrived, and returns its pending response.
+    fn handle(
+        &self,
+        mut request: hyper::Request<Incoming>,
+    ) -> impl Future<Output = Reply<impl HttpBody<Data = Bytes, Error = Status> + use<>>> + use<> {
+        // A request has arrived, so the preface check is satisfied.
+        self.counts.received.fetch_max(PREFACE_BYTES, Ordering::Relaxed);
+
+        let is_exclusive = request.version() != Version::HTTP_2;
+        let request_context = self.identify(request.headers(), is_exclusive);
+        let auth_state = request_context.auth_state.clone();
+        let preauth_permit = request_context.preauth_permit().cloned();
+        let mut open = self.conn_state.open();
+        request.extensions_mut().insert(request_context);
+
+        let mut future = if auth_state.is_some() {
+            self.route(request, is_exclusive, preauth_permit.as_ref(), &mut open)
+        } else {
+            self.reject_connection(&request)
+        };
+
+        // Evicting an unauthenticated HTTP/2 request cancels its task instead of closing the connection.
+        if !is_exclusive && let Some(preauth_permit) = preauth_permit {
+            future = self.streams.track(&preauth_permit, future);
+        }
+
+        // The request's guards must live until its response has been sent.
+        let hold_guards = move |status: Status| {
+            let _guards = (&auth_state, &open);
+            status
+        };
+        let port_info = self.port_info;
+        future
+            .map_ok(move |response| add_port_info(response, port_info).map(|body| body.map_err(hold_guards)))
+    }
+
+    /// Determines from its `headers` whose request this is. A request `is_exclusive` on an HTTP/1.1 connection.
+    fn identify(&self, headers: &HeaderMap, is_exclusive: bool) -> RequestContext {
+        let header = |name: &str| headers.get(name).map(HeaderValue::as_bytes);
+        let client =
+            Client { is_foreign_page: self.api.origins.is_foreign_page(header), ..self.client.clone() };
+        let auth_state = self.conn_state.receive(&client, header, header_sizes(headers), is_exclusive);
+        RequestContext::new(client, Some(self.connection.clone()), auth_state, headers)
+    }
+
+    /// Closes the connection without a response, because no client slot is available for it.
+    fn reject_connection(&self, request: &hyper::Request<Incoming>) -> ResponseFuture {
+        self.conn_state.record_rejection();
+        self.api.log_unrouted(request, hyper::StatusCode::SERVICE_UNAVAILABLE);
+        self.conn_state.close();
+        Box::pin(pending())
+    }
+
+    /// Passes a request to the API. The body of an unauthenticated HTTP/2 request takes over the guard `open`.
+    fn route(
+        &self,
+        mut request: hyper::Request<Incoming>,
+        is_exclusive: bool,
+        preauth_permit: Option<&Arc<PreAuthPermit>>,
+        open: &mut Option<OpenRequest>,
+    ) -> ResponseFuture {
+        let api = &self.api;
+
+        // Hyper's buffer can outgrow its limit, depending on how the bytes arrive.
+        if is_exclusive && header_sizes(request.headers()).sum::<usize>() > MAX_HEADER_BYTES {
+            return api.respond(&request, headers_too_large());
+        }
+        if self.only_probes {
+            return api.probe(&request);
+        }
+        if let Some(response) = self.upgrade.handshake(&mut request, api) {
+            return api.respond(&request, response);
+        }
+        if is_exclusive {
+            return api.handle(request);
+        }
+
+        let guards = preauth_permit.map(|permit| (Arc::clone(permit), open.take()));
+        api.handle(request.map(|body| DrainOnDrop::new(body, guards)))
+    }
+}
+
+/// Returns the size of each header, in bytes.
+fn header_sizes(headers: &HeaderMap) -> impl Iterator<Item = usize> {
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len())
 }
 
 /// Counters shared between a connection and its socket.
@@ -477,8 +583,9 @@ impl AsyncRead for CountingSocket {
         if conn_state.is_blocked() && !conn_state.is_authenticated() {
             return Poll::Pending;
         }
-        let (before, mut headers_budget) =
-            (buffer.filled().len(), counts.headers_budget.load(Ordering::Relaxed));
+
+        let before = buffer.filled().len();
+        let mut headers_budget = counts.headers_budget.load(Ordering::Relaxed);
         let read = rewriter.poll_read(stream, context, buffer, &mut headers_budget);
         counts.headers_budget.store(headers_budget, Ordering::Relaxed);
         let bytes = buffer.filled().len() - before;

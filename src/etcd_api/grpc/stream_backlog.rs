@@ -58,6 +58,23 @@ impl OwnPermit {
     }
 }
 
+/// Waits for the `own` permit of `connection`, or one of its caller's `shared` ones. Returns `None` on starvation.
+async fn wait_for_permit(
+    own: Arc<OwnPermit>,
+    shared: Arc<MemoryBudget>,
+    connection: Connection,
+    stall_timeout: Duration,
+) -> Option<Permit> {
+    // This closes the connection if its client reads nothing at all.
+    let _pending = connection.track_response();
+    tokio::select! {
+        biased;
+        Ok(own) = Arc::clone(&own.permit).acquire_owned() => Some(Either::Left(own)),
+        shared = shared.acquire_for_body(1) => Some(Either::Right(shared)),
+        () = own.starved(&connection, stall_timeout) => None,
+    }
+}
+
 /// Holds a permit while a stream is backlogged.
 pub(super) struct StreamBacklog {
     connection: Connection,
@@ -94,19 +111,9 @@ impl StreamBacklog {
         }
         if self.permit.is_none() {
             let waiting = self.waiting.get_or_insert_with(|| {
-                let (own, shared, connection) =
-                    (Arc::clone(&self.own), Arc::clone(&self.shared), self.connection.clone());
-                let stall_timeout = self.stall_timeout;
-                Box::pin(async move {
-                    // This closes the connection if its client reads nothing at all.
-                    let _pending = connection.track_response();
-                    tokio::select! {
-                        biased;
-                        Ok(own) = Arc::clone(&own.permit).acquire_owned() => Some(Either::Left(own)),
-                        shared = shared.acquire_for_body(1) => Some(Either::Right(shared)),
-                        () = own.starved(&connection, stall_timeout) => None,
-                    }
-                })
+                let own = Arc::clone(&self.own);
+                let shared = Arc::clone(&self.shared);
+                Box::pin(wait_for_permit(own, shared, self.connection.clone(), self.stall_timeout))
             });
             self.permit = ready!(waiting.as_mut().poll(context)).map(|permit| (permit, 0));
             self.waiting = None;

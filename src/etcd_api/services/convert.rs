@@ -76,8 +76,8 @@ pub(super) fn put(request: pb::PutRequest) -> Result<PutOp, Status> {
     }
     Ok(PutOp {
         key: request.key,
-        value: Some(request.value).filter(|_| !request.ignore_value),
-        lease: Some(request.lease).filter(|_| !request.ignore_lease),
+        value: if request.ignore_value { None } else { Some(request.value) },
+        lease: if request.ignore_lease { None } else { Some(request.lease) },
         want_previous: request.prev_kv,
     })
 }

@@ -68,7 +68,9 @@ impl Lease for Services {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Reply<Self::LeaseKeepAliveStream> {
         let needs_leader = requires_leader(request.metadata().as_ref());
-        let (context, caller) = (Arc::clone(&self.context), self.context.caller(&request));
+        let context = Arc::clone(&self.context);
+        let caller = self.context.caller(&request);
+
         // Batch only requests that have already arrived, so that a lone request is not delayed.
         let requests = request.into_inner().ready_chunks(MAX_RENEWAL_BATCH);
         let renewals = requests.map(move |requests| renewals(&context, &caller, requests));
@@ -128,8 +130,11 @@ fn renewals(
     let caller = caller.clone();
     let admission = context.admission();
     let charge = RequestBytes::new(&admission.streamed.share_of(caller.flow_key()), &admission.overload);
-    let requests =
-        charge.grow_to(requests.len() * RENEWAL_BYTES).map_or_else(|status| vec![Err(status)], |()| requests);
+    let requests = match charge.grow_to(requests.len() * RENEWAL_BYTES) {
+        Ok(()) => requests,
+        Err(status) => vec![Err(status)],
+    };
+
     async move {
         let mut ids = Vec::with_capacity(requests.len());
         let mut stream_error = None;

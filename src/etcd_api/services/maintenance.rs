@@ -73,11 +73,13 @@ fn alarm_text(Alarm { kind, member }: Alarm) -> String {
 /// Parses the major and minor of a version with two or three components. A third may have a suffix.
 fn minor_version(version: &str) -> Option<(u64, u64)> {
     let number = |text: &str| -> Option<u64> {
-        text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
+        if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
     };
     let plain = version.split(['-', '+']).next()?;
     let mut parts = plain.split('.');
-    let (major, minor, patch) = (parts.next()?, parts.next()?, parts.next());
+    let major = parts.next()?;
+    let minor = parts.next()?;
+    let patch = parts.next();
     if parts.next().is_some() || (patch.is_none() && plain.len() < version.len()) {
         return None;
     }
@@ -126,7 +128,9 @@ impl Maintenance for Services {
         let no_leader = node_status.leader_id.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.context.service().known_alarms();
         let etcd_metrics = self.context.service().etcd_metrics();
-        let (db_size, db_size_quota) = (size(etcd_metrics.total_bytes), size(etcd_metrics.max_bytes));
+        let db_size = size(etcd_metrics.total_bytes);
+        let db_size_quota = size(etcd_metrics.max_bytes);
+
         Ok(Response::new(pb::StatusResponse {
             header: Some(self.context.current_header()),
             version: ETCD_VERSION.to_owned(),

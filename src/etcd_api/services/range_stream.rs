@@ -44,7 +44,8 @@ pub(super) async fn start(
 
 /// Splits `items` into pages.
 fn split(items: Vec<KeyValue>) -> Vec<Vec<KeyValue>> {
-    let (mut pages, mut bytes) = (Vec::<Vec<_>>::new(), 0);
+    let mut pages: Vec<Vec<KeyValue>> = Vec::new();
+    let mut bytes = 0;
     for item in items {
         let size = item.key.len() + item.record.value.len();
         bytes += size;

@@ -212,15 +212,14 @@ impl QueuePosition {
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let (enqueued, outcome) = write_once(caller, create.clone()).await?;
             let Some(KeyValue { record, .. }) = outcome.responses.into_iter().find_map(first_item) else {
-                let (created, written) = (enqueued, enqueued);
                 return Ok(Self {
                     name,
                     key,
                     lease,
                     is_implicit_lease,
-                    created,
+                    created: enqueued,
                     enqueued,
-                    written,
+                    written: enqueued,
                     lost_message,
                 });
             };
@@ -296,7 +295,9 @@ impl QueuePosition {
         let txn = Txn { success, ..Txn::default() };
         let (revision, outcome) = caller.txn(txn, None, consistency).await?;
         let mut found = outcome.responses.into_iter().map(first_item);
-        let (predecessor, own) = (found.next().flatten(), found.next().flatten());
+        let predecessor = found.next().flatten();
+        let own = found.next().flatten();
+
         Ok(match (own, predecessor) {
             (Some(own), _) if own.record.create_revision != self.created => QueueState::Lost,
             (None, _) => QueueState::Lost,
@@ -422,7 +423,8 @@ async fn write_once(caller: &Caller, txn: Txn) -> Result<(i64, TxnOutcome), Erro
     let mut idempotency = caller.idempotency(Bytes::copy_from_slice(&random_key))?;
     let is_retry = AtomicBool::new(false);
     let attempt = |idempotency: Idempotency| {
-        let (txn, is_retry) = (txn.clone(), &is_retry);
+        let txn = txn.clone();
+        let is_retry = &is_retry;
         async move {
             let outcome = caller.txn(txn, Some(idempotency), Consistency::Linearizable).await;
             is_retry.fetch_or(matches!(outcome, Err(Error::Unknown { .. })), Ordering::Relaxed);

@@ -214,9 +214,13 @@ impl Worker {
         acceptor: Arc<Acceptor>,
         header_timeout: Duration,
     ) -> Rc<Self> {
-        let (connections, now) = (RefCell::default(), Cell::new(Instant::now()));
+        let connections = RefCell::default();
+        let now = Cell::new(Instant::now());
         let worker = Rc::new(Self { connections, now, limiter, acceptor, header_timeout });
-        let (weak, interval) = (Rc::downgrade(&worker), SWEEP_INTERVAL.min(header_timeout / 4));
+
+        // The sweep holds no strong reference, so it ends with the worker.
+        let weak = Rc::downgrade(&worker);
+        let interval = SWEEP_INTERVAL.min(header_timeout / 4);
         rt::spawn(async move {
             loop {
                 tokio::time::sleep(interval).await;
@@ -244,8 +248,10 @@ impl Worker {
             Some((accepted, client))
         };
         let (accepted, client) = permit.until_closed(handshake).await??;
-        let (Accepted { stream, is_for_clients, is_for_peers, knows_secret: has_cluster_secret, .. }, addr) =
-            (accepted, client.addr);
+
+        let Accepted { stream, is_for_clients, is_for_peers, knows_secret: has_cluster_secret, .. } =
+            accepted;
+        let addr = client.addr;
         let connection = Rc::new(Connection {
             client,
             read_only: Cell::new(false),

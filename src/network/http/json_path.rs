@@ -80,13 +80,15 @@ pub(in crate::network) fn locate<T: DeserializeOwned>(
             Segment::Unknown => {}
         }
     }
-    (!path.is_empty()).then(|| truncate_front(path))
+    if path.is_empty() { None } else { Some(truncate_front(path)) }
 }
 
 /// Counts the objects and arrays in `json`, which need not be well-formed. The count bounds the number of
 /// values that it deserializes into; arrays count because serde also accepts them for structs.
 pub(in crate::network) fn count_objects(json: &[u8]) -> usize {
-    let (mut count, mut in_string, mut bytes) = (0, false, json.iter());
+    let mut count = 0;
+    let mut in_string = false;
+    let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' => in_string = !in_string,

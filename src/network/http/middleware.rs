@@ -97,7 +97,8 @@ impl Middleware {
     ) -> Result<ExtraHeaders, Response<BoxBody>> {
         self.admit(request, connection).inspect_err(|response| {
             if let Some(tracker) = &self.tracker {
-                let (head, status) = (request.head(), response.status());
+                let head = request.head();
+                let status = response.status();
                 let traceparent = head.headers().get(TRACEPARENT).map(HeaderValue::as_bytes);
                 let line = [head.method.as_str(), request.path(), status.as_str()];
                 let error = response.extensions().get().map(|RejectedWith(code)| code.label());
@@ -106,59 +107,105 @@ impl Middleware {
         })
     }
 
+    /// Applies the rules of the port, the connection limit and the origin policy, in that order.
     fn admit(&self, request: &Request, connection: &Connection) -> Result<ExtraHeaders, Response<BoxBody>> {
         let path = routed_path(request);
         self.check_port(&path)?;
         let is_for_peers = self.role == ListenerRole::Peer || PATHS.contains(&&*path);
         check_handshake(connection, is_for_peers)?;
+
+        let auth_state = self.identify(request, connection, &path, is_for_peers);
+        let is_over_limit = auth_state.is_none();
+        connection.auth_state.replace(auth_state);
+
+        // A node at its connection limit is alive; a liveness probe must not restart it.
+        if is_over_limit && path != "/health" {
+            return Err(reject_connection(connection));
+        }
+
+        let origin = self.check_origin(request, connection, &path, is_for_peers)?;
+
+        // Pages served by a node are read-only, unless the operator allows writes.
+        let from_console = is_from_console(request);
+        let from_node_page = from_console || origin.is_cluster_page();
+        connection.read_only.set(from_node_page && self.console != ConsoleMode::Full);
+
+        let headers = match origin {
+            Origin::Direct | Origin::SameOrigin => Vec::new(),
+            Origin::CrossOrigin(allowed) => allowed.headers(),
+        };
+        Ok(ExtraHeaders { headers, close_connection: is_over_limit, from_console })
+    }
+
+    /// Classifies a request by its headers. Returns `None` if its connection needs a client slot and none is available.
+    fn identify(
+        &self,
+        request: &Request,
+        connection: &Connection,
+        path: &str,
+        is_for_peers: bool,
+    ) -> Option<AuthState> {
         let headers = request.head().headers();
         let header = |name: &'static str| headers.get(name).map(HeaderValue::as_bytes);
         connection.foreign_page.set(self.origins.is_foreign_page(header));
-        let state = &connection.state;
+
         // Only etcd gateway requests have their body read before their credentials are checked.
-        let auth_state = if is_for_peers || (state.is_authenticated() && !path.starts_with("/v3")) {
+        let state = &connection.state;
+        if is_for_peers || (state.is_authenticated() && !path.starts_with("/v3")) {
             // The handler finds out whose request this is.
             state.charge_to(FlowKey::default(), true);
-            Some(AuthState::Authenticated { principal: Principal::Anonymous, _busy: state.busy() })
-        } else {
-            let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
-            state.receive(&connection.client(), header, sizes, true)
-        };
-        let close_connection = auth_state.is_none();
-        connection.auth_state.replace(auth_state);
-        // A node at its connection limit is alive; a liveness probe must not restart it.
-        if close_connection && path != "/health" {
-            return Err(reject_connection(connection));
+            return Some(AuthState::Authenticated { principal: Principal::Anonymous, _busy: state.busy() });
         }
+
+        let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+        state.receive(&connection.client(), header, sizes, true)
+    }
+
+    /// Returns the origin of a request. No browser may call a peer route.
+    ///
+    /// # Errors
+    /// The final response, if the origin is not allowed or the request is a CORS preflight.
+    fn check_origin(
+        &self,
+        request: &Request,
+        connection: &Connection,
+        path: &str,
+        is_for_peers: bool,
+    ) -> Result<Origin, Response<BoxBody>> {
+        let headers = request.head().headers();
+        let header = |name: &'static str| headers.get(name).map(HeaderValue::as_bytes);
         let origin = if is_for_peers {
             reject_browsers(header).map(|()| Origin::Direct)
         } else {
-            self.origins.check(request.method().as_str(), &path, connection.client().uses_tls, header)
+            self.origins.check(request.method().as_str(), path, connection.client().uses_tls, header)
         };
-        let requested_with = headers.get(REQUESTED_WITH);
-        let from_console = requested_with
-            .is_some_and(|requested_with| requested_with.as_bytes() == CONSOLE_HEADER.1.as_bytes());
+
         match origin {
             Ok(Origin::CrossOrigin(allowed)) if allowed.is_preflight => Err(preflight_response(allowed)),
-            Ok(origin) => {
-                let from_node_page = from_console || origin.is_cluster_page();
-                connection.read_only.set(from_node_page && self.console != ConsoleMode::Full);
-                let headers = match origin {
-                    Origin::Direct | Origin::SameOrigin => Vec::new(),
-                    Origin::CrossOrigin(allowed) => allowed.headers(),
-                };
-                Ok(ExtraHeaders { headers, close_connection, from_console })
-            }
+            Ok(origin) => Ok(origin),
             Err(rejection) => Err(reject(&rejection.into())),
         }
     }
 
     /// Rejects a path that belongs on the node's other port. Both serve `/health`.
     fn check_port(&self, path: &str) -> Result<(), Response<BoxBody>> {
-        let Some(info) = self.port_info.filter(|_| path != "/health") else { return Ok(()) };
+        let Some(info) = self.port_info else { return Ok(()) };
+        if path == "/health" {
+            return Ok(());
+        }
+
         let wanted = if PATHS.contains(&path) { PortKind::Peer } else { PortKind::Client };
-        info.mismatch(wanted).map_or(Ok(()), |wrong| Err(reject(&HttpError::WrongPort { wrong, info })))
+        match info.mismatch(wanted) {
+            Some(wrong) => Err(reject(&HttpError::WrongPort { wrong, info })),
+            None => Ok(()),
+        }
     }
+}
+
+/// Returns whether the console has marked the request as its own.
+fn is_from_console(request: &Request) -> bool {
+    let requested_with = request.head().headers().get(REQUESTED_WITH);
+    requested_with.is_some_and(|value| value.as_bytes() == CONSOLE_HEADER.1.as_bytes())
 }
 
 /// Returns the path as the router decodes it, so that `/%76ote` is `/vote`.

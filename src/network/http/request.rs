@@ -75,6 +75,18 @@ pub(in crate::network) struct BodyLimit {
     pub(in crate::network) option: &'static str,
 }
 
+impl BodyLimit {
+    /// Rejects a body of `size` bytes if that exceeds the limit.
+    fn check(self, size: usize) -> Result<(), HttpError> {
+        if size > self.bytes {
+            return Err(
+                Error::TooLarge { what: self.what, size, limit: self.bytes, option: self.option }.into()
+            );
+        }
+        Ok(())
+    }
+}
+
 /// The context that a handler receives.
 pub(in crate::network) struct HttpRequestContext {
     /// The request line and headers.
@@ -144,15 +156,14 @@ impl HttpRequestContext {
     ) -> Result<Self, HttpError> {
         let shared: &Rc<Shared> =
             request.app_data().expect("the server registers the worker's state with every app");
-        let (shared, headers) = (Rc::clone(shared), request.headers());
-        let presented = headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
-        let presented = presented.map(Credentials::from_authorization).unwrap_or_default();
-        let connection = Connection::from_request(&request);
-        let credentials = Credentials { client: connection.client(), ..presented };
-        let preauth_permit = connection.auth_state.borrow().as_ref().and_then(AuthState::permit).cloned();
-        let caller =
-            shared.service.caller(credentials).with_tracker(tracked.clone()).with_preauth(preauth_permit);
-        headers.get(CLUSTER_HEADER).map_or(Ok(()), |cluster| check_cluster(&shared.service, cluster))?;
+        let shared = Rc::clone(shared);
+        let headers = request.headers();
+        let caller = identify_caller(&shared.service, &request, tracked.clone());
+
+        if let Some(cluster) = headers.get(CLUSTER_HEADER) {
+            check_cluster(&shared.service, cluster)?;
+        }
+
         let timeout = headers.get(TIMEOUT_HEADER).map(parse_timeout).transpose()?;
         let caller = caller.with_timeout(timeout.unwrap_or(Duration::MAX)).with_client_deadline(timeout);
         Ok(Self { request, shared, caller, tracked, payload })
@@ -186,7 +197,9 @@ impl HttpRequestContext {
     pub(in crate::network) async fn admit(&self) -> Result<RequestPermit, HttpError> {
         self.caller.ensure_authenticated().await?;
         self.charge_connection();
-        let (admission, caller) = (&self.shared.service.admission, self.caller.flow_key());
+
+        let admission = &self.shared.service.admission;
+        let caller = self.caller.flow_key();
         let slot = admission.admit_headers(
             Api::Http,
             caller,
@@ -269,22 +282,31 @@ impl HttpRequestContext {
         query: &Query,
         names: &[&'static str],
     ) -> Result<(), HttpError> {
-        let given = names.iter().filter_map(|name| Some((*name, query.bytes(name)?)));
-        let mut keys = given.filter(|(_, key)| !key.is_empty());
-        keys.try_for_each(|(name, key)| self.check_key(name, key))
+        for &name in names {
+            if let Some(key) = query.bytes(name)
+                && !key.is_empty()
+            {
+                self.check_key(name, key)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the idempotency key and stamp that make the write apply at most once.
     pub(in crate::network) fn idempotency(&self) -> Result<Option<Idempotency>, HttpError> {
-        let only = |name: &'static str, display_name: &str| {
-            let mut values = self.request.headers().get_all(name);
-            match (values.next(), values.next()) {
-                (value, None) => Ok(value.map(header::HeaderValue::as_bytes)),
-                (_, Some(_)) => Err(HttpError::invalid(format!("there is more than one {display_name}"))),
-            }
-        };
-        let (key, stamp) = (only(KEY_HEADER, "Idempotency-Key")?, only(STAMP_HEADER, "X-Kvorum-Stamp")?);
+        let key = self.single_header(KEY_HEADER, "Idempotency-Key")?;
+        let stamp = self.single_header(STAMP_HEADER, "X-Kvorum-Stamp")?;
         Ok(self.caller.stamped_idempotency(key, stamp)?)
+    }
+
+    /// Returns the value of the header `name`, which must not be repeated.
+    fn single_header(&self, name: &'static str, display_name: &str) -> Result<Option<&[u8]>, HttpError> {
+        let mut values = self.request.headers().get_all(name);
+        let first = values.next();
+        if values.next().is_some() {
+            return Err(HttpError::invalid(format!("there is more than one {display_name}")));
+        }
+        Ok(first.map(header::HeaderValue::as_bytes))
     }
 
     /// Returns the caller, whose write carries [`Self::idempotency`].
@@ -337,33 +359,46 @@ impl HttpRequestContext {
         permit: &mut RequestPermit,
         limit: BodyLimit,
     ) -> Result<Bytes, HttpError> {
-        let too_large = |size| {
-            HttpError::from(Error::TooLarge {
-                what: limit.what,
-                size,
-                limit: limit.bytes,
-                option: limit.option,
-            })
-        };
-        // Actix has already rejected a malformed Content-Length.
-        let content_length: Option<usize> = self
-            .request
-            .headers()
-            .get(header::CONTENT_LENGTH)
-            .and_then(|value| value.to_str().ok())
-            .and_then(|value| value.trim().parse().ok());
-        if let Some(size) = content_length.filter(|size| *size > limit.bytes) {
-            return Err(too_large(size));
-        }
-        self.caller.record_upload(content_length.unwrap_or(0))?;
-        match content_length.filter(|_| permit.reservation.bytes() == 0) {
-            Some(size) => {
-                let (admission, timeout) = (&self.shared.service.admission, self.caller.client_timeout());
-                permit.reservation = admission.reserve_body(self.caller.flow_key(), size, timeout).await?;
-            }
-            None => self.reserve(permit, content_length.unwrap_or(0))?,
-        }
+        // An announced length is checked and reserved before anything is read.
+        let content_length = self.content_length();
+        limit.check(content_length.unwrap_or(0))?;
+        self.reserve_announced(permit, content_length).await?;
 
+        self.read_chunks(permit, limit, content_length).await
+    }
+
+    /// Returns the announced length of the body. Actix has already rejected a malformed one.
+    fn content_length(&self) -> Option<usize> {
+        let value = self.request.headers().get(header::CONTENT_LENGTH)?;
+        value.to_str().ok()?.trim().parse().ok()
+    }
+
+    /// Charges the announced length of the body to the user's limits and to `permit`.
+    async fn reserve_announced(
+        &self,
+        permit: &mut RequestPermit,
+        content_length: Option<usize>,
+    ) -> Result<(), HttpError> {
+        let size = content_length.unwrap_or(0);
+        self.caller.record_upload(size)?;
+
+        // Only a request that holds no memory may wait for it, or waiting requests could block each other.
+        if content_length.is_some() && permit.reservation.bytes() == 0 {
+            let admission = &self.shared.service.admission;
+            let timeout = self.caller.client_timeout();
+            permit.reservation = admission.reserve_body(self.caller.flow_key(), size, timeout).await?;
+            return Ok(());
+        }
+        self.reserve(permit, size)
+    }
+
+    /// Reads the body to its end. Without a `content_length`, each chunk is charged as it arrives.
+    async fn read_chunks(
+        &mut self,
+        permit: &mut RequestPermit,
+        limit: BodyLimit,
+        content_length: Option<usize>,
+    ) -> Result<Bytes, HttpError> {
         let timeout = self.shared.body_timeout;
         let mut deadline = pin!(tokio::time::sleep(timeout));
         let Some(first) = next_chunk(&mut self.payload, deadline.as_mut(), timeout).await? else {
@@ -378,10 +413,7 @@ impl HttpRequestContext {
         let mut progress = 0;
         let mut chunk = first;
         loop {
-            let size = body.len() + chunk.len();
-            if size > limit.bytes {
-                return Err(too_large(size));
-            }
+            limit.check(body.len() + chunk.len())?;
             if permit.reservation.budget().must_give_way() {
                 return Err(self.caller.memory_error().into());
             }
@@ -401,6 +433,23 @@ impl HttpRequestContext {
             }
         }
     }
+}
+
+/// Returns the caller that presents the credentials of `request` and of its connection.
+fn identify_caller(
+    service: &Arc<Service>,
+    request: &HttpRequest,
+    tracked: Option<Arc<TrackedRequest>>,
+) -> Caller {
+    let presented = match request.headers().get(header::AUTHORIZATION) {
+        Some(value) => Credentials::from_authorization(value.to_str().unwrap_or_default()),
+        None => Credentials::default(),
+    };
+    let connection = Connection::from_request(request);
+    let credentials = Credentials { client: connection.client(), ..presented };
+
+    let preauth_permit = connection.auth_state.borrow().as_ref().and_then(AuthState::permit).cloned();
+    service.caller(credentials).with_tracker(tracked).with_preauth(preauth_permit)
 }
 
 /// Rejects a request intended for another cluster, which happens when a client's endpoints span two clusters.

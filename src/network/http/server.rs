@@ -166,34 +166,41 @@ pub fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
 ///
 /// # Errors
 /// An [`io::Error`] if the address cannot be bound.
-pub fn bind_with(mut addr: SocketAddr, options: BindOptions) -> io::Result<TcpListener> {
+pub fn bind_with(addr: SocketAddr, options: BindOptions) -> io::Result<TcpListener> {
     // A Tokio socket needs a runtime; this one exists only to create the socket.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let mut bind = || {
+    let listener = {
         let _entered = runtime.enter();
-        let socket = if options.dual_stack && addr.ip().is_unspecified() {
-            let both = TcpSocket::new_v6().ok().filter(|socket| set_ipv6_v6only(socket, false).is_ok());
-            // The kernel may lack IPv6.
-            addr.set_ip(if both.is_some() {
-                Ipv6Addr::UNSPECIFIED.into()
-            } else {
-                Ipv4Addr::UNSPECIFIED.into()
-            });
-            both.map_or_else(TcpSocket::new_v4, Ok)?
-        } else if addr.is_ipv4() {
-            TcpSocket::new_v4()?
-        } else {
-            TcpSocket::new_v6()?
-        };
-        socket.set_reuseaddr(true)?;
-        socket.set_reuseport(options.reuse_port)?;
-        socket.bind(addr)?;
-        socket.listen(BACKLOG)?.into_std()
+        listen(addr, options)
     };
-    let listener = bind();
+
     // Dropping a runtime from within another runtime would panic.
     runtime.shutdown_background();
     listener
+}
+
+/// Creates a socket that listens on `addr`. Must be called within a runtime.
+fn listen(mut addr: SocketAddr, options: BindOptions) -> io::Result<TcpListener> {
+    let socket = if options.dual_stack && addr.ip().is_unspecified() {
+        // The kernel may lack IPv6.
+        let both = TcpSocket::new_v6().ok().filter(|socket| set_ipv6_v6only(socket, false).is_ok());
+        if let Some(socket) = both {
+            addr.set_ip(Ipv6Addr::UNSPECIFIED.into());
+            socket
+        } else {
+            addr.set_ip(Ipv4Addr::UNSPECIFIED.into());
+            TcpSocket::new_v4()?
+        }
+    } else if addr.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
+
+    socket.set_reuseaddr(true)?;
+    socket.set_reuseport(options.reuse_port)?;
+    socket.bind(addr)?;
+    socket.listen(BACKLOG)?.into_std()
 }
 
 /// Serves the client API and the peer routes on `listener`.
@@ -381,7 +388,8 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
         async move { state.until_closed(&mut served).await.unwrap_or(Ok(())) }
     });
     let admit = move |stream: TcpStream| {
-        let (worker, shutdown) = (Rc::clone(&worker), shutdown.clone());
+        let worker = Rc::clone(&worker);
+        let shutdown = shutdown.clone();
         async move {
             let accepted = tokio::select! {
                 biased;

@@ -219,7 +219,8 @@ pub(in crate::network) fn stream(
             log_abort(error);
         }
     });
-    let (size, more) = (BodySize::Stream, Box::pin(more));
+    let size = BodySize::Stream;
+    let more = Box::pin(more);
     response.body(BoxBody::new(StreamingBody { size, rest: first, more, guard, _reservation: () }))
 }
 
@@ -236,7 +237,8 @@ where
     S: Stream<Item = Result<Bytes, E>> + Unpin + 'static,
     E: Display + Into<Box<dyn Error>> + 'static,
 {
-    let (size, guard) = (length.map_or(BodySize::Stream, BodySize::Sized), guard(request, stall));
+    let size = length.map_or(BodySize::Stream, BodySize::Sized);
+    let guard = guard(request, stall);
     let more = more.inspect_err(log_abort);
     response.body(BoxBody::new(StreamingBody { size, rest: Bytes::new(), more, guard, _reservation: () }))
 }

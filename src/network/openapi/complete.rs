@@ -48,7 +48,9 @@ fn complete_operation(method: &str, operation: &mut Value) {
     // A handler that serves two methods has one ID.
     if method == "head" {
         set(operation, "operationId", id.replace("get_", "head_"));
-        children(at(operation, "/responses")).for_each(|response| drop(object(response).remove("content")));
+        for response in children(at(operation, "/responses")) {
+            object(response).remove("content");
+        }
     } else if method == "post" && id == "read_all" {
         set(operation, "operationId", "read_all_by_post");
     }

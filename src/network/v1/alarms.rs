@@ -51,7 +51,9 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
 pub(in crate::network) async fn disarm(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_manage().await?;
     let query = ctx.query(&["alarm", "member_id"])?;
-    let (kind, member) = (kind(&query)?, member(&query)?);
+    let kind = kind(&query)?;
+    let member = member(&query)?;
+
     let _permit = ctx.admit().await?;
     let (mut revision, raised) = ctx.caller().alarms().await?;
     let is_selected = |alarm: &Alarm| {

@@ -151,7 +151,11 @@ pub(in crate::network) async fn batch(mut ctx: HttpRequestContext) -> Result<Htt
             tokio::task::yield_now().await;
         }
     }
-    let (mut revision, mut completed, mut transactions) = (0, 0, 0);
+
+    // The transactions commit one after another, so a failure reports how many operations have completed.
+    let mut revision = 0;
+    let mut completed = 0;
+    let mut transactions = 0;
     for txn in txns {
         let count = txn.success.len();
         let done = ctx.caller().txn(txn, None, Consistency::Linearizable).await;

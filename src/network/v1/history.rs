@@ -76,8 +76,10 @@ pub(in crate::network) struct KeyVersionItem<'a> {
 impl<'a> KeyVersionItem<'a> {
     fn new(version: &'a KeyVersion, time_ms: Option<u64>, without_values: bool) -> Self {
         let record = version.record.as_ref();
-        let encoded = record.filter(|_| !without_values).map(|record| text_or_base64(&record.value));
-        let (value, value_base64) = encoded.unwrap_or((None, None));
+        let (value, value_base64) = match record {
+            Some(record) if !without_values => text_or_base64(&record.value),
+            Some(_) | None => (None, None),
+        };
         Self {
             revision: version.revision,
             kind: if record.is_some() { "put" } else { "delete" },
@@ -131,7 +133,8 @@ pub(in crate::network) async fn history(ctx: HttpRequestContext) -> Result<HttpR
     let consistency = query.consistency(Consistency::Linearizable)?;
     let without_values = query.flag("keys_only")?;
     let limits = ctx.caller().limits();
-    let (max, max_bytes) = (limits.max_page_keys, ctx.caller().max_page_bytes());
+    let max = limits.max_page_keys;
+    let max_bytes = ctx.caller().max_page_bytes();
     let limit = match query.number("limit", 1)? {
         None => DEFAULT_PAGE_VERSIONS.min(max),
         Some(limit) => usize::try_from(limit)

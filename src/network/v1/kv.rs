@@ -1,7 +1,7 @@
 //! `/v1/kv`: keys and values as raw bytes, conditional requests with `ETags`, and paginated listings.
 
-use actix_web::HttpResponse;
 use actix_web::http::header::{self, ContentType, HeaderName, HeaderValue};
+use actix_web::{HttpResponse, HttpResponseBuilder};
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use kvorum_core::auth::Request;
 use kvorum_core::command::{Command, Condition, Outcome, OutcomeResult, Write};
 use kvorum_core::error::Error;
 use kvorum_core::keyspace::{KeyRange, Separator};
-use kvorum_mvcc::{KeyValue, RangeQuery, Record, SalvagedRange};
+use kvorum_mvcc::{KeyValue, Page, RangeQuery, Record, SalvagedRange};
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
@@ -20,7 +20,7 @@ use crate::network::api::next_key;
 use crate::network::error::{ErrorResponse, HttpError, REVISION};
 use crate::network::http::etag::{self, Precondition, ReadConditions};
 use crate::network::http::query::{CONSISTENCY, Query};
-use crate::network::http::request::{BodyLimit, HttpRequestContext};
+use crate::network::http::request::{BodyLimit, HttpRequestContext, RequestPermit};
 use crate::network::http::streaming_body::{self, MeteredJson};
 use crate::service::Consistency;
 
@@ -195,23 +195,28 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
             Err(HttpError::NotModified { mod_revision: record.mod_revision, revision })
         }
         (Precondition::Proceed, Some(record)) => {
-            let mut response = HttpResponse::Ok();
-            response
-                .content_type(ContentType::octet_stream())
-                .insert_header((header::ETAG, etag::format(record.mod_revision)))
-                .insert_header(etag::NO_CACHE)
-                // The console may run scripts from this origin, so a stored value must never be sniffed as
-                // one.
-                .insert_header((header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")))
-                .insert_header((REVISION, HeaderValue::from(revision)))
-                .insert_header((CREATE_REVISION, HeaderValue::from(record.create_revision)))
-                .insert_header((VERSION, HeaderValue::from(record.version)));
-            if record.lease != 0 {
-                response.insert_header((LEASE, HeaderValue::from(record.lease)));
-            }
+            let mut response = value_response(&record, revision);
             Ok(streaming_body::respond(&ctx, &mut response, record.value, (permit, reserved)))
         }
     }
+}
+
+/// Starts the response for the value of `record`, read at `revision`, with its metadata in the headers.
+fn value_response(record: &Record, revision: i64) -> HttpResponseBuilder {
+    let mut response = HttpResponse::Ok();
+    response
+        .content_type(ContentType::octet_stream())
+        .insert_header((header::ETAG, etag::format(record.mod_revision)))
+        .insert_header(etag::NO_CACHE)
+        // The console may run scripts from this origin, so a stored value must never be sniffed as one.
+        .insert_header((header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")))
+        .insert_header((REVISION, HeaderValue::from(revision)))
+        .insert_header((CREATE_REVISION, HeaderValue::from(record.create_revision)))
+        .insert_header((VERSION, HeaderValue::from(record.version)));
+    if record.lease != 0 {
+        response.insert_header((LEASE, HeaderValue::from(record.lease)));
+    }
+    response
 }
 
 /// A key-value pair in a response.
@@ -346,10 +351,11 @@ pub(in crate::network) struct ListResponse<'a> {
 pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let query = ctx.query(LIST_PARAMETERS)?;
     let consistency = query.consistency(Consistency::Linearizable)?;
-    let params = ListParams::from_query(&ctx, &query)?;
+    let mut params = ListParams::from_query(&ctx, &query)?;
+
     let max_bytes = ctx.caller().max_page_bytes();
     let request = RangeQuery {
-        start: params.next,
+        start: std::mem::take(&mut params.next),
         end: params.end.clone(),
         at: params.revision,
         limit: params.limit,
@@ -358,61 +364,86 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
         count_only: params.count_only,
         separator: params.separator.clone(),
     };
-    let permit = ctx
-        .reserve_page(Request::Read(&request.keys()), if params.count_only { 0 } else { max_bytes })
-        .await?;
-    let page = if params.count_only {
-        ctx.caller().range(request, consistency).await?
-    } else {
-        match ctx.caller().range_skipping_corrupt(request, consistency).await? {
-            SalvagedRange::Page { page, .. } => page,
-            SalvagedRange::Gap { corruption, at: revision, next } => {
-                let ListParams { start, end, separator, .. } = params;
-                let cursor = next.map(|next| Cursor { revision, start, end, next, separator }.encode());
-                let error =
-                    Error::StorageCorrupt { node: ctx.caller().node_id(), reason: corruption.to_string() };
-                return Err(HttpError::CorruptRange { error, cursor });
-            }
+    let page_bytes = if params.count_only { 0 } else { max_bytes };
+    let permit = ctx.reserve_page(Request::Read(&request.keys()), page_bytes).await?;
+
+    if params.count_only {
+        let page = ctx.caller().range(request, consistency).await?;
+        return respond_count(&ctx, permit, page.at, page.count).await;
+    }
+
+    let page = match ctx.caller().range_skipping_corrupt(request, consistency).await? {
+        SalvagedRange::Page { page, .. } => page,
+        // The error carries a cursor with which the client can continue behind the corrupt keys.
+        SalvagedRange::Gap { corruption, at: revision, next } => {
+            let ListParams { start, end, separator, .. } = params;
+            let cursor = next.map(|next| Cursor { revision, start, end, next, separator }.encode());
+            let error =
+                Error::StorageCorrupt { node: ctx.caller().node_id(), reason: corruption.to_string() };
+            return Err(HttpError::CorruptRange { error, cursor });
         }
     };
+    respond_page(&ctx, permit, page, params).await
+}
+
+/// Responds to a listing with `count_only`.
+async fn respond_count(
+    ctx: &HttpRequestContext,
+    permit: RequestPermit,
+    revision: i64,
+    count: Option<u64>,
+) -> Result<HttpResponse, HttpError> {
+    let Some(count) = count else {
+        let reason = "a count-only range read returned no count".to_owned();
+        return Err(Error::Internal { node: ctx.caller().node_id(), reason }.into());
+    };
+
+    let body = CountResponse { revision, count };
+    let source = streaming_body::SourceSize::default();
+    streaming_body::respond_json(ctx, permit, &mut HttpResponse::Ok(), source, move |json| {
+        json.serialize(&body)
+    })
+    .await
+}
+
+/// Responds with one page of a listing, and the cursor of the next.
+async fn respond_page(
+    ctx: &HttpRequestContext,
+    permit: RequestPermit,
+    page: Page,
+    params: ListParams,
+) -> Result<HttpResponse, HttpError> {
+    let ListParams { start, end, separator, keys_only, .. } = params;
     let revision = page.at;
-    let mut response = HttpResponse::Ok();
-    if params.count_only {
-        let Some(count) = page.count else {
-            let reason = "a count-only range read returned no count".to_owned();
-            return Err(Error::Internal { node: ctx.caller().node_id(), reason }.into());
-        };
-        let body = CountResponse { revision, count };
-        let source = streaming_body::SourceSize::default();
-        streaming_body::respond_json(&ctx, permit, &mut response, source, move |json| json.serialize(&body))
-            .await
-    } else {
-        let ListParams { start, end, separator, keys_only, .. } = params;
-        let next = match (next_key(ctx.caller(), &page)?, page.items.last()) {
-            (Some(_), Some(last)) if is_common_prefix(last, separator.as_ref()) => {
-                KeyRange::prefix(last.key.clone()).end()
+
+    // If this page ends with a common prefix, the next one starts behind all of its keys.
+    let next = match (next_key(ctx.caller(), &page)?, page.items.last()) {
+        (Some(_), Some(last)) if is_common_prefix(last, separator.as_ref()) => {
+            KeyRange::prefix(last.key.clone()).end()
+        }
+        (next, _) => next,
+    };
+    let cursor =
+        next.map(|next| Cursor { revision, start, end, next, separator: separator.clone() }.encode());
+
+    // The page holds keys and common prefixes alike, and the response lists them separately.
+    let bytes = page.items.iter().map(|item| item.key.len() + item.record.value.len()).sum();
+    let write = move |json: &mut MeteredJson| {
+        let mut items = Vec::new();
+        let mut prefixes = Vec::new();
+        for item in &page.items {
+            if is_common_prefix(item, separator.as_ref()) {
+                let (prefix, prefix_base64) = text_or_base64(&item.key);
+                prefixes.push(CommonPrefix { prefix, prefix_base64 });
+            } else {
+                items.push(Item::new(item, keys_only));
             }
-            (next, _) => next,
-        };
-        let cursor =
-            next.map(|next| Cursor { revision, start, end, next, separator: separator.clone() }.encode());
-        let bytes = page.items.iter().map(|item| item.key.len() + item.record.value.len()).sum();
-        let write = move |json: &mut MeteredJson| {
-            let entries = |is_prefix| {
-                page.items.iter().filter({
-                    let separator = separator.as_ref();
-                    move |item| is_common_prefix(item, separator) == is_prefix
-                })
-            };
-            let items = entries(false).map(|item| Item::new(item, keys_only)).collect();
-            let prefixes = entries(true).map(|item| text_or_base64(&item.key));
-            let prefixes = prefixes.map(|(prefix, prefix_base64)| CommonPrefix { prefix, prefix_base64 });
-            let prefixes = separator.is_some().then(|| prefixes.collect());
-            json.serialize(&ListResponse { revision, items, prefixes, more: page.more, cursor })
-        };
-        let source = streaming_body::SourceSize::of_page(bytes, &permit);
-        streaming_body::respond_json(&ctx, permit, &mut response, source, write).await
-    }
+        }
+        let prefixes = separator.is_some().then_some(prefixes);
+        json.serialize(&ListResponse { revision, items, prefixes, more: page.more, cursor })
+    };
+    let source = streaming_body::SourceSize::of_page(bytes, &permit);
+    streaming_body::respond_json(ctx, permit, &mut HttpResponse::Ok(), source, write).await
 }
 
 fn is_common_prefix(item: &KeyValue, separator: Option<&Separator>) -> bool {
@@ -483,7 +514,10 @@ impl ListParams {
     /// Returns the start and exclusive end of the requested range, if the query specifies one.
     fn range(ctx: &HttpRequestContext, query: &Query) -> Result<Option<(Bytes, Option<Bytes>)>, HttpError> {
         ctx.check_query_keys(query, &["prefix", "start", "end", "separator"])?;
-        let (prefix, start, end) = (query.bytes("prefix"), query.bytes("start"), query.bytes("end"));
+        let prefix = query.bytes("prefix");
+        let start = query.bytes("start");
+        let end = query.bytes("end");
+
         let has_bounds = start.is_some() || end.is_some();
         if prefix.is_none() && !has_bounds {
             return Ok(None);

@@ -131,7 +131,8 @@ pub(in crate::network) async fn list(ctx: HttpRequestContext) -> Result<HttpResp
 )]
 pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let query = ctx.query(&["keys", CONSISTENCY])?;
-    let (with_keys, consistency) = (query.flag("keys")?, query.consistency(Consistency::Linearizable)?);
+    let with_keys = query.flag("keys")?;
+    let consistency = query.consistency(Consistency::Linearizable)?;
     let id = ctx.path_number("id")?;
     let permit = ctx.admit().await?;
     let lease = ctx.caller().lease_time_to_live(id, with_keys, consistency).await?;

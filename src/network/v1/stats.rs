@@ -131,6 +131,7 @@ pub(in crate::network) async fn slow_requests(ctx: HttpRequestContext) -> Result
     ctx.query(&[])?;
     let _permit = ctx.admit().await?;
     let (requests, threshold) = ctx.caller().slow_requests().await?;
-    let (node_id, threshold_ms) = (ctx.caller().node_id(), threshold.as_millis() as u64);
+    let node_id = ctx.caller().node_id();
+    let threshold_ms = threshold.as_millis() as u64;
     Ok(HttpResponse::Ok().json(SlowRequestsResponse { node_id, threshold_ms, requests }))
 }

@@ -369,8 +369,7 @@ fn op_result<'a>(op: &Op, response: &'a OpOutcome) -> Option<OpResult<'a>> {
         }
         (Op::Range(request), OpOutcome::Range { revision, found }) => {
             let items = found.items.iter().map(|item| Item::new(item, request.keys_only)).collect();
-            let (count, more) = (found.count, found.more);
-            OpResult::Get(GetResult { revision: *revision, items, count, more })
+            OpResult::Get(GetResult { revision: *revision, items, count: found.count, more: found.more })
         }
         (Op::Txn(txn), OpOutcome::Txn(outcome)) => {
             let results = op_results(txn, outcome);

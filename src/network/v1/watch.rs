@@ -121,7 +121,8 @@ fn event_stream() -> HttpResponseBuilder {
 async fn abort_if_retryable(error: Error) -> Option<Result<Bytes, HttpError>> {
     // Actix discards what it has not written yet when it aborts.
     tokio::task::yield_now().await;
-    (is_recoverable(&error) && !invalidates_last_event_id(&error)).then(|| Err(error.into()))
+    let is_retryable = is_recoverable(&error) && !invalidates_last_event_id(&error);
+    if is_retryable { Some(Err(error.into())) } else { None }
 }
 
 /// Returns whether the client accepts only events and no JSON error, like a browser's `EventSource`. On any
@@ -147,7 +148,47 @@ fn invalidates_last_event_id(error: &Error) -> bool {
     matches!(error, Error::Compacted { .. } | Error::FutureRevision { .. })
 }
 
+/// Starts a watch and returns its event stream. Whatever can be found wrong before the first event is an HTTP error.
 async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError> {
+    let (request, last_seen) = parse_request(ctx)?;
+
+    // A linearizable read, so that writes acknowledged before this request are excluded on every node.
+    let from = match request.from {
+        Some(from) => from,
+        None => latest_revision(ctx).await?.saturating_add(1),
+    };
+    let mut response = event_stream();
+    if ctx.request.method() == Method::HEAD {
+        return Ok(response.finish());
+    }
+
+    let mut session = create_session(ctx, WatchRequest { from: Some(from), ..request }).await?;
+
+    // `Created` is available immediately.
+    let local_revision = match session.try_next() {
+        Some(WatchMessage::Created { id: _, revision }) => revision,
+        _ => 0,
+    };
+    if from > local_revision.saturating_add(1) {
+        reject_future_revision(ctx, from, last_seen).await?;
+    }
+
+    // If the start revision is compacted, the cancellation follows right after `Created`.
+    let next = session.try_next();
+    if let Some(WatchMessage::Canceled { reason: CancelReason::Compacted { compacted }, .. }) = next {
+        return Err(Error::Compacted { requested: from, oldest: compacted }.into());
+    }
+
+    let first = progress_event("created", from - 1);
+    let messages = stream::unfold(WatchStream::new(ctx, session, next, from), async |mut watch_stream| {
+        let text = watch_stream.next().await?;
+        Some((text, watch_stream))
+    });
+    Ok(streaming_body::stream(ctx, streaming_body::Stall::of_stream(ctx), &mut response, first, messages))
+}
+
+/// Parses the query and the headers. Also returns the last revision that a reconnecting client has seen.
+fn parse_request(ctx: &HttpRequestContext) -> Result<(WatchRequest, Option<i64>), HttpError> {
     let query = ctx.query(&[
         "key",
         "prefix",
@@ -167,15 +208,15 @@ async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError
         Some(b"delete") => (true, false),
         Some(_) => return Err(HttpError::invalid("only must be put or delete")),
     };
-    let seen = ctx.request.headers().get(LAST_EVENT_ID).map(HeaderValue::as_bytes);
-    let seen = seen.or(query.bytes(LAST_EVENT_ID_PARAMETER).map(AsRef::as_ref));
-    // An empty ID is the one that an `error` event has reset.
-    let seen = seen.filter(|id| !id.is_empty()).map(parse_last_event_id).transpose()?;
-    let requested = match seen {
+
+    // A reconnecting client repeats its original query, so its last event ID takes precedence.
+    let last_seen = last_event_id(ctx, &query)?;
+    let from = match last_seen {
         Some(seen) => Some(seen + 1),
         None => query.number("from_revision", 1)?,
     };
     let request = WatchRequest {
+        from,
         with_previous: query.flag("previous")?,
         progress: !query.has("progress") || query.flag("progress")?,
         no_put,
@@ -184,58 +225,45 @@ async fn start_watch(ctx: &HttpRequestContext) -> Result<HttpResponse, HttpError
         fragment: true,
         ..WatchRequest::new(keys)
     };
-    // A linearizable read, so that writes acknowledged before this request are excluded on every node.
-    let from = match requested {
-        Some(from) => from,
-        None => latest_revision(ctx).await?.saturating_add(1),
-    };
-    let mut response = event_stream();
-    if ctx.request.method() == Method::HEAD {
-        return Ok(response.finish());
+    Ok((request, last_seen))
+}
+
+/// Returns the ID of the last event that a reconnecting client has seen.
+fn last_event_id(ctx: &HttpRequestContext, query: &Query) -> Result<Option<i64>, HttpError> {
+    let in_header = ctx.request.headers().get(LAST_EVENT_ID).map(HeaderValue::as_bytes);
+    match in_header.or(query.bytes(LAST_EVENT_ID_PARAMETER).map(AsRef::as_ref)) {
+        // An empty ID is the one that an `error` event has reset.
+        None | Some([]) => Ok(None),
+        Some(id) => parse_last_event_id(id).map(Some),
     }
+}
+
+/// Opens a watch session whose only watcher is that of `request`.
+async fn create_session(ctx: &HttpRequestContext, request: WatchRequest) -> Result<Watches, HttpError> {
     // The connection is charged to the user, who is not known yet if the request has a start revision.
     ctx.caller().ensure_authenticated().await?;
     let mut session = ctx.caller().watches().with_message_bytes(EVENT_BATCH_BYTES);
-    session.create(WatchRequest { from: Some(from), ..request }).await.map_err(
-        |rejection| match rejection {
-            WatchCallError::Rejected(_) => Error::overloaded(ctx.caller().node_id(), LimitKind::Streams),
-            WatchCallError::Failed(error) => error,
-        },
-    )?;
-    // `Created` is available immediately. If the start revision is compacted, the cancellation follows right
-    // after it and can still be returned as an HTTP error.
-    let local_revision = match session.try_next() {
-        Some(WatchMessage::Created { id: _, revision }) => revision,
-        _ => 0,
-    };
-    if from > local_revision.saturating_add(1) {
-        // The client cannot have seen an unwritten revision. After a restore from backup, revisions repeat,
-        // and the client would silently wait for them to catch up.
-        let current = latest_revision(ctx).await?;
-        if from > current.saturating_add(1) {
-            return Err(Error::FutureRevision { requested: seen.unwrap_or(from), current }.into());
-        }
+    session.create(request).await.map_err(|rejection| match rejection {
+        WatchCallError::Rejected(_) => Error::overloaded(ctx.caller().node_id(), LimitKind::Streams),
+        WatchCallError::Failed(error) => error,
+    })?;
+    Ok(session)
+}
+
+/// Rejects a watch that starts beyond the cluster's next revision.
+///
+/// The client cannot have seen an unwritten revision. After a restore from backup, revisions repeat, and the client
+/// would silently wait for them to catch up.
+async fn reject_future_revision(
+    ctx: &HttpRequestContext,
+    from: i64,
+    last_seen: Option<i64>,
+) -> Result<(), HttpError> {
+    let current = latest_revision(ctx).await?;
+    if from > current.saturating_add(1) {
+        return Err(Error::FutureRevision { requested: last_seen.unwrap_or(from), current }.into());
     }
-    let next = session.try_next();
-    if let Some(WatchMessage::Canceled { reason: CancelReason::Compacted { compacted }, .. }) = next {
-        return Err(Error::Compacted { requested: from, oldest: compacted }.into());
-    }
-    let first = progress_event("created", from - 1);
-    let watch_stream = WatchStream {
-        session,
-        next,
-        pages: None,
-        changes: ChangeEncoder::after(from - 1),
-        error: None,
-        leader_lost: Box::pin(ctx.connectivity_lost(Connectivity::Leaderless)),
-        heartbeat: Box::pin(tokio::time::sleep(HEARTBEAT_INTERVAL)),
-        tracked: ctx.track_stream(),
-    };
-    let messages = stream::unfold(watch_stream, async |mut watch_stream| {
-        let text = watch_stream.next().await?;
-        Some((text, watch_stream))
-    });
-    Ok(streaming_body::stream(ctx, streaming_body::Stall::of_stream(ctx), &mut response, first, messages))
+    Ok(())
 }
 
 /// Returns the latest revision acknowledged before this request.
@@ -263,6 +291,20 @@ struct WatchStream {
 }
 
 impl WatchStream {
+    /// Creates the stream of a watch that starts at revision `from`. `next` has already been taken from `session`.
+    fn new(ctx: &HttpRequestContext, session: Watches, next: Option<WatchMessage>, from: i64) -> Self {
+        Self {
+            session,
+            next,
+            pages: None,
+            changes: ChangeEncoder::after(from - 1),
+            error: None,
+            leader_lost: Box::pin(ctx.connectivity_lost(Connectivity::Leaderless)),
+            heartbeat: Box::pin(tokio::time::sleep(HEARTBEAT_INTERVAL)),
+            tracked: ctx.track_stream(),
+        }
+    }
+
     /// Returns the next chunk to send, or `None` once the stream has ended.
     ///
     /// # Errors

@@ -84,7 +84,7 @@ impl ChangeEncoder {
                 break;
             }
         }
-        (!text.is_empty()).then(|| text.into())
+        if text.is_empty() { None } else { Some(text.into()) }
     }
 
     /// Writes the separator or message header that precedes an event of `revision`.
