@@ -264,6 +264,7 @@ impl Probe {
                 (None, None) => return None,
             },
         };
+
         let is_allowed = [Method::GET, Method::HEAD].contains(request.method());
         Some(if is_allowed { probe } else { Self::MethodNotAllowed })
     }

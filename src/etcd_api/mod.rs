@@ -145,12 +145,15 @@ impl EtcdApi {
             has_leader,
             is_taking_over,
         );
+
+        // The gateway translates JSON to gRPC, and passes it through the same interceptor.
         let limits = GatewayLimits {
             max_streamed_bytes: 2 * MAX_STREAMED_BYTES,
             // Base64 expands three bytes to four, and field names and quotes add more.
             max_document_bytes: limit.saturating_mul(2),
         };
         let gateway = Gateway::new(interceptor.for_gateway(), limits);
+
         Self {
             interceptor,
             gateway,
@@ -173,6 +176,7 @@ impl EtcdApi {
         if request.version() >= Version::HTTP_2 && is_grpc(&request) {
             return self.interceptor.clone().call(request.map(Body::new));
         }
+
         match check_origin(&self.origins, &request) {
             Ok(Origin::Direct | Origin::SameOrigin) => self.route(request),
             Ok(Origin::CrossOrigin(cors)) => {
@@ -228,6 +232,7 @@ impl EtcdApi {
         if is_grpc(&request) {
             return self.interceptor.clone().call(request.map(Body::new));
         }
+
         match Probe::from_request(&request) {
             Some(probe) => {
                 let health = Arc::clone(&self.health);
@@ -278,6 +283,8 @@ impl EtcdApi {
         if method.is_none() {
             self.log_unrouted(&request, StatusCode::NOT_FOUND);
         }
+
+        // The gateway reads the body before the interceptor sees the request, so the body is admitted here.
         let request_context: &mut RequestContext =
             request.extensions_mut().get_mut().expect("every request has a context");
         let admitted = match method {
@@ -304,14 +311,17 @@ impl EtcdApi {
             gateway = gateway
                 .with_partial_hook(PartialRequestHook(Arc::new(move |bytes| unfinished.grow_to(bytes))));
         }
+
         let gate = RequestContext::auth_gate(&request);
         let max_bytes = gateway.limits().max_document_bytes;
         let prepayment = counted.as_ref().map(|bytes| {
+            // The interceptor continues with the same account.
             request.extensions_mut().insert(bytes.clone());
             self.interceptor.prepayment(caller, bytes, meter.preauth_permit().is_some())
         });
         // A stream of requests may be idle indefinitely.
         let timeout = prepayment.as_ref().map(|prepayment| prepayment.body_timeout);
+
         Box::pin(async move {
             let request = request.map(|body| {
                 let length = body.size_hint().exact();
@@ -325,12 +335,14 @@ impl EtcdApi {
                 Metered { body: RequestMeter::json(body, counted), meter }
             });
             let mut response = gateway.handle(request).await;
+
             // A long response holds memory there until it has been read.
             if let Some(budget) = budget
                 && response.body().size_hint().exact().is_none()
             {
                 response.extensions_mut().insert(budget);
             }
+
             // A request whose body was rejected never reached the interceptor.
             if let Some(tracked) = tracked
                 && !response.status().is_success()

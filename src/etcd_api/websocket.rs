@@ -61,6 +61,7 @@ impl Upgrade {
         if request.method() != Method::GET || !is_streaming || !upgrades_to(request.headers(), "websocket") {
             return None;
         }
+
         let mut response = Response::new(Body::empty());
         // Browsers let any page open a WebSocket to any host, but they send its origin.
         if check_origin(&api.origins, request).is_err() {
@@ -74,6 +75,7 @@ impl Upgrade {
                 .insert(header::SEC_WEBSOCKET_VERSION, header::HeaderValue::from_static("13"));
             return Some(response);
         }
+
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
         let accepted = derive_accept_key(key.as_bytes()).parse().expect("Base64 is a valid header value");
         let websocket = header::HeaderValue::from_static("websocket");
@@ -84,6 +86,7 @@ impl Upgrade {
             (header::SEC_WEBSOCKET_ACCEPT, accepted),
         ]);
 
+        // The session serves the RPC as a gateway POST, with the headers and the context of the handshake.
         let upgrade = hyper::upgrade::on(&mut *request);
         let mut rpc = Request::new(());
         *rpc.method_mut() = Method::POST;
@@ -101,6 +104,7 @@ impl Upgrade {
             rpc.headers_mut().entry(header::AUTHORIZATION).or_insert(token);
         }
         *rpc.extensions_mut() = request.extensions().clone();
+
         *self.0.lock() = Some(PendingUpgrade { rpc, upgrade });
         Some(response)
     }
@@ -116,6 +120,7 @@ impl Upgrade {
 async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
     // The connection may already have failed.
     let Ok(stream) = upgrade.await else { return };
+
     let auth_state = RequestContext::from_extensions(rpc.extensions()).auth_state.clone();
     // The RPC sees only complete messages, so an unauthenticated client's bytes are counted on arrival.
     let stream = InspectReader::new(TokioIo::new(stream), |bytes: &[u8]| {
@@ -123,6 +128,7 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
             preauth_permit.grow(bytes.len());
         }
     });
+
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BYTES)
         // Send each message immediately.
@@ -131,6 +137,7 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
         .max_frame_size(Some(2 * MAX_STREAMED_BYTES));
     let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
 
+    // The client's messages form the body of a gateway request, whose response goes back in fragments.
     let (requests, body) = mpsc::channel(BUFFERED_REQUESTS);
     let rpc = rpc.map(|()| StreamBody::new(ReceiverStream::new(body)));
     let response = stream::once(api.json(rpc));
@@ -162,6 +169,7 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
             }
         }
     }
+
     // Errors mean that the client has already disconnected.
     let _ = socket.close(None).await;
     let _ = socket.get_mut().shutdown().await;

@@ -102,9 +102,11 @@ pub(super) struct ReadAllResponse {
 )]
 pub(super) async fn write(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.query(&[])?;
+
     let mut permit = ctx.admit().await?;
     let write: BaseWrite =
         ctx.json(&mut permit, r#"{"Put":{"key":"k","value":"v"}} or {"Del":{"key":"k"}}"#).await?;
+
     let mut command = Command::from(write);
     command.idempotency = ctx.idempotency()?;
     ctx.caller().write(command).await?;
@@ -135,6 +137,8 @@ pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, Ht
     let mut permit = ctx.admit().await?;
     let key: String = ctx.json(&mut permit, "\"k\"").await?;
     ctx.check_key("key", key.as_bytes())?;
+
+    // The response is built first, and its memory reserved once its size is known.
     let read = async || {
         let lookup = ctx.caller().get(key.as_bytes(), None, consistency).await?;
         let value = lookup.record.map(|record| record.value).unwrap_or_default();
@@ -149,6 +153,7 @@ pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, Ht
         Ok((json, bytes))
     };
     let (json, reserved) = ctx.caller().build_response(Request::ReadKey(key.as_bytes()), read).await?;
+
     let mut response = HttpResponse::Ok();
     Ok(streaming_body::respond(
         &ctx,
@@ -175,23 +180,29 @@ pub(super) async fn read(mut ctx: HttpRequestContext) -> Result<HttpResponse, Ht
 pub(super) async fn read_all(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Local)?;
     let mut permit = ctx.admit().await?;
+
     let mut response = HttpResponse::Ok();
     response.content_type(ContentType::json());
     // The content length is unknown without reading everything.
     if ctx.request.method() == Method::HEAD {
         return Ok(response.finish());
     }
+
     // Only one page and its JSON are in memory at a time.
     permit.reservation =
         ctx.caller().reserve_for_read(Request::Read(&KeyRange::all()), RESERVED_BYTES).await?;
+
     // Read the first page before sending headers, so that an early failure (no leader, a binary value near
     // the start) gets its own status code.
     let page = ctx.caller().range(page_from(Bytes::new(), None), consistency).await?;
     let at = page.at;
     let (first, next) = render(ctx.caller(), &page, true)?;
     drop(page);
+
     let mut rest = ReadAllStream { caller: ctx.caller().for_stream(), at, next, permit, excess: 0 };
     rest.reserve(&first)?;
+
+    // A single page needs no stream.
     if rest.next.is_none() {
         rest.permit.reservation.shrink_to(first.len());
         return Ok(streaming_body::respond(&ctx, &mut response, first, rest.permit));
@@ -246,6 +257,7 @@ fn render(caller: &Caller, page: &Page, first: bool) -> Result<(Bytes, Option<By
     if first {
         json.extend_from_slice(br#"{"Ok":{"#);
     }
+
     for (n, item) in page.items.iter().enumerate() {
         if !first || n > 0 {
             json.push(b',');
@@ -261,6 +273,7 @@ fn render(caller: &Caller, page: &Page, first: bool) -> Result<(Bytes, Option<By
             )));
         }
     }
+
     if next.is_none() {
         json.extend_from_slice(b"}}");
     }

@@ -137,17 +137,21 @@ pub(super) async fn file(ctx: PublicRequest) -> Result<HttpResponse, HttpError> 
         ConsoleMode::ReadOnly => "read-only",
         ConsoleMode::Full => "full",
     };
+
     let path = ctx.request().uri().path().strip_prefix(CONSOLE_PATH).ok_or(HttpError::UnknownPath)?;
     let path = if path.is_empty() { "index.html" } else { path };
     let file = FILES.iter().find(|file| file.path == path).ok_or(HttpError::UnknownPath)?;
+
     let policy = if file.is_page() {
         policy(member_sources(&ctx.service().discover_http_urls().await, !ctx.service().auth_enabled()))
     } else {
         DENY_ALL_POLICY.to_owned()
     };
+
     // Browsers keep the cached policy while the ETag is unchanged, so the tag must cover the policy.
     let tag = format!("\"{:016x}\"", XxHash3_64::oneshot_with_seed(file.hash, policy.as_bytes()));
     let is_cached = etag_matches(ctx.request().headers(), &tag);
+
     let mut response = if is_cached { HttpResponse::NotModified() } else { HttpResponse::Ok() };
     response
         .insert_header((header::ETAG, tag))

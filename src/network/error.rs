@@ -182,6 +182,7 @@ impl HttpError {
         if !matches!(self, Self::NotModified { .. }) {
             headers.insert(ERROR_CODE, HeaderValue::from_static(self.code().label()));
         }
+
         match self {
             Self::Service(error)
             | Self::CorruptRange { error, .. }

@@ -275,6 +275,7 @@ pub(super) async fn remove_member(ctx: HttpRequestContext) -> Result<HttpRespons
     let successor = query.number("successor", 1)?.map(i64::unsigned_abs);
     let force = query.flag("force")?;
     let id = ctx.path_number("id")?;
+
     let _permit = ctx.admit().await?;
     match successor {
         Some(successor) => ctx.caller().replace_member(id, successor, force).await?,

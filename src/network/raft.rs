@@ -149,6 +149,7 @@ impl<'a> Body<'a> {
             let limit = self.max_bytes;
             return Err(Error::TooLarge { what: "the message", size, limit, option: "not configurable" });
         }
+
         let before = self.budget.0.fetch_add(chunk.len(), Ordering::Relaxed);
         // Released when the body is dropped, even if it is rejected.
         self.reserved += chunk.len();

@@ -243,9 +243,11 @@ impl RouteTable {
     /// Registers the routes with Actix.
     pub(super) fn configure(mut self, config: &mut ServiceConfig) {
         config.default_service(self.rejecting(OTHER, || HttpError::UnknownPath));
+
         for Entry { path, matching, routes } in std::mem::take(&mut self.entries) {
             let allow = allow_header(&routes);
             let reject = self.rejecting(path, move || HttpError::MethodNotAllowed { allow: allow.clone() });
+
             match matching {
                 Matching::Exact => {
                     let mut resource = web::resource(path).default_service(reject);

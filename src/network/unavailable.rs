@@ -93,6 +93,8 @@ async fn respond(
     let (head, body) = request.into_parts();
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
     let is_health = head.uri.path() == "/health";
+
+    // A liveness probe succeeds, and every other request gets the reason why the node cannot serve.
     let (liveness, error) = match node {
         Unavailable::Quarantined(node) => {
             let peer =
@@ -106,7 +108,10 @@ async fn respond(
             (is_liveness.then_some("starting"), json!({ "code": ErrorCode::Unavailable, "message": message }))
         }
     };
+
+    // Closing the connection with an unread body could lose the response.
     let _ = timeout(DRAIN_LIMITS.0, Limited::new(body, DRAIN_LIMITS.1).collect()).await;
+
     let (status, body) = match liveness {
         Some(status) => (StatusCode::OK, json!({ "status": status })),
         None => (StatusCode::SERVICE_UNAVAILABLE, json!({ "error": error })),

@@ -71,6 +71,7 @@ impl Connection {
             std::mem::replace(&mut seen, steps) == steps
                 && budget.as_ref().is_some_and(|budget| budget.is_scarce())
         };
+
         let (stall_guard, watch) =
             StallGuard::new(STALL_TIMEOUT, held, is_in_the_way, move || shared.close.notify_one());
         tokio::spawn(watch);

@@ -102,6 +102,7 @@ impl AuthorityRewriter {
         headers_budget: &mut usize,
     ) -> Poll<io::Result<()>> {
         loop {
+            // Pass on the bytes that were held back, as far as the parser now allows.
             if self.ready == 0 {
                 self.ready = self.parser.scan(&mut self.buffered, headers_budget, &mut self.memory);
             }
@@ -115,16 +116,20 @@ impl AuthorityRewriter {
                 }
                 return Poll::Ready(Ok(()));
             }
+
             if *headers_budget == 0 {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
+
             if self.buffered.is_empty() {
+                // Read straight into the caller's buffer, and hold back only what may not pass yet.
                 let before = buffer.filled().len();
                 ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
                 let Some(new) = buffer.filled_mut().get_mut(before..).filter(|new| !new.is_empty()) else {
                     return Poll::Ready(Ok(()));
                 };
+
                 let passed = self.parser.scan(new, headers_budget, &mut self.memory);
                 self.buffered.extend_from_slice(new.get(passed..).unwrap_or_default());
                 buffer.set_filled(before + passed);
@@ -132,6 +137,7 @@ impl AuthorityRewriter {
                     return Poll::Ready(Ok(()));
                 }
             } else {
+                // The held bytes start with an incomplete frame, so read more of it.
                 let mut more = [0; READ_BYTES];
                 let mut more = ReadBuf::new(&mut more);
                 ready!(Pin::new(&mut *stream).poll_read(context, &mut more))?;
@@ -172,6 +178,7 @@ impl FrameParser {
             match self {
                 Self::None => return all,
                 Self::Preface(remaining) => {
+                    // Anything but the HTTP/2 preface ends the parsing.
                     let now = rest.len().min(*remaining);
                     let (part, tail) = rest.split_at_mut(now);
                     let expected = PREFACE.get(PREFACE.len() - *remaining..).unwrap_or_default();
@@ -191,6 +198,8 @@ impl FrameParser {
                         *self = Self::None;
                         return all;
                     }
+
+                    // A `HEADERS` frame is held back until it is complete and within the budget, and then rewritten.
                     if kind == HEADERS {
                         let Some(payload) = rest.get_mut(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + length)
                         else {
@@ -200,6 +209,7 @@ impl FrameParser {
                         *headers_budget = remaining;
                         rewrite_authority(flags, payload);
                     }
+
                     memory.add(kind, length);
                     *self = Self::Frame(FRAME_HEADER_BYTES + length);
                 }

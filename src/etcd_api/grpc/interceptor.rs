@@ -282,6 +282,7 @@ impl Interceptor {
             );
             return Box::pin(async move { Ok(status.into_http()) });
         }
+
         // A JSON body has already passed a gate.
         let gate = if self.is_gateway { AuthGate::default() } else { RequestContext::auth_gate(&request) };
         let (head, body) = request.into_parts();
@@ -440,6 +441,7 @@ impl Interceptor {
         let json = self.for_gateway();
         let is_streaming = method.client_streaming || method.server_streaming;
         json.track(method.path, is_streaming, request_context);
+
         let admitted = UploadMeter::from_context(request_context).and_then(|upload| {
             let mut upload = upload.unwrap_or_default();
             upload.permit = if method.client_streaming {
@@ -449,6 +451,8 @@ impl Interceptor {
             };
             Ok(upload)
         });
+
+        // A rejected request never reaches `call`, so count it here.
         admitted.inspect_err(|status| {
             json.begin(method.path, is_streaming, request_context).code = Some(status.code());
         })
@@ -564,6 +568,8 @@ impl Interceptor {
             in_flight.permit = permit;
             return Ok(());
         }
+
+        // The service of a request that blocks exchanges its permit and memory for a waiting permit.
         let wait_state = in_flight
             .wait_state
             .insert(Arc::new(Mutex::new(WaitState::InFlight { _permit: permit, body: body.cloned() })));
@@ -701,6 +707,8 @@ impl HttpBody for ObservedBody {
         if let Some(pending_response) = &mut self.pending_response {
             pending_response.progress();
         }
+
+        // A stream may be ended early. If it needs a backlog permit, it produces nothing without one.
         if let Some(termination) = &mut self.termination
             && let Poll::Ready(status) = termination.as_mut().poll(context)
         {
@@ -714,6 +722,8 @@ impl HttpBody for ObservedBody {
             self.in_flight.code = Some(status.code());
             return Poll::Ready(Some(trailers(&status)));
         }
+
+        // The stream keeps that permit only while it has something to send.
         let frame = Pin::new(&mut self.body).poll_frame(context);
         if let Some(backlog) = &mut self.backlog {
             match &frame {
@@ -721,6 +731,8 @@ impl HttpBody for ObservedBody {
                 Poll::Ready(_) | Poll::Pending => backlog.record_idle(),
             }
         }
+
+        // The trailers, an error or the end of the body give the outcome.
         let frame = ready!(frame);
         match &frame {
             Some(Ok(frame)) => {

@@ -49,6 +49,7 @@ impl WaitHandle {
         if *self.closed.borrow() {
             return Err(stopped());
         }
+
         if let Some(state) = self.state.upgrade()
             && let state @ WaitState::InFlight { .. } = &mut *state.lock()
         {
@@ -61,11 +62,14 @@ impl WaitHandle {
                 overload.record(LimitKind::LockWaiters, None);
                 return Err(too_many_requests(LimitKind::LockWaiters));
             };
+
+            // Release the old resources only now that both new permits are held.
             if let WaitState::InFlight { body: Some(body), .. } = state {
                 body.release();
             }
             *state = WaitState::Blocked { _permit: permit, _connection_permit: connection_permit };
         }
+
         if let Some(tracked) = &self.tracked {
             tracked.mark_blocked();
         }

@@ -205,11 +205,13 @@ impl GrpcMetrics {
         let counts = |count: fn(&Method, &MethodMetrics) -> u64| {
             methods.iter().map(move |(method, labels, stats)| (labels.clone(), count(method, stats)))
         };
+
         out.counters(
             "grpc_server_started",
             "Total number of RPCs started",
             counts(|_, stats| stats.requests.started.get()),
         );
+
         // Export every method before its first request, because active streams are computed as started minus
         // handled.
         let outcomes = methods.iter().flat_map(|(_, labels, stats)| {
@@ -219,6 +221,8 @@ impl GrpcMetrics {
             exported.map(move |(code, count)| (labeled(code), count))
         });
         out.counters("grpc_server_handled", "Total number of RPCs completed, by status code", outcomes);
+
+        // Only streams count their messages. Any other request is one message, and so is a successful response.
         let received =
             counts(
                 |method, stats| {
@@ -231,6 +235,7 @@ impl GrpcMetrics {
             if method.server_streaming { stats.sent.get() } else { succeeded }
         });
         out.counters("grpc_server_msg_sent", "Total number of messages sent to clients", sent);
+
         // Time spent waiting for a lock says nothing about the node, and would trigger etcd's slow-request
         // alert.
         let exported = methods
@@ -254,6 +259,7 @@ impl GrpcMetrics {
             )
         });
         out.counters("etcd_server_client_requests", "Total number of requests, by client version", clients);
+
         out.counter(
             "etcd_server_health_success",
             "Total number of successful /health checks",
@@ -264,6 +270,7 @@ impl GrpcMetrics {
             "Total number of failed /health checks",
             self.unhealthy.get(),
         );
+
         out.process();
         out.sort_labels();
         // In etcd, these two counters lack the `_total` suffix.

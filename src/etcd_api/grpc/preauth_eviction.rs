@@ -57,6 +57,7 @@ impl StreamExecutor {
         let permit = Arc::clone(permit);
         let (chunks, unsent) = watch::channel(());
         *self.next.lock() = Some(PreAuthRequest { permit: Arc::clone(&permit), chunks });
+
         let track_chunk = move |data: Bytes| {
             permit.grow(data.len());
             Bytes::from_owner(Chunk { data, _unsent: unsent.clone() })
@@ -83,6 +84,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
                 () = stream => {}
                 () = permit.evicted() => return,
             }
+
             // The library buffers the tail of a response for a client that does not read, and only closing
             // the connection frees it. An authenticated connection is left open: it may belong to a proxy,
             // which reads its responses.

@@ -384,12 +384,14 @@ impl Meter for StreamMeter {
             let wanted = if is_prefix { PREFIX_BYTES - self.prefix.len() } else { self.remaining };
             let (part, rest) = data.split_at(wanted.min(data.len()));
             data = rest;
+
             if !is_prefix {
                 self.remaining -= part.len();
                 self.received += part.len();
                 longest = longest.max(self.received);
                 continue;
             }
+
             self.prefix.extend_from_slice(part);
             if let Some(Prefix { length, .. }) = Prefix::parse(&self.prefix) {
                 self.prefix.clear();
@@ -397,6 +399,7 @@ impl Meter for StreamMeter {
                 self.received = 0;
             }
         }
+
         // The decoder rejects an oversized message with a more specific error.
         self.bytes.grow_to(longest.min(MAX_STREAMED_BYTES))
     }

@@ -44,6 +44,8 @@ pub(super) async fn read_message(body: Body, limits: MessageLimits) -> Result<By
     while let Some(frame) = body.frame().await {
         let Ok(chunk) = frame?.into_data() else { continue };
         let length = chunk.len();
+
+        // An unauthenticated request may send only a little before its credentials are verified.
         if let Err(status) = gate.clone().admit(length).await {
             // A client that is still sending would not see the error.
             drop((message, chunk));
@@ -51,8 +53,11 @@ pub(super) async fn read_message(body: Body, limits: MessageLimits) -> Result<By
                 tokio::time::timeout(timeout, async { while let Some(Ok(_)) = body.frame().await {} }).await;
             return Err(status);
         }
+
         upload.record(length)?;
         message = append(message, chunk);
+
+        // Once the prefix gives its length, a large message waits for all of its memory at once.
         if let Some(needed) = framed_length(&message, max_bytes, is_gzip)?
             && !is_paid
             && prepayment.is_due(needed, message.len())
@@ -63,11 +68,14 @@ pub(super) async fn read_message(body: Body, limits: MessageLimits) -> Result<By
         }
         charge(length)?;
     }
+
     match framed_length(&message, max_bytes, is_gzip)? {
         None => return Err(Status::internal("the RPC has no request")),
         Some(length) if length > message.len() => return Err(Status::internal("the request is truncated")),
         Some(_) => {}
     }
+
+    // Decompressing and decoding take memory of their own.
     if is_gzip {
         let body = inflate(Body::new(Full::new(message)), max_bytes, gate, upload.preauth_permit().cloned());
         message = body.collect().await?.to_bytes();

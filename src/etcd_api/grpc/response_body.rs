@@ -103,18 +103,25 @@ where
         if !self.rest.is_empty() {
             return Poll::Ready(Some(Ok(self.next_chunk())));
         }
+
+        // While the service has nothing to send, the client cannot be stalling.
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
             if let Some(guard) = &self.guard {
                 guard.pause();
             }
             return Poll::Pending;
         };
+
+        // Trailers and small messages pass through as they are.
         let is_large =
             |frame: &Frame<Bytes>| frame.data_ref().is_some_and(|data| data.len() > UNCOUNTED_RESPONSE_BYTES);
         let data = match frame {
             Some(Ok(frame)) if is_large(&frame) => frame.into_data().unwrap_or_default(),
             frame => return Poll::Ready(frame),
         };
+
+        // A large unary response is charged once, for what exceeds its reservation. From then on the client must keep
+        // reading.
         if !self.is_counted
             && let Some(bytes) = &self.bytes
         {
@@ -127,6 +134,7 @@ where
                 self.guard = self.connection.as_ref().map(|connection| connection.stall_guard(Some(budget)));
             }
         }
+
         self.rest = data;
         Poll::Ready(Some(Ok(self.next_chunk())))
     }

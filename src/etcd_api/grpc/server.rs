@@ -238,6 +238,8 @@ async fn serve(
         }
     }
     drop(listener);
+
+    // A stream such as a watch never finishes by itself, so end the streams before waiting for the connections.
     if *phase.borrow() == Phase::Draining {
         api.close();
         let drained = async { while connections.join_next().await.is_some() {} };
@@ -245,6 +247,7 @@ async fn serve(
             tracing::info!(remaining = connections.len(), "closing connections after the shutdown timeout");
         }
     }
+
     connections.shutdown().await;
 }
 
@@ -384,11 +387,13 @@ async fn serve_requests(
     let mut handshake_timer = pin!(tokio::time::sleep(options.handshake_timeout));
     let mut awaiting_preface = true;
     loop {
+        // The socket yields after this many requests, and gets a new budget with each poll.
         let poll_with_budget = poll_fn(|context| {
             let budget = if conn_state.is_authenticated() { MAX_REQUESTS_PER_POLL } else { 1 };
             counts.headers_budget.store(budget, Ordering::Relaxed);
             serving.as_mut().poll(context)
         });
+
         tokio::select! {
             result = poll_with_budget => {
                 if let Err(error) = result {
@@ -578,6 +583,7 @@ impl AsyncRead for CountingSocket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let Self { stream, rewriter, conn_state, counts, metrics } = &mut *self;
+
         // Backpressure: responses would pile up for an unauthenticated client that keeps sending requests
         // without reading.
         if conn_state.is_blocked() && !conn_state.is_authenticated() {
@@ -588,12 +594,15 @@ impl AsyncRead for CountingSocket {
         let mut headers_budget = counts.headers_budget.load(Ordering::Relaxed);
         let read = rewriter.poll_read(stream, context, buffer, &mut headers_budget);
         counts.headers_budget.store(headers_budget, Ordering::Relaxed);
+
         let bytes = buffer.filled().len() - before;
         metrics.received.add(bytes);
+
         if !conn_state.is_authenticated() {
             let memory = rewriter.take_memory_estimate();
             conn_state.record_read(memory.unwrap_or(bytes), memory.is_none());
         }
+
         // The count is not needed once the preface has arrived.
         if counts.received.load(Ordering::Relaxed) < PREFACE_BYTES {
             counts.received.fetch_add(bytes, Ordering::Relaxed);

@@ -104,11 +104,13 @@ impl StreamBacklog {
     /// # Errors
     /// `Unavailable` if it starves behind streams that are not read.
     pub(super) fn poll_permit(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        // Give up the permit after a full turn. Then try the connection's own, which needs no waiting if it is free.
         self.permit.take_if(|(_, sent)| *sent >= TURN_BYTES);
         if self.permit.is_none() && self.waiting.is_none() {
             self.permit =
                 Arc::clone(&self.own.permit).try_acquire_owned().ok().map(|own| (Either::Left(own), 0));
         }
+
         if self.permit.is_none() {
             let waiting = self.waiting.get_or_insert_with(|| {
                 let own = Arc::clone(&self.own);
@@ -118,6 +120,8 @@ impl StreamBacklog {
             self.permit = ready!(waiting.as_mut().poll(context)).map(|permit| (permit, 0));
             self.waiting = None;
         }
+
+        // If the stream has starved, drain the connection, so that the client resumes the stream on a new one.
         if self.permit.is_none() {
             self.connection.drain();
             return Poll::Ready(Err(Status::unavailable(

@@ -221,12 +221,14 @@ impl Cluster for Services {
     async fn member_add(&self, request: Request<pb::MemberAddRequest>) -> Reply<pb::MemberAddResponse> {
         let caller = self.context.caller(&request);
         caller.may_manage().await?;
+
         let request = request.into_inner();
         let given = PeerUrls::parse(&request.peer_ur_ls)?;
         let members = caller.member_list(Consistency::Linearizable).await?;
         if members.iter().any(|member| given.overlaps(member)) {
             return Err(peer_url_exists());
         }
+
         let addr = given.addr.clone();
         // The leader must know the URLs before it can dial, unless the address says it all.
         if given.urls.len() > 1
@@ -234,6 +236,8 @@ impl Cluster for Services {
         {
             return add_unstarted_member(&self.context, &caller, given, request.is_learner).await;
         }
+
+        // Ask the node at that address for its ID. If there is none yet, register the member for it to start later.
         let to_status = |error: Error| membership_status(&error, || grpc_status::from_error(&error));
         let id = match caller.identify(&addr).await {
             Ok(peer) if !peer.has_served || members.iter().any(|it| it.id == peer.node_id) => peer.node_id,
@@ -246,6 +250,7 @@ impl Cluster for Services {
         if members.iter().any(|member| member.id == id) {
             return Err(Status::failed_precondition("etcdserver: member ID already exist"));
         }
+
         let is_learner = request.is_learner;
         let result = caller.add_member(Some(id), addr.clone(), !is_learner).await;
         let is_started = result.is_ok();
@@ -256,6 +261,7 @@ impl Cluster for Services {
                 return Err(to_status(error));
             }
         }
+
         let added = ClusterMember { id, addr, client_addr: None, is_learner, is_started, attributes: None };
         Ok(Response::new(pb::MemberAddResponse {
             header: Some(header(&self.context)),

@@ -29,6 +29,7 @@ pub(super) fn keys(key: Bytes, range_end: Bytes) -> Result<KeyRange, Status> {
 
 pub(super) fn range(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
     let keys = keys(request.key, request.range_end)?;
+
     let order = SortOrder::try_from(request.sort_order).map_err(|_| grpc_status::invalid_sort_option())?;
     let target = SortTarget::try_from(request.sort_target).map_err(|_| grpc_status::invalid_sort_option())?;
     let by = match target {
@@ -38,12 +39,14 @@ pub(super) fn range(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
         SortTarget::Mod => SortBy::ModRevision,
         SortTarget::Value => SortBy::Value,
     };
+
     let revisions = RevisionBounds {
         min_mod: request.min_mod_revision,
         max_mod: request.max_mod_revision,
         min_create: request.min_create_revision,
         max_create: request.max_create_revision,
     };
+
     let sort = match (order, by) {
         // Keys are already in this order.
         (SortOrder::None | SortOrder::Ascend, SortBy::Key) => None,
@@ -53,6 +56,8 @@ pub(super) fn range(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
         (SortOrder::Ascend, by) => Some(Sort::ascending(by)),
         (SortOrder::Descend, by) => Some(Sort::descending(by)),
     };
+
+    // A revision or limit that is not positive means none.
     Ok(RangeRequest {
         keys,
         at: Some(request.revision).filter(|revision| *revision > 0),
@@ -74,6 +79,7 @@ pub(super) fn put(request: pb::PutRequest) -> Result<PutOp, Status> {
     if request.ignore_lease && request.lease != 0 {
         return Err(grpc_status::lease_provided());
     }
+
     Ok(PutOp {
         key: request.key,
         value: if request.ignore_value { None } else { Some(request.value) },
@@ -123,6 +129,7 @@ fn compare(compare: pb::Compare) -> Result<Compare, Status> {
     let unknown = |what: &str, number: i32| {
         Status::invalid_argument(format!("etcdserver: unknown compare {what} {number}"))
     };
+
     let relation = match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => Relation::Equal,
         Ok(CompareResult::Greater) => Relation::Greater,
@@ -130,6 +137,7 @@ fn compare(compare: pb::Compare) -> Result<Compare, Status> {
         Ok(CompareResult::NotEqual) => Relation::NotEqual,
         Err(_) => return Err(unknown("result", compare.result)),
     };
+
     let target = CompareTarget::try_from(compare.target).map_err(|_| unknown("target", compare.target))?;
     // An operand whose type does not match the target is treated as missing: zero for a number, empty for a
     // value.

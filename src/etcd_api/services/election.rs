@@ -48,6 +48,7 @@ impl Election for Services {
     async fn campaign(&self, request: Request<pb::CampaignRequest>) -> Reply<pb::CampaignResponse> {
         let waiting = RequestContext::from_extensions(request.extensions()).waiting.clone();
         let caller = self.context.caller(&request);
+
         let pb::CampaignRequest { mut name, lease, value } = request.into_inner();
         // A slice would keep the value in memory during the wait.
         name = Bytes::copy_from_slice(&name);
@@ -58,6 +59,7 @@ impl Election for Services {
             lost_message: "election: session is expired",
         };
         let ownership = wait_queue::acquire(&self.context, caller, waiting, waiter).await?;
+
         Ok(Response::new(pb::CampaignResponse {
             // etcd reports the revision at which the candidate campaigned, not the one at which it won.
             header: Some(self.context.header(ownership.enqueued)),
@@ -164,6 +166,7 @@ impl Observer {
     async fn next(&mut self) -> Result<Option<pb::LeaderResponse>, Status> {
         self.sending = None;
         loop {
+            // A large response holds memory until the next one is requested.
             if let Some(response) = self.pending.pop_front() {
                 let bytes = response.kv.as_ref().map_or(0, |leader| leader.value.len());
                 if bytes > UNCOUNTED_RESPONSE_BYTES {
@@ -173,6 +176,8 @@ impl Observer {
                 self.looked_up = ResponseReservation::default();
                 return Ok(Some(response));
             }
+
+            // Read the election if nothing is being watched, as at the start or after a cancellation.
             let (session, has_leader) = match &mut self.target {
                 WatchTarget::Nothing => match self.look_up().await {
                     Ok(()) => continue,
@@ -184,6 +189,7 @@ impl Observer {
                 WatchTarget::Candidates(session) => (session, false),
                 WatchTarget::Leader(session) => (session, true),
             };
+
             let events = match session.next().await {
                 WatchMessage::Events { events, .. } => events,
                 // Only the first event matters: the leader's key has one per revision, and the first candidate wins.
@@ -195,6 +201,7 @@ impl Observer {
                 WatchMessage::Created { .. } | WatchMessage::Progress { .. } => continue,
                 WatchMessage::Closed => return Err(grpc_status::stopped()),
             };
+
             if has_leader {
                 self.on_leader_events(&events);
             } else {

@@ -74,10 +74,12 @@ pub(super) async fn collect_metrics(service: &Service, visibility: &MetricsVisib
     out.gauges("etcd_cluster_version", version, [(label("cluster_version", ETCD_CLUSTER_VERSION), 1)]);
     let id = format!("{:x}", service.node_id());
     out.gauges("etcd_server_id", "Member id in hexadecimal", [(label("server_id", &id), 1)]);
+
     out.gauge("etcd_server_is_learner", "Whether this member is a learner (0 or 1)", etcd_metrics.is_learner);
     out.gauge("etcd_server_proposals_pending", "Number of pending proposals", etcd_metrics.pending_writes);
     let failed = "Valid writes that were not executed or whose outcome is unknown";
     out.counter("etcd_server_proposals_failed", failed, etcd_metrics.failed_writes);
+
     for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_debugging_mvcc_db_total_size_in_bytes"] {
         out.gauge(name, "Size of the state in bytes, including garbage", etcd_metrics.total_bytes);
     }

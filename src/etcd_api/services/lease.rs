@@ -128,6 +128,8 @@ fn renewals(
 + use<> {
     let header = context.current_header();
     let caller = caller.clone();
+
+    // A batch that does not fit in the budget is replaced by the error, which ends the stream.
     let admission = context.admission();
     let charge = RequestBytes::new(&admission.streamed.share_of(caller.flow_key()), &admission.overload);
     let requests = match charge.grow_to(requests.len() * RENEWAL_BYTES) {
@@ -144,12 +146,15 @@ fn renewals(
                 Err(status) => stream_error = Some(Err(status)),
             }
         }
+
         let renewed = caller.lease_keep_alive_batch(&ids).await;
         let responses = ids.into_iter().zip(renewed).map(|(id, renewed)| {
             let LeaseRenewed { revision: _, ttl } = renewed?;
             Ok(pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })
         });
         let responses: Vec<_> = responses.chain(stream_error).collect();
+
+        // The iterator holds the charge until it is dropped.
         responses.into_iter().inspect(move |_| {
             let _ = &charge;
         })

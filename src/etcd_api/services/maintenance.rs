@@ -75,6 +75,7 @@ fn minor_version(version: &str) -> Option<(u64, u64)> {
     let number = |text: &str| -> Option<u64> {
         if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
     };
+
     let plain = version.split(['-', '+']).next()?;
     let mut parts = plain.split('.');
     let major = parts.next()?;
@@ -83,6 +84,7 @@ fn minor_version(version: &str) -> Option<(u64, u64)> {
     if parts.next().is_some() || (patch.is_none() && plain.len() < version.len()) {
         return None;
     }
+
     number(patch.unwrap_or("0"))?;
     Some((number(major)?, number(minor)?))
 }

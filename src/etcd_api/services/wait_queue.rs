@@ -114,12 +114,15 @@ async fn run_waiter(
         Ok(position) => position,
         Err(error) => return drop(responder.send(Err(grpc_status::from_lock_error(&error)))),
     };
+
     let result = tokio::select! {
         ownership = position.wait_for_ownership(&caller, waiting.as_ref()) => Some(ownership),
         () = responder.closed() => None,
         () = position.keep_alive(&caller) => None,
         () = closed(waiting.clone()) => Some(Err(grpc_status::stopped())),
     };
+
+    // Unless the client learns that it is the owner, the key must leave the queue, or it would block the others.
     let delivered = match result {
         Some(Ok(ownership)) => responder.send(Ok(ownership)).is_ok(),
         Some(Err(status)) => {
@@ -162,11 +165,13 @@ impl QueuePosition {
         let LockWaiter { name, lease, value, lost_message } = waiter;
         // A slice would keep the whole request in memory during the wait.
         let name = Bytes::copy_from_slice(&name);
+
         // A caller that may not read the queue may not join it.
         caller.may_write(&Txn::from_op(Op::Range(owner_request(&name)))).await?;
         if lease != 0 {
             return Self::write(caller, name, lease, false, value, lost_message).await;
         }
+
         // Pipeline the grant and the key, which usually end up in the same log entry.
         let lease = caller.generate_lease_id()?;
         let write = || Self::write(caller, name.clone(), lease, true, value.clone(), lost_message);
@@ -176,6 +181,7 @@ impl QueuePosition {
             is_in_doubt.fetch_or(matches!(granted, Err(Error::Unknown { .. })), Ordering::Relaxed);
             granted
         };
+
         let enqueued = match tokio::join!(biased; until_known(grant), write()) {
             (_, Ok(position)) => Ok(position),
             // If the lease already exists, an earlier attempt granted it.
@@ -185,6 +191,7 @@ impl QueuePosition {
             // No lease was granted, so no key was written.
             (Err(error), Err(_)) => return Err(error),
         };
+
         if enqueued.is_err() {
             // Revoking the lease also deletes the key, in case it was written.
             let _ = caller.lease_revoke(lease).await;
@@ -209,7 +216,9 @@ impl QueuePosition {
             success: vec![put(Some(value.clone().unwrap_or_default()))],
             failure: vec![Op::Range(RangeRequest::new(KeyRange::One(key.clone())))],
         };
+
         for _ in 0..MAX_WRITE_ATTEMPTS {
+            // Create the key unless it exists, in which case the transaction reads it.
             let (enqueued, outcome) = write_once(caller, create.clone()).await?;
             let Some(KeyValue { record, .. }) = outcome.responses.into_iter().find_map(first_item) else {
                 return Ok(Self {
@@ -223,6 +232,9 @@ impl QueuePosition {
                     lost_message,
                 });
             };
+
+            // Join the existing key by rewriting it, which keeps its place in the queue. If nothing about it would
+            // change, it is rewritten only while it waits behind another.
             let created = record.create_revision;
             let is_same = record.lease == lease && value.as_ref().is_none_or(|value| *value == record.value);
             let rewrite = put(value.clone());
@@ -243,6 +255,7 @@ impl QueuePosition {
             }
             // The earlier request was canceled and has just deleted the key.
         }
+
         Err(Error::unavailable("other requests with the same lease keep deleting its key; retry".to_owned()))
     }
 
@@ -293,6 +306,7 @@ impl QueuePosition {
         let own = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::One(self.key.clone())) };
         let success = vec![Op::Range(predecessor_request), Op::Range(own)];
         let txn = Txn { success, ..Txn::default() };
+
         let (revision, outcome) = caller.txn(txn, None, consistency).await?;
         let mut found = outcome.responses.into_iter().map(first_item);
         let predecessor = found.next().flatten();
@@ -421,6 +435,8 @@ async fn write_once(caller: &Caller, txn: Txn) -> Result<(i64, TxnOutcome), Erro
     })?;
     // A shorter lifetime than that of other keys would make their stamps stale when this one is evicted.
     let mut idempotency = caller.idempotency(Bytes::copy_from_slice(&random_key))?;
+
+    // Remember whether any attempt may have executed: a stale stamp then leaves the outcome unknown.
     let is_retry = AtomicBool::new(false);
     let attempt = |idempotency: Idempotency| {
         let txn = txn.clone();
@@ -431,6 +447,7 @@ async fn write_once(caller: &Caller, txn: Txn) -> Result<(i64, TxnOutcome), Erro
             outcome
         }
     };
+
     // The first stamp is stale if this node was far behind. It has caught up once it has applied the
     // rejection.
     for _ in 0..2 {

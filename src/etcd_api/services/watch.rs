@@ -108,6 +108,7 @@ impl WatchStreamState {
     /// A [`Status`] if the node stops or is catching up, or the request stream fails.
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
+            // Handle the client's requests while waiting for the hub. The watchers outlive the request stream.
             let message = match &mut self.requests {
                 None => self.session.next().await,
                 Some(requests) => tokio::select! {
@@ -125,6 +126,8 @@ impl WatchStreamState {
                     }
                 },
             };
+
+            // A large response is not returned, but encoded as the client reads it.
             match message {
                 WatchMessage::Events { id, revision, events, more } if is_large(&events) => {
                     self.send_lazily(id, revision, events, more).await?;
@@ -206,6 +209,8 @@ impl WatchStreamState {
                 // `Unavailable` it opens a new stream on another node.
                 let unavailable = |error| Status::unavailable(format!("etcdserver: {error}"));
                 self.session.ensure_caught_up().await.map_err(unavailable)?;
+
+                // As in etcd, a rejected watcher is reported as both created and canceled, and the stream continues.
                 let created = match watch_request(request) {
                     Ok(watch_request) => {
                         self.session.create(watch_request).await.map_err(|error| cancel_reason(&error))
@@ -291,6 +296,7 @@ fn watch_request(request: pb::WatchCreateRequest) -> Result<WatchRequest, String
     if request.start_revision < 0 {
         return Err("etcdserver: mvcc: required revision has been compacted".to_owned());
     }
+
     // An empty key without a range end stands for the smallest possible key.
     let is_empty_key = request.key.is_empty() && request.range_end.is_empty();
     let key = if is_empty_key { Bytes::from_static(b"\0") } else { request.key };
@@ -300,6 +306,7 @@ fn watch_request(request: pb::WatchCreateRequest) -> Result<WatchRequest, String
     {
         return Err("mvcc: watcher range is empty".to_owned());
     }
+
     let filters = |kind: FilterType| request.filters.contains(&kind.into());
     Ok(WatchRequest {
         keys,

@@ -241,6 +241,7 @@ impl Worker {
         // connection.
         let port = sockets::port(&self.acceptor, false);
         let permit = self.limiter.admit(FlowKey::from_addr(stream.peer_addr().ok()?.ip()), port).await?;
+
         let handshake = async {
             let (accepted, client) = sockets::handshake(stream, &self.acceptor).await?;
             // A connection over the limit gets an error response, unless it turns out to be a peer's.

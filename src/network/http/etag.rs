@@ -142,6 +142,7 @@ fn parse_list(line: &[u8], tags: &mut Vec<Tag>) -> Option<()> {
             rest = after.trim_ascii_start();
             continue;
         }
+
         let (weak, quoted) = match rest.strip_prefix(b"W/") {
             Some(after) => (true, after),
             None => (false, rest),
@@ -153,6 +154,8 @@ fn parse_list(line: &[u8], tags: &mut Vec<Tag>) -> Option<()> {
             return None;
         }
         tags.push(Tag { weak, revision: revision(opaque) });
+
+        // Only a comma or the end of the line may follow a tag.
         rest = closed.strip_prefix(b"\"")?.trim_ascii_start();
         if !rest.is_empty() && !rest.starts_with(b",") {
             return None;

@@ -117,6 +117,7 @@ fn decode(raw: &str, plus: Plus) -> Result<Bytes, Error> {
     if raw.iter().all(plain) {
         return Ok(Bytes::copy_from_slice(raw));
     }
+
     let mut out = Vec::with_capacity(raw.len());
     let mut rest = raw.iter();
     while let Some(&byte) = rest.next() {

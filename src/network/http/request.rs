@@ -404,9 +404,12 @@ impl HttpRequestContext {
         let Some(first) = next_chunk(&mut self.payload, deadline.as_mut(), timeout).await? else {
             return Ok(Bytes::new());
         };
+
+        // If the first chunk is the whole announced body, it is not copied.
         if content_length == Some(first.len()) {
             return Ok(first);
         }
+
         // Allocate as data arrives, not by the announced length.
         let mut body =
             BytesMut::with_capacity(first.len().max(BODY_PROGRESS_BYTES.min(content_length.unwrap_or(0))));
@@ -422,11 +425,14 @@ impl HttpRequestContext {
                 self.caller.record_upload(chunk.len())?;
             }
             body.extend_from_slice(&chunk);
+
+            // The timeout restarts only after enough progress, so that a client cannot trickle its body.
             progress += chunk.len();
             if progress >= BODY_PROGRESS_BYTES {
                 progress = 0;
                 deadline.as_mut().reset(tokio::time::Instant::now() + timeout);
             }
+
             match next_chunk(&mut self.payload, deadline.as_mut(), timeout).await? {
                 Some(next) => chunk = next,
                 None => return Ok(body.freeze()),

@@ -285,6 +285,8 @@ fn run(
         tracker,
     };
     let shutdown_seconds = options.shutdown_timeout.as_millis().div_ceil(1000) as u64;
+
+    // The thread reports twice: when the server has started or failed to, and when it has exited.
     let (started, handle) = std::sync::mpsc::sync_channel(1);
     let (exit_tx, exited) = oneshot::channel();
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
@@ -297,11 +299,14 @@ fn run(
                 .max_concurrent_connections((limiter.max_connections() + ACCEPT_HEADROOM).div_ceil(workers))
                 .shutdown_timeout(shutdown_seconds)
                 .disable_signals();
+
+            // Actix calls the factory on each worker thread.
             let stopping = builder.graceful_shutdown_signal();
             let bound = builder.listen(name, listener, move || {
                 let worker = Worker::start(Arc::clone(&limiter), Arc::clone(&acceptor), timeouts.headers);
                 serve(worker, middleware.clone(), &routes, timeouts, stopping.clone())
             });
+
             match bound {
                 Ok(server) => {
                     let server = server.run();
@@ -314,9 +319,11 @@ fn run(
                 }
             }
         });
+
         // The receiver is gone if the server handle was dropped.
         let _ = exit_tx.send(result);
     })?;
+
     let handle =
         handle.recv().map_err(|_| io::Error::other("the HTTP server's thread exited during startup"))??;
     Ok(HttpServer { addr, handle, exited, thread: Some(thread) })
@@ -334,10 +341,14 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
     // Lets responses that could outlast the shutdown timeout observe the shutdown.
     let app = App::new().app_data(stopping.clone()).configure(routes);
     let app = map_config(app, |()| AppConfig::default());
+
+    // Every request passes the middleware before it is routed.
     let app = apply_fn_factory(app, move |request: Request, app: &_| {
+        // A request without a connection is a placeholder for one whose handler `expect` has already started.
         let Some(connection) = request.conn_data::<Rc<Connection>>().cloned() else {
             return Either::Right(expect_continue::resume(&request));
         };
+
         connection.begin_request();
         let checked = middleware.check(&request, &connection);
         let pending = checked.map(|extra_headers| (extra_headers, app.call(request)));
@@ -353,6 +364,7 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
             Ok(response.map_body(|_, body| ResponseBody::new(body, connection)))
         })
     });
+
     // The request service and the `Expect` service share one app instance.
     let app = app.new_service(()).map_ok(Rc::new).boxed_local().shared();
     let expect_app = app.clone();
@@ -366,6 +378,7 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
             expect.into_service()
         })
     });
+
     let shutdown = stopping.clone();
     let http = HttpService::build()
         .keep_alive(KEEP_ALIVE)
@@ -382,11 +395,15 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
         })
         .expect(expect_service)
         .h1(request_service);
+
+    // Stop serving a connection as soon as it is closed, for example by eviction.
     let http = apply_fn_factory(http, |(socket, addr): (Socket, Option<SocketAddr>), http: &_| {
         let state = Arc::clone(&socket.connection.state);
         let mut served = Box::pin(http.call((socket, addr)));
         async move { state.until_closed(&mut served).await.unwrap_or(Ok(())) }
     });
+
+    // A connection gets its permit and completes its handshake before any HTTP is read.
     let admit = move |stream: TcpStream| {
         let worker = Rc::clone(&worker);
         let shutdown = shutdown.clone();

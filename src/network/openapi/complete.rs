@@ -45,6 +45,7 @@ fn complete_operation(method: &str, operation: &mut Value) {
         "content": { "application/json": { "schema": reference("ErrorResponse") } },
     });
     object(at(operation, "/responses")).entry("default").or_insert(error);
+
     // A handler that serves two methods has one ID.
     if method == "head" {
         set(operation, "operationId", id.replace("get_", "head_"));
@@ -57,6 +58,8 @@ fn complete_operation(method: &str, operation: &mut Value) {
 
     let is_local = LOCAL_TAGS.iter().any(|tag| at(operation, "/tags/0") == tag);
     let Value::Array(parameters) = object(operation).entry("parameters").or_insert(json!([])) else { return };
+
+    // Narrow the generated schemas to the values that the server accepts.
     for parameter in parameters.iter_mut() {
         let name = at(parameter, "/name").clone();
         if name == "consistency" {
@@ -71,6 +74,7 @@ fn complete_operation(method: &str, operation: &mut Value) {
             set(at(parameter, "/schema"), "type", only);
         }
     }
+
     if !is_local {
         parameters.push(json!({
             "name": "X-Kvorum-Timeout-Ms",

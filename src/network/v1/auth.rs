@@ -126,9 +126,12 @@ pub(in crate::network) async fn rules(ctx: HttpRequestContext) -> Result<HttpRes
     let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
     let permit = ctx.admit().await?;
     let visible = ctx.caller().visible_auth_store(consistency).await?;
+
     let bytes = visible.listed_bytes();
     // Half of the estimate is for the copies from which the JSON is written.
     let source = streaming_body::SourceSize::of_read(bytes / 2, ctx.caller().reserve_listing(bytes).await?);
+
+    // A caller that may see only one user also sees only the roles of that user.
     let VisibleAuthStore { auth_store, only_user: only } = visible;
     let write = move |json: &mut MeteredJson| {
         let users = auth_store.users().filter(|(name, _)| only.as_ref().is_none_or(|only| only == *name));

@@ -44,12 +44,14 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 pub(in crate::network) async fn backup(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
     let mut permit = ctx.admit().await?;
+
     let mut caller = ctx.caller().clone();
     if ctx.request.method() == Method::HEAD {
         // It asks whether a backup could start now.
         caller = caller.with_client_deadline(Some(std::time::Duration::ZERO));
     }
     let slot = caller.backup(consistency).await?;
+
     let mut response = HttpResponse::Ok();
     response
         .content_type(ContentType::octet_stream())
@@ -58,9 +60,11 @@ pub(in crate::network) async fn backup(ctx: HttpRequestContext) -> Result<HttpRe
     if ctx.request.method() == Method::HEAD {
         return Ok(response.finish());
     }
+
     permit.reservation = ctx.caller().reserve_for_read(Request::Backup, BACKUP_BUFFER_BYTES).await?;
     let mut backup = slot.make().await?;
     response.insert_header((REVISION, HeaderValue::from(backup.revision())));
+
     // Read the first chunk before sending headers, so that an early failure gets its own status code.
     let first = backup.next_chunk().await?.unwrap_or_default();
     let rest = BackupStream { backup, _permit: permit, _abort: AbortOnShutdown::new(&ctx.request) };

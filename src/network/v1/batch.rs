@@ -127,8 +127,11 @@ pub(in crate::network) async fn batch(mut ctx: HttpRequestContext) -> Result<Htt
             "a batch takes no Idempotency-Key, because it is not a single write; use /v1/txn",
         ));
     }
+
     let mut permit = ctx.admit().await?;
     let body: BatchBody = ctx.json_of_objects(&mut permit, EXPECTED, size_of::<Op>()).await?;
+
+    // Validate all operations before any is executed, and split them into transactions.
     let limits = ctx.caller().limits().clone();
     let max_txn_ops = limits.max_txn_ops;
     let total = body.operations.len();
@@ -144,7 +147,7 @@ pub(in crate::network) async fn batch(mut ctx: HttpRequestContext) -> Result<Htt
     let txns = offload(bytes, convert).await?;
 
     let failed = |completed, error| HttpError::Batch { completed, total, error };
-    // A single transaction is authorized when it is executed.
+    // Authorize all transactions before the first is executed. A single one is authorized when it is executed.
     if txns.len() > 1 {
         for txn in &txns {
             ctx.caller().may_write(txn).await.map_err(|error| failed(0, error))?;

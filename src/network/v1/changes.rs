@@ -101,6 +101,7 @@ pub(in crate::network) async fn changes(ctx: HttpRequestContext) -> Result<HttpR
     if query.bytes("only").is_some_and(|only| only != "delete") {
         return Err(HttpError::invalid("only must be delete"));
     }
+
     let max_bytes = ctx.caller().max_page_bytes();
     let request = ChangesQuery {
         prefix: query.bytes("prefix").cloned().unwrap_or_default(),
@@ -111,8 +112,10 @@ pub(in crate::network) async fn changes(ctx: HttpRequestContext) -> Result<HttpR
         max_keys: parse_limit(&query, "names", 10)?,
         max_bytes,
     };
+
     let permit = ctx.reserve_page(Request::ClusterInfo, max_bytes).await?;
     let (page, times_ms) = ctx.caller().recent_changes(request, consistency).await?;
+
     let keys = page.items.iter().flat_map(|item| item.keys.iter().chain([&item.prefix]));
     let source = streaming_body::SourceSize::of_page(keys.map(bytes::Bytes::len).sum(), &permit);
     let write = move |json: &mut MeteredJson| {

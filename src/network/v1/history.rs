@@ -132,6 +132,7 @@ pub(in crate::network) async fn history(ctx: HttpRequestContext) -> Result<HttpR
     let query = ctx.query(&["limit", "before", "keys_only", CONSISTENCY])?;
     let consistency = query.consistency(Consistency::Linearizable)?;
     let without_values = query.flag("keys_only")?;
+
     let limits = ctx.caller().limits();
     let max = limits.max_page_keys;
     let max_bytes = ctx.caller().max_page_bytes();
@@ -143,8 +144,10 @@ pub(in crate::network) async fn history(ctx: HttpRequestContext) -> Result<HttpR
             .ok_or_else(|| HttpError::invalid(format!("limit must be at most {max}")))?,
     };
     let request = VersionsQuery { key, before: query.number("before", 1)?, limit, max_bytes, without_values };
+
     let permit = ctx.reserve_page(Request::ReadKey(&request.key), max_bytes).await?;
     let KeyHistory { versions, times_ms } = ctx.caller().history(request, consistency).await?;
+
     let values = versions.items.iter().filter_map(|version| version.record.as_ref());
     let source = streaming_body::SourceSize::of_page(values.map(|record| record.value.len()).sum(), &permit);
     let write = move |json: &mut MeteredJson| {

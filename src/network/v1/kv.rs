@@ -74,20 +74,24 @@ pub(in crate::network) async fn put(mut ctx: HttpRequestContext) -> Result<HttpR
     let key = ctx.path_key(KEY_PREFIX)?;
     let lease = ctx.query(&["lease"])?.number("lease", 0)?.unwrap_or(0);
     let condition = etag::write_condition(ctx.request.headers())?;
+
     // RFC 9110 §14.5: partial content must not be stored as the whole value.
     if ctx.request.headers().contains_key(header::CONTENT_RANGE) {
         return Err(HttpError::invalid(
             "partial writes are not supported; send the whole value without Content-Range",
         ));
     }
+
     let mut permit = ctx.admit().await?;
     let max = ctx.caller().limits().max_value_bytes;
     let limit = BodyLimit { what: "value", bytes: max, option: "max_value_bytes" };
     let value = ctx.body(&mut permit, limit).await?;
+
     let outcome = submit(&ctx, Write::Put { key, value, lease }, condition).await?;
     let OutcomeResult::Put { created, version } = outcome.result else {
         return Err(unexpected_outcome(&ctx, &outcome));
     };
+
     let revision = outcome.revision;
     let mut response = if created { HttpResponse::Created() } else { HttpResponse::Ok() };
     response.insert_header((header::ETAG, etag::format(revision)));
@@ -120,6 +124,7 @@ pub(in crate::network) async fn delete(ctx: HttpRequestContext) -> Result<HttpRe
     if condition == Some(Condition::Absent) {
         return Err(HttpError::invalid("If-None-Match is not supported on a delete; use If-Match"));
     }
+
     let _permit = ctx.admit().await?;
     let outcome = submit(&ctx, Write::Delete { key }, condition).await?;
     let OutcomeResult::Deleted { count } = outcome.result else {
@@ -178,12 +183,15 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
     let consistency = query.consistency(Consistency::Linearizable)?;
     let conditions = ReadConditions::from_headers(ctx.request.headers())?;
     let permit = ctx.admit().await?;
+
+    // The value is read first, and its memory reserved once its size is known.
     let read = async || {
         let lookup = ctx.caller().get(&key, at, consistency).await?;
         let bytes = lookup.record.as_ref().map_or(0, |record| record.value.len());
         Ok::<_, Error>((lookup, bytes))
     };
     let (lookup, reserved) = ctx.caller().build_response(Request::ReadKey(&key), read).await?;
+
     let revision = lookup.revision;
     let mod_revision = lookup.record.as_ref().map(|record| record.mod_revision);
     match (conditions.evaluate(mod_revision), lookup.record) {
@@ -474,6 +482,7 @@ impl ListParams {
                 .filter(|limit| *limit <= max)
                 .ok_or_else(|| HttpError::invalid(format!("limit must be at most {max}")))?,
         };
+
         let keys_only = query.flag("keys_only")?;
         let count_only = query.flag("count_only")?;
         if count_only && (keys_only || query.has("limit") || query.has("cursor") || query.has("separator")) {
@@ -481,17 +490,22 @@ impl ListParams {
                 "count_only counts the whole range; it cannot be combined with keys_only, limit, cursor or separator",
             ));
         }
+
         let requested = Self::range(ctx, query)?;
         let offset = query.bytes("prefix").map_or(0, Bytes::len);
         let separator = query.bytes("separator").map(|bytes| Separator { bytes: bytes.clone(), offset });
         if separator.as_ref().is_some_and(|separator| separator.bytes.is_empty()) {
             return Err(HttpError::invalid("separator is empty; omit it to list all levels"));
         }
+
+        // Without a cursor, this is the first page.
         let Some(text) = query.bytes("cursor") else {
             let (start, end) = requested.unwrap_or_default();
             let next = start.clone();
             return Ok(Self { start, end, next, separator, revision, limit, keys_only, count_only });
         };
+
+        // The cursor determines the listing. Parameters that the client repeats must agree with it.
         let cursor = Cursor::decode(text, limits.max_key_bytes)?;
         if requested.is_some_and(|(start, end)| start != cursor.start || end != cursor.end) {
             return Err(HttpError::invalid(
@@ -507,6 +521,7 @@ impl ListParams {
                 "the cursor belongs to a listing with another separator; omit separator",
             ));
         }
+
         let Cursor { revision, start, end, next, separator } = cursor;
         Ok(Self { start, end, next, separator, revision: Some(revision), limit, keys_only, count_only })
     }
@@ -527,6 +542,8 @@ impl ListParams {
                 "prefix cannot be combined with start or end, except with separator",
             ));
         }
+
+        // Intersect the bounds with the prefix. An empty end is unbounded.
         let within = KeyRange::prefix(prefix.cloned().unwrap_or_default());
         let start = start.cloned().unwrap_or_default().max(within.start().clone());
         let end = end.filter(|end| !end.is_empty()).cloned().into_iter().chain(within.end()).min();

@@ -134,11 +134,13 @@ pub(in crate::network) async fn get(ctx: HttpRequestContext) -> Result<HttpRespo
     let with_keys = query.flag("keys")?;
     let consistency = query.consistency(Consistency::Linearizable)?;
     let id = ctx.path_number("id")?;
+
     let permit = ctx.admit().await?;
     let lease = ctx.caller().lease_time_to_live(id, with_keys, consistency).await?;
     if lease.granted_ttl == 0 {
         return Err(Error::LeaseNotFound { id }.into());
     }
+
     let source = streaming_body::SourceSize::new(lease.keys.iter().map(Bytes::len).sum());
     let write = move |json: &mut MeteredJson| {
         let keys = lease.keys.iter().map(|key| KeyItem::new(key));

@@ -136,6 +136,7 @@ fn convert_each<T, U>(
 impl CompareBody {
     fn into_compare(mut self, path: &JsonPath<'_>) -> Result<Compare, HttpError> {
         let keys = self.take_keys().range(path)?;
+
         let value = BytesField { text: ("value", self.value), base64: ("value_base64", self.value_base64) };
         let target = match (self.target, value.bytes(path)?, self.number) {
             (CompareTarget::Value, Some(value), None) => Target::Value(value),
@@ -157,6 +158,7 @@ impl CompareBody {
                 _,
             ) => return Err(path.invalid("compares a number, so it needs number, and no value")),
         };
+
         let relation = match self.relation {
             CompareOperator::Equal => Relation::Equal,
             CompareOperator::NotEqual => Relation::NotEqual,
@@ -189,6 +191,7 @@ impl GetBody {
         if self.revision.is_some_and(|revision| revision < 1) {
             return Err(path.field("revision").invalid("must be at least 1"));
         }
+
         let by = match self.sort_by {
             None | Some(SortTarget::Key) => SortBy::Key,
             Some(SortTarget::Version) => SortBy::Version,
@@ -314,6 +317,7 @@ pub(in crate::network) struct NestedResult<'a> {
 pub(in crate::network) async fn txn(mut ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     let consistency = ctx.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
     let idempotency = ctx.idempotency()?;
+
     let mut permit = ctx.admit().await?;
     let body: TxnBody = ctx.json_of_objects(&mut permit, EXPECTED, size_of::<Op>()).await?;
     let txn = body.into_txn(&JsonPath::Root, 1)?;
@@ -323,6 +327,7 @@ pub(in crate::network) async fn txn(mut ctx: HttpRequestContext) -> Result<HttpR
         let reason = "the transaction returned results that do not match its operations".to_owned();
         return Err(Error::Internal { node: ctx.caller().node_id(), reason }.into());
     }
+
     // After a write, `overloaded` would wrongly imply that nothing was executed.
     let is_read_only = txn.is_read_only();
     let unavailable = Error::ResponseUnavailable { revision, reason: "it does not fit in the memory budget" };

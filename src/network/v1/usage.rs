@@ -100,6 +100,7 @@ pub(in crate::network) async fn usage(ctx: HttpRequestContext) -> Result<HttpRes
     if separator.is_empty() {
         return Err(HttpError::invalid("separator must not be empty"));
     }
+
     let limits = ctx.caller().limits();
     let request = UsageQuery {
         prefix: query.bytes("prefix").cloned().unwrap_or_default(),
@@ -109,9 +110,11 @@ pub(in crate::network) async fn usage(ctx: HttpRequestContext) -> Result<HttpRes
         max_groups: limits.max_page_keys,
         max_bytes: ctx.caller().max_page_bytes(),
     };
+
     let permit =
         ctx.reserve_page(Request::Read(&KeyRange::prefix(request.prefix.clone())), request.max_bytes).await?;
     let (page, disk) = ctx.caller().usage(request, consistency).await?;
+
     let bytes = page.groups.keys().map(|group| group.name.len() + size_of::<Usage>()).sum();
     let source = streaming_body::SourceSize::of_page(bytes, &permit);
     let write = move |json: &mut MeteredJson| {

@@ -201,6 +201,7 @@ fn parse_request(ctx: &HttpRequestContext) -> Result<(WatchRequest, Option<i64>)
         LAST_EVENT_ID_PARAMETER,
     ])?;
     ctx.check_query_keys(&query, &["key", "prefix", "start", "end"])?;
+
     let keys = keys(&query)?;
     let (no_put, no_delete) = match query.bytes("only").map(AsRef::as_ref) {
         None => (false, false),
@@ -215,6 +216,7 @@ fn parse_request(ctx: &HttpRequestContext) -> Result<(WatchRequest, Option<i64>)
         Some(seen) => Some(seen + 1),
         None => query.number("from_revision", 1)?,
     };
+
     let request = WatchRequest {
         from,
         with_previous: query.flag("previous")?,
@@ -242,6 +244,7 @@ fn last_event_id(ctx: &HttpRequestContext, query: &Query) -> Result<Option<i64>,
 async fn create_session(ctx: &HttpRequestContext, request: WatchRequest) -> Result<Watches, HttpError> {
     // The connection is charged to the user, who is not known yet if the request has a start revision.
     ctx.caller().ensure_authenticated().await?;
+
     let mut session = ctx.caller().watches().with_message_bytes(EVENT_BATCH_BYTES);
     session.create(request).await.map_err(|rejection| match rejection {
         WatchCallError::Rejected(_) => Error::overloaded(ctx.caller().node_id(), LimitKind::Streams),
@@ -312,6 +315,7 @@ impl WatchStream {
     /// client should reconnect.
     async fn next(&mut self) -> Option<Result<Bytes, HttpError>> {
         loop {
+            // Send the queued changes before taking more, so that they cannot pile up for a slow client.
             if let Some(chunk) = self.changes.next_chunk() {
                 if chunk.len() >= encode::CHUNK_BYTES {
                     // A fast client may read megabytes at once; yield to the worker's other connections.
@@ -320,9 +324,12 @@ impl WatchStream {
                 self.reset_heartbeat();
                 return Some(Ok(chunk));
             }
+
             if let Some(error) = &self.error {
                 return abort_if_retryable(error.clone()).await;
             }
+
+            // A large revision is read one page at a time.
             if let Some(pages) = &mut self.pages {
                 match pages.next().await {
                     Ok(Some((events, more))) => self.changes.add(events, more),
@@ -331,6 +338,7 @@ impl WatchStream {
                 }
                 continue;
             }
+
             let message = if let Some(message) = self.next.take() {
                 message
             } else if self.changes.is_open() {
@@ -347,6 +355,7 @@ impl WatchStream {
                     }
                 }
             };
+
             self.reset_heartbeat();
             if let Some(text) = self.handle(message) {
                 return Some(text);

@@ -116,10 +116,13 @@ impl Segment {
             }
             Self::Value { rest, is_text } => (rest, *is_text),
         };
+
         let part = rest.slice(..rest.len().min(VALUE_BYTES));
         let written = if is_text {
             // The whole value is valid UTF-8, so only a character split at the end can be invalid.
             let valid = part.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+
+            // Escape the part as a JSON string, and strip its quotes, because the string spans several parts.
             let quote = text.len();
             write_json(text, valid);
             text.pop();
@@ -129,6 +132,7 @@ impl Segment {
             text.extend_from_slice(STANDARD.encode(&part).as_bytes());
             part.len()
         };
+
         rest.advance(written);
         rest.is_empty()
     }
