@@ -100,7 +100,8 @@ impl AccessLog {
     }
 
     fn without_writer() -> Self {
-        let (pending, lost) = (Mutex::default(), AtomicU64::new(0));
+        let pending = Mutex::default();
+        let lost = AtomicU64::new(0);
         Self(Arc::new(Shared { pending, wake_writer: Condvar::new(), written: Condvar::new(), lost }))
     }
 
@@ -341,7 +342,7 @@ pub(crate) fn parse_traceparent(header: &[u8]) -> Option<&str> {
         if *form == b'x' { matches!(byte, b'0'..=b'9' | b'a'..=b'f') } else { byte == form }
     };
     let is_valid = known.iter().zip(FORM).all(fits) && matches!(rest, [] | [b'-', ..]);
-    str::from_utf8(known).ok().filter(|_| is_valid)
+    if is_valid { str::from_utf8(known).ok() } else { None }
 }
 
 /// Truncates `text` to at most `MAX_TEXT_BYTES`, at a character boundary, and marks that with an ellipsis.
@@ -462,7 +463,10 @@ impl LogEntry {
 
     /// Returns the keys in access log format, for use in the node's own log, or `None` if there are none.
     pub(crate) fn keys(&self) -> Option<String> {
-        serde_json::to_string(&self.accesses).ok().filter(|_| !self.accesses.is_empty())
+        if self.accesses.is_empty() {
+            return None;
+        }
+        serde_json::to_string(&self.accesses).ok()
     }
 
     /// Records the principal.

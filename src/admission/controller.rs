@@ -141,17 +141,22 @@ pub struct RequestPermits {
 
 impl RequestPermits {
     fn new(limit: usize) -> Self {
-        let [regular, spare] = [limit, SPARE_REQUESTS].map(FairShareBudget::with_reserve);
-        Self { regular, spare }
+        Self {
+            regular: FairShareBudget::with_reserve(limit),
+            spare: FairShareBudget::with_reserve(SPARE_REQUESTS),
+        }
     }
 
     fn try_acquire(&self, caller: FlowKey, method: &str, path: &str) -> Option<Reservation> {
-        self.regular.try_reserve(caller, 1).or_else(|| {
-            let is_exempt = EXEMPT_ROUTES
+        if let Some(permit) = self.regular.try_reserve(caller, 1) {
+            return Some(permit);
+        }
+
+        let is_exempt = method == "DELETE"
+            || EXEMPT_ROUTES
                 .iter()
                 .any(|(prefix, suffix)| path.starts_with(prefix) && path.ends_with(suffix));
-            (method == "DELETE" || is_exempt).then(|| self.spare.try_reserve(caller, 1))?
-        })
+        if is_exempt { self.spare.try_reserve(caller, 1) } else { None }
     }
 
     /// Returns the number of permits in use.
@@ -202,11 +207,10 @@ impl AdmissionController {
             max_user_bytes: limits.max_user_inflight_bytes,
             log: access_log,
         };
-        let [http, etcd] = [limits.max_inflight_requests; 2].map(RequestPermits::new);
         let shares = FairShareBudget::new(memory);
         Ok(Arc::new(Self {
-            http,
-            etcd,
+            http: RequestPermits::new(limits.max_inflight_requests),
+            etcd: RequestPermits::new(limits.max_inflight_requests),
             streams: RequestPermits::new(limits.max_streams),
             backlogged_streams: FairShareBudget::with_reserve(
                 limits.max_streams.div_ceil(BACKLOGGED_STREAM_DIVISOR),
@@ -302,25 +306,37 @@ impl AdmissionController {
         if requester.is_exempt {
             return Ok(self.concurrency.force_acquire(class).0);
         }
-        let node = self.overload.node;
-        let permit = self.concurrency.try_acquire(class, requester.flow_key).map_err(|reason| match reason {
-            AcquireError::Exhausted => {
-                self.overload.record(LimitKind::Concurrency, Some(class));
-                Error::overloaded(node, LimitKind::Concurrency)
-            }
-            AcquireError::OverFairShare(held) => {
-                let reason = format!(
-                    "{requester} exceeds its fair share on node {node}, with {held} requests of class \"{}\" in flight",
-                    class.name()
-                );
-                self.overload.reject_with(LimitKind::FairShare, Some(class), reason, RETRY_AFTER)
-            }
-        })?;
+
+        // If a rate limit rejects the request, the permit is dropped, and so released.
+        let permit = self.acquire_permit(class, requester)?;
         if self.rate_limiter.is_enabled() {
             let acquired = self.rate_limiter.try_acquire(class, requester, Instant::now());
             acquired.map_err(|limited| self.rate_error(class, requester, &limited))?;
         }
         Ok(permit)
+    }
+
+    /// Acquires a concurrency permit within the fair share of `requester`, or counts the rejection.
+    fn acquire_permit(
+        &self,
+        class: RequestClass,
+        requester: Requester<'_>,
+    ) -> Result<ConcurrencyPermit<'_>, Error> {
+        let node = self.overload.node;
+        match self.concurrency.try_acquire(class, requester.flow_key) {
+            Ok(permit) => Ok(permit),
+            Err(AcquireError::Exhausted) => {
+                self.overload.record(LimitKind::Concurrency, Some(class));
+                Err(Error::overloaded(node, LimitKind::Concurrency))
+            }
+            Err(AcquireError::OverFairShare(held)) => {
+                let reason = format!(
+                    "{requester} exceeds its fair share on node {node}, with {held} requests of class \"{}\" in flight",
+                    class.name()
+                );
+                Err(self.overload.reject_with(LimitKind::FairShare, Some(class), reason, RETRY_AFTER))
+            }
+        }
     }
 
     /// Counts a write against the limits on written bytes. Calls `bytes` only if there is one for `requester`.
@@ -359,7 +375,8 @@ impl AdmissionController {
     }
 
     fn rate_error(&self, class: RequestClass, requester: Requester<'_>, limited: &RateLimited<'_>) -> Error {
-        let (node, RateLimited { limit, wait }) = (self.overload.node, limited);
+        let RateLimited { limit, wait } = limited;
+        let node = self.overload.node;
         let reason = format!("{requester} exceeds its rate limit on node {node} ({limit})");
         self.overload.reject_with(LimitKind::Rate, Some(class), reason, *wait)
     }
@@ -374,25 +391,39 @@ impl AdmissionController {
         &self,
         class: RequestClass,
         requester: Requester<'_>,
-        WriteLoad { pending, expected }: WriteLoad,
+        load: WriteLoad,
         timeout: Duration,
         frees_space: impl FnOnce() -> bool,
     ) -> Result<ConcurrencyPermit<'_>, Error> {
         if class != RequestClass::Writes || requester.is_exempt {
             return self.admit(class, requester);
         }
-        let admitted = match expected.filter(|expected| *expected > timeout) {
-            // The estimate is for the end of the queue, which a modest caller overtakes.
-            Some(expected) if !self.concurrency.writes.is_modest(requester.flow_key, pending) => {
-                Err(self.deadline_error(expected, timeout))
-            }
-            Some(_) | None => self.admit(class, requester),
-        };
+
+        let admitted =
+            self.check_deadline(requester, load, timeout).and_then(|()| self.admit(class, requester));
+
+        // The administration class has reserved permits, which other writes cannot use up.
         if admitted.is_err() && frees_space() {
-            self.admit(RequestClass::Administration, requester)
-        } else {
-            admitted
+            return self.admit(RequestClass::Administration, requester);
         }
+        admitted
+    }
+
+    /// Rejects a write that is expected to take longer than `timeout` under `load`.
+    fn check_deadline(
+        &self,
+        requester: Requester<'_>,
+        load: WriteLoad,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        // The estimate is for the end of the queue, which a modest caller overtakes.
+        if let Some(expected) = load.expected
+            && expected > timeout
+            && !self.concurrency.writes.is_modest(requester.flow_key, load.pending)
+        {
+            return Err(self.deadline_error(expected, timeout));
+        }
+        Ok(())
     }
 
     fn deadline_error(&self, expected: Duration, timeout: Duration) -> Error {
@@ -545,10 +576,9 @@ impl ConcurrencyLimiter {
         if free == 0 {
             return Err(AcquireError::Exhausted);
         }
-        let held = permit
-            .caller
-            .insert(permit.usage.callers.get(caller, Arc::default))
-            .fetch_add(1, Ordering::Relaxed);
+
+        let caller_permits = permit.caller.insert(permit.usage.callers.get(caller, Arc::default));
+        let held = caller_permits.fetch_add(1, Ordering::Relaxed);
         if held == 0 {
             permit.usage.active_callers.fetch_add(1, Ordering::Relaxed);
         }

@@ -177,9 +177,10 @@ impl OriginPolicy {
         let text = |name| header(name).map(String::from_utf8_lossy);
         let is_read = matches!(method, "GET" | "HEAD");
         let is_public = is_read && is_public(path);
-        let (host, origin, site) = (text("host"), text("origin"), text("sec-fetch-site"));
-        if let Some(host) = host.as_deref().filter(|_| !is_public) {
-            self.check_host(host, uses_tls, origin.is_some() || site.is_some())?;
+        let origin = text("origin");
+        let site = text("sec-fetch-site");
+        if !is_public && let Some(host) = text("host") {
+            self.check_host(&host, uses_tls, origin.is_some() || site.is_some())?;
         }
         let allowed = |origin: &str, is_member_origin: bool| {
             let requested_headers = text("access-control-request-headers").map(Cow::into_owned);

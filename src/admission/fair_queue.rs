@@ -131,7 +131,9 @@ impl FairPool {
         work: impl FnOnce(&mut Job) -> T + Send + 'static,
     ) -> Result<T, JoinError> {
         let cancelled = CancellationToken::new();
-        let (_cancel, token, threads) = (cancelled.clone().drop_guard(), cancelled.clone(), runtime.clone());
+        let _cancel = cancelled.clone().drop_guard();
+        let token = cancelled.clone();
+        let threads = runtime.clone();
         let start = move |permit| {
             threads
                 .spawn_blocking(move || work(&mut Job { permit, caller, since: Instant::now(), cancelled }))
@@ -179,7 +181,9 @@ impl Job {
     /// Returns `false` if the job has been cancelled. If its time slice is over and another caller waits, it first
     /// gives up its permit, and blocks until it gets one again.
     pub(crate) fn may_continue(&mut self) -> bool {
-        if let Some(Permit(pool)) = self.permit.as_ref().filter(|_| self.since.elapsed() >= TIME_SLICE) {
+        if let Some(Permit(pool)) = &self.permit
+            && self.since.elapsed() >= TIME_SLICE
+        {
             self.yield_to_others(&Arc::clone(pool));
             self.since = Instant::now();
         }

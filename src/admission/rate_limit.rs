@@ -121,7 +121,8 @@ impl RateLimiter {
 
     /// Takes `bytes()` from every bucket of written bytes that applies, even an empty one.
     pub(super) fn charge_bytes(&self, requester: Requester<'_>, bytes: impl FnOnce() -> usize, now: Instant) {
-        let (now_ns, bytes) = (now.duration_since(self.since).as_nanos() as u64, LazyCell::new(bytes));
+        let now_ns = now.duration_since(self.since).as_nanos() as u64;
+        let bytes = LazyCell::new(bytes);
         for (_, rate, bucket) in self.byte_buckets(requester) {
             let cost_ns = (*bytes as u64).saturating_mul(SECOND_NS) / rate;
             bucket.fetch_max(now_ns, Ordering::Relaxed);

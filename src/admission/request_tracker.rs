@@ -328,8 +328,9 @@ impl TrackedRequest {
         if bytes > budget.max() {
             return Some(Error::ResponseTooLarge { limit: budget.max() });
         }
-        let user_limits = self.tracker.user_limits.as_ref().filter(|_| budget.is_tighter_than_root())?;
-        Some(user_limits.reject(permit.user()))
+
+        let user_limits = self.tracker.user_limits.as_ref()?;
+        budget.is_tighter_than_root().then(|| user_limits.reject(permit.user()))
     }
 
     /// Logs the end of the request, or the start of its [response stream](Self::mark_streaming). Only the

@@ -66,15 +66,16 @@ impl StallGuard {
         let (mut guarded, watched) = oneshot::channel();
         let guard = Self { progress: Arc::clone(&progress), _watched: watched };
         let stalled = async move {
-            let (mut before, mut idle) = (progress.sample(), 0);
+            let mut before = progress.sample();
+            let mut idle = 0;
             loop {
                 tokio::time::sleep(timeout / SAMPLES).await;
                 let now = progress.sample();
                 idle = if now.is_some() && now == before { idle + 1 } else { 0 };
                 before = now;
-                if idle >= if is_in_the_way() { SAMPLES / 10 } else { SAMPLES }
-                    || budget.as_deref().is_some_and(MemoryBudget::must_give_way)
-                {
+
+                let max_idle = if is_in_the_way() { SAMPLES / 10 } else { SAMPLES };
+                if idle >= max_idle || budget.as_deref().is_some_and(MemoryBudget::must_give_way) {
                     return;
                 }
             }

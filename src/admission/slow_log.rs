@@ -158,7 +158,7 @@ impl SlowRequests {
                         outcome = slow.outcome, user = slow.user, remote = slow.remote.map(tracing::field::display),
                         admission, forwarding, fsync, replication, flow_control, apply, read_index, scan,
                         request_bytes = slow.request_bytes, response_bytes = slow.response_bytes,
-                        keys = serde_json::to_string(&slow.keys).ok().filter(|_| !slow.keys.is_empty()),
+                        keys = if slow.keys.is_empty() { None } else { serde_json::to_string(&slow.keys).ok() },
                         left_out_before = (suppressed > 0).then_some(suppressed), $message
                     );
                 }
@@ -170,13 +170,18 @@ impl SlowRequests {
         } else if took > self.threshold {
             log!(failures, self.threshold, "slow_request_failed", "slow request failed");
         }
-        if let Some(threshold) = self.unary_threshold.filter(|threshold| took > *threshold) {
+        if let Some(threshold) = self.unary_threshold
+            && took > threshold
+        {
             log!(unary, threshold, "slow_request", "request stats");
         }
         if took > self.threshold {
             self.count.increment();
-            let stages = self.stage_times.iter().zip(times).filter(|(_, time)| !time.is_zero());
-            stages.for_each(|(histogram, time)| histogram.observe(time));
+            for (histogram, time) in self.stage_times.iter().zip(times) {
+                if !time.is_zero() {
+                    histogram.observe(time);
+                }
+            }
             let mut recent = self.recent.lock();
             recent.truncate(MAX_RECENT - 1);
             recent.push_front(slow);

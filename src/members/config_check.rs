@@ -167,16 +167,18 @@ fn backup_error(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String
     // The leader began an archive although the member had one, which has stood still since.
     let is_replaced = exceeds(archiver.found_ms_ago, writer.created_ms_ago, REPORT_SKEW_MS)
         && exceeds(archiver.lag_ms, writer.created_ms_ago, 0);
-    (is_missing || is_stale || is_replaced).then(|| {
-        format!(
-            "what the leader archives in {} is not visible on node {}; check that nodes {} and {} mount the \
-             same share or use the same S3 endpoint",
-            member.value(ARCHIVE_URL).unwrap_or_default(),
-            member.id,
-            member.id,
-            leader.id,
-        )
-    })
+    if !(is_missing || is_stale || is_replaced) {
+        return None;
+    }
+
+    Some(format!(
+        "what the leader archives in {} is not visible on node {}; check that nodes {} and {} mount the \
+         same share or use the same S3 endpoint",
+        member.value(ARCHIVE_URL).unwrap_or_default(),
+        member.id,
+        member.id,
+        leader.id,
+    ))
 }
 
 #[cfg(test)]

@@ -53,10 +53,14 @@ pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) -
     if config.etcd.is_none() && config.network.join.is_empty() {
         return restart;
     }
-    if let Some(etcd) = config.etcd.as_ref().filter(|_| config.takeover().is_none()) {
+    if let Some(etcd) = &config.etcd
+        && config.takeover().is_none()
+    {
         retire_etcd_files(&members.node.data, etcd);
     }
-    let (members, required_rounds) = (members.clone(), quiet_rounds(config.raft.election_timeout_max));
+
+    let members = members.clone();
+    let required_rounds = quiet_rounds(config.raft.election_timeout_max);
     let request_restart = Arc::clone(&restart);
     runtime.spawn(async move {
         if let Some(etcd) = &members.node.config.etcd {
@@ -171,7 +175,9 @@ fn quiet_rounds(election_timeout_max: Duration) -> u32 {
 
 async fn become_member(members: &Arc<Members>, required_rounds: u32) {
     let mut bootstrapper = Bootstrapper { members, required_rounds, stable: None, join_accepted: false };
-    let (started, mut throttle) = (Instant::now(), WarningThrottle::default());
+    let started = Instant::now();
+    let mut throttle = WarningThrottle::default();
+
     while !members.node.is_member() {
         let began = Instant::now();
         // A node that already has a log only needs to apply it.
@@ -187,7 +193,10 @@ async fn become_member(members: &Arc<Members>, required_rounds: u32) {
                 "this node is not a cluster member yet; retrying"
             );
         }
-        members.consensus.set_bootstrap_blocker(blocker.filter(|_| started.elapsed() >= STARTUP_GRACE));
+
+        // At first, client requests wait for the missing nodes instead of failing.
+        let is_starting = started.elapsed() < STARTUP_GRACE;
+        members.consensus.set_bootstrap_blocker(if is_starting { None } else { blocker });
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
 }
@@ -212,7 +221,8 @@ impl Bootstrapper<'_> {
     /// # Errors
     /// A message that says what blocks progress, and what to do.
     async fn round(&mut self) -> Result<(), String> {
-        let (members, config) = (self.members, &self.members.node.config);
+        let members = self.members;
+        let config = &members.node.config;
         if let Some(EtcdNode { initial_cluster: None, attributes, .. }) = &config.etcd {
             return Err(format!(
                 "no cluster has added this node; run `etcdctl member add {} --peer-urls={}` against the cluster, and make sure that it has a leader",
@@ -220,14 +230,22 @@ impl Bootstrapper<'_> {
                 attributes.peer_urls.join(",")
             ));
         }
-        let (before, discovery) = (self.stable.take(), members.bootstrap.discover().await);
+
+        // A round that returns early leaves `stable` empty, so the count of rounds starts over.
+        let before = self.stable.take();
+        let discovery = members.bootstrap.discover().await;
         if config.etcd.is_none() && !discovery.clustered.is_empty() {
             return self.join(&discovery.clustered).await;
         }
         if let Some(blocker) = members.bootstrap.auto_bootstrap_blocker(&discovery) {
             return Err(blocker);
         }
-        let rounds = before.filter(|(before, _)| *before == discovery).map_or(0, |(_, rounds)| rounds + 1);
+
+        // Bootstrap only after enough rounds with the same result, so that an existing cluster can make contact first.
+        let rounds = match before {
+            Some((before, rounds)) if before == discovery => rounds + 1,
+            Some(_) | None => 0,
+        };
         if rounds >= self.required_rounds && discovery.bootstrap_node() == Some(members.node.id()) {
             members.bootstrap.bootstrap_from(&discovery).await.map_err(|error| error.to_string())?;
         }
@@ -254,7 +272,8 @@ impl Bootstrapper<'_> {
 /// Returns a `kvorum init` command line that works on this node's host, for a user who can read the node's
 /// files.
 fn init_command(members: &Members) -> String {
-    let (config, addrs) = (&members.node.config, &members.node.addrs);
+    let config = &members.node.config;
+    let addrs = &members.node.addrs;
     let is_wildcard = addrs.http.ip().is_unspecified();
     let endpoint = if is_wildcard {
         with_port(&addrs.advertise, addrs.http.port())
@@ -331,7 +350,8 @@ async fn announce_peer(members: &Members) {
         if let Some(peer) = members.peers.reachable_peer().await
             && is_confirmed_member(members).await
         {
-            let (local, remote) = (format!("{:x}", members.node.id()), format!("{peer:x}"));
+            let local = format!("{:x}", members.node.id());
+            let remote = format!("{peer:x}");
             tracing::info!(
                 "local-member-id" = local,
                 "remote-peer-id" = remote,

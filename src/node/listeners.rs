@@ -8,7 +8,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
-use kvorum_config::{ClientListener, Config, ListenAddr};
+use kvorum_config::{ClientListener, Config, EtcdNode, ListenAddr};
 
 use super::StartError;
 use crate::etcd_api::Listener;
@@ -52,35 +52,46 @@ impl Listeners {
     pub(super) fn bind(config: &Config) -> Result<Self, StartError> {
         let reuse_port = config.etcd.as_ref().is_some_and(|etcd| etcd.reuses_ports);
         let options = BindOptions { dual_stack: config.etcd.is_some(), reuse_port };
-        let listen = |addr: &str| listen(addr, options);
-        let port = |addr: &str, uses_tls, only_probes| port(addr, options, uses_tls, only_probes);
-        let peer = |addr: &str, uses_tls| listen(addr).map(|listener| (listener, uses_tls));
-        let Some(etcd) = &config.etcd else {
-            let grpc = config.network.grpc_addr.iter().map(|addr| port(addr, true, false));
-            return Ok(Self {
-                http: Some(listen(&config.network.http_addr)?),
-                peers: config
-                    .network
-                    .peer_addr
-                    .iter()
-                    .map(|addr| peer(addr, true))
-                    .collect::<Result<_, _>>()?,
-                grpc: grpc.collect::<Result<_, _>>()?,
-            });
-        };
-        let http = etcd.serves_http.then(|| listen(&config.network.http_addr)).transpose()?;
-        let peers = etcd.peers.iter().map(|it| peer(&it.addr, it.uses_tls)).collect::<Result<_, _>>()?;
-        let client_listeners = etcd.clients.iter().map(|addr| (addr, false));
-        let client_listeners = client_listeners.chain(etcd.probes.iter().map(|addr| (addr, true)));
-        let grpc =
-            client_listeners.map(|(ClientListener { addr, uses_tls, also_plaintext }, only_probes)| {
-                let listener = match addr {
-                    ListenAddr::Port(addr) => port(addr, *uses_tls, only_probes)?,
-                    ListenAddr::Socket(path) => socket(path, *uses_tls, only_probes)?,
-                };
-                Ok::<_, StartError>(GrpcListener { also_plaintext: *also_plaintext, ..listener })
-            });
-        Ok(Self { http, peers, grpc: grpc.collect::<Result<_, _>>()? })
+        match &config.etcd {
+            Some(etcd) => Self::bind_etcd(config, etcd, options),
+            None => Self::bind_native(config, options),
+        }
+    }
+
+    /// Binds the listeners of a node that was started with Kvorum's own options.
+    fn bind_native(config: &Config, options: BindOptions) -> Result<Self, StartError> {
+        let http = Some(listen(&config.network.http_addr, options)?);
+        let mut peers = Vec::new();
+        if let Some(addr) = &config.network.peer_addr {
+            peers.push((listen(addr, options)?, true));
+        }
+        let mut grpc = Vec::new();
+        if let Some(addr) = &config.network.grpc_addr {
+            grpc.push(port(addr, options, true, false)?);
+        }
+        Ok(Self { http, peers, grpc })
+    }
+
+    /// Binds the listeners of a node that was started with etcd's flags.
+    fn bind_etcd(config: &Config, etcd: &EtcdNode, options: BindOptions) -> Result<Self, StartError> {
+        let http = if etcd.serves_http { Some(listen(&config.network.http_addr, options)?) } else { None };
+
+        let mut peers = Vec::new();
+        for peer in &etcd.peers {
+            peers.push((listen(&peer.addr, options)?, peer.uses_tls));
+        }
+
+        let clients = etcd.clients.iter().map(|listener| (listener, false));
+        let probes = etcd.probes.iter().map(|listener| (listener, true));
+        let mut grpc = Vec::new();
+        for (ClientListener { addr, uses_tls, also_plaintext }, only_probes) in clients.chain(probes) {
+            let listener = match addr {
+                ListenAddr::Port(addr) => port(addr, options, *uses_tls, only_probes)?,
+                ListenAddr::Socket(path) => socket(path, *uses_tls, only_probes)?,
+            };
+            grpc.push(GrpcListener { also_plaintext: *also_plaintext, ..listener });
+        }
+        Ok(Self { http, peers, grpc })
     }
 
     /// Returns the address of the HTTP listener or, if there is none, of the first peer listener.

@@ -107,9 +107,11 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let runtime_guard = runtime.enter();
 
     // A repaired state is as old as its snapshot, and no log was purged since the corruption was found.
-    let probes = is_repaired
-        .then(|| StartupProbes::start(config.id, "applying its Raft log", &listeners, &tls))
-        .transpose()?;
+    let probes = if is_repaired {
+        Some(StartupProbes::start(config.id, "applying its Raft log", &listeners, &tls)?)
+    } else {
+        None
+    };
 
     // The replica owns the log, the state machine, Raft and the service, whose tasks run on `runtime`.
     let replica = start_replica(
@@ -145,8 +147,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let workers = if listeners.grpc.is_empty() { 1 } else { options.workers };
     let etcd_runtime = build_runtime("kvorum-etcd", workers)?;
     let etcd = etcd_api(config, &service, etcd_runtime.handle().clone(), origins);
-    let (etcd_metrics, http_metrics) = (Arc::clone(etcd.metrics()), Arc::clone(&options.metrics));
-    let limiter = Arc::clone(&connections);
+
     etcd_runtime.spawn(tls.reload_periodically());
     if let Some(days) = tls.cert_days_remaining() {
         service.register_cert_expiry(days);
@@ -154,6 +155,9 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     if let Some(seconds) = tls.peer_cert_seconds_remaining() {
         service.members.peers.cert_expires_in_seconds.get_or_init(|| Box::new(seconds));
     }
+    let etcd_metrics = Arc::clone(etcd.metrics());
+    let http_metrics = Arc::clone(&options.metrics);
+    let limiter = Arc::clone(&connections);
     let tls_metrics = tls.clone();
     service.register_metrics(move |out| {
         http_metrics.collect_metrics(out);
@@ -172,8 +176,21 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     };
     service.report_security_warnings(listeners.listen_addrs()?);
     let servers = Servers::start(listeners, &backends)?;
+    log_running(config, &service, &servers);
+
+    // Creating or joining a cluster comes last, because peers must be able to call back.
+    let takeover_restart = bootstrap::start(config, &service.members, runtime.handle());
+    drop(runtime_guard);
+    let runtime = OwnedRuntime(Some(runtime));
+    let etcd_runtime = OwnedRuntime(Some(etcd_runtime));
+    Ok(Node { service, inbound, takeover_restart, locked_dirs, servers, etcd, etcd_runtime, runtime })
+}
+
+/// Logs that the node is running, with its addresses and main limits.
+fn log_running(config: &Config, service: &Service, servers: &Servers) {
     let grpc_addr = servers.grpc_addr().map(tracing::field::display);
-    let (cluster, limits) = (service.cluster_id(), &config.limits);
+    let cluster = service.cluster_id();
+    let limits = &config.limits;
     log_console_url(config, servers.http_addr());
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
@@ -193,12 +210,6 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         http_workers = config.serving.http_workers,
         "the node is running"
     );
-
-    // Creating or joining a cluster comes last, because peers must be able to call back.
-    let takeover_restart = bootstrap::start(config, &service.members, runtime.handle());
-    drop(runtime_guard);
-    let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));
-    Ok(Node { service, inbound, takeover_restart, locked_dirs, servers, etcd, etcd_runtime, runtime })
 }
 
 /// Locks the data directory, after importing etcd's data into it if that is due.
@@ -468,7 +479,8 @@ fn etcd_api(config: &Config, service: &Arc<Service>, runtime: Handle, origins: O
 }
 
 fn grpc_options(config: &Config, connections: Arc<Connections>) -> ServerOptions {
-    let (defaults, etcd) = (ServerOptions::default(), config.etcd.as_ref());
+    let defaults = ServerOptions::default();
+    let etcd = config.etcd.as_ref();
     ServerOptions {
         connections,
         keep_alive: etcd.map_or(defaults.keep_alive, |etcd| etcd.client.keep_alive),

@@ -34,8 +34,11 @@ pub(super) async fn repair_if_pending(
     data: &Arc<DataDir>,
     tls: &NodeTls,
 ) -> Result<bool, StartError> {
-    let marker = RepairMarker::load(data).filter(|last| last.is_pending(data));
-    let Some(marker) = marker.filter(|_| config.storage.auto_repair) else { return Ok(false) };
+    let Some(marker) = RepairMarker::load(data) else { return Ok(false) };
+    if !marker.is_pending(data) || !config.storage.auto_repair {
+        return Ok(false);
+    }
+
     let space = DiskSpace::open(data.root(), config.storage.disk_reserve_bytes)?;
     // The size of the repaired state is not known yet.
     space.fit_reserve(u64::MAX);

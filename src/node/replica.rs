@@ -174,19 +174,8 @@ pub async fn start_replica(
     runtime: Handle,
 ) -> Result<Replica, StartError> {
     let space = Arc::new(open_disks(config, &data)?);
-    let buffer =
-        |divisor, wanted: usize| usize::try_from(space.capped(divisor, wanted as u64)).unwrap_or(wanted);
-    let defaults = LogOptions::default();
-    let log_options = LogOptions {
-        cache_bytes: config.storage.raft_log_cache_bytes,
-        write_buffer_bytes: buffer(
-            LOG_BUFFER_DIVISOR,
-            config.storage.host.scaled(defaults.write_buffer_bytes).max(defaults.write_buffer_bytes / 2),
-        ),
-        queue_bytes: config.storage.host.scaled(defaults.queue_bytes),
-        ..defaults
-    };
-    let write_buffer_bytes = buffer(STATE_BUFFER_DIVISOR, config.storage.write_buffer_bytes);
+    let log_options = log_options(config, &space);
+    let write_buffer_bytes = cap_buffer(&space, STATE_BUFFER_DIVISOR, config.storage.write_buffer_bytes);
     let disk_read_threads = config.storage.host.disk_read_threads(config.limits.max_value_bytes);
     let engine = EngineOptions {
         prefetch_threads: disk_read_threads,
@@ -197,13 +186,16 @@ pub async fn start_replica(
     tracing::debug!(last = log.durable().borrow().map(|last| last.index), "start: opened the Raft log");
     let inflight = MemoryBudget::new(config.limits.max_inflight_bytes);
     let state_machine = open_state(config, &data, &engine, &log, Arc::clone(&inflight)).await?;
-    space.disks().for_each(|disk| disk.fit_reserve(state_machine.mvcc().disk_bytes()));
-    let (applied, revision) =
-        (state_machine.applied_index().load(Ordering::Acquire), state_machine.mvcc().revision());
+    for disk in space.disks() {
+        disk.fit_reserve(state_machine.mvcc().disk_bytes());
+    }
+    let applied = state_machine.applied_index().load(Ordering::Acquire);
+    let revision = state_machine.mvcc().revision();
     tracing::debug!(applied, revision, "start: opened the state machine");
     #[cfg(not(feature = "simulation"))]
     {
-        let (is_log_stalled, is_state_stalled) = (log.stall_check(), state_machine.stall_check());
+        let is_log_stalled = log.stall_check();
+        let is_state_stalled = state_machine.stall_check();
         super::stall_watchdog::start(move || Some(is_log_stalled()? || is_state_stalled()?))?;
     }
     let level = state_machine.mvcc().feature_level();
@@ -227,8 +219,11 @@ pub async fn start_replica(
     tracing::debug!(revision = state_machine.mvcc().revision(), "start: Raft is running");
     if !requires_secret && state_machine.auth_store().peer_key().is_none() {
         let unapplied = state_machine.applied_index().load(Ordering::Acquire) + 1;
-        let logged = peer_key::find_in_log(log.clone(), unapplied).await;
-        if let Some(key) = logged.or_else(|| peer_key::load(&data).filter(|_| state_machine.has_no_state())) {
+        let mut key = peer_key::find_in_log(log.clone(), unapplied).await;
+        if key.is_none() && state_machine.has_no_state() {
+            key = peer_key::load(&data);
+        }
+        if let Some(key) = key {
             transport.set_fallback_key(key);
         }
     }
@@ -270,16 +265,38 @@ pub async fn start_replica(
         runtime,
     );
     let service = Service::start(node, inbound.clone(), admission, signed_tokens);
-    let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
+
+    let consensus = Arc::clone(&service.consensus);
+    let members = Arc::clone(&service.members);
     let integrity = Arc::clone(&service.maintenance.integrity);
     Ok(Replica { service, consensus, members, integrity, raft, log, state_machine, inbound, inflight })
+}
+
+/// Sizes the log's buffers for this host's memory and disks.
+fn log_options(config: &Config, space: &DiskSpace) -> LogOptions {
+    let defaults = LogOptions::default();
+    let host = &config.storage.host;
+    let write_buffer_bytes = host.scaled(defaults.write_buffer_bytes).max(defaults.write_buffer_bytes / 2);
+    LogOptions {
+        cache_bytes: config.storage.raft_log_cache_bytes,
+        write_buffer_bytes: cap_buffer(space, LOG_BUFFER_DIVISOR, write_buffer_bytes),
+        queue_bytes: host.scaled(defaults.queue_bytes),
+        ..defaults
+    }
+}
+
+/// Limits a write buffer of `wanted` bytes to the size of the smaller disk divided by `divisor`.
+fn cap_buffer(space: &DiskSpace, divisor: u64, wanted: usize) -> usize {
+    usize::try_from(space.capped(divisor, wanted as u64)).unwrap_or(wanted)
 }
 
 /// Measures the node's disks, and frees the space that opening the databases needs if they are full.
 fn open_disks(config: &Config, data: &DataDir) -> Result<DiskSpace, StorageError> {
     let reserve = config.storage.disk_reserve_bytes;
     let space = DiskSpace::open(data.root(), reserve)?.with_log_in(&data.log(), reserve)?;
-    space.disks().try_for_each(DiskSpace::release_ballast_if_full)?;
+    for disk in space.disks() {
+        disk.release_ballast_if_full()?;
+    }
     if space.level() < Level::Ample {
         PartialSnapshot::open(&data.snapshots()).discard();
     }
@@ -363,13 +380,15 @@ async fn open_log(
 ) -> Result<RocksLogStore, StartError> {
     let member = |addr: &str| Member { addr: addr.to_owned() };
     let initial_cluster = config.takeover().map(|(initial_cluster, _)| initial_cluster);
-    let members = match initial_cluster.filter(|initial_cluster| initial_cluster.members.len() > 1) {
-        Some(initial_cluster) => {
+    let members = match initial_cluster {
+        Some(initial_cluster) if initial_cluster.members.len() > 1 => {
             initial_cluster.members.iter().map(|(id, it)| (*id, member(&it.addr))).collect()
         }
-        None => BTreeMap::from([(data.node_id(), member(addr))]),
+        Some(_) | None => BTreeMap::from([(data.node_id(), member(addr))]),
     };
-    let adopted = data.needs_force_new_cluster().then(|| adopt_state(data, members, engine)).transpose()?;
+    let adopted =
+        if data.needs_force_new_cluster() { Some(adopt_state(data, members, engine)?) } else { None };
+
     if !RocksLogStore::exists(&data.log())? {
         data.reset_after_log_loss()?;
     }

@@ -53,7 +53,11 @@ pub async fn running_quorum(
         let members = membership.addrs.clone().into_iter();
         let probes =
             members.map(|(id, addr)| async move { (id, send_handshake(transport, id, &addr, None).await) });
-        let (mut certain, mut voters, known) = (BTreeSet::new(), BTreeSet::new(), membership.index);
+
+        // A node that rejects this one's credentials may be a voter, but that is not certain.
+        let mut certain = BTreeSet::new();
+        let mut voters = BTreeSet::new();
+        let known = membership.index;
         for (id, response) in join_all(probes).await {
             match response {
                 Ok(peer) if peer.cluster_id == cluster && !peer.cannot_vote => {
@@ -72,7 +76,9 @@ pub async fn running_quorum(
                 // If something listens there, it was the TLS handshake that failed.
                 Err(PeerError::Unreachable { addr, .. }) => {
                     let connected = timeout(HANDSHAKE_TIMEOUT, TcpStream::connect(addr)).await;
-                    voters.extend(connected.is_ok_and(|connected| connected.is_ok()).then_some(id));
+                    if matches!(connected, Ok(Ok(_))) {
+                        voters.insert(id);
+                    }
                 }
                 Ok(_) | Err(_) => {}
             }

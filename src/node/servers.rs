@@ -67,7 +67,9 @@ impl Servers {
             Some(listener) => Some(network::start(listener, Arc::clone(service), options, etcd_routes)?),
             None => None,
         };
-        let (mut servers, mut files) = (Vec::new(), Vec::new());
+
+        let mut servers = Vec::new();
+        let mut files = Vec::new();
         for listener in listeners.grpc {
             let acceptor = tls.grpc(&listener);
             let options = ServerOptions { acceptor, only_probes: listener.only_probes, ..grpc.clone() };

@@ -109,7 +109,11 @@ fn space_refusal(config: &Config, state_bytes: u64) -> Result<Option<String>, St
     let dir = etcd_data_dir(&config.data_dir);
     let disk = DiskSpace::open(dir, config.storage.disk_reserve_bytes)?;
     disk.fit_reserve(state_bytes);
-    Ok((state_bytes >= disk.surplus_bytes()).then(|| format!(
+    if state_bytes < disk.surplus_bytes() {
+        return Ok(None);
+    }
+
+    Ok(Some(format!(
         "the disk of {} has {} MiB free, too little for a copy of the data ({} MiB) and one and a half times the disk reserve ({} MiB); enlarge it, or compact and defragment etcd",
         dir.display(),
         disk.usage().free >> 20,

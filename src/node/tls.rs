@@ -63,7 +63,9 @@ impl NodeTls {
             let tls = tls.map_err(|error| StartError::Config(error.to_string()))?;
             Ok::<_, StartError>(ListenerTls { tls, allows_plaintext: side.allows_plaintext })
         };
-        let (security, mut secrets) = (&config.security, config.security.secrets());
+
+        let security = &config.security;
+        let mut secrets = security.secrets();
         let secret = secrets.next();
         let secret =
             secret.map(|it| ClusterSecret::new(config.id, it, secrets.next(), security.requires_secret()));
@@ -233,8 +235,9 @@ pub(super) fn check_certificates(config: &Config) -> Vec<String> {
         let is_verified = settings.for_peers && has_peers;
         let path = settings.files.certificate.clone();
         match Tls::load(settings) {
+            Ok(_) if !is_verified => None,
             Ok(tls) => {
-                let reason = tls.peer_rejection().filter(|_| is_verified)?;
+                let reason = tls.peer_rejection()?;
                 Some(format!("the other members would reject {}: {reason}", path.display()))
             }
             Err(error) => Some(error.to_string()),
@@ -315,26 +318,29 @@ fn settings(config: &Config, data_dir: &Path, role: &'static str, side: &TlsSide
         TlsVersion::Tls12 => Version::Tls12,
         TlsVersion::Tls13 => Version::Tls13,
     };
-    let (ca_file, revoked) = (side.trusted_ca_file.clone(), side.crl_file.clone());
+    let for_peers = role == "peers";
+    let etcd = if for_peers { config.etcd.as_ref() } else { None };
+
     Some(Settings {
         label: role,
-        requires_client_cert: ca_file.is_some(),
-        files: Files { certificate, key, trusted_ca: ca_file, crl: revoked },
+        requires_client_cert: side.trusted_ca_file.is_some(),
+        files: Files {
+            certificate,
+            key,
+            trusted_ca: side.trusted_ca_file.clone(),
+            crl: side.crl_file.clone(),
+        },
         self_signed,
         names,
         identifies_users: side.cert_auth,
-        for_peers: role == "peers",
-        peer_rules: config.etcd.as_ref().filter(|_| role == "peers").map(|etcd| PeerNameRules {
+        for_peers,
+        peer_rules: etcd.map(|etcd| PeerNameRules {
             has_client_certs: etcd.peer.client_identity != TlsIdentity::None,
             skips_address_check: etcd.peer.skips_san_check,
         }),
         only_dials: false,
-        system_cas: config
-            .etcd
-            .as_ref()
-            .filter(|_| role == "peers")
-            .and_then(|etcd| etcd.peer.system_cas.clone()),
-        uses_cluster_secret: role == "peers" && config.security.requires_secret(),
+        system_cas: etcd.and_then(|etcd| etcd.peer.system_cas.clone()),
+        uses_cluster_secret: for_peers && config.security.requires_secret(),
         min_version: version(config.security.tls.min_version),
         max_version: config.security.tls.max_version.map(version),
         cipher_suites: config.security.tls.cipher_suites.clone(),

@@ -36,7 +36,8 @@ use super::metrics::PeerCounters;
 use super::transport::{PeerBody, PeerError, PeerResponseBody, Purpose, Transport};
 use super::validate::check_append_response;
 use super::wire::{
-    AppendRejection, Encoding, FollowerFrame, FrameDecoder, StreamResponse, encode_frame, keep_alive_frame,
+    AppendRejection, Encoding, FollowerFrame, FrameDecoder, StreamResponse, WireError, encode_frame,
+    keep_alive_frame,
 };
 use crate::store::log::timeline::Timeline;
 use crate::{LogId, TypeConfig};
@@ -74,31 +75,15 @@ where
 {
     let encoding = transport.encoding();
     let inflight = Arc::new(Mutex::new(Inflight::default()));
-    let sending = Arc::clone(&inflight);
-    let sender = transport.clone();
     let exchange = transport.counters(target);
-    let send_metrics = Arc::clone(&exchange);
-    let source =
-        Arc::new(RequestSource { requests: Mutex::new(Some(requests.boxed())), waker: AtomicWaker::new() });
-    let close_guard = CloseOnDrop(Arc::clone(&source));
-    let closing = Arc::clone(&inflight);
-    let requests = stream::poll_fn(move |context| {
-        let request = ready!(source.poll_next(context));
-        if request.is_none() {
-            closing.lock().record_end();
-        }
-        Poll::Ready(request)
-    });
+
+    // The body pulls Openraft's appends as the connection can take them.
+    let (requests, close_guard) = closable_requests(requests.boxed(), Arc::clone(&inflight));
     let requests = transport.peer_status().coalescer.coalesce(target, requests);
-    let frames = requests.map(move |request| {
-        sending
-            .lock()
-            .record_request(&request, || sender.peer_status().followers.track(target, request.vote));
-        let frame = encode_frame(&request, encoding);
-        send_metrics.sent(frame.len());
-        Ok::<_, io::Error>(Frame::data(frame))
-    });
-    let body: PeerBody = StreamBody::new(frames).boxed_unsync();
+    let body =
+        encode_requests(requests, transport.clone(), target, Arc::clone(&inflight), Arc::clone(&exchange));
+
+    // The follower sends its headers without waiting for the body to end.
     let opening = transport.open(Purpose::Append, target, &addr, "/append", encoding.stream_type(), body);
     let response = match tokio::time::timeout(STALL, opening).await {
         Ok(response) => response.map_err(|error| to_rpc_error(&error))?,
@@ -117,6 +102,43 @@ where
         _close_guard: close_guard,
     };
     Ok(stream::unfold(responses, ResponseStream::next).boxed())
+}
+
+/// Returns `requests` as a stream that records its end in `inflight`, and a guard that ends it when dropped.
+fn closable_requests(
+    requests: Requests,
+    inflight: Arc<Mutex<Inflight>>,
+) -> (impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin, CloseOnDrop) {
+    let source = Arc::new(RequestSource { requests: Mutex::new(Some(requests)), waker: AtomicWaker::new() });
+    let close_guard = CloseOnDrop(Arc::clone(&source));
+    let requests = stream::poll_fn(move |context| {
+        let request = ready!(source.poll_next(context));
+        if request.is_none() {
+            inflight.lock().record_end();
+        }
+        Poll::Ready(request)
+    });
+    (requests, close_guard)
+}
+
+/// Returns a body with one frame for each of the `requests` to `target`, and records each in `inflight` as it is sent.
+fn encode_requests(
+    requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
+    transport: Transport,
+    target: NodeId,
+    inflight: Arc<Mutex<Inflight>>,
+    exchange: Arc<PeerCounters>,
+) -> PeerBody {
+    let encoding = transport.encoding();
+    let frames = requests.map(move |request| {
+        let followers = &transport.peer_status().followers;
+        inflight.lock().record_request(&request, || followers.track(target, request.vote));
+
+        let frame = encode_frame(&request, encoding);
+        exchange.sent(frame.len());
+        Ok::<_, io::Error>(Frame::data(frame))
+    });
+    StreamBody::new(frames).boxed_unsync()
 }
 
 /// Follower side: encodes `results` as frames and sends them to `responses`, until either closes. `watched` tells
@@ -324,46 +346,62 @@ impl ResponseStream {
         if self.ended {
             return None;
         }
+
+        // An error is the last item.
+        let result = self.next_response().await?;
+        self.ended = result.is_err();
+        Some((result, self))
+    }
+
+    /// Waits for the response to the oldest append. Returns `None` if the follower has ended the exchange.
+    async fn next_response(&mut self) -> Option<RpcResult> {
         loop {
-            self.decoder.skip_keep_alives();
-            match self.decoder.next_frame() {
-                Ok(Some(FollowerFrame::Watched(is_watched))) => {
-                    self.transport.peer_status().coalescer.set_watched(self.target, is_watched);
-                    continue;
-                }
-                Ok(Some(FollowerFrame::Held(micros))) => {
-                    self.next_hold = Some(Duration::from_micros(micros));
-                    continue;
-                }
-                Ok(Some(FollowerFrame::Response(Ok(Some(matched)))))
-                    if self.transport.is_cut_off(matched.index) =>
-                {
-                    return Some(self.cut_off());
-                }
-                Ok(Some(FollowerFrame::Response(response))) => {
-                    let recorded = self.inflight.lock().record_response(&response);
-                    if let (Ok(()), Ok(Some(matched))) = (&recorded, &response) {
-                        self.record_acknowledged(matched.index);
-                    }
-                    return Some(match recorded {
-                        Ok(()) => (Ok(response.map_err(Into::into)), self),
-                        Err(error) => self.fail(RPCError::Network(error)),
-                    });
-                }
+            match self.decode_response() {
+                Ok(Some(response)) => return Some(self.accept_response(response)),
                 Ok(None) => {}
-                Err(error) => return Some(self.fail(RPCError::Network(NetworkError::new(&error)))),
+                Err(error) => return Some(Err(RPCError::Network(NetworkError::new(&error)))),
             }
             // On a thin link, only keep-alive frames may arrive for minutes.
             let acknowledged = self.inflight.lock().tracker.as_ref().and_then(Tracker::acknowledged);
             if acknowledged.is_some_and(|index| self.transport.is_cut_off(index)) {
-                return Some(self.cut_off());
+                return Some(Err(self.cut_off()));
             }
             match self.next_chunk().await {
                 Ok(Some(chunk)) => self.decoder.push(&chunk),
                 Ok(None) => return None,
-                Err(error) => return Some(self.fail(error)),
+                Err(error) => return Some(Err(error)),
             }
         }
+    }
+
+    /// Returns the next response if it has arrived in full, and records the follower's reports that precede it.
+    fn decode_response(&mut self) -> Result<Option<StreamResponse>, WireError> {
+        loop {
+            self.decoder.skip_keep_alives();
+            match self.decoder.next_frame::<FollowerFrame>()? {
+                Some(FollowerFrame::Watched(is_watched)) => {
+                    self.transport.peer_status().coalescer.set_watched(self.target, is_watched);
+                }
+                Some(FollowerFrame::Held(micros)) => self.next_hold = Some(Duration::from_micros(micros)),
+                Some(FollowerFrame::Response(response)) => return Ok(Some(response)),
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// Checks and records `response`, and converts it for Openraft.
+    fn accept_response(&mut self, response: StreamResponse) -> RpcResult {
+        if let Ok(Some(matched)) = &response
+            && self.transport.is_cut_off(matched.index)
+        {
+            return Err(self.cut_off());
+        }
+
+        self.inflight.lock().record_response(&response).map_err(RPCError::Network)?;
+        if let Ok(Some(matched)) = &response {
+            self.record_acknowledged(matched.index);
+        }
+        Ok(response.map_err(Into::into))
     }
 
     /// Records the timing of the acknowledgement of the entries up to `matched`.
@@ -401,18 +439,14 @@ impl ResponseStream {
         }
     }
 
-    fn cut_off(self) -> (RpcResult, Self) {
+    /// Logs that the follower is too far behind, and returns the error that ends the exchange.
+    fn cut_off(&self) -> RPCError<TypeConfig> {
         tracing::warn!(
             code = "follower_lagging",
             node = self.target,
             "follower is too far behind; sending a snapshot instead of the log"
         );
-        self.fail(RPCError::Network(NetworkError::from_string("the follower is holding back log compaction")))
-    }
-
-    fn fail(mut self, error: RPCError<TypeConfig>) -> (RpcResult, Self) {
-        self.ended = true;
-        (Err(error), self)
+        RPCError::Network(NetworkError::from_string("the follower is holding back log compaction"))
     }
 }
 

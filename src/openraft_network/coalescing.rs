@@ -111,10 +111,12 @@ impl<S: Stream<Item = Append> + Unpin> Appends<S> {
         let ready_at = Instant::now();
         let mut counted = None;
         while let Some(deadline) = self.deadline(&append, ready_at) {
-            let (Coalescer { deferred_commits, deferred_appends, .. }, is_commit) =
-                (&self.coalescer, append.entries.is_empty());
+            // Count it only once, except that a commit that gains entries counts as an append too.
+            let is_commit = append.entries.is_empty();
             if counted.replace(is_commit) != Some(is_commit) {
-                (if is_commit { deferred_commits } else { deferred_appends }).increment();
+                let Coalescer { deferred_commits, deferred_appends, .. } = &self.coalescer;
+                let deferrals = if is_commit { deferred_commits } else { deferred_appends };
+                deferrals.increment();
             }
             tokio::select! {
                 biased;
@@ -143,7 +145,8 @@ impl<S: Stream<Item = Append> + Unpin> Appends<S> {
         let deadline = if append.entries.is_empty() {
             may_wait.then(|| ready_at + MAX_COMMIT_DELAY)
         } else {
-            self.coalescer.thrifty.deadline(self.follower, append, self.last_entries_at.filter(|_| may_wait))
+            let last_sent_at = if may_wait { self.last_entries_at } else { None };
+            self.coalescer.thrifty.deadline(self.follower, append, last_sent_at)
         };
         deadline.filter(|deadline| *deadline > Instant::now())
     }

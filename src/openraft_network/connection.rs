@@ -20,9 +20,11 @@ use openraft::raft::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::task::JoinError;
 use tokio::time::Instant;
 
 use super::append_stream::{self, RpcResult, STALL, to_rpc_error};
+use super::log_loss_detector::Tracker;
 use super::snapshot_sender::{self, SnapshotRate, TransferError};
 use super::transport::{PeerError, Purpose, Transport};
 use super::validate::{check_append_response, check_term, check_vote_response};
@@ -235,22 +237,124 @@ impl Peer {
         if let AppendResponse::Rejected(rejection) = response {
             check_append_response(&Err(rejection.clone()), (rpc.prev_log_id, last))
                 .map_err(|invalid| NetworkError::new(&invalid))?;
-            match rejection {
-                AppendRejection::Conflict { log_id, .. } => {
-                    tracker.record_conflict(log_id).map_err(|stale| NetworkError::new(&stale))?;
-                    *self.unreported_conflict.lock() = Some(log_id);
-                }
-                AppendRejection::HigherVote(vote) => {
-                    tracker.check_vote(&vote).map_err(|own| NetworkError::new(&own))?;
-                    *self.higher_vote.lock() = Some(vote);
-                }
-            }
+            self.record_rejection(&tracker, &rejection)?;
             return Ok(Err(rejection.into()));
         }
         tracker.record_acknowledged(last);
         self.unreported_ack.notify_one();
         self.transport.peer_status().heartbeat_acks(self.target).notify_waiters();
         Ok(Ok(last))
+    }
+
+    /// Keeps `rejection` for [`Self::unreported_rejection`]. Fails if Openraft must not see it.
+    fn record_rejection(
+        &self,
+        tracker: &Tracker,
+        rejection: &AppendRejection,
+    ) -> Result<(), NetworkError<TypeConfig>> {
+        match *rejection {
+            AppendRejection::Conflict { log_id, .. } => {
+                tracker.record_conflict(log_id).map_err(|stale| NetworkError::new(&stale))?;
+                *self.unreported_conflict.lock() = Some(log_id);
+            }
+            AppendRejection::HigherVote(vote) => {
+                tracker.check_vote(&vote).map_err(|own| NetworkError::new(&own))?;
+                *self.higher_vote.lock() = Some(vote);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the rejection of an earlier append, if it applies to `rpc` too.
+    fn unreported_rejection(
+        &self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+    ) -> Option<AppendError<TypeConfig>> {
+        // On a slow link every conflict arrives after its heartbeat timed out, so it is reported with the
+        // next one. Otherwise an idle leader would never resend the missing entries.
+        if let Some(log_id) = self.unreported_conflict.lock().take()
+            && Some(log_id) == rpc.prev_log_id
+        {
+            return Some(AppendError::Conflict { log_id, hint: None });
+        }
+        // Likewise, an idle leader would never learn that it was deposed.
+        if let Some(vote) = *self.higher_vote.lock()
+            && vote > rpc.vote
+        {
+            return Some(AppendError::HigherVote(vote));
+        }
+        None
+    }
+
+    /// Counts a heartbeat as late if more than twice the `interval` has passed since the previous one.
+    fn record_heartbeat(&mut self, interval: Duration) {
+        let now = Instant::now();
+        if self.late_at.replace(now + 2 * interval).is_some_and(|late_at| now > late_at) {
+            self.transport.counters(self.target).late_heartbeats.increment();
+        }
+    }
+
+    /// Sends a heartbeat, and returns no later than when the next one is due, after `interval`.
+    ///
+    /// Openraft sends a heartbeat only when the last one has returned, and counts the leader's lease from the sending.
+    /// One lost heartbeat, or a round trip of half the lease, would thus cost an election. A late response counts once,
+    /// for a later heartbeat that gets none in time. No read depends on the acknowledgement time that Openraft derives
+    /// from this: see `consensus/quorum_check.rs`.
+    async fn send_heartbeat(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        interval: Duration,
+    ) -> RpcResult {
+        let prev = rpc.prev_log_id;
+
+        // While too many are unanswered, this one may be skipped. Only a late response can then count for it.
+        let Some(unanswered) = self.heartbeats.try_send(Instant::now()) else {
+            return match tokio::time::timeout(interval, self.late_ack(interval)).await {
+                Ok(()) => Ok(Ok(prev)),
+                Err(_) => Err(self.timed_out(RPCTypes::AppendEntries, interval)),
+            };
+        };
+
+        // The request continues in its own task, because cancelling it would close its connection.
+        let peer = self.clone();
+        let task = tasks::spawn(async move {
+            let response = peer.append(rpc).await;
+            drop(unanswered);
+            response
+        });
+        tokio::select! {
+            biased;
+            response = task => self.report_response(response),
+            () = self.late_ack(interval) => Ok(Ok(prev)),
+            () = tokio::time::sleep(interval) => Err(self.timed_out(RPCTypes::AppendEntries, interval)),
+        }
+    }
+
+    /// Waits for an unreported acknowledgement, after leaving half the `interval` for a heartbeat's own response.
+    async fn late_ack(&self, interval: Duration) {
+        tokio::time::sleep(interval / 2).await;
+        self.unreported_ack.notified().await;
+    }
+
+    /// Returns the `response` of an append's task for Openraft, and makes sure that it is not reported a second time.
+    fn report_response(&self, response: Result<RpcResult, JoinError>) -> RpcResult {
+        if matches!(response, Ok(Ok(Err(AppendError::Conflict { .. })))) {
+            *self.unreported_conflict.lock() = None;
+        }
+        let _ = self.unreported_ack.notified().now_or_never();
+        response.unwrap_or_else(|error| Err(RPCError::Network(NetworkError::new(&error))))
+    }
+
+    /// Takes the `first` append of a stream if no other follows in `rest`, and it fits in a plain request.
+    fn take_probe<S: Stream + Unpin>(
+        &self,
+        first: &mut Option<AppendEntriesRequest<TypeConfig>>,
+        rest: &mut stream::Peekable<S>,
+    ) -> Option<AppendEntriesRequest<TypeConfig>> {
+        // Peeking can cost a step of the backoff, so it is skipped for a peer that is down.
+        let is_probe = self.transport.peer_status().is_reachable(self.target)
+            && matches!(Pin::new(rest).peek().now_or_never(), Some(None));
+        first.take_if(|first| is_probe && self.shrink_probe(first))
     }
 }
 
@@ -262,59 +366,24 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult {
-        if self.append_purpose == Purpose::Heartbeat {
-            // A heartbeat's TTL is the heartbeat interval.
-            let now = tokio::time::Instant::now();
-            if self.late_at.replace(now + 2 * option.hard_ttl()).is_some_and(|late_at| now > late_at) {
-                self.transport.counters(self.target).late_heartbeats.increment();
-            }
+        // A heartbeat's TTL is the heartbeat interval.
+        let interval = option.hard_ttl();
+        let is_for_heartbeats = self.append_purpose == Purpose::Heartbeat;
+        if is_for_heartbeats {
+            self.record_heartbeat(interval);
         }
-        // On a slow link every conflict arrives after its heartbeat timed out, so it is reported with the
-        // next one. Otherwise an idle leader would never resend the missing entries.
-        if let Some(log_id) = self.unreported_conflict.lock().take().filter(|at| Some(*at) == rpc.prev_log_id)
-        {
-            return Ok(Err(AppendError::Conflict { log_id, hint: None }));
+
+        if let Some(rejection) = self.unreported_rejection(&rpc) {
+            return Ok(Err(rejection));
         }
-        // Likewise, an idle leader would never learn that it was deposed.
-        if let Some(vote) = self.higher_vote.lock().filter(|vote| *vote > rpc.vote) {
-            return Ok(Err(AppendError::HigherVote(vote)));
+        if is_for_heartbeats && rpc.entries.is_empty() {
+            return self.send_heartbeat(rpc, interval).await;
         }
-        // Openraft sends a heartbeat only when the last one has returned, and counts the leader's lease from the
-        // sending. One lost heartbeat, or a round trip of half the lease, would thus cost an election. So a
-        // heartbeat returns when the next one is due. Its request continues in its own task, because cancelling
-        // it would close its connection, and a late response counts once, for a later heartbeat that gets none
-        // in time. No read depends on the acknowledgement time that Openraft derives from this: see
-        // `consensus/quorum_check.rs`.
-        let prev = rpc.prev_log_id;
-        let ttl = option.hard_ttl();
+
+        // In a task of its own, the request survives if Openraft stops waiting for it.
         let peer = self.clone();
-        let is_heartbeat = self.append_purpose == Purpose::Heartbeat && rpc.entries.is_empty();
-        let late_ack = async {
-            tokio::time::sleep(ttl / 2).await;
-            self.unreported_ack.notified().await;
-        };
-        let unanswered = if is_heartbeat { self.heartbeats.try_send(Instant::now()) } else { None };
-        if is_heartbeat && unanswered.is_none() {
-            let acknowledged = tokio::time::timeout(ttl, late_ack).await;
-            return acknowledged.map(|()| Ok(prev)).map_err(|_| self.timed_out(RPCTypes::AppendEntries, ttl));
-        }
-        let task = tasks::spawn(async move {
-            let response = peer.append(rpc).await;
-            drop(unanswered);
-            response
-        });
-        tokio::select! {
-            biased;
-            response = task => {
-                if matches!(response, Ok(Ok(Err(AppendError::Conflict { .. })))) {
-                    *self.unreported_conflict.lock() = None;
-                }
-                let _ = self.unreported_ack.notified().now_or_never();
-                response.unwrap_or_else(|error| Err(RPCError::Network(NetworkError::new(&error))))
-            }
-            () = late_ack, if is_heartbeat => Ok(Ok(prev)),
-            () = tokio::time::sleep(ttl), if is_heartbeat => Err(self.timed_out(RPCTypes::AppendEntries, ttl)),
-        }
+        let response = tasks::spawn(async move { peer.append(rpc).await }).await;
+        self.report_response(response)
     }
 
     fn stream_append<'s, S>(
@@ -347,10 +416,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let _ = self.transport.peer_status().is_suppressed.subscribe().wait_for(|it| !it).await;
             // A new leader commits nothing until it has found where the follower's log matches, with a stream of
             // one append for each probe. These reuse a pooled connection too.
-            // Peeking can cost a step of the backoff, so it is skipped for a peer that is down.
-            let is_probe = self.transport.peer_status().is_reachable(self.target)
-                && matches!(Pin::new(&mut input).peek().now_or_never(), Some(None));
-            if let Some(probe) = first.take_if(|first| is_probe && self.shrink_probe(first)) {
+            if let Some(probe) = self.take_probe(&mut first, &mut input) {
                 return stream_append_sequential(self, stream::iter([probe]), option).await;
             }
             let requests = stream::iter(first).chain(input);

@@ -129,33 +129,9 @@ mod real {
                 Purpose::Snapshot => &self.snapshot,
                 Purpose::Forward => &self.forward,
             };
-            let to_send_error = |error: PoolError| {
-                if let Some(rejection) = certificate_rejection(&error) {
-                    return SendError {
-                        not_delivered: true,
-                        own_cert_expired: rejection.is_expired,
-                        reason: rejection.reason.to_owned(),
-                        ..SendError::default()
-                    };
-                }
-                let cause = root_cause(&error);
-                let lacks_secret = matches!(
-                    cause.downcast_ref(),
-                    Some(ConnectError::NoSecret | ConnectError::SecretMismatch)
-                );
-                let connection_refused =
-                    cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
-                let is_wrong_port = matches!(cause.downcast_ref(), Some(ConnectError::WrongPort(_)));
-                SendError {
-                    not_delivered: matches!(error, PoolError::Connect(_)),
-                    lacks_secret,
-                    is_wrong_port,
-                    connection_refused,
-                    own_cert_expired: false,
-                    reason: describe_network_error(&error),
-                }
-            };
-            let response = pool.send(request).await.map_err(to_send_error)?;
+            let response = pool.send(request).await.map_err(|error| to_send_error(&error))?;
+
+            // The address may be another port of a node, which says so in a header.
             let port =
                 response.headers().get(PortInfo::HEADER).and_then(|info| PortInfo::parse(info.as_bytes()));
             match port.and_then(|port| port.mismatch(PortKind::Peer)) {
@@ -167,6 +143,33 @@ mod real {
                 }),
                 None => Ok(response),
             }
+        }
+    }
+
+    /// Classifies the failure of a request.
+    fn to_send_error(error: &PoolError) -> SendError {
+        if let Some(rejection) = certificate_rejection(error) {
+            return SendError {
+                not_delivered: true,
+                own_cert_expired: rejection.is_expired,
+                reason: rejection.reason.to_owned(),
+                ..SendError::default()
+            };
+        }
+
+        let cause = root_cause(error);
+        let lacks_secret =
+            matches!(cause.downcast_ref(), Some(ConnectError::NoSecret | ConnectError::SecretMismatch));
+        let connection_refused =
+            cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
+        let is_wrong_port = matches!(cause.downcast_ref(), Some(ConnectError::WrongPort(_)));
+        SendError {
+            not_delivered: matches!(error, PoolError::Connect(_)),
+            lacks_secret,
+            is_wrong_port,
+            connection_refused,
+            own_cert_expired: false,
+            reason: describe_network_error(error),
         }
     }
 

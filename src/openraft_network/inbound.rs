@@ -17,7 +17,8 @@ use kvorum_api::ErrorCode;
 use kvorum_core::NodeId;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest,
 };
 use openraft::storage::Snapshot;
 use parking_lot::Mutex;
@@ -316,10 +317,11 @@ impl Inbound {
                 self.inner.vote_guard.record_claim(cluster);
                 Err(PeerRejection::NoCluster)
             }
-            // An operator or a tool sends neither header.
-            (None, Some(_)) => {
-                sender.node.map_or(Ok(()), |node| Err(PeerRejection::SenderUninitialized(node)))
-            }
+            (None, Some(_)) => match sender.node {
+                Some(node) => Err(PeerRejection::SenderUninitialized(node)),
+                // An operator or a tool sends neither header.
+                None => Ok(()),
+            },
             (Some(_), Some(_)) | (None, None) => Ok(()),
         }
     }
@@ -340,15 +342,20 @@ impl Inbound {
         let key = if self.inner.state_machine.has_no_state() {
             // Without a state, it is unknown whether authentication is enabled.
             self.inner.transport.fallback_key()
+        } else if auth_store.is_enabled() {
+            auth_store.peer_key()
         } else {
-            auth_store.peer_key().filter(|_| auth_store.is_enabled())
+            None
         };
-        let Some(key) = key.filter(|_| !headers.has_cluster_secret) else { return Ok(()) };
+        let Some(key) = key else { return Ok(()) };
+        if headers.has_cluster_secret {
+            return Ok(());
+        }
+
         let from = headers.from.and_then(|from| from.parse().ok()).unwrap_or_default();
         let bearer = headers.bearer.unwrap_or_default();
-        peer_key::verify(key, bearer, from, (self.inner.data.node_id(), self.inner.vote_guard.incarnation()))
-            .then_some(())
-            .ok_or(PeerRejection::Unauthorized)
+        let recipient = (self.inner.data.node_id(), self.inner.vote_guard.incarnation());
+        if peer_key::verify(key, bearer, from, recipient) { Ok(()) } else { Err(PeerRejection::Unauthorized) }
     }
 
     /// Checks the `entries` of the leader that has `vote` against what this node has committed.
@@ -386,7 +393,9 @@ impl Inbound {
         let entries = request.entries.iter().map(|entry| entry.log_id);
         self.check_committed(&request.vote, entries.chain(request.prev_log_id).chain(request.leader_commit))?;
         // A leader only sends positions of its own term.
-        if let Some(end) = sender.refill_to.filter(|end| end.term == request.vote.leader_id.term) {
+        if let Some(end) = sender.refill_to
+            && end.term == request.vote.leader_id.term
+        {
             self.inner.vote_guard.abstain_until(end);
         }
         Ok(())
@@ -414,6 +423,21 @@ impl Inbound {
         let request = limit_commit(AppendEntriesRequest::decode(encoding, body)?);
         self.check_append(sender, &request)?;
         self.record_leader_contact(request.vote);
+
+        let is_empty = request.entries.is_empty();
+        match self.append_one(request).await? {
+            // Otherwise the leader would count this node towards its quorum, and stay ready while nothing commits.
+            Ok(_) if is_empty && self.inner.log.is_stalled() => Err(PeerRejection::DiskStalled),
+            Ok(_) => Ok(AppendResponse::Success.encode(encoding)),
+            Err(error) => Ok(AppendResponse::Rejected(error.into()).encode(encoding)),
+        }
+    }
+
+    /// Passes `request` to Raft and returns its result. If Raft is busy, a heartbeat is answered from what is on disk.
+    async fn append_one(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResult<TypeConfig>, PeerRejection> {
         let is_empty = request.entries.is_empty();
         let vote = request.vote;
         let prev = request.prev_log_id;
@@ -421,19 +445,13 @@ impl Inbound {
         let mut response = Box::pin(async move { raft.append_entries(request).await });
         // Raft waits while the log's queue is full. On slow disks the leader would lose its quorum meanwhile,
         // reject writes and fall silent.
-        let result = match tokio::time::timeout(HEARTBEAT_WAIT, &mut response).await {
-            Ok(result) => result,
+        match tokio::time::timeout(HEARTBEAT_WAIT, &mut response).await {
+            Ok(result) => result.map_err(stopped),
             Err(_) if is_empty && self.is_durable(vote, prev) => {
                 self.inner.runtime.spawn(response);
                 Ok(Ok(prev))
             }
-            Err(_) => response.await,
-        };
-        match result.map_err(stopped)? {
-            // Otherwise the leader would count this node towards its quorum, and stay ready while nothing commits.
-            Ok(_) if is_empty && self.inner.log.is_stalled() => Err(PeerRejection::DiskStalled),
-            Ok(_) => Ok(AppendResponse::Success.encode(encoding)),
-            Err(error) => Ok(AppendResponse::Rejected(error.into()).encode(encoding)),
+            Err(_) => response.await.map_err(stopped),
         }
     }
 
@@ -515,7 +533,7 @@ impl Inbound {
         &self,
         sender: Sender,
         encoding: Encoding,
-        mut chunks: mpsc::Receiver<Bytes>,
+        chunks: mpsc::Receiver<Bytes>,
     ) -> Result<mpsc::Receiver<Bytes>, PeerRejection> {
         self.check_initialized(sender)?;
         self.inner.vote_guard.ensure_not_diverged()?;
@@ -524,13 +542,8 @@ impl Inbound {
         let mut closed = self.inner.closed.subscribe();
         let watched = self.inner.state_machine.recent().watch_enabled();
         self.inner.runtime.spawn(async move {
-            let reader = this.clone();
-            let mut decoder = FrameDecoder::new(encoding);
-            let mut keep_alive = keep_alive_sender(encoding, &responses);
-            let requests = poll_fn(move |context| {
-                reader.next_request(sender, &mut decoder, &mut chunks, &mut keep_alive, context)
-            });
-
+            // Each append is decoded and checked, passed to Raft, and answered once flow control releases its response.
+            let requests = this.decode_requests(sender, encoding, chunks, &responses);
             let results = pin!(this.append_all(requests));
             let results = hold_responses(results, || this.inner.flow_control.hold());
             tokio::select! {
@@ -540,6 +553,21 @@ impl Inbound {
             this.inner.transport.peer_status().record_hangup();
         });
         Ok(receiver)
+    }
+
+    /// Returns the appends in `chunks`, up to the first invalid one. While an append is incomplete, keep-alive frames
+    /// are sent to `responses`.
+    fn decode_requests(
+        &self,
+        sender: Sender,
+        encoding: Encoding,
+        mut chunks: mpsc::Receiver<Bytes>,
+        responses: &mpsc::Sender<Bytes>,
+    ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + use<> {
+        let this = self.clone();
+        let mut decoder = FrameDecoder::new(encoding);
+        let mut keep_alive = keep_alive_sender(encoding, responses);
+        poll_fn(move |context| this.next_request(sender, &mut decoder, &mut chunks, &mut keep_alive, context))
     }
 
     /// Passes `requests` to Raft, and returns each one's time of arrival with its response.

@@ -84,7 +84,7 @@ impl PeerUrls {
         let current = attributes.iter().map(|(id, member)| {
             let is_kept = |url: &String| member.peer_addrs().any(|addr| Some(addr) == dial_addr(url));
             let stays = member.former_peer_urls.iter().any(is_kept);
-            let former = member.former_peer_urls.iter().filter(|_| stays);
+            let former: &[String] = if stays { &member.former_peer_urls } else { &[] };
             (*id, member.peer_urls.iter().chain(former).cloned().collect())
         });
         let mut wanted = BTreeMap::new();
@@ -93,21 +93,29 @@ impl PeerUrls {
             wanted.extend(listed.iter().filter_map(|url| Some((dial_addr(url)?, (id, urls.clone())))));
         }
         let lists = wanted.into_iter().map(|(addr, (id, urls))| {
-            let before = self.lists.get(&addr);
-            let list =
-                before.filter(|list| list.id == id && list.urls == urls).cloned().unwrap_or_else(|| {
-                    let selected = before.and_then(|list| list.selected()).filter(|url| urls.contains(url));
-                    let selected = selected.or_else(|| urls.first().filter(|_| urls.len() == 1).cloned());
-                    Arc::new(UrlList {
-                        id,
-                        urls,
-                        selected: watch::Sender::new(selected),
-                        selecting: Arc::default(),
-                    })
-                });
+            let list = self.list_for(&addr, id, urls);
             (addr, list)
         });
         self.lists = lists.collect();
+    }
+
+    /// Returns the list that `addr` stands for if it is unchanged, or else a new one with the `urls` of member `id`.
+    fn list_for(&self, addr: &str, id: NodeId, urls: Vec<String>) -> Arc<UrlList> {
+        let before = self.lists.get(addr);
+        if let Some(list) = before
+            && list.id == id
+            && list.urls == urls
+        {
+            return Arc::clone(list);
+        }
+
+        // A single URL needs no selection.
+        let selected = match before.and_then(|list| list.selected()) {
+            Some(url) if urls.contains(&url) => Some(url),
+            _ if urls.len() == 1 => urls.first().cloned(),
+            _ => None,
+        };
+        Arc::new(UrlList { id, urls, selected: watch::Sender::new(selected), selecting: Arc::default() })
     }
 
     /// Returns the URLs to try for the `listed` ones.

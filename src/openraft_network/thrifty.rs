@@ -63,7 +63,8 @@ impl Thrifty {
     /// Forgets the latency of `follower`, whose stream has ended.
     pub(super) fn reset(&self, follower: NodeId) {
         if let Some(voter) = self.0.lock().voters.get_mut(&follower) {
-            (voter.latency, voter.timed) = (None, None);
+            voter.latency = None;
+            voter.timed = None;
         }
     }
 
@@ -94,17 +95,28 @@ impl Thrifty {
         if deferred.is_some_and(|id| id != follower) || append.leader_commit < *membership_id {
             return None;
         }
-        let (voter, (_, other)) = (voters.get(&follower)?, voters.iter().find(|(id, _)| **id != follower)?);
+        let voter = voters.get(&follower)?;
+        let (_, other) = voters.iter().find(|(id, _)| **id != follower)?;
+
         // Both must be near, and the other one about as fast and not stalled.
         let is_covered = other
             .latency
             .zip(voter.latency)
             .is_some_and(|(its, own)| its.max(own) < INTERVAL && its < own * 5 / 4)
             && other.timed.is_none_or(|(_, sent_at)| sent_at.elapsed() < INTERVAL);
-        let last_sent_at = last_sent_at.filter(|_| is_covered && Arc::strong_count(&voter.forwarding) == 1);
-        *deferred = last_sent_at.map(|_| follower);
+        let is_forwarding = Arc::strong_count(&voter.forwarding) > 1;
+        let last_sent_at = match last_sent_at {
+            Some(at) if is_covered && !is_forwarding => at,
+            Some(_) | None => {
+                *deferred = None;
+                return None;
+            }
+        };
+        *deferred = Some(follower);
+
+        // Even the deferred follower gets a large append, or an entry that is not a write, at once.
         let is_small_write = append.size_hint() < MAX_DEFERRED_BYTES
             && append.entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_)));
-        Some(last_sent_at.filter(|_| is_small_write)? + INTERVAL)
+        is_small_write.then(|| last_sent_at + INTERVAL)
     }
 }

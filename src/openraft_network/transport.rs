@@ -470,7 +470,10 @@ impl Transport {
         if let Some(cluster_state) = inner.data.cluster_state() {
             request = request.header(HEADER_CLUSTER, cluster_state.cluster_id.to_string());
         }
-        if let Some(own_addr) = inner.addr.get().filter(|_| purpose == Purpose::Append) {
+
+        if purpose == Purpose::Append
+            && let Some(own_addr) = inner.addr.get()
+        {
             request = request.header(HEADER_ADDR, own_addr);
         }
         if path == "/append" {

@@ -82,9 +82,10 @@ impl ConnectionState {
             });
         if let Some(principal) = principal {
             self.charge_to(self.address.or_user(&principal), is_exclusive);
-            return self
-                .mark_authenticated()
-                .then(|| AuthState::Authenticated { principal, _busy: self.busy() });
+            if !self.mark_authenticated() {
+                return None;
+            }
+            return Some(AuthState::Authenticated { principal, _busy: self.busy() });
         }
         if is_exclusive {
             self.charge_to(FlowKey::default(), true);

@@ -68,9 +68,10 @@ impl ConnectionState {
 
     /// Records that a request's headers have arrived. Returns `None` on an authenticated connection.
     pub fn open(self: &Arc<Self>) -> Option<OpenRequest> {
-        (!self.is_authenticated()).then(|| {
-            self.buffered.lock().open += 1;
-            OpenRequest(Arc::clone(self))
-        })
+        if self.is_authenticated() {
+            return None;
+        }
+        self.buffered.lock().open += 1;
+        Some(OpenRequest(Arc::clone(self)))
     }
 }

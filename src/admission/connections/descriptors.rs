@@ -114,10 +114,12 @@ impl Connections {
     /// Records a descriptor shortage, and returns `true` during its first [`SHORTAGE_WAIT_TIMEOUT`]. A flood
     /// thus delays the connections queued behind it only once, however long it lasts.
     fn is_shortage_new(&self) -> bool {
-        let (now, mut shortage) = (Instant::now(), self.shortage.lock());
-        let began = shortage
-            .filter(|(_, last)| now - *last < SHORTAGE_RESET_INTERVAL)
-            .map_or(now, |(began, _)| began);
+        let now = Instant::now();
+        let mut shortage = self.shortage.lock();
+        let began = match *shortage {
+            Some((began, last)) if now - last < SHORTAGE_RESET_INTERVAL => began,
+            Some(_) | None => now,
+        };
         *shortage = Some((began, now));
         now - began < SHORTAGE_WAIT_TIMEOUT
     }

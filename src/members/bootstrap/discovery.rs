@@ -49,7 +49,10 @@ impl DiscoveryResult {
     /// Returns the cluster of an interrupted bootstrap, if resuming it is safe. It is not safe while a node
     /// is unreachable, because that node may still be bootstrapping it.
     pub(in crate::members) fn resumable_cluster(&self) -> Option<ClusterId> {
-        self.pending_clusters.first().filter(|_| self.unreachable.is_empty())?.parse().ok()
+        if !self.unreachable.is_empty() {
+            return None;
+        }
+        self.pending_clusters.first()?.parse().ok()
     }
 
     /// Returns the number of nodes that `init` requires, and the total number of nodes.
@@ -144,7 +147,7 @@ impl Bootstrap {
         // Another `--initial-cluster` is an error. Another `--join` only prevents an automatic bootstrap.
         let is_etcd_mode = self.node.config.etcd.is_some();
         let own_key = self.node.config.initial_cluster_key();
-        let required_key = own_key.as_deref().filter(|_| is_etcd_mode);
+        let required_key = if is_etcd_mode { own_key.as_deref() } else { None };
         if let Some(blocker) = availability_blocker(&peer, listed.id, required_key) {
             discovery.blockers.push(format!("{} {blocker}", listed.name));
             return;
@@ -187,10 +190,10 @@ impl Bootstrap {
             Some(format!(
                 "--join differs between this node and {mismatched}; give all nodes the same list, or {init}"
             ))
+        } else if voters.is_empty() {
+            Some("all nodes have --join-as learner, and a cluster needs a voter".to_owned())
         } else {
-            voters
-                .is_empty()
-                .then(|| "all nodes have --join-as learner, and a cluster needs a voter".to_owned())
+            None
         }
     }
 
@@ -260,7 +263,10 @@ fn is_formed(peer: &HandshakeResponse) -> bool {
 /// Returns why `peer` cannot join a new cluster, if there is a reason. With etcd's `--initial-cluster`, the
 /// peer must also match `id` and the initial cluster's `key`.
 fn availability_blocker(peer: &HandshakeResponse, id: Option<NodeId>, key: Option<&str>) -> Option<String> {
-    if let Some(cluster) = peer.cluster_id.as_ref().filter(|_| is_formed(peer)) {
+    // The peer must not belong to a cluster already, or have data of etcd.
+    if let Some(cluster) = &peer.cluster_id
+        && is_formed(peer)
+    {
         let advice = if id.is_some() {
             "if this node is one of its members, the leader readmits it; otherwise add it with `etcdctl member add`, after `etcdctl member remove` if it is listed there under another id; or start all members with empty data directories"
         } else {
@@ -279,16 +285,21 @@ fn availability_blocker(peer: &HandshakeResponse, id: Option<NodeId>, key: Optio
                    cluster's leader to readmit it, or stop the members that contact it";
         return Some(why.to_owned());
     }
-    if let Some(id) = id.filter(|id| *id != peer.node_id) {
+
+    // It must also be the node that `--initial-cluster` describes.
+    if let Some(id) = id
+        && id != peer.node_id
+    {
         return Some(format!(
             "is node {} and not {id}: the address reaches a different node, or its data directory was created with different URLs; correct --initial-cluster, or start it with an empty data directory",
             peer.node_id
         ));
     }
-    (key.is_some() && peer.initial_cluster_key.as_deref() != key).then(|| {
-        "was started for another cluster; --initial-cluster, --initial-cluster-token and --initial-cluster-state=new must be the same for all members"
-            .to_owned()
-    })
+    if key.is_some() && peer.initial_cluster_key.as_deref() != key {
+        let why = "was started for another cluster; --initial-cluster, --initial-cluster-token and --initial-cluster-state=new must be the same for all members";
+        return Some(why.to_owned());
+    }
+    None
 }
 
 #[cfg(test)]

@@ -48,11 +48,12 @@ impl Bootstrap {
         } else {
             let pending_id = self.pending_cluster_id();
             let checked = self.check_initial_members(given.clone(), pending_id).await?;
-            let lowest = checked.keys().next().copied().filter(|_| pending_id.is_none());
+            let lowest = if pending_id.is_none() { checked.keys().next().copied() } else { None };
             (lowest, checked.into_iter().map(|(id, member)| (id, member.addr)).collect())
         };
-        let (needed, all) = discovery.quorum();
+
         // Only listed nodes count. Otherwise the rest of the list could still form a majority of its own.
+        let (needed, all) = discovery.quorum();
         let count = discovery.voters.keys().filter(|id| members.contains_key(id)).count();
         if count < needed {
             let missing: String = discovery.unreachable.iter().flat_map(|node| [node, "; "]).collect();
@@ -63,16 +64,19 @@ impl Bootstrap {
                 ),
             });
         }
-        match bootstrap_node.filter(|id| *id != self.node.id()).and_then(|id| members.get_key_value(&id)) {
-            Some((id, addr)) => {
-                self.peers.manage_remote(&ManageRequest::Init { members: given }, *id, addr).await?;
-                if members.contains_key(&self.node.id()) {
-                    self.await_first_entry().await;
-                }
-                Ok(())
+
+        // Forward the request if another member is to bootstrap.
+        if let Some(id) = bootstrap_node
+            && id != self.node.id()
+            && let Some(addr) = members.get(&id)
+        {
+            self.peers.manage_remote(&ManageRequest::Init { members: given }, id, addr).await?;
+            if members.contains_key(&self.node.id()) {
+                self.await_first_entry().await;
             }
-            None => self.bootstrap(members, &discovery).await,
+            return Ok(());
         }
+        self.bootstrap(members, &discovery).await
     }
 
     /// Bootstraps a cluster from all voters in `discovery`. This node must be its bootstrap node.
@@ -128,9 +132,9 @@ impl Bootstrap {
         let _guard = self.lock.lock().await;
         self.ensure_unclaimed().await?;
         // Resume an earlier attempt that was interrupted between the steps below.
-        let pending_id = self
-            .pending_cluster_id()
-            .or(discovery.resumable_cluster().filter(|_| discovery.bootstrap_node() == Some(own_id)));
+        let resumable =
+            if discovery.bootstrap_node() == Some(own_id) { discovery.resumable_cluster() } else { None };
+        let pending_id = self.pending_cluster_id().or(resumable);
         let members = self.check_initial_members(members.into_iter().collect(), pending_id).await?;
         let cluster_id =
             pending_id.map_or_else(ClusterId::random, Ok).map_err(|error| self.node.internal(error))?;
@@ -200,7 +204,9 @@ impl Bootstrap {
                 "this is node {own_id}, and it is not among the given members"
             )));
         }
-        if let Some(own) = checked.get(&own_id).filter(|own| own.addr != self.node.addrs.advertise) {
+        if let Some(own) = checked.get(&own_id)
+            && own.addr != self.node.addrs.advertise
+        {
             self.peers.reject_wrong_port(&own.addr).await?;
         }
         for (id, member) in checked.iter().filter(|(id, _)| **id != own_id) {

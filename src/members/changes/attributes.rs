@@ -72,7 +72,11 @@ impl Changes {
     async fn publish_attributes(&self) -> bool {
         let id = self.node.id();
         let membership = self.consensus.raft_status().membership;
-        let Some(member) = membership.get_node(&id).filter(|_| self.node.is_member()) else { return false };
+        let Some(member) = membership.get_node(&id) else { return false };
+        if !self.node.is_member() {
+            return false;
+        }
+
         let stored = self.member_attributes().remove(&id);
         let own = self.own_attributes(&member.addr, stored.as_ref());
         if stored == own {

@@ -57,7 +57,7 @@ impl Changes {
             let addr = updates.iter().find(|it| it.id == *id).map_or(&member.addr, |it| &it.addr);
             // This node knows its own attributes before they are published.
             let stored = all_attributes.remove(id);
-            let own = (*id == self.node.id()).then(|| self.own_attributes(addr, stored.as_ref())).flatten();
+            let own = if *id == self.node.id() { self.own_attributes(addr, stored.as_ref()) } else { None };
             let attributes = own.or(stored);
             ClusterMember {
                 id: *id,
@@ -79,7 +79,11 @@ impl Changes {
         let pending = self.member_attributes().into_iter().filter_map(|(id, attributes)| {
             let addr = attributes.peer_addrs().next().unwrap_or_default();
             let has_joined = membership.get_node(&id).is_some() || attributes.peer_addrs().any(is_taken);
-            let votes = attributes.will_vote.filter(|_| !has_joined)?;
+            if has_joined {
+                return None;
+            }
+
+            let votes = attributes.will_vote?;
             Some(ClusterMember {
                 id,
                 addr,

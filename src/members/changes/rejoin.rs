@@ -41,34 +41,44 @@ pub(super) async fn run(
         };
         let Some(changes) = changes.upgrade() else { return };
         let membership = changes.consensus.raft_status().membership;
-        for id in empty_members.into_iter().filter(|_| changes.consensus.is_leader()) {
-            let Some(member) = membership.get_node(&id) else { continue };
-            match changes.rejoin_if_empty(id, &member.addr).await {
-                Ok(was_empty) => {
-                    logged.remove(&id);
-                    if was_empty {
-                        tracing::warn!(
-                            code = "data_dir_lost",
-                            node = id,
-                            "member lost its data directory; it will receive a full copy and cannot vote until then"
-                        );
-                    }
-                }
-                Err(error) if logged.insert(id) => {
-                    tracing::warn!(
-                        code = "member_admission_failed",
-                        node = id,
-                        %error,
-                        "failed to readmit a member with an empty data directory; retrying"
-                    );
-                }
-                Err(error) => {
-                    tracing::debug!(node = id, %error, "still cannot readmit a member with an empty data directory");
-                }
+        for id in empty_members {
+            // Leadership can be lost while an earlier member is readmitted.
+            if changes.consensus.is_leader()
+                && let Some(member) = membership.get_node(&id)
+            {
+                let result = changes.rejoin_if_empty(id, &member.addr).await;
+                log_readmission(id, result, &mut logged);
             }
         }
         drop(changes);
         tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Logs the `result` of readmitting member `id`. Warns of a failure only if the member is not in `logged` yet.
+fn log_readmission(id: NodeId, result: Result<bool, Error>, logged: &mut BTreeSet<NodeId>) {
+    match result {
+        Ok(was_empty) => {
+            logged.remove(&id);
+            if was_empty {
+                tracing::warn!(
+                    code = "data_dir_lost",
+                    node = id,
+                    "member lost its data directory; it will receive a full copy and cannot vote until then"
+                );
+            }
+        }
+        Err(error) if logged.insert(id) => {
+            tracing::warn!(
+                code = "member_admission_failed",
+                node = id,
+                %error,
+                "failed to readmit a member with an empty data directory; retrying"
+            );
+        }
+        Err(error) => {
+            tracing::debug!(node = id, %error, "still cannot readmit a member with an empty data directory");
+        }
     }
 }
 

@@ -58,24 +58,29 @@ pub(super) async fn run(changes: Weak<Changes>, mut raft_status: watch::Receiver
                 Ok(()) => changes.complete_address_update(update).await.err().map(|error| error.to_string()),
                 Err(blocker) => Some(blocker),
             };
-            let AddressUpdate { id: node, addr } = update;
-            match blocker {
-                None => tracing::info!(node, addr, "member address updated"),
-                Some(reason) if logged.get(node) != Some(&reason) => {
-                    tracing::warn!(
-                        code = "address_update_in_progress",
-                        node,
-                        addr,
-                        reason,
-                        "member address update is still pending"
-                    );
-                    logged.insert(*node, reason);
-                }
-                Some(_) => {}
-            }
+            log_update(update, blocker, &mut logged);
         }
         changes.clear_address_update().await;
         changes.confirm_peer_urls().await;
+    }
+}
+
+/// Logs that `update` is complete, or else its `blocker`, unless that is the one last `logged` for the member.
+fn log_update(update: &AddressUpdate, blocker: Option<String>, logged: &mut BTreeMap<NodeId, String>) {
+    let AddressUpdate { id: node, addr } = update;
+    match blocker {
+        None => tracing::info!(node, addr, "member address updated"),
+        Some(reason) if logged.get(node) != Some(&reason) => {
+            tracing::warn!(
+                code = "address_update_in_progress",
+                node,
+                addr,
+                reason,
+                "member address update is still pending"
+            );
+            logged.insert(*node, reason);
+        }
+        Some(_) => {}
     }
 }
 
@@ -97,8 +102,10 @@ impl Changes {
     /// Returns the update of member `id` if none of its `attributes`' peer URLs has its address.
     pub(crate) fn update_for_urls(&self, id: NodeId, attributes: &MemberAttributes) -> Option<AddressUpdate> {
         let current = self.peers.addr_of(id)?;
-        let addr =
-            attributes.peer_addrs().next().filter(|_| attributes.peer_addrs().all(|it| it != current))?;
+        if attributes.peer_addrs().any(|it| it == current) {
+            return None;
+        }
+        let addr = attributes.peer_addrs().next()?;
         Some(AddressUpdate { id, addr })
     }
 
@@ -194,9 +201,10 @@ impl Changes {
         };
         let is_complete =
             matches!(tokio::time::timeout(timeout, raft_status.wait_for(is_complete)).await, Ok(Ok(_)));
-        Ok((!is_complete).then(|| {
-            "the member responds at the new address, but the leader has not reached it yet".to_owned()
-        }))
+        if is_complete {
+            return Ok(None);
+        }
+        Ok(Some("the member responds at the new address, but the leader has not reached it yet".to_owned()))
     }
 
     /// Verifies that the member is running at its new address.
@@ -212,8 +220,17 @@ impl Changes {
         let at_new = at_new.map_err(|error| format!("no node responds at {addr}: {}", error.reason()))?;
         let old = self.peers.addr_of(*id).unwrap_or_default();
         let at_old = self.peers.probe(ANY_NODE, &old).await.ok();
-        address_update_blocker(*id, self.node.cluster_id().as_deref(), &at_new, at_old.as_ref(), acked_index)
-            .map_or(Ok(()), |blocker| Err(format!("the node at {addr} {blocker}")))
+
+        match address_update_blocker(
+            *id,
+            self.node.cluster_id().as_deref(),
+            &at_new,
+            at_old.as_ref(),
+            acked_index,
+        ) {
+            Some(blocker) => Err(format!("the node at {addr} {blocker}")),
+            None => Ok(()),
+        }
     }
 
     /// Routes Raft messages to the members' addresses, using the new addresses of those that were `found`

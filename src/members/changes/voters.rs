@@ -194,7 +194,8 @@ impl Changes {
         let mut voters = target_voters(&membership);
         let successor = match successor {
             Some(successor) if !voters.contains(&successor) => {
-                self.require_caught_up(successor).await.map(|()| Some(successor))?
+                self.require_caught_up(successor).await?;
+                Some(successor)
             }
             None if voters.len() > 1 && membership.membership().get_joint_config().len() == 1 => {
                 self.promotable().await

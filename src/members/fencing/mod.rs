@@ -108,27 +108,32 @@ impl Fencing {
     async fn examine(&self, own: &str, addr: &str) -> Option<HandshakeResponse> {
         let (response, authentication) = self.node.transport.identify(addr).await?;
         let peer: HandshakeResponse = serde_json::from_slice(&response).ok()?;
-        // While a secret or TLS is being introduced, the transport also accepts peers without.
-        let is_trusted = if self.node.secret().is_some() {
-            authentication == Authentication::Secret
-        } else {
-            let proof = peer.replaced_proof.as_deref().unwrap_or_default().as_bytes();
-            let is_proven = |key: &str| peer.proof_with(key).as_bytes().ct_eq(proof).into();
-            (authentication != Authentication::None || !self.node.config.serves_peers_over_tls())
-                && self
-                    .node
-                    .state_machine
-                    .auth_store()
-                    .peer_key()
-                    .or_else(|| self.node.transport.fallback_key())
-                    .is_none_or(is_proven)
-        };
+        let is_trusted = self.is_trusted(&peer, authentication);
+
         let membership = CachedMembership::from_membership(&self.peers.consensus.raft_status().membership);
-        if let Some(fence) = fence_by(&peer, addr, (self.node.id(), own), &membership).filter(|_| is_trusted)
-        {
+        if is_trusted && let Some(fence) = fence_by(&peer, addr, (self.node.id(), own), &membership) {
             self.fence(fence).await;
         }
         Some(peer)
+    }
+
+    /// Returns whether `peer` has authenticated well enough to fence this node. While a secret or TLS is being
+    /// introduced, the transport also accepts peers without.
+    fn is_trusted(&self, peer: &HandshakeResponse, authentication: Authentication) -> bool {
+        if self.node.secret().is_some() {
+            return authentication == Authentication::Secret;
+        }
+        if authentication == Authentication::None && self.node.config.serves_peers_over_tls() {
+            return false;
+        }
+
+        // If there is a peer key, the response must prove it.
+        let auth_store = self.node.state_machine.auth_store();
+        let Some(key) = auth_store.peer_key().or_else(|| self.node.transport.fallback_key()) else {
+            return true;
+        };
+        let proof = peer.replaced_proof.as_deref().unwrap_or_default().as_bytes();
+        peer.proof_with(key).as_bytes().ct_eq(proof).into()
     }
 
     /// Persists `fence` and stops the node, unless an operator has lifted it.
@@ -198,11 +203,8 @@ fn fence_by(
     let was_voter = membership.is_voter(replaced.survivor) || replaced.membership_index > membership.index;
     // `recover` has made sure that no quorum is running, but only among the members that it knew.
     let was_checked = replaced.members.contains(&node);
-    (is_at_own_addr && ((was_voter && was_checked) || replaced.is_explicit)).then(|| Fence {
-        node_id: peer.node_id,
-        addr: addr.to_owned(),
-        cluster_id,
-    })
+    let may_fence = is_at_own_addr && ((was_voter && was_checked) || replaced.is_explicit);
+    may_fence.then(|| Fence { node_id: peer.node_id, addr: addr.to_owned(), cluster_id })
 }
 
 #[cfg(test)]

@@ -45,7 +45,9 @@ impl Preferred {
         let since = self.healthy_since.take();
         // A node in a crash loop can restart between two checks.
         let has_restarted = std::mem::replace(&mut self.incarnation, health?) != self.incarnation;
-        let since = *self.healthy_since.insert(since.filter(|_| !has_restarted).unwrap_or(now));
+        let since = if has_restarted { now } else { since.unwrap_or(now) };
+        self.healthy_since = Some(since);
+
         let wait = self.last_attempt.map_or(0, |(at, backoff)| (at + backoff - now).as_secs());
         if wait > 0 {
             Err(format!("failed to take over or to stay the leader; the next attempt is in {wait} s"))
@@ -76,14 +78,17 @@ pub(super) struct History {
 impl Leadership {
     /// Returns why this node leads although a voter has a higher priority.
     pub(crate) fn priority_blocker(&self) -> Option<String> {
-        self.priority_blocker.lock().clone().filter(|_| self.consensus.is_leader())
+        let blocker = self.priority_blocker.lock();
+        if blocker.is_some() && self.consensus.is_leader() { blocker.clone() } else { None }
     }
 
     /// Checks the voters of higher priority if this node leads, and transfers to the best that may take over.
     pub(super) async fn check_priorities(&self, history: &mut History) {
         let vote = self.consensus.has_quorum().then(|| self.consensus.raft_status().vote);
         if std::mem::replace(&mut history.vote, vote) != vote {
-            history.preferred.values_mut().for_each(|node| node.healthy_since = None);
+            for node in history.preferred.values_mut() {
+                node.healthy_since = None;
+            }
         }
         let blocker = if vote.is_some() { self.apply_priorities(history).await } else { None };
         *self.priority_blocker.lock() = blocker;
@@ -135,7 +140,8 @@ impl Leadership {
 
     fn suspension_left(&self) -> Option<Duration> {
         let (at, vote) = (*self.chosen_manually.lock())?;
-        SUSPENSION.checked_sub(at.elapsed()).filter(|_| vote == self.consensus.raft_status().vote)
+        let left = SUSPENSION.checked_sub(at.elapsed())?;
+        (vote == self.consensus.raft_status().vote).then_some(left)
     }
 }
 

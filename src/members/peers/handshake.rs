@@ -207,6 +207,10 @@ impl Peers {
         let cluster_state = self.node.data.cluster_state();
         let network = &self.node.config.network;
         let would_vote = network.join_as == JoinAs::Voter || network.join.is_empty();
+        // With authentication enabled, unauthenticated callers must not learn member addresses.
+        let shows_membership =
+            cluster_state.is_some() && (knows_secret || !self.node.state_machine.auth_store().is_enabled());
+
         let mut response = HandshakeResponse {
             node_id: self.node.id(),
             cluster_id: cluster_state.map(|it| it.cluster_id.to_string()),
@@ -224,10 +228,8 @@ impl Peers {
             fsync_ms: millis(self.node.log.fsync_latency()),
             leader_priority: self.node.config.raft.leader_priority,
             unreachable: self.node.transport.peer_status().unreachable(),
-            // With authentication enabled, unauthenticated callers must not learn member addresses.
-            membership: cluster_state
-                .filter(|_| knows_secret || !self.node.state_machine.auth_store().is_enabled())
-                .map(|_| CachedMembership::from_membership(&self.consensus.raft_status().membership)),
+            membership: shows_membership
+                .then(|| CachedMembership::from_membership(&self.consensus.raft_status().membership)),
             initial_cluster_key: self.node.config.initial_cluster_key(),
             takeover,
             lost_data_dir: self.node.vote_guard.claimed_by().is_some(),
@@ -248,7 +250,11 @@ impl Peers {
 
     fn takeover_status(&self) -> Option<TakeoverStatus> {
         let node = &self.node;
-        let (_, position) = node.config.takeover().filter(|_| node.data.etcd_files().is_taking_over())?;
+        let (_, position) = node.config.takeover()?;
+        if !node.data.etcd_files().is_taking_over() {
+            return None;
+        }
+
         let disk = node.space.refresh().unwrap_or_else(|_| node.space.usage());
         Some(TakeoverStatus {
             position,
@@ -345,7 +351,12 @@ impl Peers {
     /// # Errors
     /// [`Error::Conflict`] with the code `wrong_port` if the address is a node's non-peer port.
     pub(crate) async fn reject_wrong_port(&self, addr: &str) -> Result<(), Error> {
-        self.probe(ANY_NODE, addr).await.err().and_then(|error| error.wrong_port()).map_or(Ok(()), Err)
+        if let Err(error) = self.probe(ANY_NODE, addr).await
+            && let Some(wrong_port) = error.wrong_port()
+        {
+            return Err(wrong_port);
+        }
+        Ok(())
     }
 
     /// Performs a handshake with the node at `addr`, whatever its id.

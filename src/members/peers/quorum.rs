@@ -139,9 +139,15 @@ impl Peers {
         let current = membership.membership().get_joint_config();
         let unavailable =
             self.unavailable_among(&current.iter().chain(next).flatten().copied().collect()).await;
-        next.map_or(Ok(()), |next| unavailable.require_quorum(next, force))?;
+        if let Some(next) = next {
+            unavailable.require_quorum(next, force)?;
+        }
+
         // If too many current voters are merely unreachable, Raft rejects the change itself.
-        current.iter().try_for_each(|voters| unavailable.require_quorum(voters, true))
+        for voters in current {
+            unavailable.require_quorum(voters, true)?;
+        }
+        Ok(())
     }
 }
 
