@@ -197,6 +197,7 @@ impl Writer {
     fn run(mut self) {
         let mut text = Vec::new();
         loop {
+            // Wait for a first line, and then for more to join its batch, unless it is urgent.
             let mut pending = self.shared.pending.lock();
             self.shared
                 .wake_writer
@@ -209,11 +210,14 @@ impl Writer {
                 |pending| !pending.is_urgent(),
                 BATCH_INTERVAL,
             );
+
+            // Swap the buffers, so that requests can add lines while the batch is written.
             pending.flush_requested = false;
             text.clear();
             std::mem::swap(&mut text, &mut pending.text);
             let lines = std::mem::take(&mut pending.lines);
             drop(pending);
+
             self.write(&text, lines);
             self.shared.pending.lock().done += lines;
             self.shared.written.notify_all();
@@ -265,6 +269,7 @@ impl LineBuffer {
             write_field(text, ",\"login\":", login);
         }
         write_field(text, ",\"from\":", &entry.from);
+
         write_field(text, ",\"api\":", entry.front);
         write_field(text, ",\"method\":", &entry.call);
         write_field(text, ",\"keys\":", &entry.accesses);
@@ -277,6 +282,7 @@ impl LineBuffer {
         if let Some(change) = &entry.change {
             write_field(text, ",\"change\":", change);
         }
+
         write_field(text, ",\"outcome\":", outcome);
         if let Some(error) = entry.error {
             write_field(text, ",\"error\":", error);
@@ -412,6 +418,7 @@ impl Serialize for KeyAccess {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields = serializer.serialize_map(None)?;
         fields.serialize_entry("permission", self.permission)?;
+
         match &self.keys {
             Keys::Lease(lease) => fields.serialize_entry("lease", lease)?,
             Keys::Range(start, end) => {
@@ -430,6 +437,7 @@ impl Serialize for KeyAccess {
                 }
             }
         }
+
         if let Some(digest) = self.digest {
             fields.serialize_entry("is_truncated", &true)?;
             fields.serialize_entry("key_sha256", &digest.map(|byte| format!("{byte:02x}")).concat())?;

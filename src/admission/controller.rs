@@ -208,6 +208,7 @@ impl AdmissionController {
             log: access_log,
         };
         let shares = FairShareBudget::new(memory);
+
         Ok(Arc::new(Self {
             http: RequestPermits::new(limits.max_inflight_requests),
             etcd: RequestPermits::new(limits.max_inflight_requests),
@@ -582,6 +583,7 @@ impl ConcurrencyLimiter {
         if held == 0 {
             permit.usage.active_callers.fetch_add(1, Ordering::Relaxed);
         }
+
         if caller != FlowKey::default() && !may_hold_more(held, free) {
             return Err(AcquireError::OverFairShare(held));
         }

@@ -182,6 +182,8 @@ impl OriginPolicy {
         if !is_public && let Some(host) = text("host") {
             self.check_host(&host, uses_tls, origin.is_some() || site.is_some())?;
         }
+
+        // A page may call from a configured origin, or from that of a member.
         let allowed = |origin: &str, is_member_origin: bool| {
             let requested_headers = text("access-control-request-headers").map(Cow::into_owned);
             let is_preflight = method == "OPTIONS" && header("access-control-request-method").is_some();
@@ -207,7 +209,9 @@ impl OriginPolicy {
         {
             return Ok(allowed(origin, true));
         }
-        // The response to a followed link is visible only to the user, not to the linking page.
+
+        // Any other cross-origin request is rejected, unless its path is public or it follows a link. The response to a
+        // followed link is visible only to the user, not to the linking page.
         let is_link = is_read
             && origin.is_none()
             && text("sec-fetch-mode").is_some_and(|mode| mode == "navigate")
@@ -216,6 +220,7 @@ impl OriginPolicy {
             let from = origin.map_or_else(|| site.unwrap_or_default().into_owned(), Cow::into_owned);
             return Err(OriginError::Origin(excerpt(&from)));
         }
+
         // Browsers send `Origin` with every page request that can change state.
         let is_from_page = origin.is_some() || site.is_some_and(|site| site == "same-origin");
         Ok(if is_from_page && !is_cross_origin { Origin::SameOrigin } else { Origin::Direct })

@@ -138,10 +138,12 @@ impl FairPool {
             threads
                 .spawn_blocking(move || work(&mut Job { permit, caller, since: Instant::now(), cancelled }))
         };
+
         let granted = match self.acquire(caller) {
             Ok(permit) => return start(Some(permit)).await,
             Err(granted) => granted,
         };
+
         // A response stream is polled only while its client reads, and must not sit on a permit meanwhile.
         let queued = token.run_until_cancelled_owned(async move { start(granted.await.ok()).await });
         runtime.spawn(queued).await?.expect("only dropping this future cancels the job")

@@ -109,6 +109,7 @@ impl RequestTracker {
         let traceparent = traceparent.and_then(parse_traceparent).map(str::to_owned);
         let line =
             LogEntry { time, from, traceparent, front: source.name, call: name, ..LogEntry::default() };
+
         let state = State {
             line,
             permit: None,

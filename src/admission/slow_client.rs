@@ -65,6 +65,8 @@ impl StallGuard {
         let progress = Arc::new(ClientProgress { steps: AtomicUsize::new(0), pending: AtomicUsize::new(1) });
         let (mut guarded, watched) = oneshot::channel();
         let guard = Self { progress: Arc::clone(&progress), _watched: watched };
+
+        // Count the consecutive samples in which a response is pending and the client has read nothing.
         let stalled = async move {
             let mut before = progress.sample();
             let mut idle = 0;
@@ -80,6 +82,8 @@ impl StallGuard {
                 }
             }
         };
+
+        // Dropping the guard ends the task.
         let watch = async move {
             tokio::select! {
                 biased;

@@ -146,6 +146,7 @@ impl SlowRequests {
     fn record(&self, slow: SlowRequest, times: StageTimes) {
         let [successes, failures, unary] = &self.rate_limits;
         let took: Duration = times.iter().sum();
+
         // A macro, because a log message must be a literal.
         macro_rules! log {
             ($rate_limit:expr, $threshold:expr, $code:literal, $message:literal) => {
@@ -164,6 +165,7 @@ impl SlowRequests {
                 }
             };
         }
+
         // etcd's messages are kept, because log alerts match them.
         if took > self.threshold && slow.outcome == OK {
             log!(successes, self.threshold, "slow_request", "apply request took too long");
@@ -175,6 +177,8 @@ impl SlowRequests {
         {
             log!(unary, threshold, "slow_request", "request stats");
         }
+
+        // The metrics and the list of recent requests are not rate limited.
         if took > self.threshold {
             self.count.increment();
             for (histogram, time) in self.stage_times.iter().zip(times) {
@@ -209,6 +213,8 @@ impl SlowRequestTimer<'_> {
         if took <= self.log.unary_threshold.unwrap_or(Duration::MAX).min(self.log.threshold) {
             return;
         }
+
+        // Only a slow request pays for its description.
         let mut entry = LogEntry::default();
         entry.record_request(Some(&principal), self.request);
         #[expect(clippy::disallowed_methods, reason = "the time is only displayed")]

@@ -74,6 +74,7 @@ pub(crate) fn check_reports<'a>(
 
 /// Compares one setting, skipping members that omit it because it is unused or unknown there.
 fn mismatch(setting: &str, reports: &[Report<'_>]) -> Option<Mismatch> {
+    // Group the members by value. Different archive URLs may name the same target.
     let mut groups: Vec<(&str, Vec<Report<'_>>)> = Vec::new();
     for (report, value) in reports.iter().filter_map(|report| Some((*report, report.value(setting)?))) {
         let is_alias = |other: &Report<'_>| setting == ARCHIVE_URL && report.shares_target(*other);
@@ -85,6 +86,8 @@ fn mismatch(setting: &str, reports: &[Report<'_>]) -> Option<Mismatch> {
     if groups.len() < 2 {
         return None;
     }
+
+    // The most common value comes first.
     groups.sort_by_key(|(_, members)| std::cmp::Reverse(members.len()));
     let values = groups.into_iter().map(|(value, members)| SettingValue {
         value: value.to_owned(),
@@ -150,12 +153,15 @@ fn backup_error(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String
     if archiver.blocking_error.is_some() {
         return archiver.blocking_error.clone();
     }
+
     let leader = leader.filter(|leader| leader.id != member.id)?;
     // An outage of the target is reported once, for the leader.
     let writer = leader.archiver.filter(|writer| writer.error.is_none())?;
     if archiver.error.is_some() || !leader.shares_target(member) {
         return archiver.error.clone();
     }
+
+    // Both reach the target, so compare what they have seen there, and when.
     let exceeds = |age: Option<u64>, other: Option<u64>, margin| {
         age.zip(other).is_some_and(|(age, other)| age.saturating_sub(other) > margin)
     };

@@ -64,6 +64,7 @@ pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) -
     let request_restart = Arc::clone(&restart);
     runtime.spawn(async move {
         if let Some(etcd) = &members.node.config.etcd {
+            // A takeover runs rounds until it is complete, or until its next step needs a restart.
             match members.node.config.takeover() {
                 Some((cluster, _)) => tokio::select! {
                     () = complete_takeover(&members, etcd) => {}
@@ -110,6 +111,7 @@ async fn advance_takeover(members: &Members, cluster: &InitialCluster) {
                         "the takeover of etcd's data is waiting"
                     );
                 }
+
                 members.consensus.set_bootstrap_blocker(Some(reason));
                 tokio::time::sleep(ROUND_INTERVAL).await;
             }
@@ -184,6 +186,7 @@ async fn become_member(members: &Arc<Members>, required_rounds: u32) {
         let is_new = members.node.is_initialized().await.is_ok_and(|is_initialized| !is_initialized);
         let blocker =
             if is_new && !bootstrapper.join_accepted { bootstrapper.round().await.err() } else { None };
+
         if throttle.is_due(blocker.is_some(), began, Instant::now()) {
             let blocker =
                 blocker.as_deref().unwrap_or_default().replace("kvorum init", &init_command(members));
@@ -281,6 +284,7 @@ fn init_command(members: &Members) -> String {
         config.network.http_addr.clone()
     };
     let mut args = vec![format!("kvorum init --endpoints {endpoint}")];
+
     let clients = &config.security.tls.clients;
     if let TlsIdentity::Files { cert_file, key_file } = &clients.identity {
         let ca_file = clients.trusted_ca_file.clone().unwrap_or_else(|| cert_file.with_file_name("ca.crt"));
@@ -289,6 +293,7 @@ fn init_command(members: &Members) -> String {
             args.push(format!("--cert {} --key {}", cert_file.display(), key_file.display()));
         }
     }
+
     if config.security.secret().is_some() || members.node.awaits_root() {
         args.push(format!("--token-file {}", config.data_dir.join("operator-token").display()));
     }
@@ -308,9 +313,11 @@ async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
     while members.ready().await.is_err() {
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
+
     // A script that waits for these lines may then ask any member for the member list.
     let is_published =
         tokio::time::timeout(PUBLISH_TIMEOUT, members.changes.wait_until_published()).await.is_ok();
+
     // Scripts for etcd 3.4 wait for one or both of these lines, then send requests immediately.
     tracing::info!("cluster-version" = ETCD_CLUSTER_VERSION, "enabled capabilities for version");
     let id = format!("{:x}", members.node.id());
@@ -322,6 +329,7 @@ async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
     tracing::info!("ready to serve client requests");
     // Testcontainers for Node.js takes this line for readiness.
     tracing::info!(service = "", status = "SERVING", "grpc service status changed");
+
     for ClientListener { addr: listen_addr, uses_tls: speaks_tls, .. } in &etcd.clients {
         let address = match listen_addr {
             ListenAddr::Port(addr) => addr.clone(),
@@ -337,6 +345,8 @@ async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
             );
         }
     }
+
+    // A publication that took too long is logged last.
     if !is_published {
         members.changes.wait_until_published().await;
         log_published();

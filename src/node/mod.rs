@@ -149,6 +149,8 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let etcd = etcd_api(config, &service, etcd_runtime.handle().clone(), origins);
 
     etcd_runtime.spawn(tls.reload_periodically());
+
+    // The service reports on the certificates and the servers, which it does not own.
     if let Some(days) = tls.cert_days_remaining() {
         service.register_cert_expiry(days);
     }
@@ -165,6 +167,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         limiter.collect_metrics(out);
         tls_metrics.collect_metrics(out);
     });
+
     let backends = Backends {
         service: &service,
         inbound: &inbound,
@@ -288,6 +291,7 @@ impl Node {
                 }
             }
         };
+
         tokio::select! {
             reason = raft => reason,
             reason = directory_lost(&self.locked_dirs) => reason,
@@ -307,12 +311,15 @@ impl Node {
         let archive_deadline =
             tokio::time::Instant::now() + service.node.config.serving.shutdown_timeout / 4 * 3;
         let was_leader = service.is_leader();
+
         // Transfer while this node still responds: the successor may need its vote.
         if tokio::time::timeout(RESIGN_TIMEOUT, service.members.resign()).await.is_err() {
             tracing::info!("leadership transfer timed out; stopping anyway");
         }
+
         // Drain while appends still arrive: without them, the outcome of pending writes is never learned.
         service.consensus.drain_writes(FINISH_TIMEOUT).await;
+
         // Append streams last for a leader's term and watches for as long as their clients want, so both
         // would block server shutdown.
         etcd.close();
@@ -327,6 +334,8 @@ impl Node {
         if let (Err(error), ()) = tokio::join!(servers.stop(), archiving) {
             tracing::warn!(code = "shutdown_unclean", %error, "failed to stop a server cleanly");
         }
+
+        // Stop Raft before the stores that it writes to. The log is closed even if the state cannot be flushed.
         if service.node.raft.shutdown().await.is_err() {
             tracing::warn!(code = "shutdown_unclean", "failed to stop Raft cleanly");
         }
@@ -336,6 +345,7 @@ impl Node {
                 Err(StorageError::Database { action: "flushing the state", reason: error.to_string() })
             });
         let closed = service.node.log.close().await;
+
         if let Some(tracker) = service.admission.tracker.clone() {
             // Losing the last access log lines does not fail the shutdown.
             let _ = tokio::task::spawn_blocking(move || tracker.flush()).await;
@@ -396,8 +406,10 @@ fn fd_budget(config: &Config) -> Result<FdBudget, StartError> {
     if limit < required {
         return Err(StartError::OpenFiles { limit, required });
     }
+
     let mut budget = FdBudget::new(limit, threads);
     budget.clients = budget.clients.min(config.storage.host.max_connections());
+
     let FdBudget { clients, spare, .. } = budget;
     if limit < fd_limit::RECOMMENDED_FD_LIMIT {
         tracing::warn!(

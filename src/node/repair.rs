@@ -48,6 +48,7 @@ pub(super) async fn repair_if_pending(
         })?;
         Ok(true)
     };
+
     // An interrupted repair may have left nothing but the marker file.
     if !marker::is_empty(data) {
         let base = with_liveness(config, "verifying its log and snapshot for a repair", || {
@@ -65,6 +66,8 @@ pub(super) async fn repair_if_pending(
             Err(corruption) if corruption.is_corruption() => corruption,
             Err(error) => return Err(error.into()),
         };
+
+        // The log is corrupt. Wiping it loses this node's votes and the entries that it has acknowledged.
         if let Err(blocker) = wait_until_safe_to_wipe(config, data, tls).await? {
             tracing::error!(
                 code = "corrupt_log",
@@ -88,17 +91,21 @@ async fn wait_until_safe_to_wipe(
         Transport::new(tls.peer_client(config), Arc::clone(data), Encoding::Binary).with_urls_from(config);
     let quarantined =
         Arc::new(QuarantinedNode::new(Arc::clone(data), transport, config.security.requires_secret()));
+
     let Listeners { http, peers, mut grpc } = Listeners::bind(config)?;
     // This can take days. Close the gRPC ports, so that etcd clients and load balancers fail over immediately.
     grpc.retain(|listener| listener.only_probes);
     let probe_ports = Listeners { http: None, peers: Vec::new(), grpc };
     let _probes =
         StartupProbes::start(config.id, "waiting until it can replace its corrupt log", &probe_ports, tls)?;
+
+    // On the other ports, every request learns why the node is unavailable.
     let reason = Arc::new(Unavailable::Quarantined(Arc::clone(&quarantined)));
     let http = http.map(|listener| (listener, tls.http(peers.is_empty())));
     let listeners = peers.into_iter().map(|(listener, uses_tls)| (listener, tls.peer(uses_tls))).chain(http);
     let servers = listeners
         .map(|(listener, acceptor)| Box::pin(serve_unavailable(listener, acceptor, Arc::clone(&reason))));
+
     let settle_time = QUORUM_LOSS_DETECTION + 2 * config.raft.election_timeout_max;
     let cert_reloader = tokio::spawn(tls.reload_periodically());
     let outcome = tokio::select! {
@@ -129,10 +136,12 @@ pub(super) fn restart_if_corrupt(error: StartError, config: &Config, data: &Data
     };
     let corruption = error.corruption().filter(is_certain).cloned();
     let Some(corruption) = corruption else { return error };
+
     request_scrub(data);
     if !config.storage.auto_repair {
         return error;
     }
+
     match restart_for_repair(data, &corruption) {
         Ok(purpose) => StartError::RestartForRepair(format!(
             "this node's data is corrupt ({corruption}); restarting {purpose}"

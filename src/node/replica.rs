@@ -182,6 +182,8 @@ pub async fn start_replica(
         cache_follows_data: config.storage.has_default_block_cache,
         ..EngineOptions::new(config.storage.block_cache_bytes, write_buffer_bytes)
     };
+
+    // The log opens first, because the state is checked against it.
     let log = open_log(config, &data, &addrs.advertise, &engine, log_options, fatal).await?;
     tracing::debug!(last = log.durable().borrow().map(|last| last.index), "start: opened the Raft log");
     let inflight = MemoryBudget::new(config.limits.max_inflight_bytes);
@@ -192,12 +194,15 @@ pub async fn start_replica(
     let applied = state_machine.applied_index().load(Ordering::Acquire);
     let revision = state_machine.mvcc().revision();
     tracing::debug!(applied, revision, "start: opened the state machine");
+
     #[cfg(not(feature = "simulation"))]
     {
         let is_log_stalled = log.stall_check();
         let is_state_stalled = state_machine.stall_check();
         super::stall_watchdog::start(move || Some(is_log_stalled()? || is_state_stalled()?))?;
     }
+
+    // This release cannot apply the entries of a higher feature level.
     let level = state_machine.mvcc().feature_level();
     if level > config.feature_level {
         return Err(StartError::OldRelease { level, known: config.feature_level });
@@ -217,6 +222,8 @@ pub async fn start_replica(
     let network = Network::new(transport.clone(), log.timeline(), SnapshotRate::from_config(config));
     let raft = start_raft(config, &data, network, &log, &state_machine).await?;
     tracing::debug!(revision = state_machine.mvcc().revision(), "start: Raft is running");
+
+    // The other members may already require a peer key that this node's state does not have yet.
     if !requires_secret && state_machine.auth_store().peer_key().is_none() {
         let unapplied = state_machine.applied_index().load(Ordering::Acquire) + 1;
         let mut key = peer_key::find_in_log(log.clone(), unapplied).await;
@@ -227,10 +234,13 @@ pub async fn start_replica(
             transport.set_fallback_key(key);
         }
     }
+
+    // From here on, the vote guard decides whether this node may campaign.
     let elect_raft = raft.clone();
     let set_campaigning = move |may| elect_raft.runtime_config().elect(may);
     let vote_guard = VoteGuard::new(Arc::clone(&data), log.durable(), runtime.clone(), set_campaigning)?;
 
+    // The service handles the requests of clients, and `inbound` those of peers.
     let signed_tokens = JwtProvider::from_options(&config.security.auth_token);
     let signed_tokens = signed_tokens.map_err(|error| StartError::Config(error.to_string()))?;
     let admission = AdmissionController::open(
@@ -319,6 +329,7 @@ async fn start_raft(
             let corruption = state_machine.corruption().or_else(|| log.corruption());
             corruption.map_or_else(|| StartError::Raft(fatal.to_string()), StartError::Storage)
         })?;
+
     let resumes_term = Mutant::LeaderRestore.is_active();
     #[cfg(feature = "simulation")]
     let resumes_term = resumes_term || crate::simulation::world().restores_leaders();
@@ -326,6 +337,7 @@ async fn start_raft(
         // The planted bug: a leader that has lost an unsynced tail reuses its log ids for other entries.
         let _ = raft.vote(VoteRequest::new(vote, log.end())).await;
     }
+
     // Raft may start an election before the `VoteGuard` takes effect.
     let is_caught_up = data.cluster_state().is_none_or(|it| it.vote_after.is_none());
     raft.runtime_config()
@@ -344,6 +356,8 @@ async fn open_state(
 ) -> Result<StateMachineStore, StartError> {
     let marker = RepairMarker::load(data).filter(|last| last.is_pending(data) && config.storage.auto_repair);
     let purged = log.purged();
+
+    // Unless a repair is pending, the state or a snapshot must cover the entries that the log has purged.
     let Some(marker) = marker else {
         let state_machine = StateMachineStore::open(data, engine, log.durable(), inflight)?;
         state_machine.check_log()?;
@@ -354,6 +368,8 @@ async fn open_state(
         }
         return Ok(state_machine);
     };
+
+    // The state is corrupt. If nothing is left of it, only another voter can replace it.
     let cached =
         CachedMembership::load(data).and_then(|membership| membership.into_membership(data.node_id()));
     let members = cached.unwrap_or_default();
@@ -394,6 +410,8 @@ async fn open_log(
     }
     let log = RocksLogStore::open(&data.log(), options, fatal)?;
     check_vote(&log, data)?;
+
+    // The log of a new cluster continues where the adopted state ends.
     if let Some(end) = adopted {
         log.start_after(end).await?;
     }
@@ -441,6 +459,7 @@ fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
         quorum_loss_probe_interval: None,
         ..RaftConfig::default()
     };
+
     // A validated configuration always passes; a hand-built one may not.
     raft.validate().map_err(|_| {
         let order = "heartbeat_interval, election_timeout_min and election_timeout_max must each be \

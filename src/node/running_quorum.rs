@@ -41,6 +41,7 @@ pub async fn running_quorum(
     let client = NodeTls::load(config, data.root())?.peer_client(config);
     let transport = &Transport::new(client, Arc::clone(data), Encoding::Json).with_urls_from(config);
     let cluster = data.cluster_state().map(|it| it.cluster_id.to_string());
+
     // An old directory may know none of today's voters.
     for peer in
         join_all(config.network.join.iter().map(|addr| send_handshake(transport, ANY_NODE, addr, None))).await
@@ -48,6 +49,8 @@ pub async fn running_quorum(
         let theirs = peer.ok().filter(|peer| peer.cluster_id == cluster).and_then(|peer| peer.membership);
         membership = theirs.filter(|it| it.index > membership.index).unwrap_or(membership);
     }
+
+    // Probe the members, and start over whenever one of them reports a newer membership.
     loop {
         // Include this node's own address: the directory may be a copy.
         let members = membership.addrs.clone().into_iter();
@@ -83,6 +86,7 @@ pub async fn running_quorum(
                 Ok(_) | Err(_) => {}
             }
         }
+
         if membership.index == known {
             voters.retain(|id| membership.is_voter(*id));
             let is_certain = membership.is_quorum(&certain);

@@ -51,11 +51,14 @@ impl Servers {
         let grpc_addr = listeners.grpc_addr()?;
         let raft_routes = network::raft::routes(inbound, service);
         let etcd_routes = network::etcd_gateway::routes(etcd.json_handler());
+
         let start_peer = |(listener, uses_tls)| {
             let options = HttpOptions { acceptor: tls.peer(uses_tls), ..HttpOptions::clone(options) };
             network::start_peer(listener, &options, raft_routes.clone())
         };
         let peers = listeners.peers.into_iter().map(start_peer).collect::<io::Result<Vec<_>>>()?;
+
+        // Without a peer listener, the HTTP port serves the Raft routes too.
         let http = match listeners.http {
             Some(listener) if peers.is_empty() => {
                 let routes = move |config: &mut _| {

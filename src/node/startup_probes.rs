@@ -68,6 +68,8 @@ impl StartupProbes {
                 servers.push(serve_unavailable(port.try_clone()?, tls.etcd_probes(listener), reason(true)));
             }
         }
+
+        // With a thread and a runtime of their own, the probes respond even while the caller blocks.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         for server in servers {
             runtime.spawn(server);

@@ -34,6 +34,8 @@ pub fn prepare(config: &Config) -> Result<(), StartError> {
     if config.etcd.is_some() {
         move_restored_into(&config.data_dir)?;
     }
+
+    // Without etcd's data there is nothing to prepare, and a takeover that has begun cannot continue.
     let files = EtcdFiles::new(&config.data_dir);
     let Some((cluster, position)) = config.takeover() else {
         if !files.is_taking_over() {
@@ -52,6 +54,8 @@ pub fn prepare(config: &Config) -> Result<(), StartError> {
         revision,
         "taking over etcd's data"
     );
+
+    // Resume an earlier attempt on the same data, or else check the data and begin a new one.
     let is_restored = position.restored_digest.is_some();
     let fingerprint =
         serde_json::json!({ "cluster": cluster.key, "node": config.id, "position": position }).to_string();
@@ -64,17 +68,22 @@ pub fn prepare(config: &Config) -> Result<(), StartError> {
         }
         files.begin(config.id, &fingerprint)?;
     }
+
+    // Nothing is left to do if the node has a cluster, or has completed its import.
     let wal_dir = config.etcd.as_ref().and_then(|etcd| etcd.wal_dir.as_deref());
     let data = DataDir::open_with_wal_dir(&config.data_dir, config.id, wal_dir)?;
     let is_source = files.take_import_request() || is_known_source(cluster, config.id, position);
     if data.cluster_state().is_some() || data.needs_force_new_cluster() {
         return Ok(());
     }
+
     // An interrupted import leaves part of a state.
     clear(&data.state())?;
     if !is_source {
         return Ok(());
     }
+
+    // Only the source imports etcd's database. The other members receive its state through Raft.
     file_system::check(&data)?;
     let work = || import(&data, &database_path(config), config.storage.host.memory);
     with_liveness(config, "importing etcd's data", work).map_err(|reason| StartError::Takeover(vec![reason]))

@@ -69,6 +69,7 @@ impl NodeTls {
         let secret = secrets.next();
         let secret =
             secret.map(|it| ClusterSecret::new(config.id, it, secrets.next(), security.requires_secret()));
+
         let dialer = dialer_settings(config, data_dir).map(Tls::load);
         Ok(Self {
             peer_dialer: dialer.transpose().map_err(|error| StartError::Config(error.to_string()))?,
@@ -205,6 +206,7 @@ impl NodeTls {
         if self.all().next().is_none() && self.secret.is_none() {
             return;
         }
+
         let role = |tls: &Tls| ("listener", tls.settings().label.to_owned());
         let expiries = self.all().flat_map(|tls| {
             tls.expiries().into_iter().map(move |expiry: Expiry| {
@@ -217,10 +219,12 @@ impl NodeTls {
         });
         let help = "Seconds until the first certificate of this kind expires; negative once it has expired";
         out.gauges("tls_certificate_expiry_seconds", help, expiries);
+
         let reload_failures: Vec<(Labels, u64)> =
             self.all().map(|tls| (vec![role(tls)], tls.reload_failures())).collect();
         let help = "Failed reloads of changed certificate files";
         out.counters("tls_reload_failures", help, reload_failures);
+
         let reasons = self.handshake_failures.counts_by_name();
         let reasons = reasons.into_iter().map(|(reason, count)| (vec![("reason", reason.to_owned())], count));
         out.counters("tls_handshake_failures", "Connections that failed the TLS handshake", reasons);
@@ -243,6 +247,7 @@ pub(super) fn check_certificates(config: &Config) -> Vec<String> {
             Err(error) => Some(error.to_string()),
         }
     };
+
     let dir = &config.data_dir;
     let all = [
         settings(config, dir, "clients", &tls.clients),
@@ -309,6 +314,7 @@ fn settings(config: &Config, data_dir: &Path, role: &'static str, side: &TlsSide
             }
         }
     };
+
     let names = match (&side.allowed_cns[..], &side.allowed_hostnames[..]) {
         ([], []) => AllowedNames::Any,
         ([], hosts) => AllowedNames::Hosts(hosts.to_vec()),

@@ -89,6 +89,7 @@ where
         Ok(response) => response.map_err(|error| to_rpc_error(&error))?,
         Err(_) => return Err(timed_out(&transport, target)),
     };
+
     let responses = ResponseStream {
         body: BodyStream::new(response.into_body()),
         decoder: FrameDecoder::new(encoding),
@@ -151,7 +152,9 @@ pub(super) async fn send_responses(
 ) {
     let mut results = pin!(results);
     let mut outbox = Outbox::new(encoding);
+
     loop {
+        // Frames collect in the outbox until one is urgent, they fill it, or the oldest has waited long enough.
         let is_due = tokio::select! {
             biased;
             // Urgent, because the leader may be deferring a commit that the new watcher waits for.
@@ -174,6 +177,7 @@ pub(super) async fn send_responses(
             return;
         }
     }
+
     outbox.flush(responses).await;
 }
 
@@ -361,11 +365,13 @@ impl ResponseStream {
                 Ok(None) => {}
                 Err(error) => return Some(Err(RPCError::Network(NetworkError::new(&error)))),
             }
-            // On a thin link, only keep-alive frames may arrive for minutes.
+
+            // On a thin link, only keep-alive frames may arrive for minutes, so the lag is checked without a response.
             let acknowledged = self.inflight.lock().tracker.as_ref().and_then(Tracker::acknowledged);
             if acknowledged.is_some_and(|index| self.transport.is_cut_off(index)) {
                 return Some(Err(self.cut_off()));
             }
+
             match self.next_chunk().await {
                 Ok(Some(chunk)) => self.decoder.push(&chunk),
                 Ok(None) => return None,
@@ -421,6 +427,7 @@ impl ResponseStream {
             let mut inflight = self.inflight.lock();
             inflight.silent_since = (!inflight.sent.is_empty() || inflight.has_ended).then(Instant::now);
         }
+
         loop {
             let silent_since = self.inflight.lock().silent_since;
             match timeout_at(silent_since.unwrap_or_else(Instant::now) + STALL, self.body.next()).await {

@@ -109,6 +109,8 @@ impl<S: Stream<Item = Append> + Unpin> Appends<S> {
     async fn next(&mut self) -> Option<Append> {
         let mut append = self.requests.next().await?;
         let ready_at = Instant::now();
+
+        // Merge the appends that follow into this one for as long as it may be deferred.
         let mut counted = None;
         while let Some(deadline) = self.deadline(&append, ready_at) {
             // Count it only once, except that a commit that gains entries counts as an append too.
@@ -118,6 +120,7 @@ impl<S: Stream<Item = Append> + Unpin> Appends<S> {
                 let deferrals = if is_commit { deferred_commits } else { deferred_appends };
                 deferrals.increment();
             }
+
             tokio::select! {
                 biased;
                 () = self.flush.notified() => {}
@@ -128,6 +131,7 @@ impl<S: Stream<Item = Append> + Unpin> Appends<S> {
                 () = sleep_until(deadline) => break,
             }
         }
+
         if append.entries.is_empty() {
             // The entries that follow from the commit can still share its socket write.
             tokio::task::yield_now().await;

@@ -232,6 +232,7 @@ impl Peer {
         let mut tracker = self.transport.peer_status().followers.track(self.target, rpc.vote);
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         tracker.record_sent(last);
+
         let response =
             self.call(self.append_purpose, RPCTypes::AppendEntries, "/append", &rpc, STALL).await?;
         if let AppendResponse::Rejected(rejection) = response {
@@ -240,6 +241,7 @@ impl Peer {
             self.record_rejection(&tracker, &rejection)?;
             return Ok(Err(rejection.into()));
         }
+
         tracker.record_acknowledged(last);
         self.unreported_ack.notify_one();
         self.transport.peer_status().heartbeat_acks(self.target).notify_waiters();
@@ -277,6 +279,7 @@ impl Peer {
         {
             return Some(AppendError::Conflict { log_id, hint: None });
         }
+
         // Likewise, an idle leader would never learn that it was deposed.
         if let Some(vote) = *self.higher_vote.lock()
             && vote > rpc.vote
@@ -322,6 +325,7 @@ impl Peer {
             drop(unanswered);
             response
         });
+
         tokio::select! {
             biased;
             response = task => self.report_response(response),
@@ -399,6 +403,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         if self.append_purpose == Purpose::Heartbeat {
             return stream_append_sequential(self, input, option);
         }
+
         Box::pin(async move {
             // An idle follower needs the stream too, because its end reveals that the leader has exited
             // (`consensus/failure_detector.rs`). It gets one once it responds to a heartbeat.
@@ -412,13 +417,17 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 },
                 () = heartbeat_acks.notified() => None,
             };
+
             // Retransmissions would renew the follower's lease as heartbeats do.
             let _ = self.transport.peer_status().is_suppressed.subscribe().wait_for(|it| !it).await;
+
             // A new leader commits nothing until it has found where the follower's log matches, with a stream of
             // one append for each probe. These reuse a pooled connection too.
             if let Some(probe) = self.take_probe(&mut first, &mut input) {
                 return stream_append_sequential(self, stream::iter([probe]), option).await;
             }
+
+            // All other appends are pipelined in one exchange.
             let requests = stream::iter(first).chain(input);
             let timeline = Arc::clone(&self.timeline);
             let opening =

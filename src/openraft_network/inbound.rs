@@ -270,6 +270,7 @@ impl Inbound {
     fn identify_sender(&self, headers: Headers<'_>) -> Result<Sender, PeerRejection> {
         self.check_key(headers)?;
         self.check_handshake(headers)?;
+
         let cluster = headers.cluster.map(|cluster| cluster.parse().unwrap_or(ClusterId(0)));
         if let (Some(other), Some(cluster_state)) = (cluster, self.inner.data.cluster_state())
             && cluster_state.cluster_id != other
@@ -279,6 +280,7 @@ impl Inbound {
                 other,
             }));
         }
+
         let refill_to = headers.refill.and_then(|refill| {
             let (term, index) = refill.split_once('/')?;
             Some(LogPosition { term: term.parse().ok()?, index: index.parse().ok()? })
@@ -392,6 +394,7 @@ impl Inbound {
         self.inner.vote_guard.may_follow(&request.vote)?;
         let entries = request.entries.iter().map(|entry| entry.log_id);
         self.check_committed(&request.vote, entries.chain(request.prev_log_id).chain(request.leader_commit))?;
+
         // A leader only sends positions of its own term.
         if let Some(end) = sender.refill_to
             && end.term == request.vote.leader_id.term
@@ -443,6 +446,7 @@ impl Inbound {
         let prev = request.prev_log_id;
         let raft = self.inner.raft.clone();
         let mut response = Box::pin(async move { raft.append_entries(request).await });
+
         // Raft waits while the log's queue is full. On slow disks the leader would lose its quorum meanwhile,
         // reject writes and fall silent.
         match tokio::time::timeout(HEARTBEAT_WAIT, &mut response).await {
@@ -462,10 +466,12 @@ impl Inbound {
     /// first waits for it, without a timeout.
     pub async fn learn_commit(&self, leader: NodeId, LeaderCommit { vote, committed }: LeaderCommit) {
         let Inner { raft, log, .. } = &*self.inner;
+
         // Raft takes this for a heartbeat, which would hide that the leader cannot reach this node.
         if committed.index > log.end().map_or(0, |end| end.index + 1) {
             let _ = log.durable().wait_for(|it| it.is_some_and(|it| it.index >= committed.index)).await;
         }
+
         // The entry may still be on its way. Without a previous log id, Raft commits only as far as the appends of this
         // leader have matched the log, and truncates nothing.
         let request = AppendEntriesRequest {
@@ -537,6 +543,7 @@ impl Inbound {
     ) -> Result<mpsc::Receiver<Bytes>, PeerRejection> {
         self.check_initialized(sender)?;
         self.inner.vote_guard.ensure_not_diverged()?;
+
         let (responses, receiver) = mpsc::channel(STREAM_WINDOW);
         let this = self.clone();
         let mut closed = self.inner.closed.subscribe();
@@ -550,6 +557,8 @@ impl Inbound {
                 () = send_responses(results, watched, encoding, &responses) => {}
                 _ = closed.wait_for(|closed| *closed) => return,
             }
+
+            // The end of the stream may mean that the leader's process has died.
             this.inner.transport.peer_status().record_hangup();
         });
         Ok(receiver)
@@ -621,14 +630,17 @@ impl Inbound {
         let request = VoteRequest::decode(encoding, body)?;
         check_vote(&request)?;
         self.inner.vote_guard.may_vote()?;
+
         let candidate_log = request.last_log_id;
         let mut response = self.inner.raft.pre_vote(request).await.map_err(stopped)?;
+
         // A candidate with a shorter log may never win, so this node campaigns without waiting for its own timeout.
         // Raft ignores that until the leader's lease has expired.
         let should_campaign = candidate_log < response.last_log_id && response.vote.is_committed();
         if should_campaign && self.inner.vote_guard.may_campaign() {
             self.inner.raft.trigger().elect(true).await.map_err(stopped)?;
         }
+
         // Checked last, because Raft handles the request only after it has saved a pending vote.
         response.vote_granted &= !self.awaits_election_result();
         response.vote_granted &=
@@ -657,16 +669,19 @@ impl Inbound {
         self.check_initialized(sender)?;
         let request = TransferLeaderRequest::decode(encoding, body)?;
         check_transfer(&request)?;
+
         let me = self.inner.data.node_id();
         // The target's vote request overrides the leader's lease. Raft would expire it now, and so this node would
         // campaign before a target with a slow disk does.
         if *request.to_node_id() != me {
             return Ok(TransferLeaderResponse::<TypeConfig>::Ok(()).encode(encoding));
         }
+
         // Raft waits for the leader's last entries too, but only for the minimum election timeout.
         let mut durable = self.inner.log.durable();
         let flushed = durable.wait_for(|durable| durable.as_ref() >= request.last_log_id());
         let _ = tokio::time::timeout(ELECTION_RPC_TIMEOUT, flushed).await;
+
         self.inner.vote_guard.may_lead()?;
         // Raft would have even a learner campaign, and let it lead.
         let is_voter = with_raft_state(&self.inner.raft, move |state| {
@@ -675,6 +690,7 @@ impl Inbound {
         if !is_voter.await.map_err(stopped)? {
             return Err(PeerRejection::NotVoter);
         }
+
         Ok(self.inner.raft.handle_transfer_leader(request).await.map_err(stopped)?.encode(encoding))
     }
 
@@ -710,6 +726,8 @@ impl Inbound {
         chunks: mpsc::Receiver<Bytes>,
     ) -> Result<Bytes, PeerRejection> {
         self.check_initialized(sender)?;
+
+        // The receiving task announces the sender's vote, and writes nothing until it is told to proceed.
         let (announced, announcement) = oneshot::channel();
         let (proceed_tx, proceed_rx) = oneshot::channel();
         let snapshots = self.inner.state_machine.snapshots().dir().to_owned();
@@ -718,6 +736,7 @@ impl Inbound {
         let receiving = tasks::spawn_waiting(&self.inner.runtime, async move {
             receive(chunks, encoding, &snapshots, &name, &partial, announced, proceed_rx).await
         });
+
         // A snapshot that this node requested for repair need not come from the leader.
         let is_awaited = self.inner.state_machine.awaits_repair_snapshot();
         if let Ok(theirs) = announcement.await {
@@ -728,6 +747,7 @@ impl Inbound {
             self.inner.vote_guard.may_follow(&theirs)?;
             let _ = proceed_tx.send(());
         }
+
         let received = receiving.await.map_err(stopped)?;
         if matches!(received, Err(ReceiveError::NoSpace { .. })) {
             self.inner.state_machine.snapshots().request_space();
@@ -739,16 +759,20 @@ impl Inbound {
             rejection
         })?;
         self.inner.state_machine.counters().snapshot_syncs.observe(fsync_time);
+
+        // A corrupt node only stores the snapshot, and installs it at its next start.
         if is_awaited {
             let state_machine = self.inner.state_machine.clone();
             let storing = tasks::spawn_blocking(move || state_machine.save_repair_snapshot(&meta, &dir));
             storing.await.map_err(stopped)?.map_err(ReceiveError::from)?;
             return Err(PeerRejection::SnapshotStored);
         }
+
         // Raft would stop the node if the snapshot could not be installed.
         let committed = self.inner.raft.metrics().borrow_watched().local_committed;
         check_snapshot(&vote, &meta, committed)?;
         self.check_committed(&vote, meta.last_log_id)?;
+
         let snapshot = Snapshot { meta, snapshot: dir };
         let response = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
         self.inner.flow_control.record_snapshot();
@@ -777,6 +801,9 @@ impl Inbound {
                     return Poll::Ready(None);
                 }
             }
+
+            // The next append is incomplete. If a part of it is already here, tell the leader that it is making
+            // progress.
             let Some(chunk) = ready!(chunks.poll_recv(context)) else { return Poll::Ready(None) };
             if !decoder.is_empty() {
                 keep_alive();

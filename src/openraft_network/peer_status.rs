@@ -192,6 +192,7 @@ impl PeerStatus {
         if target == ANY_NODE {
             return;
         }
+
         let mut down = self.down.lock();
         match reachable {
             Ok(()) if down.remove(&target).is_some() => {
@@ -210,6 +211,8 @@ impl PeerStatus {
                     );
                     Outage::default()
                 });
+
+                // A peer that calls this node, but cannot be called, may be behind a blocked port.
                 if std::mem::take(&mut outage.has_called) {
                     let [latest, _] = outage.failed_after_call;
                     outage.failed_after_call = [Some(Instant::now()), latest];

@@ -87,11 +87,14 @@ impl PeerUrls {
             let former: &[String] = if stays { &member.former_peer_urls } else { &[] };
             (*id, member.peer_urls.iter().chain(former).cloned().collect())
         });
+
+        // Each address stands for the last list that has it, so the current URLs take precedence.
         let mut wanted = BTreeMap::new();
         for (id, listed) in configured.chain(former).chain(current) {
             let urls = self.candidates(&listed);
             wanted.extend(listed.iter().filter_map(|url| Some((dial_addr(url)?, (id, urls.clone())))));
         }
+
         let lists = wanted.into_iter().map(|(addr, (id, urls))| {
             let list = self.list_for(&addr, id, urls);
             (addr, list)

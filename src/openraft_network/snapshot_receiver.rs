@@ -127,6 +127,7 @@ pub async fn receive(
     for file in reused {
         verifier.add_verified(&file.name, file.checksum);
     }
+
     let mut fsync_time = Duration::ZERO;
     for file in &files {
         verifier.begin(&file.name);

@@ -139,6 +139,8 @@ pub async fn send(
         let reason = "this node's data is corrupt; another node must take over leadership";
         return Err(TransferError::Rejected(reason.to_owned()));
     }
+
+    // Ask the peer which files it has kept from an interrupted transfer.
     let encoding = transport.encoding();
     let files = snapshot.snapshot.clone();
     let mut cancel = pin!(cancel);
@@ -147,6 +149,8 @@ pub async fn send(
         closed = &mut cancel => return Err(TransferError::Cancelled(closed)),
         reused = offer_files(transport, target, addr, files.clone()) => reused?,
     };
+
+    // A separate task reads the other files, and feeds them into the request body.
     let (frames, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let progress = Arc::new(AtomicU64::new(0));
     let is_complete = Arc::new(AtomicBool::new(false));
@@ -168,6 +172,8 @@ pub async fn send(
     let reader = tasks::spawn_waiting(&Handle::current(), async move {
         job.run().await.inspect_err(|error| reader_transport.report_corruption(error))
     });
+
+    // The peer responds once it has installed the snapshot, or as soon as it rejects it.
     let body: PeerBody = StreamBody::new(ReceiverStream::new(receiver)).boxed_unsync();
     let exchange = async {
         let opening =
@@ -188,6 +194,7 @@ pub async fn send(
         SnapshotResponse::decode(encoding, body_bytes.to_bytes())
             .map_err(|error| TransferError::Rejected(error.to_string()))
     };
+
     let timeouts = Timeouts { stall: STALL_TIMEOUT, outage: OUTAGE_TIMEOUT, install: INSTALL_TIMEOUT };
     let is_reachable = || transport.peer_status().is_reachable(target);
     let result = tokio::select! {
@@ -201,6 +208,8 @@ pub async fn send(
         }
         response = exchange => response,
     };
+
+    // If the whole snapshot was sent, the peer may have installed it.
     match result {
         Err(TransferError::Interrupted(reason)) if is_complete.load(Ordering::Relaxed) => {
             Err(TransferError::Unconfirmed(reason))
@@ -220,6 +229,8 @@ async fn offer_files(
     let listed = tasks::spawn_blocking(move || ReusableFiles::list(node, &snapshot)).await;
     // If the files are unreadable, the transfer reports that.
     let Ok(Ok(Some(ReusableFiles { origin, mut files }))) = listed else { return Ok(None) };
+
+    // Offer the files in batches. The peer verifies its copies of each batch before it responds.
     let mut reused = Vec::new();
     while !files.is_empty() {
         let offer = ReusableFiles { origin: origin.clone(), files: take_offer(&mut files) };
@@ -233,6 +244,7 @@ async fn offer_files(
         }
         reused.extend(offer.files.into_iter().filter(|file| verified.contains(&file.name)));
     }
+
     if !reused.is_empty() {
         let reused_bytes: u64 = reused.iter().map(|file| file.size).sum();
         tracing::info!(
@@ -343,6 +355,7 @@ impl ReadJob {
     /// Streams the files. On failure the stream ends without its end frame, so the peer cannot mistake a
     /// partial snapshot for a complete one.
     async fn run(self) -> io::Result<()> {
+        // Name the files that the peer reuses. They are not read again.
         let mut verifier = StreamVerifier::default();
         let mut skipped = BTreeSet::new();
         if let Some(reused) = &self.reused {
@@ -354,6 +367,8 @@ impl ReadJob {
                 return Ok(());
             }
         }
+
+        // Announce the files that follow.
         let missing = self.dir.files()?.into_iter().filter(|(name, _)| !skipped.contains(name));
         let files: Vec<_> = missing.map(|(name, size)| SnapshotFile { name, size }).collect();
         let begin = SnapshotFrame::Begin { vote: self.vote, meta: self.meta.clone(), files: files.clone() };
@@ -361,6 +376,8 @@ impl ReadJob {
         if !self.send(&begin).await {
             return Ok(());
         }
+
+        // Send them in chunks, and verify them on the way.
         let started = Instant::now();
         let mut sent = 0_u64;
         for file in files {
@@ -381,6 +398,8 @@ impl ReadJob {
                 self.throttle(sent, started).await;
             }
         }
+
+        // The end frame makes the snapshot valid, so it is sent only if the files match their manifest.
         let finished =
             verifier.finish().map_err(|fault| StorageError::from_manifest_error(self.dir.path(), &fault));
         if !Mutant::UnverifiedTransfer.is_active() {

@@ -484,6 +484,7 @@ impl Transport {
                 request = request.header(HEADER_REFILL, format!("{}/{}", end.term, end.index));
             }
         }
+
         // The recipient of a handshake is not yet known, so it gets no credentials.
         if path != HANDSHAKE_PATH
             && let Some(authorization) = self.authorization(target)
@@ -592,7 +593,9 @@ impl Transport {
     ) -> Result<Bytes, PeerError> {
         let counters = self.counters(target);
         let started = Instant::now();
+
         let round_trip = async {
+            // Concurrent confirmations can share one request.
             let mut shared = None;
             if purpose == Purpose::Confirmation {
                 match self.inner.confirmations.join(target, path, &body).await {
@@ -630,6 +633,7 @@ impl Transport {
             }
             Ok(body)
         };
+
         timeout(deadline, round_trip).await.unwrap_or_else(|_| {
             counters.failed();
             Err(PeerError::Timeout { target, addr: addr.to_owned(), after: deadline })

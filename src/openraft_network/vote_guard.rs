@@ -211,6 +211,7 @@ impl VoteGuard {
             %end,
             "this node does not vote until its log has caught up with the leader's"
         );
+
         let this = self.clone();
         self.inner.runtime.spawn(async move {
             let mut durable_log = this.inner.durable_log.clone();
@@ -218,6 +219,7 @@ impl VoteGuard {
             if durable_log.wait_for(|last| reaches(last.as_ref(), end)).await.is_err() {
                 return;
             }
+
             // Do this even if persisting fails below: the log itself proves that the node has caught up.
             this.update_campaigning();
             if this.may_vote().is_ok() {

@@ -80,6 +80,8 @@ impl ConnectionState {
                     CREDENTIAL_HEADERS.into_iter().filter_map(&header).skip(1).flat_map(str::from_utf8);
                 check(presented_credentials(&header)).or_else(|| others.find_map(|other| check(Some(other))))
             });
+
+        // An authenticated request needs a client slot for its connection.
         if let Some(principal) = principal {
             self.charge_to(self.address.or_user(&principal), is_exclusive);
             if !self.mark_authenticated() {
@@ -87,6 +89,8 @@ impl ConnectionState {
             }
             return Some(AuthState::Authenticated { principal, _busy: self.busy() });
         }
+
+        // Any other request enters the pre-auth pool, weighted by its headers, and may be evicted from there.
         if is_exclusive {
             self.charge_to(FlowKey::default(), true);
         }

@@ -47,6 +47,8 @@ impl Connections {
             self.record_rejection();
             return None;
         };
+
+        // Every connection starts in the pre-auth pool of its port, which closes it on eviction.
         let close = CancellationToken::new();
         let PreAuthPools { client_port, peer_port, .. } = &self.preauth;
         let pool = if port.serves_clients { client_port } else { peer_port };
@@ -64,6 +66,7 @@ impl Connections {
             is_blocked: AtomicBool::new(false),
             last_used: AtomicU64::new(0),
         });
+
         // The connection may stay silent for a long time before its first byte reveals the protocol. No
         // client is evicted for it until then, because it may be a peer's.
         if is_unsecured && self.clients.lock().by_id.len() < self.fd_budget.clients {

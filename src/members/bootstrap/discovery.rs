@@ -169,6 +169,8 @@ impl Bootstrap {
         if !blockers.is_empty() {
             return Some([&blockers[..], &unreachable[..]].concat().join("; "));
         }
+
+        // Most of the messages below end with how to bootstrap the cluster anyway.
         let (needed, all) = discovery.quorum();
         let init = if self.node.config.etcd.is_some() {
             "start the others with an --initial-cluster that lists only them, and add the missing member later with `etcdctl member add`"
@@ -178,6 +180,7 @@ impl Bootstrap {
         } else {
             "run `kvorum init`".to_owned()
         };
+
         if !unreachable.is_empty() {
             let unreachable = unreachable.join("; ");
             Some(format!("{unreachable}. Start the missing nodes; or, only if the cluster is new, {init}"))

@@ -65,6 +65,7 @@ impl Bootstrap {
         let failed = |reason: String| JoinRejected::Failed { addr: addr.to_owned(), reason };
         let peer = self.peers.probe(ANY_NODE, addr).await.map_err(|error| failed(describe(&error)))?;
         let id = peer.node_id;
+
         let own_id = self.node.id();
         let own_addr = self.node.addrs.advertise.clone();
         let request = JoinRequest { id: own_id, addr: own_addr.clone(), votes };
@@ -78,6 +79,7 @@ impl Bootstrap {
             }
             Err(error) => return Err(failed(describe(&error))),
         };
+
         match serde_json::from_slice(&body) {
             Ok(ManageResponse::Done) => Ok(()),
             Ok(ManageResponse::Failed(error)) => Err(failed(error.into_error().to_string())),

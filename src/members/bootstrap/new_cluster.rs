@@ -36,6 +36,7 @@ impl Bootstrap {
             let message = "this node takes over etcd's data, and bootstraps its cluster once all members are running; its log says what it waits for";
             return Err(Error::Conflict { code: ErrorCode::AlreadyInitialized, message: message.to_owned() });
         }
+
         let discovery = self.discover().await;
         if !discovery.blockers.is_empty() {
             return Err(Error::Conflict {
@@ -43,6 +44,9 @@ impl Bootstrap {
                 message: discovery.blockers.join("; "),
             });
         }
+
+        // Choose the members, and the one that bootstraps. With given members, this node resumes its own interrupted
+        // attempt.
         let (bootstrap_node, members) = if given.is_empty() {
             (discovery.bootstrap_node(), discovery.voters.clone())
         } else {
@@ -131,6 +135,7 @@ impl Bootstrap {
         let own_id = self.node.id();
         let _guard = self.lock.lock().await;
         self.ensure_unclaimed().await?;
+
         // Resume an earlier attempt that was interrupted between the steps below.
         let resumable =
             if discovery.bootstrap_node() == Some(own_id) { discovery.resumable_cluster() } else { None };
@@ -139,6 +144,7 @@ impl Bootstrap {
         let cluster_id =
             pending_id.map_or_else(ClusterId::random, Ok).map_err(|error| self.node.internal(error))?;
         let cluster_id = *self.cluster_id.get_or_init(|| cluster_id);
+
         // Go in id order, so that of two concurrent attempts one wins the first node and the other fails
         // there.
         for (id, member) in &members {
@@ -156,6 +162,8 @@ impl Bootstrap {
                 self.peers.grant_join(&peer, &member.addr, cluster_id, None).await?;
             }
         }
+
+        // Every member now has the cluster id, and accepts this node's Raft messages.
         self.node.raft.initialize(members).await.map_err(|error| match error {
             RaftError::APIError(InitializeError::NotAllowed(_)) => self.already_initialized_error(),
             RaftError::APIError(
@@ -199,6 +207,7 @@ impl Bootstrap {
                 return Err(Error::Invalid(format!("duplicate node id {id}")));
             }
         }
+
         if !checked.contains_key(&own_id) {
             return Err(Error::Invalid(format!(
                 "this is node {own_id}, and it is not among the given members"
@@ -209,6 +218,8 @@ impl Bootstrap {
         {
             self.peers.reject_wrong_port(&own.addr).await?;
         }
+
+        // The others must be running, and belong to no cluster except that of the earlier attempt.
         for (id, member) in checked.iter().filter(|(id, _)| **id != own_id) {
             let handshake =
                 self.peers.probe(*id, &member.addr).await.map_err(|error| handshake_error(*id, &error))?;

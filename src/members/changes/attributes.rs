@@ -82,6 +82,7 @@ impl Changes {
         if stored == own {
             return true;
         }
+
         // A node that no longer runs with etcd's flags is identified by its id again.
         self.update_attributes(match own {
             Some(attributes) => MemberChange::Publish { id, attributes: Box::new(attributes) },

@@ -58,6 +58,8 @@ impl Changes {
         if status.state != ServerState::Leader {
             return Err(Error::NotLeader { node: self.node.id(), leader: status.leader_addr() });
         }
+
+        // Every member must report its level, including the learners.
         let incomplete = |message| Error::Conflict { code: ErrorCode::UpgradeIncomplete, message };
         let others = status.membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.node.id());
         let probes = join_all(others.map(|id| async move { (id, self.peers.probe_member(id).await) })).await;
@@ -73,10 +75,13 @@ impl Changes {
             }
             supported.push((member.feature_level, id));
         }
+
+        // The oldest release decides.
         let (level, oldest) = supported.iter().copied().min().unwrap_or_default();
         if level > self.node.feature_level() {
             let term = status.vote.leader_id().term;
             self.consensus.commit_internal(Write::FeatureLevel { term, level }).await?;
+            // The command has no effect if another leader has appended it.
             if self.node.feature_level() < level {
                 return Err(Error::unavailable("the leader changed, and the feature level was not raised"));
             }

@@ -32,12 +32,15 @@ pub(super) async fn run(raft: Raft, mut status: watch::Receiver<RaftStatus>) {
         else {
             return;
         };
+
+        // Leave time for the change to take its second step by itself.
         let changed = status.wait_for(|status| !leads_joint(status) || *status.membership.log_id() != joint);
         match tokio::time::timeout(SECOND_STEP_TIMEOUT, changed).await {
             Ok(Ok(_)) => continue,
             Ok(Err(_)) => return,
             Err(_) => {}
         }
+
         // An empty change performs just the second step, which leaves only the new voters.
         match raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), demotes).await {
             Ok(_) => tracing::info!("completed an interrupted membership change"),

@@ -57,10 +57,13 @@ impl Changes {
         if !is_member {
             self.peers.require_current_quorum().await?;
         }
+
         // A member that lost its data directory is readmitted by `rejoin.rs` instead.
         if !is_member && handshake.cluster_id.is_none() {
             self.join_empty_node(&handshake, addr).await?;
         }
+
+        // Record whether the node is to be promoted before adding it, so that a later leader knows too.
         let is_pending_voter =
             |it: &MemberAttributes| it.will_vote == Some(true) && it.peer_addrs().any(|it| it == addr);
         let votes = votes || self.member_attributes().values().any(is_pending_voter);
@@ -73,6 +76,7 @@ impl Changes {
                 return Err(Error::unavailable(format!("the leader changed before node {id} was added")));
             }
         }
+
         if is_member {
             return Ok(());
         }
@@ -150,6 +154,7 @@ impl Changes {
         let deadline = Instant::now() + timeout;
         // This is at or beyond the log end in the node's join grant, which it must reach before it may vote.
         let (target_index, _) = self.peers.progress_of(id);
+
         loop {
             self.require_addition(id, votes)?;
             let (last, matched) = self.peers.progress_of(id);
@@ -157,6 +162,7 @@ impl Changes {
             if has_applied && matched >= target_index && is_caught_up(matched, last) {
                 return Ok(());
             }
+
             if Instant::now() >= deadline {
                 return Err(Error::CatchUp {
                     message: format!(

@@ -48,17 +48,21 @@ impl Changes {
         let voters: std::collections::BTreeSet<_> = membership.voter_ids().collect();
         let mut all_attributes = self.member_attributes();
         let updates = self.pending_address_updates();
+
         // Read before the intents, which precede a learner's entry in the log and are then sure to be applied too.
         let applied: Vec<_> =
             membership.nodes().map(|(id, _)| self.node.state_machine.has_member(*id)).collect();
         let awaiting = self.peers.awaiting_promotion();
+
         let listed = membership.nodes().zip(applied).map(|((id, member), is_applied)| {
             // etcd lists a new address immediately, and scripts rely on that.
             let addr = updates.iter().find(|it| it.id == *id).map_or(&member.addr, |it| &it.addr);
+
             // This node knows its own attributes before they are published.
             let stored = all_attributes.remove(id);
             let own = if *id == self.node.id() { self.own_attributes(addr, stored.as_ref()) } else { None };
             let attributes = own.or(stored);
+
             ClusterMember {
                 id: *id,
                 addr: addr.clone(),

@@ -39,6 +39,7 @@ pub(super) async fn run(
             empty_members = transport.peer_status().uninitialized() => empty_members,
             _ = status.wait_for(|_| false) => return,
         };
+
         let Some(changes) = changes.upgrade() else { return };
         let membership = changes.consensus.raft_status().membership;
         for id in empty_members {
@@ -50,6 +51,8 @@ pub(super) async fn run(
                 log_readmission(id, result, &mut logged);
             }
         }
+
+        // Do not keep the node alive while waiting.
         drop(changes);
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

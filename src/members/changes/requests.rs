@@ -75,6 +75,7 @@ impl Changes {
         let final_deadline = Instant::now() + 2 * self.peers.max_change_duration();
         let mut may_be_done = false;
         let mut status = self.consensus.raft_status.clone();
+
         loop {
             let started = Instant::now();
             let leader = status.borrow_and_update().leader_addr();
@@ -87,15 +88,16 @@ impl Changes {
             if may_be_done && indicates_already_done(&request, &error) {
                 return Ok(ManageResponse::Done);
             }
+
             // The deposed leader may have executed some or all of the request. Extend the deadline so that
             // the next leader can finish it.
             if matches!(error, Error::NotLeader { .. }) && started.elapsed() >= MAY_HAVE_STARTED_AFTER {
                 may_be_done = true;
                 deadline = deadline.max(final_deadline.min(Instant::now() + timeout));
             }
+
+            // Retry until the deadline while the leader is changing or unavailable.
             let may_retry = matches!(error, Error::NotLeader { .. } | Error::Unavailable { .. });
-            // A leader without a quorum also rejects the request, and Openraft logs an error each time, so
-            // back off longer.
             let has_no_leader = matches!(error, Error::NotLeader { leader: None, .. });
             let is_final = !may_retry || Instant::now() >= deadline;
             if is_final && has_no_leader {
@@ -103,6 +105,9 @@ impl Changes {
                               be running and reachable";
                 return Err(Error::unavailable(reason));
             }
+
+            // A leader without a quorum also rejects the request, and Openraft logs an error each time, so back off
+            // longer.
             let backoff = if has_no_leader { RETRY_AFTER } else { POLL_INTERVAL };
             if is_final || wait_to_retry(&mut status, backoff, deadline).await.is_none() {
                 return Err(error);
@@ -116,6 +121,7 @@ impl Changes {
         if let ManageRequest::Replication = request {
             return Ok(self.peers.replication());
         }
+
         // A joining node sends this request every second until it is admitted. Check it before taking the
         // lock, so that it does not block operators' changes.
         // A member that has lost its data directory sends it too, and keeps its role whatever it asks for.
@@ -124,6 +130,8 @@ impl Changes {
         {
             return Ok(ManageResponse::Done);
         }
+
+        // Only one change runs at a time.
         let Ok(change_guard) = self.change_lock.try_lock() else {
             return Err(in_progress());
         };
@@ -131,6 +139,7 @@ impl Changes {
         // the request waits instead of failing.
         let membership_guard = self.leadership.membership_lock.lock().await;
         self.consensus.require_leadership()?;
+
         match request {
             ManageRequest::AddLearner { id, addr, votes } => {
                 self.join_local(id, &addr, votes).await?;

@@ -27,6 +27,7 @@ const MAX_LAG: Duration = Duration::from_secs(2);
 impl Changes {
     /// Performs the remaining steps of a switchover to `voters`, and returns the one that leads.
     pub(super) async fn switchover_local(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, Error> {
+        // A joint configuration must be that of this very switchover, which is then resumed.
         let membership = self.consensus.raft_status().membership;
         if membership.membership().get_joint_config().len() > 1 {
             if !is_switchover(&membership) || target_voters(&membership) != *voters {
@@ -35,6 +36,7 @@ impl Changes {
         } else if target_voters(&membership) != *voters {
             self.prepare_switchover(voters).await?;
         }
+
         // If nothing is left to change, this still confirms that the membership is current and committed.
         let change = ChangeMembers::ReplaceAllVoters(voters.clone());
         let propose = |raft: Raft| async move { raft.change_membership(change, true).await };
@@ -42,8 +44,11 @@ impl Changes {
         if voters.contains(&self.node.id()) {
             return Ok(self.node.id());
         }
+
+        // This node is now a learner, and must hand over to a new voter.
         let transfer = self.leadership.transfer(voters.clone()).await;
         let Err(error) = &transfer else { return transfer };
+
         // The new voters may be electing a leader already.
         sleep(MAX_LAG).await;
         let message = format!(
@@ -65,6 +70,8 @@ impl Changes {
             )));
         }
         self.peers.require_current_quorum().await?;
+
+        // Give every standby node a moment to become fit to take over.
         let applied = self.node.state_machine.applied_index().load(Ordering::Acquire);
         let deadline = Instant::now() + MAX_LAG;
         loop {

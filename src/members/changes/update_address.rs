@@ -42,6 +42,7 @@ pub(super) async fn run(changes: Weak<Changes>, mut raft_status: watch::Receiver
         let Some(changes) = changes.upgrade() else { return };
         changes.node.transport.set_peer_urls(&changes.member_attributes());
         let updates = changes.pending_address_updates();
+
         // Refresh the routes first: the probes take time, and other members may have changed.
         found.retain(|found| updates.contains(found));
         changes.update_routes(&found);
@@ -49,7 +50,9 @@ pub(super) async fn run(changes: Weak<Changes>, mut raft_status: watch::Receiver
         found =
             updates.iter().zip(&verified).filter(|(_, it)| it.is_ok()).map(|(it, _)| it.clone()).collect();
         changes.update_routes(&found);
+
         logged.retain(|node, _| updates.iter().any(|update| update.id == *node));
+        // Only the leader writes a verified address to the membership.
         if !changes.consensus.is_leader() {
             continue;
         }
@@ -150,6 +153,8 @@ impl Changes {
                 format!("the address {addr} belongs to member {other}; update or remove that member first");
             return Err(Error::Conflict { code: ErrorCode::NodeIdInUse, message });
         }
+
+        // The replicated state holds only one pending update.
         let expected = self.stored_address_update();
         match self.pending_address_update() {
             Some(pending) if pending == *wanted => Ok(None),
@@ -182,6 +187,7 @@ impl Changes {
         wanted: &AddressUpdate,
         timeout: Duration,
     ) -> Result<Option<String>, Error> {
+        // The update may be complete already, or have lost to a concurrent one.
         match self.pending_address_update() {
             _ if self.pending_address_updates().contains(wanted) => {}
             Some(pending) if pending.id == wanted.id => return Err(in_progress()),
@@ -192,9 +198,12 @@ impl Changes {
                 );
             }
         }
+
         if let Err(blocker) = self.verify_new_address(wanted).await {
             return Ok(Some(blocker));
         }
+
+        // The member runs at its new address, which the leader has yet to write to the membership.
         let mut raft_status = self.consensus.raft_status.clone();
         let is_complete = |raft_status: &RaftStatus| {
             raft_status.membership.get_node(&wanted.id).is_some_and(|it| it.addr == wanted.addr)
@@ -214,6 +223,7 @@ impl Changes {
     async fn verify_new_address(&self, AddressUpdate { id, addr }: &AddressUpdate) -> Result<(), String> {
         // Read before the probe, so that the response must cover this index. Only the leader knows it.
         let (_, acked_index) = self.peers.progress_of(*id);
+
         // Probe without an id. Otherwise a failure would mark the member unreachable while it still runs at
         // its old address.
         let at_new = self.peers.probe(ANY_NODE, addr).await;

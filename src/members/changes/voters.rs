@@ -65,6 +65,8 @@ impl Changes {
         };
         let mut status = self.consensus.raft_status.clone();
         let index = (*status.wait_for(is_deposed).await.ok()?.membership.log_id())?.index;
+
+        // Ask the new voters until one of them has applied the configuration.
         loop {
             let handshakes = join_all(voters.iter().map(|id| self.peers.probe_member(*id))).await;
             // If the entry was lost, the new leader completes the joint configuration at a later index.
@@ -178,6 +180,7 @@ impl Changes {
             }
             return Ok(());
         }
+
         if let Some(successor) = successor
             && (successor == id || membership.get_node(&successor).is_none())
         {
@@ -185,12 +188,15 @@ impl Changes {
                 "node {successor} is not a member that could replace node {id}; add it as a learner first"
             )));
         }
-        // This includes the old voters of an interrupted change that removes the node.
+
+        // Removing a learner changes no quorum. The old voters of an interrupted change still count as voters here.
         if !membership.voter_ids().any(|voter| voter == id) {
             self.peers.require_current_quorum().await?;
             let learner = BTreeSet::from([id]);
             return self.change(ChangeMembers::RemoveNodes(learner), "removing the learner").await;
         }
+
+        // Choose the learner, if any, that becomes a voter in the same change.
         let mut voters = target_voters(&membership);
         let successor = match successor {
             Some(successor) if !voters.contains(&successor) => {
@@ -207,6 +213,7 @@ impl Changes {
         if voters.is_empty() {
             return Err(Error::Invalid(format!("node {id} is the last voter and cannot be removed")));
         }
+
         // Change only these two nodes, as in `promote_local`.
         let adding = ChangeMembers::AddVoterIds(successor.into_iter().collect());
         let removing = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
@@ -256,6 +263,7 @@ impl Changes {
         F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>> + Send + 'static,
     {
         let retry_until = Instant::now() + self.node.request_timeout();
+
         // Openraft logs an error for each attempt that is too early.
         let is_new_leader = || {
             let metrics = self.node.metrics();
@@ -265,6 +273,8 @@ impl Changes {
         while is_new_leader() && Instant::now() < retry_until {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
+        // The change runs in a task of its own, which neither the timeout nor the caller cancels.
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
             let task = self.node.runtime.spawn(change.clone()(self.node.raft.clone()));

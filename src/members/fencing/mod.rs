@@ -78,6 +78,8 @@ impl Fencing {
     /// Probes each address once and records the result. Returns how long the next check can wait.
     async fn check_for_other_clusters(&self) -> Duration {
         let Some(own) = self.node.cluster_id() else { return Duration::ZERO };
+
+        // Probe the other members and the listed peers, and sort those that respond by cluster.
         let membership = self.peers.consensus.raft_status().membership;
         let listed = &self.listed;
         let others = membership.nodes().filter(|(id, _)| **id != self.node.id());
@@ -89,11 +91,15 @@ impl Fencing {
             .into_iter()
             .flatten()
             .partition(|(_, peer)| peer.cluster_id.as_ref() == Some(&own));
+
+        // Another cluster counts as a split brain only while it has a leader.
         let is_leaderless = |peer: &HandshakeResponse| peer.log_progress.is_none_or(|it| it.leader.is_none());
         let has_other_cluster = foreign.iter().any(|(_, peer)| peer.cluster_id.is_some());
         foreign.retain(|(_, peer)| !is_leaderless(peer));
         let found = foreign.iter().map(|(addr, peer)| self.describe(&own, addr, peer));
         self.node.transport.peer_status().set_split_brain(found.max_by_key(|found| found.makes_unready));
+
+        // Keep checking while there is another cluster, or a listed peer has not responded as a member of this one.
         if has_other_cluster {
             Duration::ZERO
         } else if listed.iter().all(|listed| ours.iter().any(|(addr, _)| addr == listed)) {

@@ -90,6 +90,7 @@ impl Leadership {
                 node.healthy_since = None;
             }
         }
+
         let blocker = if vote.is_some() { self.apply_priorities(history).await } else { None };
         *self.priority_blocker.lock() = blocker;
         history.applied = self.node.state_machine.applied_index().load(Ordering::Acquire);
@@ -107,6 +108,8 @@ impl Leadership {
             .filter(|id| self.peers.priority_of(*id) > self.peers.priority_of(me))
             .collect();
         let highest = *higher.first()?;
+
+        // Check every voter of higher priority, so that each one's healthy time is tracked.
         let view = self.view(others).await;
         let mut check = |id| {
             let health = view.check(id, Reason::Priority(*applied)).map(|node| node.incarnation.clone());
@@ -118,6 +121,8 @@ impl Leadership {
             // Only another fsync can show that its disk has recovered.
             let _ = self.consensus.commit_internal(Write::LeaseRenew { ids: Vec::new() }).await;
         }
+
+        // Membership changes and an operator's choice of leader take precedence.
         let describe =
             |reason: &str| Some(format!("node {highest} has the highest leader priority, but {reason}"));
         let Ok(_guard) = self.membership_lock.try_lock() else {
@@ -129,6 +134,8 @@ impl Leadership {
                 left.as_secs()
             ));
         }
+
+        // The results are in order of priority, so the first that has passed is the best.
         let Some(&(to, _)) = results.iter().find(|(_, result)| result.is_ok()) else {
             return describe(results.first()?.1.as_ref().err()?);
         };

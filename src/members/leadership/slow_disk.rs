@@ -55,22 +55,29 @@ impl SlowDiskDetector {
         if self.end.replace(end).is_some_and(|previous| previous < end) && self.pending.len() < MAX_PENDING {
             self.pending.push_back(Pending { index: end, age: 0, replicated: None });
         }
+
+        // Each entry that was written in time lowers the score.
         let written = self.pending.partition_point(|entry| entry.index <= durable);
         for entry in self.pending.drain(..written) {
             self.score = self.score.saturating_sub(entry.overdue().is_none().into());
         }
+
+        // The others age, and remember when a quorum of other voters first had them.
         for entry in &mut self.pending {
             entry.age = entry.age.saturating_add(1);
             if entry.replicated.is_none() {
                 entry.replicated = holders(entry.index).map(|voters| (entry.age, voters));
             }
         }
+
+        // A sample raises the score if the oldest entry is overdue.
         let oldest = self.pending.front()?;
         let faster = oldest.overdue()?;
         self.score = THRESHOLD.min(self.score + 1);
         if self.score < THRESHOLD {
             return None;
         }
+
         // One of the voters that were first may have failed since.
         if oldest.age > HUNG_AGE { holders(oldest.index) } else { Some(faster.clone()) }
     }

@@ -115,10 +115,14 @@ impl Leadership {
         self.wait_until_ready_to_lead(to).await?;
         let guard = self.transfer_lock.lock().await;
         self.consensus.require_leadership()?;
+
         // After one election timeout, Openraft would take leadership back from a target with a slow disk.
         let pause = self.node.vote_guard.pause_campaigning();
         let triggered = self.node.raft.trigger().transfer_leader(to).await;
         triggered.map_err(|fatal| self.node.internal(fatal))?;
+
+        // The lock and the pause last only as long as the target's vote request may take. The wait for a new leader
+        // continues without them.
         let mut status = self.consensus.raft_status.clone();
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         let is_replaced = |status: &RaftStatus| status.leader.is_some_and(|leader| leader != own_id);
@@ -168,6 +172,9 @@ impl Leadership {
                 let message = format!("node {id} is not a voter; only a voter can lead");
                 return Err(Error::Conflict { code: ErrorCode::NotAVoter, message });
             }
+
+            // A target that is unhealthy or does not respond is rejected at once. One that is behind, cannot vote yet
+            // or has a stalled disk gets until the deadline.
             let reject =
                 |why| unfit(format!("{why}, so it cannot become leader; fix that, or choose another node"));
             let view = self.view([id]).await;
@@ -182,6 +189,7 @@ impl Leadership {
             } else if let Err(error) = self.peers.probe_member(id).await {
                 return Err(reject(error.to_string()));
             }
+
             if Instant::now() >= deadline {
                 let message = format!("node {id} is too far behind to lead; wait, or choose another node");
                 return Err(Error::CatchUp { message, matched_index, last_log_index });

@@ -241,6 +241,8 @@ impl Peers {
             replaced: self.replaced(),
             replaced_proof: None,
         };
+
+        // Without a cluster secret, a node that has a peer key fences itself only if the response proves that key.
         if !response.replaced.is_empty() {
             response.replaced_proof =
                 self.node.state_machine.auth_store().peer_key().map(|key| response.proof_with(key));

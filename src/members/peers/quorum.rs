@@ -46,6 +46,7 @@ impl Unavailable {
         if voting > voters.len() / 2 || (force && cannot_vote.is_empty()) {
             return Ok(());
         }
+
         let cannot_vote = Vec::from_iter(cannot_vote);
         let unreachable = Vec::from_iter(unreachable);
         let message = if cannot_vote.is_empty() {
@@ -72,11 +73,13 @@ impl Peers {
         // Read before the request, so that the response must cover this index.
         let (_, matched) = self.progress_of(id);
         let response = self.probe_member(id).await;
+
         let followers = &self.node.transport.peer_status().followers;
         // The member only learns of the refill with the next heartbeat, and may have gone down since.
         if self.consensus.is_leader() && followers.refill_to(id).is_some() {
             return Availability::CannotVote;
         }
+
         match response {
             Ok(it) if it.cannot_vote => Availability::CannotVote,
             Ok(it) if it.cluster_id != self.node.cluster_id() => Availability::Unreachable,

@@ -223,10 +223,12 @@ impl Dialer {
         let connector =
             if is_https { self.options.https.as_ref().ok_or(NO_TLS)? } else { &self.options.http };
         let host = peer.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
+
         // The lookup is not timed with the connection, because a shortage of CPU delays it too.
         let addrs = lookup_host((host, 0)).await?.collect();
         let mut tcp = self.tcp_connector(ResolvedAddrs(addrs));
 
+        // Only a dial to a nearby peer keeps its slot, so that no other dial waits for a slow link.
         let connect_started = Instant::now();
         let mut connecting = pin!(tcp.call(peer.clone()));
         let connected_at_once = timeout(NEARBY_ROUND_TRIP, &mut connecting).await;
@@ -240,6 +242,7 @@ impl Dialer {
         };
         let connect_time = connect_started.elapsed();
 
+        // A TLS handshake with a nearby peer takes all permits, and so runs alone.
         let permits = if is_https && is_nearby { HANDSHAKE_PERMITS } else { 1 };
         let acquiring = Arc::clone(&pacer.handshakes).acquire_many_owned(permits);
         let _handshake_slot = tokio::select! {
@@ -248,6 +251,7 @@ impl Dialer {
             () = cancelled => return Err("the request is gone".into()),
             () = sleep(max_wait) => None,
         };
+
         // Each fallback to a weaker offer needs another socket.
         let mut first_socket = Some(socket);
         let next_socket = || {
@@ -259,6 +263,7 @@ impl Dialer {
                 }
             }
         };
+
         let started = Instant::now();
         let stream = connector.connect(next_socket, host).await?;
         if is_https {

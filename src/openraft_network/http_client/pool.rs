@@ -132,11 +132,13 @@ impl Pool {
         let peer = self.peer(request.uri()).map_err(PoolError::Connect)?;
         request.headers_mut().insert(HOST, peer.host_header.clone());
         *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
+
         loop {
             let connection = match peer.take_idle() {
                 Some(connection) => connection,
                 None => Box::pin(self.wait_for_connection(&peer)).await.map_err(PoolError::Connect)?,
             };
+
             let (connection, result) = self.exchange(&peer, connection, request).await;
             let mut error = match result {
                 Ok(mut response) => {
@@ -146,6 +148,8 @@ impl Pool {
                 }
                 Err(error) => error,
             };
+
+            // The peer may have closed an idle connection. A request that was never written can use another one.
             request = match error.take_message() {
                 Some(unsent) if connection.was_idle => unsent,
                 Some(_) => {
@@ -191,7 +195,10 @@ impl Pool {
         if let Some(peer) = peers.iter().find(|peer| is_same(&peer.url)) {
             return Ok(Arc::clone(peer));
         }
+
+        // This peer is new. First forget those that are neither in use nor connected.
         peers.retain(|peer| Arc::strong_count(peer) > 1 || peer.is_connected());
+
         let addr = url.authority().ok_or("its URL has no host")?.as_str();
         let pacer = self.dialer.pacer(addr);
         let peer = Arc::new(PeerPool {
