@@ -222,7 +222,8 @@ impl BackupFile {
 }
 
 fn verify(files: &[PathBuf], io: &mut Io<'_>) -> Result<(), Failure> {
-    let (mut intact, mut failures) = (Vec::new(), Vec::new());
+    let mut intact = Vec::new();
+    let mut failures = Vec::new();
     for path in files {
         match kvorum_backup_format::verify(path) {
             Ok(Verified { header, .. }) => intact.push(BackupFile::new(path, header)),

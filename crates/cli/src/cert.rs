@@ -233,7 +233,8 @@ fn row(path: &Path, what: &str, used_by: &str, days: &str) -> Vec<String> {
 
 /// Prints the options with which nodes and clients use the new files.
 fn next_steps(store: &CertDir, signed: &[Issued], io: &mut Io<'_>) -> Result<(), Failure> {
-    let (ca, crl) = (store.ca_file(), store.crl_file());
+    let ca = store.ca_file();
+    let crl = store.crl_file();
     let with_role = |role| signed.iter().filter(move |signed| signed.owner.role == role);
     if with_role(Role::Member).next().is_some() {
         io.line("\nAdd to `kvorum serve`, using the files' paths on each node:\n")?;
@@ -254,7 +255,8 @@ fn next_steps(store: &CertDir, signed: &[Issued], io: &mut Io<'_>) -> Result<(),
     }
     if let Some(client) = with_role(Role::Client).next() {
         io.line(&format!("\nClients connect with:\n\n{}", exports(&ca, client)))?;
-        let (certificate, key) = (client.certificate.display(), client.key.display());
+        let certificate = client.certificate.display();
+        let key = client.key.display();
         io.line(&format!(
             "\nFor the console, a browser must trust {}. If nodes have --trusted-ca-file, it also\n\
              needs a client certificate, which it can import from this file:\n\n  \
@@ -310,48 +312,57 @@ fn show(files: &[PathBuf], expires_within: Option<u32>, io: &mut Io<'_>) -> Resu
         let info = info.map_err(|error| failure(format!("{}: {error}", path.display())))?;
         found.extend(info.into_iter().map(|info| (path, info)));
     }
-    let expiry_date = |info: &CertInfo| info.expires.map(|end| end.date().to_string());
+
     if io.is_json() {
-        let shown = found.iter().map(|(path, info)| {
-            let shown = json!({
-                "file": path,
-                "purpose": purpose(info),
-                "name": info.name,
-                "names": info.names,
-                "issuer": info.issuer,
-                "expires": expiry_date(info),
-                "days": info.days_remaining(),
-            });
-            let revoked = if let Purpose::Revocations(count) = info.purpose { Some(count) } else { None };
-            Object::new(shown).some("revoked", revoked)
-        });
-        io.json(&json!({ "certificates": shown.collect::<Vec<_>>() }))?;
+        let shown: Vec<_> = found.iter().map(|(path, info)| info_json(path, info)).collect();
+        io.json(&json!({ "certificates": shown }))?;
     } else {
-        let rows = found.iter().map(|(path, info)| {
-            let days = info
-                .days_remaining()
-                .map(|days| if days < 0 { "expired".to_owned() } else { days.to_string() });
-            let what = match info.purpose {
-                Purpose::Revocations(count) => format!("{count} revoked"),
-                Purpose::Ca | Purpose::Server | Purpose::Client => {
-                    format!("{} {}", purpose(info), info.name)
-                }
-            };
-            vec![
-                path.display().to_string(),
-                what,
-                or_dash(Some(info.names.join(", ")).filter(|names| !names.is_empty())),
-                info.issuer.clone(),
-                or_dash(expiry_date(info)),
-                or_dash(days),
-            ]
-        });
+        let rows = found.iter().map(|(path, info)| info_row(path, info));
         io.rows(&["FILE", "PURPOSE", "NAMES", "ISSUER", "EXPIRES", "DAYS"], rows)?;
     }
-    let expires_soon = |limit: u32| {
-        found.iter().any(|(_, info)| info.days_remaining().is_some_and(|days| days < limit.into()))
+
+    // The exit code lets a script check for certificates that expire soon.
+    if let Some(limit) = expires_within
+        && found.iter().any(|(_, info)| info.days_remaining().is_some_and(|days| days < limit.into()))
+    {
+        return Err(Failure::Quiet(Exit::ConditionFailed));
+    }
+    Ok(())
+}
+
+fn info_json(path: &Path, info: &CertInfo) -> Object {
+    let shown = json!({
+        "file": path,
+        "purpose": purpose(info),
+        "name": info.name,
+        "names": info.names,
+        "issuer": info.issuer,
+        "expires": expiry_date(info),
+        "days": info.days_remaining(),
+    });
+    let revoked = if let Purpose::Revocations(count) = info.purpose { Some(count) } else { None };
+    Object::new(shown).some("revoked", revoked)
+}
+
+fn info_row(path: &Path, info: &CertInfo) -> Vec<String> {
+    let days =
+        info.days_remaining().map(|days| if days < 0 { "expired".to_owned() } else { days.to_string() });
+    let what = match info.purpose {
+        Purpose::Revocations(count) => format!("{count} revoked"),
+        Purpose::Ca | Purpose::Server | Purpose::Client => format!("{} {}", purpose(info), info.name),
     };
-    if expires_within.is_some_and(expires_soon) { Err(Failure::Quiet(Exit::ConditionFailed)) } else { Ok(()) }
+    vec![
+        path.display().to_string(),
+        what,
+        or_dash(Some(info.names.join(", ")).filter(|names| !names.is_empty())),
+        info.issuer.clone(),
+        or_dash(expiry_date(info)),
+        or_dash(days),
+    ]
+}
+
+fn expiry_date(info: &CertInfo) -> Option<String> {
+    info.expires.map(|end| end.date().to_string())
 }
 
 fn purpose(info: &CertInfo) -> &'static str {

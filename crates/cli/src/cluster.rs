@@ -238,28 +238,7 @@ const LAG_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn member(action: MemberAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
         MemberAction::List { client } => list(&client, io).await,
-        MemberAction::Add { id, addr, promote, client } => {
-            let nodes = client.client_with_timeout(ADD_TIMEOUT)?;
-            let deadline = Instant::now() + client.timeout_or(ADD_TIMEOUT);
-            io.stage_on_terminal(&format!("adding node {id} at {addr}"));
-            let new_member = NewMember { id: Some(id), addr: &addr, promote };
-            let added = add(&nodes, &new_member, deadline, io).await;
-            io.clear_progress();
-            added?;
-            if promote {
-                let text = format!("node {id} has caught up and is a voter");
-                return io.done(&text, &json!({ "id": id, "role": "voter" }));
-            }
-            // It may already have been a voter, in which case it stays one.
-            let members = nodes.with_timeout(kvorum_client::DEFAULT_TIMEOUT).members().await;
-            let is_voter = |member: &Member| member.id == id && member.role == MemberRole::Voter;
-            if members.is_ok_and(|members| members.members.iter().any(is_voter)) {
-                let text = format!("node {id} is already a voter");
-                return io.done(&text, &json!({ "id": id, "role": "voter" }));
-            }
-            let next = format!("learner {id} has caught up; promote it with `kvorum member promote {id}`");
-            io.done(&next, &json!({ "id": id, "role": "learner" }))
-        }
+        MemberAction::Add { id, addr, promote, client } => add_member(id, &addr, promote, &client, io).await,
         MemberAction::Replace(args) => replace::replace(&args, io).await,
         MemberAction::Promote { id, client } => {
             client.client()?.promote(id).await?;
@@ -286,6 +265,39 @@ pub(crate) async fn member(action: MemberAction, io: &mut Io<'_>) -> Result<(), 
             io.done(&format!("node {id} was removed"), &json!({ "removed": id }))
         }
     }
+}
+
+/// Runs `member add`, and reports the role that the node has afterwards.
+async fn add_member(
+    id: u64,
+    addr: &str,
+    promote: bool,
+    args: &ClientArgs,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    let client = args.client_with_timeout(ADD_TIMEOUT)?;
+    let deadline = Instant::now() + args.timeout_or(ADD_TIMEOUT);
+    io.stage_on_terminal(&format!("adding node {id} at {addr}"));
+    let new_member = NewMember { id: Some(id), addr, promote };
+    let added = add(&client, &new_member, deadline, io).await;
+    io.clear_progress();
+    added?;
+
+    if promote {
+        let text = format!("node {id} has caught up and is a voter");
+        return io.done(&text, &json!({ "id": id, "role": "voter" }));
+    }
+
+    // It may already have been a voter, in which case it stays one.
+    let members = client.with_timeout(kvorum_client::DEFAULT_TIMEOUT).members().await;
+    let is_voter = |member: &Member| member.id == id && member.role == MemberRole::Voter;
+    if members.is_ok_and(|members| members.members.iter().any(is_voter)) {
+        let text = format!("node {id} is already a voter");
+        return io.done(&text, &json!({ "id": id, "role": "voter" }));
+    }
+
+    let next = format!("learner {id} has caught up; promote it with `kvorum member promote {id}`");
+    io.done(&next, &json!({ "id": id, "role": "learner" }))
 }
 
 async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -438,7 +450,8 @@ async fn initial_voters(
         return Ok((only.clone(), given));
     }
     let requests = endpoints.iter().map(|endpoint| async move { client.only(endpoint)?.status().await });
-    let (mut nodes, mut unreachable) = (BTreeMap::new(), None);
+    let mut nodes = BTreeMap::new();
+    let mut unreachable = None;
     for (endpoint, response) in endpoints.iter().zip(join_all(requests).await) {
         match response {
             Ok(status) => drop(nodes.insert(status.node_id, (endpoint, status.addr))),

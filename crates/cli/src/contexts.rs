@@ -104,10 +104,12 @@ impl Contexts {
 
     /// Returns the name of a context that has all `endpoints`, preferring the current one.
     pub(crate) fn name_for(&self, endpoints: &[String]) -> Option<&String> {
-        let others = self.clusters.keys().filter(|_| !endpoints.is_empty());
         let fits =
             |name: &&String| self.clusters.get(*name).is_some_and(|context| context.has_endpoints(endpoints));
-        self.current.iter().chain(others).find(fits)
+        if endpoints.is_empty() {
+            return self.current.as_ref().filter(fits);
+        }
+        self.current.iter().chain(self.clusters.keys()).find(fits)
     }
 
     /// Selects the context for a command that was given a `name`, `endpoints`, both or neither.

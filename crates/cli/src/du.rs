@@ -56,7 +56,11 @@ pub(crate) async fn du(args: DuArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         depth: Some(args.depth),
         consistency: args.consistency.into(),
     };
-    let (mut groups, mut total, mut cursor) = (BTreeMap::<_, Usage>::new(), Usage::default(), None);
+
+    // A group may span several pages, so add up its parts.
+    let mut groups = BTreeMap::<_, Usage>::new();
+    let mut total = Usage::default();
+    let mut cursor = None;
     io.stage_on_terminal("scanning");
     let last = loop {
         let mut page =
@@ -79,8 +83,9 @@ pub(crate) async fn du(args: DuArgs, io: &mut Io<'_>) -> Result<(), Failure> {
 
     let mut entries: Vec<_> = groups.into_iter().collect();
     entries.sort_by_key(|(_, usage)| Reverse(usage.bytes + usage.history_bytes));
-    let others =
-        entries.split_off(if args.limit == 0 { entries.len() } else { args.limit.min(entries.len()) });
+    let shown = if args.limit == 0 { entries.len() } else { args.limit.min(entries.len()) };
+    let others = entries.split_off(shown);
+
     if io.is_json() {
         let entries = entries.iter().map(|((name, is_prefix), usage)| {
             Object::new(json!(usage)).bytes(if *is_prefix { "prefix" } else { "key" }, name)
@@ -100,7 +105,10 @@ pub(crate) async fn du(args: DuArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     }
     rows.push(row("(total)".to_owned(), &total));
     io.rows(&["KEYS", "LIVE", "HISTORY", "OLD VERSIONS", "NAME"], rows)?;
-    last.disk.map_or(Ok(()), |disk| print_disk(&disk, io))
+    if let Some(disk) = last.disk {
+        print_disk(&disk, io)?;
+    }
+    Ok(())
 }
 
 fn row(name: String, usage: &Usage) -> Vec<String> {

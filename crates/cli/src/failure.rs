@@ -223,7 +223,9 @@ impl Failure {
             }
             Format::Text | Format::Table => {
                 writeln!(err, "error: {message}")?;
-                hint.iter().try_for_each(|hint| writeln!(err, "hint: {hint}"))?;
+                if let Some(hint) = hint {
+                    writeln!(err, "hint: {hint}")?;
+                }
                 writeln!(err, "code: {code}")
             }
         }
@@ -255,8 +257,10 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         // The command itself reports how much of a batch was completed.
         let error = if let Error::BatchStopped { cause, .. } = error { *cause } else { error };
-        let (exit, hint) = (exit_code_for(&error), hint_for(&error).map(str::to_owned));
-        let (code, message) = (error.code(), error.to_string());
+        let exit = exit_code_for(&error);
+        let hint = hint_for(&error).map(str::to_owned);
+        let code = error.code();
+        let message = error.to_string();
         Self::Report(Box::new(Report { exit, code, message, hint, details: details(error) }))
     }
 }

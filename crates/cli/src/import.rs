@@ -118,9 +118,13 @@ pub(crate) async fn import(args: ImportArgs, io: &mut Io<'_>) -> Result<(), Fail
         let reader = snapshot::open(path, args.skip_hash_check, io)?;
         return snapshot::import(&client, &reader, path, args.bump_revision, args.one_per_revision, io).await;
     }
-    let path = args.file.filter(|path| *path != *"-");
-    let file =
-        path.map(|path| File::open(&path).map_err(|error| Failure::cannot_read(&path, error))).transpose()?;
+
+    let file = match args.file {
+        Some(path) if path != *"-" => {
+            Some(File::open(&path).map_err(|error| Failure::cannot_read(&path, error))?)
+        }
+        Some(_) | None => None,
+    };
     let mut source = LineSource::new(file, args.from_line);
     let imported = run(&client, &mut source, args.from_line - 1, args.one_per_revision, io).await?;
     let done = Object::new(json!({ "imported": imported.keys, "revision": imported.revision }));
@@ -198,7 +202,8 @@ fn with_resume_hint(failure: Failure, imported: &ImportProgress, unit: &str) -> 
     } else {
         ""
     };
-    let (keys, are) = (pluralize(imported.keys, "key"), if imported.keys == 1 { "is" } else { "are" });
+    let keys = pluralize(imported.keys, "key");
+    let are = if imported.keys == 1 { "is" } else { "are" };
     let context = format!("the import stopped at {unit} {next}: {keys} before it {are} imported{rest}");
     let hint = if unit == "line" {
         format!("resume with --from-line {next}, or rerun the whole import, which is idempotent")
@@ -248,11 +253,15 @@ impl Batch {
         let records = std::mem::take(&mut self.records);
         self.keys.clear();
         self.bytes = 0;
-        let (mut rest, mut size) = (records.as_slice(), self.max_keys.unwrap_or(BATCH_KEYS));
+
+        let mut rest = records.as_slice();
+        let mut size = self.max_keys.unwrap_or(BATCH_KEYS);
         while let (part @ [.., last], later) = rest.split_at(size.min(rest.len())) {
             match put_all(client, part).await {
                 Ok(revision) => {
-                    (imported.revision, imported.line, rest) = (Some(revision), last.line, later);
+                    rest = later;
+                    imported.revision = Some(revision);
+                    imported.line = last.line;
                     imported.keys += part.len() as u64;
                     imported.leased += part.iter().filter(|record| record.ttl.is_some()).count() as u64;
                 }

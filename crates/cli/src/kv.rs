@@ -191,7 +191,8 @@ pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     })?;
     let Written { revision, created, version } = done;
     let what = if created { "created".to_owned() } else { format!("version {version}") };
-    let (text, json) = (format!("revision {revision} ({what})"), Object::new(json!(done)).bytes("key", &key));
+    let text = format!("revision {revision} ({what})");
+    let json = Object::new(json!(done)).bytes("key", &key);
     let header = ["KEY", "REVISION", "CREATED", "VERSION"];
     io.record(&text, &json, header, [&escape(&key), &revision, &created, &version])
 }
@@ -210,9 +211,12 @@ fn value(argument: Option<OsString>, file: Option<&Path>, io: &mut Io<'_>) -> Re
 
 pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let (key, revision, consistency) = (bytes(args.key), args.revision, args.consistency.into());
+    let key = bytes(args.key);
+    let revision = args.revision;
+    let consistency = args.consistency.into();
     if args.prefix {
-        let (range, keys_only) = (Range::Prefix(key), args.keys_only);
+        let range = Range::Prefix(key);
+        let keys_only = args.keys_only;
         return scan::list(&client, ListOptions { range, limit: None, keys_only, revision, consistency }, io)
             .await;
     }
@@ -230,14 +234,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     }
     let show_value = args.write_to.is_none();
     if io.format == Format::Text {
-        if show_value && io.out_is_terminal && !is_text(&found.value) {
-            io.notice("warning: the value is binary, and is shown escaped; redirect it, or use --write-to");
-            return io.line(&escape(&found.value));
-        }
-        if show_value {
-            io.out.write_all(&found.value)?;
-        }
-        return if show_value && io.out_is_terminal { io.line("") } else { Ok(()) };
+        return if show_value { print_value(&found.value, io) } else { Ok(()) };
     }
     let Found { value, create_revision, mod_revision, version, lease, revision, .. } = found;
     let shown = if show_value { cell(&value) } else { format!("{} bytes", value.len()) };
@@ -249,6 +246,16 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let numbers = [create_revision, mod_revision, version].map(|number| number.to_string());
     let row = [escape(&item.key), shown].into_iter().chain(numbers).collect();
     io.rows(&["KEY", "VALUE", "CREATED AT", "MODIFIED AT", "VERSION"], [row])
+}
+
+/// Prints exactly the bytes of `value`, except on a terminal: there, binary data is escaped and a newline follows.
+fn print_value(value: &[u8], io: &mut Io<'_>) -> Result<(), Failure> {
+    if io.out_is_terminal && !is_text(value) {
+        io.notice("warning: the value is binary, and is shown escaped; redirect it, or use --write-to");
+        return io.line(&escape(value));
+    }
+    io.out.write_all(value)?;
+    if io.out_is_terminal { io.line("") } else { Ok(()) }
 }
 
 pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {

@@ -96,7 +96,8 @@ impl LeaseAction {
 pub(crate) async fn lease(action: LeaseAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
         LeaseAction::Grant { ttl, id, client } => {
-            let (client, ttl) = (client.client()?, Duration::from_secs(ttl.unsigned_abs()));
+            let client = client.client()?;
+            let ttl = Duration::from_secs(ttl.unsigned_abs());
             let lease = match id {
                 Some(id) => client.lease_grant_with_id(ttl, id).await?,
                 None => client.lease_grant(ttl).await?,
@@ -165,7 +166,10 @@ async fn show(id: i64, keys: bool, args: &ClientArgs, io: &mut Io<'_>) -> Result
                 "lease {id} ({}) has {ttl} s left of its {granted_ttl} s TTL",
                 hexadecimal(id)
             ))?;
-            keys.unwrap_or_default().iter().try_for_each(|key| io.line(&escape(key)))
+            for key in keys.unwrap_or_default() {
+                io.line(&escape(key))?;
+            }
+            Ok(())
         }
         Format::Table => {
             let mut row = vec![id.to_string(), hexadecimal(id), ttl.to_string(), granted_ttl.to_string()];

@@ -82,7 +82,9 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
         Some(given) => given.clone(),
         None => secret::load_or_create(&plan)?,
     };
-    let certificates = args.tls.then(|| Certificates::issue(&plan)).transpose()?;
+    let certificates = if args.tls { Some(Certificates::issue(&plan)?) } else { None };
+
+    // Catch signals before any node starts, so that Ctrl-C cannot leave one running.
     let mut stop = StopSignals::new()?;
     let mut builder = Client::builder().endpoints(plan.addrs()).cluster_secret(&secret);
     if let Some(certificates) = &certificates {

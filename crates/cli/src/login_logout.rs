@@ -71,7 +71,7 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
     let mut saved = name.and_then(|name| contexts.clusters.get(name)).cloned().unwrap_or_default();
     if !saved.has_endpoints(&given) {
         let is_other = !saved.endpoints.is_empty() && !given.iter().any(|it| saved.endpoints.contains(it));
-        if let Some(name) = name.filter(|_| is_other) {
+        if is_other && let Some(name) = name {
             let message = format!("{name} is saved with other endpoints: {}", saved.endpoints.join(","));
             return Err(Failure::usage(message).hint(format!(
                 "choose another name, unset KVORUM_ENDPOINTS, or run `kvorum logout {} --forget` first",
@@ -79,11 +79,14 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
             )));
         }
         // Never send saved credentials to endpoints that were not saved with them.
-        (saved.token, saved.cluster_secret_file) = (None, None);
+        saved.token = None;
+        saved.cluster_secret_file = None;
     }
     let mut context = connection.merge_into(saved);
     for path in [&mut context.cacert, &mut context.cert, &mut context.key, &mut context.cluster_secret_file] {
-        *path = path.as_deref().map(absolute).transpose()?;
+        if let Some(given) = path.as_deref() {
+            *path = Some(absolute(given)?);
+        }
     }
     let anonymous = connection.anonymous_builder(&context, DEFAULT_TIMEOUT)?;
     let first = anonymous.clone().build()?.preferred_endpoint().to_owned();
@@ -92,7 +95,7 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
     }
     get_token(connection, anonymous, &mut context, io).await?;
     let name = name.unwrap_or(&first).to_owned();
-    let user = context.user.clone().filter(|_| context.token.is_some());
+    let user = logged_in_user(&context);
     let json = json!({ "name": name, "endpoints": context.endpoints, "user": user });
     let done = user.map_or_else(
         || format!("saved {name}, which needs no login"),
@@ -114,6 +117,11 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
         io.notice("warning: KVORUM_USER overrides this login; unset it to avoid the password prompt");
     }
     io.done(&text, &json)
+}
+
+/// Returns the user whose token `context` holds.
+fn logged_in_user(context: &Context) -> Option<String> {
+    if context.token.is_some() { context.user.clone() } else { None }
 }
 
 /// Returns the environment variable, if any, that would direct later commands away from the cluster saved as
@@ -150,7 +158,10 @@ async fn get_token(
     context: &mut Context,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    if let Some(token) = context.token.as_ref().filter(|_| !connection.login.is_given()) {
+    // Keep a saved token that is still valid, unless other credentials are given.
+    if !connection.login.is_given()
+        && let Some(token) = &context.token
+    {
         let probe = TokenCheck::run(&anonymous.clone().token(token).build()?, true).await;
         if !probe.accepted_by.is_empty() && !probe.is_rejected {
             return Ok(());
@@ -184,10 +195,9 @@ async fn get_token(
 
 fn list(contexts: &Contexts, io: &mut Io<'_>) -> Result<(), Failure> {
     let is_current = |name: &String| contexts.current.as_ref() == Some(name);
-    let user = |context: &Context| context.user.clone().filter(|_| context.token.is_some());
     if io.is_json() {
         let clusters = contexts.clusters.iter().map(|(name, it)| {
-            json!({ "name": name, "current": is_current(name), "endpoints": it.endpoints, "user": user(it) })
+            json!({ "name": name, "current": is_current(name), "endpoints": it.endpoints, "user": logged_in_user(it) })
         });
         return io.json(&json!({ "clusters": clusters.collect::<Vec<_>>() }));
     }
@@ -197,7 +207,7 @@ fn list(contexts: &Contexts, io: &mut Io<'_>) -> Result<(), Failure> {
     }
     let rows = contexts.clusters.iter().map(|(name, it)| {
         let mark = if is_current(name) { " *" } else { "" };
-        vec![format!("{name}{mark}"), or_dash(user(it)), it.endpoints.join(",")]
+        vec![format!("{name}{mark}"), or_dash(logged_in_user(it)), it.endpoints.join(",")]
     });
     io.rows(&["NAME", "USER", "ENDPOINTS"], rows)
 }

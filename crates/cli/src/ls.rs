@@ -40,7 +40,8 @@ pub struct LsArgs {
 }
 
 pub(crate) async fn ls(args: LsArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let (client, separator) = (args.client.client()?, bytes(args.separator));
+    let client = args.client.client()?;
+    let separator = bytes(args.separator);
     let options = ListOptions {
         range: args.prefix.map_or(Range::All, |prefix| Range::Prefix(bytes(prefix))),
         limit: None,
@@ -48,13 +49,19 @@ pub(crate) async fn ls(args: LsArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         revision: args.revision,
         consistency: args.consistency.into(),
     };
-    let (mut cursor, mut entries, mut is_empty) = (None, Vec::new(), true);
+
+    // Text is printed page by page. JSON and tables need all entries first.
+    let mut cursor = None;
+    let mut entries = Vec::new();
+    let mut is_empty = true;
     let revision = loop {
         let page = client.list_level(&options, &separator, cursor.as_deref()).await?;
         entries.extend(entries_of(&page));
         is_empty &= entries.is_empty();
         if io.format == Format::Text {
-            entries.drain(..).try_for_each(|(name, _)| io.line(&escape(&name)))?;
+            for (name, _) in entries.drain(..) {
+                io.line(&escape(&name))?;
+            }
             io.out.flush()?;
         }
         cursor = page.cursor;

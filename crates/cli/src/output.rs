@@ -191,7 +191,12 @@ impl Io<'_> {
     ) -> Result<(), Failure> {
         match self.format {
             Format::Json => self.json(json),
-            Format::Text => entries.iter().try_for_each(|entry| self.line(&line(entry))),
+            Format::Text => {
+                for entry in entries {
+                    self.line(&line(entry))?;
+                }
+                Ok(())
+            }
             Format::Table => self.rows(header, entries.iter().map(row)),
         }
     }
@@ -211,7 +216,10 @@ impl Io<'_> {
         header: &[&str],
         rows: impl IntoIterator<Item = Vec<String>>,
     ) -> Result<(), Failure> {
-        self.render_rows(header, rows).iter().try_for_each(|line| self.line(line))
+        for line in self.render_rows(header, rows) {
+            self.line(&line)?;
+        }
+        Ok(())
     }
 
     /// Returns the lines that [`Self::rows`] prints.

@@ -118,7 +118,8 @@ fn percent(quota: &Quota) -> u64 {
 
 /// Describes a quota: `/team-a/ has 12.0 MiB of 1.0 GiB (1 %)`.
 fn describe(quota: &Quota) -> String {
-    let (used, limit) = (human_size(quota.used_bytes), human_size(quota.limit_bytes));
+    let used = human_size(quota.used_bytes);
+    let limit = human_size(quota.limit_bytes);
     let text = format!("{} has {used} of {limit} ({} %)", escape(&quota.prefix), percent(quota));
     match &quota.next_key {
         None => text,

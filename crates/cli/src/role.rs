@@ -202,7 +202,8 @@ async fn execute(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
         RoleAction::Grant { role, permission, keys, client } => {
             let permission = Permission { permission_type: permission.into(), keys: keys.range() };
             client.client()?.role_grant(&role, permission.permission_type, &permission.keys).await?;
-            let (access, keys) = (permission.permission_type.name(), describe_keys(&permission.keys));
+            let access = permission.permission_type.name();
+            let keys = describe_keys(&permission.keys);
             let text = format!("granted {access} permission to role {role}: {keys}");
             io.done(&text, &permission_json(&permission).with("role", &role))
         }

@@ -96,7 +96,9 @@ async fn text(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<
     let mut is_empty = true;
     while let Some(page) = scan.next_page().await? {
         is_empty &= page.is_empty();
-        page.iter().try_for_each(|item| io.item(item))?;
+        for item in &page {
+            io.item(item)?;
+        }
         // Flush so that a pipe's reader sees each page immediately, and a closed pipe is detected before the
         // next page is requested.
         io.out.flush()?;

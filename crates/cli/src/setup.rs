@@ -92,7 +92,8 @@ pub struct SetupArgs {
 }
 
 pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let (out, admin) = (args.out.as_path(), args.out.join(ADMIN));
+    let out = args.out.as_path();
+    let admin = args.out.join(ADMIN);
     let record = admin.join("cluster.json");
     let (mut plan, password) = load_plan(&args, &record)?;
     let existing_count = plan.nodes.len();
@@ -100,7 +101,9 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let removed = plan.remove(&args.remove)?;
     let has_new_sans = plan.add(args.nodes, args.san)?;
     plan.inherit_roles(&args.remove, existing_count);
-    args.standby.iter().try_for_each(|names| plan.set_standby(names))?;
+    if let Some(names) = &args.standby {
+        plan.set_standby(names)?;
+    }
     let renews = args.renew || has_new_sans;
     let dirs: Vec<_> = plan.members().map(|(_, node)| out.join(&node.name)).chain([admin.clone()]).collect();
     let sets_backup = args.backup.apply(&mut inherited, &dirs)?;
@@ -119,7 +122,10 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         plan.backup = backup_settings(&inherited.settings);
         copy_files(&inherited, is_backup_option, &admin)?;
     }
-    let (mut written, mut changes) = (Vec::new(), Changes { removed, ..Changes::default() });
+
+    // Create the directories of new nodes, and update those of existing ones.
+    let mut written = Vec::new();
+    let mut changes = Changes { removed, ..Changes::default() };
     for (id, node) in plan.members() {
         let dir = out.join(&node.name);
         let is_new = id > existing_count || !dir.join("kvorum.toml").exists();
@@ -158,7 +164,10 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             "settings": changes.added, "reconfigured": changes.reconfigured, "warnings": changes.warnings,
         }));
     }
-    changes.warnings.iter().for_each(|warning| io.notice(&format!("warning: {warning}")));
+
+    for warning in &changes.warnings {
+        io.notice(&format!("warning: {warning}"));
+    }
     io.line(&next_steps(&plan, out, &written, &changes, password.as_deref()))
 }
 
@@ -210,7 +219,8 @@ fn load_plan(args: &SetupArgs, record: &Path) -> Result<(ClusterRecord, Option<S
 fn sources(plan: &ClusterRecord, out: &Path) -> Result<Vec<Source>, Failure> {
     let mut sources = Vec::new();
     for (_, Machine { name, .. }) in plan.members() {
-        let (dir, config) = (out.join(name), out.join(name).join("kvorum.toml"));
+        let dir = out.join(name);
+        let config = dir.join("kvorum.toml");
         if config.exists() {
             let settings = ConfigText::parse(&read(&config)?, &config)?.settings();
             sources.push(Source::new(name, dir, settings));
@@ -234,7 +244,8 @@ fn write_config(generated: &str, inherited: &Inherited, dir: &Path) -> Result<Ve
 
 /// Applies the backup options in `wanted` to an existing node, and returns whether its configuration changed.
 fn update_backup(wanted: &Inherited, dir: &Path) -> Result<bool, Failure> {
-    let (config, backup) = (dir.join("kvorum.toml"), backup_settings(&wanted.settings));
+    let config = dir.join("kvorum.toml");
+    let backup = backup_settings(&wanted.settings);
     let text = ConfigText::parse(&read(&config)?, &config)?;
     let gets_key = copy_files(wanted, is_backup_option, dir)? > 0;
     let differs = backup_settings(&text.settings()) != backup;
@@ -308,7 +319,8 @@ fn next_steps(
     password: Option<&str>,
 ) -> String {
     let new: Vec<_> = written.iter().filter(|(_, is_new)| *is_new).map(|(node, _)| *node).collect();
-    let (admin, out) = (shell_quote(&out.join(ADMIN).to_string_lossy()), shell_quote(&out.to_string_lossy()));
+    let admin = shell_quote(&out.join(ADMIN).to_string_lossy());
+    let out = shell_quote(&out.to_string_lossy());
     let mut parts = Vec::new();
     if let Some(Machine { name, .. }) = new.first() {
         let copies = new.iter().map(|node| format!("  scp -r {out}/{} {}:", node.name, node.url_host()));
@@ -357,8 +369,11 @@ fn next_steps(
              sudo install -m 600 -o kvorum node.crt node.key /etc/kvorum/"
         ));
     }
-    let (name, endpoints) = (shell_quote(&plan.name), plan.members().map(|(_, node)| plan.endpoint(node)));
-    let endpoints = shell_quote(&endpoints.collect::<Vec<_>>().join(","));
+
+    // How to log in: for the first time, or again once the membership has changed.
+    let name = shell_quote(&plan.name);
+    let endpoints: Vec<_> = plan.members().map(|(_, node)| plan.endpoint(node)).collect();
+    let endpoints = shell_quote(&endpoints.join(","));
     let login = format!("  kvorum login {name} --endpoints {endpoints} --cacert {admin}/ca.crt --user root");
     if let (Some(password), Some(first)) = (password, plan.nodes.first()) {
         parts.extend([
@@ -388,7 +403,8 @@ fn next_steps(
 
 /// Returns how the `new` nodes become members, and the `removed` ones cease to be.
 fn membership_steps(plan: &ClusterRecord, new: &[&Machine], removed: &[usize]) -> String {
-    let (context, mut new) = (shell_quote(&plan.name), new.iter());
+    let context = shell_quote(&plan.name);
+    let mut new = new.iter();
     let commands = removed.iter().map(|id| match new.next() {
         Some(node) => format!("\n  kvorum member replace {id} {} --context {context}", plan.peer_addr(node)),
         None => format!("\n  kvorum member remove {id} --context {context}"),

@@ -46,7 +46,8 @@ pub(crate) async fn slow(args: SlowArgs, io: &mut Io<'_>) -> Result<(), Failure>
         join_all(client.endpoints().map(|endpoint| async { client.only(endpoint)?.slow_requests().await }))
             .await;
     let has_response = responses.iter().any(Result::is_ok);
-    let (mut requests, mut missing) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut missing = Vec::new();
     for (endpoint, response) in client.endpoints().zip(responses) {
         match response {
             Ok(node) => requests.extend(node.requests.into_iter().map(|request| (node.node_id, request))),

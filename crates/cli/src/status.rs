@@ -185,19 +185,12 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     let client = args.client.client()?;
     let (overview, split_brain) = tokio::join!(fetch_overview(&client), split_brain(args.client.client()?));
     let mut overview = overview?;
-    // Unresponsive nodes can make each poll slow, so the loop has an overall timeout.
-    let settling = async {
-        for _ in 0..MAX_SETTLE_POLLS {
-            if overview.is_settled() {
-                break;
-            }
-            tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
-            let node = client.only(&overview.endpoint).unwrap_or_else(|_| client.clone());
-            let Ok(later) = fetch_overview(&node).await else { break };
-            overview = later;
-        }
-    };
-    let _ = tokio::time::timeout(args.client.timeout_or(kvorum_client::DEFAULT_TIMEOUT) / 2, settling).await;
+
+    // Unresponsive nodes can make each poll slow, so the polling has an overall timeout.
+    let timeout = args.client.timeout_or(kvorum_client::DEFAULT_TIMEOUT) / 2;
+    let _ = tokio::time::timeout(timeout, poll_until_settled(&client, &mut overview)).await;
+
+    // A split brain that a node reports takes precedence over one that is found by comparing the endpoints.
     let reported = overview.nodes.iter().find_map(|node| node.split_brain.as_ref()).map(|description| {
         let hint = "clients may write to both; see \"Split brain\" in docs/how-to/disaster-recovery.md";
         Failure::failed("split_brain", description).hint(hint)
@@ -221,42 +214,64 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         print_table(&overview, io)?;
         print_advice(&overview, &cluster, &node, io)?;
     }
-    split_brain.map_or(Ok(()), Err)?;
-    if overview.leader_id.is_some() {
-        if !overview.alarms.is_empty() {
-            let hint = format!(
-                "fix the cause: NOSPACE then clears automatically; clear others with `kvorum alarm disarm {cluster}`"
-            );
-            return Err(Failure::failed("alarm", "an alarm is active").hint(hint));
-        }
-        if overview.nodes.iter().any(|node| node.log_diverged) {
-            let hint =
-                "that node waits for you; see \"Rolled-back node\" in docs/how-to/disaster-recovery.md";
-            return Err(
-                Failure::failed(ErrorCode::LogDiverged, "a node's log contradicts the leader's").hint(hint)
-            );
-        }
-        if overview.nodes.iter().any(|node| node.corruption.is_some()) {
-            let hint = "nodes repair themselves if they can; see \"Data corruption\" in docs/how-to/disaster-recovery.md";
-            return Err(Failure::failed(ErrorCode::StorageCorrupt, "a node's data is corrupt").hint(hint));
-        }
-        return overview
-            .gray_failure()
-            .or_else(|| config_check::failure(&overview.config_check))
-            .map_or(Ok(()), Err);
+
+    if let Some(failure) = split_brain {
+        return Err(failure);
     }
-    let fresh = overview.nodes.iter().all(|node| !node.reachable || node.role == "uninitialized");
-    Err(if fresh {
-        Failure::new(
-            Exit::Unavailable,
-            ErrorCode::Uninitialized,
-            "the reachable nodes belong to no cluster yet",
-        )
-        .hint("to join a cluster, check --join and the nodes' logs; to create one, run `kvorum init`")
-    } else {
-        Failure::new(Exit::Unavailable, ErrorCode::Unavailable, "no leader is confirmed")
-            .hint("a quorum of voters must be running and able to reach each other")
-    })
+    check_health(&overview, &cluster)
+}
+
+/// Refreshes `overview` from the same node until it is settled, a request fails, or the polls are used up.
+async fn poll_until_settled(client: &Client, overview: &mut Overview) {
+    for _ in 0..MAX_SETTLE_POLLS {
+        if overview.is_settled() {
+            break;
+        }
+        tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+        let node = client.only(&overview.endpoint).unwrap_or_else(|_| client.clone());
+        let Ok(later) = fetch_overview(&node).await else { break };
+        *overview = later;
+    }
+}
+
+/// Fails with the first problem found, which decides the exit code. `cluster` has the options that select the
+/// cluster in a hint.
+fn check_health(overview: &Overview, cluster: &str) -> Result<(), Failure> {
+    if overview.leader_id.is_none() {
+        return Err(no_leader_failure(overview));
+    }
+    if !overview.alarms.is_empty() {
+        let hint = format!(
+            "fix the cause: NOSPACE then clears automatically; clear others with `kvorum alarm disarm {cluster}`"
+        );
+        return Err(Failure::failed("alarm", "an alarm is active").hint(hint));
+    }
+    if overview.nodes.iter().any(|node| node.log_diverged) {
+        let hint = "that node waits for you; see \"Rolled-back node\" in docs/how-to/disaster-recovery.md";
+        return Err(
+            Failure::failed(ErrorCode::LogDiverged, "a node's log contradicts the leader's").hint(hint)
+        );
+    }
+    if overview.nodes.iter().any(|node| node.corruption.is_some()) {
+        let hint = "nodes repair themselves if they can; see \"Data corruption\" in docs/how-to/disaster-recovery.md";
+        return Err(Failure::failed(ErrorCode::StorageCorrupt, "a node's data is corrupt").hint(hint));
+    }
+    if let Some(failure) = overview.gray_failure().or_else(|| config_check::failure(&overview.config_check)) {
+        return Err(failure);
+    }
+    Ok(())
+}
+
+/// Builds the failure for nodes that have no leader, which may be because they have no cluster yet.
+fn no_leader_failure(overview: &Overview) -> Failure {
+    let is_fresh = overview.nodes.iter().all(|node| !node.reachable || node.role == "uninitialized");
+    if is_fresh {
+        let message = "the reachable nodes belong to no cluster yet";
+        return Failure::new(Exit::Unavailable, ErrorCode::Uninitialized, message)
+            .hint("to join a cluster, check --join and the nodes' logs; to create one, run `kvorum init`");
+    }
+    Failure::new(Exit::Unavailable, ErrorCode::Unavailable, "no leader is confirmed")
+        .hint("a quorum of voters must be running and able to reach each other")
 }
 
 fn print_table(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -266,7 +281,9 @@ fn print_table(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
     add_names(&mut header, &mut rows, overview.nodes.iter().map(|node| node.name.as_deref()).collect());
     let mut add_column = |title, cell: fn(&Node) -> String| {
         header.push(title);
-        rows.iter_mut().zip(&overview.nodes).for_each(|(row, node)| row.push(cell(node)));
+        for (row, node) in rows.iter_mut().zip(&overview.nodes) {
+            row.push(cell(node));
+        }
     };
     if overview.nodes.iter().any(|node| node.cert_expires_in_days.is_some()) {
         add_column("CERTIFICATE", |node| or_dash(node.cert_expires_in_days.map(days)));
@@ -297,10 +314,15 @@ fn print_advice(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>)
         .chain(config_check::advice(&overview.config_check, cluster))
     {
         io.styled_line(advice.style, &advice.message)?;
-        advice.steps.lines().try_for_each(|step| io.line(&format!("  {step}")))?;
+        for step in advice.steps.lines() {
+            io.line(&format!("  {step}"))?;
+        }
     }
     let open = overview.nodes.iter().filter_map(|node| Some((node.id?, &node.security_warnings[..])));
-    format_security_warnings(open).iter().try_for_each(|warning| io.styled_line(WARNING, warning))
+    for warning in format_security_warnings(open) {
+        io.styled_line(WARNING, &warning)?;
+    }
+    Ok(())
 }
 
 /// Formats each distinct security warning of these nodes once, with the command that fixes it on its own
@@ -365,7 +387,10 @@ fn from_members(members: Members, endpoint: &str) -> Overview {
 
 fn from_member(member: Member) -> Node {
     let reported = member.status.map(from_status).unwrap_or_default();
-    let error = member.error.or_else(|| (!member.reachable).then(|| "no response".to_owned()));
+    let error = match member.error {
+        None if !member.reachable => Some("no response".to_owned()),
+        error => error,
+    };
     Node {
         id: Some(member.id),
         role: if reported.role.is_empty() { member.role.name().to_owned() } else { reported.role },
@@ -377,7 +402,7 @@ fn from_member(member: Member) -> Node {
         membership: Some(member.role),
         reachable: member.reachable,
         // The lag of an unreachable node is stale.
-        lag: member.lag.filter(|_| member.reachable),
+        lag: if member.reachable { member.lag } else { None },
         error,
         ..reported
     }
@@ -385,7 +410,8 @@ fn from_member(member: Member) -> Node {
 
 async fn from_endpoints(client: &Client) -> Overview {
     let endpoints: Vec<_> = client.endpoints().map(str::to_owned).collect();
-    let (mut overview, mut members) = (Overview::default(), Vec::new());
+    let mut overview = Overview::default();
+    let mut members = Vec::new();
     let responses = endpoints.iter().map(|endpoint| async { client.only(endpoint)?.status().await });
     for (addr, response) in endpoints.iter().zip(join_all(responses).await) {
         let node = match response {
@@ -396,7 +422,8 @@ async fn from_endpoints(client: &Client) -> Overview {
                 Node { client_addr: addr.clone(), ..from_status(status) }
             }
             Err(error) => {
-                let (role, error) = ("unknown".to_owned(), Some(error.to_string()));
+                let role = "unknown".to_owned();
+                let error = Some(error.to_string());
                 Node { addr: addr.clone(), client_addr: addr.clone(), role, error, ..Node::default() }
             }
         };

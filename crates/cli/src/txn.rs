@@ -170,15 +170,21 @@ fn print(results: &[OperationResult], io: &mut Io<'_>) -> Result<(), Failure> {
         match result {
             OperationResult::Put { previous, .. } => {
                 io.line("put")?;
-                previous.iter().try_for_each(|item| io.item(item))?;
+                if let Some(item) = previous {
+                    io.item(item)?;
+                }
             }
             OperationResult::Delete { deleted, previous, .. } => {
                 io.line(&format!("deleted {deleted}"))?;
-                previous.iter().try_for_each(|item| io.item(item))?;
+                for item in previous {
+                    io.item(item)?;
+                }
             }
             OperationResult::Get { items, count, .. } => {
                 io.line(&format!("got {} of {count}", items.len()))?;
-                items.iter().try_for_each(|item| io.item(item))?;
+                for item in items {
+                    io.item(item)?;
+                }
             }
             OperationResult::Txn { succeeded, results } => {
                 io.line(outcome(*succeeded))?;

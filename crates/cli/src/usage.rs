@@ -161,7 +161,8 @@ fn translate_aliases(mut words: Vec<OsString>) -> Vec<OsString> {
 /// Applies the help layout to the root command.
 pub fn with_help_layout(root: Command) -> Command {
     let root = root.mut_subcommands(|command| shorten_help(command, ""));
-    let (header, literal) = (*root.get_styles().get_header(), *root.get_styles().get_literal());
+    let header = *root.get_styles().get_header();
+    let literal = *root.get_styles().get_literal();
     let visible = || root.get_subcommands().filter(|command| !command.is_hide_set());
     let is_grouped = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
     let others: Vec<_> = visible().map(Command::get_name).filter(|name| !is_grouped(name)).collect();
@@ -172,7 +173,8 @@ pub fn with_help_layout(root: Command) -> Command {
             if index == 0 {
                 let _ = writeln!(list, "\n{header}{title}:{header:#}");
             }
-            let (name, about) = (command.get_name(), command.get_about().map(ToString::to_string));
+            let name = command.get_name();
+            let about = command.get_about().map(ToString::to_string);
             let aliases: Vec<_> = command.get_visible_aliases().collect();
             let alias_note =
                 if aliases.is_empty() { String::new() } else { format!(" (also: {})", aliases.join(", ")) };

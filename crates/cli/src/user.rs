@@ -176,18 +176,7 @@ async fn execute(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
         UserAction::Passwd { name, new_password, client } => {
             let cluster = client.client()?;
             let password = new_password.read(&name, io)?;
-            cluster.user_set_password(&name, &password).await?;
-            // As in etcd, a user that was added without a password stays without one.
-            if cluster
-                .auth_can(&name, PermissionType::Read, &Range::All)
-                .await
-                .is_ok_and(|user| !user.has_password)
-            {
-                let message = format!("{name} was added without a password, and cannot log in with one");
-                let hint =
-                    format!("delete {name} with `kvorum user delete`, and add it again with a password");
-                return Err(Failure::failed(ErrorCode::NoPassword, message).hint(hint));
-            }
+            set_password(&cluster, &name, &password).await?;
             io.done(&format!("changed the password of {name}"), &json!({ "user": name }))
         }
         UserAction::Grant { name, role, client } => {
@@ -201,6 +190,20 @@ async fn execute(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
             io.done(&format!("revoked role {role} from {name}"), &json)
         }
     }
+}
+
+/// Changes a user's password, and fails if the user cannot log in with one.
+async fn set_password(cluster: &Client, name: &str, password: &str) -> Result<(), Failure> {
+    cluster.user_set_password(name, password).await?;
+
+    // As in etcd, a user that was added without a password stays without one.
+    let user = cluster.auth_can(name, PermissionType::Read, &Range::All).await;
+    if user.is_ok_and(|user| !user.has_password) {
+        let message = format!("{name} was added without a password, and cannot log in with one");
+        let hint = format!("delete {name} with `kvorum user delete`, and add it again with a password");
+        return Err(Failure::failed(ErrorCode::NoPassword, message).hint(hint));
+    }
+    Ok(())
 }
 
 /// Prints a user's roles with their permissions.
@@ -230,12 +233,15 @@ async fn print_detail(
                 .collect();
             io.json(&json!({ "user": name, "roles": roles, "permissions": permissions }))
         }
-        Format::Text => detail.iter().try_for_each(|(role, permissions)| {
-            io.line(role)?;
-            permissions
-                .iter()
-                .try_for_each(|permission| io.line(&format!("  {}", describe_permission(permission))))
-        }),
+        Format::Text => {
+            for (role, permissions) in &detail {
+                io.line(role)?;
+                for permission in permissions {
+                    io.line(&format!("  {}", describe_permission(permission)))?;
+                }
+            }
+            Ok(())
+        }
         Format::Table => {
             let rows = permissions.map(|(role, permission)| {
                 vec![

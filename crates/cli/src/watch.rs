@@ -85,7 +85,9 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
                 if io.is_json() {
                     io.json(&change_json(revision, &events))?;
                 } else {
-                    events.iter().try_for_each(|event| line(revision, event, args.previous, io))?;
+                    for event in &events {
+                        line(revision, event, args.previous, io)?;
+                    }
                 }
                 io.out.flush()?;
             }

@@ -101,8 +101,8 @@ impl ConnectionArgs {
     /// Returns `saved`, overridden by flags and environment variables.
     pub(crate) fn merge_into(&self, saved: Context) -> Context {
         let given = |file: &Option<OsString>| file.clone().filter(|file| !file.is_empty()).map(PathBuf::from);
-        let (endpoints, pair) =
-            (self.given_endpoints(), (given(&self.tls.certificate), given(&self.tls.key)));
+        let endpoints = self.given_endpoints();
+        let pair = (given(&self.tls.certificate), given(&self.tls.key));
         let (cert, key) = if pair == (None, None) { (saved.cert, saved.key) } else { pair };
         let ca = given(&self.tls.ca);
         // Passing a CA implies that the server's certificate should be verified.
@@ -168,7 +168,8 @@ impl ConnectionArgs {
         };
         let anonymous = self.anonymous_builder(context, kvorum_client::DEFAULT_TIMEOUT)?;
         let check = TokenCheck::run(&anonymous.clone().token(&token).build()?, needs_all).await;
-        if !check.is_rejected || !(needs_all || check.accepted_by.is_empty()) {
+        let needs_renewal = check.is_rejected && (needs_all || check.accepted_by.is_empty());
+        if !needs_renewal {
             let mut indexed: Vec<_> = context.endpoints.drain(..).enumerate().collect();
             indexed.sort_by_key(|(index, _)| !check.accepted_by.contains(index));
             context.endpoints = indexed.into_iter().map(|(_, endpoint)| endpoint).collect();
@@ -270,9 +271,13 @@ impl ConnectionArgs {
     pub(super) fn secret(&self, context: &Context) -> Result<Option<String>, Failure> {
         let cluster_secret_file = context.cluster_secret_file.clone();
         let given = SecretArgs { cluster_secret_file, ..self.secret.clone() }.read()?;
+        if given.is_some() {
+            return Ok(given);
+        }
+
         // A saved cluster may be behind a tunnel on localhost, and must not get a local cluster's secret.
         let is_anonymous = matches!(self.effective().1, Credentials::Anonymous);
-        Ok(given.or_else(|| found_secret(&context.endpoints).filter(|_| is_anonymous)))
+        Ok(if is_anonymous { found_secret(&context.endpoints) } else { None })
     }
 
     /// Rewrites an authentication error to name the credential that was rejected, since nodes treat a secret

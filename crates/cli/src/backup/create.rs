@@ -60,7 +60,8 @@ pub(super) async fn create(args: &CreateArgs, io: &mut Io<'_>) -> Result<(), Fai
     };
     io.clear_progress();
     let stored = stored?;
-    let (path, size) = (stored.path.display(), human_size(stored.bytes));
+    let path = stored.path.display();
+    let size = human_size(stored.bytes);
     let text = format!("{path}: revision {}, {size}", stored.header.revision);
     io.done(&text, &stored.json())
 }

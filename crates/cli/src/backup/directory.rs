@@ -121,7 +121,10 @@ pub(super) fn prune(
         };
         pruned.extend(superseded(&backups, keep, now_ms, is_intact));
     }
-    let (mut removed, mut failures) = (Vec::new(), Vec::new());
+
+    // A file that cannot be removed does not keep the others from being removed.
+    let mut removed = Vec::new();
+    let mut failures = Vec::new();
     for path in pruned {
         let outcome = if dry_run { Ok(()) } else { fs::remove_file(&path) };
         match outcome {
@@ -139,7 +142,9 @@ pub(super) fn prune(
         io.json(&done)?;
     } else {
         let what = if dry_run { "would remove" } else { "removed" };
-        removed.iter().try_for_each(|path| io.line(&format!("{what} {path}")))?;
+        for path in &removed {
+            io.line(&format!("{what} {path}"))?;
+        }
         warn(warnings, io);
     }
     finish(&failures, io)

@@ -84,7 +84,9 @@ fn print_statuses(found: &[ArchiveStatus], json: &serde_json::Value, io: &mut Io
         if n > 0 {
             io.line("")?;
         }
-        text(status).iter().try_for_each(|line| io.line(line))?;
+        for line in text(status) {
+            io.line(&line)?;
+        }
     }
     Ok(())
 }
@@ -104,7 +106,8 @@ fn text(status: &ArchiveStatus) -> Vec<String> {
     let cluster = status.cluster_id.as_deref().unwrap_or("(no ID yet)");
     let mut text = vec![format!("cluster {cluster}: archived in {target}")];
     text.extend(restorable(status));
-    let (size, bases, segments) = (human_size(status.bytes), status.bases, status.segments);
+    let size = human_size(status.bytes);
+    let ArchiveStatus { bases, segments, .. } = status;
     text.push(format!("size: {size} (base backups: {bases}, log segments: {segments})"));
     let check = status.last_test_restore.as_ref().map_or_else(|| "none yet".to_owned(), format_test_restore);
     text.push(format!("last test restore: {check}"));
@@ -126,7 +129,8 @@ fn restorable(status: &ArchiveStatus) -> Vec<String> {
     for window in &status.windows {
         let from = format_time(window.from.time_ms);
         if let Some(next) = next.next() {
-            let (to, next) = (format_time(window.to.time_ms), format_time(next.from.time_ms));
+            let to = format_time(window.to.time_ms);
+            let next = format_time(next.from.time_ms);
             lines.push(format!("restorable from {from} to {to}"));
             lines.push(format!("gap: nothing between {to} and {next} can be restored"));
         } else {
@@ -203,8 +207,10 @@ fn restore_problem(status: &ArchiveStatus) -> Option<Failure> {
         return Some(Failure::failed("backup_unverified", message).hint(hint));
     }
     let is_unreadable = status.windows.is_empty() && status.lag_ms.is_none();
-    let failure = status.last_error.as_ref().filter(|_| is_unreadable)?;
-    Some(Failure::failed(BACKUP_ERROR, failure.as_str()))
+    if is_unreadable && let Some(failure) = &status.last_error {
+        return Some(Failure::failed(BACKUP_ERROR, failure.as_str()));
+    }
+    None
 }
 
 /// Opens an existing target.

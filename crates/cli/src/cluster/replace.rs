@@ -93,11 +93,12 @@ async fn execute(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRole
                 }
                 let new_member = NewMember { id: args.id, addr, promote: false };
                 let id = add(&client, &new_member, deadline, io).await?;
-                if !std::mem::replace(&mut has_joined, true) && !io.is_json() {
+                if !has_joined && !io.is_json() {
                     io.clear_progress();
                     io.line(&format!("node {id} at {addr} is a learner and has caught up"))?;
                     io.out.flush()?;
                 }
+                has_joined = true;
                 id
             }
         };
@@ -133,7 +134,8 @@ async fn members_with_leader(client: &Client) -> Result<Members, Failure> {
             client.only(endpoint)?.with_timeout(LEADER_TIMEOUT).members().await
         });
         let mut responses: FuturesUnordered<_> = requests.collect();
-        let (mut any_responded, mut failure) = (false, None);
+        let mut any_responded = false;
+        let mut failure = None;
         while let Some(response) = responses.next().await {
             match response {
                 Ok(members) if members.leader_id.is_some() => return Ok(members),
@@ -141,7 +143,9 @@ async fn members_with_leader(client: &Client) -> Result<Members, Failure> {
                 Err(error) => failure = Some(error),
             }
         }
-        if let Some(error) = failure.filter(|_| !any_responded) {
+
+        // Waiting for an election makes sense only if some node responds.
+        if !any_responded && let Some(error) = failure {
             return Err(error.into());
         }
         if Instant::now() >= deadline {

@@ -31,7 +31,10 @@ pub(super) async fn list(
         let hint = keys.extend_hint("an archive (--archive) may have older history");
         return Err(Failure::new(Exit::NotFound, ErrorCode::NotFound, message).hint(hint));
     };
-    let (after, before) = (Some(oldest.revision - 1), Some(newest.revision + 1));
+
+    // Read the deletions in the same revisions, to split each revision's count into puts and deletions.
+    let after = Some(oldest.revision - 1);
+    let before = Some(newest.revision + 1);
     let deletions =
         read(client, keys, ChangesOptions { after, before, only_deletions: true, ..options }, limit).await?;
     let counted = changes.iter().map(|change| {
@@ -46,18 +49,17 @@ pub(super) async fn list(
         io.json(&Object::default().with("changes", changes.collect::<Vec<_>>()))?;
     } else {
         let rows = counted.map(|(change, put, deleted)| {
-            let names = change
-                .keys
-                .iter()
-                .map(|key| escape(key))
-                .chain((change.count > NAMES).then(|| "…".to_owned()));
+            let mut names: Vec<_> = change.keys.iter().map(|key| escape(key)).collect();
+            if change.count > NAMES {
+                names.push("…".to_owned());
+            }
             vec![
                 change.revision.to_string(),
                 or_dash(change.time_ms.map(format_time)),
                 or_dash(change.author.as_ref().map(authors::name)),
                 put.to_string(),
                 deleted.to_string(),
-                names.collect::<Vec<_>>().join(", "),
+                names.join(", "),
             ]
         });
         io.rows(&["REVISION", "TIME", "BY", "PUT", "DELETED", "KEYS"], rows)?;
@@ -89,7 +91,8 @@ async fn read(
     mut options: ChangesOptions,
     limit: u64,
 ) -> Result<Vec<ChangedKeys>, Failure> {
-    let (mut found, limit) = (Vec::new(), usize::try_from(limit).unwrap_or(usize::MAX));
+    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    let mut found = Vec::new();
     loop {
         let page = client.changes(&options).await?;
         let changes = page.changes.into_iter().map(|mut change| {

@@ -134,7 +134,8 @@ impl<'a> Comparison<'a> {
             };
             let from = if order.is_le() { self.from.take().await? } else { None };
             let to = if order.is_ge() { self.to.take().await? } else { None };
-            let (before, after) = (from.as_ref(), to.as_ref());
+            let before = from.as_ref();
+            let after = to.as_ref();
             let is_equal =
                 if self.keys_only { is_unmodified(before, after) } else { self.is_same(before, after) };
             if !is_equal {

@@ -97,7 +97,9 @@ pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure>
         io.out.flush()?;
         // The summary goes to stderr, so that piped output contains only the differences.
         io.notice(&printer.summary());
-        if let Some(hint) = keys.hint().filter(|_| printer.count() == 0) {
+        if printer.count() == 0
+            && let Some(hint) = keys.hint()
+        {
             io.notice(hint);
         }
     }

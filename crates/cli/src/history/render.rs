@@ -42,7 +42,8 @@ impl Printer {
     pub(super) fn begin(io: &mut Io<'_>, from: &State, to: &State) -> Result<(), Failure> {
         match io.format {
             Format::Json => {
-                let (from, to) = (from.json(), to.json());
+                let from = from.json();
+                let to = to.json();
                 Ok(write!(io.out, "{{\"from\":{from},\"to\":{to},\"changes\":[")?)
             }
             Format::Text | Format::Table => {
@@ -95,7 +96,10 @@ impl Printer {
             };
             return io.styled_line(style, &format!("{sign} {key}"));
         }
-        let (before, after) = (value(from.as_ref()), value(to.as_ref()));
+
+        // A lease is shown only if nothing else differs.
+        let before = value(from.as_ref());
+        let after = value(to.as_ref());
         let lease = |item: &Item| match item.lease {
             _ if !difference.is_lease_only() => String::new(),
             Some(lease) => format!("\t(lease {lease})"),
@@ -152,10 +156,13 @@ fn value(item: Option<&Item>) -> &[u8] {
 /// Renders a value on one line. Short text is shown in full, long text as an excerpt around its first
 /// difference from `other`, and binary data as its size and hash.
 pub(super) fn render_value(value: &[u8], other: &[u8]) -> String {
-    let Some(text) = std::str::from_utf8(value).ok().filter(|_| is_text(value)) else {
-        let mut hash = String::new();
-        hash.extend(Sha256::digest(value).iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")));
-        return format!("({}, sha256 {hash}…)", human_size(value.len() as u64));
+    let text = match std::str::from_utf8(value) {
+        Ok(text) if is_text(value) => text,
+        Ok(_) | Err(_) => {
+            let mut hash = String::new();
+            hash.extend(Sha256::digest(value).iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")));
+            return format!("({}, sha256 {hash}…)", human_size(value.len() as u64));
+        }
     };
     if text.len() <= MAX_VALUE_CHARS {
         return escape(value);

@@ -120,7 +120,8 @@ impl State {
     pub(super) fn read(&self, keys: &Selection, keys_only: bool) -> Reader {
         match self {
             Self::Live(live) => {
-                let (range, revision) = (keys.range(), Some(live.revision));
+                let range = keys.range();
+                let revision = Some(live.revision);
                 let options = ListOptions { range, revision, keys_only, ..ListOptions::default() };
                 Reader::Live(Box::new(live.client.scan(options)))
             }
@@ -167,7 +168,10 @@ pub(super) async fn read_items(
         let OperationResult::Get { items, .. } = result else { return None };
         items.into_iter().next()
     };
-    let (mut items, mut batch_size) = (Vec::new(), keys.len());
+
+    // Try to read all keys in one transaction, and fall back to one key at a time if that is too large.
+    let mut items = Vec::new();
+    let mut batch_size = keys.len();
     while let Some(rest) = keys.get(items.len()..).filter(|rest| !rest.is_empty()) {
         let txn = rest.iter().take(batch_size).fold(Txn::new(), |txn, key| txn.then(read(key)));
         match client.txn(&txn).await {
@@ -266,7 +270,8 @@ fn time_not_found(time_ms: u64, oldest: Option<(i64, u64)>) -> Failure {
 fn ambiguous_time(time_ms: u64, reports: &[(u64, i64)]) -> Failure {
     let reports: Vec<_> =
         reports.iter().map(|(id, revision)| format!("node {id} reports {revision}")).collect();
-    let (time, reports) = (format_time(time_ms), reports.join(", "));
+    let reports = reports.join(", ");
+    let time = format_time(time_ms);
     let message = format!("the nodes disagree on the revision at {time}: {reports}");
     Failure::new(Exit::NotFound, "ambiguous_time", message).hint(
         "a node had a wrong clock or was down at that time: specify a revision instead (`--since N`); \

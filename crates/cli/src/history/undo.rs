@@ -138,7 +138,8 @@ impl UndoArgs {
 
     /// Resolves `--revision`, `--since` and `--until` to states.
     async fn spec(&self) -> Result<UndoSpec, Failure> {
-        let (client, keys) = (self.client.client()?, self.prefix.select(self.key.clone()));
+        let client = self.client.client()?;
+        let keys = self.prefix.select(self.key.clone());
         let now = State::now(&client, &keys).await?;
         let (since, until) = match self.revision {
             Some(revision) if revision > now.revision() => {
@@ -206,103 +207,95 @@ async fn cluster_id(args: &ClientArgs, io: &mut Io<'_>) -> Result<Option<String>
 }
 
 pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    if args.revision.is_none() && args.since.is_none() && args.stored.is_none() && !args.yes {
-        let (client, keys) = (args.client.client()?, args.prefix.select(args.key));
-        let newest = changes::list(&client, &keys, (None, None), changes::DEFAULT_LIMIT, io).await?;
-        if !io.is_json() {
-            io.out.flush()?;
-            io.notice(&format!(
-                "nothing was changed; to undo revision {newest}, add --revision {newest}, and --delete-created if it created keys"
-            ));
-        }
-        return Ok(());
+    let has_target = args.revision.is_some() || args.since.is_some() || args.stored.is_some();
+    if !has_target && !args.yes {
+        return list_recent_changes(&args, io).await;
     }
     let spec = args.spec().await?;
     let name = spec.plan_name(spec.client.status().await?.cluster_id.as_deref());
-    let mut saved = Plan::find(&io.environment, &name)?;
-    if let Some(path) = saved.as_ref().and_then(|plan| plan.path.as_ref()).filter(|_| !io.is_json()) {
+    let mut saved = find_unfinished_plan(&name, io)?;
+    let mut draft =
+        if args.dry_run { None } else { Some(Draft::new(&io.environment, &name, spec.now.revision())?) };
+
+    // Show what would change, and who made the changes. The draft records the changes for the writes.
+    let preview =
+        preview(&spec, saved.as_mut(), draft.as_mut(), io).await.map_err(|failure| args.explain(failure))?;
+    let count = preview.printer.count();
+    let is_empty = count == 0 && preview.skipped.count() == 0 && saved.is_none();
+    let nearest_revision = if is_empty { explain_empty_undo(&spec, io).await? } else { None };
+    let authors = if count > 0 { show_authors(&spec, io).await? } else { Authors::default() };
+
+    // One revision per key is not atomic, so the user must learn of it before confirming.
+    let mut writer = Writer::new(&spec);
+    writer.one_per_revision =
+        count > 1 && args.one_per_revision.resolve(&spec.client, preview.has_kubernetes_key).await?;
+    if writer.one_per_revision {
+        announce_one_per_revision(draft.as_ref(), io)?;
+    }
+
+    // A dry run has no draft, and leaves both the cluster and a saved plan as they are.
+    if let Some(draft) = draft {
+        let (_, cluster) = args.client.connection.cluster_option(&spec.client);
+        if count > 0 && (args.yes || confirm(io, count, &spec.past, &cluster)?) {
+            execute(&spec, &preview, draft, saved, &mut writer, io).await?;
+        } else if count == 0
+            && let Some(finished) = saved
+        {
+            finished.remove()?;
+        }
+    }
+
+    let summary = json_summary(&writer, &preview.skipped, args.dry_run)
+        .with("authors", authors.json())
+        .with("nearest_revision", nearest_revision);
+    preview.printer.end(io, summary)?;
+    report_writes(&args, &spec, &preview.printer, &writer, io)
+}
+
+/// Lists the recent changes to the keys, so that the user can choose one to undo.
+async fn list_recent_changes(args: &UndoArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    let client = args.client.client()?;
+    let keys = args.prefix.select(args.key.clone());
+    let newest = changes::list(&client, &keys, (None, None), changes::DEFAULT_LIMIT, io).await?;
+    if !io.is_json() {
+        io.out.flush()?;
+        io.notice(&format!(
+            "nothing was changed; to undo revision {newest}, add --revision {newest}, and --delete-created if it created keys"
+        ));
+    }
+    Ok(())
+}
+
+/// Opens the plan `name` that an interrupted undo has left, if there is one, and says that it is resumed.
+fn find_unfinished_plan(name: &str, io: &mut Io<'_>) -> Result<Option<Plan>, Failure> {
+    let Some(plan) = Plan::find(&io.environment, name)? else { return Ok(None) };
+    if !io.is_json()
+        && let Some(path) = &plan.path
+    {
         io.notice(&format!(
             "resuming the unfinished undo in {}; remove that file to start over",
             path.display()
         ));
     }
-    let draft = (!args.dry_run).then(|| Draft::new(&io.environment, &name, spec.now.revision()));
-    let mut draft = draft.transpose()?;
-    let (printer, skipped, has_kubernetes_key) =
-        preview(&spec, saved.as_mut(), draft.as_mut(), io).await.map_err(|failure| args.explain(failure))?;
-    let count = printer.count();
-    let is_empty = count == 0 && skipped.count() == 0 && saved.is_none();
-    let nearest_revision = if is_empty { explain_empty_undo(&spec, io).await? } else { None };
-    let mut authors = Authors::default();
-    // An archive's revisions may be those of another cluster.
-    if count > 0 && spec.past.is_live() {
-        let until = spec.until.as_ref().unwrap_or(&spec.now).revision();
-        match Authors::read(&spec.client, &spec.keys, spec.past.revision(), until).await {
-            Ok(read) => authors = read,
-            // They only inform the decision, and must not stand in the way of a repair.
-            Err(error) => io.notice(&format!("warning: cannot read who made these changes: {error}")),
-        }
-    }
-    authors.text().filter(|_| !io.is_json()).map_or(Ok(()), |text| io.line(&text))?;
-    let (_, cluster) = args.client.connection.cluster_option(&spec.client);
-    let mut writer = Writer::new(&spec);
-    writer.one_per_revision =
-        count > 1 && args.one_per_revision.resolve(&spec.client, has_kubernetes_key).await?;
-    if writer.one_per_revision {
-        draft.as_ref().map_or(Ok(()), Draft::ensure_resumable)?;
-        if !io.is_json() {
-            io.line(one_per_revision::NOTICE)?;
-        }
-    }
-    match draft {
-        Some(_) if count == 0 => saved.map_or(Ok(()), Plan::remove)?,
-        Some(draft) if args.yes || confirm(io, count, &spec.past, &cluster)? => {
-            let is_batched = draft.needs_multiple_txns() || writer.one_per_revision;
-            let mut plan = draft.save()?;
-            // A resumed undo has already warned in its preview, and an in-memory plan cannot be resumed.
-            writer.stops_if_uncertain = saved.is_none() && plan.path.is_some();
-            saved.filter(|saved| saved.path != plan.path).map_or(Ok(()), Plan::remove)?;
-            if is_batched && !io.is_json() {
-                // Print the hint up front, because a killed process cannot.
-                io.out.flush()?;
-                io.notice(&format!(
-                    "writing in batches; if interrupted, rerun with {}",
-                    revision_options(&spec)
-                ));
-            }
-            let result = if skipped.is_uncertain && writer.stops_if_uncertain {
-                Err(uncertain())
-            } else {
-                write(&mut writer, &mut plan, count, &mut StopSignals::new()?, io).await
-            };
-            io.clear_progress();
-            result.map_err(|failure| with_resume_hint(failure, &writer, count, &spec, &plan))?;
-            plan.remove()?;
-        }
-        Some(_) | None => {}
-    }
-    let summary = json_summary(&writer, &skipped, args.dry_run);
-    printer.end(io, summary.with("authors", authors.json()).with("nearest_revision", nearest_revision))?;
-    if !io.is_json() && count > 0 {
-        print_summary(&writer, io)?;
-    }
-    if printer.removed > 1 {
-        let options = args.repeated.with_cluster(&args.client.connection, &spec.client);
-        for revisions in writer.revisions() {
-            options.print_undo_hint(&spec.keys.key, revisions, true, io)?;
-        }
-    }
-    if writer.conflicts.count == 0 { Ok(()) } else { Err(conflict_failure(&writer.conflicts)) }
+    Ok(Some(plan))
 }
 
-/// Prints the planned changes and the skipped keys, and adds the changes to `draft`. Also returns whether
-/// one of them is to a key of Kubernetes.
+/// What a preview has found.
+struct Preview {
+    /// Has the counts of the planned changes.
+    printer: Printer,
+    skipped: Skipped,
+    /// Whether one of the planned changes is to a key of Kubernetes.
+    has_kubernetes_key: bool,
+}
+
+/// Prints the planned changes and the skipped keys, and adds the changes to `draft`.
 async fn preview(
     spec: &UndoSpec,
     saved: Option<&mut Plan>,
     mut draft: Option<&mut Draft>,
     io: &mut Io<'_>,
-) -> Result<(Printer, Skipped, bool), Failure> {
+) -> Result<Preview, Failure> {
     // Fail on an unreadable state before printing anything.
     let mut planner = spec.open(saved).await?;
     let mut printer = Printer::new(false);
@@ -316,38 +309,98 @@ async fn preview(
         printer.print(io, &batch.selected)?;
         Printer::print_leased(io, &batch.leased)?;
         if let Some(draft) = &mut draft {
-            batch.selected.iter().try_for_each(|difference| draft.add(difference))?;
+            for difference in &batch.selected {
+                draft.add(difference)?;
+            }
         }
     }
     let skipped = planner.finish();
     if !io.is_json() {
-        if let more @ 1.. = printer.count().saturating_sub(printer.max_listed) {
-            io.line(&format!("… and {more} more; --dry-run lists all"))?;
-        }
-        io.line(&if printer.count() == 0 { "nothing to undo".to_owned() } else { printer.summary() })?;
-        for (keys, reason) in [
-            (&skipped.created, "created since (--delete-created undoes that too)"),
-            (&skipped.newer, "written since"),
-            (&skipped.leased, "they have a lease and may be locks (--include-leased undoes them too)"),
-            (
-                &skipped.expired,
-                "their lease has expired (--include-expired restores them, and a restored lock is never released)",
-            ),
-        ] {
-            if keys.count > 0 {
-                io.line(&format!("skipped, {reason}: {keys}"))?;
-            }
-        }
-        if printer.count() == 0 && skipped.newer.count > 0 && spec.until.is_some() {
-            io.out.flush()?;
-            io.notice(&format!("hint: --since {} alone undoes the later writes too", spec.past.revision()));
-        }
-        if skipped.is_uncertain {
-            io.out.flush()?;
-            io.notice(&format!("warning: {UNCERTAIN}"));
+        print_totals(&printer, io)?;
+        print_skipped(&skipped, io)?;
+        print_preview_notices(spec, printer.count(), &skipped, io)?;
+    }
+    Ok(Preview { printer, skipped, has_kubernetes_key })
+}
+
+/// Prints how many changes are planned, and how many of them were not listed.
+fn print_totals(printer: &Printer, io: &mut Io<'_>) -> Result<(), Failure> {
+    if let more @ 1.. = printer.count().saturating_sub(printer.max_listed) {
+        io.line(&format!("… and {more} more; --dry-run lists all"))?;
+    }
+    io.line(&if printer.count() == 0 { "nothing to undo".to_owned() } else { printer.summary() })
+}
+
+/// Prints the skipped keys, grouped by reason.
+fn print_skipped(skipped: &Skipped, io: &mut Io<'_>) -> Result<(), Failure> {
+    for (keys, reason) in [
+        (&skipped.created, "created since (--delete-created undoes that too)"),
+        (&skipped.newer, "written since"),
+        (&skipped.leased, "they have a lease and may be locks (--include-leased undoes them too)"),
+        (
+            &skipped.expired,
+            "their lease has expired (--include-expired restores them, and a restored lock is never released)",
+        ),
+    ] {
+        if keys.count > 0 {
+            io.line(&format!("skipped, {reason}: {keys}"))?;
         }
     }
-    Ok((printer, skipped, has_kubernetes_key))
+    Ok(())
+}
+
+/// Prints to stderr the hint and the warning that apply to a preview of `count` changes.
+fn print_preview_notices(
+    spec: &UndoSpec,
+    count: u64,
+    skipped: &Skipped,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    if count == 0 && skipped.newer.count > 0 && spec.until.is_some() {
+        io.out.flush()?;
+        io.notice(&format!("hint: --since {} alone undoes the later writes too", spec.past.revision()));
+    }
+    if skipped.is_uncertain {
+        io.out.flush()?;
+        io.notice(&format!("warning: {UNCERTAIN}"));
+    }
+    Ok(())
+}
+
+/// Returns who made the changes that are to be undone, and prints that unless the output is JSON.
+async fn show_authors(spec: &UndoSpec, io: &mut Io<'_>) -> Result<Authors, Failure> {
+    // An archive's revisions may be those of another cluster.
+    if !spec.past.is_live() {
+        return Ok(Authors::default());
+    }
+
+    let until = spec.until.as_ref().unwrap_or(&spec.now).revision();
+    let authors = match Authors::read(&spec.client, &spec.keys, spec.past.revision(), until).await {
+        Ok(authors) => authors,
+        // They only inform the decision, and must not stand in the way of a repair.
+        Err(error) => {
+            io.notice(&format!("warning: cannot read who made these changes: {error}"));
+            Authors::default()
+        }
+    };
+
+    if !io.is_json()
+        && let Some(text) = authors.text()
+    {
+        io.line(&text)?;
+    }
+    Ok(authors)
+}
+
+/// Says that each key gets its own revision. Fails if such an undo could not be resumed after an interruption.
+fn announce_one_per_revision(draft: Option<&Draft>, io: &mut Io<'_>) -> Result<(), Failure> {
+    if let Some(draft) = draft {
+        draft.ensure_resumable()?;
+    }
+    if !io.is_json() {
+        io.line(one_per_revision::NOTICE)?;
+    }
+    Ok(())
 }
 
 /// Asks the user to confirm the writes.
@@ -361,6 +414,46 @@ fn confirm(io: &mut Io<'_>, count: u64, past: &State, cluster: &str) -> Result<b
     })
 }
 
+/// Saves the confirmed `draft` in place of the `saved` plan, and writes its changes. A failed write leaves the
+/// plan for a rerun.
+async fn execute(
+    spec: &UndoSpec,
+    preview: &Preview,
+    draft: Draft,
+    saved: Option<Plan>,
+    writer: &mut Writer<'_>,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    let is_batched = draft.needs_multiple_txns() || writer.one_per_revision;
+    let mut plan = draft.save()?;
+
+    // A resumed undo has already warned in its preview, and an in-memory plan cannot be resumed.
+    writer.stops_if_uncertain = saved.is_none() && plan.path.is_some();
+
+    // If both plans have the same path, saving has already replaced the earlier one.
+    if let Some(earlier) = saved
+        && earlier.path != plan.path
+    {
+        earlier.remove()?;
+    }
+
+    // Print the hint up front, because a killed process cannot.
+    if is_batched && !io.is_json() {
+        io.out.flush()?;
+        io.notice(&format!("writing in batches; if interrupted, rerun with {}", revision_options(spec)));
+    }
+
+    let count = preview.printer.count();
+    let result = if preview.skipped.is_uncertain && writer.stops_if_uncertain {
+        Err(uncertain())
+    } else {
+        write(writer, &mut plan, count, &mut StopSignals::new()?, io).await
+    };
+    io.clear_progress();
+    result.map_err(|failure| with_resume_hint(failure, writer, count, spec, &plan))?;
+    plan.remove()
+}
+
 /// Writes the plan's changes, stopping early on a signal.
 async fn write(
     writer: &mut Writer<'_>,
@@ -370,7 +463,8 @@ async fn write(
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     io.stage_on_terminal("restoring");
-    let (mut last_added, mut done) = ((0, 0), 0_u64);
+    let mut last_added = (0, 0);
+    let mut done = 0_u64;
     while let Some((rank, difference)) = plan.next()? {
         if !writer.fits(&difference) {
             writer.write().await?;
@@ -382,7 +476,8 @@ async fn write(
             }
         }
         writer.add(difference).await?;
-        (last_added, done) = (rank, done + 1);
+        last_added = rank;
+        done += 1;
     }
     writer.write().await
 }
@@ -429,6 +524,27 @@ fn with_resume_hint(
         return failure;
     }
     failure.with_context(&format!("skipped because of concurrent writes: {}", writer.conflicts))
+}
+
+/// Prints what was written, and how to revert it if several keys were deleted. Fails if keys were skipped
+/// because of concurrent writes.
+fn report_writes(
+    args: &UndoArgs,
+    spec: &UndoSpec,
+    printer: &Printer,
+    writer: &Writer<'_>,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    if !io.is_json() && printer.count() > 0 {
+        print_summary(writer, io)?;
+    }
+    if printer.removed > 1 {
+        let options = args.repeated.with_cluster(&args.client.connection, &spec.client);
+        for revisions in writer.revisions() {
+            options.print_undo_hint(&spec.keys.key, revisions, true, io)?;
+        }
+    }
+    if writer.conflicts.count == 0 { Ok(()) } else { Err(conflict_failure(&writer.conflicts)) }
 }
 
 /// Prints what was written, with any warnings.

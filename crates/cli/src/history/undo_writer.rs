@@ -80,7 +80,8 @@ impl Change {
         let unchanged = Compare::new(&self.key, Relation::Equal, Target::ModRevision(self.expected));
         let write = match &self.past {
             Some((value, lease)) => {
-                let (key, value) = (self.key.clone(), Some(value.clone()));
+                let key = self.key.clone();
+                let value = Some(value.clone());
                 Operation::Put(Put { key, value, lease: *lease, ..Put::default() })
             }
             None => Operation::delete(Range::Key(self.key.clone())),
@@ -164,7 +165,10 @@ impl<'a> Writer<'a> {
         let lease_expired = self.spec.lease_expired(&difference).await?;
         self.size.add(&difference);
         let Difference { key, from, to } = difference;
-        let past = to.map(|item| (item.value.unwrap_or_default(), item.lease.filter(|_| !lease_expired)));
+        let past = to.map(|item| {
+            let lease = if lease_expired { None } else { item.lease };
+            (item.value.unwrap_or_default(), lease)
+        });
         self.pending.push(Change {
             key,
             expected: from.map_or(0, |from| from.mod_revision),

@@ -77,7 +77,7 @@ impl HistoryArgs {
 pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let keys = args.prefix.select(args.key);
     let key = keys.key.clone();
-    let mut history = match &args.stored {
+    let history = match &args.stored {
         Some(_) if keys.is_prefix => {
             return Err(Failure::usage("the history in an archive can be listed only for one key")
                 .hint("`kvorum diff` compares the keys under a prefix"));
@@ -85,19 +85,7 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
         Some(past) => past.0.versions(&key, None, args.limit).map_err(|message| storage_failure(&message))?,
         None => {
             let client = args.client.client()?;
-            let revision = async |point| match point {
-                Some(point) => State::at(&client, point).await.map(|state| Some(state.revision())),
-                None => Ok(None),
-            };
-            let after = match revision(args.since).await {
-                // The history starts after that time, so all of it is wanted.
-                Err(failure) if matches!(failure.exit(), Exit::NotFound) => None,
-                after => after?,
-            };
-            let before = revision(args.until).await?.map(|it| it.saturating_add(1));
-            if before.is_some() && before <= after {
-                return Err(Failure::usage("--until is earlier than --since").hint("swap them"));
-            }
+            let (after, before) = resolve_interval(&client, args.since, args.until).await?;
             if keys.is_prefix {
                 return changes::list(&client, &keys, (after, before), args.limit, io).await.map(drop);
             }
@@ -121,24 +109,50 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
     if io.is_json() {
         return io.json(&json(&key, &history));
     }
+    print_versions(&history, args.since.is_some(), io)
+}
+
+/// Resolves `--since` and `--until` to exclusive bounds on the revision.
+async fn resolve_interval(
+    client: &Client,
+    since: Option<PointInTime>,
+    until: Option<PointInTime>,
+) -> Result<(Option<i64>, Option<i64>), Failure> {
+    let after = match revision_at(client, since).await {
+        // The history starts after that time, so all of it is wanted.
+        Err(failure) if matches!(failure.exit(), Exit::NotFound) => None,
+        after => after?,
+    };
+    let before = revision_at(client, until).await?.map(|it| it.saturating_add(1));
+    if before.is_some() && before <= after {
+        return Err(Failure::usage("--until is earlier than --since").hint("swap them"));
+    }
+    Ok((after, before))
+}
+
+async fn revision_at(client: &Client, point: Option<PointInTime>) -> Result<Option<i64>, Failure> {
+    let Some(point) = point else { return Ok(None) };
+    Ok(Some(State::at(client, point).await?.revision()))
+}
+
+/// Prints the versions as a table, and says where to find earlier ones.
+fn print_versions(history: &History, has_since: bool, io: &mut Io<'_>) -> Result<(), Failure> {
     let older = history.versions.iter().skip(1).map(value).chain([Bytes::new()]).collect::<Vec<_>>();
     let rows = history.versions.iter().zip(&older).map(|(version, older)| row(version, older));
     io.rows(&["REVISION", "TIME", "BY", "CHANGE", "VALUE"], rows)?;
-    let first = history.versions.pop();
-    let is_truncated = first.and_then(|first| first.item).is_some_and(|item| item.version > 1);
+
+    // A key is created with version 1, so a higher version in the oldest row means that earlier ones are missing.
+    let oldest = history.versions.last().and_then(|oldest| oldest.item.as_ref());
+    let is_truncated = oldest.is_some_and(|item| item.version > 1);
     let notice = if history.more {
-        Some("there are earlier versions: see --limit")
-    } else if is_truncated && args.since.is_none() {
-        Some(
-            "earlier versions have been compacted; an archive or a backup may have them: see --archive and --until",
-        )
+        "there are earlier versions: see --limit"
+    } else if is_truncated && !has_since {
+        "earlier versions have been compacted; an archive or a backup may have them: see --archive and --until"
     } else {
-        None
+        return Ok(());
     };
-    if let Some(notice) = notice {
-        io.out.flush()?;
-        io.notice(notice);
-    }
+    io.out.flush()?;
+    io.notice(notice);
     Ok(())
 }
 

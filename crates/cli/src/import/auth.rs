@@ -49,7 +49,8 @@ pub(super) async fn import_auth(
     io: &mut Io<'_>,
 ) -> Result<Option<AuthSummary>, Failure> {
     let read_error = |error| Failure::failed("input", format!("cannot read users and alarms: {error}"));
-    let (auth, alarms) = (reader.auth().map_err(read_error)?, reader.alarms().map_err(read_error)?);
+    let auth = reader.auth().map_err(read_error)?;
+    let alarms = reader.alarms().map_err(read_error)?;
     let has_auth = !auth.users.is_empty() || !auth.roles.is_empty();
     if !has_auth && alarms.is_empty() {
         return Ok(None);
@@ -85,7 +86,8 @@ pub(super) async fn import_auth(
 
 /// Returns a user or role of the cluster that is not in `auth`, if there is one.
 async fn unrelated_name(client: &Client, auth: &Auth) -> Result<Option<String>, Failure> {
-    let (users, roles) = (client.users().await?, client.roles().await?);
+    let users = client.users().await?;
+    let roles = client.roles().await?;
     let other_user = users.iter().find(|name| auth.users.iter().all(|user| user.name != name.as_bytes()));
     let other_role = roles.iter().find(|name| auth.roles.iter().all(|role| role.name != name.as_bytes()));
     Ok(other_user.or(other_role).cloned())

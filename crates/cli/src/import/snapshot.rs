@@ -77,7 +77,10 @@ pub(super) async fn import(
         SnapshotSource { keys: reader.keys(), live, ttls, number: 0, expired: 0, locks: 0, path };
     let mut imported = run(client, &mut source, 0, one_per_revision, io).await?;
     imported.revision = imported.revision.or(bumped);
-    let (expired, locks) = (source.expired, source.locks);
+    let expired = source.expired;
+    let locks = source.locks;
+
+    // Users and alarms follow the keys, because authentication or an alarm could reject the writes.
     let auth_summary = auth::import_auth(client, reader, io).await?;
     if io.is_json() {
         let done = json!({
@@ -174,7 +177,7 @@ impl<K: Iterator<Item = Result<(Revision, Event), ReadError>>> Source for Snapsh
                     self.locks += 1;
                     continue;
                 }
-                let ttl = self.ttls.get(&put.lease).copied().filter(|_| put.lease != 0);
+                let ttl = if put.lease == 0 { None } else { self.ttls.get(&put.lease).copied() };
                 if put.lease != 0 && ttl.is_none() {
                     self.expired += 1;
                     continue;

@@ -98,7 +98,11 @@ impl ChunkedDeletion<'_> {
             result = self.delete_all(&mut progress, &is_interrupted) => result,
         };
         let Err(failure) = result else { return Ok(progress) };
-        if let Some(revisions) = progress.revisions.clone().filter(|_| !progress.has_compacted) {
+
+        // A compaction removes the history that an undo needs.
+        if !progress.has_compacted
+            && let Some(revisions) = progress.revisions.clone()
+        {
             undo_options.print_undo_hint(self.prefix, revisions, false, io)?;
         }
         Err(with_progress(failure, &progress))

@@ -29,7 +29,11 @@ enum NotReady {
 /// # Errors
 /// A [`Failure`] if an error is not retryable, or if the cluster is not ready within a minute.
 pub(super) async fn bootstrap(plan: &Plan, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
-    let (client, mut waiting_for, mut cause) = (client.with_timeout(REQUEST_TIMEOUT), String::new(), None);
+    let client = client.with_timeout(REQUEST_TIMEOUT);
+
+    // Poll until the cluster is ready, and remember the last obstacle for the timeout's message.
+    let mut waiting_for = String::new();
+    let mut cause = None;
     let steps = async {
         let mut not_ready = NotReady::Pending("the nodes to respond".to_owned(), None);
         loop {
@@ -39,7 +43,8 @@ pub(super) async fn bootstrap(plan: &Plan, client: &Client, io: &mut Io<'_>) -> 
                     if next != waiting_for {
                         io.stage(&format!("waiting for {next}"));
                     }
-                    (waiting_for, cause) = (next, error);
+                    waiting_for = next;
+                    cause = error;
                 }
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -69,7 +74,9 @@ async fn advance(plan: &Plan, client: &Client) -> Result<(), NotReady> {
                 format!("found node {} at {}, expected node {}", status.node_id, node.addr, node.id);
             return Err(NotReady::Fatal(Failure::failed("local", message)));
         }
-        initialized.extend((status.role != NodeRole::Uninitialized).then_some(node.addr.as_str()));
+        if status.role != NodeRole::Uninitialized {
+            initialized.push(node.addr.as_str());
+        }
     }
     let election = "the cluster to elect a leader";
     if initialized.is_empty() {

@@ -81,11 +81,12 @@ impl Plan {
     }
 
     pub(super) fn create_dirs(&self) -> Result<(), Failure> {
-        self.nodes.iter().try_for_each(|NodePlan { data_dir, .. }| {
+        for NodePlan { data_dir, .. } in &self.nodes {
             let to_failure =
                 |error| Failure::failed("local", format!("cannot create {}: {error}", data_dir.display()));
-            DirBuilder::new().recursive(true).mode(0o700).create(data_dir).map_err(to_failure)
-        })
+            DirBuilder::new().recursive(true).mode(0o700).create(data_dir).map_err(to_failure)?;
+        }
+        Ok(())
     }
 }
 
@@ -95,8 +96,14 @@ fn grpc_port(base: u16, id: u16) -> Option<u16> {
     if base == 0 {
         return None;
     }
-    let step = id.checked_mul(10_000).filter(|_| id > 1 && base == 2379);
-    step.and_then(|step| base.checked_add(step)).or_else(|| base.checked_add(id - 1))
+    if base == 2379
+        && id > 1
+        && let Some(step) = id.checked_mul(10_000)
+        && let Some(port) = base.checked_add(step)
+    {
+        return Some(port);
+    }
+    base.checked_add(id - 1)
 }
 
 #[cfg(test)]

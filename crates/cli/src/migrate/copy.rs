@@ -88,7 +88,8 @@ fn handle(temp_file: &TempFile) -> Result<File, Failure> {
 async fn receive(old: &Side, download: &TempFile, io: &mut Io<'_>) -> Result<(), Failure> {
     let failed = |status: Status| old.failure(&status);
     let mut chunks = old.snapshot().await.map_err(failed)?;
-    let (mut bytes, mut last_step) = (0, 0);
+    let mut bytes = 0;
+    let mut last_step = 0;
     while let Some(chunk) = chunks.message().await.map_err(failed)? {
         (&download.file)
             .write_all(&chunk.blob)

@@ -370,7 +370,8 @@ impl Side {
 
     /// Returns whether a retry may succeed. Discards the auth token if it has expired.
     pub(super) fn is_retryable(&self, status: &Status) -> bool {
-        let (code, message) = (status.code(), status.message());
+        let code = status.code();
+        let message = status.message();
         let is_token_expired = code == Code::Unauthenticated || message.ends_with("auth store is old");
         if is_token_expired && matches!(self.login.credentials, Credentials::User { .. }) {
             *self.auth_token() = None;

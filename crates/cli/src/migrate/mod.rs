@@ -184,8 +184,8 @@ impl MigrateArgs {
             || self.login.is_user_exported()
             || self.login.is_password_exported();
         let hint = "pass a user with the root role with --user, or Kvorum's cluster secret with --token-file; for etcd, unset KVORUM_PASSWORD";
-        let (tls, login) =
-            (self.tls.tls().map_err(Failure::usage)?, Login { credentials, is_for_kvorum, hint });
+        let tls = self.tls.tls().map_err(Failure::usage)?;
+        let login = Login { credentials, is_for_kvorum, hint };
         Ok((Arc::new(old), Some(Side::new("the new cluster", &self.to, tls.as_ref(), login)?)))
     }
 
@@ -256,7 +256,9 @@ struct Run<'a> {
 impl Run<'_> {
     async fn execute(mut self, new: Option<&Side>, io: &mut Io<'_>) -> Result<(), Failure> {
         let old_id = WriteFreeze::ensure_not_frozen(self.old, FIRST_REQUEST_TIMEOUT, io).await?;
-        let (mut feed, mut saved_revision) = (None, None);
+
+        let mut feed = None;
+        let mut saved_revision = None;
         if let Some(path) = &self.args.save {
             // Start the feed before the snapshot, so that there is no gap between them.
             let revision = self.old_revision().await?;

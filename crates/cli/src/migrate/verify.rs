@@ -112,7 +112,7 @@ impl Comparison {
     /// Advances past a page that matched.
     fn advance(&mut self, page: &pb::RangeResponse) {
         // The smallest key after the last one.
-        let last = page.kvs.last().filter(|_| page.more);
+        let last = if page.more { page.kvs.last() } else { None };
         self.next = last.map(|last| [&last.key[..], b"\0"].concat().into());
         self.keys += page.kvs.len() as u64;
 

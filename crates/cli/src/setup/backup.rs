@@ -44,8 +44,9 @@ impl BackupArgs {
     /// A usage [`Failure`] if the resulting options are invalid, or would overwrite a different key in one of
     /// `dirs`.
     pub(super) fn apply(&self, inherited: &mut Inherited, dirs: &[PathBuf]) -> Result<bool, Failure> {
+        let url = self.url.as_deref().map(target).transpose()?;
         let given = [
-            ("archive_url", self.url.as_deref().map(target).transpose()?.map(|target| json!(target))),
+            ("archive_url", url.map(|target| json!(target))),
             ("archive_interval", self.interval.map(|interval| json!(format_duration(interval)))),
             ("archive_retention", self.retention.map(|retention| json!(format_duration(retention)))),
             (KEY_OPTION, self.key_file.as_ref().map(|_| json!(KEY_FILE))),

@@ -92,13 +92,16 @@ impl Inherited {
             // On a tie, the newest node's value wins.
             let candidates = sources.iter().filter(|source| !values(source, group).is_empty());
             let Some(source) = candidates.max_by_key(|source| count(source)) else { continue };
-            let (agreeing, name) = (count(source), &source.name);
+            let agreeing = count(source);
+            let name = &source.name;
             let options = values(source, group).into_keys().collect::<Vec<_>>().join(", ");
             if CLUSTER_WIDE.contains(&group) {
                 inherited.inherit_group(source, group);
-                inherited.warnings.extend((agreeing < sources.len()).then(|| {
-                    format!("the nodes' kvorum.toml files differ in {options}; using those of {name}. Make them equal on all nodes")
-                }));
+                if agreeing < sources.len() {
+                    inherited.warnings.push(format!(
+                        "the nodes' kvorum.toml files differ in {options}; using those of {name}. Make them equal on all nodes"
+                    ));
+                }
             } else if 2 * agreeing > sources.len() && !PEER_IDENTITY.contains(&group) {
                 inherited.inherit_group(source, group);
             } else {
