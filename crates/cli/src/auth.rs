@@ -169,6 +169,8 @@ async fn enable(options: &EnableArgs, args: &ClientArgs, io: &mut Io<'_>) -> Res
         }
         return io.done("authentication is already enabled", &json!({ "enabled": true }));
     }
+
+    // Finish all checks and prompts before the first change.
     if !options.allow_unauthenticated_peers {
         ensure_peers_authenticated(&client).await?;
     }
@@ -178,6 +180,8 @@ async fn enable(options: &EnableArgs, args: &ClientArgs, io: &mut Io<'_>) -> Res
         confirm(&others, io)?;
     }
     let password = options.new_password.read(ROOT, io)?;
+
+    // Whether or not root exists already, it ends up with this password and the root role.
     if !users.iter().any(|user| user == ROOT) {
         client.user_add(ROOT, Some(&password)).await?;
     } else if client.auth_can(ROOT, PermissionType::Read, &Range::All).await?.has_password {
@@ -188,8 +192,11 @@ async fn enable(options: &EnableArgs, args: &ClientArgs, io: &mut Io<'_>) -> Res
         client.user_add(ROOT, Some(&password)).await?;
     }
     client.user_grant(ROOT, ROOT).await?;
+
+    // Any client could grant the root role until authentication is enabled, so check again afterwards.
     client.auth_enable().await?;
     recheck_administrators(&args.client_for_user(ROOT, &password)?, &others).await?;
+
     let administrators: Vec<_> = [ROOT.to_owned()].into_iter().chain(others).collect();
     let text = format!(
         "authentication is enabled: all clients must log in from now on. Users with the root role: {}.

@@ -235,6 +235,7 @@ fn verify(files: &[PathBuf], io: &mut Io<'_>) -> Result<(), Failure> {
             Err(error) => failures.push(backup_error(&error)),
         }
     }
+
     if io.is_json() {
         let intact: Vec<_> = intact.iter().map(BackupFile::json).collect();
         io.json(&json!({ "backups": intact }))?;

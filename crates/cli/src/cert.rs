@@ -191,11 +191,14 @@ fn issue(args: IssueArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let hint = "specify the nodes, as in: kvorum cert --node kv1=10.0.0.1 --node kv2=10.0.0.2";
         return Err(Failure::usage("no certificate was requested").hint(hint));
     }
+
+    // A new CA also gets a default client certificate, unless others are requested.
     let mut store = CertDir::open(&out)?;
     let is_first = store.is_new;
     if is_first && clients.is_empty() {
         clients.extend(parse_client(DEFAULT_CLIENT).ok());
     }
+
     let owners: Vec<_> = nodes.into_iter().chain(clients).collect();
     let mut names = BTreeSet::new();
     if let Some(duplicate) = owners.iter().find(|owner| !names.insert(&owner.name)) {
@@ -204,10 +207,13 @@ fn issue(args: IssueArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             duplicate.name
         )));
     }
+
     let signed = store.sign(owners, days, overwrite)?;
     if io.is_json() {
         return io.json(&issued_json(&store, &signed));
     }
+
+    // List the new files. Those of the CA are new only on the first run.
     let mut rows = Vec::new();
     if is_first {
         let days = store.days.to_string();
@@ -236,6 +242,7 @@ fn next_steps(store: &CertDir, signed: &[Issued], io: &mut Io<'_>) -> Result<(),
     let ca = store.ca_file();
     let crl = store.crl_file();
     let with_role = |role| signed.iter().filter(move |signed| signed.owner.role == role);
+
     if with_role(Role::Member).next().is_some() {
         io.line("\nAdd to `kvorum serve`, using the files' paths on each node:\n")?;
     }
@@ -253,6 +260,7 @@ fn next_steps(store: &CertDir, signed: &[Issued], io: &mut Io<'_>) -> Result<(),
         io.line("\nWith --peer-addr, pass the same files to --peer-cert-file, --peer-key-file,")?;
         io.line("--peer-trusted-ca-file and --peer-client-crl-file too.")?;
     }
+
     if let Some(client) = with_role(Role::Client).next() {
         io.line(&format!("\nClients connect with:\n\n{}", exports(&ca, client)))?;
         let certificate = client.certificate.display();

@@ -402,6 +402,8 @@ pub(crate) async fn upgrade(action: UpgradeAction, io: &mut Io<'_>) -> Result<()
 
 pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client_with_timeout(ADD_TIMEOUT)?;
+
+    // Each node builds its own snapshot, so a failure on one does not stop the others.
     let mut rows = Vec::new();
     let mut failures = Vec::new();
     for endpoint in client.endpoints() {
@@ -410,6 +412,7 @@ pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), 
             Err(error) => failures.push((endpoint, error)),
         }
     }
+
     if io.is_json() {
         let snapshots: Vec<_> = rows
             .iter()
@@ -428,7 +431,8 @@ pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), 
             io.notice("hint: a Raft snapshot is not a backup; `kvorum backup create FILE` makes one");
         }
     }
-    // Flush first, so that the output precedes the errors.
+
+    // Flush first, so that the output precedes the errors. The first error decides the exit code.
     io.out.flush()?;
     let mut exit = None;
     for (endpoint, error) in failures {
@@ -449,6 +453,8 @@ async fn initial_voters(
     if let [only] = &endpoints[..] {
         return Ok((only.clone(), given));
     }
+
+    // Ask each endpoint for its node's ID and peer address.
     let requests = endpoints.iter().map(|endpoint| async move { client.only(endpoint)?.status().await });
     let mut nodes = BTreeMap::new();
     let mut unreachable = None;
@@ -458,6 +464,8 @@ async fn initial_voters(
             Err(error) => unreachable = unreachable.or(Some(Failure::from(error))),
         }
     }
+
+    // The reachable voter with the lowest ID bootstraps. Unless the voters are given, all endpoints must respond.
     let is_wanted = |id: &u64| given.is_empty() || given.iter().any(|(voter, _)| voter == id);
     let first = nodes.iter().find(|(id, _)| is_wanted(id)).map(|(_, (endpoint, _))| (*endpoint).clone());
     match (first, unreachable) {

@@ -127,6 +127,8 @@ impl LoginArgs {
         // An empty variable unsets it for a single command.
         let user = self.user.as_ref().filter(|user| !user.value.is_empty());
         let token = self.token_file.as_ref().filter(|file| !file.value.is_empty());
+
+        // If both a user and a token are given, a flag overrides a variable.
         let user = match (user, token) {
             (None, None) => return Ok(Login::Anonymous),
             (Some(user), Some(token)) if user.is_flag == token.is_flag => {
@@ -139,6 +141,8 @@ impl LoginArgs {
             (_, Some(token)) => return Ok(Login::Token(Path::new(&token.value))),
             (Some(user), None) => user,
         };
+
+        // The password in `NAME:PASSWORD` wins, unless it comes from a variable and the other from a flag.
         let password = self.password.as_ref().filter(|password| !password.value.is_empty());
         Ok(match (user.value.split_once(':'), password) {
             (Some((name, _)), Some(password)) if password.is_flag && !user.is_flag => {
@@ -255,6 +259,7 @@ impl NewPasswordArgs {
                 first
             }
         };
+
         if password.is_empty() {
             return Err(invalid("the new password is empty; nothing was changed"));
         }

@@ -81,6 +81,7 @@ pub(crate) async fn du(args: DuArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     };
     io.clear_progress();
 
+    // Show the largest groups, up to the limit.
     let mut entries: Vec<_> = groups.into_iter().collect();
     entries.sort_by_key(|(_, usage)| Reverse(usage.bytes + usage.history_bytes));
     let shown = if args.limit == 0 { entries.len() } else { args.limit.min(entries.len()) };
@@ -95,6 +96,8 @@ pub(crate) async fn du(args: DuArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         });
         return io.json(&Object::new(result).some("disk", last.disk));
     }
+
+    // The omitted groups share one row, so that the rows add up to the total.
     let mut rows: Vec<_> = entries.iter().map(|((name, _), usage)| row(escape(name), usage)).collect();
     if !others.is_empty() {
         let mut rest = Usage::default();

@@ -84,6 +84,7 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
     let options = ListOptions { range, revision: args.revision, ..ListOptions::default() };
     let client = args.client.client()?;
     let scan = client.scan(options);
+
     let exported = match &args.out {
         None => to_output(&client, scan, io).await?,
         Some(path) => {
@@ -96,6 +97,7 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
             exported.inspect_err(|_| io.clear_progress())?
         }
     };
+
     let ExportStats { keys, leased, locks, expired, revision, gaps, .. } = exported;
     let summary =
         format!("exported {} at revision {}", crate::pluralize(keys, "key"), revision.unwrap_or_default());

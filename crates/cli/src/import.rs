@@ -148,6 +148,7 @@ async fn run<S: Source>(
 ) -> Result<ImportProgress, Failure> {
     let mut imported = ImportProgress { line: skipped, ..ImportProgress::default() };
     let mut is_one_per_revision = one_per_revision.resolve(client, false).await?;
+
     io.stage_on_terminal("importing");
     let mut batch = Batch::default();
     // Skipped lines must not count towards the rate.
@@ -162,6 +163,9 @@ async fn run<S: Source>(
                     }
                     io.detail(&progress(imported.keys, from.zip(source.fraction_read()), started.elapsed()));
                 }
+
+                // From the first key of Kubernetes on, each key gets its own revision, unless the user chose otherwise.
+                // The notice is printed once, when the batch size changes.
                 if !is_one_per_revision && is_kubernetes_key(&record.key) {
                     is_one_per_revision = one_per_revision.resolve(client, true).await?;
                 }
@@ -175,6 +179,7 @@ async fn run<S: Source>(
         }
     };
     io.clear_progress();
+
     outcome.map_err(|failure| with_resume_hint(failure, &imported, S::UNIT))?;
     if imported.leased > 0 && !io.is_json() {
         io.notice(&format!(
@@ -271,6 +276,8 @@ impl Batch {
                         imported.line = last.line - 1;
                         return Err(at_line(error, unit, last.line).into());
                     }
+
+                    // Retry with half as many keys. A limit on the number of operations applies to later batches too.
                     size = part.len() / 2;
                     if error.code() == ErrorCode::TooManyOperations {
                         self.max_keys = Some(size);

@@ -166,10 +166,13 @@ fn condition(absent: bool, exists: bool, revision: Option<i64>) -> Option<Condit
 pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
     let value = value(args.value, args.file.as_deref(), io)?;
+
+    // `--ttl` gives the key a lease of its own.
     let granted = match args.ttl {
         Some(ttl) => Some(client.lease_grant(Duration::from_secs(ttl.unsigned_abs())).await?.id),
         None => None,
     };
+
     let options = PutOptions {
         condition: condition(args.if_absent, args.if_exists, args.if_revision),
         idempotency_key: args.idempotency_key,
@@ -177,10 +180,12 @@ pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     };
     let key = bytes(args.key);
     let result = client.put_with(&key, value, options).await;
+
+    // Revoke the lease of a failed write, or a loop that retries it would pile up leases until they expire. If the
+    // outcome is unknown, the key may be attached to the lease, and must not be deleted with it.
     if let (Some(id), Err(error)) = (granted, &result)
         && !matches!(error, Error::OutcomeUnknown { .. })
     {
-        // A loop that retries the write would pile up leases until they expire.
         let _ = client.lease_revoke(id).await;
     }
     let done = result.map_err(|error| {
@@ -189,6 +194,7 @@ pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         }
         Failure::from_write_error(error)
     })?;
+
     let Written { revision, created, version } = done;
     let what = if created { "created".to_owned() } else { format!("version {version}") };
     let text = format!("revision {revision} ({what})");
@@ -220,6 +226,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         return scan::list(&client, ListOptions { range, limit: None, keys_only, revision, consistency }, io)
             .await;
     }
+
     let options = GetOptions { revision, consistency };
     let Some(found) = client.get_with(&key, options).await? else {
         let at = args.revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default();
@@ -227,6 +234,8 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let failure = Failure::new(Exit::NotFound, ErrorCode::NotFound, message);
         return Err(if key.ends_with(b"/") { failure.hint(PREFIX_HINT) } else { failure });
     };
+
+    // A value that is written to a file is not printed too.
     if let Some(path) = &args.write_to {
         let file = crate::atomic_file::private().truncate(true).open(path);
         file.and_then(|mut file| file.write_all(&found.value))
@@ -236,6 +245,8 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     if io.format == Format::Text {
         return if show_value { print_value(&found.value, io) } else { Ok(()) };
     }
+
+    // JSON and tables also show the key's metadata.
     let Found { value, create_revision, mod_revision, version, lease, revision, .. } = found;
     let shown = if show_value { cell(&value) } else { format!("{} bytes", value.len()) };
     let item =
@@ -264,6 +275,8 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     if args.prefix && key.is_empty() && !args.yes {
         confirm_deleting_everything(&args.client, &client, io)?;
     }
+
+    // Kubernetes needs one revision per key, so its keys are not deleted atomically.
     let one_per_revision =
         args.prefix && args.one_per_revision.resolve(&client, is_kubernetes_key(&key)).await?;
     if one_per_revision && args.idempotency_key.is_some() {
@@ -273,6 +286,8 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     if one_per_revision && !io.is_json() {
         io.notice(one_per_revision::NOTICE);
     }
+
+    // A chunked deletion takes several writes. Any other is a single, atomic one.
     let undo_options = args.repeated.with_cluster(&args.client.connection, &client);
     let mut first_revision = None;
     let Deleted { revision, deleted } = if args.chunked || one_per_revision {
@@ -289,6 +304,7 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let options = DeleteOptions { condition, idempotency_key: args.idempotency_key };
         client.delete_with(&key, options).await.map_err(Failure::from_write_error)?
     };
+
     let name = if args.prefix { "prefix" } else { "key" };
     let text = format!("deleted {deleted} (revision {revision})");
     let json = Object::new(json!({ "revision": revision, "deleted": deleted })).bytes(name, &key);
@@ -298,6 +314,8 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         [&name.to_uppercase(), "DELETED", "REVISION"],
         [&escape(&key), &deleted, &revision],
     )?;
+
+    // Help with the two likely mistakes: a forgotten `--prefix`, and a prefix that matched too much.
     if deleted == 0 && !args.prefix && key.ends_with(b"/") && !io.is_json() {
         io.out.flush()?;
         io.notice(&format!("hint: {PREFIX_HINT}"));

@@ -155,6 +155,7 @@ async fn show(id: i64, keys: bool, args: &ClientArgs, io: &mut Io<'_>) -> Result
     let status = args.client()?.lease_time_to_live(id, keys).await?;
     let LeaseStatus { revision, id, ttl, granted_ttl, keys, .. } = status;
     let keys = keys.as_deref();
+
     match io.format {
         Format::Json => {
             let lease = json!({ "revision": revision, "id": id, "ttl": ttl, "granted_ttl": granted_ttl });

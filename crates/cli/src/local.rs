@@ -86,15 +86,19 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
 
     // Catch signals before any node starts, so that Ctrl-C cannot leave one running.
     let mut stop = StopSignals::new()?;
+
     let mut builder = Client::builder().endpoints(plan.addrs()).cluster_secret(&secret);
     if let Some(certificates) = &certificates {
         builder = builder.tls(certificates.tls());
     }
     let client = builder.build()?;
+
     io.stage(&format!("starting {} in {}", nodes(plan.nodes.len()), plan.dir.display()));
     let backup = args.archive_url.into_iter().flat_map(|target| ["--archive-url".into(), target]);
     let serve_args: Vec<OsString> = backup.chain(args.serve_arg).collect();
     let mut processes = NodeProcesses::start(&plan, certificates.as_ref(), &serve_args, &secret)?;
+
+    // Wait until the cluster is ready, unless a signal arrives or a node exits first.
     let bootstrapped = tokio::select! {
         biased;
         _ = stop.next() => Ok(false),
@@ -102,6 +106,8 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
         bootstrapped = formation::bootstrap(&plan, &client, io) => bootstrapped.map(|()| true),
     };
     io.clear_progress();
+
+    // Run the cluster until it is stopped. An error must not return early, because the nodes are stopped below.
     let outcome = match bootstrapped {
         Ok(true) => {
             let auth_enabled = client.auth_status().await.is_ok_and(|status| status.enabled);
@@ -116,6 +122,7 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
         Ok(false) => Ok(()),
         Err(failure) => Err(failure),
     };
+
     if processes.alive() > 0 {
         io.stage(&format!("stopping {}", nodes(processes.alive())));
         processes.stop(&mut stop).await;
@@ -172,6 +179,8 @@ fn print_banner(
         let etcd = node.grpc_addr.as_ref().map_or_else(String::new, |addr| format!("  etcd API {addr}"));
         io.line(&format!("  node {}  {scheme}://{}{etcd}{pid}  log {log}", node.id, node.addr))?;
     }
+
+    // The examples include only the variables and options that this cluster needs.
     let program = std::env::args().next().unwrap_or_else(|| "kvorum".to_owned());
     let (Some(first), Some(last)) = (plan.nodes.first(), plan.nodes.last()) else { return Ok(()) };
     let endpoints = plan.addrs().collect::<Vec<_>>().join(",");
@@ -190,6 +199,7 @@ fn print_banner(
     let etcdctl = first.grpc_addr.as_ref().map_or_else(String::new, |addr| {
         format!("\n  ETCDCTL_API=3 etcdctl --endpoints {scheme}://{addr}{options} get greeting")
     });
+
     io.line(&format!(
         "
 Open the console: {scheme}://{}/console/{trust}

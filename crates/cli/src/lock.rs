@@ -113,7 +113,9 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
 
 pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let name = bytes(args.name);
-    // Whether another client is known to be ahead in the queue.
+
+    // `behind` says whether another client is known to be ahead in the queue. Only then does a timeout mean that
+    // the lock is held.
     let behind = AtomicBool::new(false);
     let acquire = async |session: &Session| {
         behind.store(false, Ordering::Relaxed);
@@ -125,6 +127,8 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
         Ok(candidate.wait().await?)
     };
     let on_timeout = || if behind.load(Ordering::Relaxed) { held_error(&name) } else { timeout_error(&name) };
+
+    // A wait of zero sets no deadline: `acquire` fails as soon as it finds another client ahead.
     let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
     let mut stop = StopSignals::new()?;
     let wait = args.wait.filter(|wait| !wait.is_zero());
@@ -133,6 +137,8 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
         Err(failure) if failure.has_code(LOCK_HELD) => return Err(with_holder(failure, &client, &name).await),
         acquired => acquired?,
     };
+
+    // Hold the lock while the command runs, or else until a signal arrives. Release it whatever the outcome.
     let outcome = match args.command.split_first() {
         None => announce_and_hold(&session, &held, None, &mut stop, io).await,
         Some((program, arguments)) => {
@@ -234,6 +240,7 @@ async fn acquire_in_session(
             failure = wait_limit.expired(stop) => return Err(failure),
             session = client.session(ttl) => session,
         };
+
         let failure = match session {
             Ok(session) => {
                 let outcome = tokio::select! {
@@ -253,6 +260,8 @@ async fn acquire_in_session(
             }
             Err(error) => error.into(),
         };
+
+        // Only a lost session or queue entry is worth another attempt.
         if failure.exit() != Exit::LeaseLost {
             return Err(failure);
         }

@@ -64,6 +64,8 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
     if args.list {
         return list(&contexts, io);
     }
+
+    // Start from the saved cluster that the name or the endpoints select, if there is one.
     let connection = &args.client.connection;
     let given = connection.given_endpoints();
     let name = args.name.as_deref().or(connection.given_context());
@@ -82,18 +84,22 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
         saved.token = None;
         saved.cluster_secret_file = None;
     }
+
     let mut context = connection.merge_into(saved);
     for path in [&mut context.cacert, &mut context.cert, &mut context.key, &mut context.cluster_secret_file] {
         if let Some(given) = path.as_deref() {
             *path = Some(absolute(given)?);
         }
     }
+
+    // Nothing is saved unless the login succeeds.
     let anonymous = connection.anonymous_builder(&context, DEFAULT_TIMEOUT)?;
     let first = anonymous.clone().build()?.preferred_endpoint().to_owned();
     if context.endpoints.is_empty() {
         context.endpoints.push(first.clone());
     }
     get_token(connection, anonymous, &mut context, io).await?;
+
     let name = name.unwrap_or(&first).to_owned();
     let user = logged_in_user(&context);
     let json = json!({ "name": name, "endpoints": context.endpoints, "user": user });
@@ -104,10 +110,13 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
     let overriding_variable = overriding_variable(&io.environment, &name, &context);
     let suffix = if overriding_variable.is_some() { "" } else { "; it is now the current cluster" };
     let text = format!("{done}{suffix}\nconsole: {}", console_url(&context));
+
     Contexts::update(&io.environment, |contexts| {
         contexts.clusters.insert(name.clone(), context);
         contexts.current = Some(name);
     })?;
+
+    // The environment takes precedence over a saved login, which would otherwise seem to have no effect.
     if let Some(variable) = overriding_variable {
         io.notice(&format!(
             "warning: {variable} points elsewhere and overrides this login; unset it to use this cluster"
@@ -169,6 +178,7 @@ async fn get_token(
     }
     context.token = None;
     let client = anonymous.build()?;
+
     // Check connectivity first: a password prompt is pointless if no node is reachable.
     match client.status().await {
         Ok(_) if !connection.login.is_given() => return Ok(()),
@@ -176,6 +186,8 @@ async fn get_token(
         Ok(_) | Err(Error::Unauthenticated { .. }) => {}
         Err(error) => return Err(error.into()),
     }
+
+    // Log in as the given user, or else as the one of the previous login.
     connection.login.prompt_for_password(io)?;
     let (user, password) = match (connection.login.credentials()?, context.user.take()) {
         (Credentials::User { name, password }, _) => (name, password),

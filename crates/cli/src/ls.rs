@@ -69,6 +69,7 @@ pub(crate) async fn ls(args: LsArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             break page.revision;
         }
     };
+
     match io.format {
         Format::Text => {
             io.notice_if_empty(is_empty, "no keys found");

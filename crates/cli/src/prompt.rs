@@ -56,6 +56,7 @@ impl Terminal {
                 Reply::Line(line.into_bytes())
             }
         };
+
         Ok(Some(match reply {
             Reply::Line(line) => {
                 let input = line.trim_ascii().to_ascii_lowercase();

@@ -95,6 +95,8 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let out = args.out.as_path();
     let admin = args.out.join(ADMIN);
     let record = admin.join("cluster.json");
+
+    // Apply the arguments to the plan in memory first, so that invalid ones change no file.
     let (mut plan, password) = load_plan(&args, &record)?;
     let existing_count = plan.nodes.len();
     let mut inherited = Inherited::from_sources(&sources(&plan, out)?);
@@ -108,6 +110,7 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let dirs: Vec<_> = plan.members().map(|(_, node)| out.join(&node.name)).chain([admin.clone()]).collect();
     let sets_backup = args.backup.apply(&mut inherited, &dirs)?;
 
+    // Prepare the admin directory. Only the first run has a password, and creates the CA and the secret.
     create_private_dir(&admin)?;
     let mut store = CertDir::open(&admin)?;
     if store.is_new && password.is_none() {
@@ -134,6 +137,7 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             issue_certificate(&mut store, &plan, node, args.days, &dir)?;
             written.push((node, is_new));
         }
+
         let config = dir.join("kvorum.toml");
         if is_new {
             write(&dir.join("secret"), &read(&secret_file)?)?;
@@ -148,6 +152,7 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             changes.reconfigured.push(node.name.as_str());
         }
     }
+
     // Written last, so that a first run that failed before showing the password cannot be continued.
     write(&record, &format!("{:#}\n", json!(plan)))?;
 
@@ -322,6 +327,8 @@ fn next_steps(
     let admin = shell_quote(&out.join(ADMIN).to_string_lossy());
     let out = shell_quote(&out.to_string_lossy());
     let mut parts = Vec::new();
+
+    // How to install and start the new nodes.
     if let Some(Machine { name, .. }) = new.first() {
         let copies = new.iter().map(|node| format!("  scp -r {out}/{} {}:", node.name, node.url_host()));
         parts.extend([
@@ -337,6 +344,8 @@ fn next_steps(
             format!("  kvorum serve --config {name}/kvorum.toml --data-dir {name}/data"),
         ]);
     }
+
+    // What has changed in the nodes' settings and certificates, and how to deploy that.
     if !changes.added.is_empty() {
         parts.push(format!("Each new kvorum.toml also sets {}.", changes.added.join(", ")));
     }

@@ -45,6 +45,8 @@ pub(crate) async fn slow(args: SlowArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let responses =
         join_all(client.endpoints().map(|endpoint| async { client.only(endpoint)?.slow_requests().await }))
             .await;
+
+    // Each node reports only its own requests. A node that fails is an error only if all of them do.
     let has_response = responses.iter().any(Result::is_ok);
     let mut requests = Vec::new();
     let mut missing = Vec::new();
@@ -58,6 +60,7 @@ pub(crate) async fn slow(args: SlowArgs, io: &mut Io<'_>) -> Result<(), Failure>
     }
     requests.sort_by_key(|(_, request)| Reverse(request.time_ms));
     requests.truncate(args.limit);
+
     if io.is_json() {
         let requests =
             requests.iter().map(|(node, request)| Object::new(json!(request)).with("node_id", node));

@@ -196,6 +196,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         Failure::failed("split_brain", description).hint(hint)
     });
     let split_brain = reported.or(split_brain);
+
     let connection = &args.client.connection;
     let cluster = args.repeated.with_cluster(connection, &client).text();
     if io.is_json() {
@@ -279,6 +280,8 @@ fn print_table(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
         vec!["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "SIZE", "REVISION", "HASH", "VERSION"];
     let mut rows: Vec<_> = overview.nodes.iter().map(|node| row(overview, node)).collect();
     add_names(&mut header, &mut rows, overview.nodes.iter().map(|node| node.name.as_deref()).collect());
+
+    // Optional columns appear only if they have something to show.
     let mut add_column = |title, cell: fn(&Node) -> String| {
         header.push(title);
         for (row, node) in rows.iter_mut().zip(&overview.nodes) {
@@ -294,6 +297,7 @@ fn print_table(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
     if overview.nodes.iter().any(|node| node.role == "learner") {
         add_column("BEHIND", |node| or_dash(node.lag_seconds.map(|seconds| format!("{seconds}s"))));
     }
+
     // Apply colours after layout, because escape codes have no width.
     let mut nodes = overview.nodes.iter().peekable();
     for line in io.render_rows(&header, rows) {
@@ -318,6 +322,7 @@ fn print_advice(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>)
             io.line(&format!("  {step}"))?;
         }
     }
+
     let open = overview.nodes.iter().filter_map(|node| Some((node.id?, &node.security_warnings[..])));
     for warning in format_security_warnings(open) {
         io.styled_line(WARNING, &warning)?;
@@ -429,12 +434,14 @@ async fn from_endpoints(client: &Client) -> Overview {
         };
         overview.nodes.push(node);
     }
+
     // A partitioned leader may not know yet that it has been replaced, so trust the highest term.
     let latest = overview.nodes.iter().filter(|node| node.follows.is_some()).max_by_key(|node| node.term);
     overview.leader_id = latest.and_then(|node| node.follows);
     for node in &mut overview.nodes {
         node.leader = node.id.is_some() && node.id == overview.leader_id;
     }
+
     overview.advice = kvorum_api::advise(&members, overview.leader_id);
     // That needs the status of every member.
     overview.advice.retain(|advice| advice.code != "upgrade_not_finalized");

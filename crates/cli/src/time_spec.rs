@@ -37,6 +37,8 @@ pub enum PointInTime {
 /// A message that lists the accepted formats.
 pub fn parse_time(text: &str) -> Result<u64, String> {
     let text = text.trim();
+
+    // A plain number is Unix seconds or milliseconds, unless its size suggests that a revision was meant.
     let (has_at_prefix, number) = text.strip_prefix('@').map_or((false, text), |number| (true, number));
     if !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) {
         return match number.parse::<u64>() {
@@ -48,6 +50,7 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
             Err(_) => Err(FORMATS_HINT.to_owned()),
         };
     }
+
     let time = if text == "now" {
         Some(now_ms())
     } else if let Some(span) =

@@ -70,6 +70,8 @@ pub struct TxnArgs {
 pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
     let options = TxnOptions { idempotency_key: args.idempotency_key, consistency: args.consistency.into() };
+
+    // The transaction comes from the command line, or from a document that is sent unchanged.
     let (sent, response) = match &args.file {
         None => (args.clauses.txn.json(), client.txn_with(&args.clauses.txn, options).await),
         Some(path) => {
@@ -85,6 +87,7 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         }
     };
     let response = response.map_err(Failure::from_write_error)?;
+
     match io.format {
         Format::Json => {
             io.out.write_all(response.document())?;
@@ -95,6 +98,8 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             print(&response.results, io)?;
         }
     }
+
+    // Deleting several keys may have been a mistake, so show how to undo it.
     let (deleted, has_put) = count_writes(&response.results);
     if deleted > 1 {
         let options = args.repeated.with_cluster(&args.client.connection, &client);

@@ -116,6 +116,8 @@ fn take_leading_options(words: &mut Vec<OsString>) -> Vec<OsString> {
             Some(long) => long.split_once('=').map_or((long, false), |(name, _)| (name, true)),
             None => (word.get(1..2).unwrap_or_default(), word.len() > 2),
         };
+
+        // Stop at an option that is not a common one.
         let is_named = |option: &&Arg| {
             if word.starts_with("--") {
                 option.get_long_and_visible_aliases().into_iter().flatten().any(|long| long == name)
@@ -128,6 +130,8 @@ fn take_leading_options(words: &mut Vec<OsString>) -> Vec<OsString> {
             }
         };
         let Some(option) = common.get_arguments().find(is_named) else { break };
+
+        // A value that is not attached to the option is the next word.
         let needs_value = !has_value && option.get_action().takes_values() && !option.is_require_equals_set();
         options.extend(words.drain(1..words.len().min(2 + usize::from(needs_value))));
     }
@@ -166,6 +170,8 @@ pub fn with_help_layout(root: Command) -> Command {
     let visible = || root.get_subcommands().filter(|command| !command.is_hide_set());
     let is_grouped = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
     let others: Vec<_> = visible().map(Command::get_name).filter(|name| !is_grouped(name)).collect();
+
+    // List the commands by group. A group without visible commands gets no title.
     let mut list = String::new();
     for (title, names) in GROUPS.into_iter().chain([(UNGROUPED, &others[..])]) {
         let commands = names.iter().filter_map(|name| visible().find(|command| command.get_name() == *name));
@@ -182,6 +188,7 @@ pub fn with_help_layout(root: Command) -> Command {
                 writeln!(list, "  {literal}{name:13}{literal:#}  {}{alias_note}", about.unwrap_or_default());
         }
     }
+
     let _ = write!(list, "\n{header}Options:{header:#}");
     root.help_template(format!("{{about}}\n\n{{usage-heading}} {{usage}}\n{list}\n{{options}}{{after-help}}"))
 }

@@ -223,6 +223,8 @@ async fn print_detail(
         };
         detail.push((role, permissions));
     }
+
+    // JSON and tables have one entry per permission, while text groups them by role.
     let permissions = detail
         .iter()
         .flat_map(|(role, permissions)| permissions.iter().map(move |permission| (*role, permission)));

@@ -75,6 +75,8 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
         OnlyArg::Delete => EventKind::Delete,
     });
     let options = WatchOptions { range, from_revision: args.from_revision, previous: args.previous, only };
+
+    // Flush after each revision, so that a pipe's reader sees it immediately.
     let mut watch = client.watch(options);
     loop {
         match watch.message().await {

@@ -166,6 +166,9 @@ impl ConnectionArgs {
         let (Some(user), Some(token)) = (context.user.clone(), context.token.clone()) else {
             return Ok(Credentials::Anonymous);
         };
+
+        // Keep the token unless a node rejects it. Even then, one node that accepts it is enough for a command that
+        // does not need all of them.
         let anonymous = self.anonymous_builder(context, kvorum_client::DEFAULT_TIMEOUT)?;
         let check = TokenCheck::run(&anonymous.clone().token(&token).build()?, needs_all).await;
         let needs_renewal = check.is_rejected && (needs_all || check.accepted_by.is_empty());
@@ -175,6 +178,7 @@ impl ConnectionArgs {
             context.endpoints = indexed.into_iter().map(|(_, endpoint)| endpoint).collect();
             return Ok(Credentials::Token(token));
         }
+
         let prompt = format!("Your login to {name} has expired. Password for {user}: ");
         let password = self.login.password(&prompt, io)?.ok_or_else(|| {
             Failure::failed(ErrorCode::InvalidToken, format!("your login to {name} has expired")).hint(
@@ -185,6 +189,7 @@ impl ConnectionArgs {
                 ),
             )
         })?;
+
         let token = match anonymous.timeout(LOGIN_RENEWAL_TIMEOUT).build()?.log_in(&user, &password).await {
             // Login needs a quorum, and operators must not be locked out during an outage.
             Err(Error::Unavailable { .. } | Error::Timeout { .. }) => {
@@ -192,6 +197,8 @@ impl ConnectionArgs {
             }
             token => token?,
         };
+
+        // Save the new token for later commands.
         Contexts::update(&io.environment, |all| {
             // The context may have been saved again since, for other hosts.
             if let Some(saved) = all.clusters.get_mut(name).filter(|it| it.has_endpoints(&context.endpoints))
@@ -291,6 +298,7 @@ impl ConnectionArgs {
                 .with_message("the cluster rejected this secret")
                 .hint("check --cluster-secret-file and KVORUM_CLUSTER_SECRET, or log in as root")
         };
+
         match (failure.code(), self.saved.get()) {
             (Some(ErrorCode::InvalidToken), _) if !has_user && has_secret() => wrong_secret(failure),
             (Some(ErrorCode::InvalidClusterSecret), _) if has_secret() => wrong_secret(failure),

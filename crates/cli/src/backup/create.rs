@@ -78,12 +78,15 @@ async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<BackupFile, Failu
         ensure_dir_exists(target)?;
         ensure_not_exists(target, *overwrite)?;
     }
+
     io.stage_on_terminal("creating a backup");
     let response = client.client_with_timeout(LONG_TIMEOUT)?.backup((*consistency).into()).await;
     let mut backup = response.map_err(|error| start_error(error, *consistency))?;
     let endpoint = backup.endpoint().to_owned();
+
+    // Verify each chunk as it arrives. The file name depends on the header, so the first chunks stay in memory
+    // until the header is complete.
     let mut decoder = Decoder::default();
-    // The file name depends on the header.
     let mut head = Vec::new();
     let mut in_progress: Option<(BackupFile, TempFile)> = None;
     while let Some(chunk) = backup.next().await.map_err(|error| Failure::from(error).hint(RETRY_HINT))? {
@@ -97,6 +100,7 @@ async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<BackupFile, Failu
             }
             continue;
         }
+
         head.extend_from_slice(&chunk);
         if let Some(header) = header {
             let path = if is_dir { target.join(file_name(&header)) } else { target.clone() };
@@ -106,6 +110,8 @@ async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<BackupFile, Failu
             in_progress = Some((BackupFile { path, bytes: head.len() as u64, header }, part));
         }
     }
+
+    // The file gets its final name only once it is complete and durable.
     decoder.finish().map_err(|error| invalid_backup(&endpoint, &error))?;
     let (stored, part) = in_progress.ok_or_else(|| invalid_backup(&endpoint, &FormatError::NotBackup))?;
     let path = &stored.path;

@@ -107,6 +107,8 @@ pub(super) fn prune(
 ) -> Result<(), Failure> {
     let Listing { readable, others } = Listing::in_dir(dir)?;
     let mut warnings: Vec<_> = others.iter().map(|(_, error)| error.to_string()).collect();
+
+    // The retention policy applies to each cluster's backups separately.
     let mut clusters: BTreeMap<String, Vec<BackupFile>> = BTreeMap::new();
     for backup in readable {
         clusters.entry(backup.header.cluster_id.clone()).or_default().push(backup);
@@ -137,6 +139,7 @@ pub(super) fn prune(
             }
         }
     }
+
     if io.is_json() {
         let done = json!({ "removed": removed, "dry_run": dry_run, "warnings": warnings });
         io.json(&done)?;

@@ -38,6 +38,7 @@ pub struct StatusArgs {
 }
 
 pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    // Without an archive to read directly, ask the running cluster about its own.
     let Some(from) = &args.from else {
         let status = args.client.client()?.archive_status().await.map_err(request_error)?;
         print_statuses(std::slice::from_ref(&status), &json!(status), io)?;
@@ -46,6 +47,7 @@ pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Fai
                 io.line(&format!("warning: {}", other.message))?;
             }
         }
+
         let problems = problems(&status, now_ms());
         if problems.is_empty() && status.target.is_none() {
             io.out.flush()?;
@@ -57,8 +59,10 @@ pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Fai
         }
         return finish(&problems, io);
     };
+
     let found = read(&open(from, args.key_file.as_deref(), args.unencrypted_until)?).await?;
     print_statuses(&found, &json!({ "clusters": found }), io)?;
+
     // Ignore lag: the archive of a cluster without nodes is expected to be stale.
     let mut problems: Vec<_> = found.iter().filter_map(restore_problem).collect();
     if problems.is_empty() && found.iter().all(|status| status.windows.is_empty()) {
@@ -103,6 +107,7 @@ fn text(status: &ArchiveStatus) -> Vec<String> {
             "no archive is configured; start the nodes with --archive-url TARGET to enable one".to_owned(),
         ];
     };
+
     let cluster = status.cluster_id.as_deref().unwrap_or("(no ID yet)");
     let mut text = vec![format!("cluster {cluster}: archived in {target}")];
     text.extend(restorable(status));
@@ -111,6 +116,7 @@ fn text(status: &ArchiveStatus) -> Vec<String> {
     text.push(format!("size: {size} (base backups: {bases}, log segments: {segments})"));
     let check = status.last_test_restore.as_ref().map_or_else(|| "none yet".to_owned(), format_test_restore);
     text.push(format!("last test restore: {check}"));
+
     // A blocking error is printed as an error at the end.
     let transient =
         status.last_error.iter().filter(|failure| status.blocking_error.as_ref() != Some(failure));
@@ -167,6 +173,8 @@ fn problems(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
     if let Some(blocking_error) = &status.blocking_error {
         problems.push(Failure::failed("backup_needs_attention", blocking_error.as_str()));
     }
+
+    // A lagging archive lacks the latest writes. An error that the node reports is the best hint at the cause.
     if let Some(lag) = status.lag_ms.filter(|lag| *lag > MAX_LAG_MS) {
         let message = match status.latest_restorable_ms {
             Some(_) => format!("the archive is lagging: it ends {} ago", format_elapsed(lag)),
@@ -176,6 +184,8 @@ fn problems(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
         let hint = status.last_error.as_deref().or(status.stopped.as_deref()).unwrap_or(hint);
         problems.push(Failure::failed("backup_late", message).hint(hint));
     }
+
+    // Only a recent, successful test restore shows that the archive is usable.
     let age = status.last_test_restore.as_ref().map(|check| now_ms.saturating_sub(check.finished_ms));
     match (restore_problem(status), age) {
         (Some(failure), _) => problems.push(failure),
@@ -186,6 +196,8 @@ fn problems(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
         }
         (None, Some(_) | None) => {}
     }
+
+    // An empty archive is reported only if no other problem may explain it.
     if problems.is_empty() && status.target.is_some() && status.windows.is_empty() {
         problems
             .push(empty_archive().hint("a new archive is restorable once its first base backup is complete"));
@@ -206,6 +218,7 @@ fn restore_problem(status: &ArchiveStatus) -> Option<Failure> {
         let hint = "take backups with `kvorum backup create` until this is fixed";
         return Some(Failure::failed("backup_unverified", message).hint(hint));
     }
+
     let is_unreadable = status.windows.is_empty() && status.lag_ms.is_none();
     if is_unreadable && let Some(failure) = &status.last_error {
         return Some(Failure::failed(BACKUP_ERROR, failure.as_str()));

@@ -67,6 +67,7 @@ impl CertDir {
                 return Err(failure(message).hint("restore it, or specify an empty directory with --out"));
             }
         };
+
         let info = CertInfo::read(&ca.cert_and_key().certificate).map_err(|error| unusable(&error))?;
         let days = info.first().and_then(CertInfo::days_remaining).unwrap_or_default();
         if days <= 0 {

@@ -81,8 +81,10 @@ async fn execute(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRole
     let deadline = Instant::now() + args.client.timeout_or(ADD_TIMEOUT);
     // In JSON mode, stderr is reserved for errors.
     let shows_progress = io.err_is_terminal || !io.is_json();
+
     let mut has_joined = false;
     loop {
+        // The membership shows which steps remain, so a retry or a rerun resumes where the last attempt stopped.
         let members = members_with_leader(&client).await?;
         let id = match current_stage(args, &members)? {
             Stage::Done { id, role } => return Ok((id, role)),
@@ -102,6 +104,8 @@ async fn execute(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRole
                 id
             }
         };
+
+        // The new node has caught up, and can take the place of the dead one.
         if shows_progress {
             io.stage(&format!("replacing node {dead} with node {id}"));
         }
@@ -166,18 +170,22 @@ fn current_stage(args: &ReplaceArgs, members: &Members) -> Result<Stage, Failure
     let ReplaceArgs { dead, addr, id, force, .. } = args;
     let old_member = members.members.iter().find(|member| member.id == *dead);
     let at_addr = members.members.iter().find(|member| member.addr == *addr);
+
+    // If both the ID and the address of the new node are given, they must not name different nodes.
     if let (Some(id), Some(at_addr)) = (id, at_addr)
         && at_addr.id != *id
     {
         let message = format!("the address {addr} belongs to member {}, not to node {id}", at_addr.id);
         return Err(Failure::failed(ErrorCode::NodeIdInUse, message));
     }
+
     match (old_member, at_addr) {
         (None, None) => {
             let message = format!("node {dead} is not a member");
             let hint = "`kvorum member list` shows the members; `kvorum member add` adds one";
             Err(Failure::new(Exit::NotFound, ErrorCode::NotFound, message).hint(hint))
         }
+        // The old member is gone and the new one is there, so nothing remains to be done.
         (None, Some(at_addr)) => Ok(Stage::Done { id: at_addr.id, role: at_addr.role }),
         (Some(_), Some(at_addr)) if at_addr.id == *dead => {
             let message = format!("{addr} is the address of node {dead} itself");

@@ -41,6 +41,7 @@ pub(super) async fn list(
         let deleted = deletions.iter().find(|it| it.revision == change.revision).map_or(0, |it| it.count);
         (change, change.count.saturating_sub(deleted), deleted)
     });
+
     if io.is_json() {
         let changes = counted.map(|(ChangedKeys { revision, time_ms, author, keys, .. }, put, deleted)| {
             Object::new(json!({ "revision": revision, "time_ms": time_ms, "author": author, "put": put, "deleted": deleted }))

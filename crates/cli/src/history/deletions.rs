@@ -106,6 +106,8 @@ impl<'a> Deletions<'a> {
     /// `after`.
     pub(super) async fn find_deleted(&mut self, keys: &[Bytes]) -> Result<HashSet<Bytes>, Failure> {
         let mut found: HashSet<_> = keys.iter().filter(|key| self.keys.contains(*key)).cloned().collect();
+
+        // The known deletions are incomplete under the `unlisted` prefix, so read the last version of each key there.
         let needs_lookup = |key: &&Bytes| {
             !self.keys.contains(*key) && self.unlisted.as_ref().is_some_and(|prefix| key.starts_with(prefix))
         };
@@ -133,6 +135,8 @@ impl<'a> Deletions<'a> {
                 found.insert(key.clone());
             }
         }
+
+        // If part of the history is compacted, a key that was not found may still have been written.
         self.is_uncertain |= self.has_gap && found.len() < keys.len();
         Ok(found)
     }

@@ -85,6 +85,7 @@ pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure>
         };
         (State::at(&client, args.since).await?, to)
     };
+
     let mut printer = Printer::new(args.keys_only);
     // Fail on an unreadable state before printing anything.
     let mut comparison = Comparison::open(&from, &to, &keys, args.keys_only).await?;
@@ -93,6 +94,7 @@ pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure>
         printer.print(io, &found)?;
     }
     printer.end(io, Object::default())?;
+
     if !io.is_json() {
         io.out.flush()?;
         // The summary goes to stderr, so that piped output contains only the differences.

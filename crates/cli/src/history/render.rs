@@ -167,6 +167,8 @@ pub(super) fn render_value(value: &[u8], other: &[u8]) -> String {
     if text.len() <= MAX_VALUE_CHARS {
         return escape(value);
     }
+
+    // Start the excerpt shortly before the first difference.
     let same = value.iter().zip(other).take_while(|(one, other)| one == other).count();
     let mut start = same.saturating_sub(CONTEXT_BYTES);
     while !text.is_char_boundary(start) {

@@ -141,6 +141,8 @@ impl UndoArgs {
         let client = self.client.client()?;
         let keys = self.prefix.select(self.key.clone());
         let now = State::now(&client, &keys).await?;
+
+        // `--revision N` stands for the interval from N - 1 to N.
         let (since, until) = match self.revision {
             Some(revision) if revision > now.revision() => {
                 let message = format!(
@@ -155,6 +157,8 @@ impl UndoArgs {
             }
             None => (self.since, self.until),
         };
+
+        // Pin both ends of the interval to revisions. A state from an archive takes the place of its start.
         let past = match (self.stored.clone(), since) {
             (Some(past), _) => State::Stored(past),
             (None, Some(point)) => State::at(&client, point).await?,
@@ -170,6 +174,7 @@ impl UndoArgs {
         if until.as_ref().is_some_and(|until| until.revision() < past.revision()) {
             return Err(Failure::usage("--until is earlier than --since").hint("swap them"));
         }
+
         Ok(UndoSpec {
             keys,
             now,
@@ -211,6 +216,8 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     if !has_target && !args.yes {
         return list_recent_changes(&args, io).await;
     }
+
+    // A rerun with the same keys, revisions and options gets the same plan name, and finds an unfinished plan.
     let spec = args.spec().await?;
     let name = spec.plan_name(spec.client.status().await?.cluster_id.as_deref());
     let mut saved = find_unfinished_plan(&name, io)?;
@@ -303,6 +310,8 @@ async fn preview(
         printer.max_listed = MAX_PREVIEWED_KEYS;
     }
     Printer::begin(io, &spec.now, &spec.past)?;
+
+    // Print and record one batch at a time, so that the values need not all fit in memory.
     let mut has_kubernetes_key = false;
     while let Some(batch) = planner.next().await? {
         has_kubernetes_key |= batch.selected.iter().any(|it| is_kubernetes_key(&it.key));
@@ -314,6 +323,7 @@ async fn preview(
             }
         }
     }
+
     let skipped = planner.finish();
     if !io.is_json() {
         print_totals(&printer, io)?;
@@ -511,11 +521,13 @@ fn with_resume_hint(
     let failure = failure.with_details(
         json!({ "written": written, "remaining": count.saturating_sub(written), "plan": path }),
     );
+
     let is_unknown = failure.is_outcome_unknown();
     if written == 0 && !is_unknown {
         // Keep the failure's own hint, which says how to fix the cause.
         return failure.with_context("nothing was changed").with_context(&rerun_hint);
     }
+
     let progress = format!("{written} of {count} keys were restored");
     let progress =
         if is_unknown { format!("{progress}, and some of the others may have been") } else { progress };

@@ -222,6 +222,8 @@ impl UndoPlanner<'_> {
             Source::Saved(plan) => next_saved(plan, spec).await?,
         };
         let Some(candidates) = candidates else { return Ok(None) };
+
+        // Select each candidate, or skip it for the first reason that applies.
         let mut batch = Batch::default();
         for (difference, is_newer) in candidates {
             let lease_expired = spec.lease_expired(&difference).await?;
@@ -243,6 +245,9 @@ impl UndoPlanner<'_> {
                 batch.selected.push(difference);
             }
         }
+
+        // A key that is absent now may have been put and deleted after the mistake. Comparing states does not show
+        // that, so look for the deletion.
         let absent = batch.selected.iter().filter(|difference| difference.from.is_none());
         let absent: Vec<_> = absent.map(|difference| difference.key.clone()).collect();
         if !absent.is_empty() {

@@ -187,6 +187,8 @@ impl<'a> Writer<'a> {
             if changes.is_empty() {
                 continue;
             }
+
+            // If the transaction is too large or names an expired lease, adjust its changes and queue them again.
             let outcome = self.spec.client.txn(&transaction(&changes)).await;
             match outcome {
                 Ok(response) => {

@@ -89,12 +89,16 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
             if keys.is_prefix {
                 return changes::list(&client, &keys, (after, before), args.limit, io).await.map(drop);
             }
+
+            // The request has no lower bound, so drop the versions up to `after` here.
             let mut history = read_from_cluster(&client, &key, before, args.limit).await?;
             history.more &= history.versions.last().map(|it| it.revision) > after;
             history.versions.retain(|it| Some(it.revision) > after);
             history
         }
     };
+
+    // With `--since`, an empty list only means that the key has not changed since.
     if history.versions.is_empty() && args.since.is_none() {
         let name = escape(&key);
         let message =
@@ -106,6 +110,7 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
         };
         return Err(Failure::new(Exit::NotFound, ErrorCode::NotFound, message).hint(hint));
     }
+
     if io.is_json() {
         return io.json(&json(&key, &history));
     }

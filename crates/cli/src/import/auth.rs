@@ -56,6 +56,7 @@ pub(super) async fn import_auth(
         return Ok(None);
     }
 
+    // A cluster that has other users or roles keeps its own, and its authentication setting too.
     let mut summary = AuthSummary::default();
     let mut enables_auth = auth.enabled;
     if has_auth {
@@ -77,6 +78,7 @@ pub(super) async fn import_auth(
     }
     summary.alarms = alarms.len();
 
+    // This comes last, because later requests would need a login.
     if enables_auth {
         client.auth_enable().await?;
         summary.auth_enabled = true;
@@ -125,6 +127,7 @@ async fn import_users_and_roles(
     summary: &mut AuthSummary,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
+    // Roles come first, because users are granted them.
     for role in &auth.roles {
         let name = parse_name("role", &role.name)?;
         match import_role(client, &name, role, io).await {
@@ -198,6 +201,7 @@ async fn import_role(client: &Client, name: &str, role: &Role, io: &mut Io<'_>) 
             Permission::WRITE => PermissionType::Write,
             _ => PermissionType::ReadWrite,
         };
+        // In etcd, an empty range end means a single key, and a zero byte means that the range has no end.
         let keys = match range_end.as_ref() {
             b"" => Range::Key(key),
             b"\0" => Range::Between { start: Some(key), end: None },

@@ -69,10 +69,12 @@ pub(super) async fn import(
     let ttls = reader.leases().map(|lease| lease.map(|lease| (lease.id, lease.ttl.try_into().unwrap_or(0))));
     let ttls = ttls.collect::<Result<_, _>>().map_err(read_error)?;
 
+    // Bump the revision first, so that the imported keys get revisions above it.
     let bumped = bump_revision(client, revision, bump).await?;
     if let Some(warning) = bumped.and_then(crate::long_revision_warning) {
         io.notice(&format!("warning: {warning}"));
     }
+
     let mut source =
         SnapshotSource { keys: reader.keys(), live, ttls, number: 0, expired: 0, locks: 0, path };
     let mut imported = run(client, &mut source, 0, one_per_revision, io).await?;
@@ -82,6 +84,7 @@ pub(super) async fn import(
 
     // Users and alarms follow the keys, because authentication or an alarm could reject the writes.
     let auth_summary = auth::import_auth(client, reader, io).await?;
+
     if io.is_json() {
         let done = json!({
             "imported": imported.keys, "revision": imported.revision, "etcd_revision": revision,
@@ -94,6 +97,7 @@ pub(super) async fn import(
                 .some("locks_skipped", (locks > 0).then_some(locks)),
         );
     }
+
     io.line(&format!("{} from etcd revision {revision}", summary(&imported)))?;
     if let Some(bumped) = bumped {
         io.line(&format!("bumped the revision to {bumped}, so that clients of this etcd reload their keys"))?;

@@ -181,12 +181,15 @@ impl ChunkedDeletion<'_> {
         deleted_before: u64,
         should_halt: impl Fn(&Progress) -> Option<Halt>,
     ) -> Result<(), Halt> {
+        // Send the page as one chunk, or as concurrent single keys if each needs its own revision.
         let chunk_keys = if self.one_per_revision { 1 } else { usize::MAX };
         let max_in_flight = if self.one_per_revision { MAX_KEYS_IN_FLIGHT } else { 1 };
         let mut unsent: Vec<_> = page.chunks(chunk_keys).rev().collect();
         let mut in_flight = FuturesUnordered::new();
         let mut halt = None;
+
         loop {
+            // After a halt, send nothing more, but still wait for the requests in flight.
             halt = halt.or_else(|| should_halt(progress));
             while halt.is_none()
                 && in_flight.len() < max_in_flight
@@ -195,10 +198,13 @@ impl ChunkedDeletion<'_> {
                 progress.unresolved_chunks += 1;
                 in_flight.push(async move { (chunk, self.delete_chunk(chunk).await) });
             }
+
+            // A chunk whose outcome is unknown stays unresolved, because it may still be deleted.
             let Some((chunk, result)) = in_flight.next().await else { return halt.map_or(Ok(()), Err) };
             if !result.as_ref().is_err_and(is_unknown) {
                 progress.unresolved_chunks -= 1;
             }
+
             // Once there is something to compact, the last of the disk space is left to that.
             let should_compact = self.compacts && progress.deleted > deleted_before;
             let needs_smaller_chunk = |error: &Error| {

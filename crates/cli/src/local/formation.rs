@@ -52,6 +52,7 @@ pub(super) async fn bootstrap(plan: &Plan, client: &Client, io: &mut Io<'_>) -> 
             not_ready = next;
         }
     };
+
     let outcome = tokio::time::timeout(BOOTSTRAP_TIMEOUT, steps).await;
     outcome.unwrap_or_else(|_| {
         let cause = cause.map_or_else(String::new, |error| format!(" ({error})"));
@@ -66,6 +67,8 @@ pub(super) async fn bootstrap(plan: &Plan, client: &Client, io: &mut Io<'_>) -> 
 /// Checks the nodes once, and sends the request that is missing, if any.
 async fn advance(plan: &Plan, client: &Client) -> Result<(), NotReady> {
     let only = |addr: &str| client.only(addr).map_err(|error| NotReady::Fatal(error.into()));
+
+    // Every node must respond, and be the one that the plan expects at its address.
     let mut initialized = Vec::new();
     for node in &plan.nodes {
         let status = only(&node.addr)?.status().await.map_err(pending("the nodes to respond"))?;
@@ -78,11 +81,14 @@ async fn advance(plan: &Plan, client: &Client) -> Result<(), NotReady> {
             initialized.push(node.addr.as_str());
         }
     }
+
+    // If no node belongs to a cluster yet, the first one bootstraps it.
     let election = "the cluster to elect a leader";
     if initialized.is_empty() {
         only(plan.addrs().next().unwrap_or_default())?.init(&[]).await.map_err(pending(election))?;
         return Err(NotReady::Pending(election.to_owned(), None));
     }
+
     // Uninitialized nodes cannot serve membership requests.
     let cluster = client.with_endpoints(initialized.iter().copied()).map_err(pending(election))?;
     let members = cluster.members().await.map_err(pending(election))?;
@@ -90,6 +96,8 @@ async fn advance(plan: &Plan, client: &Client) -> Result<(), NotReady> {
     if members.leader_id.is_none() {
         return Err(NotReady::Pending(election.to_owned(), None));
     }
+
+    // Make the nodes voters, one per call. An uninitialized node first joins on its own, through `--join`.
     let is_voter = |id| members.members.iter().any(|it| it.id == id && it.role == MemberRole::Voter);
     if let Some(node) = plan.nodes.iter().find(|node| !is_voter(node.id)) {
         let join = format!("node {} to join", node.id);
@@ -98,6 +106,7 @@ async fn advance(plan: &Plan, client: &Client) -> Result<(), NotReady> {
         }
         return Err(NotReady::Pending(join, None));
     }
+
     for addr in plan.addrs() {
         only(addr)?.ready().await.map_err(pending("the nodes to be ready"))?;
     }
@@ -132,6 +141,7 @@ fn check_addresses(plan: &Plan, members: &Members) -> Result<(), Failure> {
             return Err(Failure::failed("local", message).hint(hint));
         }
     }
+
     let voters = members.members.iter().filter(|member| member.role == MemberRole::Voter);
     let total = voters.clone().count();
     let started = voters.filter(|member| plan.nodes.iter().any(|node| node.id == member.id)).count();

@@ -82,14 +82,17 @@ impl NodeProcesses {
         let local_error = |what: String| Failure::failed("local", what);
         let program = std::env::current_exe()
             .map_err(|error| local_error(format!("cannot find the current executable: {error}")))?;
+
         let mut processes = Self { running: Vec::new(), exited: Vec::new(), start_commands: BTreeMap::new() };
         let mut tls = certificates.into_iter().flat_map(Certificates::serve_args);
         for node in &plan.nodes {
+            // The log keeps the output of earlier runs, so note where this run's starts.
             let log = crate::atomic_file::private().append(true).open(&node.log);
             let streams = log.and_then(|log| Ok((log.metadata()?.len(), log.try_clone()?, log)));
             let (log_start, out, err) = streams.map_err(|error| {
                 local_error(format!("cannot open the log {}: {error}", node.log.display()))
             })?;
+
             let mut command = Command::new(&program);
             for name in NON_INHERITED_VARS {
                 command.env_remove(name);
@@ -98,6 +101,8 @@ impl NodeProcesses {
             command.env("KVORUM_CLUSTER_SECRET", secret).env_remove("KVORUM_CLUSTER_SECRET_FILE");
             command
                 .env("KVORUM_CONSOLE", std::env::var_os("KVORUM_CONSOLE").unwrap_or_else(|| "full".into()));
+
+            // An early return drops `processes`, which kills the nodes that were already started.
             let child = command
                 .args(["serve", "--id", &node.id.to_string(), "--http-addr", &node.addr])
                 .args(["--join", &plan.addrs().collect::<Vec<_>>().join(",")])

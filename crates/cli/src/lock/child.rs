@@ -38,10 +38,13 @@ pub(super) async fn run(
     if own_group {
         command.process_group(0);
     }
+
     let failed = |what: String| Failure::failed("command", what);
     let mut child = command
         .spawn()
         .map_err(|error| failed(format!("cannot run {}: {error}", program.to_string_lossy())))?;
+
+    // Wait for the command to exit. It must not outlive the lock, so losing the session kills it.
     loop {
         tokio::select! {
             biased;

@@ -237,6 +237,7 @@ fn unless_deleted<T>(response: Result<T, Status>) -> Result<Option<T>, Status> {
 /// Returns the steps that turn `found` into `wanted`.
 fn steps(wanted: &AuthState, found: &AuthState) -> Vec<Step> {
     let mut steps = Vec::new();
+    // Roles come first, because users are granted them.
     let no_permissions = Permissions::new();
     for (role, permissions) in &wanted.roles {
         let existing = found.roles.get(role).unwrap_or_else(|| {

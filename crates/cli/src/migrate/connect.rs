@@ -37,6 +37,8 @@ pub(super) fn channel(address: &str, tls: Option<&Tls>) -> Result<Channel, Failu
         Failure::usage(message)
             .hint("use HOST:PORT, or https://HOST:PORT for TLS, with the port of the etcd API")
     };
+
+    // A scheme in the address decides whether TLS is used.
     let plain = address.trim().trim_end_matches('/');
     let (tls, authority) = match plain.split_once("://") {
         None => (tls.cloned(), plain),
@@ -47,6 +49,7 @@ pub(super) fn channel(address: &str, tls: Option<&Tls>) -> Result<Channel, Failu
     if let Some(Err(error)) = tls.as_ref().map(|tls| tls.config(&["h2"])) {
         return Err(Failure::usage(error.to_string()));
     }
+
     // Servers use the scheme to decide whether the client certificate applies.
     let scheme = if tls.is_some() { "https" } else { "http" };
     let endpoint =
@@ -54,6 +57,7 @@ pub(super) fn channel(address: &str, tls: Option<&Tls>) -> Result<Channel, Failu
     if endpoint.uri().port_u16().is_none() {
         return Err(invalid("has no port"));
     }
+
     let endpoint = endpoint
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)

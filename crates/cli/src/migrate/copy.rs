@@ -111,11 +111,13 @@ async fn without_leases(download: &TempFile, rewritten: &TempFile) -> Result<i64
         Failure::failed(MIGRATION, message).hint("run the command again")
     };
     let write_error = |error: WriteError| Failure::cannot_write(&rewritten.path, error);
+
     let reader = Reader::open(handle(download)?).map_err(read_error)?;
     if !reader.has_checksum() {
         let message = "the old cluster sent a truncated snapshot";
         return Err(Failure::failed(MIGRATION, message).hint("run the command again"));
     }
+
     let info = reader.info();
     let info = SnapshotInfo {
         // Early etcd versions record no term.
@@ -126,6 +128,8 @@ async fn without_leases(download: &TempFile, rewritten: &TempFile) -> Result<i64
         cluster_version: None,
         members: reader.members().collect::<Result<_, _>>().map_err(read_error)?,
     };
+
+    // Copy the whole history, but detach every key from its lease. Yield regularly, because the file I/O blocks.
     let mut writer = Writer::new(handle(rewritten)?, info).map_err(write_error)?;
     for (change, number) in reader.keys().zip(1_u64..) {
         let (revision, event) = change.map_err(read_error)?;
@@ -138,6 +142,7 @@ async fn without_leases(download: &TempFile, rewritten: &TempFile) -> Result<i64
             yield_now().await;
         }
     }
+
     writer.auth(reader.auth().map_err(read_error)?).map_err(write_error)?;
     writer.finish().map_err(write_error)?;
     reader.revision().map_err(read_error)

@@ -251,6 +251,7 @@ impl Side {
                 metadata.insert("idempotency-key", key.clone());
                 metadata.insert(STAMP, stamp);
             }
+
             let attempts = AtomicUsize::new(0);
             let attempt = |channel| {
                 attempts.fetch_add(1, Ordering::Relaxed);

@@ -177,6 +177,7 @@ impl MigrateArgs {
         if self.to.is_empty() {
             return Ok((Arc::new(old), None));
         }
+
         self.login.prompt_for_password(io)?;
         let credentials = self.login.credentials()?;
         // The variables are exported for a Kvorum cluster, which is the old one in a migration back to etcd.
@@ -269,6 +270,8 @@ impl Run<'_> {
             io.out.flush()?;
             saved_revision = Some(saved.revision);
         }
+
+        // Without a new cluster, saving the snapshot is all there is to do.
         let Some(new) = new else { return Ok(()) };
         let mut replay = self.attach(new, saved_revision, io).await?;
         WriteFreeze::check_new_cluster(new, old_id).await?;
@@ -279,11 +282,14 @@ impl Run<'_> {
         replay.replay_until(revision, &mut feed, io).await?;
         io.stage("comparing all keys");
         self.compare(&mut replay, &mut feed, io).await?;
+
         if self.args.cutover {
             let summary = self.cut_over(&mut replay, &mut feed, io).await?;
             io.clear_progress();
             return io.done(&summary.text(&self.args.to, self.freeze.raises_alarms), &summary.json());
         }
+
+        // Without a cutover, report that the clusters are equal, and keep them so.
         let revision = self.catch_up(&mut replay, &mut feed, io).await?;
         let keys = count_keys(new, Some(revision)).await?.keys;
         io.clear_progress();
@@ -322,6 +328,7 @@ impl Run<'_> {
                 Err(status) => return Err(new.failure(&status)),
             }
         };
+
         // The old cluster may have compacted that revision since, and an unrelated cluster is unlikely to be
         // at exactly the same one.
         if let Some(saved) = saved_revision {
@@ -333,10 +340,13 @@ impl Run<'_> {
             return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message)
                 .hint("create the new cluster from the snapshot, and run this again without --save"));
         }
+
+        // A copy cannot be ahead of the old cluster.
         let reached = self.old_revision().await?;
         if revision > reached {
             return Err(foreign_write(revision, reached));
         }
+
         // The first keys and the total key count identify a copy.
         let mut first = Comparison::new();
         while first.keys == 0

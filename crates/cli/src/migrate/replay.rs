@@ -105,11 +105,15 @@ impl<'a> Replay<'a> {
     /// the old one.
     pub(super) async fn replay_batch(&mut self, feed: &mut Feed) -> Result<(), Failure> {
         self.fill_batch(feed).await?;
+
+        // Send all steps at once. A guard makes a step fail if it arrives before its predecessor has been applied.
         let new = self.new;
         let previous = std::iter::once(None).chain(self.steps.iter().map(Some));
         let sent =
             self.steps.iter().zip(previous).map(|(step, previous)| new.txn(step.guarded_txn(previous)));
         let responses = join_all(sent).await;
+
+        // Count the leading steps that were applied. One whose guard failed stays queued, with those after it.
         let mut done = 0;
         for (step, response) in self.steps.iter().zip(responses) {
             let response = response.map_err(|status| replay_failure(new, step.revision, &status))?;
@@ -146,6 +150,7 @@ impl<'a> Replay<'a> {
                     None => return Ok(()),
                 },
             };
+
             // The feed starts before the snapshot's revision.
             if change.revision <= reached {
                 continue;
@@ -155,6 +160,7 @@ impl<'a> Replay<'a> {
                     format!("the old cluster skipped from revision {reached} to {}", change.revision);
                 return Err(Failure::failed(MIGRATION, message).hint(RESTART_HINT));
             }
+
             for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
                 self.leased.record(kv);
             }

@@ -56,6 +56,7 @@ impl BackupArgs {
         if given.is_empty() {
             return Ok(false);
         }
+
         inherited.settings.extend(given);
         if !inherited.settings.contains_key("archive_url") {
             return Err(Failure::usage("the backup options need a target").hint("add --archive-url TARGET"));

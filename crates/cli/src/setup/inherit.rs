@@ -95,6 +95,8 @@ impl Inherited {
             let agreeing = count(source);
             let name = &source.name;
             let options = values(source, group).into_keys().collect::<Vec<_>>().join(", ");
+
+            // A cluster-wide setting is always inherited. Any other needs a majority, and must not identify a node.
             if CLUSTER_WIDE.contains(&group) {
                 inherited.inherit_group(source, group);
                 if agreeing < sources.len() {

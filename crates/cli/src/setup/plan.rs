@@ -149,6 +149,8 @@ impl ClusterRecord {
         if http == peer || http == grpc || peer == grpc {
             return Err(Failure::usage("--http-port, --peer-port and --grpc-port must all be different"));
         }
+
+        // A known node may be given again unchanged. A new one needs a name and a host of its own.
         for node in nodes {
             if self.removed.contains(&node.name) {
                 return Err(Failure::usage(format!("node {} was removed", node.name))
@@ -177,6 +179,7 @@ impl ClusterRecord {
                 }
             }
         }
+
         let known = self.sans.len();
         for host in sans {
             if !self.sans.contains(&host) {

@@ -89,6 +89,8 @@ fn compare(words: &[OsString]) -> Result<Compare, String> {
                     ));
                 }
             };
+
+            // Every target except the value is compared with a number.
             let number = || {
                 let number = operand.to_str().and_then(|text| text.parse().ok());
                 number.ok_or_else(|| {
