@@ -105,7 +105,8 @@ struct Cluster<'a> {
 impl Cluster<'_> {
     fn for_alarms(&self) -> impl Iterator<Item = Advice> {
         self.alarms.iter().map(|RaisedAlarm { member_id, alarm }| {
-            let (id, message) = (Some(*member_id), format!("alarm {alarm} is active on member {member_id}"));
+            let id = Some(*member_id);
+            let message = format!("alarm {alarm} is active on member {member_id}");
             if alarm == "NOSPACE" {
                 let status =
                     self.members.iter().find(|it| it.id == *member_id).and_then(|it| it.status.as_ref());
@@ -132,19 +133,28 @@ impl Cluster<'_> {
         // A follower may not have applied the latest level yet.
         let level = all.iter().map(|status| status.feature_level).max()?;
         let supported = all.iter().map(|status| status.max_feature_level).min()?;
-        (supported > level && all.iter().any(|status| !status.auto_finalize)).then(|| {
-            let message = format!("the upgrade from feature level {level} to {supported} is not finalized: nodes can still be rolled back");
-            let finalize = "kvorum upgrade finalize {cluster}   # cannot be undone";
-            advice("upgrade_not_finalized", Severity::Warning, None, message, &[finalize])
-        })
+        if supported <= level || all.iter().all(|status| status.auto_finalize) {
+            return None;
+        }
+
+        let message = format!(
+            "the upgrade from feature level {level} to {supported} is not finalized: nodes can still be rolled back"
+        );
+        let finalize = "kvorum upgrade finalize {cluster}   # cannot be undone";
+        Some(advice("upgrade_not_finalized", Severity::Warning, None, message, &[finalize]))
     }
 
     /// Returns advice if the voters have no leader.
     fn for_quorum(&self) -> Option<Advice> {
         let voters = || self.members.iter().filter(|member| member.role == MemberRole::Voter);
-        let all = Some(voters().count()).filter(|all| *all > 0 && self.leader.is_none())?;
+        let all = voters().count();
+        if all == 0 || self.leader.is_some() {
+            return None;
+        }
+
         let statuses = || voters().flat_map(|member| &member.status);
-        let (running, needed) = (statuses().count(), all / 2 + 1);
+        let needed = all / 2 + 1;
+        let running = statuses().count();
         let voting = statuses().filter(|status| status.cannot_vote.is_none()).count();
         let report = |code, rest: &str, steps: &[&str]| {
             let message =

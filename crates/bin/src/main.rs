@@ -122,34 +122,39 @@ fn main() -> ExitCode {
 
 /// Parses the command line. For a flag of etcd or etcdctl, Clap would suggest an unrelated one with a similar name.
 fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
-    usage::parse(words.to_vec()).map_err(|error| {
-        let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
-        let (flag, suggested) = (text(ContextKind::InvalidArg), text(ContextKind::SuggestedArg));
-        if let Some(renamed) = former_name_error(words, &flag) {
-            return clap::Error::raw(ErrorKind::UnknownArgument, format!("{renamed}\n"));
+    usage::parse(words.to_vec()).map_err(|error| explain_parse_error(words, error))
+}
+
+/// Replaces Clap's `error` with a more helpful one if a flag in `words` was renamed, or belongs to etcd or etcdctl.
+fn explain_parse_error(words: &[OsString], error: clap::Error) -> clap::Error {
+    let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let flag = text(ContextKind::InvalidArg);
+    let suggested = text(ContextKind::SuggestedArg);
+    if let Some(renamed) = former_name_error(words, &flag) {
+        return clap::Error::raw(ErrorKind::UnknownArgument, format!("{renamed}\n"));
+    }
+
+    let is_similar = !suggested.is_empty() && (suggested.starts_with(&flag) || flag.starts_with(&suggested));
+    let is_etcds = error.kind() == ErrorKind::UnknownArgument
+        && flag.strip_prefix("--").is_some_and(|name| name != "version" && etcd_flags::is_flag(name));
+    let is_member =
+        |action: &str| error.use_stderr() && words.windows(2).any(|pair| pair == ["member", action]);
+
+    // Clap may first reject the member's name or hexadecimal ID.
+    let mut names = words.iter().filter_map(|word| word.to_str()?.split('=').next());
+    let (flag, hint) = match names.find(|name| ["--peer-urls", "--learner"].contains(name)) {
+        Some(flag) if is_member("add") => {
+            (flag, "use `etcdctl member add`, or `kvorum member add ID HOST:PORT [--promote]`")
         }
-        let is_similar =
-            !suggested.is_empty() && (suggested.starts_with(&flag) || flag.starts_with(&suggested));
-        let is_etcds = error.kind() == ErrorKind::UnknownArgument
-            && flag.strip_prefix("--").is_some_and(|name| name != "version" && etcd_flags::is_flag(name));
-        let is_member =
-            |action: &str| error.use_stderr() && words.windows(2).any(|pair| pair == ["member", action]);
-        // Clap may first reject the member's name or hexadecimal ID.
-        let mut names = words.iter().filter_map(|word| word.to_str()?.split('=').next());
-        let (flag, hint) = match names.find(|name| ["--peer-urls", "--learner"].contains(name)) {
-            Some(flag) if is_member("add") => {
-                (flag, "use `etcdctl member add`, or `kvorum member add ID HOST:PORT [--promote]`")
-            }
-            Some(flag) if is_member("update") => {
-                (flag, "use `etcdctl member update`, or `kvorum member update ID HOST:PORT`")
-            }
-            _ if words.get(1).is_some_and(|it| it == "serve") && is_etcds && !is_similar => {
-                (&*flag, "`kvorum etcd` takes etcd's flags; `kvorum serve --help` lists its own")
-            }
-            _ => return error,
-        };
-        clap::Error::raw(ErrorKind::UnknownArgument, format!("`{flag}` is a flag of etcd\nhint: {hint}\n"))
-    })
+        Some(flag) if is_member("update") => {
+            (flag, "use `etcdctl member update`, or `kvorum member update ID HOST:PORT`")
+        }
+        _ if words.get(1).is_some_and(|it| it == "serve") && is_etcds && !is_similar => {
+            (&*flag, "`kvorum etcd` takes etcd's flags; `kvorum serve --help` lists its own")
+        }
+        _ => return error,
+    };
+    clap::Error::raw(ErrorKind::UnknownArgument, format!("`{flag}` is a flag of etcd\nhint: {hint}\n"))
 }
 
 /// Returns an error if `flag` is the former name of a flag of the command in `words`.

@@ -161,10 +161,11 @@ fn layout_refusal(config: &Config, name: &str) -> Option<String> {
     }
     // Kvorum's own log would move along.
     let wal_dir = config.etcd.as_ref()?.wal_dir.as_ref()?.canonicalize().ok()?;
-    wal_dir.starts_with(&dir).then(|| {
-        format!(
-            "--wal-dir leads into {}; move the WAL elsewhere, or remove the flag if that is the default",
-            dir.display()
-        )
-    })
+    if !wal_dir.starts_with(&dir) {
+        return None;
+    }
+    Some(format!(
+        "--wal-dir leads into {}; move the WAL elsewhere, or remove the flag if that is the default",
+        dir.display()
+    ))
 }

@@ -85,7 +85,8 @@ fn is_own_address(endpoint: SocketAddr, own: SocketAddr) -> bool {
 
 /// Serves up to `max_clients` clients at a time. Further ones wait in the kernel's listen backlog.
 async fn serve(listener: TcpListener, members: Members, max_clients: usize) -> Infallible {
-    let (members, permits) = (Arc::new(members), Arc::new(Semaphore::new(max_clients)));
+    let members = Arc::new(members);
+    let permits = Arc::new(Semaphore::new(max_clients));
     let mut warned: Option<Instant> = None;
     let mut counter = 0_usize;
     loop {

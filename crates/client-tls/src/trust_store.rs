@@ -48,7 +48,8 @@ impl TrustStore {
     /// # Errors
     /// A rustls error if a certificate cannot be parsed.
     pub fn new(found: Vec<CertificateDer<'static>>) -> Result<Self, Error> {
-        let (mut certificates, mut subjects) = (Vec::new(), Vec::new());
+        let mut certificates = Vec::new();
+        let mut subjects = Vec::new();
         let mut roots = RootCertStore::empty();
         for certificate in found {
             let parsed = parse(&certificate)?;

@@ -120,8 +120,13 @@ impl PortInfo {
 impl fmt::Display for PortInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.kind.name())?;
-        self.client_port.map_or(Ok(()), |port| write!(f, "; client={port}"))?;
-        self.peer_port.map_or(Ok(()), |port| write!(f, "; peer={port}"))
+        if let Some(port) = self.client_port {
+            write!(f, "; client={port}")?;
+        }
+        if let Some(port) = self.peer_port {
+            write!(f, "; peer={port}")?;
+        }
+        Ok(())
     }
 }
 
@@ -138,7 +143,8 @@ pub struct WrongPort {
 
 impl fmt::Display for WrongPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (found, wanted) = (self.found.name(), self.wanted.name());
+        let found = self.found.name();
+        let wanted = self.wanted.name();
         match self.port {
             Some(port) => write!(f, "this is the node's {found} port; use its {wanted} port, {port}"),
             None => write!(

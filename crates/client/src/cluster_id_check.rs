@@ -80,8 +80,10 @@ impl Client {
     async fn probe_clusters(&self) -> (BTreeMap<String, Vec<&str>>, bool) {
         let request = ApiRequest::new(Method::GET, "/v1/status", Effect::Probe).with_scope(AuthScope::Admin);
         let probes = self.endpoints.iter().map(|it| self.attempt::<Reply>(&request, it, MIN_ATTEMPT_TIMEOUT));
-        let (mut clusters, mut denying, mut has_response) =
-            (BTreeMap::<String, Vec<_>>::new(), Vec::new(), false);
+
+        let mut clusters = BTreeMap::<String, Vec<_>>::new();
+        let mut denying = Vec::new();
+        let mut has_response = false;
         for (endpoint, attempt) in self.endpoints.iter().zip(join_all(probes).await) {
             has_response |= matches!(attempt, Attempt::Done(_) | Attempt::Final(_));
             match attempt {

@@ -19,11 +19,11 @@ impl Client {
     /// and their space is still being reclaimed.
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<Compacted, Error> {
         let body = without_defaults(json!({ "revision": revision, "physical": physical }));
-        let (method, path) = (Method::POST, "/v1/compact");
+        let path = "/v1/compact";
         let request = if physical {
-            ApiRequest::new(method, path, Effect::Write)
+            ApiRequest::new(Method::POST, path, Effect::Write)
         } else {
-            ApiRequest::keyed(method, path)
+            ApiRequest::keyed(Method::POST, path)
         };
         self.execute(&request.json(&body.into())).await?.json()
     }

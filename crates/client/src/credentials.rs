@@ -63,12 +63,14 @@ impl Credentials {
         if scope == AuthScope::Admin && is_write && error.code() == ErrorCode::InvalidClusterSecret {
             return self.secret.as_ref();
         }
-        self.for_scope(scope).1.filter(|_| error.is_auth_failure())
+        let (_, fallback) = self.for_scope(scope);
+        if error.is_auth_failure() { fallback } else { None }
     }
 
     /// Returns the credentials to send first, and those to fall back to if they are rejected.
     pub(crate) fn for_scope(&self, scope: AuthScope) -> (Option<&HeaderValue>, Option<&HeaderValue>) {
-        let (user, secret) = (self.user.as_ref(), self.secret.as_ref());
+        let user = self.user.as_ref();
+        let secret = self.secret.as_ref();
         match (scope, user, secret) {
             (AuthScope::Management, _, Some(_)) => (secret, user),
             (AuthScope::Admin, None, Some(_)) => (None, secret),

@@ -134,10 +134,12 @@ impl Client {
     /// their advertised addresses and its own credentials, and ignores nodes of other clusters at those
     /// addresses.
     pub async fn revision_at(&self, time_ms: u64) -> Result<RevisionLookup, Error> {
-        let (mut reports, mut oldest_samples) = (Vec::new(), Vec::new());
         let members = self.members().await?;
         let cluster = members.cluster_id.and_then(|id| HeaderValue::try_from(id).ok());
         let cluster = cluster.as_ref();
+
+        let mut reports = Vec::new();
+        let mut oldest_samples = Vec::new();
         for member in members.members {
             let addr = member.status.as_ref().and_then(client_addr);
             let Some(Ok(node)) = addr.map(|addr| self.only(&addr)) else { continue };

@@ -127,7 +127,8 @@ impl KeepAlive {
                         .last_error
                         .as_ref()
                         .map_or_else(|| "no renewal was sent in time".to_owned(), Error::to_string);
-                    let (lease, ttl) = (self.lease, schedule.ttl.as_secs());
+                    let lease = self.lease;
+                    let ttl = schedule.ttl.as_secs();
                     let message = format!("lease {lease} was not renewed within {ttl} s: {reason}");
                     return Err(Error::LeaseLost { message });
                 }

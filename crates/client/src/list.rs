@@ -160,7 +160,10 @@ impl Scan {
     /// Returns the next non-empty page, or `None` at the end.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Item>>, Error> {
         poll_fn(|context| self.poll_fill(context)).await?;
-        Ok((!self.buffered.is_empty()).then(|| std::mem::take(&mut self.buffered).into()))
+        if self.buffered.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(std::mem::take(&mut self.buffered).into()))
     }
 
     /// Fetches pages until keys are buffered or none are left.
@@ -169,7 +172,8 @@ impl Scan {
             let pending = self.pending.get_or_insert_with(|| {
                 let limit = self.remaining.map(|remaining| remaining.min(SCAN_PAGE_KEYS));
                 let options = ListOptions { limit, ..self.options.clone() };
-                let (client, cursor) = (self.client.clone(), self.cursor.clone());
+                let client = self.client.clone();
+                let cursor = self.cursor.clone();
                 async move { client.list(&options, cursor.as_deref()).await }.boxed()
             });
             let response = ready!(pending.poll_unpin(context));
@@ -194,10 +198,8 @@ impl Scan {
     /// Resumes the scan after keys that are corrupt on every node, if they caused `error`, and returns
     /// whether they did. The scan then omits the keys between the last one returned and the next.
     pub fn skip_corrupt(&mut self, error: &Error) -> bool {
-        let Error::Api { code, details, .. } = error else { return false };
-        let Some(cursor) = details.get("cursor").filter(|_| *code == ErrorCode::StorageCorrupt) else {
-            return false;
-        };
+        let Error::Api { code: ErrorCode::StorageCorrupt, details, .. } = error else { return false };
+        let Some(cursor) = details.get("cursor") else { return false };
         self.cursor = cursor.as_str().map(ToOwned::to_owned);
         self.more = self.cursor.is_some();
         self.has_failed = false;

@@ -80,7 +80,8 @@ impl Session {
         name: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
     ) -> Result<Candidate<'_>, Error> {
-        let (prefix, value) = (prefix(name.as_ref()), value.into());
+        let prefix = prefix(name.as_ref());
+        let value: Bytes = value.into();
         let key = Bytes::from([prefix.as_ref(), format!("{:x}", self.lease()).as_bytes()].concat());
         let put =
             Put { key: key.clone(), value: Some(value.clone()), lease: Some(self.lease()), ..Put::default() };

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use kvorum_api::ErrorCode;
 use kvorum_client_tls::{PortInfo, PortKind, TlsFault, describe_network_error, probe_tls};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
-use reqwest::{Method, Response, StatusCode};
+use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 
 use crate::cluster_id_check::CLUSTER;
@@ -101,7 +101,8 @@ pub(crate) struct ApiRequest {
 impl ApiRequest {
     /// Creates a request. `path` starts with a slash and includes the percent-encoded query.
     pub(crate) fn new(method: Method, path: impl Into<String>, effect: Effect) -> Self {
-        let (headers, body) = (HeaderMap::new(), Bytes::new());
+        let headers = HeaderMap::new();
+        let body = Bytes::new();
         Self { method, path: path.into(), headers, body, effect, scope: AuthScope::Data, reports_key: false }
     }
 
@@ -120,18 +121,13 @@ impl ApiRequest {
         let Some(key) = key else {
             return Ok(Self { reports_key: true, ..Self::keyed(method, path) });
         };
-        let value = |text: &str| {
-            let fits = (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&text.len()) && text.trim() == text;
-            HeaderValue::from_str(text).ok().filter(|_| fits).ok_or_else(|| {
-                Error::InvalidInput(format!(
-                    "the idempotency key must be 1 to {MAX_IDEMPOTENCY_KEY_BYTES} visible ASCII bytes"
-                ))
-            })
-        };
+
         let request = Self { reports_key: true, ..Self::new(method, path, Effect::KeyedWrite) };
         Ok(match key.rsplit_once(STAMP_SEPARATOR) {
-            None => request.header(IDEMPOTENCY_KEY, value(key)?),
-            Some((key, stamp)) => request.header(IDEMPOTENCY_KEY, value(key)?).header(STAMP, value(stamp)?),
+            None => request.header(IDEMPOTENCY_KEY, key_header(key)?),
+            Some((key, stamp)) => {
+                request.header(IDEMPOTENCY_KEY, key_header(key)?).header(STAMP, key_header(stamp)?)
+            }
         })
     }
 
@@ -145,8 +141,11 @@ impl ApiRequest {
 
     /// Returns the key with which the caller may retry the write in a later request.
     fn reported_key(&self) -> Option<String> {
+        if !self.reports_key {
+            return None;
+        }
         let text = |name| self.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-        let key = text(IDEMPOTENCY_KEY).filter(|_| self.reports_key)?;
+        let key = text(IDEMPOTENCY_KEY)?;
         Some(text(STAMP).map_or_else(|| key.to_owned(), |stamp| format!("{key}{STAMP_SEPARATOR}{stamp}")))
     }
 
@@ -187,6 +186,17 @@ impl ApiRequest {
         self.scope = scope;
         self
     }
+}
+
+/// Converts a caller's idempotency key, or the stamp that is attached to it, into a header value.
+fn key_header(text: &str) -> Result<HeaderValue, Error> {
+    let fits = (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&text.len()) && text.trim() == text;
+    if fits && let Ok(value) = HeaderValue::from_str(text) {
+        return Ok(value);
+    }
+    Err(Error::InvalidInput(format!(
+        "the idempotency key must be 1 to {MAX_IDEMPOTENCY_KEY_BYTES} visible ASCII bytes"
+    )))
 }
 
 /// Converts a 2xx response into a result.
@@ -265,6 +275,46 @@ pub(crate) enum Attempt<T> {
 /// Sentinel `retry_after` for a node without a cluster, where waiting does not help.
 const NEVER: Duration = Duration::MAX;
 
+/// The deadline of one request, and the times that grow with each round over the endpoints.
+struct Timing {
+    started: Instant,
+    deadline: Instant,
+    backoff: Duration,
+    ping_timeout: Duration,
+}
+
+impl Timing {
+    fn start(timeout: Duration) -> Self {
+        let started = Instant::now();
+        Self {
+            started,
+            deadline: started + timeout,
+            backoff: INITIAL_BACKOFF,
+            ping_timeout: INITIAL_PING_TIMEOUT,
+        }
+    }
+
+    fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    fn back_off(&mut self) {
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+        // The network may just be slow.
+        self.ping_timeout = self.ping_timeout.saturating_mul(2);
+    }
+}
+
+/// One endpoint's turn in a round.
+#[derive(Clone, Copy)]
+struct Turn<'a> {
+    endpoint: &'a Endpoint,
+    /// The endpoint's position in the client's list.
+    index: usize,
+    /// Number of endpoints that this round has not tried yet, including this one.
+    endpoints_left: usize,
+}
+
 /// State accumulated over the attempts of one request.
 #[derive(Default)]
 struct RetryState {
@@ -312,11 +362,23 @@ impl RetryState {
         };
     }
 
+    /// Returns whether waiting cannot fix this round's errors: all `count` nodes have corrupt data, all have no
+    /// cluster, or all that could check the token rejected it.
+    fn waiting_cannot_help(&self, count: usize) -> bool {
+        let no_node_accepts_token = self.token_rejections > 0
+            && self.token_rejections + self.unreachable.len() + self.uninitialized == count;
+        self.corrupt == count || self.uninitialized == count || no_node_accepts_token
+    }
+
     /// Returns the final error of a request that ended with `error`. If a node rejects a retry before looking
     /// up the write, an earlier ambiguous attempt stays ambiguous.
     fn final_error(mut self, request: &ApiRequest, error: Error) -> Error {
         let is_conclusive = matches!(error, Error::OutcomeUnknown { .. }) || error.code().is_conclusive();
-        let Some(ambiguity) = self.ambiguity.as_mut().filter(|_| !is_conclusive) else { return error };
+        if is_conclusive {
+            return error;
+        }
+        let Some(ambiguity) = &mut self.ambiguity else { return error };
+
         if error.code() == ErrorCode::StaleStamp {
             // No key is reported: a retry with it could be rejected in the same way, or execute twice.
             return Error::outcome_unknown(format!("{ambiguity} (its idempotency key may have expired)"));
@@ -354,113 +416,46 @@ impl Client {
     /// Executes a request and converts its 2xx response into `T`.
     pub(crate) async fn execute_as<T: FromResponse>(&self, request: &ApiRequest) -> Result<T, Error> {
         // Only a key from an earlier request's unknown outcome already has a stamp.
-        let earlier = || "the outcome of an earlier request with this idempotency key is unknown".to_owned();
-        let mut state = RetryState {
-            ambiguity: request.headers.contains_key(STAMP).then(earlier),
-            ..RetryState::default()
-        };
+        let mut state = RetryState::default();
+        if request.headers.contains_key(STAMP) {
+            state.ambiguity =
+                Some("the outcome of an earlier request with this idempotency key is unknown".to_owned());
+        }
+
         let mut request = Cow::Borrowed(request);
         let outcome = self.retry_loop(&mut request, &mut state).await;
         outcome.map_err(|error| state.final_error(&request, error))
     }
 
+    /// Runs rounds over the endpoints, with a wait between them, until the request succeeds or has to fail.
     async fn retry_loop<T: FromResponse>(
         &self,
         request: &mut Cow<'_, ApiRequest>,
         state: &mut RetryState,
     ) -> Result<T, Error> {
-        let started = Instant::now();
-        let deadline = started + self.timeout;
+        let mut timing = Timing::start(self.timeout);
         let count = self.endpoints.len();
-        let (mut backoff, mut ping_timeout) = (INITIAL_BACKOFF, INITIAL_PING_TIMEOUT);
         if request.effect.is_write() {
             self.pin_cluster().await?;
         }
         loop {
-            state.start_round();
-            let first = self.preferred.load(Ordering::Relaxed);
-            for offset in 0..count {
-                let remaining = deadline.saturating_duration_since(Instant::now());
-                if offset > 0 && remaining <= request.effect.min_attempt_time() {
-                    break;
-                }
-                let index = (first + offset) % count;
-                let Some(endpoint) = self.endpoints.get(index) else { break };
-                let limit = |request: &ApiRequest| attempt_timeout(request, deadline, count - offset);
-                let cluster = self.cluster_pin.cluster();
-                let ping_limit = ping_timeout.min(fair_share(deadline, count - offset));
-                let attempt = if self.needs_ping(request, index)
-                    && let Err(error) = self.ping(endpoint, ping_limit).await
-                {
-                    Attempt::Rejected { error, retry_after: None }
-                } else if request.effect == Effect::KeyedWrite && state.ambiguity.is_none() {
-                    self.stamp_and_attempt(request.to_mut(), endpoint, limit).await
-                } else {
-                    self.attempt(request, endpoint, limit(request)).await
-                };
-                match attempt {
-                    Attempt::Done(reply) => {
-                        self.preferred.store(index, Ordering::Relaxed);
-                        self.last_response.record(index);
-                        return Ok(reply);
-                    }
-                    Attempt::Final(error) if is_invalid_token(&error) && request.effect != Effect::Probe => {
-                        state.record(error, None);
-                    }
-                    Attempt::Final(error) => {
-                        self.preferred.store(index, Ordering::Relaxed);
-                        return Err(error);
-                    }
-                    Attempt::Rejected { error, .. } | Attempt::Ambiguous { error, .. }
-                        if request.effect == Effect::Probe =>
-                    {
-                        return Err(error);
-                    }
-                    Attempt::Rejected { error, retry_after } => state.record(error, retry_after),
-                    Attempt::Ambiguous { error, retry_after } => {
-                        if request.effect.is_write() {
-                            state.ambiguity = Some(error.to_string());
-                            // Only this cluster knows the outcome, even if the client switches to another.
-                            if let Some(cluster) = cluster {
-                                request.to_mut().headers.entry(CLUSTER).or_insert(cluster);
-                            }
-                        }
-                        if !request.is_retryable_if_ambiguous() {
-                            return Err(state.error(request));
-                        }
-                        state.record(error, retry_after);
-                    }
-                }
+            if let Some(reply) = self.try_endpoints(request, state, &timing).await? {
+                return Ok(reply);
             }
-            let wait = state.retry_after.unwrap_or_else(|| jittered(backoff));
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let too_late = wait + request.effect.min_attempt_time() >= remaining;
-            // Every node has corrupt data or no cluster, which waiting does not fix.
-            if state.corrupt == count || state.uninitialized == count {
+            if state.waiting_cannot_help(count) {
                 return Err(state.error(request));
             }
-            if state.token_rejections > 0
-                && state.token_rejections + state.unreachable.len() + state.uninitialized == count
-            {
-                return Err(state.error(request));
-            }
+
+            // A node's `Retry-After` takes precedence over the backoff.
+            let wait = state.retry_after.unwrap_or_else(|| jittered(timing.backoff));
+            let is_too_late = wait + request.effect.min_attempt_time() >= timing.remaining();
+
+            // If every endpoint belongs to another cluster, that cluster has replaced the pinned one.
             if state.foreign == count {
-                // Another cluster has replaced the pinned one.
-                self.cluster_pin.clear();
-                if state.ambiguity.is_some() || request.headers.contains_key(CLUSTER) {
-                    return Err(state.error(request));
-                }
-                self.pin_cluster().await?;
+                self.switch_cluster(request, state).await?;
             }
-            let none_usable =
-                state.unreachable.len() + state.corrupt + state.foreign + state.uninitialized == count;
-            // Waiting helps with nodes that are starting, but not with invalid certificates.
-            let permanent = state.tls_errors.iter().filter(|tls_error| tls_error.is_permanent()).count();
-            let is_permanent = permanent == count && self.unreachable_timeout < Duration::MAX;
-            if too_late
-                || is_permanent
-                || (none_usable && started.elapsed() + wait > self.unreachable_timeout)
-            {
+
+            if is_too_late || self.gives_up_on_endpoints(state, timing.started, wait) {
                 if state.foreign > 0 {
                     // Report the other cluster to the caller; the next request switches to it.
                     self.cluster_pin.clear();
@@ -468,10 +463,135 @@ impl Client {
                 return Err(state.error(request));
             }
             tokio::time::sleep(wait).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
-            // The network may just be slow.
-            ping_timeout = ping_timeout.saturating_mul(2);
+            timing.back_off();
         }
+    }
+
+    /// Runs one round, which tries each endpoint once while time remains, starting with the preferred one. Returns
+    /// `None` if no attempt has ended the request.
+    async fn try_endpoints<T: FromResponse>(
+        &self,
+        request: &mut Cow<'_, ApiRequest>,
+        state: &mut RetryState,
+        timing: &Timing,
+    ) -> Result<Option<T>, Error> {
+        state.start_round();
+        let count = self.endpoints.len();
+        let first = self.preferred.load(Ordering::Relaxed);
+
+        for offset in 0..count {
+            if offset > 0 && timing.remaining() <= request.effect.min_attempt_time() {
+                break;
+            }
+            let index = (first + offset) % count;
+            let Some(endpoint) = self.endpoints.get(index) else { break };
+            let turn = Turn { endpoint, index, endpoints_left: count - offset };
+
+            // Read the pin first, because a concurrent request may change it during the attempt.
+            let cluster = self.cluster_pin.cluster();
+            let attempt = self.try_endpoint::<T>(request, state, timing, turn).await;
+            if let Some(reply) = self.handle_outcome(attempt, request, state, index, cluster)? {
+                return Ok(Some(reply));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Sends the request to the endpoint whose turn it is, after a ping and with a stamp if it needs them.
+    async fn try_endpoint<T: FromResponse>(
+        &self,
+        request: &mut Cow<'_, ApiRequest>,
+        state: &RetryState,
+        timing: &Timing,
+        turn: Turn<'_>,
+    ) -> Attempt<T> {
+        let Turn { endpoint, index, endpoints_left } = turn;
+        let deadline = timing.deadline;
+
+        // A hung node still accepts connections, so only a response shows that it works.
+        let ping_limit = timing.ping_timeout.min(fair_share(deadline, endpoints_left));
+        if self.needs_ping(request, index)
+            && let Err(error) = self.ping(endpoint, ping_limit).await
+        {
+            return Attempt::Rejected { error, retry_after: None };
+        }
+
+        // A write may get a new stamp only as long as none of its attempts can have executed.
+        let limit = |request: &ApiRequest| attempt_timeout(request, deadline, endpoints_left);
+        if request.effect == Effect::KeyedWrite && state.ambiguity.is_none() {
+            self.stamp_and_attempt(request.to_mut(), endpoint, limit).await
+        } else {
+            self.attempt(request, endpoint, limit(request)).await
+        }
+    }
+
+    /// Ends the request with the outcome of an attempt on the endpoint at `index`, or records the failure and returns
+    /// `None` if the request may be retried. `cluster` was pinned when the attempt began.
+    fn handle_outcome<T>(
+        &self,
+        attempt: Attempt<T>,
+        request: &mut Cow<'_, ApiRequest>,
+        state: &mut RetryState,
+        index: usize,
+        cluster: Option<HeaderValue>,
+    ) -> Result<Option<T>, Error> {
+        let is_probe = request.effect == Effect::Probe;
+        match attempt {
+            Attempt::Done(reply) => {
+                self.preferred.store(index, Ordering::Relaxed);
+                self.last_response.record(index);
+                return Ok(Some(reply));
+            }
+            // Another node may still accept the token.
+            Attempt::Final(error) if is_invalid_token(&error) && !is_probe => state.record(error, None),
+            Attempt::Final(error) => {
+                self.preferred.store(index, Ordering::Relaxed);
+                return Err(error);
+            }
+            Attempt::Rejected { error, .. } | Attempt::Ambiguous { error, .. } if is_probe => {
+                return Err(error);
+            }
+            Attempt::Rejected { error, retry_after } => state.record(error, retry_after),
+            Attempt::Ambiguous { error, retry_after } => {
+                if request.effect.is_write() {
+                    state.ambiguity = Some(error.to_string());
+                    // Only this cluster knows the outcome, even if the client switches to another.
+                    if let Some(cluster) = cluster {
+                        request.to_mut().headers.entry(CLUSTER).or_insert(cluster);
+                    }
+                }
+
+                if !request.is_retryable_if_ambiguous() {
+                    return Err(state.error(request));
+                }
+                state.record(error, retry_after);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Pins the cluster that has replaced the pinned one. Fails the request instead if it names its cluster, or if the
+    /// old cluster may have executed it.
+    async fn switch_cluster(&self, request: &ApiRequest, state: &mut RetryState) -> Result<(), Error> {
+        self.cluster_pin.clear();
+        if state.ambiguity.is_some() || request.headers.contains_key(CLUSTER) {
+            return Err(state.error(request));
+        }
+        self.pin_cluster().await
+    }
+
+    /// Returns whether the last round found no usable endpoint, and the unreachable timeout rules out a `wait` for one.
+    fn gives_up_on_endpoints(&self, state: &RetryState, started: Instant, wait: Duration) -> bool {
+        let count = self.endpoints.len();
+
+        // Waiting helps with nodes that are starting, but not with invalid certificates.
+        let permanent = state.tls_errors.iter().filter(|tls_error| tls_error.is_permanent()).count();
+        if permanent == count && self.unreachable_timeout < Duration::MAX {
+            return true;
+        }
+
+        let unusable = state.unreachable.len() + state.corrupt + state.foreign + state.uninitialized;
+        unusable == count && started.elapsed() + wait > self.unreachable_timeout
     }
 
     pub(crate) async fn attempt<T: FromResponse>(
@@ -498,27 +618,12 @@ impl Client {
         endpoint: &Endpoint,
         limit: Duration,
     ) -> Attempt<T> {
-        let url = match endpoint.url(&api_request.path) {
-            Ok(url) => url,
+        let builder = match self.build_request::<T>(credentials, api_request, endpoint, limit) {
+            Ok(builder) => builder,
             Err(error) => return Attempt::Final(error),
         };
-        let mut builder = self
-            .http
-            .request(api_request.method.clone(), url)
-            .headers(api_request.headers.clone())
-            .body(api_request.body.clone());
-        if let Some(credentials) = credentials {
-            builder = builder.header(AUTHORIZATION, credentials.clone());
-        }
-        let uses_pin = api_request.effect != Effect::Probe && !api_request.headers.contains_key(CLUSTER);
-        if let Some(cluster) = self.cluster_pin.cluster().filter(|_| uses_pin) {
-            builder = builder.header(CLUSTER, cluster);
-        }
-        // A backup waits for its turn within the timeout. Other streams start at once, and outlast it.
-        if T::TIMEOUT_COVERS_BODY || api_request.path.starts_with(crate::backup::BACKUP_PATH) {
-            let timeout_ms = u64::try_from(server_timeout(limit).as_millis()).unwrap_or(u64::MAX);
-            builder = builder.header(TIMEOUT_HEADER, timeout_ms);
-        }
+
+        // Reqwest's timeout includes the body, so a stream is limited only until its headers arrive.
         let sent = if T::TIMEOUT_COVERS_BODY {
             builder.timeout(limit).send().await
         } else {
@@ -544,8 +649,9 @@ impl Client {
                 Err(error) => classify_transport_error(api_request, endpoint, limit, &error),
             };
         }
-        let headers = response.headers().clone();
+
         // An error body is short, so one that takes longer than an attempt counts as no response.
+        let headers = response.headers().clone();
         match tokio::time::timeout(limit, response.bytes()).await {
             Ok(Ok(body)) => {
                 let attempt = classify_error_response(api_request, endpoint, status, &headers, &body);
@@ -559,6 +665,38 @@ impl Client {
             Ok(Err(error)) => classify_transport_error(api_request, endpoint, limit, &error),
             Err(_) => timed_out(api_request, endpoint, limit),
         }
+    }
+
+    /// Builds the HTTP request for an attempt that may take as long as `limit`.
+    fn build_request<T: FromResponse>(
+        &self,
+        credentials: Option<&HeaderValue>,
+        api_request: &ApiRequest,
+        endpoint: &Endpoint,
+        limit: Duration,
+    ) -> Result<RequestBuilder, Error> {
+        let url = endpoint.url(&api_request.path)?;
+        let mut builder = self
+            .http
+            .request(api_request.method.clone(), url)
+            .headers(api_request.headers.clone())
+            .body(api_request.body.clone());
+        if let Some(credentials) = credentials {
+            builder = builder.header(AUTHORIZATION, credentials.clone());
+        }
+
+        // Nodes of other clusters reject a request that names the pinned one.
+        let uses_pin = api_request.effect != Effect::Probe && !api_request.headers.contains_key(CLUSTER);
+        if uses_pin && let Some(cluster) = self.cluster_pin.cluster() {
+            builder = builder.header(CLUSTER, cluster);
+        }
+
+        // A backup waits for its turn within the timeout. Other streams start at once, and outlast it.
+        if T::TIMEOUT_COVERS_BODY || api_request.path.starts_with(crate::backup::BACKUP_PATH) {
+            let timeout_ms = u64::try_from(server_timeout(limit).as_millis()).unwrap_or(u64::MAX);
+            builder = builder.header(TIMEOUT_HEADER, timeout_ms);
+        }
+        Ok(builder)
     }
 }
 

@@ -225,7 +225,8 @@ impl Txn {
     pub fn json(&self) -> Value {
         let compares: Value = self.compares.iter().map(Compare::json).collect();
         let list = |operations: &[Operation]| operations.iter().map(Operation::json).collect::<Value>();
-        let (then, otherwise) = (list(&self.then), list(&self.otherwise));
+        let then = list(&self.then);
+        let otherwise = list(&self.otherwise);
         without_defaults(json!({ "compare": compares, "then": then, "else": otherwise })).into()
     }
 

@@ -32,7 +32,7 @@ pub fn locate_data_dir(dir: &Path) -> PathBuf {
 
 /// Returns the directory that etcd's `--data-dir` names for the node in `root`.
 pub fn etcd_data_dir(root: &Path) -> &Path {
-    root.ancestors().nth(2).filter(|_| root.ends_with(ETCD_NODE_DIR)).unwrap_or(root)
+    if root.ends_with(ETCD_NODE_DIR) { root.ancestors().nth(2).unwrap_or(root) } else { root }
 }
 
 /// Settings of a node started with etcd's flags.

@@ -24,19 +24,8 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
         path: path.to_owned(),
         source,
     })?;
-    let mut options = parse(&text).map_err(|(start, message)| {
-        let line = 1 + text.get(..start).unwrap_or_default().matches('\n').count();
-        // The list of all options would bury the unknown key.
-        let reason = match message.split_once(", expected one of") {
-            Some((unknown, _)) => format!("{unknown}; --help lists the options"),
-            None => match text.lines().nth(line - 1) {
-                // A line may hold the secret, so only its key is shown.
-                Some(at) => with_key(at.split('=').next().unwrap_or_default().trim(), &message),
-                None => message.clone(),
-            },
-        };
-        ConfigError::File { path: path.to_owned(), line, reason }
-    })?;
+    let mut options = parse(&text).map_err(|error| locate_error(path, &text, error))?;
+
     for file in [
         &mut options.cluster_secret_file,
         &mut options.cert_file,
@@ -52,6 +41,21 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
         *file = file.take().map(|file| path.with_file_name("").join(file));
     }
     Ok(options)
+}
+
+/// Converts an error at a byte offset of `text`, the contents of `path`, into one that names the line and key.
+fn locate_error(path: &Path, text: &str, (start, message): ParseError) -> ConfigError {
+    let line = 1 + text.get(..start).unwrap_or_default().matches('\n').count();
+    // The list of all options would bury the unknown key.
+    let reason = match message.split_once(", expected one of") {
+        Some((unknown, _)) => format!("{unknown}; --help lists the options"),
+        None => match text.lines().nth(line - 1) {
+            // A line may hold the secret, so only its key is shown.
+            Some(at) => with_key(at.split('=').next().unwrap_or_default().trim(), &message),
+            None => message.clone(),
+        },
+    };
+    ConfigError::File { path: path.to_owned(), line, reason }
 }
 
 /// Prefixes `message` with `key`, unless it starts with that already.

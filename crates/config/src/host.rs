@@ -70,7 +70,8 @@ impl Host {
     /// Reads the memory and task limits from `proc` and `sys` under `root`.
     fn from_files(root: &Path) -> Self {
         let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
-        let (groups, meminfo) = (read("proc/self/cgroup"), read("proc/meminfo"));
+        let groups = read("proc/self/cgroup");
+        let meminfo = read("proc/meminfo");
         let limit = |controller, files: &[&str]| {
             cgroup_limit(&root.join("sys/fs/cgroup"), &groups, controller, files)
         };

@@ -233,8 +233,11 @@ impl Config {
             return etcd.initial_cluster.as_ref().map(|initial_cluster| initial_cluster.key.clone());
         }
         let list: BTreeSet<_> = self.network.join.iter().map(String::as_str).collect();
-        let key = || XxHash3_64::oneshot(list.iter().copied().collect::<Vec<_>>().join(",").as_bytes());
-        list.contains(self.network.advertise_addr.as_str()).then(|| format!("{:016x}", key()))
+        if !list.contains(self.network.advertise_addr.as_str()) {
+            return None;
+        }
+        let key = XxHash3_64::oneshot(Vec::from_iter(list).join(",").as_bytes());
+        Some(format!("{key:016x}"))
     }
 
     /// Returns whether any of the node's peer listeners uses TLS.
@@ -260,7 +263,9 @@ impl Config {
         if options.id.is_none() && options.data_dir.is_none() {
             return Err(ConfigError::Unconfigured);
         }
-        let (id, data_dir) = (node_id(options)?, named!(options.data_dir).required()?);
+
+        let id = node_id(options)?;
+        let data_dir = named!(options.data_dir).required()?;
         let network = NetworkConfig::from_options(options)?;
         let host = Host::detect();
         // It has had its effect on the defaults already.

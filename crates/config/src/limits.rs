@@ -76,7 +76,8 @@ impl Limits {
 
     /// Checks that the limits are consistent with each other.
     fn validate(&self) -> Result<(), ConfigError> {
-        let (entry, request) = (self.max_key_bytes + self.max_value_bytes, self.max_request_bytes);
+        let entry = self.max_key_bytes + self.max_value_bytes;
+        let request = self.max_request_bytes;
         if request < entry {
             let requirement =
                 format!("must be at least max_key_bytes and max_value_bytes together ({entry})");
@@ -148,7 +149,10 @@ impl fmt::Display for RateLimit {
         if let Some(requests) = self.per_second {
             write!(f, ",per_second={requests}")?;
         }
-        self.bytes_per_second.map_or(Ok(()), |bytes| write!(f, ",bytes_per_second={bytes}"))
+        if let Some(bytes) = self.bytes_per_second {
+            write!(f, ",bytes_per_second={bytes}")?;
+        }
+        Ok(())
     }
 }
 
@@ -156,7 +160,12 @@ impl FromStr for RateLimit {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (mut user, mut calls, mut per_second, mut bytes_per_second) = (None, None, None, None);
+        let mut user = None;
+        let mut calls = None;
+        let mut per_second = None;
+        let mut bytes_per_second = None;
+
+        // Each part must have a known name and a valid value, and may occur only once.
         for part in text.split(',') {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let is_known = match name.trim() {
@@ -181,9 +190,11 @@ impl FromStr for RateLimit {
                 ));
             }
         }
-        match user.filter(|_| per_second.is_some() || bytes_per_second.is_some()) {
-            Some(user) => Ok(Self { user, class: calls, per_second, bytes_per_second }),
-            None => Err(format!(
+
+        let has_rate = per_second.is_some() || bytes_per_second.is_some();
+        match user {
+            Some(user) if has_rate => Ok(Self { user, class: calls, per_second, bytes_per_second }),
+            _ => Err(format!(
                 "{text:?} needs user, and per_second or bytes_per_second, as user=ci,class=writes,per_second=100"
             )),
         }

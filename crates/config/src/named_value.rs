@@ -44,7 +44,8 @@ impl Named<String> {
         self,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<String, ConfigError> {
-        let (option, text) = (self.option, self.required()?);
+        let option = self.option;
+        let text = self.required()?;
         parse(&text).map_err(|error| ConfigError::value(option, format!("{text:?}"), error.to_string()))?;
         Ok(text)
     }
@@ -89,7 +90,8 @@ impl<T: Into<u64>> Named<T> {
         bounds: RangeInclusive<u64>,
         display: fn(u64) -> S,
     ) -> Result<u64, ConfigError> {
-        let (option, value) = (self.option, self.required()?.into());
+        let option = self.option;
+        let value = self.required()?.into();
         let requirement =
             || format!("must be from {} to {}", display(*bounds.start()), display(*bounds.end()));
         if bounds.contains(&value) {

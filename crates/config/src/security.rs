@@ -33,9 +33,12 @@ pub struct SecurityConfig {
 impl SecurityConfig {
     /// `shared_port` is true if clients and peers use the same port.
     pub(super) fn from_options(options: &Options, shared_port: bool) -> Result<Self, ConfigError> {
-        let (tls, cluster_secret) = (Tls::from_options(options, shared_port)?, cluster_secret(options)?);
+        let tls = Tls::from_options(options, shared_port)?;
+        let cluster_secret = cluster_secret(options)?;
         let cluster_secret_optional = options.cluster_secret_optional == Some(true);
-        cluster_secret.iter().try_for_each(validate_secret)?;
+        if let Some(secret) = &cluster_secret {
+            validate_secret(secret)?;
+        }
         if shared_port && (cluster_secret.is_none() || cluster_secret_optional) {
             validate_shared_port(&tls)?;
         }

@@ -52,10 +52,11 @@ impl StorageConfig {
             // The options already include the defaults, so only `Config::from_given` can tell.
             has_default_block_cache: false,
             write_buffer_bytes: named!(options.write_buffer_bytes).size(1 << 20..=1 << 40)?,
-            disk_reserve_bytes: options
-                .disk_reserve_bytes
-                .map(|_| named!(options.disk_reserve_bytes).bytes(0..=1 << 50))
-                .transpose()?,
+            disk_reserve_bytes: if options.disk_reserve_bytes.is_some() {
+                Some(named!(options.disk_reserve_bytes).bytes(0..=1 << 50)?)
+            } else {
+                None
+            },
             quota_bytes,
             history_retention: HistoryRetention::from_options(options)?,
             auto_repair: options.auto_repair != Some(false),

@@ -134,7 +134,8 @@ fn clients(options: &Options) -> Result<TlsSide, ConfigError> {
 /// `clients` is given if they share the port. Their files are then the defaults for peers, so that one set
 /// covers both.
 fn peers(options: &Options, clients: Option<&TlsSide>) -> Result<TlsSide, ConfigError> {
-    let (cert, key) = (named!(options.peer_cert_file), named!(options.peer_key_file));
+    let cert = named!(options.peer_cert_file);
+    let key = named!(options.peer_key_file);
     let mut side = TlsSide {
         identity: TlsIdentity::from_options(cert, key, options.peer_auto_tls)?,
         trusted_ca_file: options.peer_trusted_ca_file.clone(),
@@ -144,7 +145,11 @@ fn peers(options: &Options, clients: Option<&TlsSide>) -> Result<TlsSide, Config
         allowed_hostnames: options.peer_cert_allowed_hostname.clone().unwrap_or_default(),
         allows_plaintext: options.peer_allow_plaintext == Some(true),
     };
-    if let Some(clients) = clients.filter(|_| !side.is_enabled()) {
+
+    // On a shared port, peers without a certificate of their own use that of the clients.
+    if !side.is_enabled()
+        && let Some(clients) = clients
+    {
         side.identity = clients.identity.clone();
         // No CA can verify a self-signed certificate.
         if side.identity != TlsIdentity::SelfSigned {

@@ -151,7 +151,8 @@ impl Acceptor {
     /// Authenticates peers with `secret`. Has no effect if this listener does not serve peers.
     #[must_use]
     pub fn with_secret(self, secret: Option<Arc<ClusterSecret>>) -> Self {
-        Self { secret: secret.filter(|_| self.peers.is_some()), ..self }
+        let secret = if self.peers.is_some() { secret } else { None };
+        Self { secret, ..self }
     }
 
     /// Sets the handshake timeout.
@@ -213,28 +214,7 @@ impl Acceptor {
         let mut first = [0; FIRST_BYTES];
         let Ok(seen @ 1..) = stream.peek(&mut first).await else { return Ok(None) };
         if first.first() != Some(&HANDSHAKE) {
-            let accepted = self.plain(stream);
-            if accepted.is_for_clients || accepted.is_for_peers {
-                return Ok(Some(accepted));
-            }
-            let first = first.get(..seen).unwrap_or_default();
-            if let Stream::Plain(mut stream) = accepted.stream {
-                if first.first().is_some_and(u8::is_ascii_uppercase) && first != PREFACE {
-                    self.send_bad_request(
-                        &mut stream,
-                        "This port speaks TLS: use https:// instead of http://.",
-                    )
-                    .await;
-                }
-                lingering_close(&mut stream).await;
-            }
-            // A probe follows a failed handshake, whose real cause has already been logged.
-            let is_probe = PortInfo::PROBE_METHOD.as_bytes().starts_with(first);
-            return if is_probe {
-                Ok(None)
-            } else {
-                Err(FailedHandshake { cause: HandshakeError::PlainText, tls: None })
-            };
+            return self.accept_plain_text(stream, first.get(..seen).unwrap_or_default()).await;
         }
         let mut hello = LazyConfigAcceptor::new(Hello::default(), stream);
         let mut start = match (&mut hello).await {
@@ -273,7 +253,7 @@ impl Acceptor {
         }
         let chosen = stream.get_ref().1.alpn_protocol();
         let needs_secret = tls.is_none() || chosen == Some(PEER_AND_SECRET_PROTOCOL);
-        if let Some(secret) = self.secret.as_ref().filter(|_| needs_secret) {
+        if needs_secret && let Some(secret) = &self.secret {
             match secret.authenticate_as_server(&mut stream).await {
                 Ok(true) => {}
                 Ok(false) => return Err(FailedHandshake { cause: HandshakeError::Secret, tls }),
@@ -292,46 +272,49 @@ impl Acceptor {
         Ok(Some(self.secured(stream, tls, is_peer_config)))
     }
 
+    /// Accepts a plaintext connection that starts with the bytes `first`, or closes it if the listener requires TLS.
+    /// Returns `None` after closing a port probe, which does not count as a failure.
+    async fn accept_plain_text<S: Socket>(
+        &self,
+        stream: S,
+        first: &[u8],
+    ) -> Result<Option<Accepted<S>>, FailedHandshake<'_>> {
+        let accepted = self.plain(stream);
+        if accepted.is_for_clients || accepted.is_for_peers {
+            return Ok(Some(accepted));
+        }
+
+        if let Stream::Plain(mut stream) = accepted.stream {
+            let is_http1 = first.first().is_some_and(u8::is_ascii_uppercase) && first != PREFACE;
+            if is_http1 {
+                let advice = "This port speaks TLS: use https:// instead of http://.";
+                self.send_bad_request(&mut stream, advice).await;
+            }
+            lingering_close(&mut stream).await;
+        }
+
+        // A probe follows a failed handshake, whose real cause has already been logged.
+        let is_probe = PortInfo::PROBE_METHOD.as_bytes().starts_with(first);
+        if is_probe { Ok(None) } else { Err(FailedHandshake { cause: HandshakeError::PlainText, tls: None }) }
+    }
+
     /// Selects the configuration for a client hello. If only clients or only peers have certificates, those
     /// are used for every TLS connection. A peer that offers a protocol this node lacks learns so from the
     /// handshake.
     fn select_config(&self, hello: &ClientHello<'_>) -> Result<HandshakeConfig<'_>, HandshakeError> {
         let offers = |protocol| hello.alpn().is_some_and(|mut named| named.any(|name| name == protocol));
         let is_peer = [PEER_PROTOCOL, SECRET_PROTOCOL, PEER_AND_SECRET_PROTOCOL].into_iter().any(offers);
-        let by_secret = || {
-            self.secret.as_ref().map(|secret| HandshakeConfig {
-                config: secret.server(),
-                tls: None,
-                is_peer_config: true,
-            })
-        };
-        let as_peer = || {
-            let tls = self.peers.as_ref()?.tls.as_deref()?;
-            let protocols: &[&[u8]] = match self.secret {
-                Some(_) => &[PEER_AND_SECRET_PROTOCOL, PEER_PROTOCOL, HTTP_1],
-                None => &[PEER_PROTOCOL, HTTP_1],
-            };
-            Some(HandshakeConfig { config: tls.server(protocols), tls: Some(tls), is_peer_config: true })
-        };
-        let as_client = || {
-            let tls = self.clients.as_ref()?.tls.as_deref()?;
-            Some(HandshakeConfig {
-                config: tls.server(self.protocols),
-                tls: Some(tls),
-                is_peer_config: false,
-            })
-        };
         let wanted = if is_peer { PortKind::Peer } else { PortKind::Client };
         let is_wrong_port = self.port_info.and_then(|info| info.mismatch(wanted)).is_some();
         let selected = if !is_peer {
-            as_client().or_else(as_peer)
+            self.config_for_clients().or_else(|| self.config_for_peers())
         } else if is_wrong_port {
             // A handshake with the client-facing certificate would fail for a misleading reason.
             None
         } else if offers(SECRET_PROTOCOL) && self.peers.as_ref().is_some_and(Policy::accepts_plain_text) {
-            by_secret().or_else(as_peer).or_else(as_client)
+            self.config_for_secret().or_else(|| self.config_for_peers()).or_else(|| self.config_for_clients())
         } else {
-            as_peer().or_else(by_secret).or_else(as_client)
+            self.config_for_peers().or_else(|| self.config_for_secret()).or_else(|| self.config_for_clients())
         };
         selected.ok_or(if is_wrong_port && (is_peer || self.clients.is_none()) {
             HandshakeError::WrongPort
@@ -340,12 +323,34 @@ impl Acceptor {
         })
     }
 
+    /// Returns the configuration for peers that authenticate with the cluster secret alone, if there is a secret.
+    fn config_for_secret(&self) -> Option<HandshakeConfig<'_>> {
+        let secret = self.secret.as_ref()?;
+        Some(HandshakeConfig { config: secret.server(), tls: None, is_peer_config: true })
+    }
+
+    /// Returns the configuration with the certificate for peers, if there is one.
+    fn config_for_peers(&self) -> Option<HandshakeConfig<'_>> {
+        let tls = self.peers.as_ref()?.tls.as_deref()?;
+        let protocols: &[&[u8]] = match self.secret {
+            Some(_) => &[PEER_AND_SECRET_PROTOCOL, PEER_PROTOCOL, HTTP_1],
+            None => &[PEER_PROTOCOL, HTTP_1],
+        };
+        Some(HandshakeConfig { config: tls.server(protocols), tls: Some(tls), is_peer_config: true })
+    }
+
+    /// Returns the configuration with the certificate for clients, if there is one.
+    fn config_for_clients(&self) -> Option<HandshakeConfig<'_>> {
+        let tls = self.clients.as_ref()?.tls.as_deref()?;
+        Some(HandshakeConfig { config: tls.server(self.protocols), tls: Some(tls), is_peer_config: false })
+    }
+
     /// Sends `advice` as a plaintext HTTP/1.1 400 response.
     async fn send_bad_request(&self, stream: &mut impl Socket, advice: &str) {
         let port = self.port_info.map(|info| format!("{}: {info}\r\n", PortInfo::HEADER)).unwrap_or_default();
         // The caller may be a node without certificates, for which the advice is correct, or a client on the
         // wrong port.
-        let wrong = self.port_info.filter(|_| self.clients.is_none());
+        let wrong = if self.clients.is_none() { self.port_info } else { None };
         let wrong = wrong.and_then(|info| info.mismatch(PortKind::Client));
         let port_hint = wrong.map(|wrong| format!(" For clients, {wrong}.")).unwrap_or_default();
         let length = advice.len() + port_hint.len() + 1;
@@ -363,9 +368,8 @@ impl Acceptor {
         is_peer_config: bool,
     ) -> Accepted<S> {
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let names = certificate
-            .filter(|_| tls.is_some_and(|tls| tls.settings().identifies_users))
-            .map(verify::subject_names);
+        let identifies_users = tls.is_some_and(|tls| tls.settings().identifies_users);
+        let names = if identifies_users { certificate.map(verify::subject_names) } else { None };
         let accepts = |policy: &Option<Policy>| policy.as_ref().is_some_and(Policy::accepts_anonymous);
         Accepted {
             is_authenticated: certificate.is_some(),

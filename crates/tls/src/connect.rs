@@ -103,7 +103,9 @@ impl Connector {
             };
             offers.push((tls.client(protocols), name, Some(&**tls)));
         }
-        if let Some(secret) = self.secret.as_ref().filter(|_| self.policy.accepts_plain_text()) {
+        if self.policy.accepts_plain_text()
+            && let Some(secret) = &self.secret
+        {
             let (config, name) = secret.client();
             offers.push((config, name, None));
         }

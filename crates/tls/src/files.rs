@@ -113,7 +113,8 @@ impl FileGroup {
 impl Contents {
     /// Returns a copy in which `part` is taken from `others`.
     pub(crate) fn with(&self, part: FileGroup, others: &Self) -> Self {
-        let (own, others) = (self.clone(), others.clone());
+        let own = self.clone();
+        let others = others.clone();
         match part {
             FileGroup::CertAndKey => Self { certificate: others.certificate, key: others.key, ..own },
             FileGroup::TrustedCa => Self { trusted_ca: others.trusted_ca, ..own },
@@ -273,8 +274,10 @@ fn unsupported_key(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let Ok(PublicKey::RSA(key)) = parsed.public_key().parsed() else { return unsupported_curve(certificate) };
     let bits = 8 * key.modulus.iter().skip_while(|byte| **byte == 0).count();
-    (!(2_048..=4_096).contains(&bits))
-        .then(|| format!("RSA keys of {bits} bits are not supported; {KEY_TYPES}"))
+    if (2_048..=4_096).contains(&bits) {
+        return None;
+    }
+    Some(format!("RSA keys of {bits} bits are not supported; {KEY_TYPES}"))
 }
 
 /// Returns why no signature by the key of `certificate` can be verified, if its curve is the reason.

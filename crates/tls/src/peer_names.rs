@@ -37,7 +37,8 @@ impl PeerNameRules {
         let mut lookups = JoinSet::new();
         for name in names() {
             let GeneralName::DNSName(name) = name else { continue };
-            let (name, certificate) = ((*name).to_owned(), certificate.clone().into_owned());
+            let name = (*name).to_owned();
+            let certificate = certificate.clone().into_owned();
             lookups.spawn_blocking(move || {
                 if name.starts_with("*.") {
                     let host = dns_lookup::lookup_addr(&addr);

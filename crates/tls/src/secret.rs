@@ -63,7 +63,8 @@ impl ClusterSecret {
             |secret: &str| Hmac::new_from_slice(secret.as_bytes()).expect("HMAC accepts keys of any length");
         let name = format!("node-{node}.kvorum");
         let own = self_signed(&Subject { name: &name, days: 1, ..Subject::default() })?;
-        let (generated, supported) = ("it was just generated", "the provider supports TLS 1.3");
+        let generated = "it was just generated";
+        let supported = "the provider supports TLS 1.3";
         let certificate = CertificateDer::from_pem_slice(own.certificate.as_bytes()).expect(generated);
         let private = PrivateKeyDer::from_pem_slice(own.key.as_bytes()).expect(generated);
 
@@ -150,8 +151,10 @@ impl std::fmt::Debug for ClusterSecret {
 /// Exports the session's channel binding, which only its two ends know. Returns `None` before TLS 1.3, where
 /// a man in the middle could give two sessions the same value.
 fn binding<Side>(session: &ConnectionCommon<Side>) -> Option<[u8; PROOF_BYTES]> {
-    let is_tls13 = session.protocol_version() == Some(ProtocolVersion::TLSv1_3);
-    session.export_keying_material([0; PROOF_BYTES], BINDING_LABEL, None).ok().filter(|_| is_tls13)
+    if session.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
+        return None;
+    }
+    session.export_keying_material([0; PROOF_BYTES], BINDING_LABEL, None).ok()
 }
 
 fn proof(key: &Hmac<Sha256>, role: &[u8], binding: &[u8]) -> Hmac<Sha256> {

@@ -148,10 +148,12 @@ impl Configs {
         let verifier: Arc<dyn ServerCertVerifier> = if skip_verification {
             Arc::new(AnyServer::new(&provider))
         } else {
-            let system = settings.system_cas.as_deref().filter(|_| files.trusted_ca.is_none());
-            let system = system.map(|bundle| trust_with_bundle(&own.cert, bundle)).transpose()?;
+            let trusted = match settings.system_cas.as_deref() {
+                Some(bundle) if files.trusted_ca.is_none() => trust_with_bundle(&own.cert, bundle)?,
+                _ => Arc::clone(&trusted),
+            };
             Arc::new(ServerVerifier {
-                trusted: system.unwrap_or_else(|| Arc::clone(&trusted)),
+                trusted,
                 names: settings.names.clone(),
                 peer_rules: settings.peer_rules,
             })
@@ -230,13 +232,15 @@ impl Tls {
         let mut state = self.reload_state();
         let (found, mut first_error) = self.read(&state.contents);
         if first_error.is_none() && found == state.contents {
-            (state.pending, state.is_reported) = (None, false);
+            state.pending = None;
+            state.is_reported = false;
             return ReloadOutcome::Unchanged;
         }
         // A half-written CA bundle can also be a valid bundle, so wait until the content is stable.
         let pending = Some((found.clone(), first_error.as_ref().map(ToString::to_string)));
         if state.pending != pending {
-            (state.pending, state.is_reported) = (pending, false);
+            state.pending = pending;
+            state.is_reported = false;
             return ReloadOutcome::Changing;
         }
         let label = self.settings.label;
@@ -261,7 +265,8 @@ impl Tls {
             tracing::info!(listener = label, days = self.days_left(), "loaded new certificate files");
         }
         let Some(first_error) = first_error else {
-            (state.pending, state.is_reported) = (None, false);
+            state.pending = None;
+            state.is_reported = false;
             return ReloadOutcome::Reloaded;
         };
         if !std::mem::replace(&mut state.is_reported, true) {
@@ -291,10 +296,10 @@ impl Tls {
     /// Reads the files, after renewing a self-signed certificate if needed. Unreadable files keep their
     /// `previous` contents.
     fn read(&self, previous: &Contents) -> (Contents, Option<Error>) {
-        let own = self.settings.self_signed.as_ref();
-        let generated = own.map_or(Ok(()), |own| own.ensure(&self.settings.files));
+        let generate_error =
+            self.settings.self_signed.as_ref().and_then(|own| own.ensure(&self.settings.files).err());
         let (found, read_error) = self.settings.files.reread(previous);
-        (found, generated.err().or(read_error))
+        (found, generate_error.or(read_error))
     }
 
     fn reload_state(&self) -> MutexGuard<'_, ReloadState> {

@@ -114,7 +114,10 @@ fn string(node: &Node) -> Option<&str> {
 
 /// Formats `number` without an exponent. Helm renders large integers in the form `4.294967296e+09`.
 fn decimal(number: &Number) -> String {
-    number.as_f64().filter(|_| number.is_f64()).map_or_else(|| number.to_string(), |float| float.to_string())
+    match number.as_f64() {
+        Some(float) if number.is_f64() => float.to_string(),
+        _ => number.to_string(),
+    }
 }
 
 fn expected(kind: Kind) -> &'static str {

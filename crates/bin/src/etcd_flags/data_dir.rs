@@ -39,7 +39,8 @@ pub(super) fn inspect(
     log: Option<&Path>,
     notes: &mut Vec<String>,
 ) -> Result<Inspection, FlagError> {
-    let (path, nested) = (dir.display(), dir.join(ETCD_NODE_DIR));
+    let path = dir.display();
+    let nested = dir.join(ETCD_NODE_DIR);
     let is_flat = dir.join("IDENTITY").exists();
     if is_flat && nested.join("IDENTITY").exists() {
         return Err(FlagError::failure(format!(
@@ -77,7 +78,8 @@ fn read_etcd_dir(
     log: Option<&Path>,
     has_cluster: bool,
 ) -> Result<Option<EtcdDir>, FlagError> {
-    let (path, member) = (dir.display(), dir.join(ETCD_MEMBER_DIR));
+    let path = dir.display();
+    let member = dir.join(ETCD_MEMBER_DIR);
     let is_taking_over = root.join(TAKEOVER).exists();
     // The node was interrupted while it moved etcd's files aside.
     let is_taken_over = !is_taking_over && has_cluster && dir.join(LOCK_OUT).is_file();

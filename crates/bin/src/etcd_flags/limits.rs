@@ -67,11 +67,15 @@ pub(super) fn add_timing(
     notes: &mut Vec<String>,
 ) -> Result<(), FlagError> {
     let given = |name| values.text(name).and_then(|value| value.parse::<u64>().ok());
-    let (heartbeat, election) = (given("heartbeat-interval"), given("election-timeout"));
+    let heartbeat = given("heartbeat-interval");
+    let election = given("election-timeout");
     if heartbeat.is_none() && election.is_none() {
         return Ok(());
     }
-    let (heartbeat, election) = (heartbeat.unwrap_or(HEARTBEAT_MS), election.unwrap_or(ELECTION_TIMEOUT_MS));
+    let heartbeat = heartbeat.unwrap_or(HEARTBEAT_MS);
+    let election = election.unwrap_or(ELECTION_TIMEOUT_MS);
+
+    // Reject what etcd rejects.
     for (name, value) in [("heartbeat-interval", heartbeat), ("election-timeout", election)] {
         if value == 0 {
             return Err(FlagError::failure(format!("--{name} must be >0 (set to {value}ms)")));
@@ -183,6 +187,8 @@ pub(super) fn add_retention(
     if is_clamped {
         notes.push(format!("--auto-compaction-retention={text} is taken as {retention}"));
     }
-    (options.auto_compaction_mode, options.auto_compaction_retention) = (Some(mode), Some(retention.into()));
+
+    options.auto_compaction_mode = Some(mode);
+    options.auto_compaction_retention = Some(retention.into());
     Ok(())
 }

@@ -100,8 +100,10 @@ fn advertised(
 ) -> Result<Vec<Url>, FlagError> {
     let is_listed = name.contains("peer") && initial_cluster(values).is_some();
     let is_default = values.text(name).is_none_or(|given| given == default) && !is_listed;
-    let detected = listening.first().filter(|_| is_default).and_then(Url::at_default_host);
-    detected.map_or_else(|| values.urls(name, default), |url| Ok(vec![url]))
+    if is_default && let Some(detected) = listening.first().and_then(Url::at_default_host) {
+        return Ok(vec![detected]);
+    }
+    values.urls(name, default)
 }
 
 /// Returns `--initial-cluster`. For a member with another name, etcd takes its default value as unset.
@@ -126,7 +128,8 @@ pub(super) fn launch(
     let name = values.text("name").unwrap_or("default");
     let dir = values.path("data-dir").unwrap_or_else(|| PathBuf::from(format!("{name}.etcd")));
     let urls = Urls::from_values(&values)?;
-    let (clients, probes) = (client_listeners(&urls.clients)?, client_listeners(&urls.probes)?);
+    let clients = client_listeners(&urls.clients)?;
+    let probes = client_listeners(&urls.probes)?;
     let peers = peer_listeners(&urls.peers)?;
 
     let forces_new_cluster = values.boolean("force-new-cluster") == Some(true);
@@ -246,8 +249,11 @@ fn discover_if_needed(
 ) -> Result<Option<Discovered>, FlagError> {
     // A cluster id is recorded before bootstrap has finished, so only the cached membership proves that it has.
     let is_member = dir.has_cluster && dir.root.join("membership.json").exists();
-    let is_needed = !is_member && dir.etcd_dir.is_none();
-    let Some(domain) = values.text("discovery-srv").filter(|_| is_needed) else { return Ok(None) };
+    if is_member || dir.etcd_dir.is_some() {
+        return Ok(None);
+    }
+    let Some(domain) = values.text("discovery-srv") else { return Ok(None) };
+
     if dir.has_cluster {
         return Ok(discover(values, domain, advertised).ok());
     }
@@ -297,10 +303,15 @@ fn cluster_from_flags(
         || FLAGS
             .iter()
             .any(|it| matches!(it.support, FlagSupport::Rejected(_)) && values.text(it.name).is_some());
-    let initial_cluster = members.ok().filter(|_| is_new && (discovered.is_some() || !uses_discovery));
-    let initial_cluster = initial_cluster
-        .map(|members| build_initial_cluster(&Vec::from_iter(members), values.text("initial-cluster-token")))
-        .transpose()?;
+    let initial_cluster = if is_new
+        && (discovered.is_some() || !uses_discovery)
+        && let Ok(members) = members
+    {
+        Some(build_initial_cluster(&Vec::from_iter(members), values.text("initial-cluster-token"))?)
+    } else {
+        None
+    };
+
     // Every directory created by `kvorum restore` bootstraps its own cluster, so only one member may start
     // from one. Pick the first by name, as an operator would.
     let first = initial_cluster
@@ -417,8 +428,11 @@ fn advertise_addr(urls: &[Url]) -> String {
 /// in the `advertised` URLs that other machines can reach.
 fn peer_local_addr(values: &Values<'_>, advertised: &[Url]) -> Option<IpAddr> {
     let is_set = values.gate("SetMemberLocalAddr").or(values.boolean("experimental-set-member-localaddr"));
+    if is_set != Some(true) {
+        return None;
+    }
     let mut addrs = advertised.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
-    addrs.find(|ip| !ip.is_loopback() && !ip.is_unspecified()).filter(|_| is_set == Some(true))
+    addrs.find(|ip| !ip.is_loopback() && !ip.is_unspecified())
 }
 
 /// Returns the peer URLs in DNS or `--initial-cluster` by member, or none if that is malformed. It is an error only at
@@ -447,7 +461,8 @@ fn members(
     };
     // A host name and an IP address may refer to the same endpoint.
     if url_strings(own) != url_strings(advertised) && !resolve_to_same_addrs(own, advertised) {
-        let (own, advertised) = (url_strings(own).join(","), url_strings(advertised).join(","));
+        let own = url_strings(own).join(",");
+        let advertised = url_strings(advertised).join(",");
         return Err(FlagError::failure(format!(
             "--initial-cluster has {name}={own} but missing from --initial-advertise-peer-urls={advertised} (resolved urls: {advertised:?} != {own:?})"
         )));
@@ -494,7 +509,9 @@ fn build_initial_cluster(
 ) -> Result<InitialCluster, FlagError> {
     let undialable =
         members.iter().map(|(_, urls)| urls).find(|urls| urls.iter().all(|url| url.dial_addr().is_none()));
-    if let Some(urls) = undialable.filter(|_| members.len() > 1) {
+    if members.len() > 1
+        && let Some(urls) = undialable
+    {
         let url = url_strings(urls).join(",");
         let reason = "unix://, unixs:// and port 0 are not supported in peer URLs";
         return Err(FlagError::failure(format!("peers cannot connect to the member at {url}: {reason}")));

@@ -27,7 +27,8 @@ pub(super) fn discover(
     advertised: &[Url],
 ) -> Result<Discovered, FlagError> {
     let suffix = values.text("discovery-srv-name").map(|name| format!("-{name}")).unwrap_or_default();
-    let (mut urls, mut failures) = (Vec::new(), Vec::new());
+    let mut urls = Vec::new();
+    let mut failures = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let name = format!("_{service}{suffix}._tcp.{domain}");
         match lookup(&name) {

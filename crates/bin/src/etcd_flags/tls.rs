@@ -48,7 +48,8 @@ fn certificate(values: &Values<'_>, cert: &str, key: &str) -> Result<Option<(Pat
         (None, None) => Ok(None),
         (cert, key) => {
             let display = |path: Option<PathBuf>| path.unwrap_or_default().display().to_string();
-            let (cert, key) = (display(cert), display(key));
+            let cert = display(cert);
+            let key = display(key);
             let missing = format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");
             Err(FlagError::failure(missing))
         }
@@ -73,7 +74,8 @@ fn trusted_ca_file(
         return Ok(given);
     }
     // With a self-signed certificate, etcd silently drops the requirement.
-    let bundle = system_cas().filter(|_| values.text(&format!("{prefix}cert-file")).is_some());
+    let has_cert_file = values.text(&format!("{prefix}cert-file")).is_some();
+    let bundle = if has_cert_file { system_cas() } else { None };
     let bundle = bundle.ok_or_else(|| {
         FlagError::failure(format!(
             "--{prefix}client-cert-auth cannot be honoured without a CA; set --{prefix}trusted-ca-file, or remove the flag"
@@ -140,7 +142,9 @@ pub(super) fn add_peer_tls(
         }
         None => return Ok(()),
     }
-    let (names, hosts) = (values.list("peer-cert-allowed-cn"), values.list("peer-cert-allowed-hostname"));
+
+    let names = values.list("peer-cert-allowed-cn");
+    let hosts = values.list("peer-cert-allowed-hostname");
     if let (Some(names), Some(hosts)) = (&names, &hosts) {
         return Err(FlagError::failure(format!(
             "AllowedCNs and AllowedHostnames are mutually exclusive (cns={names:?}, hostnames={hosts:?})"
@@ -151,7 +155,8 @@ pub(super) fn add_peer_tls(
     options.peer_trusted_ca_file = trusted_ca_file(values, "peer-", notes)?;
     options.peer_client_cert_auth = values.boolean("peer-client-cert-auth");
     options.peer_client_crl_file = values.path("peer-crl-file");
-    (options.peer_cert_allowed_cn, options.peer_cert_allowed_hostname) = (names, hosts);
+    options.peer_cert_allowed_cn = names;
+    options.peer_cert_allowed_hostname = hosts;
     Ok(())
 }
 
@@ -207,7 +212,9 @@ pub(super) fn add_tls_versions(
             "--tls-max-version=TLS1.2 cannot be honoured: peers prove the cluster secret over TLS 1.3; remove the flag, or authenticate peers with certificates instead",
         ));
     }
-    (security.tls.min_version, security.tls.max_version) = (min, max);
+    security.tls.min_version = min;
+    security.tls.max_version = max;
+
     if let Some(listed) = values.list("cipher-suites") {
         if min == TlsVersion::Tls13 {
             return Err(FlagError::failure("cipher suites cannot be configured when only TLS1.3 is enabled"));
@@ -224,7 +231,9 @@ fn cipher_suites(
     notes: &mut Vec<String>,
 ) -> Result<Vec<String>, FlagError> {
     let supported = tls12_cipher_suites();
-    let (mut allowed, mut insecure, mut has_tls13) = (Vec::new(), Vec::new(), false);
+    let mut allowed = Vec::new();
+    let mut insecure = Vec::new();
+    let mut has_tls13 = false;
     for name in listed {
         // Go also knows the ChaCha20 suites without their hash.
         let full = if name.ends_with("_POLY1305") { format!("{name}_SHA256") } else { name.clone() };

@@ -33,7 +33,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json
         event.record(&mut fields);
         let mut time = String::new();
         SystemTime.format_time(&mut Writer::new(&mut time))?;
-        let (level, message) = (event.metadata().level().as_str(), fields.message.unwrap_or_default());
+        let level = event.metadata().level().as_str();
+        let message = fields.message.unwrap_or_default();
         // Libraries that use the `log` crate pass their target in a field.
         let target = fields.others.iter().find(|(name, _)| *name == "log.target");
         let target = target.map_or_else(|| event.metadata().target().into(), |(_, target)| target.clone());

@@ -61,7 +61,9 @@ impl RotatingFile {
         let _ = fs::rename(&self.path, backup);
         let permissions = self.file.metadata()?.permissions();
         *self = Self::open(&self.path, self.rotation)?;
-        let (path, rotation) = (self.path.clone(), self.rotation);
+
+        let path = self.path.clone();
+        let rotation = self.rotation;
         // The next rotation tries again after a failure.
         thread::Builder::new().name("log-rotation".to_owned()).spawn(move || clean_up(&path, rotation))?;
         // Log collectors must be able to read the new file too, whatever the umask is by now.

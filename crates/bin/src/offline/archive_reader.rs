@@ -75,7 +75,8 @@ impl ArchiveReader {
         let staleness = if let Origin::Archive(replay) = &origin { replay.staleness_warning() } else { None };
         let from =
             staleness.map_or_else(|| source.to_string(), |staleness| format!("{source} ({staleness})"));
-        let (time_ms, times) = (origin.time_ms(revision), origin.into_times(revision));
+        let time_ms = origin.time_ms(revision);
+        let times = origin.into_times(revision);
         Ok(Self { store, time_ms, times, origin: from, _staging: staging })
     }
 

@@ -52,27 +52,25 @@ impl Replay {
 
     /// Returns warnings for the operator.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let workarounds =
-            self.skipped.iter().map(|error| format!("{error}; the restore bypassed this object"));
-        let Replayed { base, revision, end_error: end_fault, .. } = &self.replayed;
-        let users = (base.revision > *revision).then(|| {
+        let Replayed { base, revision, end_error, .. } = &self.replayed;
+        let mut warnings = Vec::from_iter(self.staleness_warning());
+        warnings
+            .extend(self.skipped.iter().map(|error| format!("{error}; the restore bypassed this object")));
+        if base.revision > *revision {
             let time = format_time(base.time_ms);
-            format!("users, roles and leases are as of {time}: the earlier log is unavailable")
-        });
-        let end = end_fault.iter().map(|fault| format!("cannot read the end of the archive: {fault}"));
-        let unencrypted = self.unencrypted_until_ms.map(|time_ms| {
-            format!(
+            warnings
+                .push(format!("users, roles and leases are as of {time}: the earlier log is unavailable"));
+        }
+        if let Some(error) = end_error {
+            warnings.push(format!("cannot read the end of the archive: {error}"));
+        }
+        if let Some(time_ms) = self.unencrypted_until_ms {
+            warnings.push(format!(
                 "unencrypted objects up to {} were accepted: their origin is not authenticated",
                 format_time(time_ms)
-            )
-        });
-        self.staleness_warning()
-            .into_iter()
-            .chain(workarounds)
-            .chain(users)
-            .chain(end)
-            .chain(unencrypted)
-            .collect()
+            ));
+        }
+        warnings
     }
 }
 

@@ -31,7 +31,8 @@ impl Input {
         let open = |path: &PathBuf| {
             File::open(path).map_err(|error| source_error(format!("cannot read {name}: {error}")))
         };
-        let (mut path, mut staging) = (PathBuf::from(name), None);
+        let mut path = PathBuf::from(name);
+        let mut staging = None;
         let mut file = open(&path)?;
         if CompressionFormat::detect(&file) == Some(CompressionFormat::GZIP) {
             path =

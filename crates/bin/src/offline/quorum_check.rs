@@ -22,7 +22,8 @@ pub(super) fn node_config(data: &DataDir, file: Option<&Path>) -> Result<Config,
     let mut args =
         matches.and_then(|it| ServeArgs::from_arg_matches(&it)).map_err(|error| invalid(&error))?;
     args.config = file.map(Path::to_owned).or(args.config);
-    (args.options.id, args.options.data_dir) = (Some(data.node_id()), Some(data.root().to_owned()));
+    args.options.id = Some(data.node_id());
+    args.options.data_dir = Some(data.root().to_owned());
     Config::load(args).map_err(|error| invalid(&error))
 }
 

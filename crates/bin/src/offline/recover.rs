@@ -16,7 +16,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kvorum::Entry;
 use kvorum::store::apply::load_auth_store;
 use kvorum::store::data_dir::{
     ClusterState, DataDir, DataDirError, LogPosition, claim_restored, force_new_cluster_at_start, sync_dir,
@@ -29,6 +28,7 @@ use kvorum::store::recovery::inspect::{DataDirReport, Readability, committed_rev
 use kvorum::store::recovery::marker::{RepairMarker, Stage};
 use kvorum::store::recovery::salvage::{SalvageSource, StagedState, beyond_log};
 use kvorum::store::recovery::verify_state::verify_state_offline;
+use kvorum::{Entry, LogId};
 use kvorum_cli::{Format, OutputArgs, pluralize};
 use kvorum_config::locate_data_dir;
 use kvorum_core::NodeId;
@@ -104,7 +104,10 @@ struct SurvivingNode {
 /// Inspects all directories and, with `--yes`, forces a new cluster from the best one.
 pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     ensure_no_duplicates(&args.data_dirs)?;
-    let (mut all, mut lines) = (Vec::new(), Vec::new());
+
+    // Lock and read each directory. Those that belong to a cluster stay locked until the command ends.
+    let mut all = Vec::new();
+    let mut lines = Vec::new();
     for dir in &args.data_dirs {
         let data = DataDir::open_stopped(&locate_data_dir(dir))?;
         ensure_not_taking_over(&data, dir)?;
@@ -115,80 +118,133 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
             lines.push(format!("the node in {} belongs to no cluster and has no data", dir.display()));
             continue;
         };
-        let mut report = DataDirReport::inspect(&data)?;
-        report.read_all(&data)?;
-        report.correct_single_bit(&data)?;
-        all.push(SurvivingNode { data: Arc::new(data), cluster_state, report });
+        all.push(SurvivingNode::read(data, cluster_state)?);
     }
     if all.is_empty() {
         return Err(
             Failure::new("data_dir", lines.join("; ")).hint("pass the data directories of other nodes")
         );
     }
-    let RecoveryPlan { chosen, source, beyond } = RecoveryPlan::best(&all)?;
-    let root = chosen.data.root().to_owned();
-    for node in all.iter_mut().filter(|node| node.data.root() == root) {
-        node.report.record_memberships(&beyond);
-    }
-    let chosen = all.iter().find(|node| node.data.root() == root).expect("the chosen node is in the list");
-    let directories: Vec<_> = all.iter().map(|node| (&*node.data, &node.report)).collect();
-    let end = beyond.last().map(|last| last.log_id).or(chosen.report.end);
-    let risk = assess_risk((&*chosen.data, &chosen.report), end, &directories)?;
-    let healthy = all.iter().filter(|node| node.is_healthy()).map(|node| node.data.node_id());
-    let has_quorum = chosen.report.has_quorum(&healthy.collect());
-    let others = chosen.others_of(&all);
-    let interrupted = all.iter().find(|node| node.data.is_recovery_incomplete());
-    // An interrupted recovery has passed this check, and its node cannot start until it completes.
-    let is_checked = !args.force && interrupted.is_none();
-    let config = node_config(&chosen.data, args.config.as_deref());
-    let (archive_ahead, archive_line) = config
-        .iter()
-        .find_map(|config| config.archive.as_ref())
-        .map(|archive| {
-            compare_archive(archive, chosen.cluster_state.cluster_id, end.map_or(0, |end| end.index))
-        })
-        .unzip();
-    let objection = is_checked.then(|| objection(&chosen.data, &chosen.report, &config?));
-    let objection = objection.transpose()?.flatten();
 
-    let dir = chosen.data.root().display().to_string();
-    lines.extend(all.iter().flat_map(SurvivingNode::lines));
-    lines.push(String::new());
-    lines.push(match beyond.last().map(|last| last.log_id.index) {
-        Some(last) => {
-            format!("Selected {dir}; entries merged from all readable logs extend its log to entry {last}.")
-        }
-        None => format!("Selected {dir}, which has the most up-to-date log."),
-    });
-    lines.extend(source.as_ref().map(|source| describe_source(source, &others)));
-    lines.extend(chosen.warnings(risk, beyond.last()).into_iter().chain(archive_line));
-    // Skip this advice if a recovery has begun or --yes was given: the nodes can no longer start as they
-    // were.
-    if has_quorum && interrupted.is_none() && !args.yes {
-        lines.push(quorum_advice(risk).to_owned());
-    }
-    let json = json!({
-        "data_dirs": all.iter().map(SurvivingNode::json).collect::<Vec<_>>(),
-        "chosen": dir,
-        "may_lack_writes": risk.is_some(),
-        "archive_ahead": archive_ahead.flatten(),
-        "has_quorum": has_quorum,
-        "quorum_running": objection.is_some(),
-        "is_interrupted": interrupted.is_some(),
-        "state_from": source.as_ref().map(source_name),
-        "last_log_id": beyond.last().map(|last| LogPosition::from(last.log_id)),
-        "recovered": args.yes,
-    });
+    // Choose a directory, and report what a recovery from it means. Without --yes, that is all.
+    let plan = RecoveryPlan::prepare(&mut all)?;
+    let findings = Findings::gather(&plan, args)?;
+    lines.extend(findings.lines(&plan, args.yes));
+    let json = findings.json(&plan, args.yes);
     if !args.yes {
-        lines.extend(closing_lines(interrupted, objection));
+        lines.extend(closing_lines(findings.interrupted, findings.objection));
         return Ok(Report { lines, json });
     }
-    objection.map_or(Ok(()), Err)?;
-    let mut report = execute(RecoveryPlan { chosen, source, beyond }, args.fence, Report { lines, json })?;
-    report.lines.extend((args.force && !args.fence).then(|| {
-"\nIf this is a copy for a drill, do none of this: leave the other members running, and serve the copy\nat another address, without the node's configuration file.".to_owned()
-}));
+
+    // Do not replace a cluster that is still running.
+    if let Some(objection) = findings.objection {
+        return Err(objection);
+    }
+
+    let mut report = execute(plan, args.fence, Report { lines, json })?;
+    if args.force && !args.fence {
+        report.lines.push(DRILL_ADVICE.to_owned());
+    }
     Ok(report)
+}
+
+/// Printed after the next steps with `--force`, which is also used to recover a copy of a running cluster's node.
+const DRILL_ADVICE: &str = "
+If this is a copy for a drill, do none of this: leave the other members running, and serve the copy
+at another address, without the node's configuration file.";
+
+/// What the operator must know before a plan is executed.
+struct Findings<'a> {
+    /// Why acknowledged writes may be lost, if they may.
+    risk: Option<Risk>,
+    /// Whether the healthy nodes among those given form a quorum.
+    has_quorum: bool,
+    /// The node whose earlier recovery was interrupted, if any.
+    interrupted: Option<&'a SurvivingNode>,
+    /// Whether the archive has later entries, if there is one and it is readable.
+    archive_ahead: Option<bool>,
+    archive_line: Option<String>,
+    /// The refusal to recover, if a quorum of the old cluster is or may be running.
+    objection: Option<Failure>,
+}
+
+impl<'a> Findings<'a> {
+    /// Checks `plan` against the other directories, the archive and the running members.
+    fn gather(plan: &RecoveryPlan<'a>, args: &RecoverArgs) -> Result<Self, Failure> {
+        let RecoveryPlan { all, chosen, .. } = *plan;
+        let end = plan.end();
+
+        let directories: Vec<_> = all.iter().map(|node| (&*node.data, &node.report)).collect();
+        let risk = assess_risk((&*chosen.data, &chosen.report), end, &directories)?;
+        let healthy = all.iter().filter(|node| node.is_healthy()).map(|node| node.data.node_id());
+        let has_quorum = chosen.report.has_quorum(&healthy.collect());
+        let interrupted = all.iter().find(|node| node.data.is_recovery_incomplete());
+
+        // The archive may have writes that no directory has. The comparison needs a valid configuration.
+        let config = node_config(&chosen.data, args.config.as_deref());
+        let (archive_ahead, archive_line) = if let Ok(config) = &config
+            && let Some(archive) = &config.archive
+        {
+            let last_index = end.map_or(0, |end| end.index);
+            let (is_ahead, line) = compare_archive(archive, chosen.cluster_state.cluster_id, last_index);
+            (is_ahead, Some(line))
+        } else {
+            (None, None)
+        };
+
+        // Look for a running quorum. An interrupted recovery has passed this check, and its node cannot start until it
+        // completes.
+        let objection = if args.force || interrupted.is_some() {
+            None
+        } else {
+            objection(&chosen.data, &chosen.report, &config?)?
+        };
+
+        Ok(Self { risk, has_quorum, interrupted, archive_ahead, archive_line, objection })
+    }
+
+    /// Describes each directory, the choice among them, and its consequences. `confirmed` is `--yes`.
+    fn lines(&self, plan: &RecoveryPlan<'_>, confirmed: bool) -> Vec<String> {
+        let RecoveryPlan { all, chosen, source, beyond } = plan;
+        let mut lines: Vec<_> = all.iter().flat_map(SurvivingNode::lines).collect();
+        lines.push(String::new());
+
+        let dir = chosen.data.root().display();
+        lines.push(match beyond.last().map(|last| last.log_id.index) {
+            Some(last) => {
+                format!(
+                    "Selected {dir}; entries merged from all readable logs extend its log to entry {last}."
+                )
+            }
+            None => format!("Selected {dir}, which has the most up-to-date log."),
+        });
+        if let Some(source) = source {
+            lines.push(describe_source(source, &chosen.others_of(all)));
+        }
+        lines.extend(chosen.warnings(self.risk, beyond.last()));
+        lines.extend(self.archive_line.clone());
+
+        // Skip this advice if a recovery has begun or --yes was given: the nodes can no longer start as they were.
+        if self.has_quorum && self.interrupted.is_none() && !confirmed {
+            lines.push(quorum_advice(self.risk).to_owned());
+        }
+        lines
+    }
+
+    fn json(&self, plan: &RecoveryPlan<'_>, confirmed: bool) -> Value {
+        json!({
+            "data_dirs": plan.all.iter().map(SurvivingNode::json).collect::<Vec<_>>(),
+            "chosen": plan.chosen.data.root().display().to_string(),
+            "may_lack_writes": self.risk.is_some(),
+            "archive_ahead": self.archive_ahead,
+            "has_quorum": self.has_quorum,
+            "quorum_running": self.objection.is_some(),
+            "is_interrupted": self.interrupted.is_some(),
+            "state_from": plan.source.as_ref().map(source_name),
+            "last_log_id": plan.beyond.last().map(|last| LogPosition::from(last.log_id)),
+            "recovered": confirmed,
+        })
+    }
 }
 
 /// Executes `plan`, and adds the outcome to the report of the inspection. With `fence`, even a learner fences.
@@ -197,7 +253,9 @@ fn execute(
     fence: bool,
     Report { mut lines, mut json }: Report,
 ) -> Result<Report, Failure> {
-    let RecoveryPlan { chosen, source, beyond } = plan;
+    let RecoveryPlan { chosen, source, beyond, .. } = plan;
+
+    // Build any new state next to the node's own first, so that a failure to build it changes nothing.
     let staged = chosen.stage(source, &beyond).map_err(|error| {
         let unchanged = "nothing has changed. To use a less up-to-date directory, pass it alone; to use a \
                          backup or an archive, run `kvorum restore`";
@@ -384,6 +442,8 @@ fn finish_interrupted(data: &DataDir, confirmed: bool) -> Result<Report, Failure
 
 /// The chosen directory, and how to complete it from the others.
 struct RecoveryPlan<'a> {
+    /// All given directories that belong to a cluster, including the chosen one.
+    all: &'a [SurvivingNode],
     chosen: &'a SurvivingNode,
     /// Where to rebuild its state from, if its own is unreadable.
     source: Option<SalvageSource>,
@@ -392,6 +452,26 @@ struct RecoveryPlan<'a> {
 }
 
 impl<'a> RecoveryPlan<'a> {
+    /// Makes the [best](Self::best) plan, and adds the memberships in the entries from other logs to the chosen
+    /// node's report.
+    fn prepare(all: &'a mut [SurvivingNode]) -> Result<Self, Failure> {
+        let RecoveryPlan { chosen, source, beyond, .. } = RecoveryPlan::best(all)?;
+        let root = chosen.data.root().to_owned();
+        for node in all.iter_mut().filter(|node| node.data.root() == root) {
+            node.report.record_memberships(&beyond);
+        }
+
+        let all: &'a [SurvivingNode] = all;
+        let chosen =
+            all.iter().find(|node| node.data.root() == root).expect("the chosen node is in the list");
+        Ok(Self { all, chosen, source, beyond })
+    }
+
+    /// Returns the last entry that the recovered node will have applied.
+    fn end(&self) -> Option<LogId> {
+        self.beyond.last().map(|last| last.log_id).or(self.chosen.report.end)
+    }
+
     /// Plans recovery from the most up-to-date directory. If its state cannot be rebuilt, falls back to one
     /// with an intact state that the logs can advance equally far.
     fn best(all: &'a [SurvivingNode]) -> Result<Self, Failure> {
@@ -401,14 +481,14 @@ impl<'a> RecoveryPlan<'a> {
             Ok(source) => {
                 let has_corrupt_log = all.iter().any(|node| node.report.log.corruption().is_some());
                 let beyond = if has_corrupt_log { most_advanced.beyond_log(&others)? } else { Vec::new() };
-                return Ok(Self { chosen: most_advanced, source, beyond });
+                return Ok(Self { all, chosen: most_advanced, source, beyond });
             }
             Err(failure) => failure,
         };
         for chosen in all.iter().filter(|node| node.report.state == Readability::Intact) {
             let beyond = chosen.beyond_log(&chosen.others_of(all))?;
             if beyond.last().map(|last| last.log_id) >= most_advanced.report.end {
-                return Ok(Self { chosen, source: None, beyond });
+                return Ok(Self { all, chosen, source: None, beyond });
             }
         }
         Err(failure)
@@ -424,9 +504,10 @@ fn choose(all: &[SurvivingNode]) -> Result<&SurvivingNode, Failure> {
     };
     let cluster = chosen.cluster_state.cluster_id;
     if let Some(other) = all.iter().find(|node| node.cluster_state.cluster_id != cluster) {
-        let (one, other, theirs) = (chosen.data.root(), other.data.root(), other.cluster_state.cluster_id);
-        let message =
-            format!("{} belongs to cluster {cluster}, but {} to {theirs}", one.display(), other.display());
+        let theirs = other.cluster_state.cluster_id;
+        let one = chosen.data.root().display();
+        let other = other.data.root().display();
+        let message = format!("{one} belongs to cluster {cluster}, but {other} to {theirs}");
         return Err(Failure::new("data_dir", message).hint("pass the data directories of one cluster"));
     }
     if chosen.report.members().is_empty() {
@@ -478,6 +559,14 @@ fn describe_source(source: &SalvageSource, others: &[&SurvivingNode]) -> String 
 }
 
 impl SurvivingNode {
+    /// Reads the node's whole log and state.
+    fn read(data: DataDir, cluster_state: ClusterState) -> Result<Self, Failure> {
+        let mut report = DataDirReport::inspect(&data)?;
+        report.read_all(&data)?;
+        report.correct_single_bit(&data)?;
+        Ok(Self { data: Arc::new(data), cluster_state, report })
+    }
+
     /// Returns whether the directory has every entry that its node ever acknowledged.
     fn has_all_acknowledged(&self) -> bool {
         self.report.log == Readability::Intact && self.cluster_state.vote_after.is_none()
@@ -531,18 +620,27 @@ impl SurvivingNode {
         source: Option<SalvageSource>,
         beyond: &[Entry],
     ) -> Result<Option<StagedState>, StorageError> {
-        let source =
-            source.or_else(|| SalvageSource::from_intact(&self.report).filter(|_| !beyond.is_empty()));
-        source.map(|source| source.stage(&self.data, beyond, &ENGINE_OPTIONS)).transpose()
+        let source = if source.is_none() && !beyond.is_empty() {
+            SalvageSource::from_intact(&self.report)
+        } else {
+            source
+        };
+        let Some(source) = source else { return Ok(None) };
+        source.stage(&self.data, beyond, &ENGINE_OPTIONS).map(Some)
     }
 
     /// Returns the record of the node's cluster, whose members are fenced if the node was a voter, or `is_explicit`.
     fn replaced_cluster(&self, is_explicit: bool) -> ReplacedCluster {
-        let (membership, survivor) = (self.report.membership(), self.data.node_id());
+        let membership = self.report.membership();
+        let survivor = self.data.node_id();
         ReplacedCluster {
             cluster_id: self.cluster_state.cluster_id.to_string(),
             survivor,
-            members: membership.addrs.keys().copied().filter(|_| membership.is_voter(survivor)).collect(),
+            members: if membership.is_voter(survivor) {
+                membership.addrs.keys().copied().collect()
+            } else {
+                BTreeSet::new()
+            },
             membership_index: membership.index,
             is_explicit,
         }
@@ -550,7 +648,8 @@ impl SurvivingNode {
 
     /// Returns warnings about the former members.
     fn former_member_warnings(&self, fence: bool) -> Vec<String> {
-        let (mine, cluster) = (self.data.node_id(), self.cluster_state.cluster_id);
+        let mine = self.data.node_id();
+        let cluster = self.cluster_state.cluster_id;
         let others = self.report.members().into_iter().filter(|(id, ..)| *id != mine);
         let others: Vec<_> = others.map(|(id, addr, _)| format!("{id} at {addr}")).collect();
         if others.is_empty() {
@@ -605,20 +704,28 @@ impl SurvivingNode {
         let runtime = runtime.map_err(|error| Failure::new("storage", error))?;
         let committed = self.committed_revision(&runtime, staged.is_some())?;
         data.begin_recovery()?;
-        staged.map_or(Ok(()), |staged| staged.install(data))?;
+
+        // Bring the state up to the end of the log.
+        if let Some(staged) = staged {
+            staged.install(data)?;
+        }
         let store =
             runtime.block_on(finish_log(data, self.report.log == Readability::Intact, &ENGINE_OPTIONS))?;
         // The log is deleted below, so this is the last chance to stop without losing anything.
-        let (reached, end) =
-            (store.applied_log_id(), beyond.last().map(|last| last.log_id).or(self.report.end));
-        if let Some(end) = end.filter(|end| reached < Some(*end)) {
+        let reached = store.applied_log_id();
+        if let Some(end) = beyond.last().map(|last| last.log_id).or(self.report.end)
+            && reached < Some(end)
+        {
             return Err(Failure::new(
                 "storage",
                 format!("the state has not reached {}", LogPosition::from(end)),
             ));
         }
         let revision = store.mvcc().revision();
-        let verified = staged.map(|_| verify_state_offline(&store.mvcc(), &data.state())).transpose()?;
+        let verified =
+            if staged.is_some() { Some(verify_state_offline(&store.mvcc(), &data.state())?) } else { None };
+
+        // Skip the revisions that clients may have seen on the lost nodes, and record which cluster is replaced.
         let bumped = bump_revision(&store.mvcc(), committed.min(revision), unseen_revision(revision))?;
         let auth_enabled = load_auth_store(&store.mvcc())?.is_enabled();
         set_former_archive(
@@ -637,9 +744,12 @@ impl SurvivingNode {
 
     fn lines(&self) -> Vec<String> {
         let Self { data, cluster_state, report } = self;
-        let (dir, id, cluster) = (data.root().display(), data.node_id(), cluster_state.cluster_id);
+        let dir = data.root().display();
+        let id = data.node_id();
+        let cluster = cluster_state.cluster_id;
         let end = report.end.map_or_else(|| "none".to_owned(), |end| LogPosition::from(end).to_string());
-        let (applied, revision) = (report.applied, report.revision);
+        let DataDirReport { applied, revision, .. } = report;
+
         let mut lines = vec![
             format!("{dir}: node {id} of cluster {cluster}"),
             format!("  end of log: {end}; last applied: entry {applied}, revision {revision}"),
@@ -671,8 +781,6 @@ impl SurvivingNode {
     /// Returns the data loss warnings for choosing this directory. `beyond` is the last entry added from the
     /// merged logs, if any.
     fn warnings(&self, risk: Option<Risk>, beyond: Option<&Entry>) -> Vec<String> {
-        let end = beyond.map(|last| last.log_id).or(self.report.end);
-        let (last, committed) = (end.map_or(0, |end| end.index), self.report.committed);
         let mut lines = match risk {
             Some(Risk::MissingQuorum) if self.report.log != Readability::Intact || beyond.is_some() => vec![
                 "Acknowledged writes may be lost: any that are stored only on the missing nodes or in corrupt log entries cannot be recovered.".to_owned(),
@@ -690,6 +798,10 @@ impl SurvivingNode {
                 "No acknowledged write is lost, provided that each directory is the one its node last ran with and not an older copy: the missing nodes could not commit a write alone.".to_owned(),
             ],
         };
+
+        let end = beyond.map(|last| last.log_id).or(self.report.end);
+        let last = end.map_or(0, |end| end.index);
+        let committed = self.report.committed;
         if last > committed {
             let range = format!("{} to {last}", committed + 1);
             lines.push(format!("Entries {range} may never have been committed, but are applied anyway."));

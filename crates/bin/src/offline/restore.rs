@@ -95,7 +95,8 @@ impl RestoreArgs {
         let (message, hint) = match (&self.prefix, from, &self.data_dir) {
             (Some(prefix), ..) => {
                 let since = to_revision.map(|revision| revision.to_string()).or(at.map(format_time));
-                let since = since.or_else(|| from.is_none().then(|| "10m ago".to_owned()));
+                let since =
+                    if since.is_none() && from.is_none() { Some("10m ago".to_owned()) } else { since };
                 let options = [("--since", since), ("--archive", from.clone())];
                 let words = options.into_iter().filter_map(|(name, value)| Some([name.to_owned(), value?]));
                 let line = undo_command(&prefix.to_string_lossy(), words.flatten());
@@ -156,14 +157,17 @@ impl Restored {
         let store_dir = initial_store_dir(state);
         let staged = source.stage(&store_dir, args.dry_run)?;
         let RestoredState { store, origin, verified, mut keys_omitted } = staged;
-        let (revision, keys) = (store.revision(), count_keys(&store, &ScanBudget::unlimited())?);
+        let revision = store.revision();
+        let keys = count_keys(&store, &ScanBudget::unlimited())?;
         let leased = leased_keys(&store)?;
         let bumped = if args.source.keep_revisions {
             revision
         } else {
             bump_revision(&store, 0, unseen_revision(origin.newest()))?
         };
-        let (auth_enabled, alarms) = (load_auth_store(&store)?.is_enabled(), store.alarms());
+        let auth_enabled = load_auth_store(&store)?.is_enabled();
+        let alarms = store.alarms();
+
         // Always overwrite it: the source may record a predecessor of its own.
         set_former_archive(&store, origin.cluster_id().unwrap_or_default(), None)?;
         store.close()?;
@@ -286,7 +290,7 @@ impl Restored {
     /// Describes what was verified, if anything.
     fn verification_summary(&self) -> Option<String> {
         // etcd's changes have no hashes.
-        let changes = self.verified.filter(|_| !matches!(self.origin, Origin::Etcd(_)));
+        let changes = if matches!(self.origin, Origin::Etcd(_)) { None } else { self.verified };
         let changes = changes.map(|changes| match changes {
             1 => "the hash of 1 change".to_owned(),
             _ => format!("the hashes of {changes} changes"),
@@ -362,7 +366,8 @@ pub(super) fn next_steps(
     was_etcd: bool,
 ) -> Vec<String> {
     let grpc = if was_etcd { ", and with grpc_addr for etcd's clients" } else { "" };
-    let (dir, other) = (dir.display(), last_id.saturating_add(1));
+    let dir = dir.display();
+    let other = last_id.saturating_add(1);
     let mut lines = vec![
         String::new(),
         format!("Start this node with its usual configuration, as node {id} on this data directory{grpc}:"),

@@ -22,13 +22,14 @@ pub(super) fn unseen_revision(newest: i64) -> i64 {
 
 /// Returns what the operator must know about a cluster that continues from `revision`.
 pub(super) fn revision_warnings(revision: i64) -> Vec<String> {
-    let ahead = (revision > ticks(unix_time())).then(|| {
-        format!(
+    let mut warnings = Vec::from_iter(long_revision_warning(revision));
+    if revision > ticks(unix_time()) {
+        warnings.push(format!(
             "revision {revision} is ahead of this machine's clock, so a later restore may not exceed it; check the \
              clock, and after such a restore run `kvorum bump-revision` (with etcd's flags, it needs KVORUM_HTTP_ADDR)"
-        )
-    });
-    long_revision_warning(revision).into_iter().chain(ahead).collect()
+        ));
+    }
+    warnings
 }
 
 fn unix_time() -> Duration {

@@ -41,7 +41,8 @@ pub(super) async fn select_cluster(
     args: &SourceArgs,
     until: Until,
 ) -> Result<Archive, Failure> {
-    let (location, clusters) = (target.location(), target.clusters().await.map_err(source_error)?);
+    let location = target.location();
+    let clusters = target.clusters().await.map_err(source_error)?;
     let Some(first) = clusters.first() else {
         let hint = "pass the nodes' --archive-url, or a single backup file in that directory";
         return Err(source_error(format!("there is no archive in {location}")).hint(hint));

@@ -82,7 +82,8 @@ impl SourceArgs {
         }
         self.ensure_not_keeping_revisions(from)?;
         let header = kvorum_backup_format::read_header(&file.path).map_err(source_error)?;
-        let (oldest, newest) = (header.compacted.max(OLDEST_REVISION), header.revision);
+        let oldest = header.compacted.max(OLDEST_REVISION);
+        let newest = header.revision;
         match to_revision {
             Some(revision) if !(oldest..=newest).contains(&revision) => {
                 let available = format!("{from} has revisions from {oldest} to {newest}");
@@ -257,13 +258,15 @@ impl Source {
 
     /// Rejects a state that does not match its header, or that this release cannot run.
     fn check(&self, store: &Store, origin: &Origin) -> Result<(), Failure> {
-        let (level, found) = (store.feature_level(), store.revision());
+        let level = store.feature_level();
         if level > FEATURE_LEVEL {
             let known = format!("this release supports up to {FEATURE_LEVEL}");
             let message = format!("{self} is from a cluster with feature level {level}, but {known}");
             let hint = "restore it with the release that created it, or a newer one";
             return Err(source_error(message).hint(hint));
         }
+
+        let found = store.revision();
         match origin {
             Origin::Backup(header) if header.revision != found => {
                 let claimed = header.revision;

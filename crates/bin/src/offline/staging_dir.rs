@@ -96,16 +96,19 @@ impl StagingDir {
         let _ = fs::remove_dir(self.root.join(RESTORING));
         if let Ok(owner) = fs::metadata(&self.root) {
             // Root can change the owner, and the directory's owner does not need to.
-            let _ = ["LOCK", "IDENTITY", STATE]
-                .iter()
-                .try_for_each(|name| chown_recursive(&self.root.join(name), &owner));
+            for name in ["LOCK", "IDENTITY", STATE] {
+                if chown_recursive(&self.root.join(name), &owner).is_err() {
+                    break;
+                }
+            }
         }
         Ok(())
     }
 
     fn clear(&self) -> Result<(), StorageError> {
         // Remove the marker directory last, since it identifies the state as a restore's.
-        [STATE, RESTORING].iter().try_for_each(|name| remove_dir(&self.root.join(name)))
+        remove_dir(&self.root.join(STATE))?;
+        remove_dir(&self.root.join(RESTORING))
     }
 }
 

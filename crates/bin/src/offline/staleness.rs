@@ -30,7 +30,8 @@ pub(super) fn compare_archive(
     match archive_end(config, cluster) {
         // A position has the index of the next entry.
         Ok(Position { index, revision, time_ms }) if index > last_index + 1 => {
-            let (last, time) = (index - 1, format_time(time_ms));
+            let last = index - 1;
+            let time = format_time(time_ms);
             let line = format!(
                 "The archive is ahead: it ends at entry {last}, with revision {revision} of {time}. If that is after the last write above, use `kvorum restore --from {location}` instead."
             );

@@ -35,7 +35,8 @@ pub(crate) struct UnfenceArgs {
 
 pub(super) fn unfence(args: &UnfenceArgs) -> Result<Report, Failure> {
     let data = DataDir::open_stopped(&locate_data_dir(&args.data_dir))?;
-    let (node, lifted) = (data.node_id(), data.lift_fence()?);
+    let node = data.node_id();
+    let lifted = data.lift_fence()?;
     let lines = match &lifted {
         Some(fence) => vec![
             format!("node {node} is no longer fenced"),
