@@ -161,6 +161,7 @@ impl Cluster<'_> {
                 format!("{running} of {all} voter{} running, {rest}", if all == 1 { "" } else { "s" });
             Some(advice(code, Severity::Critical, None, message, steps))
         };
+
         if running < needed {
             let recover = if self.is_on_loopback() { RECOVER_LOCAL } else { RECOVER };
             let rest = format!("{needed} needed for quorum: start the others to recover without data loss");
@@ -172,10 +173,13 @@ impl Cluster<'_> {
             };
             return report("no_quorum", &rest, &[&self.start("on their machines"), recover]);
         }
+
         if voting >= needed {
             let again = "kvorum status {cluster}   # again in a few seconds; if this persists, check the nodes' network";
             return report("no_leader", "but they have no leader", &[again]);
         }
+
+        // Enough voters are running, but too few of them may vote.
         let rest = format!("but only {voting} can vote and quorum requires {needed}");
         let recover =
             "kvorum recover --data-dir DIR --data-dir DIR …   # stop all nodes first; this is a dry run";
@@ -209,12 +213,15 @@ impl Cluster<'_> {
             |code, severity, text: &str, steps: &[&str]| Some(about(member, code, severity, text, steps));
         let (host, port) = host_and_port(member);
         let status = member.status.as_ref();
+
+        // Report a specific cause, a stalled disk or a blocked port, in preference to its symptoms.
         if let Some(seconds) = status.and_then(|status| status.stalled_fsync_seconds) {
             let text = format!("has a stalled disk: an fsync has been running for {seconds} s");
             let check =
                 "dmesg; iostat -x 1   # on its machine; if the disk does not recover, replace the node";
             return report("disk_stalled", Severity::Error, &text, &[check]);
         }
+
         let others = self.members.iter().flat_map(|other| &other.status);
         let blocked = others.filter(|other| other.blocked_peers.contains(&member.id));
         let blocked: Vec<_> = blocked.map(|other| other.node_id.to_string()).collect();
@@ -230,6 +237,7 @@ impl Cluster<'_> {
             );
             return report("peer_port_blocked", Severity::Error, &text, &[&check]);
         }
+
         let Some(status) = status else {
             let text = format!("is unreachable: {}", member.error.as_deref().unwrap_or("no response"));
             // Without a leader no member can be replaced, and the quorum advice covers the rest.
@@ -240,6 +248,8 @@ impl Cluster<'_> {
             if self.is_local() {
                 return report("unreachable", Severity::Warning, &text, &[&start]);
             }
+
+            // Suggest a different unused ID for each unreachable member.
             let lost = self.members.iter().filter(|it| it.status.is_none() && it.id <= member.id).count();
             let next = self.members.iter().map(|other| other.id).max()?.saturating_add(lost as u64);
             let remove = member.name.as_deref().map(|name| format!(" --remove {}", word(name, "OLD-NAME")));
@@ -252,6 +262,8 @@ kvorum member replace {} NEW-HOST:{port} {{cluster}}",
             );
             return report("unreachable", Severity::Warning, &text, &[&start, &replace]);
         };
+
+        // The member responds, so its own status says what it lacks.
         if let (Some(reason), MemberRole::Voter) = (&status.cannot_vote, member.role) {
             return report("cannot_vote", Severity::Warning, &format!("cannot vote yet: {reason}"), &[]);
         }
@@ -291,9 +303,11 @@ kvorum member replace {} NEW-HOST:{port} {{cluster}}",
         let mut report = |code, severity, text: &str, steps: &[&str]| {
             found.push(about(member, code, severity, text, steps));
         };
+
         if let Some(corruption) = &status.corruption {
             report("corruption", Severity::Error, &format!("reports data corruption: {corruption}"), &[]);
         }
+
         if let Some(days) = status.cert_expires_in_days.filter(|days| *days < CERT_WARNING_DAYS) {
             let renew = format!(
                 "kvorum setup --renew   # or `kvorum cert --node NAME={} --overwrite`, or your own CA
@@ -308,6 +322,7 @@ sudo install -m 600 -o kvorum node.crt node.key /etc/kvorum/   # on its machine;
             };
             report("certificate_expiry", severity, &text, &[renew]);
         }
+
         for disk in &status.low_disks {
             let [free, reserve, used, own] =
                 [disk.free_bytes, disk.reserve_bytes, disk.used_bytes, disk.own_bytes].map(human_size);

@@ -208,6 +208,7 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
         #[command(flatten)]
         args: ServeArgs,
     }
+
     let own = Own::parse_from(["kvorum"]).args;
     let mut launch = match etcd_flags::read(options, std::env::vars_os(), &own) {
         Ok(Action::Run(launch)) => *launch,
@@ -219,6 +220,8 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
         Ok(Action::Print(text)) => return print(&text),
         Err(error) => return print_error(error.code, &error.message),
     };
+
+    // The flags configure logging, so their warnings can be logged only now.
     let Launch { config, outputs, notes, .. } = &launch;
     if let Err(error) =
         logging::init_with_outputs(outputs, config.logging.log_format, &config.logging.log_filter)
@@ -228,12 +231,15 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
     for note in notes {
         tracing::warn!(code = "config_warning", detail = %note, "configuration warning");
     }
+
     // The `--log-outputs` files are already open, so they stay readable for log collectors.
     keep_files_private();
     if let Err(error) = takeover::admit(&mut launch) {
         tracing::error!(code = "start_failed", %error, "failed to start");
         return ExitCode::from(FAILED);
     }
+
+    // Apply --force-new-cluster. A start without the flag lets it take effect again later.
     let Launch { config, forces_new_cluster, etcd_dir, .. } = launch;
     if forces_new_cluster
         && let Err(reason) =
@@ -250,6 +256,7 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
             "failed to record a start without --force-new-cluster"
         );
     }
+
     run(&config, etcd_dir)
 }
 
@@ -258,11 +265,13 @@ fn run_gateway(options: GatewayOptions) -> ExitCode {
     if let Err(error) = logging::init(LogFormat::Etcd, "info") {
         return fail(FAILED, &error);
     }
+
     kvorum_core::fd_limit::raise_limit();
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => return fail(FAILED, &error),
     };
+
     runtime.block_on(async {
         let mut signals = match StopSignals::listen() {
             Ok(signals) => signals,
@@ -287,6 +296,7 @@ fn serve(args: ServeArgs) -> ExitCode {
             Err(error) => fail(USAGE, &error),
         };
     }
+
     let config = match Config::load(args) {
         Ok(config) => config,
         Err(error @ ConfigError::Missing { option: "id" }) => {
@@ -303,6 +313,7 @@ fn serve(args: ServeArgs) -> ExitCode {
         Err(error @ ConfigError::Value { option: "auth_token", .. }) => return fail(FAILED, &error),
         Err(error) => return fail(USAGE, &error),
     };
+
     if let Err(error) = logging::init(config.logging.log_format, &config.logging.log_filter) {
         return fail(USAGE, &error);
     }
@@ -317,6 +328,7 @@ fn run(config: &Config, etcd_dir: Option<EtcdDir>) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(FAILED, &error),
     };
+
     runtime.block_on(async {
         // Install the handlers first, so that a signal also interrupts a slow startup.
         let mut signals = match StopSignals::listen() {
@@ -326,6 +338,8 @@ fn run(config: &Config, etcd_dir: Option<EtcdDir>) -> ExitCode {
         if config.etcd.is_some() {
             tokio::spawn(exit_on_sigquit());
         }
+
+        // The start blocks, so it runs on another thread while this one waits for signals.
         let starting = {
             let config = config.clone();
             sd_notify::with_timeout_extension(tokio::task::spawn_blocking(move || {
@@ -340,6 +354,7 @@ fn run(config: &Config, etcd_dir: Option<EtcdDir>) -> ExitCode {
                 exit_on_signal(config, signal);
             }
         };
+
         match started {
             Ok(Ok(node)) => {
                 drop(etcd_dir);
@@ -434,6 +449,7 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
         reason = node.failed() => StopReason::Failed(reason),
     };
     reports.abort();
+
     if let StopReason::Failed(reason) = &stop_reason {
         tracing::error!(code = "node_failed", error = %reason, "node failed");
         // A graceful shutdown is no longer possible.
@@ -442,6 +458,7 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
         }
         exit_immediately(FAILED);
     }
+
     if matches!(stop_reason, StopReason::Removed) {
         // These are etcd's words, on which Bitnami's image deletes the data directory.
         tracing::warn!(code = "member_removed", "the member has been permanently removed from the cluster");
@@ -454,9 +471,12 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
     let stopped =
         sd_notify::with_timeout_extension(tokio::time::timeout(config.serving.shutdown_timeout, node.stop()))
             .await;
+
+    // A repair needs the restart however the shutdown ended.
     if matches!(stop_reason, StopReason::Repair) {
         restart(config, signals).await;
     }
+
     match stopped {
         Ok(Ok(())) => tracing::info!("stopped"),
         Ok(Err(error)) => {

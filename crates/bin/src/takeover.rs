@@ -67,6 +67,7 @@ pub(crate) fn check(launch: &Launch) -> Result<String, String> {
         ));
     }
 
+    // A stopped member's WAL may have changes that its database lacks. A single member has no other copy of them.
     if !dir.is_running && dir.last_change > dir.applied_index {
         let advice = "start etcd, stop its clients, write one key, and stop it with SIGTERM";
         if dir.members.len() == 1 {
@@ -128,10 +129,12 @@ fn refusals(launch: &Launch, dir: &EtcdDir) -> Vec<String> {
         refusals.push("it has v2 keys, and Kvorum has no v2 API; delete them and their directories, and run etcd once with --snapshot-count=1 so that its files forget them".to_owned());
     }
     refusals.extend(["snap", "wal"].into_iter().filter_map(|name| layout_refusal(&launch.config, name)));
+
     // A restored directory is a copy, and has no cluster to break away from.
     if dir.is_restored {
         return refusals;
     }
+
     // A member publishes its name when it first starts. Until then it counts towards the quorum, but passes health checks.
     for member in dir.members.iter().filter(|it| it.name.is_empty() && !it.is_learner) {
         refusals.push(format!(

@@ -89,6 +89,7 @@ async fn serve(listener: TcpListener, members: Members, max_clients: usize) -> I
     let permits = Arc::new(Semaphore::new(max_clients));
     let mut warned: Option<Instant> = None;
     let mut counter = 0_usize;
+
     loop {
         if permits.available_permits() == 0 && warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             tracing::warn!(
@@ -98,6 +99,8 @@ async fn serve(listener: TcpListener, members: Members, max_clients: usize) -> I
             );
             warned = Some(Instant::now());
         }
+
+        // Take the permit before accepting, so that a client beyond the limit uses no file descriptor.
         let permit = Arc::clone(&permits).acquire_owned().await;
         match listener.accept().await {
             Ok((client, _)) => {
@@ -154,12 +157,15 @@ impl Members {
     /// Connects to the member selected round-robin by `counter`, falling back to the others. Returns `None`
     /// if none accepts.
     async fn connect(&self, counter: usize) -> Option<TcpStream> {
+        // Members that failed recently are tried last.
         let (deactivated, mut ready): (Vec<_>, Vec<_>) = self
             .all
             .iter()
             .partition(|(_, failed)| failed.lock().is_some_and(|at| at.elapsed() < self.retry_delay));
         let first = counter.checked_rem(ready.len()).unwrap_or(0);
         ready.rotate_left(first);
+
+        // Log only when a member changes between reachable and unreachable.
         for (address, failed) in ready.into_iter().chain(deactivated) {
             let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
             match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {

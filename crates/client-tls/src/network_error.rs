@@ -37,6 +37,7 @@ fn describe_cause(cause: &(dyn Error + 'static)) -> Option<String> {
     if has_timed_out {
         return Some("connection timed out".to_owned());
     }
+
     // Hyper also cancels a request because of another error, which is then the better explanation.
     let is_unexplained_close = |error: &hyper::Error| {
         error.source().is_none()
@@ -47,9 +48,12 @@ fn describe_cause(cause: &(dyn Error + 'static)) -> Option<String> {
     if was_closed {
         return Some("the connection was closed".to_owned());
     }
+
     if http_error.is_some_and(hyper::Error::is_parse) {
         return Some("its response is not HTTP".to_owned());
     }
+
+    // The remaining causes are recognized by their messages.
     let message = cause.to_string();
     if message.starts_with(HTTP2_VIOLATION) {
         return Some("its response is not gRPC".to_owned());

@@ -61,6 +61,7 @@ impl TrustStore {
             }
             certificates.push((certificate, is_ca));
         }
+
         let signature_verifier = AnyServer::new(&provider());
         Self { certificates, subjects, roots, chain_verifier: None, revoked: Vec::new(), signature_verifier }
             .with_crls(&[])
@@ -114,6 +115,7 @@ impl TrustStore {
         if !self.certificates.iter().any(|(known, _)| known == certificate) {
             return Ok(false);
         }
+
         // Rejects unknown critical extensions.
         ParsedCertificate::try_from(certificate)?;
         let parsed = parse(certificate)?;
@@ -123,6 +125,7 @@ impl TrustStore {
             Usage::Server => usages.value.any || usages.value.server_auth,
             Usage::Client => usages.value.any || usages.value.client_auth,
         });
+
         if now < parsed.validity().not_before.timestamp() {
             Err(CertificateError::NotValidYet.into())
         } else if now > parsed.validity().not_after.timestamp() {

@@ -224,6 +224,7 @@ impl Builder {
         } else {
             self.endpoints.iter().map(|text| Endpoint::parse(text, scheme)).collect::<Result<Vec<_>, _>>()?
         };
+
         let has_tls =
             self.tls.is_some() || endpoints.iter().any(|endpoint| endpoint.scheme() == Scheme::Https);
         let tls = if has_tls {
@@ -232,7 +233,10 @@ impl Builder {
         } else {
             no_tls()
         };
+
         let credentials = Credentials::new(self.user, self.token.as_deref(), self.secret.as_deref())?;
+
+        // An endpoint that does not accept the connection must leave time for the others.
         let timeout = self.timeout.unwrap_or(DEFAULT_TIMEOUT);
         let per_endpoint = timeout / u32::try_from(endpoints.len()).unwrap_or(u32::MAX);
         let http = reqwest::Client::builder()
@@ -247,6 +251,7 @@ impl Builder {
             .user_agent(concat!("kvorum-client/", env!("CARGO_PKG_VERSION")))
             .build()
             .map_err(|error| Error::InvalidInput(format!("cannot build the HTTP client: {error}")))?;
+
         Ok(Client {
             http,
             scheme: endpoints.first().map_or(scheme, Endpoint::scheme),

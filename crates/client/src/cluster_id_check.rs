@@ -97,6 +97,7 @@ impl Client {
                 Attempt::Final(_) | Attempt::Rejected { .. } | Attempt::Ambiguous { .. } => {}
             }
         }
+
         // The nodes of another cluster reject this one's tokens, but they check the header before the credentials.
         if let Some(cluster) = clusters.keys().next().and_then(|id| HeaderValue::try_from(id).ok()) {
             let request = request.header(CLUSTER, cluster);

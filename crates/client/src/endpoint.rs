@@ -38,10 +38,13 @@ impl Endpoint {
             .find_map(|scheme| Some((scheme, trimmed.strip_prefix(scheme.prefix())?)));
         let (scheme, rest) = explicit.unwrap_or((scheme, trimmed));
         let authority = rest.trim_end_matches('/');
+
         let port = authority.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         if matches!(port, None | Some(0)) {
             return invalid("has no port; write host:port, such as 127.0.0.1:21001");
         }
+
+        // The URL parser validates the host, but also accepts parts that an endpoint must not have.
         let Ok(url) = reqwest::Url::parse(&format!("http://{authority}")) else {
             return invalid("is not an address; write host:port, such as 127.0.0.1:21001");
         };

@@ -152,6 +152,7 @@ impl Client {
                 reports.push((member.id, (first, last)));
             }
         }
+
         if reports.is_empty() {
             // The advertised addresses may be unreachable from this client.
             let sample = self.lookup_revision_time("at", time_ms, cluster).await?;

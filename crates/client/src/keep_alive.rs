@@ -115,6 +115,7 @@ impl KeepAlive {
             *self = Self::granted(&self.client, &lease, sent_at);
             return Ok(lease);
         };
+
         loop {
             let limit = match schedule.step(Instant::now()) {
                 Step::Wait(time) => {
@@ -133,6 +134,8 @@ impl KeepAlive {
                     return Err(Error::LeaseLost { message });
                 }
             };
+
+            // Count the TTL from before the request: the cluster cannot have renewed the lease earlier.
             let sent_at = Instant::now();
             match self.client.with_timeout(limit).lease_keep_alive(self.lease).await {
                 Ok(lease) => {

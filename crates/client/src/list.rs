@@ -179,12 +179,15 @@ impl Scan {
             let response = ready!(pending.poll_unpin(context));
             self.pending = None;
             let page = response?;
+
+            // Without a cursor that advances, the scan would never end.
             let stuck =
                 page.more && (page.cursor.is_none() || (page.cursor == self.cursor && page.items.is_empty()));
             if stuck {
                 let message = "the page reports more keys, but has no cursor that advances";
                 return Poll::Ready(Err(protocol_error(self.client.preferred_endpoint(), message)));
             }
+
             self.revision.get_or_insert(page.revision);
             self.more = page.more;
             self.cursor = page.cursor;

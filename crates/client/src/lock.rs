@@ -83,6 +83,8 @@ impl Session {
         let prefix = prefix(name.as_ref());
         let value: Bytes = value.into();
         let key = Bytes::from([prefix.as_ref(), format!("{:x}", self.lease()).as_bytes()].concat());
+
+        // One transaction creates this session's key and reads the head of the queue.
         let put =
             Put { key: key.clone(), value: Some(value.clone()), lease: Some(self.lease()), ..Put::default() };
         let first = Operation::Get(Get {
@@ -101,6 +103,8 @@ impl Session {
             .otherwise(first);
         let client = self.client();
         let response = client.retryable_txn(&txn).await.map_err(|error| self.map_lease_error(error))?;
+
+        // An existing key keeps its place in the queue, and only takes the new value.
         let endpoint = client.preferred_endpoint();
         let revision = if response.succeeded {
             response.revision
@@ -120,6 +124,7 @@ impl Session {
                 _ => return Err(protocol_error(endpoint, "an existing key could not be read")),
             }
         };
+
         let first = response.items(1, endpoint)?.first().is_some_and(|item| item.key == key);
         Ok(Candidate { session: self, prefix, held: Ownership { key, revision }, first })
     }
@@ -293,11 +298,13 @@ impl Observer {
             while let Some(item) = scan.try_next().await? {
                 candidates.push(item);
             }
+            // Watch from just after the scan's revision, so that no change is missed.
             let from_revision = scan.revision().map(|revision| revision + 1);
             let watch = self.client.watch(WatchOptions { range, from_revision, ..WatchOptions::default() });
             self.candidate_watch = Some(CandidateWatch { candidates, watch });
             return Ok(());
         };
+
         match candidate_watch.watch.message().await {
             Ok(WatchMessage::Change { events, .. }) => {
                 for event in events {
@@ -309,6 +316,7 @@ impl Observer {
                 Ok(())
             }
             Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => Ok(()),
+            // The missed changes are gone, so the next call loads all candidates again.
             Err(error) if error.code() == ErrorCode::Compacted => {
                 self.candidate_watch = None;
                 Ok(())

@@ -349,6 +349,7 @@ impl RetryState {
         self.corrupt += usize::from(error.code() == ErrorCode::StorageCorrupt);
         self.token_rejections += usize::from(is_invalid_token(&error));
         self.foreign += usize::from(error.code() == ErrorCode::WrongCluster);
+
         if let Error::Transport { message, tls } = error {
             self.unreachable.push(message);
             self.tls_errors.extend(tls);
@@ -356,6 +357,7 @@ impl RetryState {
             // Late attempts have short timeouts, so a timeout is less informative than any earlier error.
             self.last = Some(error);
         }
+
         self.retry_after = match (self.retry_after, retry_after) {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
@@ -438,6 +440,7 @@ impl Client {
         if request.effect.is_write() {
             self.pin_cluster().await?;
         }
+
         loop {
             if let Some(reply) = self.try_endpoints(request, state, &timing).await? {
                 return Ok(reply);
@@ -462,6 +465,7 @@ impl Client {
                 }
                 return Err(state.error(request));
             }
+
             tokio::time::sleep(wait).await;
             timing.back_off();
         }
@@ -603,6 +607,8 @@ impl Client {
         let (credentials, _) = self.credentials.for_scope(request.scope);
         let started = Instant::now();
         let attempt = self.attempt_as(credentials, request, endpoint, limit).await;
+
+        // If the node rejects these credentials, try the others in the time that is left.
         let Attempt::Final(error) = &attempt else { return attempt };
         let Some(fallback) = self.credentials.fallback_after(request.scope, request.effect.is_write(), error)
         else {
@@ -641,6 +647,7 @@ impl Client {
                 };
             }
         };
+
         let status = response.status();
         if status.is_success() {
             self.stamps.update_from(response.headers());
@@ -808,6 +815,7 @@ fn classify_error_response<T>(
     if let Some(wrong) = port.and_then(|port| port.mismatch(PortKind::Client)) {
         return tls_failure(endpoint, TlsFault::WrongPort(wrong));
     }
+
     let retry_after =
         headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok()).map(Duration::from_secs);
     let parsed = match serde_json::from_slice::<ErrorBody>(body) {
@@ -820,6 +828,8 @@ fn classify_error_response<T>(
         }
         Err(_) => None,
     };
+
+    // A proxy may have sent this response, so after a transient status the request may still have executed.
     let Some((status, parts)) = parsed else {
         let error = protocol_error(
             endpoint.authority(),
@@ -828,6 +838,7 @@ fn classify_error_response<T>(
         let transient = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
         return if transient { Attempt::Ambiguous { error, retry_after } } else { Attempt::Final(error) };
     };
+
     let completed = parts.details.get("completed").and_then(serde_json::Value::as_u64).unwrap_or_default();
     let attempt = classify_api_error(request, status, parts, retry_after);
     if request.effect == Effect::Batch && completed > 0 { stop_batch(attempt, completed) } else { attempt }

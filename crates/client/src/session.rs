@@ -37,10 +37,12 @@ impl Client {
         let granted = self.lease_grant(ttl).await?;
         let lease = granted.id;
         let mut keep_alive = KeepAlive::granted(self, &granted, sent_at);
+
         // Retries of the grant may have taken longer than the TTL.
         if keep_alive.is_due() {
             keep_alive.next().await.map_err(|error| lost(lease, error))?;
         }
+
         let (sender, receiver) = watch::channel(None);
         let renewal_task = tokio::spawn(async move {
             loop {
@@ -51,6 +53,7 @@ impl Client {
                 }
             }
         });
+
         Ok(Session {
             client: self.without_unreachable_timeout(),
             lease,

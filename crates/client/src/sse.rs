@@ -55,12 +55,15 @@ impl Parser {
     /// `NotUtf8` or `TooLarge`. The rest of the stream cannot be parsed after either.
     pub(crate) fn next(&mut self, chunk: &mut &[u8]) -> Result<Option<Message>, SseError> {
         while !chunk.is_empty() {
+            // A line may end with CR LF, even across two chunks.
             if mem::take(&mut self.after_return)
                 && let Some(rest) = chunk.strip_prefix(b"\n")
             {
                 *chunk = rest;
                 continue;
             }
+
+            // Buffer everything up to the end of the line or of the chunk.
             let end = chunk.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
             let (start, rest) = chunk.split_at(end.unwrap_or(chunk.len()));
             if self.line.len() + start.len() + self.message.data.len() > self.limit {
@@ -68,6 +71,7 @@ impl Parser {
             }
             self.line.extend_from_slice(start);
             *chunk = rest;
+
             let Some((ending, rest)) = rest.split_first() else { break };
             *chunk = rest;
             self.after_return = *ending == b'\r';

@@ -59,6 +59,7 @@ impl Client {
         endpoint: &Endpoint,
         limit: impl Fn(&ApiRequest) -> Duration,
     ) -> Attempt<T> {
+        // The first attempt uses the cached stamp, if there is one. The second always requests a new one.
         for cached in [self.stamps.get(Instant::now()), None] {
             let stamp = match cached {
                 Some(stamp) => Some(stamp),
@@ -67,6 +68,7 @@ impl Client {
                     Err((error, retry_after)) => return Attempt::Rejected { error, retry_after },
                 },
             };
+
             request.set_stamp(stamp);
             match self.attempt(request, endpoint, limit(request)).await {
                 Attempt::Final(error) if error.code() == ErrorCode::StaleStamp => self.stamps.set(None),
@@ -76,6 +78,7 @@ impl Client {
                 | Attempt::Ambiguous { .. }) => return attempt,
             }
         }
+
         let message = format!(
             "{} rejected a new stamp as stale, and the write was not executed; check that \
              idempotency_ttl is longer than a write takes",

@@ -256,6 +256,7 @@ impl WatchState {
             self.connect().await?;
         }
         let Some(connection) = &mut self.connection else { return Ok(None) };
+
         let message = match connection.receive().await {
             Ok(message) => message,
             // Reconnecting would not help: any node would send the same message.
@@ -265,6 +266,7 @@ impl WatchState {
                 return Ok(None);
             }
         };
+
         let endpoint = connection.stream.endpoint.clone();
         match message.event.as_str() {
             "created" => self.on_created(&message, &endpoint),
@@ -387,6 +389,8 @@ impl Connection {
                 Ok(None) => {}
                 Err(error) => return Err(protocol_error(&self.stream.endpoint, error.to_string())),
             }
+
+            // The chunk is used up without completing a message, so wait for the next one.
             let endpoint = &self.stream.endpoint;
             let unavailable = Error::unavailable;
             self.chunk = match tokio::time::timeout(IDLE_TIMEOUT, self.stream.response.chunk()).await {

@@ -31,6 +31,7 @@ impl ArchiveConfig {
     pub(super) fn from_options(options: &Options) -> Result<Option<Self>, ConfigError> {
         let interval = named!(options.archive_interval).duration(SECOND..=HOUR)?;
         let retention = named!(options.archive_retention).duration(DAY..=36_500 * DAY)?;
+
         let Some(target) = &options.archive_url else {
             return match &options.archive_key_file {
                 Some(path) => {
@@ -41,6 +42,7 @@ impl ArchiveConfig {
             };
         };
         check_target(target)?;
+
         let key_file = options.archive_key_file.clone();
         let read = |path: &PathBuf| {
             let key = Key::read(path);

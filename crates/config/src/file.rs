@@ -70,6 +70,8 @@ fn parse(text: &str) -> Result<Options, ParseError> {
     };
     let mut root = DeTable::parse(text).map_err(parse_error)?;
     let options = root.get_mut();
+
+    // Flatten each table into options that have its name as a prefix.
     for table in TABLES {
         // A non-table value of that name is rejected below, like any unknown key.
         let is_table = options.get(table).is_some_and(|value| value.get_ref().is_table());
@@ -83,6 +85,7 @@ fn parse(text: &str) -> Result<Options, ParseError> {
             options.insert(Spanned::new(key.span(), Cow::Owned(name)), value);
         }
     }
+
     for key in options.keys() {
         reject_former_name(key.get_ref(), Spelling::FileKey)
             .map_err(|error| (key.span().start, error.to_string()))?;

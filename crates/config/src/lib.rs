@@ -270,6 +270,7 @@ impl Config {
         let host = Host::detect();
         // It has had its effect on the defaults already.
         named!(options.nodes_on_host).within(1..=1_024)?;
+
         Ok(Self {
             id,
             name: display_name("name", options.name.as_ref())?,

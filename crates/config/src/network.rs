@@ -58,6 +58,7 @@ impl NetworkConfig {
         if let Some(addr) = &self.grpc_addr {
             split_addr("grpc_addr", addr)?;
         }
+
         for addr in &self.join {
             if split_addr("join", addr)?.1 == 0 {
                 return Err(ConfigError::value(
@@ -67,6 +68,7 @@ impl NetworkConfig {
                 ));
             }
         }
+
         let (host, port) = split_addr("advertise_addr", &self.advertise_addr)?;
         let host = host.trim_start_matches('[').trim_end_matches(']');
         if port == 0 || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {

@@ -63,11 +63,13 @@ impl RaftConfig {
             let requirement = format!("must be more than election_timeout_min ({min})");
             return Err(ConfigError::value("election_timeout_max", max, requirement));
         }
+
         let rate = named!(options.snapshot_rate_bytes_per_second).required()?.0;
         if rate != 0 && !(64 << 10..=1 << 40).contains(&rate) {
             let requirement = "must be 0 (unlimited) or from 64KiB to 1024GiB";
             return Err(ConfigError::value("snapshot_rate_bytes_per_second", rate, requirement));
         }
+
         Ok(Self {
             peer_encoding: named!(options.peer_encoding).required()?,
             learner_catch_up_timeout: named!(options.learner_catch_up_timeout).duration(MILLISECOND..=DAY)?,

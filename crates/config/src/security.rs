@@ -42,6 +42,7 @@ impl SecurityConfig {
         if shared_port && (cluster_secret.is_none() || cluster_secret_optional) {
             validate_shared_port(&tls)?;
         }
+
         let security = Self {
             cluster_secret,
             cluster_secret_optional,
@@ -55,6 +56,7 @@ impl SecurityConfig {
             auth_token_ttl: Duration::from_secs(named!(options.auth_token_ttl).within(1..=30 * 24 * 3_600)?),
             bcrypt_cost: named!(options.bcrypt_cost).within(4..=31)? as u32,
         };
+
         if security.initial_root_password_hash.is_some() && !security.authenticates_peers() {
             let requirement = "an unauthenticated client could impersonate a node until root is created; set \
                          cluster_secret_file too, or peer_trusted_ca_file";

@@ -43,6 +43,7 @@ impl StorageConfig {
             let requirement = format!("must be 0 (no quota) or at least {}", ByteSize(MIN_QUOTA_BYTES));
             return Err(ConfigError::value("quota_bytes", quota_bytes, requirement));
         }
+
         // Zero disables the task.
         let unless_zero = |interval: Duration| Some(interval).filter(|interval| !interval.is_zero());
         Ok(Self {

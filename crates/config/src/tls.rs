@@ -115,6 +115,8 @@ fn clients(options: &Options) -> Result<TlsSide, ConfigError> {
         allowed_hostnames: options.client_cert_allowed_hostname.clone().unwrap_or_default(),
         allows_plaintext: options.allow_plaintext == Some(true),
     };
+
+    // Reject options that would have no effect without TLS or without a CA.
     let dependent = [
         ("client_cert_auth", side.cert_auth),
         ("client_crl_file", side.crl_file.is_some()),
@@ -161,6 +163,8 @@ fn peers(options: &Options, clients: Option<&TlsSide>) -> Result<TlsSide, Config
         let requirement = "no CA signs self-signed certificates; set peer_cert_file and peer_key_file";
         return Err(ConfigError::value("peer_trusted_ca_file", "set", requirement));
     }
+
+    // Reject options that would have no effect without TLS or without a CA.
     let dependent = [
         ("peer_client_cert_auth", options.peer_client_cert_auth == Some(true)),
         ("peer_cert_allowed_cn", !side.allowed_cns.is_empty()),
@@ -178,6 +182,7 @@ fn peers(options: &Options, clients: Option<&TlsSide>) -> Result<TlsSide, Config
             "it applies to peer certificates; set peer_trusted_ca_file to the CA that signs them";
         ensure_unset(dependent, requirement)?;
     }
+
     if !side.allowed_cns.is_empty() && !side.allowed_hostnames.is_empty() {
         let requirement = "peer_cert_allowed_hostname is set too; set one of the two";
         return Err(ConfigError::value("peer_cert_allowed_cn", side.allowed_cns.join(","), requirement));

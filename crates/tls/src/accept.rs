@@ -216,6 +216,8 @@ impl Acceptor {
         if first.first() != Some(&HANDSHAKE) {
             return self.accept_plain_text(stream, first.get(..seen).unwrap_or_default()).await;
         }
+
+        // Read the client hello first, because its protocols select the certificate.
         let mut hello = LazyConfigAcceptor::new(Hello::default(), stream);
         let mut start = match (&mut hello).await {
             Ok(start) => start,
@@ -237,6 +239,7 @@ impl Acceptor {
                 return Err(FailedHandshake { cause, tls: None });
             }
         };
+
         let mut stream = match start.into_stream(config).into_fallible().await {
             Ok(stream) => stream,
             Err((error, mut stream)) => {
@@ -244,6 +247,8 @@ impl Acceptor {
                 return Err(FailedHandshake { cause: HandshakeError::from_io_error(&error), tls });
             }
         };
+
+        // The handshake does not check that a peer's certificate may be used from this address.
         let (socket, session) = stream.get_ref();
         let remote = socket.remote_ip();
         if let Some((settings, certificate)) = tls.zip(session.peer_certificates().and_then(<[_]>::first))
@@ -251,6 +256,8 @@ impl Acceptor {
         {
             return Err(FailedHandshake { cause: HandshakeError::Address, tls });
         }
+
+        // A peer proves the cluster secret inside the session, instead of a certificate or in addition to one.
         let chosen = stream.get_ref().1.alpn_protocol();
         let needs_secret = tls.is_none() || chosen == Some(PEER_AND_SECRET_PROTOCOL);
         if needs_secret && let Some(secret) = &self.secret {
@@ -306,6 +313,7 @@ impl Acceptor {
         let is_peer = [PEER_PROTOCOL, SECRET_PROTOCOL, PEER_AND_SECRET_PROTOCOL].into_iter().any(offers);
         let wanted = if is_peer { PortKind::Peer } else { PortKind::Client };
         let is_wrong_port = self.port_info.and_then(|info| info.mismatch(wanted)).is_some();
+
         let selected = if !is_peer {
             self.config_for_clients().or_else(|| self.config_for_peers())
         } else if is_wrong_port {
@@ -316,6 +324,7 @@ impl Acceptor {
         } else {
             self.config_for_peers().or_else(|| self.config_for_secret()).or_else(|| self.config_for_clients())
         };
+
         selected.ok_or(if is_wrong_port && (is_peer || self.clients.is_none()) {
             HandshakeError::WrongPort
         } else {
@@ -353,6 +362,7 @@ impl Acceptor {
         let wrong = if self.clients.is_none() { self.port_info } else { None };
         let wrong = wrong.and_then(|info| info.mismatch(PortKind::Client));
         let port_hint = wrong.map(|wrong| format!(" For clients, {wrong}.")).unwrap_or_default();
+
         let length = advice.len() + port_hint.len() + 1;
         let response = format!(
             "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n{port}connection: close\r\n\r\n{advice}{port_hint}\n"

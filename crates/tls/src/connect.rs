@@ -88,6 +88,8 @@ impl Connector {
     {
         let unreachable = |error: E| ConnectError::Unreachable(error.into());
         let requires_secret = self.secret.as_ref().is_some_and(|secret| secret.is_required());
+
+        // List the handshakes to offer, in order of preference: with certificates, then with the secret alone.
         let mut offers = Vec::new();
         if let Some(tls) = &self.policy.tls {
             let name = ServerName::try_from(host.to_owned()).map_err(|_| {
@@ -109,6 +111,8 @@ impl Connector {
             let (config, name) = secret.client();
             offers.push((config, name, None));
         }
+
+        // Try each on a new connection. Go on to the next only if the peer does not support this one.
         let mut has_plain_reply = false;
         for (config, name, tls) in offers {
             let stream = dial().await.map_err(unreachable)?;
@@ -126,9 +130,12 @@ impl Connector {
                 }
             }
         }
+
+        // The peer supports none of them, so fall back to plaintext if that is allowed.
         if !requires_secret && self.policy.accepts_plain_text() {
             return dial().await.map(Stream::Plain).map_err(unreachable);
         }
+
         // A client port responds to a peer handshake in plaintext, just like a node without TLS.
         if has_plain_reply && let Some(wrong) = PortInfo::probe(dial(), PortKind::Peer).await {
             return Err(ConnectError::WrongPort(wrong));

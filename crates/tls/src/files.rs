@@ -205,6 +205,7 @@ impl ParsedFiles {
         usage: Usage,
         provider: &CryptoProvider,
     ) -> Result<Self, Error> {
+        // Load this node's certificate and key, and check that they belong together.
         let chain = certificates(&files.certificate, &contents.certificate)?;
         let key = PrivateKeyDer::from_pem_slice(&contents.key)
             .map_err(|_| Error::Missing { path: files.key.clone(), expected: "unencrypted private key" })?;
@@ -222,6 +223,8 @@ impl ParsedFiles {
                 certificate: files.certificate.clone(),
             });
         }
+
+        // Load the certificates to trust.
         let mut expiries = vec![Expiry { kind: CertificateKind::Node, at: own_expiry }];
         let (path, found) = match files.trusted_ca.as_deref().zip(contents.trusted_ca.as_deref()) {
             Some((path, text)) => {
@@ -238,6 +241,7 @@ impl ParsedFiles {
             None => (files.certificate.as_path(), own.cert.clone()),
         };
         let mut trusted = TrustStore::new(found).map_err(|error| Error::unusable(path, &error))?;
+
         let mut revoked = Vec::new();
         if let Some((path, text)) = files.crl.as_deref().zip(contents.crl.as_deref()) {
             revoked = parse_crls(path, text)?;
@@ -334,6 +338,7 @@ fn problem(
     if expires_at <= now {
         return Ok(Some("it has expired".to_owned()));
     }
+
     let Some(own) = chain.first() else { return Ok(None) };
     let unusable = |error: &dyn ToString| Error::unusable(path, &error.to_string());
     let (_, own) = X509Certificate::from_der(own).map_err(|error| unusable(&error))?;
@@ -343,6 +348,8 @@ fn problem(
     if own.validity().not_before.timestamp() > now {
         return Ok(Some("it is not valid yet; check the clocks".to_owned()));
     }
+
+    // The remaining requirements apply only to servers.
     if purpose == Usage::Client {
         return Ok(None);
     }

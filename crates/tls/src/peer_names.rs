@@ -34,6 +34,8 @@ impl PeerNameRules {
         if self.skips_address_check || is_valid_for(certificate, &addr.to_string()) {
             return true;
         }
+
+        // The certificate does not list the address, so look up its DNS names concurrently. One match suffices.
         let mut lookups = JoinSet::new();
         for name in names() {
             let GeneralName::DNSName(name) = name else { continue };
@@ -49,6 +51,7 @@ impl PeerNameRules {
                 }
             });
         }
+
         while let Some(matches) = lookups.join_next().await {
             if matches.unwrap_or(false) {
                 return true;

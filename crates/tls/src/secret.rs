@@ -75,6 +75,7 @@ impl ClusterSecret {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
+        // The secret authenticates the peer, so its self-signed certificate is not verified.
         let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
         let no_verification = Arc::new(AnyServer::new(&provider()));
         let client = client.expect(supported).dangerous().with_custom_certificate_verifier(no_verification);

@@ -116,6 +116,7 @@ impl Configs {
         let blamed = files.crl.as_ref().or(files.trusted_ca.as_ref()).unwrap_or(&files.certificate);
         let versions: Vec<_> = provider.cipher_suites.iter().map(SupportedCipherSuite::version).collect();
 
+        // Configure the side that accepts connections.
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder.with_protocol_versions(&versions).map_err(|_| Error::NoCipherSuite)?;
         let builder = if settings.requires_client_cert {
@@ -143,6 +144,7 @@ impl Configs {
             server.send_tls13_tickets = 0;
         }
 
+        // Configure the side that dials.
         let skip_verification =
             (settings.self_signed.is_some() || settings.uses_cluster_secret) && files.trusted_ca.is_none();
         let verifier: Arc<dyn ServerCertVerifier> = if skip_verification {
@@ -236,6 +238,7 @@ impl Tls {
             state.is_reported = false;
             return ReloadOutcome::Unchanged;
         }
+
         // A half-written CA bundle can also be a valid bundle, so wait until the content is stable.
         let pending = Some((found.clone(), first_error.as_ref().map(ToString::to_string)));
         if state.pending != pending {
@@ -243,6 +246,8 @@ impl Tls {
             state.is_reported = false;
             return ReloadOutcome::Changing;
         }
+
+        // Adopt each changed group that is valid together with the files adopted so far.
         let label = self.settings.label;
         let mut rebuilt = None;
         for part in FileGroup::ALL {
@@ -264,11 +269,14 @@ impl Tls {
             self.configs.store(Arc::new(configs));
             tracing::info!(listener = label, days = self.days_left(), "loaded new certificate files");
         }
+
         let Some(first_error) = first_error else {
             state.pending = None;
             state.is_reported = false;
             return ReloadOutcome::Reloaded;
         };
+
+        // Every poll finds the same error until the files change, so report it only once.
         if !std::mem::replace(&mut state.is_reported, true) {
             self.failed_reloads.fetch_add(1, Ordering::Relaxed);
             tracing::error!(

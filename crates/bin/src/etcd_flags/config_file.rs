@@ -38,6 +38,7 @@ pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<FlagValues
     if has_more {
         warnings.push(format!("ignored all YAML documents after the first in {}", path.display()));
     }
+
     let mut values = FlagValues::new();
     let mut set = |key: &str, name: Option<&str>, node: &Node| {
         // A file cannot include another file, or ask for the version.
@@ -50,6 +51,8 @@ pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<FlagValues
         }
         Ok(())
     };
+
+    // Each key names a flag, except for the two mappings that group the TLS flags.
     for (key, node) in &document.0 {
         let name = key.to_lowercase();
         match (name.as_str(), node) {
@@ -65,6 +68,7 @@ pub(super) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<FlagValues
             _ => set(key, Some(&name), node)?,
         }
     }
+
     // A file may omit the advertised URLs, whatever the listen addresses are.
     values.entry("advertise-client-urls").or_insert_with(|| "http://localhost:2379".to_owned());
     Ok(values)
@@ -96,6 +100,7 @@ fn add(values: &mut FlagValues, flag: &'static Flag, node: &Node) -> Result<(), 
         // directory.
         _ => None,
     };
+
     let name = flag.name;
     let text = text.ok_or_else(|| format!("{name} must be {}", expected(flag.kind)))?;
     if text.is_empty() {

@@ -47,10 +47,12 @@ pub(super) fn inspect(
             "{path} contains the data of two nodes, one in the directory itself and one in `{ETCD_NODE_DIR}`; move one of them away"
         )));
     }
+
     let current = if is_flat { dir } else { &nested };
     let identity = read_identity(current);
     let is_from_backup = identity.force_new_cluster && !current.join("IDENTITY.old").exists();
     let etcd_dir = read_etcd_dir(dir, current, log, identity.cluster_id.is_some())?;
+
     // A node that has run keeps its place, because its log may be a mount point.
     let has_run = is_flat && (!is_from_backup || dir.join("log").exists());
     let stays = has_run || (!is_flat && dir.join(RESTORING).exists());
@@ -61,6 +63,7 @@ pub(super) fn inspect(
     } else if !is_flat {
         notes.extend(unrelated_entries(dir, log));
     }
+
     let has_identity = current.join("IDENTITY").exists();
     Ok(Inspection {
         root: if stays { dir.to_owned() } else { nested },
@@ -86,6 +89,7 @@ fn read_etcd_dir(
     if is_taken_over || !["snap", "wal"].iter().any(|name| has_entries(&member.join(name))) {
         return Ok(None);
     }
+
     // Ignoring either would silently lose data.
     if !is_taking_over
         && ["IDENTITY", "log", "state", "snapshots", IMPORTED].iter().any(|name| root.join(name).exists())
@@ -95,6 +99,7 @@ fn read_etcd_dir(
             root.display()
         )));
     }
+
     EtcdDir::read(dir, log).map(Some).map_err(|error| {
         let advice = match error {
             DirError::NoWal(_) => "if etcd or the restore used --wal-dir, pass it here too",

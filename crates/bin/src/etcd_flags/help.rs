@@ -41,6 +41,7 @@ pub(super) fn text() -> String {
         };
         writeln!(section, "  --{:32} {description}", flag.name).expect("writing to a string succeeds");
     }
+
     format!(
         "{USAGE}
 Each flag also has an environment variable, such as ETCD_DATA_DIR for --data-dir.

@@ -91,9 +91,12 @@ pub(super) fn add_timing(
             "--election-timeout[{election}ms] is too long, and should be set less than {MAX_ELECTION_TIMEOUT_MS}ms"
         )));
     }
+
+    // A value that etcd accepts must not prevent the start, so raise one that is below Kvorum's minimum.
     let heartbeat = clamp("heartbeat-interval", heartbeat, 10..=u64::MAX, notes);
     let election = clamp("election-timeout", election, 5 * heartbeat..=u64::MAX, notes);
     options.heartbeat_interval = Some(TimeSpan::from_millis(heartbeat));
+
     // A follower waits for the leader's lease, which is the maximum, and then for a random time in this range.
     // As in etcd, it thus campaigns no earlier than one election timeout after the last heartbeat.
     let min_timeout = election * 2 / 5;
@@ -111,6 +114,7 @@ pub(super) fn add_limits(values: &Values<'_>, options: &mut Options, notes: &mut
     options.quota_bytes = number("quota-backend-bytes", MIN_QUOTA_BYTES..=1 << 50).map(ByteSize);
     options.auth_token_ttl = number("auth-token-ttl", 1..=30 * DAY_SECONDS).map(Seconds);
     options.self_signed_cert_validity = number("self-signed-cert-validity", 1..=100).map(Years);
+
     let ceiling = REQUEST_BYTES_CEILING as u64;
     if let Some(bytes) = number("max-request-bytes", 1..=ceiling) {
         let value = bytes.min(VALUE_BYTES_CEILING as u64);
@@ -122,6 +126,7 @@ pub(super) fn add_limits(values: &Values<'_>, options: &mut Options, notes: &mut
         // Kvorum's encoding of a request can be larger than etcd's.
         options.max_request_bytes = Some(ByteSize((bytes + (1 << 20)).clamp(8 << 20, ceiling)));
     }
+
     options.auth_token = values.text("auth-token").map(|text| auth_token(text, notes));
     if let Some(cost) = values.number("bcrypt-cost") {
         options.bcrypt_cost = u32::try_from(cost).ok().filter(|cost| (4..=31).contains(cost));
@@ -174,6 +179,7 @@ pub(super) fn add_retention(
             "--auto-compaction-retention={text} is neither a whole number nor a duration such as 1h30m"
         ))
     })?;
+
     let (mode, retention, is_clamped) = if amount <= 0 {
         (CompactionMode::Periodic, "0".to_owned(), amount < 0)
     } else if by_revision {

@@ -75,16 +75,20 @@ pub(crate) fn read(
         };
     }
     let only_checks = arguments.next_if(|first| first == "check-takeover").is_some();
+
     let Some(mut values) = parse(arguments)? else { return Ok(Action::Print(help::text())) };
     if values.get("version").is_some_and(|version| version == "true") {
         let version = env!("CARGO_PKG_VERSION");
         return Ok(Action::Print(format!("etcd Version: {ETCD_VERSION}\nKvorum Version: {version}\n")));
     }
+
     let environment: Vec<_> = environment
         .into_iter()
         .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
         .filter(|(name, _)| name.starts_with("ETCD_") && name != VERSION_VARIABLE)
         .collect();
+
+    // A configuration file replaces both the flags and the variables. Without one, the variables add to the flags.
     let mut warnings = Vec::new();
     let file = values.remove("config-file").filter(|path| !path.is_empty());
     let named = environment.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
@@ -96,6 +100,7 @@ pub(crate) fn read(
     } else {
         add_variables(&mut values, &environment, &mut warnings)?;
     }
+
     let values = resolve(&values, &mut warnings)?;
     let has_bitnami_script = environment.iter().any(|(name, _)| name == BITNAMI_VARIABLE);
     let launch = Box::new(settings::launch(&values, own, has_bitnami_script, warnings)?);
@@ -107,6 +112,7 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Option<FlagVal
     let mut values = FlagValues::new();
     let mut arguments = arguments.into_iter().map(|argument| argument.to_string_lossy().into_owned());
     while let Some(argument) = arguments.next() {
+        // As in Go, a flag starts with one dash or two.
         let Some(text) = argument.strip_prefix('-').filter(|text| !text.is_empty()) else {
             return Err(unexpected_argument(&argument));
         };
@@ -121,6 +127,7 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Option<FlagVal
         if text.starts_with(['-', '=']) {
             return Err(with_usage(&format!("bad flag syntax: {argument}")));
         }
+
         let (name, value) = match text.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (text, None),
@@ -131,6 +138,8 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Option<FlagVal
             }
             return Err(with_usage(&format!("flag provided but not defined: -{name}")));
         };
+
+        // Without `=`, a boolean or obsolete flag is true, and any other takes the next argument.
         let value = match value {
             Some(value) => value,
             None if matches!(flag.kind, Kind::Bool | Kind::Obsolete) => "true".to_owned(),
@@ -187,6 +196,8 @@ fn add_variables(
             from_variables.insert(flag.name, read);
         }
     }
+
+    // Reject a variable whose flag is given too, and warn about those that have no effect.
     for (name, value) in environment {
         match flag_for_variable(name) {
             // This applies even if both have the same value or the variable is empty.
@@ -200,6 +211,7 @@ fn add_variables(
             Some(_) | None => warnings.push(format!("unrecognized environment variable: {name}")),
         }
     }
+
     values.append(&mut from_variables);
     Ok(())
 }
@@ -222,6 +234,7 @@ fn resolve(values: &FlagValues, warnings: &mut Vec<String>) -> Result<FlagValues
             let Some(renamed) = flags::find(current) else { continue };
             flag = renamed;
         }
+
         let Flag { name: current, support: fate, .. } = flag;
         match *fate {
             FlagSupport::Supported(_) => {

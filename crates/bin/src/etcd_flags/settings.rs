@@ -73,6 +73,7 @@ impl Urls {
             let missing = "--advertise-client-urls is required when --listen-client-urls is set explicitly";
             return Err(FlagError::failure(missing));
         }
+
         // Both kinds of listener serve the full API, so a client can use either.
         clients.extend(values.urls("listen-client-http-urls", "")?);
         Ok(Self {
@@ -137,6 +138,8 @@ pub(super) fn launch(
     let default_wal_dir = absolute(dir.join("member/wal")).ok();
     let wal_dir = values.path("wal-dir").filter(|path| absolute(path).ok() != default_wal_dir);
     let dir = data_dir::inspect(&dir, wal_dir.as_deref(), &mut notes)?;
+
+    // Determine the members: from etcd's data if there is any, and otherwise from the flags or DNS.
     check_discovery(&values, &dir, &mut notes)?;
     let discovered = discover_if_needed(&values, &dir, &urls.advertise_peers)?;
     let (own_urls, initial_cluster) = match &dir.etcd_dir {
@@ -148,6 +151,7 @@ pub(super) fn launch(
     listed_peer_urls.extend(etcd_members.map(|it| (member_id(&it.peer_urls), it.peer_urls.clone())));
     let derived = member_id(&url_strings(&own_urls));
 
+    // Convert the flags that have an equivalent among Kvorum's options.
     let mut options = Options {
         // Peers know this member by the derived id, not by the id that the restore chose.
         id: (dir.is_from_backup || dir.etcd_dir.is_some()).then_some(derived),
@@ -167,6 +171,7 @@ pub(super) fn launch(
     add_peer_tls(&values, &urls, &mut options, &mut notes)?;
     add_logging(&values, own, &mut options)?;
 
+    // Load those like any other configuration, and then apply the remaining flags to the result.
     let mut config =
         load(options, &ServeArgs { defaults: limits::defaults(&values), ..own.clone() }, derived)?;
     add_tls_versions(&values, &mut config.security, &mut notes)?;
@@ -175,6 +180,7 @@ pub(super) fn launch(
     logging.slow_request = values.duration("warning-apply-duration").unwrap_or(logging.slow_request);
     logging.slow_unary_request =
         values.duration("warning-unary-request-duration").or(Some(SLOW_REQUEST_THRESHOLD));
+
     // The HTTP API is served only if its address was set explicitly.
     let is_default = Options::defaults().http_addr.as_ref() == Some(&config.network.http_addr);
     config.etcd = Some(EtcdNode {
@@ -297,6 +303,7 @@ fn cluster_from_flags(
         Err(_) if dir.has_identity => advertised.to_vec(),
         Err(error) => return Err(error.clone()),
     };
+
     let is_new = values.text("initial-cluster-state") != Some("existing");
     // With discovery, the default of `--initial-cluster` is not the cluster that the operator means.
     let uses_discovery = values.text("discovery-srv").is_some()
@@ -337,6 +344,8 @@ fn cluster_from_etcd_dir(
             dir.member_id
         )));
     };
+
+    // Keep etcd's members, unless --force-new-cluster makes this one the only member.
     let name = |member: &Member| {
         if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
     };
@@ -353,6 +362,7 @@ fn cluster_from_etcd_dir(
         }
         members.push((name(own), own_urls.clone()));
     }
+
     let list = members.iter().map(|(name, urls)| format!("{name}={}", url_strings(urls).join(",")));
     let list: BTreeSet<_> = list.collect();
     if values.list("initial-cluster").is_some_and(|given| BTreeSet::from_iter(given) != list) {
@@ -361,6 +371,7 @@ fn cluster_from_etcd_dir(
             Vec::from_iter(list).join(",")
         ));
     }
+
     // A member that was replaced at the same URL differs only in etcd's ID.
     let etcd_ids = dir.members.iter().map(|member| member.id).chain([dir.cluster_id]);
     let token = etcd_ids.map(|id| format!("{id:x}")).collect::<Vec<_>>().join(" ");
@@ -370,6 +381,7 @@ fn cluster_from_etcd_dir(
             "cannot take over etcd's data: two members have the same peer address; remove one in etcd. etcd's files are unchanged",
         ));
     }
+
     let EtcdDir { applied_index, last_change, revision, .. } = *dir;
     let position = EtcdPosition { applied_index, last_change, revision, restored_digest: None };
     Ok((own_urls, Some(InitialCluster { etcd_data: Some(position), ..cluster })))
@@ -516,6 +528,7 @@ fn build_initial_cluster(
         let reason = "unix://, unixs:// and port 0 are not supported in peer URLs";
         return Err(FlagError::failure(format!("peers cannot connect to the member at {url}: {reason}")));
     }
+
     let initial_member = |(name, urls): &(String, Vec<Url>)| {
         (member_id(&url_strings(urls)), InitialMember { name: name.clone(), addr: advertise_addr(urls) })
     };

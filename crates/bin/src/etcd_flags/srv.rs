@@ -37,6 +37,8 @@ pub(super) fn discover(
             Err(error) => failures.push(format!("{name}: {error}")),
         }
     }
+
+    // A failed lookup is an error only if the other service has no records either.
     let urls = urls.into_iter().collect::<Result<Vec<_>, _>>()?;
     if urls.is_empty() {
         return Err(FlagError::failure(format!(
@@ -44,6 +46,7 @@ pub(super) fn discover(
             failures.join(", and ")
         )));
     }
+
     if values.text("peer-trusted-ca-file").is_none() && values.boolean("peer-auto-tls") != Some(true) {
         ensure_in_domain(&urls, domain)?;
     }

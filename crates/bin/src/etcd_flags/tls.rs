@@ -73,6 +73,7 @@ fn trusted_ca_file(
     if given.is_some() || values.boolean(&format!("{prefix}client-cert-auth")) != Some(true) {
         return Ok(given);
     }
+
     // With a self-signed certificate, etcd silently drops the requirement.
     let has_cert_file = values.text(&format!("{prefix}cert-file")).is_some();
     let bundle = if has_cert_file { system_cas() } else { None };
@@ -150,6 +151,7 @@ pub(super) fn add_peer_tls(
             "AllowedCNs and AllowedHostnames are mutually exclusive (cns={names:?}, hostnames={hosts:?})"
         )));
     }
+
     (options.peer_cert_file, options.peer_key_file) = certificate.unzip();
     options.peer_auto_tls = Some(auto_tls);
     options.peer_trusted_ca_file = trusted_ca_file(values, "peer-", notes)?;
@@ -203,6 +205,7 @@ pub(super) fn add_tls_versions(
     };
     let min = version("tls-min-version")?.unwrap_or(security.tls.min_version);
     let max = version("tls-max-version")?;
+
     let allows_tls13 = max != Some(TlsVersion::Tls12);
     if min == TlsVersion::Tls13 && !allows_tls13 {
         return Err(FlagError::failure("min version (TLS1.3) is greater than max version (TLS1.2)"));
@@ -247,6 +250,7 @@ fn cipher_suites(
             return Err(FlagError::failure(format!("unexpected TLS cipher suite {name:?}")));
         }
     }
+
     if allowed.is_empty() && !has_tls13 {
         return Err(FlagError::failure(format!(
             "--cipher-suites cannot be honoured: none of {} is supported; add one of {}",

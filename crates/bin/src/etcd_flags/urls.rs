@@ -60,11 +60,14 @@ impl Url {
             "unixs" => Scheme::Unixs,
             _ => return Err(invalid("URL scheme must be http, https, unix, or unixs")),
         };
+
+        // A socket has a path. Any other URL has a host and a port, and nothing else.
         if matches!(scheme, Scheme::Unix | Scheme::Unixs) {
             let is_path = !addr.is_empty();
             let url = Self { text: text_with(addr), scheme, addr: addr.to_owned() };
             return if is_path { Ok(url) } else { Err(invalid("URL has no socket path")) };
         }
+
         let (addr, path) = addr.split_at(addr.find(['/', '?', '#']).unwrap_or(addr.len()));
         if !matches!(path, "" | "/") {
             return Err(invalid("URL must not contain a path"));

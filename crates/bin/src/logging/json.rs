@@ -38,6 +38,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json
         // Libraries that use the `log` crate pass their target in a field.
         let target = fields.others.iter().find(|(name, _)| *name == "log.target");
         let target = target.map_or_else(|| event.metadata().target().into(), |(_, target)| target.clone());
+
+        // The standard fields come first, under the names that the format gives them.
         let mut parts: Vec<(&str, Value)> = match self {
             Self::Own => vec![
                 ("timestamp", time.into()),
@@ -56,6 +58,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json
             let spans: Vec<_> = scope.from_root().map(|span| span_object(&span)).collect();
             parts.extend([("span", spans.last().cloned().into()), ("spans", spans.into())]);
         }
+
+        // An event's own field may have the name of an earlier one, and JSON keys must be unique.
         let mut taken = Vec::new();
         for (name, value) in parts.into_iter().chain(fields.others) {
             let before = if taken.is_empty() { '{' } else { ',' };

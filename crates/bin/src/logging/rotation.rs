@@ -52,6 +52,7 @@ impl RotatingFile {
             self.written = 0;
             return Ok(());
         }
+
         let mut time = String::new();
         SystemTime.format_time(&mut Writer::new(&mut time)).map_err(io::Error::other)?;
         time.truncate(TIME_PATTERN.len());
@@ -59,6 +60,7 @@ impl RotatingFile {
         let backup = self.path.with_file_name(format!("{prefix}{}{suffix}", time.replace(':', "-")));
         // Another process may have moved the file away.
         let _ = fs::rename(&self.path, backup);
+
         let permissions = self.file.metadata()?.permissions();
         *self = Self::open(&self.path, self.rotation)?;
 
@@ -66,6 +68,7 @@ impl RotatingFile {
         let rotation = self.rotation;
         // The next rotation tries again after a failure.
         thread::Builder::new().name("log-rotation".to_owned()).spawn(move || clean_up(&path, rotation))?;
+
         // Log collectors must be able to read the new file too, whatever the umask is by now.
         self.file.set_permissions(permissions)
     }
@@ -97,6 +100,7 @@ fn name_parts(path: &Path) -> (String, String) {
 fn clean_up(path: &Path, rotation: Rotation) -> io::Result<()> {
     static RUNNING: Mutex<()> = Mutex::new(());
     let _guard = RUNNING.lock();
+
     let (prefix, suffix) = name_parts(path);
     let is_backup = |name: &String| {
         let time =
@@ -106,6 +110,8 @@ fn clean_up(path: &Path, rotation: Rotation) -> io::Result<()> {
     let entries = fs::read_dir(path.with_file_name("."))?;
     let mut names: Vec<_> =
         entries.filter_map(|it| it.ok()?.file_name().into_string().ok()).filter(is_backup).collect();
+
+    // The names contain the time, so they sort from oldest to newest.
     names.sort();
     for (newer, name) in names.iter().rev().enumerate() {
         let backup = path.with_file_name(name);

@@ -34,6 +34,8 @@ impl Input {
         let mut path = PathBuf::from(name);
         let mut staging = None;
         let mut file = open(&path)?;
+
+        // Decompress into a temporary directory, which lasts as long as the input.
         if CompressionFormat::detect(&file) == Some(CompressionFormat::GZIP) {
             path =
                 staging.insert(StagingDir::temporary()?).state().join(path.file_stem().unwrap_or_default());
@@ -46,6 +48,7 @@ impl Input {
             })?;
             file = open(&path)?;
         }
+
         let Some(CompressionFormat { name: format, command, .. }) = CompressionFormat::detect(&file) else {
             return Ok(Self { name: name.to_owned(), path, _staging: staging });
         };

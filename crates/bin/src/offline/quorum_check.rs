@@ -41,6 +41,7 @@ pub(super) fn objection(
     let Some(RunningQuorum { voters, is_certain }) = found.map_err(|error| invalid(&error))? else {
         return Ok(None);
     };
+
     let voters = voters.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let (message, hint) = if is_certain {
         (

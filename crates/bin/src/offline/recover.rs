@@ -266,6 +266,8 @@ fn execute(
             failure
                 .hint("the node will not start until recovery completes: fix the cause and rerun the command")
         })?;
+
+    // Report what was done.
     if let (Some(StagedState { repaired, .. }), Some(verified)) = (staged, verified) {
         let repaired_parts = if repaired == 0 {
             String::new()
@@ -279,6 +281,8 @@ fn execute(
     lines.push(format!("recovered: revision {revision}, bumped to {bumped}"));
     let warnings = revision_warnings(bumped);
     lines.extend(warnings.iter().map(|warning| format!("note: {warning}")));
+
+    // Tell the operator what to do next.
     lines.push("clients that held locks must restart".to_owned());
     if auth_enabled {
         lines.push(
@@ -294,6 +298,7 @@ fn execute(
         auth_enabled,
         false,
     ));
+
     if let Some(object) = json.as_object_mut() {
         object.insert("revision".to_owned(), revision.into());
         object.insert("bumped_revision".to_owned(), bumped.into());
@@ -333,6 +338,7 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
         Err(DataDirError::Missing(_)) => DataDir::open(dir, id)?,
         opened => opened?,
     };
+
     // The flag may stay in the node's start command, and other members may join before the next start.
     let Some(cluster_state) = data.cluster_state() else { return Ok(data.mark_sole_member()?) };
     let mut report = DataDirReport::inspect(&data)?;
@@ -340,6 +346,7 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
     if report.members().len() < 2 && !data.is_recovery_incomplete() {
         return Ok(data.mark_sole_member()?);
     }
+
     // Applying it again would abandon the members that have joined since, even on an automatic restart.
     if data.was_recovered() && !is_rearmed {
         let advice = "remove the flag; it takes effect again after one start without it";
@@ -350,10 +357,13 @@ fn apply_force(dir: &Path, id: NodeId, is_rearmed: bool) -> Result<(), Failure> 
         );
         return Ok(());
     }
+
+    // Recover as `kvorum recover` does, with this directory as the only survivor.
     let node = SurvivingNode { data: Arc::new(data), cluster_state, report };
     let RecoveryPlan { source, beyond, .. } = RecoveryPlan::best(std::slice::from_ref(&node))?;
     let staged = node.stage(source, &beyond)?;
     let Recovered { revision, bumped, .. } = node.recover(staged, &beyond, false)?;
+
     tracing::warn!(
         code = "new_cluster_forced",
         revision,
@@ -485,6 +495,7 @@ impl<'a> RecoveryPlan<'a> {
             }
             Err(failure) => failure,
         };
+
         for chosen in all.iter().filter(|node| node.report.state == Readability::Intact) {
             let beyond = chosen.beyond_log(&chosen.others_of(all))?;
             if beyond.last().map(|last| last.log_id) >= most_advanced.report.end {
@@ -502,6 +513,7 @@ fn choose(all: &[SurvivingNode]) -> Result<&SurvivingNode, Failure> {
     let Some(chosen) = all.iter().max_by_key(progress) else {
         return Err(Failure::new("data_dir", "no data directory was given"));
     };
+
     let cluster = chosen.cluster_state.cluster_id;
     if let Some(other) = all.iter().find(|node| node.cluster_state.cluster_id != cluster) {
         let theirs = other.cluster_state.cluster_id;
@@ -655,6 +667,7 @@ impl SurvivingNode {
         if others.is_empty() {
             return Vec::new();
         }
+
         let fencing = if fence || self.report.membership().is_voter(mine) {
             "they are fenced only once they reach a member of the new cluster at its old address"
         } else {
@@ -702,6 +715,8 @@ impl SurvivingNode {
         let data = &self.data;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Failure::new("storage", error))?;
+
+        // Determine the committed revision before the recovery begins, which declares the whole log committed.
         let committed = self.committed_revision(&runtime, staged.is_some())?;
         data.begin_recovery()?;
 
@@ -711,6 +726,7 @@ impl SurvivingNode {
         }
         let store =
             runtime.block_on(finish_log(data, self.report.log == Readability::Intact, &ENGINE_OPTIONS))?;
+
         // The log is deleted below, so this is the last chance to stop without losing anything.
         let reached = store.applied_log_id();
         if let Some(end) = beyond.last().map(|last| last.log_id).or(self.report.end)
@@ -735,6 +751,7 @@ impl SurvivingNode {
         )?;
         store.flush()?;
         drop(store);
+
         data.drop_fence()?;
         // From here on, the node can finish the recovery at its next start.
         force_new_cluster_at_start(data.root(), data.node_id())?;
@@ -759,6 +776,8 @@ impl SurvivingNode {
         });
         lines.push(format!("  members: {}", members.collect::<Vec<_>>().join(", ")));
         lines.extend(last_write(data.root(), cluster));
+
+        // Name whatever makes the directory incomplete.
         if report.log == Readability::Missing {
             lines.push("  its log is missing: only the applied state is available".to_owned());
         }

@@ -160,6 +160,8 @@ impl Restored {
         let revision = store.revision();
         let keys = count_keys(&store, &ScanBudget::unlimited())?;
         let leased = leased_keys(&store)?;
+
+        // Clients may have seen later revisions in the old cluster, which the new one must not reuse.
         let bumped = if args.source.keep_revisions {
             revision
         } else {
@@ -172,14 +174,18 @@ impl Restored {
         set_former_archive(&store, origin.cluster_id().unwrap_or_default(), None)?;
         store.close()?;
         complete_state(state)?;
+
         let mut warnings = origin.warnings();
         warnings.extend(revision_warnings(bumped));
+
+        // Counting the omitted keys of an archive takes a second restore, so only a dry run does it.
         if let (Source::Archive(archived), None, true) = (source, keys_omitted, args.dry_run) {
             match archived.keys_changed_between(revision, origin.newest(), &store_dir) {
                 Ok(keys) => keys_omitted = keys,
                 Err(error) => warnings.push(format!("cannot restore the latest state: {error}")),
             }
         }
+
         Ok(Self {
             origin,
             revision,
@@ -209,6 +215,7 @@ impl Restored {
                 format!("{source}, revision {newest} at {}", format_time(replay.replayed.newest.time_ms))
             }
         }];
+
         let time_ms = origin.replayed().and_then(|created| created.time_ms);
         let at = time_ms.map(|time_ms| format!(" at {}", format_time(time_ms))).unwrap_or_default();
         lines.push(format!("restored: revision {revision}{at}, {}", pluralize(*keys, "key")));
@@ -219,6 +226,7 @@ impl Restored {
             alarms.iter().map(|alarm| format!("note: the alarm {alarm} is active, as it was in the source")),
         );
         lines.extend(self.verification_summary());
+
         match &args.data_dir {
             Some(dir) if !args.dry_run => {
                 lines.push(if args.source.keep_revisions {
@@ -253,6 +261,7 @@ impl Restored {
             };
             return format!("omitted: {lost}");
         }
+
         let mut loss = format!("omitted: {}", pluralize(later.unsigned_abs(), "later revision"));
         if let Some(Replayed { time_ms: Some(from), newest, .. }) = self.origin.replayed() {
             let [from, to] = [*from, newest.time_ms].map(format_time);
@@ -295,12 +304,14 @@ impl Restored {
             1 => "the hash of 1 change".to_owned(),
             _ => format!("the hashes of {changes} changes"),
         });
+
         let segments =
             self.origin.replayed().map(|made| made.verified_segments).filter(|segments| *segments > 0);
         let log = segments.map(|segments| match segments {
             1 => "the state after 1 log segment".to_owned(),
             _ => format!("the state after each of {segments} log segments"),
         });
+
         match (changes, log) {
             (Some(changes), Some(log)) => Some(format!("verified: {changes}, and {log}")),
             (Some(changes), None) => Some(format!("verified: {changes}")),
@@ -329,6 +340,7 @@ impl Restored {
             Origin::Archive(_) => ("archive", None),
         };
         let replayed = origin.replayed();
+
         json!({
             "file": args.source.from,
             "source": source,
@@ -381,6 +393,7 @@ pub(super) fn next_steps(
             .to_owned(),
         "`etcdctl member add`.".to_owned(),
     ];
+
     if auth_enabled {
         lines.push(
             "Run `kvorum login` again. If you no longer have the password, run this on the node's machine:"

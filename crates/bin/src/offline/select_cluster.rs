@@ -47,6 +47,7 @@ pub(super) async fn select_cluster(
         let hint = "pass the nodes' --archive-url, or a single backup file in that directory";
         return Err(source_error(format!("there is no archive in {location}")).hint(hint));
     };
+
     if let Some(named) = &args.cluster {
         if clusters.contains(named) {
             return Ok(target.archive(named));
@@ -57,6 +58,8 @@ pub(super) async fn select_cluster(
     if clusters.len() == 1 {
         return Ok(target.archive(first));
     }
+
+    // There are several clusters and the operator named none, so compare their histories.
     let mut all = Vec::new();
     for cluster in &clusters {
         all.extend(Candidate::load(target.archive(cluster)).await?);
@@ -66,6 +69,7 @@ pub(super) async fn select_cluster(
         // All are empty, which the restore itself will report.
         return Ok(target.archive(first));
     }
+
     if let Some(chosen) = select_unambiguous(&all, args.running.as_deref(), until).await {
         return Ok(chosen.archive.clone());
     }
@@ -84,6 +88,8 @@ async fn select_unambiguous<'a>(
     let is_fork = |it: &Candidate| {
         all.iter().any(|other| other.archive.has_same_cluster_id(it.id()) && other.replaces(it))
     };
+
+    // Prefer the running cluster, unless a cluster without a successor ended before it began.
     let is_running = |it: &&Candidate| {
         running.is_some_and(|running| it.archive.has_same_cluster_id(running)) && !is_fork(it)
     };
@@ -100,6 +106,8 @@ async fn select_unambiguous<'a>(
             return Some(chosen);
         }
     }
+
+    // Otherwise start from the clusters that nothing supersedes. If there is only one, use its lineage.
     let last: Vec<_> = all.iter().filter(|it| !superseded.contains(it.id())).collect();
     if let [last] = last[..] {
         let chosen = covering(&last.lineage(all), until)?;
@@ -114,6 +122,8 @@ async fn select_unambiguous<'a>(
         }
         return Some(chosen);
     }
+
+    // Of several lineages, exactly one must cover the requested point.
     let mut found = Vec::new();
     for last in last {
         // Overlapping clusters within one lineage are ambiguous too.

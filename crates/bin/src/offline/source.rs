@@ -67,6 +67,8 @@ impl SourceArgs {
             self.ensure_not_keeping_revisions(from)?;
             return Ok(Source::Archive(ArchiveSource::open(from, self)?));
         }
+
+        // A file that is not a backup is taken for an etcd snapshot.
         let file = Input::open(from)?;
         let is_backup = kvorum_backup_format::is_backup(&file.path)
             .map_err(|error| source_error(format!("cannot read {from}: {error}")))?;
@@ -80,6 +82,7 @@ impl SourceArgs {
             };
             return Ok(Source::Etcd { file, to_revision, checksum, keeps_history: self.keep_revisions });
         }
+
         self.ensure_not_keeping_revisions(from)?;
         let header = kvorum_backup_format::read_header(&file.path).map_err(source_error)?;
         let oldest = header.compacted.max(OLDEST_REVISION);
@@ -235,6 +238,7 @@ impl Source {
             }
         };
         self.check(&store, &origin)?;
+
         let verified = if verify {
             store.close()?;
             let changes =
@@ -244,6 +248,8 @@ impl Source {
         } else {
             None
         };
+
+        // Rewind a state that is past the requested revision, after counting the keys that this changes.
         let mut keys_omitted = None;
         if let Some(revision) = wanted.filter(|revision| store.revision() > *revision) {
             keys_omitted = Some(store.keys_changed_since(revision)?);
