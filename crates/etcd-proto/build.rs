@@ -100,12 +100,14 @@ fn accept_null_in_oneof(source: &str) -> Result<String, Box<dyn Error>> {
 fn write_methods(pool: &DescriptorPool, path: &Path) -> Result<Vec<MessageDescriptor>, Box<dyn Error>> {
     let http =
         pool.get_extension_by_name("google.api.http").ok_or("the google.api.http option is not defined")?;
+    let ours = pool.services().filter(|service| PACKAGES.contains(&service.package_name()));
+    let methods: Vec<_> = ours.flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
+
+    // Each method gets a row of the table, and an arm in each lookup function that leads to that row.
     let mut responses = Vec::new();
     let mut table = String::new();
     let mut by_http_path = String::new();
     let mut by_path = String::new();
-    let ours = pool.services().filter(|service| PACKAGES.contains(&service.package_name()));
-    let methods: Vec<_> = ours.flat_map(|service| service.methods().collect::<Vec<_>>()).collect();
     for (index, method) in methods.iter().enumerate() {
         let paths = http_paths(method, &http)?;
         let grpc_path = format!("/{}/{}", method.parent_service().full_name(), method.name());
@@ -174,7 +176,10 @@ fn write_schemas(mut messages: Vec<MessageDescriptor>, path: &Path) -> Result<()
                 | Kind::Sfixed32
                 | Kind::Sfixed64 => return Err(unsupported.into()),
             };
-            let (number, name, is_repeated) = (field.number(), field.name(), field.is_list());
+
+            let number = field.number();
+            let name = field.name();
+            let is_repeated = field.is_list();
             writeln!(
                 table,
                 "Field {{ number: {number}, name: {name:?}, kind: Kind::{kind}, is_repeated: {is_repeated} }},"

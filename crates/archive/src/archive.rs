@@ -192,9 +192,11 @@ impl Archive {
     /// unordered marks, or is too large. [`ArchiveError::Store`] if the write fails; the segment may exist
     /// anyway.
     pub async fn append(&self, segment: &Segment) -> Result<String, ArchiveError> {
-        let (archive, owned_segment) = (self.clone(), segment.clone());
+        let archive = self.clone();
+        let owned_segment = segment.clone();
         let encode = move || {
-            let (begin, objects) = (owned_segment.header.begin, &archive.objects);
+            let begin = owned_segment.header.begin;
+            let objects = &archive.objects;
             let unnamed = archive.segment_name(&StoredObject::base(begin, 0));
             let (content, checksum) =
                 owned_segment.encode().map_err(|error| objects.content_error(&unnamed, error))?;
@@ -257,7 +259,8 @@ impl RawSegment {
     /// [`ArchiveError::Unencrypted`] if it does not match the key.
     pub async fn decode(self) -> Result<(Segment, String), ArchiveError> {
         let Self { objects, segment: named, name, stored } = self;
-        let (shared, object) = (Arc::clone(&objects), name.clone());
+        let shared = Arc::clone(&objects);
+        let object = name.clone();
         let read = move || {
             let content = shared.decrypt(&object, &stored, true)?;
             drop(stored);

@@ -60,7 +60,8 @@ impl Archive {
     /// # Errors
     /// [`ArchiveError::Store`] if the target cannot be written.
     pub async fn write_base(&self, at: &Position) -> Result<BaseWriter, ArchiveError> {
-        let (objects, name) = (Arc::clone(&self.objects), self.base_name(at));
+        let objects = Arc::clone(&self.objects);
+        let name = self.base_name(at);
         let upload = objects.upload(&name).await?;
         let mut part = BytesMut::new();
         let encryptor = objects.encryptor(&name, &mut part);
@@ -73,7 +74,8 @@ impl Archive {
     /// [`ArchiveError::Missing`] if it does not exist, [`ArchiveError::Corrupt`] if it is empty,
     /// [`ArchiveError::Store`] if the target cannot be read.
     pub async fn read_base(&self, at: &Position) -> Result<BaseReader, ArchiveError> {
-        let (objects, name) = (Arc::clone(&self.objects), self.base_name(at));
+        let objects = Arc::clone(&self.objects);
+        let name = self.base_name(at);
         let (bytes, etag) = objects.head(&name).await?;
         if bytes == 0 {
             return Err(objects.content_error(&name, ContentError::corrupt("it is empty")));

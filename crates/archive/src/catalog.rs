@@ -90,7 +90,9 @@ impl Archive {
             }
         }
         let authenticated = self.authenticated_bases().await?;
-        if let Some(newest) = bases.last().filter(|_| authenticated.is_empty()) {
+        if authenticated.is_empty()
+            && let Some(newest) = bases.last()
+        {
             self.authenticate_base(newest).await?;
         }
         for (base, ends) in bases.iter().zip(&ends).filter(|(base, _)| authenticated.contains(base)) {

@@ -22,7 +22,10 @@ struct Step {
 /// order. There may be holes where segments were lost.
 pub(crate) fn resolve_forks(mut segments: Vec<StoredObject>) -> Vec<StoredObject> {
     segments.sort_unstable_by_key(|segment| (segment.begin, segment.link));
-    let (steps, mut kept) = (steps(segments), Vec::new());
+    let steps = steps(segments);
+    let mut kept = Vec::new();
+
+    // A chain starts at a segment whose predecessor is not in the archive.
     let known: BTreeSet<_> = steps.iter().filter_map(|step| Some(step.segment.link?.own)).collect();
     let is_root = |step: &&Step| step.segment.link.is_some_and(|link| !known.contains(&link.previous));
     let roots: Vec<_> = steps.iter().filter(is_root).collect();
@@ -66,7 +69,8 @@ fn steps(segments: Vec<StoredObject>) -> Vec<Step> {
 /// Returns the last of `segments` that is not on the chain ending in checksum `end`.
 pub(crate) fn find_stray(segments: &[StoredObject], end: u64) -> Option<StoredObject> {
     let by_own: BTreeMap<_, _> = segments.iter().filter_map(|it| Some((it.link?.own, it))).collect();
-    let (mut on_chain, mut next) = (BTreeSet::new(), end);
+    let mut on_chain = BTreeSet::new();
+    let mut next = end;
     while let Some(segment) = by_own.get(&next) {
         // Guard against cycles.
         if !on_chain.insert(next) {

@@ -127,7 +127,8 @@ enum Encoding {
 impl Decryptor {
     /// Starts decrypting the object `name`.
     pub(crate) fn new(key: Option<&Key>, name: &str) -> Self {
-        let (key, name) = (key.cloned(), name.to_owned());
+        let key = key.cloned();
+        let name = name.to_owned();
         Self { key, name, encoding: Encoding::Unknown, number: 0, buffer: BytesMut::new() }
     }
 

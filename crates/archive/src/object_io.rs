@@ -106,7 +106,8 @@ impl Objects {
     }
 
     async fn put(&self, name: &str, content: Bytes, mode: PutMode) -> object_store::Result<()> {
-        let (path, bytes) = (self.path(name), content.len() as u64);
+        let path = self.path(name);
+        let bytes = content.len() as u64;
         with_timeout(bytes, self.store.put_opts(&path, content.into(), mode.into())).await.map(drop)
     }
 
@@ -154,7 +155,8 @@ impl Objects {
         range: Range<u64>,
         etag: Option<&str>,
     ) -> Result<Bytes, ArchiveError> {
-        let (path, bytes) = (self.path(name), range.end.saturating_sub(range.start));
+        let path = self.path(name);
+        let bytes = range.end.saturating_sub(range.start);
         let options = GetOptions::new().with_range(Some(range)).with_if_match(etag);
         let read = async { self.store.get_opts(&path, options).await?.bytes().await };
         let read = with_timeout(bytes, read).await.map_err(|error| self.read_error(name, &error))?;
@@ -210,10 +212,14 @@ impl Objects {
     /// Returns the device and inode numbers of the store's directory, or `None` for a bucket.
     pub(crate) async fn dir_identity(&self) -> Result<Option<(u64, u64)>, ArchiveError> {
         let Some(path) = self.dir.clone() else { return Ok(None) };
-        let (action, name) = ("accessing", "the directory");
+        let action = "accessing";
+        let name = "the directory";
         let stat = move || {
             let found = fs::metadata(path).map_err(|error| error.to_string())?;
-            found.is_dir().then(|| (found.dev(), found.ino())).ok_or_else(|| "not a directory".to_owned())
+            if !found.is_dir() {
+                return Err("not a directory".to_owned());
+            }
+            Ok((found.dev(), found.ino()))
         };
         let result = tokio::time::timeout(BASE_TIMEOUT, self.run_blocking(name, stat)).await;
         let found = result.unwrap_or_else(|_| Ok(Err("timed out".to_owned())))?;
@@ -239,7 +245,8 @@ impl Objects {
         stored: &[u8],
         is_whole: bool,
     ) -> Result<BytesMut, ArchiveError> {
-        let (mut decryptor, mut content) = (self.decryptor(name), BytesMut::new());
+        let mut decryptor = self.decryptor(name);
+        let mut content = BytesMut::new();
         let pushed = decryptor.push(stored, &mut content);
         let read = pushed.and_then(|()| if is_whole { decryptor.finish(&mut content) } else { Ok(()) });
         read.map(|()| content).map_err(|error| self.content_error(name, error))
@@ -265,7 +272,8 @@ impl Objects {
 
     /// Converts a content error into an [`ArchiveError`] for object `name`.
     pub(crate) fn content_error(&self, name: &str, error: ContentError) -> ArchiveError {
-        let (target, object) = (self.location.clone(), name.to_owned());
+        let target = self.location.clone();
+        let object = name.to_owned();
         match error {
             ContentError::WrongKey(reason) => ArchiveError::WrongKey { target, object, reason },
             ContentError::Unencrypted => ArchiveError::Unencrypted { target, object },
@@ -291,19 +299,22 @@ impl Objects {
             "check that the bucket is reachable from here, and that the credentials (AWS_* variables or \
              instance role) allow listing, reading, writing and deleting in it"
         };
-        let (target, object) = (self.location.clone(), name.to_owned());
+        let target = self.location.clone();
+        let object = name.to_owned();
         ArchiveError::Store { target, action, object, reason, remedy }
     }
 
     fn read_error(&self, name: &str, error: &object_store::Error) -> ArchiveError {
-        let (target, object) = (self.location.clone(), name.to_owned());
+        let target = self.location.clone();
+        let object = name.to_owned();
         if matches!(error, object_store::Error::NotFound { .. }) {
             return ArchiveError::Missing { target, object };
         }
         let reason = format_error(error);
         // The message about a local file has its path.
         if self.dir.is_none() && reason.contains(NON_PARTIAL_RESPONSE) {
-            let (action, remedy) = ("reading a range of", RANGE_REQUEST_REMEDY);
+            let action = "reading a range of";
+            let remedy = RANGE_REQUEST_REMEDY;
             return ArchiveError::Store { target, action, object, reason, remedy };
         }
         self.operation_error("reading", name, reason)

@@ -85,7 +85,9 @@ impl StoredObject {
         }
         let mut parts = name.rsplitn(4, '-');
         let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
-        let (own, previous, end) = (number(16)?, number(16)?, number(10)?);
+        let own = number(16)?;
+        let previous = number(16)?;
+        let end = number(10)?;
         let begin = Position::from_name(parts.next()?)?;
         let stored = Self { begin, bytes, link: Some(Link { end, previous, own }) };
         // Reject non-canonical spellings of the numbers.

@@ -200,11 +200,13 @@ impl<'a> Location<'a> {
             return Ok(Self::Bucket(bucket, prefix));
         }
         if text.starts_with("file:") {
-            let url = Url::parse(text).ok().filter(|_| text.starts_with("file:///"));
-            let path = url.and_then(|url| url.to_file_path().ok());
-            return path
-                .map(Self::Directory)
-                .ok_or_else(|| "use an absolute path, as in file:///PATH".to_owned());
+            if text.starts_with("file:///")
+                && let Ok(url) = Url::parse(text)
+                && let Ok(path) = url.to_file_path()
+            {
+                return Ok(Self::Directory(path));
+            }
+            return Err("use an absolute path, as in file:///PATH".to_owned());
         }
         if text.trim().is_empty() || text.contains("://") {
             return Err("expected a directory, or a bucket as s3://BUCKET/PREFIX".to_owned());

@@ -294,7 +294,8 @@ fn header_bytes(mut start: &[u8]) -> Result<usize, FormatError> {
 /// Returns whether `name` is a single path component, which cannot escape the directory that it is joined to.
 fn is_plain_file_name(name: &str) -> bool {
     let mut parts = Path::new(name).components();
-    let (first, second) = (parts.next(), parts.next());
+    let first = parts.next();
+    let second = parts.next();
     let is_one = matches!(first, Some(Component::Normal(part)) if part == name) && second.is_none();
     is_one && !name.contains('\0')
 }

@@ -65,8 +65,11 @@ impl<F: FnMut(Vec<u8>) -> io::Result<()>> Packer<F> {
 
     fn header(&mut self, header: &Header) -> io::Result<()> {
         let json = serde_json::to_vec(header)?;
-        let length = u32::try_from(json.len()).ok().filter(|_| json.len() <= MAX_HEADER_BYTES);
-        let length = length.ok_or_else(|| io::Error::other("the backup header is too long"))?;
+        let length = match u32::try_from(json.len()) {
+            Ok(length) if json.len() <= MAX_HEADER_BYTES => length,
+            _ => return Err(io::Error::other("the backup header is too long")),
+        };
+
         let mut part = MAGIC.to_vec();
         part.extend_from_slice(&FORMAT.to_le_bytes());
         part.extend_from_slice(&length.to_le_bytes());

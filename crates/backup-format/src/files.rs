@@ -95,7 +95,8 @@ pub fn extract(path: &Path, into: &Path) -> Result<Verified, ReadError> {
 /// Passes every part of a backup except its header to `on_part`.
 fn read(path: &Path, mut on_part: impl FnMut(Part) -> Result<(), ReadError>) -> Result<Verified, ReadError> {
     let mut parts = PartReader::open(path)?;
-    let (header, mut bytes) = (parts.header()?, 0);
+    let header = parts.header()?;
+    let mut bytes = 0;
     while let Some(part) = parts.next()? {
         if let Part::Data(data) = &part {
             bytes += data.len() as u64;
@@ -184,7 +185,12 @@ impl Syncer {
     fn start(dir: &Path) -> Result<Self, ReadError> {
         let (files, complete) = sync_channel::<OutputFile>(MAX_PENDING_SYNCS);
         let thread = thread::Builder::new().name("kvorum-sync".to_owned());
-        let started = thread.spawn(move || complete.into_iter().try_for_each(OutputFile::sync));
+        let started = thread.spawn(move || {
+            for file in complete {
+                file.sync()?;
+            }
+            Ok(())
+        });
         let thread = started.map_err(|error| ReadError::file("starting a thread for", dir, error))?;
         Ok(Self { files, thread })
     }

@@ -104,8 +104,13 @@ impl<A: Requester> Driver<A> {
                     // Do not retry: the server considers the operation executed.
                     OpOutcome::Wrong { .. } => break,
                     OpOutcome::Rejected { retry_after, .. } => {
-                        let requested = retry_after.filter(|_| !shared.plan.args.ignore_retry_after);
-                        let wait = requested.unwrap_or_else(|| self.next_backoff());
+                        let wait = if let Some(requested) = retry_after
+                            && !shared.plan.args.ignore_retry_after
+                        {
+                            requested
+                        } else {
+                            self.next_backoff()
+                        };
                         self.wait(wait).await;
                         self.requester.on_rejection().await;
                     }

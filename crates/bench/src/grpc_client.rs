@@ -60,11 +60,14 @@ impl GrpcRequester {
         let connection = if let Some(connection) = &current.connection {
             connection.clone()
         } else {
-            let (shared, endpoint) = (&self.shared, self.shared.route.endpoint(current.endpoint));
+            let shared = &self.shared;
+            let endpoint = shared.route.endpoint(current.endpoint);
             let opened = Connection::open(&shared.plan.connector, endpoint, shared.token.as_ref()).await?;
             current.connection.insert(opened).clone()
         };
-        let (put, range) = (connection.target::<pb::PutRequest>(), connection.target::<pb::RangeRequest>());
+
+        let put = connection.target::<pb::PutRequest>();
+        let range = connection.target::<pb::RangeRequest>();
         self.connection = Some((connection, put, range));
         Ok(())
     }

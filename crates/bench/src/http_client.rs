@@ -37,7 +37,8 @@ impl HttpRequester {
 
     /// Takes the open connection, or opens one.
     async fn connect(&mut self) -> Result<HttpConnection, Failure> {
-        let (Shared { plan, route, token, .. }, open) = (&*self.shared, self.connection.take());
+        let Shared { plan, route, token, .. } = &*self.shared;
+        let open = self.connection.take();
         let connecting = async {
             if let Some(mut connection) = open
                 && connection.is_ready().await

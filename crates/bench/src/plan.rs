@@ -209,9 +209,14 @@ impl Plan {
         args.endpoints = endpoints;
         args.threads = args.threads.min(connections);
         if load {
-            (args.ops, args.sequential, args.warmup) = (Some(args.keys), true, Duration::ZERO);
+            // A load writes every key once, in order.
+            args.ops = Some(args.keys);
+            args.sequential = true;
+            args.warmup = Duration::ZERO;
         }
-        args.duration = args.duration.or(args.ops.is_none().then_some(DEFAULT_DURATION));
+        if args.duration.is_none() && args.ops.is_none() {
+            args.duration = Some(DEFAULT_DURATION);
+        }
         Ok(Self { login: args.login.login()?, args, connector, connections })
     }
 

@@ -120,11 +120,19 @@ impl Report {
                 },
             }
         });
-        let per_operation =
-            |cpu: Duration| (operations > 0).then(|| cpu.as_secs_f64() * 1e6 / operations as f64);
+
         let by_kind =
             stats.errors.iter().map(|(kind, &count)| ErrorKind { kind: kind.clone(), count }).collect();
         let errors = Errors { total: stats.error_count(), by_kind, samples: stats.samples.clone() };
+
+        // CPU time per operation is undefined for a run without operations.
+        let per_operation =
+            |cpu: Duration| (operations > 0).then(|| cpu.as_secs_f64() * 1e6 / operations as f64);
+        let servers_cpu_us_per_operation = if servers.is_empty() {
+            None
+        } else {
+            per_operation(servers.iter().map(ProcessMonitor::cpu).sum())
+        };
         let server = |process: &ProcessMonitor| Server {
             pid: process.pid,
             cpu_seconds: process.cpu().as_secs_f64(),
@@ -155,9 +163,7 @@ impl Report {
             }),
             client: Client { cpu_us_per_operation: client.and_then(|process| per_operation(process.cpu())) },
             servers: servers.iter().map(server).collect(),
-            servers_cpu_us_per_operation: (!servers.is_empty())
-                .then(|| per_operation(servers.iter().map(ProcessMonitor::cpu).sum()))
-                .flatten(),
+            servers_cpu_us_per_operation,
             aborted: *aborted,
         }
     }
@@ -176,6 +182,17 @@ impl Report {
             if self.leader_only { " (leader only)" } else { "" },
             self.seconds
         )?;
+        self.write_latencies(&mut out)?;
+        self.write_failures(&mut out)?;
+        self.write_resource_usage(&mut out)?;
+        if self.aborted {
+            writeln!(out, "aborted: no operation succeeded within --abort-after")?;
+        }
+        Ok(out)
+    }
+
+    /// Writes a table with the rate and the latencies of each kind of operation.
+    fn write_latencies(&self, out: &mut String) -> std::fmt::Result {
         writeln!(
             out,
             "\n{:<10}{:>12}{:>11}{:>11}{:>11}{:>11}{:>11}{:>11}{:>11}",
@@ -189,7 +206,11 @@ impl Report {
             }
             writeln!(out)?;
         }
-        writeln!(out)?;
+        writeln!(out)
+    }
+
+    /// Writes the absent keys, the errors and the longest gap between acknowledged writes.
+    fn write_failures(&self, out: &mut String) -> std::fmt::Result {
         if self.absent > 0 {
             writeln!(out, "reads of absent keys: {}", self.absent)?;
         }
@@ -206,6 +227,11 @@ impl Report {
                 "longest time without an acknowledged write: {longest_gap_ms:.1} ms, starting at {gap_began_at_seconds:.1} s"
             )?;
         }
+        Ok(())
+    }
+
+    /// Writes the CPU time of the load generator, and the CPU time and memory of the servers.
+    fn write_resource_usage(&self, out: &mut String) -> std::fmt::Result {
         if let Some(cpu) = self.client.cpu_us_per_operation {
             writeln!(out, "load generator: {cpu:.1} µs of CPU per operation")?;
         }
@@ -224,10 +250,7 @@ impl Report {
                 mib(server.resident_bytes_after)
             )?;
         }
-        if self.aborted {
-            writeln!(out, "aborted: no operation succeeded within --abort-after")?;
-        }
-        Ok(out)
+        Ok(())
     }
 }
 
@@ -237,7 +260,8 @@ pub(crate) fn write_timeline(path: &Path, slots: &[Slot]) -> io::Result<()> {
     writeln!(file, "seconds,operations,max_latency_ms,errors")?;
     let mut began = Duration::ZERO;
     for Slot { operations, errors, max_latency } in slots {
-        let (seconds, max_ms) = (began.as_secs_f64(), max_latency.as_secs_f64() * 1e3);
+        let seconds = began.as_secs_f64();
+        let max_ms = max_latency.as_secs_f64() * 1e3;
         writeln!(file, "{seconds:.1},{operations},{max_ms:.3},{errors}")?;
         began = began.saturating_add(SLOT);
     }

@@ -43,7 +43,8 @@ pub(crate) struct Route {
 impl Route {
     /// Creates the route for `plan`. Status requests carry `token`.
     pub(crate) fn new(plan: &Plan, token: Option<HeaderValue>) -> Self {
-        let (endpoints, connector) = (plan.args.endpoints.clone(), plan.connector.clone());
+        let endpoints = plan.args.endpoints.clone();
+        let connector = plan.connector.clone();
         Self { endpoints, connector, token, leader_only: plan.args.leader_only, cached: Mutex::new(None) }
     }
 

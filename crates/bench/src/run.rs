@@ -243,7 +243,7 @@ pub(crate) async fn execute_until(
     observer.sample();
     // A timed run counts its full duration, even if no responses arrived near the end.
     let early = plan.args.ops.is_some() || shared.stop.load(Relaxed);
-    let min_elapsed = plan.args.duration.filter(|_| !early).unwrap_or_default();
+    let min_elapsed = if early { Duration::ZERO } else { plan.args.duration.unwrap_or_default() };
     let elapsed = stats.last_end.max(min_elapsed);
     if plan.writes() {
         // Count a gap that is still open, so that a run in which writes never resumed does not look better
@@ -264,7 +264,8 @@ fn spawn(
     let (done, result) = oneshot::channel();
     thread::Builder::new().name(format!("bench-{thread}")).spawn(move || {
         let stats = Arc::new(Mutex::new(Stats::default()));
-        let (connections, threads) = (shared.plan.connections, shared.plan.args.threads);
+        let connections = shared.plan.connections;
+        let threads = shared.plan.args.threads;
         runtime.block_on(async {
             let mut drivers = JoinSet::new();
             for number in (thread..connections).step_by(threads) {

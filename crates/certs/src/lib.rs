@@ -203,7 +203,8 @@ impl CertificateAuthority {
 
     /// Returns the serial number of a certificate, after checking that this CA issued it.
     fn serial(&self, text: &str) -> Result<SerialNumber, Error> {
-        let (own, other) = (certificate(&self.certificate)?, certificate(text)?);
+        let own = certificate(&self.certificate)?;
+        let other = certificate(text)?;
         let own = own.parse_x509().map_err(|_| Error::NoCertificate)?;
         let other = other.parse_x509().map_err(|_| Error::NoCertificate)?;
         if other.verify_signature(Some(own.public_key())).is_err() {

@@ -75,7 +75,8 @@ struct Parts {
 impl Parts {
     fn of_range(mut range: RangeResponse, tail: Option<Tail>) -> Self {
         let Some(tail) = tail else { return Self { tails: Vec::new(), end: range.encode_to_vec() } };
-        let (more, count) = (std::mem::take(&mut range.more), std::mem::take(&mut range.count));
+        let more = std::mem::take(&mut range.more);
+        let count = std::mem::take(&mut range.count);
         let end = RangeResponse { more, count, ..RangeResponse::default() }.encode_to_vec();
         Self { tails: vec![(range.encode_to_vec(), tail)], end }
     }

@@ -188,7 +188,9 @@ fn compute_digest(reader: &Reader) -> Result<u64, ReadError> {
         digest.update(bytes);
         digest.finish().as_ref().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
     };
-    let (revision, auth) = (reader.revision()?, reader.auth()?);
+
+    let revision = reader.revision()?;
+    let auth = reader.auth()?;
     let compacted = reader.info().compact_revision.unwrap_or_default();
     let mut sum = hash("store", format!("{revision} {compacted} {}", auth.enabled).as_bytes());
     let mut add = |part: u64| sum = sum.wrapping_add(part);
@@ -206,13 +208,20 @@ fn compute_digest(reader: &Reader) -> Result<u64, ReadError> {
             (at, Event::Delete { key }) => add(hash(&format!("delete {} ", at.main), &key)),
         }
     }
-    live_at_compaction.into_values().for_each(&mut add);
+    for part in live_at_compaction.into_values() {
+        add(part);
+    }
+
     for lease in reader.leases() {
         let lease = lease?;
         add(hash("lease", format!("{} {}", lease.id, lease.ttl).as_bytes()));
     }
-    auth.users.iter().for_each(|user| add(hash("user", &user.encode_to_vec())));
-    auth.roles.iter().for_each(|role| add(hash("role", &role.encode_to_vec())));
+    for user in &auth.users {
+        add(hash("user", &user.encode_to_vec()));
+    }
+    for role in &auth.roles {
+        add(hash("role", &role.encode_to_vec()));
+    }
     Ok(sum)
 }
 

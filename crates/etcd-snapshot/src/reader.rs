@@ -160,9 +160,12 @@ impl Reader {
     /// # Errors
     /// `Corrupt`, `Undecodable` or `Io`.
     pub fn revision(&self) -> Result<i64, ReadError> {
-        let last = self.buckets.get(KEY_BUCKET).map(|root| self.database.last(root)).transpose()?.flatten();
-        let last = last.map(|last| revision(&last, &last.key)).transpose()?;
-        let last = last.map_or(0, |(revision, _)| revision.main);
+        let mut last = 0;
+        if let Some(root) = self.buckets.get(KEY_BUCKET)
+            && let Some(record) = self.database.last(root)?
+        {
+            last = revision(&record, &record.key)?.0.main;
+        }
         Ok(last.max(self.info.compact_revision.unwrap_or_default()).max(1))
     }
 
@@ -267,7 +270,10 @@ fn read_buckets(database: &Database, root: u64) -> Result<Buckets, ReadError> {
         let Some(name) = READ_BUCKETS.into_iter().find(|name| record.key == name.as_bytes()) else {
             continue;
         };
-        let bucket = Root::decode(&record.value).filter(|_| record.is_bucket);
+        if !record.is_bucket {
+            return Err(undecodable("bucket", &record));
+        }
+        let bucket = Root::decode(&record.value);
         buckets.insert(name, bucket.ok_or(undecodable("bucket", &record))?);
     }
     if !buckets.contains_key(KEY_BUCKET) || !buckets.contains_key(META_BUCKET) {

@@ -170,10 +170,9 @@ impl Tree {
         &mut self,
         pages: &mut Pages<impl Write>,
         height: usize,
-        key: Vec<u8>,
-        child: u64,
+        mut key: Vec<u8>,
+        mut child: u64,
     ) -> io::Result<()> {
-        let (mut key, mut child) = (key, child);
         for branch in self.branches.iter_mut().skip(height) {
             if branch.fits(key.len()) || branch.elements.len() < 3 {
                 branch.add(&key, &[], child);

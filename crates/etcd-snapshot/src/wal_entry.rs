@@ -138,7 +138,11 @@ impl Entry {
 fn harmless_effect(data: &Bytes) -> Option<Effect> {
     let request = HarmlessRequest::decode(data.clone()).ok()?;
     let has_unknown_fields = request.encoded_len() != data.len();
-    match request.operation.filter(|_| !has_unknown_fields)? {
+    if has_unknown_fields {
+        return None;
+    }
+
+    match request.operation? {
         Operation::Alarm(alarm) => {
             (AlarmRequest::decode(alarm).ok()?.action == LIST_ALARMS).then_some(Effect::Harmless)
         }

@@ -76,15 +76,17 @@ fn parse_jwt_options(options: &BTreeMap<&str, &str>) -> Result<Jwt, OptionsError
                 ))
             })?,
     };
-    let file = |name| {
-        let path = options.get(name).filter(|path| !path.is_empty());
-        let read = |path: &&str| {
-            fs::read(path).map_err(|error| invalid(format!("cannot read {name} file {path}: {error}")))
-        };
-        path.map(read).transpose()
-    };
-    let keys = keys::Keys::parse(algorithm, file("priv-key")?, file("pub-key")?)?;
+
+    let private = read_key_file(options, "priv-key")?;
+    let public = read_key_file(options, "pub-key")?;
+    let keys = keys::Keys::parse(algorithm, private, public)?;
     Ok(Jwt::new(algorithm, keys, ttl))
+}
+
+/// Reads the file that the option `name` refers to. Returns `None` if the option is absent or empty.
+fn read_key_file(options: &BTreeMap<&str, &str>, name: &str) -> Result<Option<Vec<u8>>, OptionsError> {
+    let Some(path) = options.get(name).filter(|path| !path.is_empty()) else { return Ok(None) };
+    fs::read(path).map(Some).map_err(|error| invalid(format!("cannot read {name} file {path}: {error}")))
 }
 
 fn algorithm(name: &str) -> Option<Algorithm> {

@@ -132,9 +132,11 @@ impl JwtSigner for RingSigner {
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature is dictated by jsonwebtoken")]
 fn signer_factory(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>, Error> {
-    let family_matches = key.family() == algorithm.family();
-    let private = family_matches.then(|| PrivateKey::parse(*algorithm, key.as_bytes())).flatten();
-    Ok(Box::new(RingSigner { algorithm: *algorithm, key: private.ok_or_else(invalid_key_format)? }))
+    if key.family() != algorithm.family() {
+        return Err(invalid_key_format());
+    }
+    let key = PrivateKey::parse(*algorithm, key.as_bytes()).ok_or_else(invalid_key_format)?;
+    Ok(Box::new(RingSigner { algorithm: *algorithm, key }))
 }
 
 /// A public key, or an HMAC secret.

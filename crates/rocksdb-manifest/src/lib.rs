@@ -78,7 +78,8 @@ impl DataFile {
     pub fn flipped_bit(&self, checksum: u32, length: u64) -> Option<(u64, u8)> {
         /// The Castagnoli polynomial, bit-reversed (RFC 3720, section 12.1).
         const POLYNOMIAL: u32 = 0x82f6_3b78;
-        let (wanted, mut difference) = (self.checksum ^ checksum, 1_u32);
+        let wanted = self.checksum ^ checksum;
+        let mut difference = 1_u32;
         let bit = (0..length * 8).rev().find(|_| {
             difference = (difference >> 1) ^ (POLYNOMIAL * (difference & 1));
             difference == wanted
@@ -92,13 +93,14 @@ impl DataFile {
 /// # Errors
 /// [`ManifestError::Corrupt`] if the content is not a MANIFEST name.
 pub fn manifest_name(current: &[u8]) -> Result<String, ManifestError> {
-    let name = current.strip_suffix(b"\n").and_then(|name| std::str::from_utf8(name).ok());
-    let number = name.and_then(|name| name.strip_prefix(MANIFEST_PREFIX));
-    let is_number = number.is_some_and(|number| number.bytes().all(|digit| digit.is_ascii_digit()));
-    let name = name
-        .filter(|_| is_number)
-        .ok_or_else(|| ManifestError::corrupt(CURRENT, "it does not name a MANIFEST"));
-    name.map(str::to_owned)
+    if let Some(name) = current.strip_suffix(b"\n")
+        && let Ok(name) = std::str::from_utf8(name)
+        && let Some(number) = name.strip_prefix(MANIFEST_PREFIX)
+        && number.bytes().all(|digit| digit.is_ascii_digit())
+    {
+        return Ok(name.to_owned());
+    }
+    Err(ManifestError::corrupt(CURRENT, "it does not name a MANIFEST"))
 }
 
 /// Checks the MANIFEST `name` for corruption that a crash cannot explain.

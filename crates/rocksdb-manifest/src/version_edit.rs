@@ -38,7 +38,9 @@ pub(crate) fn read(manifest: &[u8]) -> Result<Vec<DataFile>, ParseError> {
         let remaining_in_group = edit.remaining_in_group;
         atomic_group.push(edit);
         if remaining_in_group == 0 {
-            atomic_group.drain(..).for_each(|edit| files.apply(edit));
+            for edit in atomic_group.drain(..) {
+                files.apply(edit);
+            }
         }
     }
     Ok(files.live_files())
@@ -57,7 +59,9 @@ pub(crate) fn database_id(manifest: &[u8]) -> Result<Option<String>, ParseError>
 /// Returns the complete records of a MANIFEST. A torn last record is ignored, because it was never committed.
 /// With `after_crash`, a later fragment of it may also be present without its start.
 pub(crate) fn records(manifest: &[u8], after_crash: bool) -> Result<Vec<Vec<u8>>, ParseError> {
-    let (mut records, mut record, mut in_record) = (Vec::new(), Vec::new(), false);
+    let mut records = Vec::new();
+    let mut record = Vec::new();
+    let mut in_record = false;
     for (number, block) in manifest.chunks(BLOCK).enumerate() {
         let mut rest = block;
         // A block's tail that is too short for a header is padding.
@@ -232,7 +236,10 @@ impl<'a> Fields<'a> {
         let _size = self.number()?;
         let _keys = (self.bytes()?, self.bytes()?);
         let _sequences = (self.number()?, self.number()?);
-        let (mut method, mut checksum) = (<&[u8]>::default(), <&[u8]>::default());
+
+        // Tagged fields follow, up to the terminating tag 1.
+        let mut method = <&[u8]>::default();
+        let mut checksum = <&[u8]>::default();
         loop {
             match self.number()? {
                 1 => break,
@@ -251,8 +258,11 @@ impl<'a> Fields<'a> {
     }
 
     fn blob_file(&mut self) -> Result<BlobFile, ParseError> {
-        let (number, count, _bytes) = (self.number()?, self.number()?, self.number()?);
-        let (method, checksum) = (self.bytes()?, self.bytes()?);
+        let number = self.number()?;
+        let count = self.number()?;
+        let _bytes = self.number()?;
+        let method = self.bytes()?;
+        let checksum = self.bytes()?;
         self.end()?;
         Ok(BlobFile { number, count, garbage: 0, checksum: known_checksum(method, checksum)? })
     }
@@ -272,8 +282,12 @@ impl<'a> Fields<'a> {
 }
 
 fn known_checksum(method: &[u8], checksum: &[u8]) -> Result<u32, ParseError> {
-    let crc = checksum.try_into().ok().filter(|_| method == CRC).map(u32::from_be_bytes);
-    crc.ok_or_else(|| ParseError::Unknown("a file without a CRC-32C checksum".to_owned()))
+    if method == CRC
+        && let Ok(crc) = checksum.try_into()
+    {
+        return Ok(u32::from_be_bytes(crc));
+    }
+    Err(ParseError::Unknown("a file without a CRC-32C checksum".to_owned()))
 }
 
 /// The set of files at some point in the MANIFEST, by column family.

@@ -83,7 +83,10 @@ pub fn minutes<T: TryFrom<u128>>(text: &str) -> Result<T, String> {
 /// A year (`1y`) has 365.25 days, so the quarter days of whole years are dropped.
 pub fn days<T: TryFrom<u128>>(text: &str) -> Result<T, String> {
     whole_units(text, Duration::from_secs(86_400), "days").or_else(|error| {
-        let years = years::<u64>(text).ok().filter(|_| duration_with_unit(text).is_some());
+        if duration_with_unit(text).is_none() {
+            return Err(error);
+        }
+        let years = years::<u64>(text).ok();
         years.and_then(|years| T::try_from(u128::from(years) * 1_461 / 4).ok()).ok_or(error)
     })
 }

@@ -101,13 +101,15 @@ impl Servers {
 
     /// Opens connection `number` as a channel, for streaming RPCs.
     async fn channel(&self, number: usize) -> Result<Channel, ScenarioError> {
-        let (endpoint, connector) = (self.endpoint(number)?, self.connector()?);
+        let endpoint = self.endpoint(number)?;
+        let connector = self.connector()?;
         let connect_error = |source| ScenarioError::Connect { endpoint: endpoint.clone(), source };
         let address = format!("{}://{endpoint}", connector.scheme());
         let address = Endpoint::from_shared(address).map_err(connect_error)?.connect_timeout(self.timeout);
         let server = endpoint.clone();
         let connector = tower::service_fn(move |_| {
-            let (connector, server) = (connector.clone(), server.clone());
+            let connector = connector.clone();
+            let server = server.clone();
             async move { connector.connect(&server).await.map(TokioIo::new) }
         });
         address.connect_with_connector(connector).await.map_err(connect_error)

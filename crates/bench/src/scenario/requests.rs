@@ -100,7 +100,8 @@ struct KeepAliveStream {
 
 impl Requests {
     pub(crate) async fn execute(&self) -> Result<Results, ScenarioError> {
-        let (clients, connections) = (self.clients as u64, self.connections as u64);
+        let clients = self.clients as u64;
+        let connections = self.connections as u64;
         at_least_one(&[("--clients", clients), ("--connections", connections), ("--keys", self.keys)])?;
         // The store's revision distinguishes this run's keys from those of earlier runs.
         let one_key = pb::RangeRequest { key: "calls".into(), ..Default::default() };
@@ -114,9 +115,12 @@ impl Requests {
         let until = from + self.duration;
         let mut running: JoinSet<_> = clients.into_iter().map(|client| client.run(from, until)).collect();
         sleep_until(from).await;
-        let (mut processes, events_before) = (self.servers.processes()?, events.load(Relaxed));
+        let mut processes = self.servers.processes()?;
+        let events_before = events.load(Relaxed);
         sleep_until(until).await;
-        processes.iter_mut().for_each(ProcessMonitor::sample);
+        for process in &mut processes {
+            process.sample();
+        }
         let events = events.load(Relaxed) - events_before;
         let mut latencies = latency_histogram();
         while let Some(joined) = running.join_next().await {
@@ -173,7 +177,8 @@ impl Requests {
     }
 
     async fn clients(&self, prefix: &str) -> Result<Vec<Client>, ScenarioError> {
-        let (options, values) = (Arc::new(self.clone()), Arc::new(Values::new(self.value_size, 1)));
+        let options = Arc::new(self.clone());
+        let values = Arc::new(Values::new(self.value_size, 1));
         let mut connections = Vec::new();
         for number in 0..self.connections.min(self.clients) {
             connections.push(self.servers.connection(number).await?);
@@ -204,7 +209,8 @@ impl Client {
     /// Sends requests until `until`. Returns the latencies, in nanoseconds, of those that completed in
     /// `from..until`.
     async fn run(mut self, from: Instant, until: Instant) -> Result<Histogram<u64>, ScenarioError> {
-        let (mut latencies, deadline) = (latency_histogram(), until + self.options.servers.timeout);
+        let mut latencies = latency_histogram();
+        let deadline = until + self.options.servers.timeout;
         let request_loop = async {
             let mut began = Instant::now();
             while began < until {

@@ -193,7 +193,7 @@ fn metadata(http_headers: &HeaderMap) -> HeaderMap {
         // The client may not set headers that belong to the protocol itself.
         let reserved =
             name.starts_with("grpc-") || ["te", "content-type", "content-length", "host"].contains(&name);
-        if let (false, Ok(name)) = (reserved, HeaderName::try_from(name)) {
+        if !reserved && let Ok(name) = HeaderName::try_from(name) {
             headers.append(name, value.clone());
         }
     }
