@@ -126,6 +126,7 @@ fn write_methods(pool: &DescriptorPool, path: &Path) -> Result<Vec<MessageDescri
             writeln!(by_http_path, "{} => {index},", paths.join(" | "))?;
         }
     }
+
     let text = format!(
         "/// Every method of every service, in the order of their definition.\n\
          pub static METHODS: [Method; {}] = [\n{table}];\n\
@@ -148,6 +149,8 @@ fn schema_index(messages: &mut Vec<MessageDescriptor>, message: MessageDescripto
 /// Writes the fields of `messages`, and of the messages that they contain, for `src/transcoder.rs`.
 fn write_schemas(mut messages: Vec<MessageDescriptor>, path: &Path) -> Result<(), Box<dyn Error>> {
     let mut table = String::from("static SCHEMAS: &[&[Field]] = &[\n");
+
+    // The list grows as nested messages are found.
     let mut written = 0;
     while let Some(message) = messages.get(written).cloned() {
         table.push_str("&[");

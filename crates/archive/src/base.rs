@@ -172,12 +172,14 @@ impl BaseReader {
     pub async fn next(&mut self) -> Result<Option<Bytes>, ArchiveError> {
         let mut content = BytesMut::new();
         while content.is_empty() {
+            // At the end of the object, the decryptor releases the last chunk.
             if self.read == self.bytes {
                 let Some(decryptor) = self.decryptor.take() else { return Ok(None) };
                 let end = decryptor.finish(&mut content);
                 end.map_err(|error| self.objects.content_error(&self.name, error))?;
                 return Ok(Some(content.freeze()).filter(|rest| !rest.is_empty()));
             }
+
             let length = match self.read {
                 0 => FIRST_READ_BYTES,
                 _ if self.objects.is_local() => DIR_READ_BYTES,
@@ -186,6 +188,7 @@ impl BaseReader {
             let end = self.bytes.min(self.read + length);
             let chunk = self.objects.read_range(&self.name, self.read..end, self.etag.as_deref()).await?;
             self.read = end;
+
             if let Some(decryptor) = &mut self.decryptor {
                 if decryptor.is_plain() {
                     // Avoid a copy: backups are large.

@@ -73,6 +73,7 @@ impl Archive {
         let bases = self.bases().await?;
         let bytes = bases.iter().map(|base| base.bytes).sum();
         let mut catalog = Catalog { windows: Vec::new(), bases: bases.len() as u64, segments: 0, bytes };
+
         let mut segments = Vec::new();
         let mut listing = self.objects.list(&self.subdir("log"), None);
         while let Some(segment) = listing.next_stored().await? {
@@ -80,6 +81,7 @@ impl Archive {
             catalog.bytes += segment.bytes;
             segments.push(segment);
         }
+
         // For each base, the first and last segment before the next base.
         let mut ends: Vec<Option<(StoredObject, StoredObject)>> = vec![None; bases.len()];
         for segment in resolve_forks(segments) {
@@ -89,12 +91,16 @@ impl Archive {
                 *ends = Some((ends.map_or(segment, |(first, _)| first), segment));
             }
         }
+
+        // Only authenticated bases count. If there is none, report why the newest one is not.
         let authenticated = self.authenticated_bases().await?;
         if authenticated.is_empty()
             && let Some(newest) = bases.last()
         {
             self.authenticate_base(newest).await?;
         }
+
+        // Each base gives a window of restorable revisions. Windows that touch are merged.
         for (base, ends) in bases.iter().zip(&ends).filter(|(base, _)| authenticated.contains(base)) {
             let to = match ends {
                 Some((_, last)) => self.reachable_end(last).await?,
@@ -108,6 +114,7 @@ impl Archive {
                 None => None,
             };
             let from = from.unwrap_or(base.begin);
+
             if let Some(window) = catalog.windows.last_mut()
                 && window.to.revision >= from.revision
             {
@@ -181,6 +188,8 @@ impl Archive {
         for segment in self.segments(from).await? {
             let preamble = self.preamble(&segment).await?;
             let SegmentHeader { begin, end, previous, .. } = preamble.header;
+
+            // Only a base can bridge a gap in the log.
             let starts_new_chain = previous.is_empty() && bases.iter().any(|base| base.begin == begin);
             if begin.index > reached.index && !starts_new_chain {
                 // Listing a growing directory may miss a segment but show its successor.
@@ -191,6 +200,8 @@ impl Archive {
                 let object = self.segment_name(&StoredObject::base(reached, 0));
                 return Err(ArchiveError::Missing { target: self.objects.location().to_owned(), object });
             }
+
+            // A segment that names a predecessor must match one of those that end where it begins, if there are any.
             ends.retain(|(end, _)| *end >= begin);
             let mut before = ends.iter().filter(|(end, _)| *end == begin).peekable();
             if !previous.is_empty()

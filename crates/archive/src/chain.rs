@@ -29,6 +29,7 @@ pub(crate) fn resolve_forks(mut segments: Vec<StoredObject>) -> Vec<StoredObject
     let known: BTreeSet<_> = steps.iter().filter_map(|step| Some(step.segment.link?.own)).collect();
     let is_root = |step: &&Step| step.segment.link.is_some_and(|link| !known.contains(&link.previous));
     let roots: Vec<_> = steps.iter().filter(is_root).collect();
+
     let mut last = None;
     for branches in roots.chunk_by(|one, other| one.segment.begin == other.segment.begin) {
         let mut step = branches.iter().copied().max_by_key(|step| step.reach);

@@ -147,10 +147,12 @@ impl Decryptor {
             out.extend_from_slice(input);
             return Ok(());
         }
+
         self.buffer.extend_from_slice(input);
         if matches!(self.encoding, Encoding::Unknown) {
             self.encoding = self.read_header()?;
         }
+
         match &self.encoding {
             Encoding::Unknown => {}
             Encoding::Plain => out.extend_from_slice(&self.buffer.split()),
@@ -207,12 +209,15 @@ impl Decryptor {
         if self.buffer.len() < HEADER_BYTES {
             return Ok(Encoding::Unknown);
         }
+
         let header = self.buffer.split_to(HEADER_BYTES);
         let mut rest = header.get(MAGIC.len()..).unwrap_or_default();
         let found = u32::from_le_bytes(take_array(&mut rest));
         if found != FORMAT {
             return Err(unsupported_format(found, FORMAT));
         }
+
+        // The header's check value tells a wrong key from corrupt content.
         let salt: [u8; SALT_BYTES] = take_array(&mut rest);
         let Some(key) = &self.key else {
             return Err(ContentError::WrongKey(

@@ -157,6 +157,8 @@ impl Preamble {
         if found != FORMAT {
             return Err(unsupported_format(found, FORMAT));
         }
+
+        // The length is not verified yet, so bound it before asking for that many bytes.
         let length = usize::try_from(u32::from_le_bytes(take_array(&mut start))).unwrap_or(usize::MAX);
         if length > MAX_HEADER_BYTES {
             return Err(ContentError::corrupt("its header exceeds the maximum size"));
@@ -167,6 +169,8 @@ impl Preamble {
         let entries_checksum: [u8; CHECKSUM_BYTES] = take_array(&mut end);
         let checksum: [u8; CHECKSUM_BYTES] = take_array(&mut end);
         let frame_bytes = u64::from_le_bytes(take_array(&mut end));
+
+        // Verify the checksum before interpreting the header.
         let covered = START_BYTES + length + ENTRY_INFO_BYTES;
         if sha256(bytes.get(..covered).unwrap_or_default()) != checksum {
             return Err(ContentError::corrupt("checksum mismatch in its header"));

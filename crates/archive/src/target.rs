@@ -199,6 +199,7 @@ impl<'a> Location<'a> {
             let prefix = ObjectPath::parse(prefix).map_err(|_| invalid.to_owned())?;
             return Ok(Self::Bucket(bucket, prefix));
         }
+
         if text.starts_with("file:") {
             if text.starts_with("file:///")
                 && let Ok(url) = Url::parse(text)
@@ -208,6 +209,7 @@ impl<'a> Location<'a> {
             }
             return Err("use an absolute path, as in file:///PATH".to_owned());
         }
+
         if text.trim().is_empty() || text.contains("://") {
             return Err("expected a directory, or a bucket as s3://BUCKET/PREFIX".to_owned());
         }

@@ -90,15 +90,19 @@ impl<A: Requester> Driver<A> {
         let shared = Arc::clone(&self.shared);
         self.requester.prepare().await;
         let began = shared.begin().await;
+
+        // Clients that share a connection take turns. A client's latency includes the wait for its turn.
         let mut waiting: VecDeque<Instant> = std::iter::repeat_n(began, self.clients).collect();
         let mut now = began;
         while let Some(since) = waiting.pop_front() {
             let Some(ticket) = shared.next(now, &mut self.rng) else { break };
             let measured = shared.is_measured(now);
+
             loop {
                 let outcome = self.requester.execute(ticket.operation, ticket.key, &mut self.rng).await;
                 now = Instant::now();
                 self.record(ticket.operation, ticket.key, &outcome, measured, since, now);
+
                 match outcome {
                     OpOutcome::Succeeded { .. } => break self.backoff = INITIAL_BACKOFF,
                     // Do not retry: the server considers the operation executed.
@@ -120,6 +124,7 @@ impl<A: Requester> Driver<A> {
                         self.requester.on_failure().await;
                     }
                 }
+
                 now = Instant::now();
                 if !ticket.retry_until_success || shared.is_over(now) {
                     break;
@@ -143,6 +148,7 @@ impl<A: Requester> Driver<A> {
         if !measured {
             return;
         }
+
         let at = shared.since_start(now);
         // Nothing here panics midway, so the counts behind a poisoned lock are consistent.
         let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
@@ -164,6 +170,7 @@ impl<A: Requester> Driver<A> {
                 (kind.as_str(), detail)
             }
         };
+
         let server = self.requester.server();
         stats.record_failure(kind, &format!("{} of key {key} at {server}: {what}", operation.name()), at);
     }

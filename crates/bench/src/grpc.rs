@@ -126,11 +126,13 @@ impl Connection {
         target: Uri,
         message: &C,
     ) -> Result<C::Response, RpcError> {
+        // A gRPC frame is a compression flag, the length and the message.
         let len = message.encoded_len();
         let mut frame = BytesMut::with_capacity(PREFIX.saturating_add(len));
         frame.put_u8(0);
         frame.put_u32(u32::try_from(len).expect("requests are far smaller than 4 GiB"));
         message.encode(&mut frame).expect("the buffer grows");
+
         let mut request = Request::new(Full::new(frame.freeze()));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = target;
@@ -143,11 +145,14 @@ impl Connection {
         }
         // A trailers-only response carries its status in the headers.
         status(response.headers())?;
+
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| Failure::Transport(io::Error::other(error)))?;
         if let Some(trailers) = body.trailers() {
             status(trailers)?;
         }
+
+        // The body must be exactly one uncompressed frame.
         let mut body = body.to_bytes();
         if body.len() < PREFIX || body.get_u8() != 0 || body.get_u32() as usize != body.len() {
             return Err(Failure::InvalidMessage.into());

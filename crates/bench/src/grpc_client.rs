@@ -84,12 +84,14 @@ impl Requester for GrpcRequester {
         {
             return failure.into();
         }
+
         let Self { shared, connection, timer, .. } = self;
         let (connection, put, range) = connection.as_mut().expect("connected above");
         let values = &shared.values;
         let mut key = vec![0; shared.plan.args.key_size];
         write_key(&mut key, number);
         let key = Bytes::from(key);
+
         let deadline = Instant::now() + shared.plan.args.timeout;
         let response = if operation.is_write() {
             let request = pb::PutRequest { key, value: values.pick_shared(rng), ..Default::default() };
@@ -102,6 +104,7 @@ impl Requester for GrpcRequester {
             response
                 .map(|response| response.map(|response| check_range(&response, &request.key, values.size())))
         };
+
         match response.unwrap_or(Err(Failure::Timeout.into())) {
             Ok(Verdict::Done) => OpOutcome::Succeeded { absent: false },
             Ok(Verdict::Absent) => OpOutcome::Succeeded { absent: true },

@@ -171,6 +171,8 @@ impl Plan {
         let grpc = args.api == Api::Grpc;
         let connections = args.connections.unwrap_or(args.clients);
         let needed = key_size_needed(args.keys);
+
+        // Report the first rule that the options violate.
         let checks = [
             (args.clients > 0, "--clients must be at least 1".to_owned()),
             (args.keys > 0, "--keys must be at least 1".to_owned()),
@@ -201,12 +203,15 @@ impl Plan {
         if let Some((_, message)) = checks.into_iter().find(|(is_valid, _)| !is_valid) {
             return Err(InvalidOptions(message));
         }
+
         if args.endpoints.is_empty() {
             args.endpoints.push("127.0.0.1:21001".to_owned());
         }
         let endpoints = args.endpoints.iter().map(|text| endpoint(text)).collect::<Result<_, _>>()?;
         let connector = Connector::new(&args.endpoints, &args.tls, args.api)?;
         args.endpoints = endpoints;
+
+        // A thread without a connection would have nothing to do.
         args.threads = args.threads.min(connections);
         if load {
             // A load writes every key once, in order.

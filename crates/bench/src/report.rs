@@ -104,6 +104,8 @@ impl Report {
         let rate = |count: u64| {
             if elapsed.is_zero() { 0.0 } else { count as f64 / elapsed.as_secs_f64() }
         };
+
+        // The histograms count nanoseconds, and the report has microseconds.
         let kinds = stats.latencies().map(|(operation, latencies)| {
             let at = |quantile| latencies.value_at_quantile(quantile) as f64 / 1e3;
             OperationStats {
@@ -141,6 +143,7 @@ impl Report {
             resident_bytes_max: process.max_resident_bytes,
             resident_bytes_after: process.last.resident_bytes,
         };
+
         Self {
             workload: plan.workload_name(),
             api: plan.args.api.name(),
@@ -214,6 +217,7 @@ impl Report {
         if self.absent > 0 {
             writeln!(out, "reads of absent keys: {}", self.absent)?;
         }
+
         writeln!(out, "errors: {}", self.errors.total)?;
         for ErrorKind { kind, count } in &self.errors.by_kind {
             writeln!(out, "  {count:>8}  {kind}")?;
@@ -221,6 +225,7 @@ impl Report {
         for sample in &self.errors.samples {
             writeln!(out, "  example: {sample}")?;
         }
+
         if let Some(Writes { longest_gap_ms, gap_began_at_seconds }) = &self.writes {
             writeln!(
                 out,
@@ -238,6 +243,7 @@ impl Report {
         if let Some(cpu) = self.servers_cpu_us_per_operation {
             writeln!(out, "servers: {cpu:.1} µs of CPU per operation")?;
         }
+
         for server in &self.servers {
             let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
             writeln!(

@@ -206,12 +206,17 @@ pub(crate) async fn execute_until(
     if plan.args.leader_only && shared.route.leader().await.is_none() {
         return Err(RunError::NoLeader(plan.args.endpoints.join(", ")));
     }
+
+    // Start observing the servers before any load reaches them.
     let servers =
         plan.args.pids.iter().map(|&pid| ProcessMonitor::start(pid).ok_or(RunError::NoProcess(pid)));
     let mut observer = Observer::new(Arc::clone(&shared), servers.collect::<Result<_, _>>()?);
     let mut threads = (0..plan.args.threads)
         .map(|thread| spawn(Arc::clone(&shared), thread))
         .collect::<io::Result<JoinSet<_>>>()?;
+
+    // Collect each thread's statistics as it ends. A signal only asks the threads to stop, so the run is still
+    // reported.
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut interrupt = pin!(tokio::signal::ctrl_c());
@@ -241,6 +246,7 @@ pub(crate) async fn execute_until(
         }
     }
     observer.sample();
+
     // A timed run counts its full duration, even if no responses arrived near the end.
     let early = plan.args.ops.is_some() || shared.stop.load(Relaxed);
     let min_elapsed = if early { Duration::ZERO } else { plan.args.duration.unwrap_or_default() };

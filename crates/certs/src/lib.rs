@@ -178,6 +178,8 @@ impl CertificateAuthority {
         days: u32,
     ) -> Result<String, Error> {
         let now = OffsetDateTime::now_utc();
+
+        // A certificate that is already revoked keeps its original revocation time.
         for text in certificates {
             let serial_number = self.serial(text)?;
             if revoked.iter().all(|known| known.serial_number != serial_number) {
@@ -189,6 +191,7 @@ impl CertificateAuthority {
                 });
             }
         }
+
         let crl = CertificateRevocationListParams {
             this_update: now - BACKDATE,
             next_update: now + Duration::days(days.into()),

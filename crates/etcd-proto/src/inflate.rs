@@ -62,6 +62,7 @@ where
 {
     loop {
         if let Some(Prefix { is_compressed, length }) = Prefix::parse(buffer) {
+            // Reject an oversized message by its prefix, without waiting for the rest.
             if length > max_bytes {
                 return Err(too_large(length, max_bytes));
             }
@@ -70,6 +71,8 @@ where
                 if !is_compressed {
                     return Ok(Some(message));
                 }
+
+                // Check and admit the decompressed size before any memory is spent on it.
                 message.advance(PREFIX_BYTES);
                 let length = inflated_length(&message);
                 if length > max_bytes {
@@ -79,6 +82,8 @@ where
                 return offload(length, move || inflate(&message, length)).await?.map(Some);
             }
         }
+
+        // The buffer holds no complete message yet.
         match body.frame().await {
             // Request trailers are ignored.
             Some(frame) => buffer.extend_from_slice(&frame?.into_data().unwrap_or_default()),

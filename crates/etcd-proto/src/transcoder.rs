@@ -124,6 +124,8 @@ impl Transcoder {
     /// input.
     fn convert_field(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Result<bool, JsonEncodeError> {
         let Some(message) = self.open.last_mut() else { return Ok(false) };
+
+        // A field starts with its key and a varint, which is either the value or its length.
         let in_message = self.remaining - message.end;
         let mut rest = input.get(..in_message).unwrap_or(input);
         let available = rest.len();
@@ -132,9 +134,13 @@ impl Transcoder {
             let is_incomplete = available < in_message.min(MAX_FIELD_HEADER_BYTES);
             return if is_incomplete { Ok(false) } else { Err(JsonEncodeError("a field is malformed")) };
         };
+
         let mut fields = SCHEMAS.get(message.schema.0).copied().unwrap_or_default().iter();
         let field =
             fields.find(|field| field.number == number).ok_or(JsonEncodeError("a field is unknown"))?;
+
+        // The wire type must match the schema, and the length must fit into the enclosing message. A string is
+        // converted only once it is complete.
         let mut consumed = available - rest.len();
         let length = usize::try_from(value).ok().filter(|length| *length <= in_message - consumed);
         let length = match (field.kind, wire_type, length) {
@@ -149,6 +155,7 @@ impl Transcoder {
             }
             _ => return Err(JsonEncodeError("a field has the wrong type or length")),
         };
+
         message.begin_value(field, out);
         // Writing to a vector cannot fail.
         match field.kind {

@@ -226,6 +226,7 @@ impl Walk<'_> {
         if let Some(root) = self.root.take() {
             self.path.push((self.database.root_page(root)?, 0));
         }
+        // `path` holds the pages from the root down, each with the number of elements already visited.
         while let Some((page, next)) = self.path.last_mut() {
             if *next == page.count {
                 self.path.pop();
@@ -233,6 +234,7 @@ impl Walk<'_> {
             }
             let index = if self.is_reversed { page.count - 1 - *next } else { *next };
             *next += 1;
+
             if page.is_leaf {
                 let record = page.record(self.database, index)?;
                 let order = if self.is_reversed { Ordering::Greater } else { Ordering::Less };
@@ -242,6 +244,8 @@ impl Walk<'_> {
                 self.last_key = Some(record.key.clone());
                 return Ok(Some(record));
             }
+
+            // Descend. The depth limit also ends a cycle of pages in a corrupt file.
             let child = page.child(index).ok_or_else(|| corrupt(page.id, "truncated element"))?;
             let child = Page::load(self.database, child)?;
             if child.count == 0 {

@@ -75,11 +75,14 @@ impl EtcdDir {
     pub fn read(dir: &Path, wal_dir: Option<&Path>) -> Result<Self, DirError> {
         let path = Self::database_path(dir);
         let file = File::open(&path).map_err(|error| unreadable(&path, error))?;
+
+        // A running etcd holds an exclusive lock on its database.
         let is_running = match file.try_lock_shared() {
             Ok(()) => false,
             Err(TryLockError::WouldBlock) => true,
             Err(TryLockError::Error(error)) => return Err(unreadable(&path, error)),
         };
+
         let database = Reader::open(file).map_err(|error| unreadable(&path, error))?;
         let revision = database.revision().map_err(|error| unreadable(&path, error))?;
         let stored: Result<_, _> =
@@ -95,6 +98,8 @@ impl EtcdDir {
                 .ok_or(missing)?,
             found => found?,
         };
+
+        // An applied entry is committed, even if the WAL does not record that yet.
         let committed = wal.commit_index.max(applied_index);
         let membership = read_membership(dir, &wal_dir, &wal, committed, &stored)?;
         Ok(Self {
@@ -156,6 +161,7 @@ fn read_membership(
     committed: u64,
     stored: &StoredNames,
 ) -> Result<Membership, DirError> {
+    // Start from the newest committed snapshot. The WAL must have every committed entry after it.
     let snapshots = wal.snapshots.iter().filter(|snapshot| snapshot.index <= committed);
     let snapshot = snapshots.max_by_key(|snapshot| snapshot.index).copied().unwrap_or_default();
     if wal.last_absent > snapshot.index || committed > wal.last_entry.max(snapshot.index) {
@@ -163,6 +169,7 @@ fn read_membership(
             format!("the WAL is corrupt: it lacks entries between {} and {committed}", snapshot.index);
         return Err(unreadable(wal_dir, reason));
     }
+
     let mut membership = Membership::default();
     if snapshot.index > 0 {
         let path = dir.join(format!("member/snap/{:016x}-{:016x}.snap", snapshot.term, snapshot.index));
@@ -170,6 +177,8 @@ fn read_membership(
         membership = Membership::from_snap_file(contents.into())
             .ok_or_else(|| unreadable(&path, "the file is corrupt"))?;
     }
+
+    // Replay the committed changes that follow the snapshot.
     for (index, effect) in
         wal.effects.iter().filter(|(index, _)| snapshot.index < *index && *index <= committed)
     {
@@ -194,6 +203,7 @@ fn compute_digest(reader: &Reader) -> Result<u64, ReadError> {
     let compacted = reader.info().compact_revision.unwrap_or_default();
     let mut sum = hash("store", format!("{revision} {compacted} {}", auth.enabled).as_bytes());
     let mut add = |part: u64| sum = sum.wrapping_add(part);
+
     // A restore may or may not finish a scheduled compaction, so count only what survives it.
     let mut live_at_compaction = HashMap::new();
     for event in reader.keys() {

@@ -159,14 +159,18 @@ impl Membership {
             self.members.remove(&id);
             return Some(());
         }
+
         let context: RaftAttributes = serde_json::from_slice(&change.context).ok()?;
         let is_promotion = context.is_promote;
         let proposed = context.into_member(id);
+
         let others = || self.members.values().filter(|other| other.id != id);
         let is_url_taken =
             others().flat_map(|other| &other.peer_urls).any(|url| proposed.peer_urls.contains(url));
         // The limit is a flag of etcd, so only the database shows whether a second learner was within it.
         let exceeds_learner_limit = others().any(|other| other.is_learner) && !stored.contains_key(&id);
+
+        // A committed change can still be invalid, and then has no effect.
         match (change.action, self.members.get_mut(&id)) {
             (ADD_VOTER, Some(member)) if is_promotion && member.is_learner => {
                 member.is_learner = false;

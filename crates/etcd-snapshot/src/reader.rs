@@ -276,6 +276,7 @@ fn read_buckets(database: &Database, root: u64) -> Result<Buckets, ReadError> {
         let bucket = Root::decode(&record.value);
         buckets.insert(name, bucket.ok_or(undecodable("bucket", &record))?);
     }
+
     if !buckets.contains_key(KEY_BUCKET) || !buckets.contains_key(META_BUCKET) {
         return Err(ReadError::NotEtcd("the database has no `key` bucket or no `meta` bucket"));
     }

@@ -106,8 +106,10 @@ impl Wal {
         if self.is_torn {
             return Err(WalError::Discontinuous);
         }
+
         let mut offset = 0;
         loop {
+            // The top byte of the header is not part of the length. Zeros mark the end of the written records.
             let header = read_up_to(&mut file, WORD_BYTES)?;
             let length = header.first_chunk().map_or(0, |word| u64::from_le_bytes(*word) << 8 >> 8);
             if length == 0 {
@@ -117,12 +119,16 @@ impl Wal {
             if length > MAX_RECORD_BYTES {
                 return Err(WalError::Corrupt(offset));
             }
+
+            // A record is padded to whole words. If the file ends inside it, its write was interrupted.
             let padded_length = length.next_multiple_of(WORD_BYTES);
             let padded = read_up_to(&mut file, padded_length)?;
             if padded.len() as u64 != padded_length {
                 self.is_torn = true;
                 return Ok(());
             }
+
+            // An invalid record is a torn write only if one of its sectors was never written.
             match Record::decode(padded.slice(..length as usize)) {
                 Ok(record) if self.continues_with(&record) => {
                     let is_known = self.add(record).unwrap_or(false);

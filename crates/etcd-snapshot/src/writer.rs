@@ -364,6 +364,7 @@ fn check_event(revision: Revision, event: &Event) -> Result<(), WriteError> {
     if event.key().is_empty() {
         return Err(invalid("event", "its key is empty"));
     }
+
     if let Event::Put(put) = event {
         let is_valid = put.mod_revision == revision.main
             && (1..=revision.main).contains(&put.create_revision)

@@ -31,6 +31,7 @@ impl Keys {
         private: Option<Vec<u8>>,
         public: Option<Vec<u8>>,
     ) -> Result<Self, OptionsError> {
+        // HMAC signs and verifies with the same secret.
         let family = algorithm.family();
         if family == AlgorithmFamily::Hmac {
             let secret = private.filter(|secret| !secret.is_empty());
@@ -43,6 +44,8 @@ impl Keys {
                 verifier: DecodingKey::from_secret(&secret).map_err(failed)?,
             });
         }
+
+        // With only a public key, tokens can be verified but not issued.
         let public = public.map(|file| public_bits(&file)).transpose()?;
         let Some(private) = private else {
             let missing = OptionsError::MissingKey("priv-key or pub-key must name a file");
@@ -52,12 +55,15 @@ impl Keys {
             }
             return Ok(Self { signer: None, verifier: decoding_key(family, &public) });
         };
+
+        // The private key determines the public key. One that was given as well must match it.
         let private = private_der(family, &private)?;
         let derived_public = provider::derive_public_key(algorithm, &private)
             .ok_or_else(|| invalid_key("priv-key", &format!("not a valid key for {algorithm:?}")))?;
         if public.is_some_and(|public| public != derived_public) {
             return Err(OptionsError::Mismatch);
         }
+
         let signer = match family {
             AlgorithmFamily::Rsa => EncodingKey::from_rsa_der(&private),
             AlgorithmFamily::Ec => EncodingKey::from_ec_der(&private),

@@ -56,6 +56,7 @@ fn parse_jwt_options(options: &BTreeMap<&str, &str>) -> Result<Jwt, OptionsError
     if let Some(unknown) = options.keys().find(|name| !KNOWN.contains(name)) {
         return Err(invalid(format!("unknown option {unknown}; expected one of {}", KNOWN.join(", "))));
     }
+
     let method = options.get("sign-method").copied().unwrap_or_default();
     if method == "ES512" {
         return Err(invalid(
@@ -66,6 +67,7 @@ fn parse_jwt_options(options: &BTreeMap<&str, &str>) -> Result<Jwt, OptionsError
         let known = "RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, HS256, HS384, HS512 or EdDSA";
         invalid(format!("invalid sign-method {method:?}; expected {known}"))
     })?;
+
     let ttl = match options.get("ttl") {
         None | Some(&"") => DEFAULT_TTL,
         Some(text) => kvorum_units::duration_with_unit(text)

@@ -68,6 +68,7 @@ pub(crate) fn records(manifest: &[u8], after_crash: bool) -> Result<Vec<Vec<u8>>
         while let Some((header, payload)) = rest.split_first_chunk::<HEADER>() {
             let at = number * BLOCK + block.len() - rest.len();
             let corrupt = |reason: &str| ParseError::Corrupt(format!("{reason} at byte {at}"));
+
             // Preallocated space that was never written.
             if *header == [0; HEADER] {
                 let only_zeros_follow =
@@ -78,6 +79,9 @@ pub(crate) fn records(manifest: &[u8], after_crash: bool) -> Result<Vec<Vec<u8>>
                     Err(corrupt("zero-filled gap"))
                 };
             }
+
+            // A fragment may be cut short only by the end of the file. If a part of it matches the checksum, it is
+            // complete and its length is corrupt.
             let &[c0, c1, c2, c3, l0, l1, kind] = header;
             let stored = unmask_crc(u32::from_le_bytes([c0, c1, c2, c3]));
             let length = usize::from(u16::from_le_bytes([l0, l1]));
@@ -93,6 +97,8 @@ pub(crate) fn records(manifest: &[u8], after_crash: bool) -> Result<Vec<Vec<u8>>
             if crc32c::crc32c_append(seed, payload) != stored {
                 return Err(corrupt("checksum mismatch"));
             }
+
+            // A record is one full fragment, or a first, any number of middle and a last one.
             let (begins, ends) = match kind {
                 1 => (true, true),
                 2 => (true, false),

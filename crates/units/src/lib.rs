@@ -149,6 +149,8 @@ pub fn go_duration_nanos(text: &str) -> Option<i128> {
     if rest == "0" {
         return Some(0);
     }
+
+    // The rest is a sequence of amounts, each followed by its unit.
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let mut sum = None;
     while !rest.is_empty() {

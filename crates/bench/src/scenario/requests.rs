@@ -103,6 +103,7 @@ impl Requests {
         let clients = self.clients as u64;
         let connections = self.connections as u64;
         at_least_one(&[("--clients", clients), ("--connections", connections), ("--keys", self.keys)])?;
+
         // The store's revision distinguishes this run's keys from those of earlier runs.
         let one_key = pb::RangeRequest { key: "calls".into(), ..Default::default() };
         let header = self.servers.connection(0).await?.call(&one_key).await?.header;
@@ -114,6 +115,8 @@ impl Requests {
         let from = Instant::now() + self.warmup;
         let until = from + self.duration;
         let mut running: JoinSet<_> = clients.into_iter().map(|client| client.run(from, until)).collect();
+
+        // Measure the servers and the events only after the warmup.
         sleep_until(from).await;
         let mut processes = self.servers.processes()?;
         let events_before = events.load(Relaxed);
@@ -122,6 +125,8 @@ impl Requests {
             process.sample();
         }
         let events = events.load(Relaxed) - events_before;
+
+        // A failed client or watcher invalidates the measurement.
         let mut latencies = latency_histogram();
         while let Some(joined) = running.join_next().await {
             latencies += joined.map_err(|_| ScenarioError::TaskLost)??;
@@ -183,8 +188,12 @@ impl Requests {
         for number in 0..self.connections.min(self.clients) {
             connections.push(self.servers.connection(number).await?);
         }
+
+        // Only lease renewals need a stream for each client.
         let streams = if self.kind == Kind::Renew { self.clients } else { 0 };
         let mut channels = self.servers.channels(self.connections, streams).await?.into_iter();
+
+        // The clients share the connections round-robin.
         let mut clients = Vec::with_capacity(self.clients);
         for (number, mut connection) in connections.into_iter().cycle().take(self.clients).enumerate() {
             let keep_alive = match channels.next() {

@@ -32,6 +32,8 @@ impl Watchers {
         let count = keys.len();
         let (requests, queue) = mpsc::channel(64);
         let mut client = WatchClient::new(channel);
+
+        // The queue is bounded, so a task sends the requests while the responses are read.
         let request_sender = requests.clone();
         let sender_task = tokio::spawn(async move {
             for Range { start: key, end: range_end } in keys {
@@ -43,6 +45,7 @@ impl Watchers {
                 }
             }
         });
+
         let created = async {
             let mut responses = client.watch(ReceiverStream::new(queue)).await?.into_inner();
             let mut left = count;

@@ -92,10 +92,12 @@ impl Responses {
                 message.insert(Transcoder::begin(schema, length, json))
             }
         };
+
         let is_complete =
             message.convert(&mut input, json).map_err(|error| Status::internal(error.to_string()))?;
         // An idle stream keeps no buffer.
         self.input = input.to_vec();
+
         if is_complete {
             self.message = None;
             if self.method.server_streaming {

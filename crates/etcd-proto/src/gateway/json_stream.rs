@@ -48,15 +48,20 @@ impl Documents {
     /// `InvalidArgument` if the next value is not an object or is too large, or the error from the
     /// [`PartialRequestHook`]. The rest of the body cannot be split after an error.
     pub(super) fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        // Skip the white space between documents.
         if self.depth == 0 {
             let space = self.buffer.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
             let _ = self.buffer.split_to(space);
         }
+
+        // Track only strings and nesting, which suffices to find the end of the document.
         while let Some(&byte) = self.buffer.get(self.scanned) {
             self.scanned += 1;
             if self.scanned > self.max_bytes {
                 return Err(too_large());
             }
+
+            // Brackets inside a string do not count.
             if self.in_string {
                 match byte {
                     _ if self.after_backslash => self.after_backslash = false,
@@ -66,6 +71,7 @@ impl Documents {
                 }
                 continue;
             }
+
             match byte {
                 b'{' | b'[' if self.depth > 0 || byte == b'{' => self.depth += 1,
                 _ if self.depth == 0 => {
@@ -83,6 +89,8 @@ impl Documents {
                 _ => {}
             }
         }
+
+        // The document is incomplete, and the hook may refuse to buffer it.
         if let Some(PartialRequestHook(count)) = &self.on_partial {
             count(self.buffer.len())?;
         }

@@ -98,6 +98,7 @@ where
         if head.method != http::Method::POST {
             return response::error_response(&Status::unimplemented("Method Not Allowed"));
         }
+
         let grpc_request = |body| {
             let mut grpc_request = Request::new(body);
             *grpc_request.method_mut() = http::Method::POST;
@@ -107,6 +108,8 @@ where
             *grpc_request.extensions_mut() = head.extensions;
             grpc_request
         };
+
+        // A stream of requests is converted as it arrives. A single request is read in full before the call.
         if method.client_streaming {
             let (error_tx, request_error) = oneshot::channel();
             let documents = Documents::new(self.limits.max_streamed_bytes, self.on_partial.take());
@@ -188,6 +191,7 @@ fn metadata(http_headers: &HeaderMap) -> HeaderMap {
     const PREFIX: &str = "grpc-metadata-";
     const FORWARDED_HEADERS: [&str; 3] = ["grpc-timeout", "idempotency-key", "x-kvorum-stamp"];
     let mut headers = HeaderMap::new();
+
     for (name, value) in http_headers {
         let Some(name) = name.as_str().strip_prefix(PREFIX) else { continue };
         // The client may not set headers that belong to the protocol itself.
@@ -197,16 +201,20 @@ fn metadata(http_headers: &HeaderMap) -> HeaderMap {
             headers.append(name, value.clone());
         }
     }
+
+    // An explicit `Grpc-Metadata-` header takes precedence over the HTTP credentials.
     if let Some(credentials) = http_headers.get(header::AUTHORIZATION) {
         for name in [HeaderName::from_static("token"), header::AUTHORIZATION] {
             headers.entry(name).or_insert_with(|| credentials.clone());
         }
     }
+
     for name in FORWARDED_HEADERS {
         if let Some(value) = http_headers.get(name) {
             headers.insert(HeaderName::from_static(name), value.clone());
         }
     }
+
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
     headers
@@ -266,9 +274,12 @@ where
         documents: Documents,
         error_tx: oneshot::Sender<Status>,
     }
+
     let state = ReadState { body: Box::pin(body), documents, error_tx };
     stream::unfold(Some(state), move |state| async move {
         let mut state = state?;
+
+        // Read the body only until the next document is complete.
         let next = loop {
             match state.documents.next() {
                 Ok(None) => {}
@@ -287,6 +298,8 @@ where
                 },
             }
         };
+
+        // After an error there is no next state, which ends the stream.
         match next {
             Ok(message) => Some((Ok(Frame::data(frame(&message))), Some(state))),
             Err(status) => {
