@@ -4,14 +4,26 @@ import { BASE_PATH, loadSetting, saveSetting, t } from './i18n.js';
 
 // The login is stored per tab, until the tab is closed.
 const TAB_STORAGE = 'sessionStorage';
-// In milliseconds. A healthy watch stream sends a heartbeat every 15 seconds.
-const [REQUEST_TIMEOUT, IDLE_TIMEOUT, FAILBACK_INTERVAL] = [12_000, 40_000, 10_000];
+// Times are in milliseconds.
+const REQUEST_TIMEOUT = 12_000;
+// A healthy watch stream sends a heartbeat every 15 seconds.
+const IDLE_TIMEOUT = 40_000;
+const FAILBACK_INTERVAL = 10_000;
 // Logins queue when many clients log in at once.
 const LOGIN_TIMEOUT = 90_000;
-// Reads that a node can serve locally without a quorum, and the interval at which to check for a quorum meanwhile.
-const [LOCAL_READS, QUORUM_INTERVAL] = [/^\/v1\/(kv|txn|history|changes|usage|leases|auth)\b/, 3_000];
+// The interval at which to check for a quorum while there is none.
+const QUORUM_INTERVAL = 3_000;
+// Reads that a node can serve locally without a quorum.
+const LOCAL_READS = /^\/v1\/(kv|txn|history|changes|usage|leases|auth)\b/;
 // The cluster caches these errors under the idempotency key, so they also apply to a lost attempt.
-const CACHED_ERRORS = ['condition_failed', 'lease_not_found', 'key_not_found', 'compacted', 'future_revision', 'response_unavailable'];
+const CACHED_ERRORS = [
+  'condition_failed',
+  'lease_not_found',
+  'key_not_found',
+  'compacted',
+  'future_revision',
+  'response_unavailable',
+];
 
 const HOME = location.origin + BASE_PATH;
 
@@ -62,8 +74,13 @@ export function setLogin(user = '', token = '') {
 // Logs in. Without a name, `password` is used as the token. Returns the error, if any.
 export async function logIn(name, password) {
   if (!name) return setLogin('', password);
-  const { ok, status, data, error } = await request('POST', '/v3/auth/authenticate',
-    { body: { name, password }, reads: true, quiet: true, timeout: LOGIN_TIMEOUT });
+
+  const { ok, status, data, error } = await request('POST', '/v3/auth/authenticate', {
+    body: { name, password },
+    reads: true,
+    quiet: true,
+    timeout: LOGIN_TIMEOUT,
+  });
   if (ok) return setLogin(name, data.token);
   if (status !== 503) return error.code === '3' ? localError('wrong_password').error : error;
   // Issuing a token needs a quorum, but a node can check a password locally. Its copy may be stale, so a rejection is
@@ -74,7 +91,12 @@ export async function logIn(name, password) {
   return local.status === 503 ? localError('unconfirmed').error : local.error;
 }
 
-const localError = (code) => ({ ok: false, status: 0, data: null, error: { code, message: t(`error.${code}`), details: {} } });
+const localError = (code) => ({
+  ok: false,
+  status: 0,
+  data: null,
+  error: { code, message: t(`error.${code}`), details: {} },
+});
 
 // Parses JSON. Integers that a double cannot hold, such as lease IDs, become strings.
 function parseJson(text) {
@@ -83,25 +105,46 @@ function parseJson(text) {
   return JSON.parse(text, /\d{16}/.test(text) ? exact : undefined);
 }
 
+// Returns the nodes to try, in order. A request that is not safe to repeat goes to one node only.
+function originsToTry(at, isRetryable) {
+  if (at) return new Set([at]);
+  if (!isRetryable) return new Set([session.at]);
+  const others = session.canFailOver === false ? [] : session.others.map(({ origin }) => origin);
+  return new Set([session.at, session.home, ...others]);
+}
+
+function withAuthorization(headers, token) {
+  if (!token) return headers;
+  return { Authorization: isPassword(token) ? token : `Bearer ${token}`, ...headers };
+}
+
 // Sends a request to the current node. Fails over if that node is down, partitioned, too old for the request, or does
 // not know the token.
-async function send(method, path, { at, signal, timeout = REQUEST_TIMEOUT, body, headers, as, onLost }, isRetryable) {
-  const others = session.canFailOver === false ? [] : session.others.map(({ origin }) => origin);
+async function send(method, path, options, isRetryable) {
+  const { at, signal, timeout = REQUEST_TIMEOUT, body, headers, as, onLost } = options;
   // A concurrent request may fail over in the meantime.
   const first = session.at;
-  const origins = new Set(at ? [at] : isRetryable ? [first, session.home, ...others] : [first]);
-  let [rejected, outdated] = [];
+  const origins = originsToTry(at, isRetryable);
+  let rejected;
+  let outdated;
+
   for (const target of origins) {
     const { token } = session;
     // Streams have no timeout.
     const signals = [signal, as !== 'stream' && AbortSignal.timeout(timeout)].filter(Boolean);
     try {
       const response = await fetch(target + path, {
-        method, body, cache: 'no-store', signal: AbortSignal.any(signals),
-        headers: token ? { Authorization: isPassword(token) ? token : `Bearer ${token}`, ...headers } : headers,
+        method,
+        body,
+        cache: 'no-store',
+        signal: AbortSignal.any(signals),
+        headers: withAuthorization(headers, token),
       });
       if (target === session.home) session.isHomeDown = false;
-      if ((response.status === 503 || (response.status === 401 && token)) && origins.size > 1) {
+
+      // Another node may have a quorum, or know the token. If none does, a 503 takes precedence over a 401.
+      const mayWorkElsewhere = response.status === 503 || (response.status === 401 && token);
+      if (mayWorkElsewhere && origins.size > 1) {
         if (rejected?.response.status !== 503) rejected = { response, token };
         continue;
       }
@@ -118,7 +161,8 @@ async function send(method, path, { at, signal, timeout = REQUEST_TIMEOUT, body,
     }
   }
   rejected ??= outdated;
-  if (!at && session.isLost !== !rejected) updateSession('node', { isLost: !rejected });
+  const isLost = !rejected;
+  if (!at && session.isLost !== isLost) updateSession('node', { isLost });
   return rejected ?? { code: isRetryable ? 'unreachable' : 'lost' };
 }
 
@@ -128,14 +172,17 @@ async function failBack() {
   if (session.at === session.home || Date.now() - lastFailback < FAILBACK_INTERVAL) return;
   lastFailback = Date.now();
   const isOk = async (path) => (await get(path, { at: session.home, timeout: 3_000, quiet: true })).ok;
-  updateSession('node', await isOk('/ready') && await isOk('/v1/status') && { at: session.home });
+  const isUsable = (await isOk('/ready')) && (await isOk('/v1/status'));
+  updateSession('node', isUsable ? { at: session.home } : {});
 }
 
 // Switches to local reads until a node is ready.
 async function useLocalReads() {
   if (session.isStale) return;
   updateSession('node', { isStale: true });
-  do await sleep(QUORUM_INTERVAL); while (!(await get('/ready')).ok);
+  do {
+    await sleep(QUORUM_INTERVAL);
+  } while (!(await get('/ready')).ok);
   updateSession('node', { isStale: false });
   updateSession('fresh');
 }
@@ -153,6 +200,38 @@ function reauthenticate(error, token, isWrite) {
   return loginPrompt;
 }
 
+// Handles a request that failed for lack of a valid login, and returns whether to retry it. `first` is the node that
+// was in use when the request was sent.
+async function recoverLogin(error, token, { at, first, isWrite }) {
+  // A restarted node forgets tokens that others still know.
+  const isValid = token && (await get('/v1/status', { quiet: true })).ok;
+  if (isValid && at) return false;
+  if (isValid && session.at !== first) return true;
+  return reauthenticate(error, token, isWrite);
+}
+
+// Reads a response's body in the form `as`. The body of an error is always parsed as JSON.
+async function readBody(response, as) {
+  const { ok } = response;
+  if (ok && as === 'stream') return response.body;
+  if (ok && as === 'bytes') return new Uint8Array(await response.arrayBuffer());
+
+  const text = await response.text();
+  if (!text || (ok && as === 'text')) return text;
+  return parseJson(text);
+}
+
+// Returns `{ code, message, details }` for the body of a failed response.
+function errorOf(data, status) {
+  // etcd's API has a top-level message and a numeric code.
+  const reported = data?.error?.code
+    ? data.error
+    : { code: `${data?.code ?? status}`, message: data?.message?.replace('etcdserver: ', '') };
+  return { details: {}, ...reported, message: reported.message ?? `HTTP ${status}` };
+}
+
+const withLocalConsistency = (path) => `${path}${path.includes('?') ? '&' : '?'}consistency=local`;
+
 // Sends a request, and returns `{ ok, status, data, error, headers }`, with an error `{ code, message, details }` for
 // `explain`. Options: `body` (bytes, or an object to send as JSON); `as` (`json`, `text`, `bytes` or `stream`); `reads`
 // (true for a read-only POST); `headers`; `signal`; `timeout`; `at` (a specific node's origin); `quiet` (never prompt
@@ -161,15 +240,18 @@ function reauthenticate(error, token, isWrite) {
 export async function request(method, path, options = {}) {
   const { reads = method === 'GET', as = 'json', quiet, signal, at } = options;
   if (!reads && !session.writing) return localError('read_only');
+
+  const isKeyWrite = !reads && /^\/v1\/(kv\/|txn)/.test(path);
   // `randomUUID` is unavailable without TLS.
-  const idempotency = !reads && /^\/v1\/(kv\/|txn)/.test(path)
-    && { 'Idempotency-Key': crypto.getRandomValues(new Uint32Array(4)).join('-') };
+  const idempotency = isKeyWrite && { 'Idempotency-Key': crypto.getRandomValues(new Uint32Array(4)).join('-') };
   const headers = { 'X-Requested-With': 'console', ...idempotency, ...options.headers };
   const body = options.body?.constructor === Object ? JSON.stringify(options.body) : options.body;
   failBack();
   const allowsLocal = reads && LOCAL_READS.test(path);
   // Once an attempt of a write is lost it may still execute, so the write must keep its stamp.
-  let [stamp, isAmbiguous, wasStale] = [];
+  let stamp;
+  let isAmbiguous = false;
+  let wasStale = false;
   const onLost = () => {
     isAmbiguous = Boolean(idempotency);
   };
@@ -179,42 +261,38 @@ export async function request(method, path, options = {}) {
       if (['unreachable', 'canceled'].includes(issued.error?.code)) return issued;
       stamp = issued.data?.stamp && { 'X-Kvorum-Stamp': issued.data.stamp };
     }
-    const [first, isLocal] = [session.at, allowsLocal && session.isStale];
-    const target = isLocal ? `${path}${path.includes('?') ? '&' : '?'}consistency=local` : path;
+
+    const first = session.at;
+    const isLocal = allowsLocal && session.isStale;
+    const target = isLocal ? withLocalConsistency(path) : path;
     const attempt = { ...options, headers: { ...headers, ...stamp }, body, onLost };
     const { response, token, code } = await send(method, target, attempt, reads || stamp);
     if (!response) return localError(isAmbiguous && code !== 'canceled' ? 'lost' : code);
     const { ok, status } = response;
     let data = null;
     try {
-      if (ok && as === 'stream') data = response.body;
-      else if (ok && as === 'bytes') data = new Uint8Array(await response.arrayBuffer());
-      else {
-        data = await response.text();
-        if (data && !(ok && as === 'text')) data = parseJson(data);
-      }
+      data = await readBody(response, as);
     } catch {
-      if (ok) return localError(signal?.aborted ? 'canceled' : reads ? 'unreachable' : 'lost');
+      // For an error, the status suffices. A success is of no use without its body.
+      if (ok && signal?.aborted) return localError('canceled');
+      if (ok) return localError(reads ? 'unreachable' : 'lost');
     }
     if (ok) {
       if (path === '/v1/members') discoverNodes(data);
       return { ok, status, data, error: null, headers: response.headers };
     }
-    // etcd's API has a top-level message and a numeric code.
-    const reported = data?.error?.code ? data.error
-      : { code: `${data?.code ?? status}`, message: data?.message?.replace('etcdserver: ', '') };
-    const error = { details: {}, ...reported, message: reported.message ?? `HTTP ${status}` };
+
+    // Without a quorum, repeat the read from the node's local data.
+    const error = errorOf(data, status);
     if (status === 503 && allowsLocal && !isLocal) {
       useLocalReads();
       continue;
     }
     // These requests need a quorum only to validate a token that the node does not know.
     const needsLogin = status === 401 || (status === 503 && token && (isLocal || path === '/v1/members'));
-    if (needsLogin && !quiet) {
-      // A restarted node forgets tokens that others still know.
-      const isValid = token && (await get('/v1/status', { quiet: true })).ok;
-      if (!(isValid && at) && ((isValid && session.at !== first) || await reauthenticate(error, token, !reads))) continue;
-    }
+    if (needsLogin && !quiet && (await recoverLogin(error, token, { at, first, isWrite: !reads }))) continue;
+
+    // Any other error says nothing about the outcome of a lost attempt.
     if (isAmbiguous && !CACHED_ERRORS.includes(error.code)) return localError('lost');
     if (error.code === 'stale_stamp' && !wasStale) {
       wasStale = true;
@@ -238,13 +316,18 @@ export function originOf({ addr, status }, other) {
   return `${location.protocol}//${isShared ? host : httpHost}:${httpPort}`;
 }
 
+// Returns a member that reported its status, if any did.
+const responder = (members) => members.find(({ status }) => status);
+
 // Returns a member's client address as `HOST:PORT`. Older nodes do not report it.
 export const clientAddr = (member, members) =>
-  member.client_addr ?? originOf(member, members.find(({ status }) => status)).split('//')[1];
+  member.client_addr ?? originOf(member, responder(members)).split('//')[1];
 
 // Returns the origins of all reachable nodes, for per-node queries.
-export const liveOrigins = () => [...new Set([session.at,
-  ...session.others.filter(({ reachable }) => session.canFailOver && reachable).map(({ origin }) => origin)])];
+export function liveOrigins() {
+  const reachable = session.others.filter((other) => session.canFailOver && other.reachable);
+  return [...new Set([session.at, ...reachable.map(({ origin }) => origin)])];
+}
 
 export function quorumOf(members) {
   const voters = members.filter(({ role }) => role === 'voter');
@@ -262,10 +345,13 @@ async function discoverNodes({ leader_id: leader, members }) {
   if (!session.node) return;
   if (session.isStale) updateSession('node');
   const before = session.others;
-  session.others = members.filter(({ id }) => id !== session.node).map((member) => {
-    const known = !member.status && before.find(({ id }) => id === member.id);
-    return { id: member.id, origin: known ? known.origin : originOf(member, members.find(({ status }) => status)), reachable: member.reachable };
-  });
+  session.others = members
+    .filter(({ id }) => id !== session.node)
+    .map((member) => {
+      const known = !member.status && before.find(({ id }) => id === member.id);
+      const origin = known ? known.origin : originOf(member, responder(members));
+      return { id: member.id, origin, reachable: member.reachable };
+    });
   saveSetting('node', session.node, TAB_STORAGE);
   saveSetting('others', JSON.stringify(session.others), TAB_STORAGE);
   const other = session.others.find(({ reachable }) => reachable);
@@ -291,35 +377,44 @@ export async function poll(ms, signal, callback) {
 
 const fieldsOf = (message) => Object.fromEntries(message.split('\n').map((line) => line.split(/: (.*)/s, 2)));
 
+// Yields the fields of each server-sent message. Aborts `idle` if nothing arrives within IDLE_TIMEOUT.
+async function* messagesOf(reader, idle) {
+  let rest = '';
+  for (;;) {
+    const timer = setTimeout(() => idle.abort(), IDLE_TIMEOUT);
+    const { done, value } = await reader.read().finally(() => clearTimeout(timer));
+    if (done) return;
+
+    rest += value;
+    // A long message arrives in many chunks; avoid rescanning it for each.
+    if (!value.includes('\n')) continue;
+    const messages = rest.split('\n\n');
+    rest = messages.pop();
+    yield* messages.map(fieldsOf);
+  }
+}
+
 // Yields the messages of `/v1/watch` as `{ event, id, data }`. After a disconnect, yields `lost` and resumes after the
 // last message; if it cannot, ends with `error`. A paused consumer loses nothing.
 export async function* watch(path, { signal }) {
   let last = '';
   while (!signal.aborted) {
     const idle = new AbortController();
-    const { ok, data: stream, error } = await request('GET', path, {
+    const options = {
       as: 'stream',
       signal: AbortSignal.any([signal, idle.signal]),
       headers: last && { 'Last-Event-ID': last },
-    });
+    };
+    const { ok, data: stream, error } = await request('GET', path, options);
+
     if (ok) {
       const reader = stream.pipeThrough(new TextDecoderStream()).getReader();
       try {
-        for (let rest = ''; ;) {
-          const timer = setTimeout(() => idle.abort(), IDLE_TIMEOUT);
-          const { done, value } = await reader.read().finally(() => clearTimeout(timer));
-          if (done) break;
-          rest += value;
-          // A long message arrives in many chunks; avoid rescanning it for each.
-          if (!value.includes('\n')) continue;
-          const messages = rest.split('\n\n');
-          rest = messages.pop();
-          for (const { event, id, data } of messages.map(fieldsOf)) {
-            if (!event) continue;
-            last = id ?? last;
-            yield { event, id, data: parseJson(data) };
-            if (event === 'error') return;
-          }
+        for await (const { event, id, data } of messagesOf(reader, idle)) {
+          if (!event) continue;
+          last = id ?? last;
+          yield { event, id, data: parseJson(data) };
+          if (event === 'error') return;
         }
       } catch {
         // Connection lost.
@@ -345,8 +440,8 @@ export const fromBase64 = (base64) => Uint8Array.from(atob(base64), (char) => ch
 export const decodeKey = (name) => name.replace(/%([\da-f]{2})/gi, (_, hex) => String.fromCharCode(`0x${hex}`));
 
 // Converts a binary string to a name.
-export const encodeKey = (key) => key.replace(/[^\w.~-]/g, (char) =>
-  `%${char.charCodeAt().toString(16).padStart(2, '0').toUpperCase()}`);
+export const encodeKey = (key) =>
+  key.replace(/[^\w.~-]/g, (char) => `%${char.charCodeAt().toString(16).padStart(2, '0').toUpperCase()}`);
 
 // Returns the name for a text, or for a response item with `key` or `key_base64`.
 export function nameOf(item) {
@@ -362,17 +457,26 @@ export function prefixEnd(start) {
 
 // Returns a permission's key range as `{ kind, start, end }`. The kind is `key`, `prefix`, `range`, `from` or `all`.
 export function rangeOf({ key_base64: key, start_base64: first = '', end_base64: last = '' }) {
-  const [start, end] = [atob(key ?? first), atob(last)];
-  const kind = key ? 'key' : end ? (end === prefixEnd(start) ? 'prefix' : 'range') : start > '\0' ? 'from' : 'all';
-  return { kind, start, end };
+  const start = atob(key ?? first);
+  const end = atob(last);
+  if (key) return { kind: 'key', start, end };
+  if (end) return { kind: end === prefixEnd(start) ? 'prefix' : 'range', start, end };
+  return { kind: start > '\0' ? 'from' : 'all', start, end };
 }
 
 // Returns the ranges that the user may read, or null if the user may read all keys.
 export async function readableRanges(signal) {
   const { data } = await get('/v1/auth/policy', { signal });
   if (!data || data.all) return null;
-  const ranges = Object.values(data.roles).flat().filter(({ permission }) => permission !== 'write').map(rangeOf);
-  return ranges.some(({ kind }) => kind === 'all') ? null : [...new Map(ranges.map((one) => [JSON.stringify(one), one])).values()];
+
+  const ranges = Object.values(data.roles)
+    .flat()
+    .filter(({ permission }) => permission !== 'write')
+    .map(rangeOf);
+  if (ranges.some(({ kind }) => kind === 'all')) return null;
+
+  // Several roles may grant the same range.
+  return [...new Map(ranges.map((one) => [JSON.stringify(one), one])).values()];
 }
 
 // Formats a name for display, with `\xff` for non-text bytes. Invisible and bidirectional control characters are

@@ -69,7 +69,8 @@ async function show() {
   (main.querySelector('h1') ?? main).focus({ preventScroll: true });
 }
 
-const menuItem = (name, label, onclick, props) => button([icon(name), h('span', label)], { title: label, onclick, ...props });
+const menuItem = (name, label, onclick, props) =>
+  button([icon(name), h('span', label)], { title: label, onclick, ...props });
 
 // Recreates the current screen without moving the focus.
 function remount() {
@@ -90,56 +91,100 @@ function logOut() {
   remount();
 }
 
+function writingItem() {
+  const { writing, mayWrite } = session;
+  const state = writing ? 'on' : 'off';
+  const toggle = () => {
+    if (mayWrite) updateSession('session', { writing: !writing });
+    else toast(t('write.how'));
+  };
+  return menuItem(writing ? 'pen' : 'lock', t(`write.${mayWrite ? state : 'never'}`), toggle, {
+    class: writing && 'on',
+  });
+}
+
+function loginItem() {
+  const { token, user } = session;
+  if (token) return menuItem('leave', t('login.leave', { user }), logOut);
+  return menuItem('user', t('login.do'), () => session.promptLogin({}));
+}
+
 function renderTools() {
-  const { writing, mayWrite, token, user } = session;
   const scheme = loadSetting('scheme') ?? 'auto';
   document.documentElement.style.colorScheme = scheme === 'auto' ? '' : scheme;
-  update(byId('tools'),
-    menuItem(writing ? 'pen' : 'lock', t(`write.${mayWrite ? (writing ? 'on' : 'off') : 'never'}`),
-      () => (mayWrite ? updateSession('session', { writing: !writing }) : toast(t('write.how'))), { class: writing && 'on' }),
-    token ? menuItem('leave', t('login.leave', { user }), logOut) : menuItem('user', t('login.do'), () => session.promptLogin({})),
-    menuItem(scheme, t(`scheme.${scheme}`), () => {
-      saveSetting('scheme', NEXT_SCHEME[scheme]);
-      renderTools();
-    }),
+
+  const changeScheme = () => {
+    saveSetting('scheme', NEXT_SCHEME[scheme]);
+    renderTools();
+  };
+  update(
+    byId('tools'),
+    writingItem(),
+    loginItem(),
+    menuItem(scheme, t(`scheme.${scheme}`), changeScheme),
     menuItem('language', t('tool.language'), changeLanguage),
-    menuItem('board', t('tool.keys'), showHelp));
+    menuItem('board', t('tool.keys'), showHelp),
+  );
 }
 
 // Shows a banner if the page's own node is down or has no quorum.
 function renderNotice() {
   const { node, others, at, home, isLost, isStale, isHomeDown } = session;
-  const links = others.map(({ id, origin }) =>
-    [' ', h('a', { href: `${origin}/console/${location.hash}` }, t('node.open', { id }))]);
+  if (isLost) {
+    const links = others.map(({ id, origin }) => [
+      ' ',
+      h('a', { href: `${origin}/console/${location.hash}` }, t('node.open', { id })),
+    ]);
+    update(byId('notice'), badge('bad', t('node.lost', { id: node }), links));
+    return;
+  }
+
   const id = at === home ? node : others.find(({ origin }) => origin === at)?.id;
-  update(byId('notice'), isLost ? badge('bad', t('node.lost', { id: node }), links)
-    : [at !== home && badge('warn', isHomeDown && t('node.down', { node }), t('node.away', { id })),
-      isStale && current.name !== 'cluster' && badge('bad', t('node.stale', { node: t(id ? 'node.here' : 'node.this', { id }) }))]);
+  const source = t(id ? 'node.here' : 'node.this', { id });
+  update(
+    byId('notice'),
+    at !== home && badge('warn', isHomeDown && t('node.down', { node }), t('node.away', { id })),
+    isStale && current.name !== 'cluster' && badge('bad', t('node.stale', { node: source })),
+  );
+}
+
+function navLink(name) {
+  const props = { href: link(name), 'aria-current': name === current.name ? 'page' : null };
+  return h('a', props, icon(name), t(`screen.${name}`));
 }
 
 function renderShell() {
   byId('skip').textContent = t('tool.skip');
-  update(byId('nav'), Object.keys(SCREENS).map((name) =>
-    h('a', { href: link(name), 'aria-current': name === current.name ? 'page' : null }, icon(name), t(`screen.${name}`))));
+  update(byId('nav'), Object.keys(SCREENS).map(navLink));
   renderTools();
   renderNotice();
 }
 
 // Login. Until there are users, cluster changes may require the cluster secret.
 
+// Explains why the error `code` calls for a login.
+function loginReason(code) {
+  if (code === 'invalid_cluster_secret') return t('login.guarded');
+  return t(code === 'unauthenticated' ? 'login.needed' : 'login.over');
+}
+
 let login = null;
 session.promptLogin = async ({ code }) => {
   const isSecret = code === 'invalid_cluster_secret';
   const password = { name: 'password', type: 'password', required: true, autocomplete: 'current-password' };
-  const fields = isSecret ? field(t('login.secret'), password) : [
-    field(t('login.name'), { name: 'name', autocomplete: 'username' }),
-    field(t('login.password'), password, t('login.hint')),
-  ];
-  login = dialog(t('login.do'), code && h('p', t(`login.${isSecret ? 'guarded' : code === 'unauthenticated' ? 'needed' : 'over'}`)),
-    form(t('login.do'), async (values) => {
-      const error = await logIn(values.name, values.password);
-      return error ? explain(error) : login.close('yes');
-    }, fields));
+  const fields = isSecret
+    ? field(t('login.secret'), password)
+    : [
+        field(t('login.name'), { name: 'name', autocomplete: 'username' }),
+        field(t('login.password'), password, t('login.hint')),
+      ];
+
+  const submit = async (values) => {
+    const error = await logIn(values.name, values.password);
+    return error ? explain(error) : login.close('yes');
+  };
+  login = dialog(t('login.do'), code && h('p', loginReason(code)), form(t('login.do'), submit, fields));
+
   const isDone = (await login.closed) === 'yes';
   session.declined = !isDone;
   return isDone;
@@ -149,14 +194,23 @@ session.promptLogin = async ({ code }) => {
 
 function showHelp() {
   const line = (keys, label) => [h('dt', keys.map((key) => h('kbd', key))), h('dd', label)];
-  const checkbox = { type: 'checkbox', checked: loadSetting('shortcuts') !== 'off',
-    onchange: ({ target }) => saveSetting('shortcuts', target.checked ? 'on' : 'off') };
-  const node = dialog(t('tool.keys'), h('dl',
-    Object.entries(SCREENS).map(([name, letter]) => line(['g', letter], t(`screen.${name}`))),
-    line(['/'], t('search')),
-    Object.entries(current.keys).map(([key, [label]]) => line([key], label))),
-  h('label', h('input', checkbox), ' ', t('tool.on')),
-  h('div.actions', button(t('close'), { onclick: () => node.close() })));
+  const checkbox = {
+    type: 'checkbox',
+    checked: loadSetting('shortcuts') !== 'off',
+    onchange: ({ target }) => saveSetting('shortcuts', target.checked ? 'on' : 'off'),
+  };
+
+  const node = dialog(
+    t('tool.keys'),
+    h(
+      'dl',
+      Object.entries(SCREENS).map(([name, letter]) => line(['g', letter], t(`screen.${name}`))),
+      line(['/'], t('search')),
+      Object.entries(current.keys).map(([key, [label]]) => line([key], label)),
+    ),
+    h('label', h('input', checkbox), ' ', t('tool.on')),
+    h('div.actions', button(t('close'), { onclick: () => node.close() })),
+  );
 }
 
 function focusSearch() {
@@ -174,7 +228,10 @@ document.addEventListener('keydown', (event) => {
   if (ctrlKey || altKey || metaKey || loadSetting('shortcuts') === 'off' || isBusy) return;
   const screen = event.timeStamp < chordDeadline && Object.keys(SCREENS).find((name) => SCREENS[name] === key);
   chordDeadline = key === 'g' ? event.timeStamp + 2_000 : 0;
-  const action = screen ? () => location.assign(link(screen)) : { '/': focusSearch, '?': showHelp }[key] ?? current.keys[key]?.[1];
+
+  const action = screen
+    ? () => location.assign(link(screen))
+    : ({ '/': focusSearch, '?': showHelp }[key] ?? current.keys[key]?.[1]);
   if (!action) return;
   event.preventDefault();
   action();

@@ -38,23 +38,53 @@ function segments(points, at, gap) {
 // Returns `{ node, draw(points, options) }`, with points `{ time, values }`. Options: the time range `from` and `to`,
 // the `step` between points, a `note` on their source, and `gaps` to shade, each `{ level, from, to }`.
 export function lineChart({ title, names = [''], format, minTop = 1, linked = [] }) {
-  let [points, note, from, to] = [[], '', 0, 1];
+  let points = [];
+  let note = '';
+  let from = 0;
+  let to = 1;
   let cursor = null;
-  const [area, mark, shades, scale, times] = [s('path.area'), s('path.mark'), s('g'), h('div.scale'), h('div.axis')];
+
+  const area = s('path.area');
+  const mark = s('path.mark');
+  const shades = s('g');
+  const scale = h('div.scale');
+  const times = h('div.axis');
   const lines = names.map((_, at) => s(`path.line-${at}`));
   const values = names.map(() => h('strong'));
   const caption = h('small');
-  const plot = h('div.plot', { tabindex: 0, role: 'slider', 'aria-label': title },
-    s('svg', { viewBox: '0 0 600 100', preserveAspectRatio: 'none', 'aria-hidden': true },
-      shades, s('path.grid', { d: 'M0 0H600M0 50H600' }), area, lines, mark), scale);
-  const node = h('figure.chart', h('figcaption', title, caption),
-    h('p', names.map((name, at) => h('span', values[at], name && h('small', name)))), plot, times);
+  const plot = h(
+    'div.plot',
+    { tabindex: 0, role: 'slider', 'aria-label': title },
+    s(
+      'svg',
+      { viewBox: '0 0 600 100', preserveAspectRatio: 'none', 'aria-hidden': true },
+      shades,
+      s('path.grid', { d: 'M0 0H600M0 50H600' }),
+      area,
+      lines,
+      mark,
+    ),
+    scale,
+  );
+  const node = h(
+    'figure.chart',
+    h('figcaption', title, caption),
+    h('p', names.map((name, at) => h('span', values[at], name && h('small', name)))),
+    plot,
+    times,
+  );
 
   const x = (at) => (((at - from) / (to - from)) * 600).toFixed(1);
 
+  // Returns the point nearest to the cursor, or the newest one if there is no cursor.
+  function currentPoint() {
+    if (cursor === null || !points.length) return points.at(-1);
+    const distance = (point) => Math.abs(point.time - cursor);
+    return points.reduce((best, one) => (distance(one) < distance(best) ? one : best));
+  }
+
   function renderValues() {
-    const near = (point) => Math.abs(point.time - cursor);
-    const point = cursor === null || !points.length ? points.at(-1) : points.reduce((best, one) => (near(one) < near(best) ? one : best));
+    const point = currentPoint();
     if (!point) return;
     const texts = names.map((_, at) => (point.values[at] == null ? '–' : format(point.values[at])));
     values.forEach((value, at) => update(value, texts[at]));
@@ -87,15 +117,24 @@ export function lineChart({ title, names = [''], format, minTop = 1, linked = []
   function draw(all, options) {
     ({ note, from, to } = options);
     points = all;
-    const [top, gap] = [roundUp(Math.max(minTop, ...points.flatMap((point) => point.values))), options.step];
+
+    const top = roundUp(Math.max(minTop, ...points.flatMap((point) => point.values)));
+    const gap = options.step;
     update(scale, [top, top / 2].map((value) => h('small', format(value))), h('small', 0));
     update(times, axis(from, to));
-    update(shades, options.gaps.map((one) => s('path', { class: `gap ${one.level}`, d: `M${x(Math.max(from, one.from))} 0V100H${x(one.to)}V0z` })));
+    const shade = (one) =>
+      s('path', { class: `gap ${one.level}`, d: `M${x(Math.max(from, one.from))} 0V100H${x(one.to)}V0z` });
+    update(shades, options.gaps.map(shade));
+
     const y = (value) => (100 - (value / top) * 100).toFixed(1);
     const trace = (run, at) => run.map((point) => `${x(point.time)} ${y(point.values[at])}`).join('L');
     // The zero-length `h0` makes an isolated point visible.
-    lines.forEach((line, at) => line.setAttribute('d', segments(points, at, gap).map((run) => `M${trace(run, at)}h0`).join('')));
-    area.setAttribute('d', segments(points, 0, gap).map((run) => `M${x(run[0].time)} 100L${trace(run, 0)}V100Z`).join(''));
+    for (const [at, line] of lines.entries()) {
+      const runs = segments(points, at, gap).map((run) => `M${trace(run, at)}h0`);
+      line.setAttribute('d', runs.join(''));
+    }
+    const areas = segments(points, 0, gap).map((run) => `M${x(run[0].time)} 100L${trace(run, 0)}V100Z`);
+    area.setAttribute('d', areas.join(''));
     renderValues();
   }
   return { node, draw };
@@ -106,22 +145,30 @@ export function lineChart({ title, names = [''], format, minTop = 1, linked = []
 export function heatMap({ title, format, pick }) {
   const shades = [0.12, 0.2, 0.3, 0.42, 0.55, 0.7, 0.85, 1].map((opacity) => s('path', { opacity }));
   const svg = s('svg', { preserveAspectRatio: 'none', 'aria-hidden': true }, shades);
-  const [names, caption, timeAxis] = [h('ol'), h('small'), h('div.axis')];
+  const names = h('ol');
+  const caption = h('small');
+  const timeAxis = h('div.axis');
   const node = h('figure.heat', h('figcaption', title, caption), names, svg, timeAxis);
+
+  function rowLabel({ key, name, values }) {
+    const sum = values.reduce((all, value) => all + value, 0);
+    const label = [h('span', name), h('small', format(sum))];
+    return h('li', { key }, button(label, { title: name, onclick: () => pick(key) }));
+  }
 
   function draw(rows, times) {
     const max = Math.max(1, ...rows.flatMap(({ values }) => values));
     const cells = shades.map(() => '');
-    rows.forEach(({ values }, row) => values.forEach((value, column) => {
-      if (value > 0) cells[Math.ceil(cells.length * Math.cbrt(value / max)) - 1] += `M${column} ${row}h1v1h-1z`;
-    }));
+    for (const [row, { values }] of rows.entries()) {
+      for (const [column, value] of values.entries()) {
+        if (value > 0) cells[Math.ceil(cells.length * Math.cbrt(value / max)) - 1] += `M${column} ${row}h1v1h-1z`;
+      }
+    }
     shades.forEach((shade, level) => shade.setAttribute('d', cells[level]));
     svg.setAttribute('viewBox', `0 0 ${times.length || 1} ${rows.length || 1}`);
     update(timeAxis, axis(times[0], times.at(-1) + MINUTE));
-    update(names, rows.map(({ key, name, values }) => {
-      const sum = values.reduce((all, value) => all + value, 0);
-      return h('li', { key }, button([h('span', name), h('small', format(sum))], { title: name, onclick: () => pick(key) }));
-    }));
+    update(names, rows.map(rowLabel));
+
     svg.onpointermove = ({ clientX, clientY }) => {
       const { left, top, width, height } = svg.getBoundingClientRect();
       const column = Math.floor(((clientX - left) / width) * times.length);
@@ -138,8 +185,10 @@ const tone = (at) => ({ '--tone': `var(--tone-${at})` });
 export function stackedBar(parts, format) {
   const titles = parts.map(([label, value]) => value > 0 && `${label}: ${format(value)}`);
   const total = parts.reduce((all, [, value]) => all + value, 0);
-  return h('div.stack', { role: 'img', 'aria-label': titles.filter(Boolean).join(', ') },
-    parts.map(([, value], at) => value > 0 && h('span', { title: titles[at], style: { ...tone(at), 'flex-grow': (100 * value) / total } })));
+  const segment = ([, value], at) =>
+    value > 0 && h('span', { title: titles[at], style: { ...tone(at), 'flex-grow': (100 * value) / total } });
+  return h('div.stack', { role: 'img', 'aria-label': titles.filter(Boolean).join(', ') }, parts.map(segment));
 }
 
-export const legend = (labels) => h('ul.legend', labels.map((label, at) => h('li', { style: tone(at) }, label)));
+export const legend = (labels) =>
+  h('ul.legend', labels.map((label, at) => h('li', { style: tone(at) }, label)));

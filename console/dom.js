@@ -8,24 +8,33 @@ const DOM_PROPERTIES = ['value', 'checked', 'selected'];
 
 function setProp(node, name, value) {
   const isAria = name.startsWith('aria-');
-  if (name.startsWith('on') || DOM_PROPERTIES.includes(name)) node[name] = value ?? null;
-  else if (name === 'style') for (const one in value) node.style.setProperty(one, value[one]);
-  else if (value == null || (value === false && !isAria)) node.removeAttribute(name);
-  else if (name !== 'key') node.setAttribute(name, value === true && !isAria ? '' : value);
+  if (name.startsWith('on') || DOM_PROPERTIES.includes(name)) {
+    node[name] = value ?? null;
+  } else if (name === 'style') {
+    for (const one in value) node.style.setProperty(one, value[one]);
+  } else if (value == null || (value === false && !isAria)) {
+    node.removeAttribute(name);
+  } else if (name !== 'key') {
+    node.setAttribute(name, value === true && !isAria ? '' : value);
+  }
 }
 
-const nodesOf = (children) => children.flat(Infinity)
-  .filter((child) => child != null && child !== false && child !== '')
-  .map((child) => (child instanceof Node ? child : new Text(child)));
+const nodesOf = (children) =>
+  children
+    .flat(Infinity)
+    .filter((child) => child != null && child !== false && child !== '')
+    .map((child) => (child instanceof Node ? child : new Text(child)));
 
-const elementFactory = (namespace) => (tag, ...parts) => {
-  const [name, kind] = tag.split('.');
-  const node = document.createElementNS(`http://www.w3.org/${namespace}`, name);
-  node.props = { class: kind, ...(parts[0]?.constructor === Object && parts.shift()) };
-  node.append(...nodesOf(parts));
-  for (const one in node.props) setProp(node, one, node.props[one]);
-  return node;
-};
+const elementFactory =
+  (namespace) =>
+  (tag, ...parts) => {
+    const [name, kind] = tag.split('.');
+    const node = document.createElementNS(`http://www.w3.org/${namespace}`, name);
+    node.props = { class: kind, ...(parts[0]?.constructor === Object && parts.shift()) };
+    node.append(...nodesOf(parts));
+    for (const one in node.props) setProp(node, one, node.props[one]);
+    return node;
+  };
 
 // Creates an element: `h('p.error', { id: 'x' }, ...children)` has the class `error`. Props are optional. They become
 // attributes, except for handlers such as `onclick`, the `style` object, and `key`, which identifies the element to
@@ -40,10 +49,22 @@ function morph(old, next) {
     if (old.data !== next.data) old.data = next.data;
     return;
   }
-  const [before, after] = [old.props, next.props];
+
+  const before = old.props;
+  const after = next.props;
   for (const name in { ...before, ...after }) if (before[name] !== after[name]) setProp(old, name, after[name]);
   old.props = after;
   update(old, ...next.childNodes);
+}
+
+// Returns the child of `parent` that can be patched into `next`, if any: the one with its key, or else the one `at` its
+// position.
+function reusableChild(parent, next, at, keyed) {
+  if (next.parentNode === parent) return next;
+
+  const key = next.props?.key;
+  const old = key === undefined ? at : keyed.get(key);
+  return old?.nodeName === next.nodeName && old.props?.key === key ? old : null;
 }
 
 // Patches the content of `parent` to match `children`, preserving focus and typed text. Children that are added,
@@ -56,9 +77,8 @@ export function update(parent, ...children) {
   for (const [key, child] of keyed) if (!keys.has(key) && key !== undefined) child.remove();
   let at = parent.firstChild;
   for (const next of wanted) {
-    const key = next.props?.key;
-    const old = next.parentNode === parent ? next : key === undefined ? at : keyed.get(key);
-    if (!old || old.nodeName !== next.nodeName || old.props?.key !== key) {
+    const old = reusableChild(parent, next, at, keyed);
+    if (!old) {
       parent.insertBefore(next, at);
       continue;
     }
@@ -100,9 +120,13 @@ export const latency = (seconds) =>
 export function duration(seconds) {
   const units = [['day', 86_400], ['hour', 3_600], ['minute', 60], ['second', 1]];
   const first = units.findIndex(([, length]) => seconds >= length || length === 1);
-  const parts = units.slice(first, first + 2).map(([unit, length], at) =>
-    [Math.floor((at ? seconds % units[first][1] : seconds) / length), unit]);
-  return parts.filter(([whole], at) => whole || !at).map((part) => inUnit(...part)).join(' ');
+  const [unit, length] = units[first];
+  const major = inUnit(Math.floor(seconds / length), unit);
+  if (length === 1) return major;
+
+  const [nextUnit, nextLength] = units[first + 1];
+  const rest = Math.floor((seconds % length) / nextLength);
+  return rest ? `${major} ${inUnit(rest, nextUnit)}` : major;
 }
 
 // Formats a timestamp in milliseconds, omitting the date if it is today.
@@ -116,7 +140,8 @@ export function time(ms) {
 export const clock = (ms) => formatter('DateTimeFormat', { timeStyle: 'short', hourCycle: 'h23' }).format(ms);
 
 // Formats the author of a change.
-export const authorOf = ({ type = 'unknown', name } = {}) => (type === 'user' ? displayKey(nameOf(name)) : t(`author.${type}`));
+export const authorOf = ({ type = 'unknown', name } = {}) =>
+  type === 'user' ? displayKey(nameOf(name)) : t(`author.${type}`);
 
 // Quotes a name as one shell word, with hex escapes if it is not printable. Backslashes stay outside the quotes, where
 // fish treats them as other shells do.
@@ -145,32 +170,44 @@ export const button = (label, props) => h('button', { type: 'button', ...props }
 export const iconButton = (name, label, onclick) => button(icon(name), { title: label, 'aria-label': label, onclick });
 
 // Renders a screen's title, subtitle and action buttons.
-export const header = (title, lead, ...actions) => h('header.head',
-  h('div', h('h1', { tabindex: -1 }, title), lead && h('p.lead', lead)),
-  actions.length > 0 && h('div.actions', actions));
+export const header = (title, lead, ...actions) =>
+  h(
+    'header.head',
+    h('div', h('h1', { tabindex: -1 }, title), lead && h('p.lead', lead)),
+    actions.length > 0 && h('div.actions', actions),
+  );
 
-export const panel = (title, ...content) =>
-  h('section.panel', { key: title }, h('h2', title), content);
+export const panel = (title, ...content) => h('section.panel', { key: title }, h('h2', title), content);
 
 // Renders an empty state, with an explanation and actions.
-export const empty = (title, detail, ...actions) =>
-  h('div.empty', h('h2', title), detail && h('p', detail), actions);
+export const empty = (title, detail, ...actions) => h('div.empty', h('h2', title), detail && h('p', detail), actions);
 
 // Renders links to the ranges that the user may read. `prefixLink` returns the link for a prefix.
-export const rangeLinks = (ranges, prefixLink) => h('div.ranges', h('p', t(ranges.length ? 'own.some' : 'own.none')),
-  h('ul', ranges.map(({ kind, start, end }) => {
-    const [first, last] = [encodeKey(start), encodeKey(end)];
-    const href = { key: link('keys', first), prefix: prefixLink(first) }[kind];
-    return h('li', h('a.name', { href: href ?? link('keys', '', `start=${first}&end=${last}`) }, displayKey(first), !href && ` … ${displayKey(last)}`));
-  })));
+export function rangeLinks(ranges, prefixLink) {
+  const rangeItem = ({ kind, start, end }) => {
+    const first = encodeKey(start);
+    const last = encodeKey(end);
+    const ownLink = { key: link('keys', first), prefix: prefixLink(first) }[kind];
+    const href = ownLink ?? link('keys', '', `start=${first}&end=${last}`);
+    return h('li', h('a.name', { href }, displayKey(first), !ownLink && ` … ${displayKey(last)}`));
+  };
+  return h('div.ranges', h('p', t(ranges.length ? 'own.some' : 'own.none')), h('ul', ranges.map(rangeItem)));
+}
 
 // Renders `columns` (`[title, class]`) and `rows` (`{ key, cells }`). Explicit ARIA roles preserve the table semantics
 // on phones, where rows become cards.
-export const table = (label, columns, rows) => h('table', { role: 'table', 'aria-label': label },
-  h('thead', { role: 'rowgroup' }, h('tr', { role: 'row' }, columns.map(([title, kind]) =>
-    h('th', { role: 'columnheader', class: kind }, title)))),
-  h('tbody', { role: 'rowgroup' }, rows.map(({ key, cells }) => h('tr', { role: 'row', key },
-    cells.map((cell, at) => h('td', { role: 'cell', class: columns[at][1], 'data-title': columns[at][0] }, cell))))));
+export function table(label, columns, rows) {
+  const headerOf = ([title, kind]) => h('th', { role: 'columnheader', class: kind }, title);
+  const cellOf = (cell, at) => h('td', { role: 'cell', class: columns[at][1], 'data-title': columns[at][0] }, cell);
+  const rowOf = ({ key, cells }) => h('tr', { role: 'row', key }, cells.map(cellOf));
+
+  return h(
+    'table',
+    { role: 'table', 'aria-label': label },
+    h('thead', { role: 'rowgroup' }, h('tr', { role: 'row' }, columns.map(headerOf))),
+    h('tbody', { role: 'rowgroup' }, rows.map(rowOf)),
+  );
+}
 
 // Copies text through a selection, because `navigator.clipboard` is unavailable without TLS.
 export function copy(text) {
@@ -189,8 +226,10 @@ export const TARGET = '\0';
 
 function targetOption() {
   const { name, endpoints } = session.cluster;
+  if (name) return `--context ${shellQuote(nameOf(name))}`;
+
   // Until the members are known, the page's own node stands for them.
-  return name ? `--context ${shellQuote(nameOf(name))}` : `--endpoints ${shellQuote(nameOf(endpoints.join(',') || location.host))}`;
+  return `--endpoints ${shellQuote(nameOf(endpoints.join(',') || location.host))}`;
 }
 
 sessionEvents.addEventListener('cluster', () => {
@@ -198,16 +237,23 @@ sessionEvents.addEventListener('cluster', () => {
 });
 
 // Renders a code block with a copy button.
-export const code = (text) => h('div.code',
-  h('pre', { tabindex: 0 }, text.split(TARGET).map((part, at) => [at > 0 && h('span.target', targetOption()), part])),
-  iconButton('copy', t('copy'), ({ currentTarget }) => copy(currentTarget.previousSibling.textContent)));
+export const code = (text) =>
+  h(
+    'div.code',
+    h('pre', { tabindex: 0 }, text.split(TARGET).map((part, at) => [at > 0 && h('span.target', targetOption()), part])),
+    iconButton('copy', t('copy'), ({ currentTarget }) => copy(currentTarget.previousSibling.textContent)),
+  );
 
 // Renders the `kvorum undo` command for a prefix. A shell would truncate the prefix at a NUL byte, and so widen it.
 export function undoCommand(label, prefix, options) {
-  const [key, word] = [decodeKey(prefix), shellQuote(prefix)];
+  const key = decodeKey(prefix);
+  const word = shellQuote(prefix);
   if (key.includes('\0')) return h('p', t('nul'));
   if (key && !key.endsWith('/')) options += ' --prefix';
-  return [h('p', label), code(`kvorum undo ${key[0] === '-' ? `${options} ${TARGET} -- ${word}` : `${word} ${options} ${TARGET}`}`)];
+
+  // A prefix that starts with a dash would be taken for an option, unless it follows `--`.
+  const args = key[0] === '-' ? `${options} ${TARGET} -- ${word}` : `${word} ${options} ${TARGET}`;
+  return [h('p', label), code(`kvorum undo ${args}`)];
 }
 
 // Shows a notification for a few seconds; `bad` ones stay longer.
@@ -220,8 +266,7 @@ export function toast(label, kind = 'quiet') {
 
 // Opens a modal dialog. `node.closed` resolves to the value passed to `node.close`, or to '' on Escape.
 export function dialog(title, ...content) {
-  const node = h('dialog', { 'aria-label': title }, h('h2', title), content,
-    h('div.toasts', { role: 'status' }));
+  const node = h('dialog', { 'aria-label': title }, h('h2', title), content, h('div.toasts', { role: 'status' }));
   node.closed = new Promise((resolve) => {
     node.onclose = () => {
       node.remove();
@@ -238,8 +283,8 @@ export const input = (props) =>
   h('input', { autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false', ...props });
 
 // Renders a labelled control. `control` is an element, or the props of an input.
-export const field = (label, control, hint) => h('label.field', h('span', label),
-  control instanceof Node ? control : input(control), hint && h('small', hint));
+export const field = (label, control, hint) =>
+  h('label.field', h('span', label), control instanceof Node ? control : input(control), hint && h('small', hint));
 
 // Renders a form whose submit button is labelled `verb`; `kind` is `bad` for irreversible actions. `submit` receives
 // the values by name, and returns an error message, if any.
@@ -247,15 +292,19 @@ export function form(verb, submit, fields, kind = 'main') {
   const errorLine = h('p.error', { role: 'alert' });
   // The button stays enabled while submitting, because a disabled one loses the focus.
   let isPending = false;
-  const node = h('form', { method: 'post', onsubmit: async (event) => {
+
+  async function onsubmit(event) {
     event.preventDefault();
     if (isPending) return;
     isPending = true;
     errorLine.textContent = '';
     errorLine.textContent = (await submit(Object.fromEntries(new FormData(node)))) ?? '';
     isPending = false;
-  } }, fields, errorLine, h('div.actions',
-    button(t('cancel'), { class: 'cancel', onclick: () => node.closest('dialog').close() }), h('button', { class: kind }, verb)));
+  }
+
+  const cancel = button(t('cancel'), { class: 'cancel', onclick: () => node.closest('dialog').close() });
+  const actions = h('div.actions', cancel, h('button', { class: kind }, verb));
+  const node = h('form', { method: 'post', onsubmit }, fields, errorLine, actions);
   return node;
 }
 

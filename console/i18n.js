@@ -43,19 +43,23 @@ export function addTexts(prefix, entries) {
 // Returns a text with `values` substituted verbatim; format numbers with `count` first.
 export function t(key, values = {}) {
   const text = texts.get(key)?.[language === 'zh' ? 1 : 0] ?? key;
-  return text.replace(PLACEHOLDER, (_, name, one, many) =>
-    one === undefined ? values[name] : values[name] === 1 ? one : many);
+  return text.replace(PLACEHOLDER, (_, name, one, many) => {
+    if (one === undefined) return values[name];
+    return values[name] === 1 ? one : many;
+  });
 }
 
 // Returns the text `error.CODE` if the current language has one, or else the server's message.
-export const explain = ({ code, message }) => (texts.has(`error.${code}`) && t(`error.${code}`))
-  || message.replace(/^./, (letter) => letter.toUpperCase());
+export const explain = ({ code, message }) =>
+  (texts.has(`error.${code}`) && t(`error.${code}`)) || message.replace(/^./, (letter) => letter.toUpperCase());
 
 // Returns the values for the text `config.mismatch`, and the commands that fix the mismatch.
 export function describeMismatch({ setting, values }) {
   const parts = values.map(({ value, nodes }) =>
-    t('config.value', { value: value === 'unset' ? t('config.unset') : value, n: nodes.length, ids: nodes.join(', ') }));
-  return [{ id: setting, setting, values: parts.join('; ') }, 'sudo editor /etc/kvorum/kvorum.toml\nsudo systemctl restart kvorum'];
+    t('config.value', { value: value === 'unset' ? t('config.unset') : value, n: nodes.length, ids: nodes.join(', ') }),
+  );
+  const commands = 'sudo editor /etc/kvorum/kvorum.toml\nsudo systemctl restart kvorum';
+  return [{ id: setting, setting, values: parts.join('; ') }, commands];
 }
 
 addTexts('screen.', {

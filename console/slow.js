@@ -5,8 +5,10 @@ import { legend, stackedBar } from './chart.js';
 import { badge, button, count, h, latency, panel, table, time, update } from './dom.js';
 import { addTexts, explain, t } from './i18n.js';
 
-// Rows shown at a time, and keys shown per request.
-const [PAGE_ROWS, MAX_KEYS] = [20, 3];
+// Rows shown at a time.
+const PAGE_ROWS = 20;
+// Keys shown per request.
+const MAX_KEYS = 3;
 
 const STAGES = {
   admission: ['admission', '准入'],
@@ -58,38 +60,66 @@ function describeKeys({ lease, range_end: end, range_end_base64: endBase64, ...s
   return first ? t('slow.prefix', { prefix: displayKey(first) }) : t('all');
 }
 
-function cellsOf({ node, time_ms: ms, request, outcome, user, remote, keys, duration_us: total, stages_us: stages }) {
-  const parts = Object.keys(STAGES).map((name) => [t(`stage.${name}`), stages[name] ?? 0, name]);
-  const [stage, longest, name] = parts.reduce((most, part) => (part[1] > most[1] ? part : most));
+// Renders what was requested, the outcome unless it is a success, and the first few keys.
+function requestCell({ request, outcome, keys }) {
   const names = [...new Set(keys.map(describeKeys))];
   return [
+    h('code', request),
+    outcome !== 'ok' && [' ', badge('warn', h('code', outcome))],
+    names.slice(0, MAX_KEYS).map((one) => h('small', one)),
+    names.length > MAX_KEYS && h('small', t('slow.more', { count: count(names.length - MAX_KEYS) })),
+  ];
+}
+
+// Renders the time spent in each stage, and explains the longest stage.
+function stagesCell({ duration_us: total, stages_us: stages }) {
+  const parts = Object.keys(STAGES).map((name) => [t(`stage.${name}`), stages[name] ?? 0, name]);
+  const [stage, longest, name] = parts.reduce((most, part) => (part[1] > most[1] ? part : most));
+  const percent = Math.round((100 * longest) / total);
+  return [stackedBar(parts, micros), h('small', t('slow.most', { stage, percent, cause: t(`cause.${name}`) }))];
+}
+
+function cellsOf(slow) {
+  const { node, time_ms: ms, user, remote, duration_us: total } = slow;
+  const client = user ? displayKey(nameOf(user)) : !remote && '–';
+  return [
     [time(ms), h('small', node)],
-    [h('code', request), outcome !== 'ok' && [' ', badge('warn', h('code', outcome))], names.slice(0, MAX_KEYS).map((one) => h('small', one)),
-      names.length > MAX_KEYS && h('small', t('slow.more', { count: count(names.length - MAX_KEYS) }))],
-    [user ? displayKey(nameOf(user)) : !remote && '–', h('small', remote)],
+    requestCell(slow),
+    [client, h('small', remote)],
     micros(total),
-    [stackedBar(parts, micros), h('small', t('slow.most', { stage, percent: Math.round((100 * longest) / total), cause: t(`cause.${name}`) }))],
+    stagesCell(slow),
   ];
 }
 
 // Creates the panel. Returns `{ node, refresh(members) }`.
 export function slowRequests(signal) {
   const node = h('div');
-  let [requests, summary, limit] = [[], {}, PAGE_ROWS];
+  let requests = [];
+  let summary = {};
+  let limit = PAGE_ROWS;
   // The token that lacks the permission, with which it is pointless to ask again.
   let denied;
   const show = (...content) => update(node, panel(t('slow.title'), content));
 
+  function showMore() {
+    limit += PAGE_ROWS;
+    draw();
+  }
+
   function draw() {
-    const more = () => {
-      limit += PAGE_ROWS;
-      draw();
-    };
-    show(h('p', t(requests.length ? 'slow.lead' : 'slow.none', summary)), requests.length > 0 && [
+    if (!requests.length) {
+      show(h('p', t('slow.none', summary)));
+      return;
+    }
+
+    const columns = Object.entries(COLUMNS).map(([name, kind]) => [t(`slow.${name}`), kind]);
+    const rows = requests.slice(0, limit).map((one) => ({ cells: cellsOf(one) }));
+    show(
+      h('p', t('slow.lead', summary)),
       legend(Object.keys(STAGES).map((name) => t(`stage.${name}`))),
-      table(t('slow.title'), Object.entries(COLUMNS).map(([name, kind]) => [t(`slow.${name}`), kind]),
-        requests.slice(0, limit).map((one) => ({ cells: cellsOf(one) }))),
-      requests.length > limit && h('p', button(t('more'), { onclick: more }))]);
+      table(t('slow.title'), columns, rows),
+      requests.length > limit && h('p', button(t('more'), { onclick: showMore })),
+    );
   }
 
   async function refresh(members) {
@@ -104,10 +134,14 @@ export function slowRequests(signal) {
       show(h('p', isDenied ? t('slow.denied') : explain(responses[0].error)));
       return;
     }
-    requests = results.flatMap(({ node_id: id, requests: own }) => {
-      const label = members.find((member) => member.id === id)?.name ?? t('node.here', { id });
-      return own.map((one) => ({ ...one, node: label }));
-    }).sort((one, other) => other.time_ms - one.time_ms);
+
+    // Merge the nodes' lists, newest first.
+    requests = results
+      .flatMap(({ node_id: id, requests: own }) => {
+        const label = members.find((member) => member.id === id)?.name ?? t('node.here', { id });
+        return own.map((one) => ({ ...one, node: label }));
+      })
+      .sort((one, other) => other.time_ms - one.time_ms);
     const thresholds = new Set(results.map(({ threshold_ms: ms }) => latency(ms / 1e3)));
     summary = { threshold: [...thresholds].join(' / '), n: results.length, all: session.others.length + 1 };
     draw();

@@ -4,15 +4,26 @@
 // A confirmed undo is a plan, which the tab stores until the last write. A failed write or a reload, followed by a
 // compaction, therefore cannot leave the undo permanently half done.
 
-import { decodeKey, displayKey, encodeKey, get, liveOrigins, nameOf, readableRanges, request, session, sessionEvents, updateSession } from './api.js';
-import { authorOf, badge, button, confirmDialog, count, empty, field, form, h, link, panel, table, time, toast, undoCommand, update } from './dom.js';
+import {
+  decodeKey, displayKey, encodeKey, get, liveOrigins, nameOf, readableRanges, request, session, sessionEvents,
+  updateSession,
+} from './api.js';
+import {
+  authorOf, badge, button, confirmDialog, count, empty, field, form, h, link, panel, table, time, toast, undoCommand,
+  update,
+} from './dom.js';
 import { compare, keyRequest, valueBytes } from './value.js';
 import { addTexts, explain, loadSetting, saveSetting, t } from './i18n.js';
 
-// Limits on the keys and value bytes of a comparison (`kvorum undo` has none), and the rows shown at a time.
-const [MAX_KEYS, MAX_BYTES, PAGE_ROWS] = [1_000, 2 ** 25, 20];
-// Pages of changes read at a time, and keys per read transaction or per nested write transaction.
-const [MAX_PAGES, BATCH_SIZE] = [20, 40];
+// Limits on the keys and value bytes of a comparison. `kvorum undo` has none.
+const MAX_KEYS = 1_000;
+const MAX_BYTES = 2 ** 25;
+// Rows shown at a time.
+const PAGE_ROWS = 20;
+// Pages of changes read at a time.
+const MAX_PAGES = 20;
+// Keys per read transaction or per nested write transaction.
+const BATCH_SIZE = 40;
 // A plan of this size fits into one transaction and into the tab's storage.
 const MAX_PLAN_BYTES = 3 * 2 ** 20;
 // kube-apiserver's default prefix, and the key that it writes at each compaction, whatever its prefix is.
@@ -96,43 +107,75 @@ async function* pages(query, before, signal) {
 
 // Returns whether an item had a lease that no longer exists. `cache` holds the responses.
 async function hasExpiredLease(item, cache, signal) {
-  return item?.lease && (await (cache[item.lease] ??= get(`/v1/leases/${item.lease}`, { signal }))).error?.code === 'lease_not_found';
+  const lookUp = (lease) => (cache[lease] ??= get(`/v1/leases/${lease}`, { signal }));
+  return item?.lease && (await lookUp(item.lease)).error?.code === 'lease_not_found';
 }
 
 function deletionRow({ revision, time_ms: ms, count: n, prefix: key, prefix_base64: base64, keys, author }) {
   const shared = decodeKey(nameOf({ key, key_base64: base64 }));
   const prefix = encodeKey(n > 1 && shared.includes('/') ? shared.slice(0, shared.lastIndexOf('/') + 1) : shared);
-  const names = keys.slice(0, 3).map((one) => displayKey(nameOf(one))).join(', ') + (n > 3 ? ', …' : '');
-  return { key: revision, cells: [
-    [ms && time(ms), h('small', t('revision', { revision })), author && h('small', t('author.by', { author: authorOf(author) }))],
-    [h('strong', displayKey(prefix)), n > 1 && [prefix && ' · ', counted('undo.keys', n), h('small', names)]],
-    h('a', { href: compareLink(prefix, { from: revision - 1, to: revision }) }, t('undo.review')),
-  ] };
+  const examples = keys.slice(0, 3).map((one) => displayKey(nameOf(one)));
+  const names = examples.join(', ') + (n > 3 ? ', …' : '');
+
+  return {
+    key: revision,
+    cells: [
+      [
+        ms && time(ms),
+        h('small', t('revision', { revision })),
+        author && h('small', t('author.by', { author: authorOf(author) })),
+      ],
+      [h('strong', displayKey(prefix)), n > 1 && [prefix && ' · ', counted('undo.keys', n), h('small', names)]],
+      h('a', { href: compareLink(prefix, { from: revision - 1, to: revision }) }, t('undo.review')),
+    ],
+  };
+}
+
+// Returns the deletions among `changes` that are not only of keys whose lease has expired. Expired keys and old
+// sessions' locks would drown out the other deletions.
+async function withoutExpired(changes, signal) {
+  // Read each key just before its deletion, to learn its lease.
+  const checks = [];
+  const cache = {};
+  const named = changes.flatMap(({ revision, keys }) =>
+    keys.map((key) => ({ ...key, revision: revision - 1, keys_only: true })),
+  );
+  try {
+    for await (const [, [read]] of inBatches(named, (one) => [{ get: one }], { reads: true, signal })) {
+      checks.push(hasExpiredLease(read.get.items[0], cache, signal));
+    }
+  } catch (error) {
+    // A deletion may be in the revision gap of a recovery.
+    if (error.code !== 'compacted') throw error;
+  }
+
+  // The results are in the order of the keys, so each change takes its own from the front.
+  const expired = await Promise.all(checks);
+  return changes.filter(({ keys, count: n }) => expired.splice(0, keys.length).filter(Boolean).length < n);
 }
 
 async function showDeletions(box, signal, found = [], before = 0) {
   const enough = found.length + PAGE_ROWS;
   for await (const page of pages(`only=delete&limit=${PAGE_ROWS}`, before, signal)) {
-    // Skip expired keys and old sessions' locks, which would drown out other deletions.
-    const [checks, cache] = [[], {}];
-    const named = page.changes.flatMap(({ revision, keys }) => keys.map((key) => ({ ...key, revision: revision - 1, keys_only: true })));
-    try {
-      for await (const [, [read]] of inBatches(named, (one) => [{ get: one }], { reads: true, signal })) checks.push(hasExpiredLease(read.get.items[0], cache, signal));
-    } catch (error) {
-      // A deletion may be in the revision gap of a recovery.
-      if (error.code !== 'compacted') throw error;
-    }
-    const expired = await Promise.all(checks);
-    found.push(...page.changes.filter(({ keys, count: n }) => expired.splice(0, keys.length).filter(Boolean).length < n));
+    found.push(...(await withoutExpired(page.changes, signal)));
     before = page.next;
     if (found.length >= enough) break;
   }
+
+  if (!found.length && !before) {
+    const isRestricted = await readableRanges(signal);
+    update(box, empty(t(isRestricted ? 'undo.yours' : 'undo.none'), t('undo.why')));
+    return;
+  }
+
   const more = () => showErrors(box, signal, showDeletions(box, signal, [...found], before));
   const columns = [[t('undo.when'), 'whole'], [t('screen.keys'), 'name'], [t('undo.verb'), 'whole']];
-  update(box, found.length || before ? panel(t('undo.lately'), h('p', t('undo.why')),
-    table(t('undo.lately'), columns, found.map(deletionRow)),
-    before && h('p.actions', h('small', t('undo.far', { revision: before })), button(t('more'), { onclick: more })))
-    : empty(t((await readableRanges(signal)) ? 'undo.yours' : 'undo.none'), t('undo.why')));
+  const footer =
+    before && h('p.actions', h('small', t('undo.far', { revision: before })), button(t('more'), { onclick: more }));
+  update(
+    box,
+    panel(t('undo.lately'), h('p', t('undo.why')), table(t('undo.lately'), columns, found.map(deletionRow)), footer),
+  );
 }
 
 // Parses `10m ago`, `09:30` (today), or a date and time.
@@ -152,7 +195,10 @@ async function resolveRevision(text, signal) {
   if (!(at >= 0)) throw { message: t('undo.wrong', { text }) };
   const responses = await Promise.all(liveOrigins().map((node) => get(`/v1/revision?at=${at}`, { at: node, signal })));
   await unwrap(responses.find(({ ok }) => ok) ?? responses[0]);
-  const revisions = responses.map(({ data }) => data?.revision).filter(Boolean).sort((one, other) => one - other);
+  const revisions = responses
+    .map(({ data }) => data?.revision)
+    .filter(Boolean)
+    .sort((one, other) => one - other);
   return revisions[revisions.length >> 1] ?? 0;
 }
 
@@ -163,21 +209,27 @@ async function describeRevision(revision, signal) {
 
 const valueOf = (item) => item?.value ?? item?.value_base64 ?? '';
 // An expired lease cannot be restored, so it is not compared.
-const isSame = (old, other, isExpired) => !old === !other && ['value', 'value_base64', !isExpired && 'lease'].every((name) => old?.[name] === other?.[name]);
+const isSame = (old, other, isExpired) =>
+  !old === !other && ['value', 'value_base64', !isExpired && 'lease'].every((name) => old?.[name] === other?.[name]);
 
 // Sends the items' operations in transactions, halving the batch if it exceeds the cluster's limits. Yields each item
 // with its results.
 async function* inBatches(items, operationsOf, options) {
-  for (let [from, limit] = [0, BATCH_SIZE]; from < items.length;) {
+  let from = 0;
+  let limit = BATCH_SIZE;
+  while (from < items.length) {
     const batch = items.slice(from, from + limit);
     const then = batch.flatMap(operationsOf);
     const { data, error } = await request('POST', '/v1/txn', { ...options, body: { then } });
-    if (/too_(large|many)/.test(error?.code) && limit > 1) limit >>= 1;
-    else if (error) throw error;
-    else {
-      for (const item of batch) yield [item, data.results.splice(0, then.length / batch.length)];
-      from += batch.length;
+    if (/too_(large|many)/.test(error?.code) && limit > 1) {
+      limit >>= 1;
+      continue;
     }
+    if (error) throw error;
+
+    // Every item has the same number of operations.
+    for (const item of batch) yield [item, data.results.splice(0, then.length / batch.length)];
+    from += batch.length;
   }
 }
 
@@ -186,9 +238,14 @@ async function* inBatches(items, operationsOf, options) {
 async function deletedSince(rows, prefix, after, before, signal) {
   const absent = new Set(rows.filter(({ then }) => !then).map(({ name }) => name));
   const deleted = new Set();
-  let [isComplete, isTruncated, hasGap] = [false, false, false];
+  let isComplete = false;
+  let isTruncated = false;
+  let hasGap = false;
   if (!absent.size || before <= after + 1) return { deleted, hasGap };
-  for await (const page of pages(`only=delete&prefix=${prefix}&after=${after}&limit=${MAX_KEYS}&names=${MAX_KEYS}`, before, signal)) {
+
+  // The list of deletions usually settles the question for all keys at once.
+  const query = `only=delete&prefix=${prefix}&after=${after}&limit=${MAX_KEYS}&names=${MAX_KEYS}`;
+  for await (const page of pages(query, before, signal)) {
     for (const { keys, count: n } of page.changes) {
       for (const name of keys.map(nameOf)) if (absent.delete(name)) deleted.add(name);
       isTruncated ||= n > keys.length;
@@ -198,13 +255,16 @@ async function deletedSince(rows, prefix, after, before, signal) {
   }
   const pending = isComplete ? [] : [...absent];
   while (pending.length) {
-    await Promise.all(pending.splice(0, 6).map(async (name) => {
-      const { data, error } = await keyRequest('GET', 'history', name, `keys_only=true&limit=1&before=${before}`, { signal });
-      // A URL cannot address the keys `.` and `..`. Skipping them is safe.
-      if (error && error.code !== 'misnamed') throw error;
-      if (error || data.versions[0]?.revision > after) deleted.add(name);
-      hasGap ||= data?.compacted_revision > after;
-    }));
+    await Promise.all(
+      pending.splice(0, 6).map(async (name) => {
+        const newest = `keys_only=true&limit=1&before=${before}`;
+        const { data, error } = await keyRequest('GET', 'history', name, newest, { signal });
+        // A URL cannot address the keys `.` and `..`. Skipping them is safe.
+        if (error && error.code !== 'misnamed') throw error;
+        if (error || data.versions[0]?.revision > after) deleted.add(name);
+        hasGap ||= data?.compacted_revision > after;
+      }),
+    );
   }
   return { deleted, hasGap };
 }
@@ -213,18 +273,20 @@ const latest = (signal) => unwrap(get('/v1/changes?before=1', { signal }));
 
 // Returns whether undoing a row could change a lock's holder: it would create, delete or replace a leased key, or
 // detach a key from its current lease.
-const isLeased = ({ old, then }) => Boolean(then?.lease && then.lease !== old?.lease)
+const isLeased = ({ old, then }) =>
+  Boolean(then?.lease && then.lease !== old?.lease)
   || (old?.create_revision !== then?.create_revision && Boolean(old?.lease || then?.lease));
 // Returns the original create revision of a leased key that would be recreated, or else 0.
 const queuePosition = ({ old, then }) => (!then && old.lease ? old.create_revision : 0);
 
-// Returns `{ rows, isComplete }`, with rows `{ name, key, old, then, isExpired, state, authors }`: each key at both
-// revisions, the reason to skip it, if any, and who changed it. Follows the same rules as `kvorum undo`:
-// `tests/undo_cases.json` runs against both.
-async function differences({ prefix, exact, leased, unleased }, from, to, newest, signal) {
-  const [keys, rows, cache] = [new Map(), [], {}];
-  let [isComplete, isTruncated, bytes] = [false, false, 0];
-  for await (const page of pages(`prefix=${prefix}&after=${from}&limit=${MAX_KEYS}&names=${MAX_KEYS}`, to + 1, signal)) {
+// Returns `{ named, isComplete }`: the keys changed after revision `from` and up to `to`, in key order, each as
+// `{ name, key, authors }`.
+async function changedKeys(prefix, from, to, signal) {
+  const keys = new Map();
+  let isComplete = false;
+  let isTruncated = false;
+  const query = `prefix=${prefix}&after=${from}&limit=${MAX_KEYS}&names=${MAX_KEYS}`;
+  for await (const page of pages(query, to + 1, signal)) {
     for (const change of page.changes) {
       for (const key of change.keys) {
         const name = nameOf(key);
@@ -237,22 +299,47 @@ async function differences({ prefix, exact, leased, unleased }, from, to, newest
     if (isTruncated) break;
   }
   const named = [...keys.values()].slice(0, MAX_KEYS).sort((a, b) => (decodeKey(a.name) < decodeKey(b.name) ? -1 : 1));
+  return { named, isComplete };
+}
+
+// Returns why an undo skips a key, or false if it does not. `old` and `then` are the key at the two compared revisions,
+// the first of which is `from`, and `now` is its current version.
+function skipReason({ old, then, now, isExpired }, from, { exact, leased, unleased }) {
+  if (isSame(old, now, isExpired)) return 'back';
+  if (now?.mod_revision !== then?.mod_revision) return 'later';
+  if (!exact && then?.create_revision > from) return 'newer';
+  if (isExpired && !unleased) return 'ended';
+  if (!leased && !unleased && isLeased({ old, then })) return 'lock';
+  return false;
+}
+
+// Returns `{ rows, isComplete }`, with rows `{ name, key, old, then, isExpired, state, authors }`: each key at both
+// revisions, the reason to skip it, if any, and who changed it. Follows the same rules as `kvorum undo`:
+// `tests/undo_cases.json` runs against both.
+async function differences(params, from, to, newest, signal) {
+  const { prefix } = params;
+  const { named, isComplete } = await changedKeys(prefix, from, to, signal);
+
+  // Read each key at both revisions and now. Keep those that differ, until their values exceed the limit.
+  const rows = [];
+  const cache = {};
+  let bytes = 0;
   const reads = ({ key }) => [from, to, undefined].map((revision) => ({ get: { ...key, revision } }));
   for await (const [row, results] of inBatches(named, reads, { reads: true, signal })) {
     const [old, then, now] = results.map((result) => result.get.items[0]);
     const isExpired = await hasExpiredLease(old, cache, signal);
     if (isSame(old, then, isExpired)) continue;
     bytes += valueOf(old).length + valueOf(then).length;
-    isComplete &&= bytes <= MAX_BYTES;
     if (bytes > MAX_BYTES) break;
-    const state = isSame(old, now, isExpired) ? 'back' : now?.mod_revision !== then?.mod_revision ? 'later'
-      : !exact && then?.create_revision > from ? 'newer' : isExpired && !unleased ? 'ended'
-        : !leased && !unleased && isLeased({ old, then }) && 'lock';
+    const state = skipReason({ old, then, now, isExpired }, from, params);
     rows.push({ ...row, old, then, isExpired, state });
   }
-  const { deleted } = await deletedSince(rows.filter(({ state }) => !state), prefix, to, newest + 1, signal);
+
+  // A key that was put and deleted again since `to` looks unchanged, but must be skipped too.
+  const undoable = rows.filter(({ state }) => !state);
+  const { deleted } = await deletedSince(undoable, prefix, to, newest + 1, signal);
   for (const row of rows) if (deleted.has(row.name)) row.state = 'later';
-  return { rows, isComplete };
+  return { rows, isComplete: isComplete && bytes <= MAX_BYTES };
 }
 
 // Returns whether each row needs a revision of its own: Kubernetes' informers can miss all but one object of a revision.
@@ -271,10 +358,20 @@ async function needsOnePerRevision(rows, signal) {
 // Returns `{ user, prefix, checked, includesExpired, isOnePerRevision, rows }`, with the rows in write order. `checked`
 // is the revision up to which deletions are known.
 const planOf = ({ prefix, unleased }, checked, rows, isOnePerRevision) => ({
-  user: session.user, prefix, checked, includesExpired: unleased, isOnePerRevision,
-  rows: rows.map(({ name, key, old, then, isExpired }) => ({
-    name, key, old, isExpired, then: then && { mod_revision: then.mod_revision },
-  })).sort((one, other) => queuePosition(one) - queuePosition(other)),
+  user: session.user,
+  prefix,
+  checked,
+  includesExpired: unleased,
+  isOnePerRevision,
+  rows: rows
+    .map(({ name, key, old, then, isExpired }) => ({
+      name,
+      key,
+      old,
+      isExpired,
+      then: then && { mod_revision: then.mod_revision },
+    }))
+    .sort((one, other) => queuePosition(one) - queuePosition(other)),
 });
 
 // Stores a plan, or removes it if it has no rows. Returns whether that succeeded.
@@ -289,17 +386,19 @@ function storedPlan() {
   return plan && (plan.user || '') === (session.user || '') ? plan : null;
 }
 
-// Reverts the rows' keys to `old` in one transaction, each only if it is still at the revision of `then`. Returns the
-// new revision and the rows that were written.
+// Returns a transaction that reverts a row's key to `old`, if it is still at the revision of `then`.
+function guardedRevert({ key, old, then, isExpired }) {
+  // A lease ID may not fit into a double.
+  const lease = old?.lease && !isExpired ? (JSON.rawJSON?.(old.lease) ?? old.lease) : undefined;
+  const revert = old ? { put: { ...key, value: old.value, value_base64: old.value_base64, lease } } : { delete: key };
+  const guard = { ...key, target: 'mod_revision', relation: '=', number: then?.mod_revision ?? 0 };
+  return { txn: { compare: [guard], then: [revert] } };
+}
+
+// Reverts the rows' keys in one transaction, each under its own guard. Returns the new revision and the rows that were
+// written.
 async function send(rows) {
-  const guarded = rows.map(({ key, old, then, isExpired }) => {
-    // A lease ID may not fit into a double.
-    const lease = old?.lease && !isExpired ? JSON.rawJSON?.(old.lease) ?? old.lease : undefined;
-    return { txn: {
-      compare: [{ ...key, target: 'mod_revision', relation: '=', number: then?.mod_revision ?? 0 }],
-      then: [old ? { put: { ...key, value: old.value, value_base64: old.value_base64, lease } } : { delete: key }],
-    } };
-  });
+  const guarded = rows.map(guardedRevert);
   const groups = [];
   while (guarded.length) groups.push({ txn: { then: guarded.splice(0, BATCH_SIZE) } });
   const { revision, results } = await unwrap(request('POST', '/v1/txn', { body: { then: groups } }));
@@ -339,14 +438,17 @@ function handleExpiredLease(plan, lease) {
 
 let isWriting = false;
 // An undo that spans several transactions needs this tab until the last one.
-addEventListener('beforeunload', (event) => isWriting && event.preventDefault());
+addEventListener('beforeunload', (event) => {
+  if (isWriting) event.preventDefault();
+});
 
 // Executes a stored plan, and stores the remainder after each batch.
 async function write(plan) {
   if (isWriting) return;
   isWriting = true;
   const all = plan.rows.length;
-  let [done, limit] = [0, plan.isOnePerRevision ? 1 : MAX_KEYS];
+  let done = 0;
+  let limit = plan.isOnePerRevision ? 1 : MAX_KEYS;
   try {
     while (plan.rows.length) {
       // Recreate leased keys one at a time: lock waiters that shared a create revision would all be first in the queue.
@@ -373,16 +475,31 @@ const hasAuthor = ({ authors }) => [...authors].some((author) => author !== auth
 // Names the authors of the rows' changes, each with a key count. Returns '' if none is known.
 function describeAuthors(rows) {
   const counts = new Map();
-  for (const { authors } of rows) for (const author of authors) counts.set(author, (counts.get(author) ?? 0) + 1);
-  const authors = [...counts].sort((a, b) => b[1] - a[1]).map(([author, n]) => `${author} (${counted('undo.keys', n)})`).join(', ');
+  for (const { authors } of rows) {
+    for (const author of authors) counts.set(author, (counts.get(author) ?? 0) + 1);
+  }
+
+  const authors = [...counts]
+    .sort((a, b) => b[1] - a[1])
+    .map(([author, n]) => `${author} (${counted('undo.keys', n)})`)
+    .join(', ');
   return rows.some(hasAuthor) ? t('undo.authors', { authors }) : '';
 }
 
 // Asks for confirmation, then reverts the keys. Returns whether anything may have changed.
 async function undo(rows, plan, range) {
-  const counts = { deletes: ({ old }) => !old, locks: isLeased, bare: ({ isExpired }) => isExpired };
-  const detail = [t('undo.sure', range), Object.entries(counts).map(([name, is]) =>
-    rows.some(is) && t(`undo.${name}`, { n: rows.filter(is).length })), plan.isOnePerRevision && t('undo.singly'), ' ', describeAuthors(rows)];
+  const risks = { deletes: ({ old }) => !old, locks: isLeased, bare: ({ isExpired }) => isExpired };
+  const warnings = Object.entries(risks).map(([name, applies]) => {
+    const n = rows.filter(applies).length;
+    return n > 0 && t(`undo.${name}`, { n });
+  });
+  const detail = [
+    t('undo.sure', range),
+    warnings,
+    plan.isOnePerRevision && t('undo.singly'),
+    ' ',
+    describeAuthors(rows),
+  ];
   if (!(await confirmDialog(counted('undo.do', rows.length), detail, t('undo.verb')))) return false;
   if (storedPlan()) return true;
   if (!storePlan(plan)) throw { message: t('undo.unsaved') };
@@ -397,74 +514,172 @@ function unfinished(plan, refresh) {
     storePlan(null);
     refresh();
   };
-  return panel(t('undo.unfinished'), h('p', h('strong', displayKey(plan.prefix) || t('all')), ' · ', counted('undo.rest', plan.rows.length)),
-    h('p.actions', button(t('undo.resume'), { class: 'main', onclick: () => write(storedPlan() ?? { rows: [] }).then(refresh) }),
-      button(t('undo.discard'), { onclick: discard })));
+  const resume = () => write(storedPlan() ?? { rows: [] }).then(refresh);
+
+  return panel(
+    t('undo.unfinished'),
+    h('p', h('strong', displayKey(plan.prefix) || t('all')), ' · ', counted('undo.rest', plan.rows.length)),
+    h(
+      'p.actions',
+      button(t('undo.resume'), { class: 'main', onclick: resume }),
+      button(t('undo.discard'), { onclick: discard }),
+    ),
+  );
+}
+
+function changeBadge(old, then) {
+  if (!then) return badge('delete', t('deleted'));
+  return old ? badge('pen', t('changed')) : badge('plus', t('created'));
 }
 
 // Renders a changed key. Its diff is computed when the user expands it.
 function differenceItem({ name, old, then, state, authors }) {
-  const [kind, shape] = !then ? ['deleted', 'delete'] : old ? ['changed', 'pen'] : ['created', 'plus'];
-  const ontoggle = ({ target }) => target.children.length > 1
-    || target.append(compare([h('a', { href: link('history', name) }, t('screen.history')), valueBytes(old)], ['', valueBytes(then)]));
-  return h('li', h('details', { ontoggle },
-    h('summary', badge(shape, t(kind)), h('span.name', displayKey(name)),
-      hasAuthor({ authors }) && h('small', t('author.by', { author: [...authors].join(', ') })), state && h('small', t(`undo.${state}`)))));
+  const ontoggle = ({ target }) => {
+    if (target.children.length > 1) return;
+    const historyLink = h('a', { href: link('history', name) }, t('screen.history'));
+    target.append(compare([historyLink, valueBytes(old)], ['', valueBytes(then)]));
+  };
+
+  const summary = h(
+    'summary',
+    changeBadge(old, then),
+    h('span.name', displayKey(name)),
+    hasAuthor({ authors }) && h('small', t('author.by', { author: [...authors].join(', ') })),
+    state && h('small', t(`undo.${state}`)),
+  );
+  return h('li', h('details', { ontoggle }, summary));
+}
+
+// Renders the first rows of a comparison, and a button for more.
+function differenceList(rows) {
+  const list = h('ul.differences');
+  const more = button(t('more'), { onclick: showMore });
+
+  function showMore() {
+    const shown = list.children.length;
+    list.append(...rows.slice(shown, shown + 5 * PAGE_ROWS).map(differenceItem));
+    more.hidden = list.children.length === rows.length;
+  }
+
+  showMore();
+  return [list, more];
+}
+
+// Returns the options with which `kvorum undo` reverts the same changes.
+function commandOptions(params, from, to) {
+  const interval = to === from + 1 ? `--revision ${to}` : `--since ${from} --until ${to}`;
+  const flags = Object.keys(OPTIONS)
+    .filter((name) => params[name])
+    .map((name) => OPTIONS[name]);
+  return [interval, ...flags].join(' ');
+}
+
+// Explains why the console offers a command instead of the undo button.
+function commandLabel(isComplete, fits) {
+  if (!isComplete) return t('undo.run');
+  if (!fits) return t('undo.large');
+  if (!session.mayWrite) return t('undo.never');
+  return [button(t('undo.on'), { onclick: () => updateSession('session', { writing: true }) }), t('undo.off')];
 }
 
 async function showComparison(box, params, signal, refresh) {
   const { revision: newest, oldest_revision: oldest } = await latest(signal);
-  const [wanted, until] = await Promise.all([params.from, params.to || `${newest}`].map((text) => resolveRevision(text.trim(), signal)));
+  const [wanted, until] = await Promise.all(
+    [params.from, params.to || `${newest}`].map((text) => resolveRevision(text.trim(), signal)),
+  );
   if (wanted > until) throw { message: t('undo.order') };
   const [from, to] = [wanted, until].map((revision) => Math.min(newest, Math.max(oldest, revision)));
   const [{ rows, isComplete }, first, last, ranges] = await Promise.all([
-    differences(params, from, to, newest, signal), describeRevision(from, signal), describeRevision(to, signal), readableRanges(signal)]);
+    differences(params, from, to, newest, signal),
+    describeRevision(from, signal),
+    describeRevision(to, signal),
+    readableRanges(signal),
+  ]);
+
   const pending = rows.filter(({ state }) => !state);
   // Disallow undo to a time before the history starts, which could delete the whole prefix.
   const isEarly = wanted < oldest;
-  const interval = to === from + 1 ? `--revision ${to}` : `--since ${from} --until ${to}`;
-  const options = `${interval}${Object.keys(OPTIONS).map((name) => (params[name] ? ` ${OPTIONS[name]}` : '')).join('')}`;
   const plan = planOf(params, newest, pending, await needsOnePerRevision(pending, signal));
   const fits = new Blob([JSON.stringify(plan)]).size <= MAX_PLAN_BYTES;
-  const [action, list] = [h('div'), h('ul.differences')];
-  const onclick = () => undo(pending, plan, { from: first, to: last }).then((isDone) => isDone && refresh(), (error) => toast(explain(error), 'bad'));
-  const renderAction = () => update(action, !isEarly && !storedPlan() && (pending.length > 0 || !isComplete) && (session.writing && isComplete && fits
-    ? h('p', button(counted('undo.do', pending.length), { class: 'main', onclick }))
-    : undoCommand(!isComplete ? t('undo.run') : !fits ? t('undo.large') : !session.mayWrite ? t('undo.never')
-      : [button(t('undo.on'), { onclick: () => updateSession('session', { writing: true }) }), t('undo.off')], params.prefix, options)));
-  const more = button(t('more'), { onclick: () => {
-    list.append(...rows.slice(list.children.length, list.children.length + 5 * PAGE_ROWS).map(differenceItem));
-    more.hidden = list.children.length === rows.length;
-  } });
-  more.click();
+
+  const onclick = () =>
+    undo(pending, plan, { from: first, to: last }).then(
+      (isDone) => {
+        if (isDone) refresh();
+      },
+      (error) => toast(explain(error), 'bad'),
+    );
+
+  function actionView() {
+    if (isEarly || storedPlan()) return null;
+    if (isComplete && !pending.length) return null;
+    if (session.writing && isComplete && fits) {
+      return h('p', button(counted('undo.do', pending.length), { class: 'main', onclick }));
+    }
+    return undoCommand(commandLabel(isComplete, fits), params.prefix, commandOptions(params, from, to));
+  }
+
+  // The action changes when the user enables or disables editing.
+  const action = h('div');
+  const renderAction = () => update(action, actionView());
+  const list = differenceList(rows);
   renderAction();
   sessionEvents.addEventListener('session', renderAction, { signal });
-  box.replaceChildren(panel(t('undo.between', { from: first, to: last }),
-    isEarly && h('p', badge('warn', t('undo.early', { start: first }))), !isComplete && h('p', badge('warn', t('undo.many'))),
-    ranges && h('p', t('undo.part')), isComplete && !rows.length && h('p', t('undo.same')),
-    pending.some(hasAuthor) && h('p', describeAuthors(pending)), action, list, more));
+
+  box.replaceChildren(
+    panel(
+      t('undo.between', { from: first, to: last }),
+      isEarly && h('p', badge('warn', t('undo.early', { start: first }))),
+      !isComplete && h('p', badge('warn', t('undo.many'))),
+      ranges && h('p', t('undo.part')),
+      isComplete && !rows.length && h('p', t('undo.same')),
+      pending.some(hasAuthor) && h('p', describeAuthors(pending)),
+      action,
+      list,
+    ),
+  );
 }
 
-const showErrors = (box, signal, work) => work.catch((error) => signal.aborted || box.replaceChildren(errorLine(explain(error))));
+function showErrors(box, signal, work) {
+  return work.catch((error) => {
+    if (!signal.aborted) box.replaceChildren(errorLine(explain(error)));
+  });
+}
+
+// Renders the form that chooses what to compare. Submitting it puts the choice into the URL.
+function comparisonForm(params, refresh) {
+  const { prefix } = params;
+  const go = ({ start, ...values }) => {
+    const hash = compareLink(start === displayKey(prefix) ? prefix : nameOf(start), values);
+    if (hash === location.hash) refresh();
+    else location.assign(hash);
+  };
+
+  const checkbox = (name) =>
+    h('label.exact', h('input', { type: 'checkbox', name, checked: params[name] }), ' ', t(`undo.${name}`));
+  const fields = [
+    field(t('prefix'), { name: 'start', value: displayKey(prefix), placeholder: t('all') }),
+    field(t('undo.from'), { name: 'from', value: params.from || '10m ago', required: true }),
+    field(t('undo.to'), { name: 'to', value: params.to, placeholder: t('undo.now') }),
+    Object.keys(OPTIONS).map(checkbox),
+  ];
+  const examples = ['10m ago', '09:30', '2026-02-11 09:30'].map((one, at) => [at ? ', ' : ' ', h('code.whole', one)]);
+  return h(
+    'div.compare',
+    panel(t('undo.title'), form(t('undo.compare'), go, fields, ''), h('small', t('undo.forms'), examples)),
+  );
+}
 
 // Renders the comparison form, with the comparison in the URL below it, or else with recent deletions above it. `refresh`
 // renders it again.
 export function overview({ query, prefix = '' }, signal, refresh) {
   const params = { prefix, from: query.get('from') ?? '', to: query.get('to') ?? '' };
   for (const name in OPTIONS) params[name] = query.has(name);
+
   const box = h('div', h('p.panel', t('loading')));
   showErrors(box, signal, params.from ? showComparison(box, params, signal, refresh) : showDeletions(box, signal));
-  const go = ({ start, ...values }) => {
-    const hash = compareLink(start === displayKey(prefix) ? prefix : nameOf(start), values);
-    if (hash === location.hash) refresh();
-    else location.assign(hash);
-  };
-  const compareForm = h('div.compare', panel(t('undo.title'), form(t('undo.compare'), go, [
-    field(t('prefix'), { name: 'start', value: displayKey(prefix), placeholder: t('all') }),
-    field(t('undo.from'), { name: 'from', value: params.from || '10m ago', required: true }),
-    field(t('undo.to'), { name: 'to', value: params.to, placeholder: t('undo.now') }),
-    Object.keys(OPTIONS).map((name) => h('label.exact', h('input', { type: 'checkbox', name, checked: params[name] }), ' ', t(`undo.${name}`))),
-  ], ''), h('small', t('undo.forms'), ['10m ago', '09:30', '2026-02-11 09:30'].map((one, at) => [at ? ', ' : ' ', h('code.whole', one)]))));
+
+  const compareForm = comparisonForm(params, refresh);
   const plan = storedPlan();
   const panels = params.from ? [compareForm, box] : [h('div.deletions', box), compareForm];
   return plan ? [h('div.compare', unfinished(plan, refresh)), ...panels] : panels;

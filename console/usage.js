@@ -5,8 +5,10 @@ import { legend, stackedBar } from './chart.js';
 import { button, count, h, link, size, table, update } from './dom.js';
 import { addTexts, explain, t } from './i18n.js';
 
-// Rows shown at a time, and the minimum interval between renderings during a scan, in milliseconds.
-const [PAGE_ROWS, DRAW_INTERVAL] = [100, 500];
+// Rows shown at a time.
+const PAGE_ROWS = 100;
+// The minimum interval between renderings during a scan, in milliseconds.
+const DRAW_INTERVAL = 500;
 const FIELDS = ['keys', 'bytes', 'history_bytes'];
 const DISK_PARTS = ['state', 'history', 'garbage', 'log', 'snapshot'];
 
@@ -37,71 +39,112 @@ const weightOf = (row) => row.bytes + row.history_bytes;
 function diskView(disk) {
   const parts = DISK_PARTS.map((name) => [t(`disk.${name}`), disk[`${name}_bytes`]]);
   const used = parts.reduce((all, [, bytes]) => all + bytes, 0);
-  return h('figure.disk', { key: 'disk' },
-    h('figcaption', h('strong', t('disk.title', { id: disk.node_id })), t('disk.sum', { used: size(used), free: size(disk.free_bytes) })),
-    stackedBar(parts, size), legend(parts.map(([label, bytes]) => [label, ' ', h('span.whole', size(bytes))])));
+  const summary = t('disk.sum', { used: size(used), free: size(disk.free_bytes) });
+  return h(
+    'figure.disk',
+    { key: 'disk' },
+    h('figcaption', h('strong', t('disk.title', { id: disk.node_id })), summary),
+    stackedBar(parts, size),
+    legend(parts.map(([label, bytes]) => [label, ' ', h('span.whole', size(bytes))])),
+  );
 }
 
 let isLargestFirst = true;
 
+function compareRows(a, b) {
+  if (isLargestFirst && weightOf(a) !== weightOf(b)) return weightOf(b) - weightOf(a);
+  return a.path < b.path ? -1 : 1;
+}
+
+// Renders the progress of a scan. It is known only for the history, of which the fraction `scanned` has been read.
+function progressView(scanned, keys) {
+  const label = scanned
+    ? t('usage.past', { percent: Math.floor(100 * scanned) })
+    : t('usage.live', { count: count(keys) });
+  return h('label.field', { key: 'progress' }, h('small', label), h('progress', scanned ? { value: scanned } : {}));
+}
+
+// Adds an entry of a page to its row and to the total. An entry can appear on many pages.
+function addEntry(rows, total, entry) {
+  const isDir = 'prefix' in entry || 'prefix_base64' in entry;
+  const path = decodeKey(nameOf(isDir ? { key: entry.prefix, key_base64: entry.prefix_base64 } : entry));
+  const id = `${isDir} ${path}`;
+  if (!rows.has(id)) rows.set(id, { id, path, isDir, keys: 0, bytes: 0, history_bytes: 0 });
+
+  for (const field of FIELDS) {
+    rows.get(id)[field] += entry[field];
+    total[field] += entry[field];
+  }
+}
+
 // Scans the keys that start with the binary string `prefix` and renders their sizes in `box`, until `signal` aborts.
 export async function showUsage(box, prefix, signal) {
-  const [rows, total] = [new Map(), { keys: 0, bytes: 0, history_bytes: 0 }];
+  const rows = new Map();
+  const total = { keys: 0, bytes: 0, history_bytes: 0 };
   const dirLength = prefix.lastIndexOf('/') + 1;
-  let [page, limit, drawnAt] = [{ history_scanned: 0 }, PAGE_ROWS, 0];
+  let page = { history_scanned: 0 };
+  let limit = PAGE_ROWS;
+  let drawnAt = 0;
 
   const numbers = (row) => [count(row.keys), size(row.bytes), size(row.history_bytes)];
   function cellsOf(row) {
     const { path, isDir, keys } = row;
     const name = encodeKey(path);
-    const href = isDir ? link('keys', '', `prefix=${name}`) : link(keys ? 'keys' : 'history', name);
-    return [[h('a', { href }, displayKey(encodeKey(path.slice(dirLength) || path))), !keys && h('small', t('usage.only')),
-      h('span.meter', { style: { '--part': `${(100 * weightOf(row)) / weightOf(total)}%` } })], ...numbers(row)];
+    const keyScreen = keys ? 'keys' : 'history';
+    const href = isDir ? link('keys', '', `prefix=${name}`) : link(keyScreen, name);
+    const label = displayKey(encodeKey(path.slice(dirLength) || path));
+    const meter = h('span.meter', { style: { '--part': `${(100 * weightOf(row)) / weightOf(total)}%` } });
+    return [[h('a', { href }, label), !keys && h('small', t('usage.only')), meter], ...numbers(row)];
+  }
+
+  function changeOrder({ target }) {
+    isLargestFirst = target.checked;
+    draw();
+  }
+
+  function showMore() {
+    limit += PAGE_ROWS;
+    draw();
+  }
+
+  function rowsView() {
+    const checkbox = h('input', { type: 'checkbox', checked: isLargestFirst, onchange: changeOrder });
+    const columns = [[t('name'), 'name'], ...FIELDS.map((field) => [t(`usage.${field}`), 'number'])];
+    const totalRow = { key: 'total', cells: [t('usage.total'), ...numbers(total)].map((cell) => h('strong', cell)) };
+    const shown = [...rows.values()].sort(compareRows).slice(0, limit);
+
+    return h(
+      'div',
+      { key: 'rows' },
+      h('p.bar', h('label', checkbox, ' ', t('usage.largest')), h('small', t('usage.note'))),
+      table(t('usage.title'), columns, [totalRow, ...shown.map((row) => ({ key: row.id, cells: cellsOf(row) }))]),
+      rows.size > limit && h('p', button(t('more'), { onclick: showMore })),
+    );
   }
 
   function draw() {
     const { cursor, disk, history_scanned: scanned } = page;
-    const sorted = [...rows.values()].sort((a, b) => (isLargestFirst && weightOf(b) - weightOf(a)) || (a.path < b.path ? -1 : 1));
-    const columns = [[t('name'), 'name'], ...FIELDS.map((field) => [t(`usage.${field}`), 'number'])];
-    const onchange = ({ target }) => {
-      isLargestFirst = target.checked;
-      draw();
-    };
-    const more = () => {
-      limit += PAGE_ROWS;
-      draw();
-    };
-    update(box,
-      cursor !== null && h('label.field', { key: 'progress' },
-        h('small', scanned ? t('usage.past', { percent: Math.floor(100 * scanned) }) : t('usage.live', { count: count(total.keys) })),
-        h('progress', scanned ? { value: scanned } : {})),
+    update(
+      box,
+      cursor !== null && progressView(scanned, total.keys),
       disk && diskView(disk),
-      rows.size > 0 && h('div', { key: 'rows' },
-        h('p.bar', h('label', h('input', { type: 'checkbox', checked: isLargestFirst, onchange }), ' ', t('usage.largest')), h('small', t('usage.note'))),
-        table(t('usage.title'), columns, [{ key: 'total', cells: [t('usage.total'), ...numbers(total)].map((cell) => h('strong', cell)) },
-          ...sorted.slice(0, limit).map((row) => ({ key: row.id, cells: cellsOf(row) }))]),
-        rows.size > limit && h('p', button(t('more'), { onclick: more }))));
+      rows.size > 0 && rowsView(),
+    );
     drawnAt = Date.now();
   }
 
   while (page.cursor !== null) {
     if (Date.now() - drawnAt >= DRAW_INTERVAL) draw();
     const cursor = page.cursor ? `&cursor=${encodeURIComponent(page.cursor)}` : '';
-    const { data, error } = await get(`/v1/usage?prefix=${encodeKey(prefix)}&separator=/&depth=1${cursor}`, { signal });
+    const path = `/v1/usage?prefix=${encodeKey(prefix)}&separator=/&depth=1${cursor}`;
+    const { data, error } = await get(path, { signal });
     if (signal.aborted) return;
     if (error) {
       update(box, h('p.error', { role: 'alert' }, explain(error)));
       return;
     }
     page = data;
-    // An entry can appear on many pages.
-    for (const entry of page.entries) {
-      const isDir = 'prefix' in entry || 'prefix_base64' in entry;
-      const path = decodeKey(nameOf(isDir ? { key: entry.prefix, key_base64: entry.prefix_base64 } : entry));
-      const id = `${isDir} ${path}`;
-      if (!rows.has(id)) rows.set(id, { id, path, isDir, keys: 0, bytes: 0, history_bytes: 0 });
-      for (const sum of [rows.get(id), total]) for (const field of FIELDS) sum[field] += entry[field];
-    }
+    for (const entry of page.entries) addEntry(rows, total, entry);
   }
   draw();
 }

@@ -4,8 +4,10 @@ import { fromBase64, request } from './api.js';
 import { button, count, dialog, h } from './dom.js';
 import { addTexts, explain, t } from './i18n.js';
 
-// Beyond MAX_EDITS, a diff treats the whole differing range as changed. MAX_FIELDS applies per protobuf message.
-const [MAX_EDITS, MAX_FIELDS] = [1_000, 20_000];
+// Beyond this many edits, a diff treats the whole differing range as changed.
+const MAX_EDITS = 1_000;
+// Fields per protobuf message.
+const MAX_FIELDS = 20_000;
 // Characters of a line shown on each side of a difference.
 const MAX_CONTEXT = 400;
 
@@ -56,7 +58,9 @@ const hex = (bytes, between = ' ') => Array.from(bytes, (byte) => byte.toString(
 function parseProtobuf(bytes = new Uint8Array()) {
   const found = [];
   let at = 0;
-  const varint = () => {
+
+  // Reads a varint. An overlong or truncated one moves `at` past the end, which makes the message malformed.
+  function varint() {
     let value = 0n;
     for (let shift = 0n; shift < 70n; shift += 7n) {
       const byte = bytes[at];
@@ -66,10 +70,12 @@ function parseProtobuf(bytes = new Uint8Array()) {
     }
     at = Infinity;
     return value;
-  };
+  }
+
   while (at < bytes.length) {
     const tag = Number(varint());
-    const [number, type] = [Math.floor(tag / 8), tag % 8];
+    const number = Math.floor(tag / 8);
+    const type = tag % 8;
     if (!number || ![0, 1, 2, 5].includes(type) || found.length > MAX_FIELDS) return null;
     let value = type === 0 && BigInt.asIntN(64, varint());
     if (type) {
@@ -123,17 +129,29 @@ const TOKEN = /("[^"\\]*(?:\\.[^"\\]*)*")(\s*:)?|[[{]\s*[\]}]|[[\]{},]|[^\s"[\]{
 
 // Pretty-prints JSON. Works on the text, so that numbers of any length stay exact.
 function* jsonParts(bytes) {
-  let [depth, plain] = [0, ''];
+  let depth = 0;
+  let plain = '';
   for (const [token, string, isName] of decodeText(bytes).matchAll(TOKEN)) {
     if (isName || /^[-\dtfn]/.test(token)) {
       yield [plain];
       yield [string ?? token, isName ? 'b' : 'i'];
       plain = isName ? ': ' : '';
-    } else if (string) plain += string;
-    else if (token.length > 1) plain += token[0] + token.at(-1);
-    else if (token === ',') plain += `,${indented(depth)}`;
-    else if ('[{'.includes(token)) plain += token + indented((depth += 1));
-    else plain += indented((depth -= 1)) + token;
+    } else if (string) {
+      plain += string;
+    } else if (token.length > 1) {
+      // An empty array or object stays on its line.
+      plain += token[0] + token.at(-1);
+    } else if (token === ',') {
+      plain += `,${indented(depth)}`;
+    } else if ('[{'.includes(token)) {
+      depth += 1;
+      plain += token + indented(depth);
+    } else {
+      depth -= 1;
+      plain += indented(depth) + token;
+    }
+
+    // Keep the parts small, so that rendering can stop at the end of a page.
     if (plain.length > 4_096) {
       yield [plain];
       plain = '';
@@ -160,10 +178,10 @@ function* messageParts(fields, depth) {
 // A generator for each format, which yields text and, optionally, the tag to wrap it in.
 const RENDERERS = {
   JSON: jsonParts,
-  * text(bytes) {
+  *text(bytes) {
     yield [decodeText(bytes)];
   },
-  * Kubernetes(bytes) {
+  *Kubernetes(bytes) {
     const { version, kind, object } = parseEnvelope(bytes);
     yield ['apiVersion: ', 'b'];
     yield [`${version}\n`];
@@ -171,23 +189,28 @@ const RENDERERS = {
     yield [kind];
     yield* messageParts(object, 0);
   },
-  * binary(bytes) {
+  *binary(bytes) {
     for (let at = 0; at < bytes.length; at += 16) {
       const row = bytes.subarray(at, at + 16);
       yield [at.toString(16).padStart(6, '0'), 'i'];
       const text = String.fromCharCode(...row).replace(/[^ -~]/g, '·');
-      yield [`  ${[0, 4, 8, 12].map((from) => hex(row.subarray(from, from + 4), '')).join(' ').padEnd(37)}${text}\n`];
+      const groups = [0, 4, 8, 12].map((from) => hex(row.subarray(from, from + 4), ''));
+      yield [`  ${groups.join(' ').padEnd(37)}${text}\n`];
     }
   },
 };
 
 // Pretty-prints JSON, and returns other text unchanged.
-export const indent = (text) => (detectFormat(encodeText(text)) === 'JSON' ? linesOf(encodeText(text), 'JSON').join('\n') : text);
+export function indent(text) {
+  const bytes = encodeText(text);
+  return detectFormat(bytes) === 'JSON' ? linesOf(bytes, 'JSON').join('\n') : text;
+}
 
 function linesOf(bytes, format) {
+  if (!bytes) return [];
   let all = '';
-  for (const [text] of bytes ? RENDERERS[format](bytes) : []) all += text;
-  return bytes ? all.split('\n') : [];
+  for (const [text] of RENDERERS[format](bytes)) all += text;
+  return all.split('\n');
 }
 
 // Appends the first page of `nodes` to `box`, and adds a button for more.
@@ -219,48 +242,81 @@ function* nodesOf(parts) {
   }
 }
 
-export const valueView = (bytes, format) => paginate(
-  h('pre', { class: `value ${format}`, tabindex: 0, role: 'region', 'aria-label': t('value') }),
-  nodesOf(RENDERERS[format](bytes)));
+export const valueView = (bytes, format) =>
+  paginate(
+    h('pre', { class: `value ${format}`, tabindex: 0, role: 'region', 'aria-label': t('value') }),
+    nodesOf(RENDERERS[format](bytes)),
+  );
 
 // Finds the shortest edit script with Myers' algorithm, last edit first. Returns null beyond MAX_EDITS.
 function shortestEdit(isEqual, width, height) {
   // Index k holds the furthest x on diagonal `k - MAX_EDITS - 1`, and the path to it.
-  const [furthest, paths] = [new Int32Array(2 * MAX_EDITS + 3), []];
+  const furthest = new Int32Array(2 * MAX_EDITS + 3);
+  const paths = [];
   for (let edits = 0; edits <= MAX_EDITS; edits += 1) {
-    const [low, high] = [MAX_EDITS + 1 - edits, MAX_EDITS + 1 + edits];
+    const low = MAX_EDITS + 1 - edits;
+    const high = MAX_EDITS + 1 + edits;
     for (let k = low; k <= high; k += 2) {
       const isInsert = k === low || (k !== high && furthest[k - 1] < furthest[k + 1]);
       const from = isInsert ? k + 1 : k - 1;
-      let [x, ahead] = [furthest[from] + !isInsert, k - MAX_EDITS - 1];
+      const ahead = k - MAX_EDITS - 1;
+      let x = isInsert ? furthest[from] : furthest[from] + 1;
       const edit = edits && { isInsert, at: isInsert ? x - ahead - 1 : x - 1, before: paths[from] };
       while (x < width && x - ahead < height && isEqual(x, x - ahead)) x += 1;
-      [furthest[k], paths[k]] = [x, edit];
+      furthest[k] = x;
+      paths[k] = edit;
       if (x >= width && x - ahead >= height) return edit;
     }
   }
   return null;
 }
 
+// Returns `{ deleted, inserted }`, with a flag for each line of `old` and of `now`.
+function markEdits(old, now) {
+  // The common start and end need no search.
+  let from = 0;
+  let oldEnd = old.length;
+  let nowEnd = now.length;
+  while (from < oldEnd && from < nowEnd && old[from] === now[from]) from += 1;
+  while (from < oldEnd && from < nowEnd && old[oldEnd - 1] === now[nowEnd - 1]) {
+    oldEnd -= 1;
+    nowEnd -= 1;
+  }
+
+  const deleted = new Uint8Array(old.length);
+  const inserted = new Uint8Array(now.length);
+  const lastEdit = shortestEdit((x, y) => old[from + x] === now[from + y], oldEnd - from, nowEnd - from);
+  if (lastEdit === null) {
+    deleted.fill(1, from, oldEnd);
+    inserted.fill(1, from, nowEnd);
+  }
+  for (let edit = lastEdit; edit; edit = edit.before) {
+    const flags = edit.isInsert ? inserted : deleted;
+    flags[from + edit.at] = 1;
+  }
+  return { deleted, inserted };
+}
+
 // Returns a line diff as blocks: `{ same }` or `{ old, now }`.
 function diff(old, now) {
-  let [from, oldEnd, nowEnd] = [0, old.length, now.length];
-  while (from < oldEnd && from < nowEnd && old[from] === now[from]) from += 1;
-  while (from < oldEnd && from < nowEnd && old[oldEnd - 1] === now[nowEnd - 1]) [oldEnd, nowEnd] = [oldEnd - 1, nowEnd - 1];
-  const [deleted, inserted] = [new Uint8Array(old.length), new Uint8Array(now.length)];
-  let edit = shortestEdit((x, y) => old[from + x] === now[from + y], oldEnd - from, nowEnd - from);
-  if (edit === null) [deleted.fill(1, from, oldEnd), inserted.fill(1, from, nowEnd)];
-  for (; edit; edit = edit.before) (edit.isInsert ? inserted : deleted)[from + edit.at] = 1;
+  const { deleted, inserted } = markEdits(old, now);
 
   const blocks = [];
-  for (let [x, y] = [0, 0]; x < old.length || y < now.length;) {
-    const [a, b] = [x, y];
+  let x = 0;
+  let y = 0;
+  while (x < old.length || y < now.length) {
+    const oldStart = x;
+    const nowStart = y;
     while (deleted[x]) x += 1;
     while (inserted[y]) y += 1;
-    if (x > a || y > b) blocks.push({ old: old.slice(a, x), now: now.slice(b, y) });
-    const c = x;
-    while (x < old.length && !deleted[x] && !inserted[y]) [x, y] = [x + 1, y + 1];
-    if (x > c) blocks.push({ same: old.slice(c, x) });
+    if (x > oldStart || y > nowStart) blocks.push({ old: old.slice(oldStart, x), now: now.slice(nowStart, y) });
+
+    const sameStart = x;
+    while (x < old.length && !deleted[x] && !inserted[y]) {
+      x += 1;
+      y += 1;
+    }
+    if (x > sameStart) blocks.push({ same: old.slice(sameStart, x) });
   }
   return blocks;
 }
@@ -274,7 +330,8 @@ const isWordChar = (char) => /\w/.test(char);
 function lineOf(tag, line, other) {
   if (other === undefined) return h(tag, start(line));
   const limit = Math.min(line.length, other.length);
-  let [from, to] = [0, 0];
+  let from = 0;
+  let to = 0;
   while (from < limit && line[from] === other[from]) from += 1;
   while (from > 0 && isWordChar(line[from - 1])) from -= 1;
   while (to < limit - from && line.at(-1 - to) === other.at(-1 - to)) to += 1;
@@ -291,13 +348,16 @@ function* rowsOf(blocks) {
   };
   for (const [at, block] of blocks.entries()) {
     if (block.same) {
-      const [above, below] = [at ? 3 : 0, at < blocks.length - 1 ? 3 : 0];
+      const above = at ? 3 : 0;
+      const below = at < blocks.length - 1 ? 3 : 0;
       const hidden = block.same.length - above - below;
       if (hidden > 1) {
         yield same(block.same.slice(0, above));
         yield h('p', t('value.same', { n: count(hidden) }));
         yield same(block.same.slice(above + hidden));
-      } else yield same(block.same);
+      } else {
+        yield same(block.same);
+      }
       continue;
     }
     const { old, now } = block;
@@ -327,28 +387,42 @@ export function compare([oldTitle, old], [nowTitle, now]) {
 // Reading and writing keys.
 
 // Requests `/v1/kv` or `/v1/history` for a key. Browsers strip the segments `.` and `..` from paths.
-export const keyRequest = (method, endpoint, name, query, options) =>
-  (/^\.\.?$/.test(name) ? { error: { code: 'misnamed', message: t('error.misnamed') } }
-    : request(method, `/v1/${endpoint}/${name}?${query}`, options));
+export function keyRequest(method, endpoint, name, query, options) {
+  if (/^\.\.?$/.test(name)) return { error: { code: 'misnamed', message: t('error.misnamed') } };
+  return request(method, `/v1/${endpoint}/${name}?${query}`, options);
+}
 
 // Returns `{ bytes, revision, created, version, lease }` (null and 0 for an absent key), or `{ error }`.
 export async function readKey(name, signal) {
   const { data, error, headers } = await keyRequest('GET', 'kv', name, '', { as: 'bytes', signal });
   // A proxy's 404 may have the same code, but not the revision at which the key is absent.
-  if (error) return error.code === 'not_found' && headers.has('X-Kvorum-Revision') ? { bytes: null, revision: 0 } : { error };
+  if (error?.code === 'not_found' && headers.has('X-Kvorum-Revision')) return { bytes: null, revision: 0 };
+  if (error) return { error };
+
   const header = (name) => headers.get(`X-Kvorum-${name}`);
   return {
-    bytes: data, revision: headers.get('ETag').match(/\d+/)[0],
-    created: header('Create-Revision'), version: header('Version'), lease: header('Lease'),
+    bytes: data,
+    revision: headers.get('ETag').match(/\d+/)[0],
+    created: header('Create-Revision'),
+    version: header('Version'),
+    lease: header('Lease'),
   };
 }
 
 // Asks the user which of two conflicting values to keep.
 function resolveConflict(theirs, bytes) {
-  const choiceButton = (label, choice, kind) => button(t(`value.${label}`), { class: kind, onclick: () => node.close(choice) });
-  const node = dialog(t('value.other'),
+  const choiceButton = (label, choice, kind) =>
+    button(t(`value.${label}`), { class: kind, onclick: () => node.close(choice) });
+  const node = dialog(
+    t('value.other'),
     compare([t(theirs ? 'value.theirs' : 'value.gone'), theirs], [t('value.yours'), bytes]),
-    h('div.actions', choiceButton('back', ''), choiceButton('keep', 'theirs', 'main'), choiceButton('over', 'yours', 'bad')));
+    h(
+      'div.actions',
+      choiceButton('back', ''),
+      choiceButton('keep', 'theirs', 'main'),
+      choiceButton('over', 'yours', 'bad'),
+    ),
+  );
   return node.closed;
 }
 
@@ -359,11 +433,15 @@ export async function put(name, bytes, expected) {
     const { revision, lease } = expected;
     // A put without the lease would detach the key from it.
     const { ok, error } = await keyRequest('PUT', 'kv', name, lease ? `lease=${lease}` : '', {
-      body: bytes, headers: revision ? { 'If-Match': `"${revision}"` } : { 'If-None-Match': '*' },
+      body: bytes,
+      headers: revision ? { 'If-Match': `"${revision}"` } : { 'If-None-Match': '*' },
     });
     if (ok) return { winner: 'yours' };
-    if (error.code === 'condition_failed') expected = await readKey(name);
-    if (error.code !== 'condition_failed' || expected.error) return { errorText: explain(expected.error ?? error) };
+    if (error.code !== 'condition_failed') return { errorText: explain(error) };
+
+    // Another client wrote the key. If the user overwrites that version, the next attempt expects it.
+    expected = await readKey(name);
+    if (expected.error) return { errorText: explain(expected.error) };
     const winner = await resolveConflict(expected.bytes, bytes);
     if (winner !== 'yours') return { winner };
   }

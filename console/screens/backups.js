@@ -2,11 +2,15 @@
 // Reports the problems of a running archive as `kvorum backup status` does.
 
 import { get, nameOf, poll } from '../api.js';
-import { TARGET, badge, code, count, duration, field, h, header, icon, input, panel, s, shellQuote, time, undoCommand, update } from '../dom.js';
+import {
+  TARGET, badge, code, count, duration, field, h, header, icon, input, panel, s, shellQuote, time, undoCommand, update,
+} from '../dom.js';
 import { addTexts, describeMismatch, explain, t } from '../i18n.js';
 
 const POLL_INTERVAL = 10_000;
-const [SECOND, MINUTE, DAY] = [1_000, 60_000, 86_400_000];
+const SECOND = 1_000;
+const MINUTE = 60_000;
+const DAY = 86_400_000;
 
 addTexts('backups.', {
   ok: ['The last {span} can be restored', '可恢复过去 {span} 的数据'],
@@ -27,26 +31,43 @@ addTexts('backups.', {
 });
 
 // Returns the restorable time nearest to `ms`.
-const nearestRestorable = (windows, ms) => windows.map(({ from, to }) => Math.min(Math.max(ms, from.time_ms), to.time_ms))
-  .reduce((best, one) => (Math.abs(one - ms) < Math.abs(best - ms) ? one : best));
+const nearestRestorable = (windows, ms) =>
+  windows
+    .map(({ from, to }) => Math.min(Math.max(ms, from.time_ms), to.time_ms))
+    .reduce((best, one) => (Math.abs(one - ms) < Math.abs(best - ms) ? one : best));
 
 // Returns `[summary, server message, command]` for each problem.
-function findIssues({ lag_ms: lag, last_error: lastError, blocking_error: blockingError, stopped, mismatches = [], windows, last_test_restore: test }, now) {
+function findIssues(status, now) {
+  const { lag_ms: lag, last_error: lastError, blocking_error: blockingError, last_test_restore: test } = status;
+  const { stopped, mismatches = [], windows } = status;
   const save = `kvorum backup create /backup ${TARGET}`;
+  const issues = [];
+
+  if (stopped) issues.push([t('archive.stopped', { reason: stopped }), null, save]);
+  for (const mismatch of mismatches.filter(({ setting }) => setting.startsWith('archive_'))) {
+    const [values, command] = describeMismatch(mismatch);
+    issues.push([t('config.mismatch', values), null, command]);
+  }
+  if (blockingError && blockingError !== lastError) issues.push([null, blockingError, save]);
+
+  // While nothing can be restored, the screen shows the last error in place of the timeline.
   const late = lag > 5 * MINUTE && t('archive.late', { span: duration(lag / SECOND) });
+  if (late || (lastError && windows.length > 0)) {
+    issues.push([late, lastError, lastError ? save : `kvorum status ${TARGET}`]);
+  }
+
   const isVerified = !test || (!test.error && now - test.finished_ms < 2 * DAY);
-  const differing = mismatches.filter(({ setting }) => setting.startsWith('archive_')).map(describeMismatch);
-  return [
-    stopped && [t('archive.stopped', { reason: stopped }), null, save],
-    ...differing.map(([values, command]) => [t('config.mismatch', values), null, command]),
-    blockingError && blockingError !== lastError && [null, blockingError, save],
-    (late || (lastError && windows.length > 0)) && [late, lastError, lastError ? save : `kvorum status ${TARGET}`],
-    !isVerified && [t('archive.unverified'), test.error, save],
-  ].filter(Boolean);
+  if (!isVerified) issues.push([t('archive.unverified'), test.error, save]);
+  return issues;
 }
 
-const issueList = (issues) => h('ul.issues', issues.map(([summary, detail, command]) =>
-  h('li.warn', icon('warn'), h('div', summary && h('p', summary), detail && h('p', detail), code(command)))));
+const issueList = (issues) =>
+  h(
+    'ul.issues',
+    issues.map(([summary, detail, command]) =>
+      h('li.warn', icon('warn'), h('div', summary && h('p', summary), detail && h('p', detail), code(command))),
+    ),
+  );
 
 // Formats a timestamp for a `datetime-local` input.
 const localTime = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * MINUTE).toISOString().slice(0, -1);
@@ -61,14 +82,40 @@ function commands({ target, cluster_id: cluster, historyStart }, ms, prefix) {
   const next = ' \\\n  ';
   const archive = `${shellQuote(nameOf(target))}${next}--cluster ${cluster} `;
   const at = `'${localTime(ms).replace('.000', '')}${utcOffset(ms)}'`;
-  return [h('p', t('backups.whole')), code(`kvorum restore --from ${archive}--at ${at}${next}--data-dir /var/lib/kvorum`),
-    undoCommand(t('backups.part'), nameOf(prefix || 'PREFIX'), `${ms >= historyStart ? '' : `--archive ${archive}`}--since ${at}`)];
+  const undoOptions = `${ms >= historyStart ? '' : `--archive ${archive}`}--since ${at}`;
+  return [
+    h('p', t('backups.whole')),
+    code(`kvorum restore --from ${archive}--at ${at}${next}--data-dir /var/lib/kvorum`),
+    undoCommand(t('backups.part'), nameOf(prefix || 'PREFIX'), undoOptions),
+  ];
+}
+
+function headlineOf(issues, windows, now) {
+  if (issues.length) return t('backups.bad');
+  const span = windows.length > 0 && (now - windows[0].from.time_ms) / SECOND;
+  return span ? t('backups.ok', { span: duration(span) }) : t('backups.soon');
+}
+
+// Describes the last test restore. A failed one is listed as a problem instead.
+function describeTest(test) {
+  if (!test) return t('backups.untested');
+  if (test.error) return null;
+  return t('backups.good', { time: time(test.finished_ms), keys: count(test.keys) });
 }
 
 export function show(route, { root, title, signal }) {
-  let [status, now, selected] = [null, 0, null];
-  const [top, body, gaps, ready, ends] = [h('div'), h('div'), h('div'), h('div'), h('figcaption')];
-  const [area, edge, mark] = ['area', 'edge', 'mark'].map((name) => s(`path.${name}`));
+  let status = null;
+  let now = 0;
+  let selected = null;
+
+  const top = h('div');
+  const body = h('div');
+  const gaps = h('div');
+  const ready = h('div');
+  const ends = h('figcaption');
+  const area = s('path.area');
+  const edge = s('path.edge');
+  const mark = s('path.mark');
 
   // The timeline needs a pointer; the date input is its accessible equivalent.
   const point = ({ buttons, clientX, currentTarget }) => {
@@ -76,12 +123,23 @@ export function show(route, { root, title, signal }) {
     const first = status.windows[0].from.time_ms;
     if (buttons) pick(first + ((clientX - left) / width) * (now - first));
   };
-  const plot = h('div.plot', { 'aria-hidden': true, onpointerdown: point, onpointermove: point },
-    s('svg', { viewBox: '0 0 600 100', preserveAspectRatio: 'none' }, area, edge, mark));
-  const when = h('input', { type: 'datetime-local', step: 1, onblur: draw, onchange: () => when.value && pick(new Date(when.value).getTime()) });
+  const plot = h(
+    'div.plot',
+    { 'aria-hidden': true, onpointerdown: point, onpointermove: point },
+    s('svg', { viewBox: '0 0 600 100', preserveAspectRatio: 'none' }, area, edge, mark),
+  );
+
+  const pickTyped = () => {
+    if (when.value) pick(new Date(when.value).getTime());
+  };
+  const when = h('input', { type: 'datetime-local', step: 1, onblur: draw, onchange: pickTyped });
   const prefix = input({ oninput: draw });
-  const line = h('div', { key: 'line' }, panel(t('backups.restore'), h('figure', plot, ends), gaps),
-    h('div.split panel', h('div', field(t('backups.time'), when), field(t('prefix'), prefix)), ready));
+  const line = h(
+    'div',
+    { key: 'line' },
+    panel(t('backups.restore'), h('figure', plot, ends), gaps),
+    h('div.split panel', h('div', field(t('backups.time'), when), field(t('prefix'), prefix)), ready),
+  );
   root.append(top, body);
 
   function draw() {
@@ -93,13 +151,23 @@ export function show(route, { root, title, signal }) {
     edge.setAttribute('d', boxes);
     mark.setAttribute('d', `M${x(selected)} 0V100`);
     update(ends, h('span', time(first)), h('span', time(now)));
-    update(gaps, windows.slice(1).map(({ from }, at) =>
-      h('p', t('backups.gap', { from: time(windows[at].to.time_ms), to: time(from.time_ms) }))));
+    update(
+      gaps,
+      windows
+        .slice(1)
+        .map(({ from }, at) =>
+          h('p', t('backups.gap', { from: time(windows[at].to.time_ms), to: time(from.time_ms) })),
+        ),
+    );
+
     // Do not overwrite a date while the user is typing it.
     if (document.activeElement !== when) when.value = localTime(selected).slice(0, 19);
     const isLater = localTime(status.written).slice(0, 19) < localTime(selected).slice(0, 19);
-    update(ready, isLater && h('p', badge('quiet', t('backups.quiet', { time: time(status.written) }))),
-      commands(status, Math.min(selected, status.written), prefix.value));
+    update(
+      ready,
+      isLater && h('p', badge('quiet', t('backups.quiet', { time: time(status.written) }))),
+      commands(status, Math.min(selected, status.written), prefix.value),
+    );
   }
 
   function pick(ms) {
@@ -107,37 +175,50 @@ export function show(route, { root, title, signal }) {
     draw();
   }
 
-  poll(POLL_INTERVAL, signal, async () => {
-    // No revision exists at time 0, so the node reports its oldest recorded revision that is not compacted.
-    const [{ ok, data, error }, lookup] = await Promise.all([get('/v1/backup/status', { signal }), get('/v1/revision?at=0', { signal })]);
-    if (signal.aborted || (status && error?.code === 'unreachable')) return;
+  function showUnconfigured(data) {
     // The other nodes may have an archive.
-    const elsewhere = ok && !data.target ? findIssues(data, Date.now()) : [];
-    if (elsewhere.length) {
+    const issues = findIssues(data, Date.now());
+    if (issues.length) {
       title(t('backups.bad'));
-      update(top, header(t('backups.bad'), t('backups.elsewhere')), issueList(elsewhere));
+      update(top, header(t('backups.bad'), t('backups.elsewhere')), issueList(issues));
       update(body);
-      return;
+    } else {
+      update(top, header(t('backups.none'), t('backups.option')));
+      update(body, code('--archive-url s3://BUCKET/PREFIX'));
     }
-    if (!ok || !data.target) {
-      update(top, header(ok ? t('backups.none') : t('screen.backups'), ok ? t('backups.option') : explain(error)));
-      update(body, ok && code('--archive-url s3://BUCKET/PREFIX'));
-      return;
-    }
-    status = { ...data, historyStart: lookup.data?.oldest?.time_ms ?? Infinity };
-    const { windows, target, latest_restorable_ms: last, lag_ms: lag, last_test_restore: test, last_error: lastError } = data;
+  }
+
+  function showArchive(data, historyStart) {
+    const { windows, target, latest_restorable_ms: last, lag_ms: lag } = data;
+    status = { ...data, historyStart };
     now = last ? last + lag : Date.now();
     // The idle period after the last write is restorable too. For any time in it, the command uses that write's time.
     status.written = windows.at(-1)?.to.time_ms;
     if (status.written < last) windows.at(-1).to.time_ms = last;
     const issues = findIssues(data, now);
-    const since = windows.length > 0 && (now - windows[0].from.time_ms) / SECOND;
-    const headline = issues.length ? t('backups.bad') : since ? t('backups.ok', { span: duration(since) }) : t('backups.soon');
+    const headline = headlineOf(issues, windows, now);
+    const lead = [t('backups.lead', { target, span: duration(lag / SECOND) }), describeTest(data.last_test_restore)];
     title(headline);
-    update(top, header(headline, [t('backups.lead', { target, span: duration(lag / SECOND) }),
-      !test ? t('backups.untested') : !test.error && t('backups.good', { time: time(test.finished_ms), keys: count(test.keys) })]),
-    issueList(issues));
-    update(body, windows.length > 0 ? line : lastError);
+    update(top, header(headline, lead), issueList(issues));
+    update(body, windows.length > 0 ? line : data.last_error);
     if (windows.length) pick(selected ?? windows.at(-1).to.time_ms);
+  }
+
+  poll(POLL_INTERVAL, signal, async () => {
+    // No revision exists at time 0, so the node reports its oldest recorded revision that is not compacted.
+    const [{ ok, data, error }, lookup] = await Promise.all([
+      get('/v1/backup/status', { signal }),
+      get('/v1/revision?at=0', { signal }),
+    ]);
+    if (signal.aborted || (status && error?.code === 'unreachable')) return;
+
+    if (!ok) {
+      update(top, header(t('screen.backups'), explain(error)));
+      update(body);
+    } else if (data.target) {
+      showArchive(data, lookup.data?.oldest?.time_ms ?? Infinity);
+    } else {
+      showUnconfigured(data);
+    }
   });
 }

@@ -2,12 +2,17 @@
 
 import { clientAddr, get, liveOrigins, nameOf, poll, quorumOf, session } from '../api.js';
 import { lineChart } from '../chart.js';
-import { TARGET, badge, button, code, count, duration, h, header, icon, latency, panel, s, shellQuote, size, table, time, update } from '../dom.js';
+import {
+  TARGET, badge, button, code, count, duration, h, header, icon, latency, panel, s, shellQuote, size, table, time,
+  update,
+} from '../dom.js';
 import { addTexts, describeMismatch, explain, t } from '../i18n.js';
 
 const POLL_INTERVAL = 3_000;
-// The minimum time range of the charts, and the number of recent gaps listed as text.
-const [MIN_CHART_MS, MAX_LISTED_GAPS] = [60_000, 5];
+// The minimum time range of the charts.
+const MIN_CHART_MS = 60_000;
+// The number of recent gaps listed as text.
+const MAX_LISTED_GAPS = 5;
 
 addTexts('head.', {
   ok: ['The cluster is healthy', '集群运行正常'],
@@ -105,50 +110,94 @@ function parseMetric(text, name) {
   return value === undefined ? null : Number(value);
 }
 
-// Lists the server's advice and the other problems in `/v1/members` and `/metrics`, most severe first. Each has
-// `steps`: commands, of which the first usually suffices.
-function findIssues({ leader_id: leader, members, advice = [], ...check }, texts, now) {
-  const issues = [];
-  const report = (level, key, values, ...steps) => issues.push({ level, key, values, steps });
-  const survivor = () => `${session.cluster.name ? `${TARGET} ` : ''}--endpoints ${quote(clientAddr(members.find(({ status }) => status), members))}`;
+// Returns the options that direct a command to a node that still responds.
+function survivorOptions(members) {
+  const survivor = members.find(({ status }) => status);
+  return `${session.cluster.name ? `${TARGET} ` : ''}--endpoints ${quote(clientAddr(survivor, members))}`;
+}
+
+function reportAdvice(report, { leader_id: leader, members, advice = [] }) {
+  const survivor = () => survivorOptions(members);
   for (const { code: kind, severity, node_id: id, message, steps } of advice) {
     // Without a leader, the advice on the quorum covers these.
     if (leader === null && ['unreachable', 'not_ready'].includes(kind)) continue;
     const member = members.find((one) => one.id === id);
     const status = member?.status ?? {};
     const values = {
-      id, message, name: member?.name ? `${id} (${member.name})` : id, addr: member && clientAddr(member, members),
-      reason: status[kind] ?? status.not_ready_reason, lag: count(member?.lag ?? 0), days: Math.max(0, status.cert_expires_in_days),
+      id,
+      message,
+      name: member?.name ? `${id} (${member.name})` : id,
+      addr: member && clientAddr(member, members),
+      reason: status[kind] ?? status.not_ready_reason,
+      lag: count(member?.lag ?? 0),
+      days: Math.max(0, status.cert_expires_in_days),
     };
     const commands = steps.map((step) => step.replaceAll('{cluster}', TARGET).replaceAll('{node}', survivor));
-    report(LEVELS[severity] ?? 'warn', Object.hasOwn(ISSUES, kind) ? kind : 'other', values, ...(commands.length ? commands : [STATUS]));
+    const key = Object.hasOwn(ISSUES, kind) ? kind : 'other';
+    report(LEVELS[severity] ?? 'warn', key, values, ...(commands.length ? commands : [STATUS]));
   }
+}
 
-  // Group identical security warnings across nodes.
-  const warnings = members.flatMap(({ id, status }) => (status?.security_warnings ?? []).map((one) => ({ id, ...one })));
+// Reports each security warning once, with all the nodes that have it.
+function reportSecurityWarnings(report, members) {
+  const warnings = members.flatMap(({ id, status }) =>
+    (status?.security_warnings ?? []).map((one) => ({ id, ...one })),
+  );
   for (const [identity, { message, command }] of new Map(warnings.map((one) => [one.message + one.command, one]))) {
     const ids = warnings.filter((one) => one.message + one.command === identity).map(({ id }) => id);
-    report('warn', 'insecure', { id: identity, ids: ids.join(', '), n: ids.length, reason: message },
-      command.replace(/^kvorum auth enable/, `$& ${TARGET}`));
+    report(
+      'warn',
+      'insecure',
+      { id: identity, ids: ids.join(', '), n: ids.length, reason: message },
+      command.replace(/^kvorum auth enable/, `$& ${TARGET}`),
+    );
   }
+}
 
-  if (check.backup_stopped) report('bad', 'archive.stopped', { reason: check.backup_stopped }, BACKUP_STATUS);
-  for (const mismatch of check.mismatches ?? []) report('warn', 'config.mismatch', ...describeMismatch(mismatch));
-  for (const { node_id: id, message: reason } of check.backup_errors ?? []) report('warn', 'archive.error', { id, reason }, BACKUP_STATUS);
+// Reports an archive that is over five minutes behind, and a test restore that failed or is over two days old.
+function reportBackupMetrics(report, texts, now) {
+  const backupMetric = (name) =>
+    texts.map((text) => parseMetric(text, `kvorum_backup_${name}`)).filter((value) => value !== null);
 
-  const backupMetric = (name) => texts.map((text) => parseMetric(text, `kvorum_backup_${name}`)).filter((value) => value !== null);
   const late = Math.min(...backupMetric('lag_seconds'));
-  const checked = Math.max(...backupMetric('last_test_restore_timestamp_seconds'));
   if (late > 300 && late < Infinity) report('warn', 'archive.late', { span: duration(late) }, BACKUP_STATUS);
+
+  const checked = Math.max(...backupMetric('last_test_restore_timestamp_seconds'));
   const isOld = checked > 0 && now / 1_000 - checked > 172_800;
-  if (isOld || Math.max(...backupMetric('last_test_restore_failed')) > 0) report('warn', 'archive.unverified', {}, BACKUP_STATUS);
+  const hasFailed = Math.max(...backupMetric('last_test_restore_failed')) > 0;
+  if (isOld || hasFailed) report('warn', 'archive.unverified', {}, BACKUP_STATUS);
+}
+
+// Lists the server's advice and the other problems in `/v1/members` and `/metrics`, most severe first. Each has
+// `steps`: commands, of which the first usually suffices.
+function findIssues(cluster, texts, now) {
+  const issues = [];
+  const report = (level, key, values, ...steps) => issues.push({ level, key, values, steps });
+
+  reportAdvice(report, cluster);
+  reportSecurityWarnings(report, cluster.members);
+  if (cluster.backup_stopped) report('bad', 'archive.stopped', { reason: cluster.backup_stopped }, BACKUP_STATUS);
+  for (const mismatch of cluster.mismatches ?? []) report('warn', 'config.mismatch', ...describeMismatch(mismatch));
+  for (const { node_id: id, message: reason } of cluster.backup_errors ?? []) {
+    report('warn', 'archive.error', { id, reason }, BACKUP_STATUS);
+  }
+  reportBackupMetrics(report, texts, now);
+
   return ['down', 'bad', 'warn'].flatMap((level) => issues.filter((one) => one.level === level));
 }
 
 const issueItem = ({ level, key, values, steps: [first, ...others] }) =>
-  h('li', { key: level + key + values.id, class: level }, icon(level === 'warn' ? 'warn' : 'bad'), h('div',
-    h('p', t(key.includes('.') ? key : `issue.${key}`, values)), code(first),
-    others.length > 0 && h('details', h('summary', t('issue.more')), others.map(code))));
+  h(
+    'li',
+    { key: level + key + values.id, class: level },
+    icon(level === 'warn' ? 'warn' : 'bad'),
+    h(
+      'div',
+      h('p', t(key.includes('.') ? key : `issue.${key}`, values)),
+      code(first),
+      others.length > 0 && h('details', h('summary', t('issue.more')), others.map(code)),
+    ),
+  );
 
 const ICONS = { leads: 'lead', follows: 'ok', learns: 'quiet', unready: 'warn', down: 'bad', unknown: 'quiet' };
 
@@ -156,7 +205,8 @@ function stateOf({ id, role, leader, status }, isLost) {
   if (isLost) return id === session.node ? 'down' : 'unknown';
   if (!status) return 'down';
   if (leader) return 'leads';
-  return status.ready ? (role === 'voter' ? 'follows' : 'learns') : 'unready';
+  if (!status.ready) return 'unready';
+  return role === 'voter' ? 'follows' : 'learns';
 }
 
 // Draws the nodes in a ring.
@@ -168,31 +218,68 @@ function topology(members, isLost) {
     return { id: member.id, state: stateOf(member, isLost), position };
   });
   const leader = nodes.find(({ state }) => state === 'leads');
-  return s('svg.emblem', { viewBox: '-80 -80 160 160', 'aria-hidden': true },
-    nodes.map(({ id, state, position }) => leader && state !== 'down'
-      && s('path', { key: `to ${id}`, class: state, d: `M${leader.position}L${position}` })),
-    nodes.map(({ id, state, position }) => s('g', { key: id, class: state, transform: `translate(${position})` },
-      s('circle', { r: members.length > 6 ? 13 : 18 }), s('text', { dy: '.35em' }, id))));
+  const lines = nodes.map(
+    ({ id, state, position }) =>
+      leader && state !== 'down' && s('path', { key: `to ${id}`, class: state, d: `M${leader.position}L${position}` }),
+  );
+  const circles = nodes.map(({ id, state, position }) =>
+    s(
+      'g',
+      { key: id, class: state, transform: `translate(${position})` },
+      s('circle', { r: members.length > 6 ? 13 : 18 }),
+      s('text', { dy: '.35em' }, id),
+    ),
+  );
+  return s('svg.emblem', { viewBox: '-80 -80 160 160', 'aria-hidden': true }, lines, circles);
 }
 
-const COLUMNS = { id: 'name', state: '', lag: 'number', disk: '', memory: 'number', data: 'number', hash: '', version: '' };
+const COLUMNS = {
+  id: 'name',
+  state: '',
+  lag: 'number',
+  disk: '',
+  memory: 'number',
+  data: 'number',
+  hash: '',
+  version: '',
+};
+
+const below = (label) => h('small', label);
+
+// Names a member's role. A non-voter is a standby, unless it awaits promotion.
+function roleOf({ id, role }, issues) {
+  if (role === 'voter') return t('state.voter');
+  const isJoining = issues.some(({ key, values }) => key === 'awaiting_promotion' && values.id === id);
+  return t(isJoining ? 'state.learns' : 'state.standby');
+}
+
+// Renders a member's state, its role unless the state implies it, and a note.
+function stateCell(state, role, note) {
+  const title = state === 'learns' ? role : t(`state.${state}`);
+  const impliesRole = ['leads', 'follows', 'learns'].includes(state);
+  return [badge(ICONS[state], title), !impliesRole && below(role), below(note)];
+}
 
 function cellsOf(member, addr, isLost, showsPriority, issues) {
   const { id, name, role, lag, status, error, leader_priority: priority } = member;
   const state = stateOf(member, isLost);
-  const below = (label) => h('small', label);
-  const node = [h('strong', id, name && ` · ${name}`), below(addr), showsPriority && priority != null && below(t('node.priority', { priority }))];
-  const isJoining = issues.some(({ key, values }) => key === 'awaiting_promotion' && values.id === id);
-  const kind = t(`state.${role === 'voter' ? role : isJoining ? 'learns' : 'standby'}`);
-  const title = state === 'learns' ? kind : t(`state.${state}`);
-  const begin = (label) => [node, [badge(ICONS[state], title), !['leads', 'follows', 'learns'].includes(state) && below(kind), below(label)]];
-  if (state === 'down' || !status) return [...begin(error), ...Array(6).fill('–')];
+  const roleName = roleOf(member, issues);
+  const node = [
+    h('strong', id, name && ` · ${name}`),
+    below(addr),
+    showsPriority && priority != null && below(t('node.priority', { priority })),
+  ];
+  if (state === 'down' || !status) return [node, stateCell(state, roleName, error), ...Array(6).fill('–')];
+
   const { disk_free_bytes: free, disk_total_bytes: total, cert_expires_in_days: days, state_hash: hash } = status;
+  const note = state === 'unready' ? status.not_ready_reason : t('node.up', { span: duration(status.uptime_seconds) });
+  const showsDelay = role === 'learner' && status.lag_seconds != null;
+  const diskMeter = h('span.meter', { style: { '--part': `${100 - (100 * free) / total}%` } });
   return [
-    ...begin(state === 'unready' ? status.not_ready_reason : t('node.up', { span: duration(status.uptime_seconds) })),
-    [lag == null ? '–' : count(lag), role === 'learner' && status.lag_seconds != null && below(t('node.behind', { span: duration(status.lag_seconds) }))],
-    [h('span.meter', { style: { '--part': `${100 - (100 * free) / total}%` } }),
-      below(t('node.free', { size: size(free) }))],
+    node,
+    stateCell(state, roleName, note),
+    [lag == null ? '–' : count(lag), showsDelay && below(t('node.behind', { span: duration(status.lag_seconds) }))],
+    [diskMeter, below(t('node.free', { size: size(free) }))],
     size(status.resident_bytes),
     size(status.data_bytes),
     [hash ? h('code', { title: hash }, hash.slice(0, 8)) : '–', below(t('revision', status))],
@@ -202,12 +289,20 @@ function cellsOf(member, addr, isLost, showsPriority, issues) {
 
 const CHARTS = { writes: count, write: latency, reads: count, log_sync: latency };
 
+// Returns the values of chart `name` at one step of the history. Latencies are converted to seconds.
+function valuesAt(step, name) {
+  if (CHARTS[name] !== latency) return [step[name]];
+  return step[`${name}_us`]?.map((micros) => micros / 1e6) ?? [];
+}
+
 // Finds the periods in which members had no metrics or none was ready: `{ level, label, from, to }`. A new node, or one
 // that keeps no metrics history, does not count as missing.
 export function gapsOf({ steps, step_ms: length }, members) {
   const gaps = [];
   const byTime = new Map(steps.map((step) => [step.time_ms, step]));
-  const firstSeen = members.map(({ id, status }) => steps.find(({ nodes }) => nodes.includes(id))?.time_ms ?? (status ? Infinity : 0));
+  const firstSeen = members.map(
+    ({ id, status }) => steps.find(({ nodes }) => nodes.includes(id))?.time_ms ?? (status ? Infinity : 0),
+  );
   const named = (key, ids) => ids.length && t(key, { n: ids.length, ids: ids.join(', ') });
   for (let to = steps[0].time_ms; to <= steps.at(-1).time_ms; to += length) {
     const { nodes = [], ready } = byTime.get(to) ?? {};
@@ -215,8 +310,13 @@ export function gapsOf({ steps, step_ms: length }, members) {
     const { up, need } = quorumOf(members.map(({ id, role }) => ({ role, status: nodes.includes(id) })));
     const isDown = ready?.length === 0 && up >= need;
     const isSustained = isDown && [to - length, to + length].some((near) => byTime.get(near)?.ready.length === 0);
-    const label = [isDown ? t(isSustained ? 'chart.unready' : 'chart.brief') : !ready?.length && named('chart.some', nodes), named('chart.missing', ids)]
-      .filter(Boolean).join(' · ');
+
+    let readiness = '';
+    if (isDown) readiness = t(isSustained ? 'chart.unready' : 'chart.brief');
+    else if (!ready?.length) readiness = named('chart.some', nodes);
+    const label = [readiness, named('chart.missing', ids)].filter(Boolean).join(' · ');
+
+    // Consecutive steps with the same label form one gap.
     const last = gaps.at(-1);
     if (last?.label === label && last.to === to - length) last.to = to;
     else if (label) gaps.push({ level: isSustained ? 'bad' : 'warn', label, from: to - length, to });
@@ -239,29 +339,46 @@ async function fetchMetrics(signal) {
 
 export function show(route, { root, title, signal }) {
   const linked = [];
-  const charts = Object.entries(CHARTS).map(([name, format]) => lineChart({
-    title: t(`chart.${name}`), format, linked,
-    ...(format === latency && { names: ['p50', 'p99'], minTop: 0.002 }),
-  }));
+  const charts = Object.entries(CHARTS).map(([name, format]) =>
+    lineChart({
+      title: t(`chart.${name}`),
+      format,
+      linked,
+      ...(format === latency && { names: ['p50', 'p99'], minTop: 0.002 }),
+    }),
+  );
+
   const top = h('div.state', { role: 'status' }, header(t('screen.cluster')));
-  const [issueList, list, gapList] = [h('ul.issues'), h('div'), h('ul.gaps')];
+  const issueList = h('ul.issues');
+  const list = h('div');
+  const gapList = h('ul.gaps');
   const hour = panel(t('chart.title'), gapList, h('div.charts', charts.map(({ node }) => node)));
   root.append(top, issueList, list);
 
-  let [members, updatedAt] = [[], 0];
+  let members = [];
+  let updatedAt = 0;
 
   function drawHour(history) {
     const { steps, step_ms: step } = history;
     if (!hour.isConnected) root.append(hour);
     hour.lastChild.hidden = !steps.length;
     if (!steps.length) return update(gapList, h('li', t('chart.soon')));
-    const [gaps, from] = [gapsOf(history, members), steps[0].time_ms];
+
+    const gaps = gapsOf(history, members);
+    const from = steps[0].time_ms;
     const to = Math.max(from + MIN_CHART_MS, steps.at(-1).time_ms);
-    Object.entries(CHARTS).forEach(([name, format], at) => charts[at].draw(steps.map((one) => ({
-      time: one.time_ms, values: format === latency ? one[`${name}_us`]?.map((micros) => micros / 1e6) ?? [] : [one[name]],
-    })), { from, to, step, gaps, note: t(format === latency ? 'chart.slowest' : 'chart.all') }));
-    return update(gapList, gaps.slice(-MAX_LISTED_GAPS).map((gap) =>
-      h('li', badge(gap.level, gap.label, ' ', h('small', `${time(gap.from)} – ${time(gap.to)}`)))));
+    for (const [at, [name, format]] of Object.entries(CHARTS).entries()) {
+      const points = steps.map((one) => ({ time: one.time_ms, values: valuesAt(one, name) }));
+      const note = t(format === latency ? 'chart.slowest' : 'chart.all');
+      charts[at].draw(points, { from, to, step, gaps, note });
+    }
+
+    return update(
+      gapList,
+      gaps
+        .slice(-MAX_LISTED_GAPS)
+        .map((gap) => h('li', badge(gap.level, gap.label, ' ', h('small', `${time(gap.from)} – ${time(gap.to)}`)))),
+    );
   }
 
   function subtitle(id) {
@@ -269,7 +386,8 @@ export function show(route, { root, title, signal }) {
     if (id === null) return t(quorum.up < quorum.need ? 'lead.few' : 'lead.none', quorum);
     const summary = t('lead.now', { id }) + t('lead.votes', quorum);
     if (quorum.up > quorum.need) return summary + t('lead.spare', { n: quorum.up - quorum.need });
-    return [summary, quorum.up < quorum.all ? h('strong.error', ' ', t('lead.last')) : quorum.all > 1 && t('lead.each')];
+    if (quorum.up < quorum.all) return [summary, h('strong.error', ' ', t('lead.last'))];
+    return [summary, quorum.all > 1 && t('lead.each')];
   }
 
   function draw(label, lead, issues, isLost) {
@@ -279,24 +397,37 @@ export function show(route, { root, title, signal }) {
     update(issueList, issues.map(issueItem));
     const columns = Object.entries(COLUMNS).map(([name, kind]) => [t(`node.${name}`), kind]);
     const showsPriority = new Set(members.flatMap((member) => member.leader_priority ?? [])).size > 1;
-    const rows = members.map((member) => ({ key: member.id, cells: cellsOf(member, clientAddr(member, members), isLost, showsPriority, issues) }));
+    const rows = members.map((member) => ({
+      key: member.id,
+      cells: cellsOf(member, clientAddr(member, members), isLost, showsPriority, issues),
+    }));
     update(list, panel(t('node.all'), table(t('node.all'), columns, rows)));
   }
 
   poll(POLL_INTERVAL, signal, async () => {
-    const [{ ok, data, error }, texts, history] =
-      await Promise.all([fetchMembers(signal), fetchMetrics(signal), get('/v1/metrics/history', { signal, quiet: true, timeout: 6_000 })]);
+    const [{ ok, data, error }, texts, history] = await Promise.all([
+      fetchMembers(signal),
+      fetchMetrics(signal),
+      get('/v1/metrics/history', { signal, quiet: true, timeout: 6_000 }),
+    ]);
     if (signal.aborted) return;
     if (!ok && members.length && error.code === 'unreachable') {
-      draw(t(session.canFailOver ? 'error.unreachable' : 'node.lost', { id: session.node }), t('lead.lost', { time: time(updatedAt) }), [], true);
+      const label = t(session.canFailOver ? 'error.unreachable' : 'node.lost', { id: session.node });
+      draw(label, t('lead.lost', { time: time(updatedAt) }), [], true);
       return;
     }
-    if (!ok || !data.members.length) {
-      update(top, ok ? [header(t('head.none')), code(`kvorum init 1=HOST:PORT 2=HOST:PORT 3=HOST:PORT ${TARGET}`)]
-        : header(t('screen.cluster'), explain(error), session.declined && button(t('login.do'), { onclick: () => session.promptLogin(error) })));
+    if (!ok) {
+      const login = session.declined && button(t('login.do'), { onclick: () => session.promptLogin(error) });
+      update(top, header(t('screen.cluster'), explain(error), login));
       return;
     }
-    [members, updatedAt] = [data.members, Date.now()];
+    if (!data.members.length) {
+      update(top, header(t('head.none')), code(`kvorum init 1=HOST:PORT 2=HOST:PORT 3=HOST:PORT ${TARGET}`));
+      return;
+    }
+
+    members = data.members;
+    updatedAt = Date.now();
     if (history.ok) drawHour(history.data);
     const issues = findIssues(data, texts, updatedAt);
     draw(t(`head.${issues[0]?.level ?? 'ok'}`, { n: issues.length }), subtitle(data.leader_id), issues, false);

@@ -17,17 +17,36 @@ addTexts('history.', {
   ended: ['The lease of this key has expired. The key will be restored without a lease and never expire; if it is a lock, no client can acquire it.', '该键的租约已过期。恢复后不带租约，永不过期；如果它是锁，任何客户端都无法再获取该锁。'],
 });
 
-const titleOf = ({ revision, type, version, time_ms: ms, author }) => [t('revision', { revision }),
-  t(type === 'delete' ? 'deleted' : version === 1 ? 'created' : 'changed'), author && t('author.by', { author: authorOf(author) }), ms && time(ms),
-].filter(Boolean).join(' · ');
+function kindOf({ type, version }) {
+  if (type === 'delete') return 'deleted';
+  return version === 1 ? 'created' : 'changed';
+}
+
+function titleOf(version) {
+  const { revision, time_ms: ms, author } = version;
+  const parts = [
+    t('revision', { revision }),
+    t(kindOf(version)),
+    author && t('author.by', { author: authorOf(author) }),
+    ms && time(ms),
+  ];
+  return parts.filter(Boolean).join(' · ');
+}
 
 export function show(route, { root, title, signal, keys }) {
-  // The listed versions (newest first), the two being compared, and their values.
-  let [name, versions, now, old, cache] = [];
-  const search = input({ type: 'search', onchange: () => location.assign(link('history', nameOf(search.value))) });
+  // The key's name, and its listed versions, newest first.
+  let name;
+  let versions;
+  // The two versions being compared, and their values.
+  let now;
+  let old;
+  let cache;
   // Aborted on navigation.
   let controller = new AbortController();
-  const [list, diffView] = [h('div'), h('div')];
+
+  const search = input({ type: 'search', onchange: () => location.assign(link('history', nameOf(search.value))) });
+  const list = h('div');
+  const diffView = h('div');
   root.append(header(t('screen.history')), field(t('history.key'), search), list, diffView);
 
   async function read(query) {
@@ -48,49 +67,68 @@ export function show(route, { root, title, signal, keys }) {
     else update(diffView, h('p', t('history.none')));
   }
 
+  // Renders a selector of versions, followed by the options `others`.
+  function picker(label, size, selected, onSelect, ...others) {
+    const onchange = ({ target }) => onSelect(versions[target.selectedIndex] ?? null);
+    const options = versions.map((version) => h('option', { selected: version === selected }, titleOf(version)));
+    return field(label, h('select', { size, onchange }, options, others));
+  }
+
   function draw() {
-    const pick = (label, size, selected, onSelect, ...others) => field(label, h('select', {
-      size, onchange: ({ target }) => onSelect(versions[target.selectedIndex] ?? null),
-    }, versions.map((version) => h('option', { selected: version === selected }, titleOf(version))), others));
+    const nothing = h('option', { selected: !old }, t('history.nothing'));
+    const oldPicker = picker(t('history.with'), null, old, (version) => select(now, version), nothing);
+    const size = Math.max(2, Math.min(8, versions.length));
+    const nowPicker = picker(t('value.versions'), size, now, (version) => select(version));
+    const more = versions.hasMore && button(t('more'), { onclick: () => load(versions.at(-1).revision) });
+
     // Each selector sits above its side of the diff.
-    update(list, h('div.pair',
-      pick(t('history.with'), null, old, (version) => select(now, version), h('option', { selected: !old }, t('history.nothing'))),
-      h('div', pick(t('value.versions'), Math.max(2, Math.min(8, versions.length)), now, (version) => select(version)),
-        versions.hasMore && button(t('more'), { onclick: () => load(versions.at(-1).revision) }))));
+    update(list, h('div.pair', oldPicker, h('div', nowPicker, more)));
   }
 
   // Compares a version with `other`, or by default with its predecessor.
   async function select(version, other) {
     if (other === undefined && versions.hasMore && version === versions.at(-1)) await load(version.revision);
-    [now, old] = [version, other === undefined ? versions[versions.indexOf(version) + 1] : other];
+    now = version;
+    old = other === undefined ? versions[versions.indexOf(version) + 1] : other;
     const selected = [old, now];
     draw();
     // Disable the old diff, whose buttons would restore the previously selected versions.
     diffView.querySelector('.diff')?.setAttribute('inert', '');
     // The newest version up to a revision is the one at that revision, even after a compaction.
-    const values = await Promise.all(selected.map(async (one) =>
-      one && (cache.get(one) ?? (await read(`limit=1&before=${one.revision + 1}`))?.versions[0])));
-    if (selected[0] !== old || selected[1] !== now || selected.some((one, at) => one && !values[at])) return;
+    const values = await Promise.all(
+      selected.map(
+        async (one) => one && (cache.get(one) ?? (await read(`limit=1&before=${one.revision + 1}`))?.versions[0]),
+      ),
+    );
+
+    const isSuperseded = selected[0] !== old || selected[1] !== now;
+    const hasFailed = selected.some((one, at) => one && !values[at]);
+    if (isSuperseded || hasFailed) return;
     cache = new Map(selected.map((one, at) => [one, values[at]]));
     renderDiff();
+  }
+
+  // Returns one side of the diff: the button that restores the version, if it can be restored, and its value.
+  function sideOf(version) {
+    const bytes = valueBytes(cache.get(version) || undefined);
+    const canRestore = session.writing && bytes && version !== versions[0];
+    return [canRestore && button(t('history.undo'), { onclick: () => restore(version, bytes) }), bytes];
   }
 
   function renderDiff() {
     if (!cache.has(now)) return;
     // Replace instead of patching: a diff renders incrementally, and must not mix with the previous one.
-    diffView.replaceChildren(compare(...[old, now].map((version) => {
-      const bytes = valueBytes(cache.get(version) || undefined);
-      return [session.writing && bytes && version !== versions[0]
-        && button(t('history.undo'), { onclick: () => restore(version, bytes) }), bytes];
-    })));
+    diffView.replaceChildren(compare(sideOf(old), sideOf(now)));
   }
 
   async function restore({ lease }, bytes) {
-    const [key, [newest]] = [name, versions];
+    const key = name;
+    const [newest] = versions;
     const expected = newest.type === 'put' ? newest : { revision: 0, lease };
     if (expected !== newest && lease) {
       const isExpired = (await get(`/v1/leases/${lease}`)).error?.code === 'lease_not_found';
-      if (!(await confirmDialog(t('history.undo'), t(isExpired ? 'history.ended' : 'history.leased'), t('history.restore'), 'bad'))) return;
+      const warning = t(isExpired ? 'history.ended' : 'history.leased');
+      if (!(await confirmDialog(t('history.undo'), warning, t('history.restore'), 'bad'))) return;
       if (isExpired) expected.lease = null;
     }
     const { winner, errorText } = await put(key, bytes, expected);
@@ -101,13 +139,24 @@ export function show(route, { root, title, signal, keys }) {
 
   function navigate(next) {
     controller.abort();
-    [route, controller] = [next, new AbortController()];
-    [name, versions, now, old, cache] = [next.rest, [], null, null, new Map()];
+    route = next;
+    controller = new AbortController();
+    name = next.rest;
+    versions = [];
+    now = null;
+    old = null;
+    cache = new Map();
+
     search.value = displayKey(name);
     title(displayKey(name) || t('screen.history'));
     update(list);
-    diffView.replaceChildren(...(name ? [] : overview(next, AbortSignal.any([signal, controller.signal]), () => navigate(route))));
-    if (name) load();
+    if (name) {
+      diffView.replaceChildren();
+      load();
+    } else {
+      const stopped = AbortSignal.any([signal, controller.signal]);
+      diffView.replaceChildren(...overview(next, stopped, () => navigate(route)));
+    }
   }
 
   sessionEvents.addEventListener('session', renderDiff, { signal });

@@ -1,15 +1,24 @@
 // Keys screen: a lazily loaded tree of keys split at `/`, and the selected key. Keys here are binary strings.
 
-import { decodeKey, displayKey, encodeKey, get, nameOf, prefixEnd, readableRanges, request, session, sessionEvents } from '../api.js';
-import { TARGET, button, code, confirmDialog, copy, count, dialog, empty, field, form, h, header, icon, input, link, rangeLinks, size, time, toast, update } from '../dom.js';
+import {
+  decodeKey, displayKey, encodeKey, get, nameOf, prefixEnd, readableRanges, request, session, sessionEvents,
+} from '../api.js';
+import {
+  TARGET, button, code, confirmDialog, copy, count, dialog, empty, field, form, h, header, icon, input, link,
+  rangeLinks, size, time, toast, update,
+} from '../dom.js';
 import { showUsage } from '../usage.js';
 import { decodeText, detectFormat, encodeText, indent, jsonError, put, readKey, valueView } from '../value.js';
 import { addTexts, explain, t } from '../i18n.js';
 
-// Entries in a level's first request, and rows rendered beyond the viewport.
-const [FIRST_PAGE, OVERSCAN] = [100, 12];
-// Keys per request of a substring search, and the number of matches at which it stops.
-const [SEARCH_PAGE, MAX_MATCHES] = [10_000, 1_000];
+// Entries in a level's first request.
+const FIRST_PAGE = 100;
+// Rows rendered beyond the viewport.
+const OVERSCAN = 12;
+// Keys per request of a substring search.
+const SEARCH_PAGE = 10_000;
+// The number of matches at which a substring search stops.
+const MAX_MATCHES = 1_000;
 
 addTexts('key.', {
   none: ['No keys match this prefix.', '没有匹配此前缀的键。'],
@@ -48,7 +57,10 @@ const dirLink = (name) => link('keys', '', `prefix=${name}`);
 
 // Returns an unloaded tree level for the keys that start with `start` and lie within `bounds`.
 function levelOf(start, bounds = {}, depth = 0) {
-  const [next, end] = [[start, bounds.start ?? ''].sort()[1], [prefixEnd(start), bounds.end].filter(Boolean).sort()[0] ?? ''];
+  // The intersection of the prefix and the bounds has the later start and the earlier end.
+  const next = [start, bounds.start ?? ''].sort()[1];
+  const end = [prefixEnd(start), bounds.end].filter(Boolean).sort()[0] ?? '';
+
   const level = { start, dir: dirOf(start), next, end, bounds, depth, entries: [] };
   level.rest = { kind: 'rest', path: level.dir, level };
   return level;
@@ -88,12 +100,14 @@ async function* keysIn(ranges, signal) {
     for (let next = range; next;) {
       const { data, error } = await get(`/v1/kv?keys_only=true&${next}${limit}`, { signal });
       // The node's `max_page_keys` may be lower.
-      if (error?.code === 'invalid_request' && limit) limit = '';
-      else if (error) throw error;
-      else {
-        yield data.items.map((item) => decodeKey(nameOf(item)));
-        next = data.more && `cursor=${encodeURIComponent(data.cursor)}`;
+      if (error?.code === 'invalid_request' && limit) {
+        limit = '';
+        continue;
       }
+      if (error) throw error;
+
+      yield data.items.map((item) => decodeKey(nameOf(item)));
+      next = data.more && `cursor=${encodeURIComponent(data.cursor)}`;
     }
   }
 }
@@ -111,19 +125,29 @@ let wantsSizes = false;
 
 export function show(route, { root, title, signal, keys }) {
   // The tree shows the keys that start with `treePrefix`; `active` is the row with the keyboard focus.
-  let [top, treePrefix, rows, active] = [levelOf(''), '', []];
+  let top = levelOf('');
+  let treePrefix = '';
+  let rows = [];
+  let active;
   // The level that failed to load, and the readable ranges of a restricted user.
-  let [failed, ranges] = [];
+  let failed;
+  let ranges;
   // Stops the substring search or the scan of sizes.
   let controller = new AbortController();
   // The selected key, the last loaded key with its value, its modification time, and its view.
-  let [selected, found, modifiedAt, view] = ['', { key: '' }];
+  let selected = '';
+  let found = { key: '' };
+  let modifiedAt;
+  let view;
 
   const search = input({ type: 'search' });
   const tree = h('ul.tree', { role: 'tree', tabindex: 0, 'aria-label': t('screen.keys') });
   const path = h('nav.path', { 'aria-label': t('key.path') });
-  const [heading, note, none] = [h('div'), h('div', { role: 'status' }), h('div', { role: 'status' })];
-  const [sizes, detail] = [h('div.usage'), h('section')];
+  const heading = h('div');
+  const note = h('div', { role: 'status' });
+  const none = h('div', { role: 'status' });
+  const sizes = h('div.usage');
+  const detail = h('section');
   root.append(heading, h('div.split', h('div', field(t('key.search'), search), path, note, sizes, tree, none), detail));
 
   // The tree is virtualized: only visible rows are in the DOM.
@@ -136,8 +160,13 @@ export function show(route, { root, title, signal, keys }) {
     const limit = level.entries.length ? '' : `&limit=${FIRST_PAGE}`;
     const { data, error } = await get(`/v1/kv?keys_only=true&separator=/&${range}${limit}`, { signal });
     if (signal.aborted || top !== treeRoot) return;
-    if (error) [level.error, failed] = [error, level];
-    else addPage(level, data);
+
+    if (error) {
+      level.error = error;
+      failed = level;
+    } else {
+      addPage(level, data);
+    }
     const isDenied = error?.code === 'permission_denied';
     if (isDenied) ranges = await readableRanges(signal);
     if (top !== treeRoot) return;
@@ -168,15 +197,33 @@ export function show(route, { root, title, signal, keys }) {
   }
 
   function row(entry, at) {
-    const { kind, path, isOpen, level: { entries, dir, depth, isDone } } = entry;
+    const {
+      kind,
+      path,
+      isOpen,
+      level: { entries, dir, depth, isDone },
+    } = entry;
     // A key that ends with a slash is listed inside the directory of the same name.
     const label = kind === 'rest' ? t('loading') : labelOf(path.slice(dir.length) || path);
-    return h('li', {
-      key: `${kind} ${path}`, id: `row-${at}`, role: 'treeitem', title: label, class: entry === active && 'at',
-      'aria-level': depth + 1, 'aria-setsize': isDone ? entries.length : -1, 'aria-posinset': entry.at + 1,
-      'aria-expanded': kind === 'dir' ? Boolean(isOpen) : null, 'aria-selected': kind === 'key' && path === selected,
-      style: { '--depth': depth }, onclick: () => activate(entry),
-    }, icon(kind === 'dir' ? 'twist' : ''), h('span', label));
+    return h(
+      'li',
+      {
+        key: `${kind} ${path}`,
+        id: `row-${at}`,
+        role: 'treeitem',
+        title: label,
+        class: entry === active && 'at',
+        'aria-level': depth + 1,
+        'aria-setsize': isDone ? entries.length : -1,
+        'aria-posinset': entry.at + 1,
+        'aria-expanded': kind === 'dir' ? Boolean(isOpen) : null,
+        'aria-selected': kind === 'key' && path === selected,
+        style: { '--depth': depth },
+        onclick: () => activate(entry),
+      },
+      icon(kind === 'dir' ? 'twist' : ''),
+      h('span', label),
+    );
   }
 
   const heightOf = () => tree.querySelector('[role=treeitem]')?.offsetHeight || 32;
@@ -186,8 +233,12 @@ export function show(route, { root, title, signal, keys }) {
     const first = Math.max(0, Math.floor(tree.scrollTop / height) - OVERSCAN);
     const visible = rows.slice(first, first + Math.ceil(innerHeight / height) + 2 * OVERSCAN);
     const spacer = (key, length) => h('li', { key, role: 'none', style: { 'min-height': `${length * height}px` } });
-    update(tree, spacer('above', first), visible.map((entry, at) => row(entry, first + at)),
-      spacer('below', rows.length - first - visible.length));
+    update(
+      tree,
+      spacer('above', first),
+      visible.map((entry, at) => row(entry, first + at)),
+      spacer('below', rows.length - first - visible.length),
+    );
     tree.setAttribute('aria-activedescendant', visible.includes(active) ? `row-${rows.indexOf(active)}` : '');
     for (const { kind, level } of visible) if (kind === 'rest') extend(level);
   }
@@ -215,20 +266,35 @@ export function show(route, { root, title, signal, keys }) {
     // Loaded entries replace their loading row.
     if (active?.kind === 'rest' || !rows.includes(active)) active = rows[Math.max(0, Math.min(at, rows.length - 1))];
     tree.hidden = !rows.length || hasSizes();
-    update(note, top.search ? searchNote(top.search) : top.isTyped && h('p', button(t('key.find'), { onclick: () => {
-      search.focus();
-      findKeys();
-    } })));
-    update(none, failed ? failure() : !rows.length && !top.search && (treePrefix || top.bounds.start
-      ? h('p', t('key.none'), ' ', h('a', { href: link('history') }, t('key.gone')))
-      : empty(t('key.empty'), t('key.first'), code(`kvorum put greeting hello ${TARGET}`))));
+    update(note, top.search ? searchNote(top.search) : top.isTyped && searchOffer());
+    update(none, failed ? failure() : emptyNote());
     draw();
   }
 
+  function searchOffer() {
+    const onclick = () => {
+      search.focus();
+      findKeys();
+    };
+    return h('p', button(t('key.find'), { onclick }));
+  }
+
+  const deletionsLink = () => h('a', { href: link('history') }, t('key.gone'));
+
+  function emptyNote() {
+    if (rows.length || top.search) return null;
+    if (treePrefix || top.bounds.start) return h('p', t('key.none'), ' ', deletionsLink());
+    return empty(t('key.empty'), t('key.first'), code(`kvorum put greeting hello ${TARGET}`));
+  }
+
   function searchNote({ state, searched, isRestricted }) {
+    if (failed) return null;
     const n = top.entries.length;
-    return !failed && h('p.matches', h('small', t(`key.${state}`, { n, count: count(n), searched: count(searched) }), isRestricted && t('key.own'),
-      state === 'matches' && !n && [' ', h('a', { href: link('history') }, t('key.gone'))]));
+    const summary = t(`key.${state}`, { n, count: count(n), searched: count(searched) });
+    return h(
+      'p.matches',
+      h('small', summary, isRestricted && t('key.own'), state === 'matches' && !n && [' ', deletionsLink()]),
+    );
   }
 
   function failure() {
@@ -239,12 +305,21 @@ export function show(route, { root, title, signal, keys }) {
   // Shows the tree of keys that start with `start`, with breadcrumbs.
   function loadTree(start, bounds, isTyped = false) {
     const stop = restart();
-    [top, treePrefix, failed] = [Object.assign(levelOf(start, bounds), { isTyped }), start, null];
+    top = Object.assign(levelOf(start, bounds), { isTyped });
+    treePrefix = start;
+    failed = null;
+
     const dirs = dirOf(start).match(/[^/]*\//g) ?? [];
     // A link to the current URL fires no `hashchange`, hence `onclick`.
     const step = (label, to) => h('a', { href: dirLink(encodeKey(to)), onclick: () => go('', to) }, label);
-    update(path, (start || bounds?.start) && [step(t('all'), ''),
-      dirs.map((dir, at) => step(labelOf(dir), dirs.slice(0, at + 1).join('')))]);
+    update(
+      path,
+      (start || bounds?.start) && [
+        step(t('all'), ''),
+        dirs.map((dir, at) => step(labelOf(dir), dirs.slice(0, at + 1).join(''))),
+      ],
+    );
+
     tree.scrollTop = 0;
     if (hasSizes()) showUsage(sizes, start, stop);
     renderTree();
@@ -253,9 +328,11 @@ export function show(route, { root, title, signal, keys }) {
   // Replaces the tree with the keys that contain `treePrefix`. Nodes cannot search, so this lists all readable keys.
   async function findKeys() {
     const stop = restart();
-    const [progress, matches] = [{ state: 'searching', searched: 0 }, new Set()];
+    const progress = { state: 'searching', searched: 0 };
+    const matches = new Set();
     const level = Object.assign(levelOf(''), { isDone: true, search: progress });
-    [top, failed] = [level, null];
+    top = level;
+    failed = null;
     update(path);
     renderTree();
     try {
@@ -275,7 +352,8 @@ export function show(route, { root, title, signal, keys }) {
       level.error = error;
     }
     if (stop.aborted) return;
-    [progress.state, failed] = [matches.size > MAX_MATCHES ? 'capped' : 'matches', level.error && level];
+    progress.state = matches.size > MAX_MATCHES ? 'capped' : 'matches';
+    failed = level.error && level;
     renderTree();
   }
 
@@ -286,24 +364,29 @@ export function show(route, { root, title, signal, keys }) {
     debounce = setTimeout(() => loadTree(decodeKey(nameOf(search.value)), {}, search.value !== ''), 150);
   };
 
+  // Makes the row at `next` active, and scrolls it into view.
+  function moveTo(next) {
+    const height = heightOf();
+    const index = Math.max(0, Math.min(rows.length - 1, next));
+    active = rows[index];
+    tree.scrollTop = Math.min(index * height, Math.max(tree.scrollTop, (index + 1) * height - tree.clientHeight));
+    draw();
+  }
+
   tree.onscroll = draw;
   tree.onkeydown = (event) => {
     if (!active || event.ctrlKey || event.altKey || event.metaKey) return;
     const { kind, isOpen, level } = active;
     const at = rows.indexOf(active);
-    const to = (next) => () => {
-      const [height, index] = [heightOf(), Math.max(0, Math.min(rows.length - 1, next))];
-      active = rows[index];
-      tree.scrollTop = Math.min(index * height, Math.max(tree.scrollTop, (index + 1) * height - tree.clientHeight));
-      draw();
-    };
+    const to = (next) => () => moveTo(next);
+    const toggleActive = () => toggle(active);
     const action = {
       ArrowDown: to(at + 1),
       ArrowUp: to(at - 1),
       Home: to(0),
       End: to(rows.length - 1),
-      ArrowRight: isOpen ? to(at + 1) : kind === 'dir' && (() => toggle(active)),
-      ArrowLeft: isOpen ? () => toggle(active) : level.depth > 0 && to(rows.findIndex(({ below }) => below === level)),
+      ArrowRight: isOpen ? to(at + 1) : kind === 'dir' && toggleActive,
+      ArrowLeft: isOpen ? toggleActive : level.depth > 0 && to(rows.findIndex(({ below }) => below === level)),
       Enter: () => activate(active),
       ' ': () => activate(active),
     }[event.key];
@@ -320,8 +403,9 @@ export function show(route, { root, title, signal, keys }) {
     const { key, revision } = found;
     if (!(await confirmDialog(t('delete'), t('key.sure', { key: labelOf(key) }), t('delete'), 'bad'))) return;
     const { error } = await request('DELETE', `/v1/kv/${encodeKey(key)}`, { headers: { 'If-Match': `"${revision}"` } });
-    if (error) toast(error.code === 'condition_failed' ? t('value.other') : explain(error), 'bad');
-    else {
+    if (error) {
+      toast(error.code === 'condition_failed' ? t('value.other') : explain(error), 'bad');
+    } else {
       const entry = entryOf(key);
       entry?.level.entries.splice(entry.at, 1);
       renderTree();
@@ -336,24 +420,32 @@ export function show(route, { root, title, signal, keys }) {
     const { bytes = null, revision = 0, lease } = key ? found : {};
     const text = bytes ? decodeText(bytes) : '';
     // A textarea normalizes line endings, which would silently change the value.
-    const area = text?.includes('\r') === false
-      && h('textarea.edit', { rows: 18, spellcheck: 'false', value: text });
-    const node = dialog(labelOf(key) || t('key.new'), form(t('save'), async ({ name, file }) => {
+    const area = text?.includes('\r') === false && h('textarea.edit', { rows: 18, spellcheck: 'false', value: text });
+
+    async function save({ name, file }) {
       const value = file.name || !area ? new Uint8Array(await file.arrayBuffer()) : encodeText(area.value);
       const problem = bytes && detectFormat(bytes) === 'JSON' && jsonError(value);
-      if (problem && !(await confirmDialog(t('key.invalid'), [t('key.breaks'), h('code.reason', problem)], t('key.anyway'), 'bad'))) return null;
+      if (problem) {
+        const warning = [t('key.breaks'), h('code.reason', problem)];
+        if (!(await confirmDialog(t('key.invalid'), warning, t('key.anyway'), 'bad'))) return null;
+      }
+
       const { winner, errorText } = await put(key ? encodeKey(key) : nameOf(name), value, { revision, lease });
       if (!winner) return errorText;
       key ||= decodeKey(nameOf(name));
       return node.close(winner);
-    }, [
+    }
+
+    const indentValue = () => {
+      area.value = indent(area.value);
+    };
+    const fields = [
       !key && field(t('key'), { name: 'name', required: true, value: labelOf(dirOf(treePrefix)) }),
       area && field(t('value'), area),
-      area && key && view.form === 'JSON' && button(t('key.indent'), { onclick: () => {
-        area.value = indent(area.value);
-      } }),
+      area && key && view.form === 'JSON' && button(t('key.indent'), { onclick: indentValue }),
       field(t('key.file'), { type: 'file', name: 'file', required: !area }),
-    ]));
+    ];
+    const node = dialog(labelOf(key) || t('key.new'), form(t('save'), save, fields));
     // An accidental Escape must not discard edits.
     node.oncancel = (event) => {
       if (area && area.value !== text) event.preventDefault();
@@ -364,33 +456,49 @@ export function show(route, { root, title, signal, keys }) {
     else if (winner) location.assign(link('keys', encodeKey(key)));
   }
 
+  const historyLink = (key) => h('a', { href: link('history', encodeKey(key)) }, t('screen.history'));
+
+  function absentView(key) {
+    const create = session.writing && button(t('key.new'), { onclick: () => edit(key) });
+    return [h('p', t('key.absent')), h('div.actions', historyLink(key), create)];
+  }
+
+  function factsView({ key, bytes, revision, created, version, lease }) {
+    const fact = (label, ...content) => h('div', h('dt', label), h('dd', content));
+    return h(
+      'dl.facts',
+      fact(t('value'), `${size(bytes.length)} · ${t(view.form)}`),
+      fact(t('changed'), t('revision', { revision }), modifiedAt && ` · ${time(modifiedAt)}`),
+      fact(t('created'), t('revision', { revision: created })),
+      fact(t('value.versions'), version, ' · ', historyLink(key)),
+      lease && fact(t('lease'), h('a', { href: link('leases', lease) }, lease)),
+    );
+  }
+
+  function actionsView({ key, bytes }) {
+    const text = decodeText(bytes);
+    return h(
+      'div.actions',
+      session.writing && [
+        button(t('key.edit'), { class: 'main', onclick: () => edit(key) }),
+        button(t('delete'), { onclick: remove }),
+      ],
+      text !== null && button(t('key.copy'), { onclick: () => copy(text) }),
+      button(t('key.download'), { onclick: () => download(key, bytes) }),
+    );
+  }
+
   function renderDetail() {
-    update(heading, header(t('screen.keys'), null, button(t(wantsSizes ? 'key.tree' : 'key.sizes'), { onclick: toggleSizes }),
-      session.writing && button(t('key.new'), { onclick: () => edit('') })));
-    const { key, error, bytes, revision, created, version, lease } = found;
-    const historyLink = link('history', encodeKey(key));
+    const sizesButton = button(t(wantsSizes ? 'key.tree' : 'key.sizes'), { onclick: toggleSizes });
+    const newButton = session.writing && button(t('key.new'), { onclick: () => edit('') });
+    update(heading, header(t('screen.keys'), null, sizesButton, newButton));
+
+    const { key, error, bytes } = found;
     const name = h('h2.name', { 'aria-live': 'polite' }, labelOf(key));
     if (error) update(detail, name, h('p.error', explain(error)));
-    else if (!bytes) {
-      update(detail, key && !key.endsWith('/') && [name, h('p', t('key.absent')),
-        h('div.actions', h('a', { href: historyLink }, t('screen.history')),
-          session.writing && button(t('key.new'), { onclick: () => edit(key) }))]);
-    } else {
-      const text = decodeText(bytes);
-      const fact = (label, ...content) => h('div', h('dt', label), h('dd', content));
-      update(detail, name, h('dl.facts',
-        fact(t('value'), `${size(bytes.length)} · ${t(view.form)}`),
-        fact(t('changed'), t('revision', { revision }), modifiedAt && ` · ${time(modifiedAt)}`),
-        fact(t('created'), t('revision', { revision: created })),
-        fact(t('value.versions'), version, ' · ', h('a', { href: historyLink }, t('screen.history'))),
-        lease && fact(t('lease'), h('a', { href: link('leases', lease) }, lease))),
-      h('div.actions',
-        session.writing && [button(t('key.edit'), { class: 'main', onclick: () => edit(key) }),
-          button(t('delete'), { onclick: remove })],
-        text !== null && button(t('key.copy'), { onclick: () => copy(text) }),
-        button(t('key.download'), { onclick: () => download(key, bytes) })),
-      view.node);
-    }
+    else if (bytes) update(detail, name, factsView(found), actionsView(found), view.node);
+    else if (key && !key.endsWith('/')) update(detail, name, absentView(key));
+    else update(detail);
   }
 
   async function open(key) {
@@ -398,7 +506,9 @@ export function show(route, { root, title, signal, keys }) {
     draw();
     const loaded = { key, ...(key && (await readKey(encodeKey(key), signal))) };
     if (signal.aborted || selected !== key) return;
-    [found, modifiedAt] = [loaded, null];
+
+    found = loaded;
+    modifiedAt = null;
     if (loaded.bytes) {
       const form = detectFormat(loaded.bytes);
       view = { form, node: h('div', { key: loaded }, valueView(loaded.bytes, form)) };
@@ -412,10 +522,19 @@ export function show(route, { root, title, signal, keys }) {
     renderDetail();
   }
 
-  const isListed = (key) => (hasSizes() ? key.startsWith(treePrefix) && dirOf(key) === dirOf(treePrefix) : entryOf(key));
+  function isListed(key) {
+    if (hasSizes()) return key.startsWith(treePrefix) && dirOf(key) === dirOf(treePrefix);
+    return entryOf(key);
+  }
+
+  // Returns the prefix that the tree must show for `key`, or null if it can stay as it is.
+  function prefixFor(key) {
+    const needsReload = key ? !isListed(key) : treePrefix || !rows.length;
+    return needsReload ? dirOf(key) : null;
+  }
 
   // Opens a key. The tree shows the prefix `start`, or by default the key's directory if the key is not listed.
-  function go(key, start = (key ? !isListed(key) : treePrefix || !rows.length) ? dirOf(key) : null, bounds = undefined) {
+  function go(key, start = prefixFor(key), bounds = undefined) {
     if (start !== null) {
       search.value = labelOf(start);
       loadTree(start, bounds);
@@ -423,15 +542,21 @@ export function show(route, { root, title, signal, keys }) {
     return open(key);
   }
 
-  const openRoute = ({ rest, prefix, start, end = '' }) =>
-    (start ? go('', '', { start: decodeKey(start), end: decodeKey(end) }) : go(decodeKey(rest), prefix && decodeKey(prefix)));
+  function openRoute({ rest, prefix, start, end = '' }) {
+    if (start) return go('', '', { start: decodeKey(start), end: decodeKey(end) });
+    return go(decodeKey(rest), prefix && decodeKey(prefix));
+  }
 
   sessionEvents.addEventListener('session', renderDetail, { signal });
-  keys.r = [t('reload'), () => {
-    if (top.search) findKeys();
-    else loadTree(treePrefix, top.bounds, top.isTyped);
-    open(selected);
-  }];
+  keys.r = [
+    t('reload'),
+    () => {
+      if (top.search) findKeys();
+      else loadTree(treePrefix, top.bounds, top.isTyped);
+      open(selected);
+    },
+  ];
+
   renderDetail();
   openRoute(route);
   return {

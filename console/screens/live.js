@@ -2,15 +2,19 @@
 // buffer is full, the watch stops, and later resumes from the last revision.
 
 import { displayKey, get, nameOf, poll, readableRanges, session, sessionEvents, sleep, watch } from '../api.js';
-import { badge, button, count, empty, field, h, header, input, link, rangeLinks, size, table, time, update } from '../dom.js';
+import {
+  badge, button, count, empty, field, h, header, input, link, rangeLinks, size, table, time, update,
+} from '../dom.js';
 import { addTexts, explain, t } from '../i18n.js';
 
 // The capacity of the buffer, and of the list.
 const MAX_CHANGES = 2_000;
 // In characters. A multiple of four, so that base64 is cut at a byte boundary.
 const PREVIEW_LENGTH = 160;
-// How long the list stays frozen after pointer movement, and the delay before a retry.
-const [HOVER_FREEZE, RETRY_BACKOFF] = [5_000, 3_000];
+// How long the list stays frozen after pointer movement.
+const HOVER_FREEZE = 5_000;
+// The delay before a retry.
+const RETRY_BACKOFF = 3_000;
 // The icon for each kind of change.
 const ICONS = { created: 'plus', changed: 'pen', deleted: 'delete' };
 
@@ -41,12 +45,20 @@ addTexts('live.', {
 export function preview({ value, value_base64: base64 }) {
   if (base64) {
     const text = atob(base64.slice(0, PREVIEW_LENGTH)).replace(/[^ -~]+/g, '·');
-    return [text + (base64.length > PREVIEW_LENGTH ? '…' : ''), Math.floor(base64.replace(/=+$/, '').length * 0.75)];
+    const bytes = Math.floor(base64.replace(/=+$/, '').length * 0.75);
+    return [text + (base64.length > PREVIEW_LENGTH ? '…' : ''), bytes];
   }
   if (value === undefined) return ['', null];
   // Force a copy, because a string slice keeps the whole value in memory.
-  const text = Array.from(value.slice(0, 2 * PREVIEW_LENGTH)).slice(0, PREVIEW_LENGTH).join('');
+  const text = Array.from(value.slice(0, 2 * PREVIEW_LENGTH))
+    .slice(0, PREVIEW_LENGTH)
+    .join('');
   return [text + (value.length > text.length ? '…' : ''), new TextEncoder().encode(value).length];
+}
+
+function kindOf({ type, version }) {
+  if (type === 'delete') return 'deleted';
+  return version === 1 ? 'created' : 'changed';
 }
 
 // Reduces an event to what the list shows.
@@ -54,8 +66,13 @@ function changeOf(event, at) {
   const [text, bytes] = preview(event);
   const name = nameOf(event);
   return {
-    kind: event.type === 'delete' ? 'deleted' : event.version === 1 ? 'created' : 'changed',
-    revision: event.mod_revision, at, name, text, bytes, searchText: `${displayKey(name)}\n${text}`.toLowerCase(),
+    kind: kindOf(event),
+    revision: event.mod_revision,
+    at,
+    name,
+    text,
+    bytes,
+    searchText: `${displayKey(name)}\n${text}`.toLowerCase(),
   };
 }
 
@@ -73,63 +90,93 @@ export function show(route, { root, title, signal, keys }) {
   const columns = [[t('live.when')], [t('live.kind')], [t('key'), 'name'], [t('value'), 'name']];
   const view = table(t('screen.live'), columns, []);
   const [body] = view.tBodies;
-  const [bar, content, foot] = [h('div.bar sticky'), h('div'), h('p')];
+  const bar = h('div.bar sticky');
+  const content = h('div');
+  const foot = h('p');
 
   let controller = new AbortController();
   // The list is newest first, the buffer newest last.
-  let [list, buffered, total, since] = [[], [], 0, 0];
-  let [text, kindFilter, isPaused, frozenUntil, state] = ['', '', false, 0, null];
+  let list = [];
+  let buffered = [];
+  let total = 0;
+  let since = 0;
+
+  // The filters, and the state of the watch and the list.
+  let text = '';
+  let kindFilter = '';
+  let isPaused = false;
+  let frozenUntil = 0;
+  let state = null;
   // The readable ranges, if the user may not watch this prefix.
   let allowedRanges = null;
   let wake = () => {};
 
-  const matches = ({ kind, name, searchText }) => !name || ((!kindFilter || kind === kindFilter) && searchText.includes(text));
-  const isFrozen = () => isPaused || Date.now() < frozenUntil || body.contains(document.activeElement)
+  const matches = ({ kind, name, searchText }) =>
+    !name || ((!kindFilter || kind === kindFilter) && searchText.includes(text));
+  const isFrozen = () =>
+    isPaused
+    || Date.now() < frozenUntil
+    || body.contains(document.activeElement)
     || bar.getBoundingClientRect().top < 1;
+
+  function contentView(hasRows) {
+    if (allowedRanges) return rangeLinks(allowedRanges, (name) => link('live', name));
+    if (hasRows) return view;
+    if (!session.isStale) return empty(t('live.none'));
+    const href = link('history', '', `prefix=${nameOf(search.value)}&from=1h`);
+    return empty(t('live.stale'), h('a', { href }, t('live.last')));
+  }
 
   function draw() {
     const matching = list.filter(matches);
     const unrendered = matching.filter(({ row }) => !row);
-    const { rows } = table('', columns, unrendered.map((one) => ({ key: one.key, cells: cellsOf(one) }))).tBodies[0];
-    unrendered.forEach((one, at) => {
-      one.row = rows[at];
-    });
+    const newRows = unrendered.map((one) => ({ key: one.key, cells: cellsOf(one) }));
+    const { rows } = table('', columns, newRows).tBodies[0];
+    for (const [at, one] of unrendered.entries()) one.row = rows[at];
+
     update(body, matching.map(({ row }) => row));
-    update(content, allowedRanges ? rangeLinks(allowedRanges, (name) => link('live', name)) : matching.length ? view : !session.isStale ? empty(t('live.none'))
-      : empty(t('live.stale'), h('a', { href: link('history', '', `prefix=${nameOf(search.value)}&from=1h`) }, t('live.last'))));
-    update(foot, total > 0 && h('small', t('live.all', { n: count(matching.length), all: count(total), time: time(since) })));
+    update(content, contentView(matching.length > 0));
+    const summary = total > 0 && t('live.all', { n: count(matching.length), all: count(total), time: time(since) });
+    update(foot, summary && h('small', summary));
   }
 
   // Moves buffered changes into the list, and evicts the oldest. Changes that match the filter are evicted last.
   function flush() {
-    let [all, matched] = [0, 0];
+    let matched = 0;
     total += buffered.length;
-    list = [...buffered.reverse(), ...list].filter((one) => {
-      const isMatch = matches(one) && matched++ < MAX_CHANGES;
-      return all++ < MAX_CHANGES || isMatch;
+    list = [...buffered.reverse(), ...list].filter((one, at) => {
+      const isMatch = matches(one);
+      if (isMatch) matched += 1;
+      return at < MAX_CHANGES || (isMatch && matched <= MAX_CHANGES);
     });
     buffered = [];
     wake();
     draw();
   }
 
+  function showBuffered() {
+    bar.firstChild.focus();
+    scrollTo(0, 0);
+    flush();
+    renderStatus();
+  }
+
   function renderStatus() {
     const n = buffered.filter(matches).length;
-    update(bar,
+    const status = isPaused && state[0] === 'ok' ? badge('pause', t('live.paused')) : badge(...state);
+    // The button is hidden, not removed, to avoid a layout shift.
+    const visibility = n || buffered.length >= MAX_CHANGES ? '' : 'hidden';
+    update(
+      bar,
       button(t(isPaused ? 'live.go' : 'live.pause'), { key: 'pause', onclick: pause }),
-      h('div', { key: 'state', role: 'status' },
-        isPaused && state[0] === 'ok' ? badge('pause', t('live.paused')) : badge(...state)),
-      // Hidden, not removed, to avoid a layout shift.
-      button(t('live.new', { n: count(n) }), { key: 'new', style: { visibility: n || buffered.length >= MAX_CHANGES ? '' : 'hidden' }, onclick: () => {
-        bar.firstChild.focus();
-        scrollTo(0, 0);
-        flush();
-        renderStatus();
-      } }));
+      h('div', { key: 'state', role: 'status' }, status),
+      button(t('live.new', { n: count(n) }), { key: 'new', style: { visibility }, onclick: showBuffered }),
+    );
   }
 
   function pause() {
-    [isPaused, frozenUntil] = [!isPaused, 0];
+    isPaused = !isPaused;
+    frozenUntil = 0;
     if (!isFrozen()) flush();
     renderStatus();
   }
@@ -153,10 +200,13 @@ export function show(route, { root, title, signal, keys }) {
   }
 
   async function read(prefix, stopped) {
-    let [last, serial, catchUpEnd] = [null, 0, 0];
+    let last = null;
+    let serial = 0;
+    let catchUpEnd = 0;
     while (!stopped.aborted) {
       const from = last === null ? '' : `&from_revision=${last + 1}`;
-      for await (const { event, data } of watch(`/v1/watch?prefix=${prefix}${from}`, { signal: stopped })) {
+      const messages = watch(`/v1/watch?prefix=${prefix}${from}`, { signal: stopped });
+      for await (const { event, data } of messages) {
         if (stopped.aborted) return;
         if (event === 'lost') {
           state = ['warn', t('live.lost')];
@@ -170,10 +220,11 @@ export function show(route, { root, title, signal, keys }) {
         if (event === 'created') {
           const { data: status } = await get('/v1/status', { signal: stopped });
           if (stopped.aborted) return;
-          [state, allowedRanges] = [['ok', t('live.follows', { id: status?.node_id ?? session.node })], null];
+          state = ['ok', t('live.follows', { id: status?.node_id ?? session.node })];
+          allowedRanges = null;
           draw();
           // Changes received while catching up have no known time.
-          catchUpEnd = last === null ? 0 : status?.revision ?? Infinity;
+          catchUpEnd = last === null ? 0 : (status?.revision ?? Infinity);
         }
         last = data.revision;
         const at = last > catchUpEnd ? Date.now() : null;
@@ -198,7 +249,12 @@ export function show(route, { root, title, signal, keys }) {
     controller.abort();
     wake();
     controller = new AbortController();
-    [list, buffered, total, since, isPaused, state] = [[], [], 0, Date.now(), false, ['quiet', t('live.begins')]];
+    list = [];
+    buffered = [];
+    total = 0;
+    since = Date.now();
+    isPaused = false;
+    state = ['quiet', t('live.begins')];
     allowedRanges = null;
     search.value = displayKey(rest);
     title(`${t('screen.live')} ${displayKey(rest)}`);
@@ -207,21 +263,30 @@ export function show(route, { root, title, signal, keys }) {
     renderStatus();
   }
 
+  function changeText({ target }) {
+    text = target.value.toLowerCase();
+    draw();
+  }
+
+  function changeKind({ target }) {
+    kindFilter = target.value;
+    draw();
+  }
+
   body.onpointermove = () => {
     frozenUntil = Date.now() + HOVER_FREEZE;
   };
   keys.p = [`${t('live.pause')} / ${t('live.go')}`, pause];
-  root.append(header(t('screen.live'), t('live.lead')), h('div.bar',
+
+  const kinds = Object.keys(ICONS).map((kind) => h('option', { value: kind }, t(kind)));
+  const filters = h(
+    'div.bar',
     field(t('prefix'), search),
-    field(t('live.text'), { oninput: ({ target }) => {
-      text = target.value.toLowerCase();
-      draw();
-    } }),
-    field(t('live.kind'), h('select', { onchange: ({ target }) => {
-      kindFilter = target.value;
-      draw();
-    } }, h('option', { value: '' }, t('live.any')), Object.keys(ICONS).map((kind) =>
-      h('option', { value: kind }, t(kind)))))), bar, content, foot);
+    field(t('live.text'), { oninput: changeText }),
+    field(t('live.kind'), h('select', { onchange: changeKind }, h('option', { value: '' }, t('live.any')), kinds)),
+  );
+  root.append(header(t('screen.live'), t('live.lead')), filters, bar, content, foot);
+
   sessionEvents.addEventListener('node', draw, { signal });
   navigate(route);
   poll(500, signal, () => {

@@ -7,7 +7,9 @@ import { addTexts, explain, loadSetting, saveSetting, t } from '../i18n.js';
 import { slowRequests } from '../slow.js';
 
 const POLL_INTERVAL = 5_000;
-const [MINUTE, MINUTES, COLUMN_MINUTES] = [60_000, 60, 10];
+const MINUTE = 60_000;
+const MINUTES = 60;
+const COLUMN_MINUTES = 10;
 
 addTexts('load.', {
   title: ['Load by prefix', '各前缀的负载'],
@@ -37,7 +39,8 @@ function aggregate(responses, now) {
     for (const { prefix, prefix_base64: bytes, reads, writes } of prefixes) {
       const key = nameOf({ key: prefix, key_base64: bytes });
       const before = rows.get(key);
-      const added = (kind, values) => times.map((_, at) => (before?.[kind][at] ?? 0) + (values[at - end + values.length] ?? 0));
+      const added = (kind, values) =>
+        times.map((_, at) => (before?.[kind][at] ?? 0) + (values[at - end + values.length] ?? 0));
       rows.set(key, { key, reads: added('reads', reads), writes: added('writes', writes) });
     }
   }
@@ -46,45 +49,78 @@ function aggregate(responses, now) {
 
 const keysOf = (key) => link('keys', '', `prefix=${key}`);
 
+// Returns the rows that have requests of the given kind, busiest first.
+function rankRows(rows, kind) {
+  const summed = rows.map(({ key, reads, writes }) => {
+    const values = { reads, writes, both: reads.map((value, at) => value + writes[at]) }[kind];
+    return { key, name: displayKey(key) || t('load.bare'), values, total: sum(values) };
+  });
+  return summed.filter(({ total }) => total).sort((one, other) => other.total - one.total);
+}
+
+// Renders the heat map's data as a table, with a column for every COLUMN_MINUTES.
+function loadTable(rows, times) {
+  const starts = times.filter((_, at) => at % COLUMN_MINUTES === 0);
+  const titles = [...starts.map(clock), t('load.sum')];
+  const columns = [[t('screen.keys'), 'name'], ...titles.map((title) => [title, 'number'])];
+
+  const rowOf = ({ key, name, values, total }) => {
+    const sums = starts.map((_, at) => count(sum(values.slice(at * COLUMN_MINUTES, (at + 1) * COLUMN_MINUTES))));
+    return { key, cells: [h('a', { href: keysOf(key) }, name), ...sums, count(total)] };
+  };
+  return table(t('load.title'), columns, rows.map(rowOf));
+}
+
 export function show(route, { root, signal }) {
-  let [stats, ranges] = [];
-  const [top, body, tableView] = [h('div'), h('div'), h('details.panel')];
+  let stats;
+  let ranges;
+
+  const top = h('div');
+  const body = h('div');
+  const tableView = h('details.panel');
   const map = heatMap({ title: t('load.map'), format: count, pick: (key) => location.assign(keysOf(key)) });
   const content = h('div', { key: 'load' }, map.node, tableView);
   const slow = slowRequests(signal);
   root.append(top, body, slow.node);
 
+  function kindButton(kind, isChosen) {
+    const onclick = () => {
+      saveSetting('load', kind);
+      draw();
+    };
+    return button(t(`load.${kind}`), { 'aria-pressed': isChosen, class: isChosen && 'main', onclick });
+  }
+
   function draw() {
     const kind = loadSetting('load') ?? 'both';
-    const choose = (one) => button(t(`load.${one}`), { 'aria-pressed': one === kind, class: one === kind && 'main', onclick: () => {
-      saveSetting('load', one);
-      draw();
-    } });
-    const rows = stats.rows.map(({ key, reads, writes }) => {
-      const values = { reads, writes, both: reads.map((value, at) => value + writes[at]) }[kind];
-      return { key, name: displayKey(key) || t('load.bare'), values, total: sum(values) };
-    }).filter(({ total }) => total).sort((one, other) => other.total - one.total);
-    update(top, header(t('load.title'), [t('load.lead', stats), stats.ranges && t('load.own')], ['both', 'reads', 'writes'].map(choose)));
-    update(body, rows.length ? content : empty(t('load.none')),
-      h('p', { key: 'restarted' }, stats.restarted.map((node) => h('small', t('load.since', node), ' '))));
+    const buttons = ['both', 'reads', 'writes'].map((one) => kindButton(one, one === kind));
+    update(top, header(t('load.title'), [t('load.lead', stats), stats.ranges && t('load.own')], buttons));
+
+    const rows = rankRows(stats.rows, kind);
+    const restarts = stats.restarted.map((node) => h('small', t('load.since', node), ' '));
+    update(body, rows.length ? content : empty(t('load.none')), h('p', { key: 'restarted' }, restarts));
     map.draw(rows, stats.times);
-    const parts = stats.times.filter((_, at) => at % COLUMN_MINUTES === 0);
-    const columns = [[t('screen.keys'), 'name'], ...[...parts.map(clock), t('load.sum')].map((title) => [title, 'number'])];
-    update(tableView, h('summary', t('load.table')), table(t('load.title'), columns, rows.map(({ key, name, values, total }) => ({ key,
-      cells: [h('a', { href: keysOf(key) }, name), ...parts.map((_, at) => count(sum(values.slice(at * COLUMN_MINUTES, (at + 1) * COLUMN_MINUTES)))), count(total)] }))));
+    update(tableView, h('summary', t('load.table')), loadTable(rows, stats.times));
   }
 
   poll(POLL_INTERVAL, signal, async () => {
     // This request also discovers the other nodes.
     const { data: cluster } = await get('/v1/members', { signal });
-    const restarted = (cluster?.members ?? []).filter(({ status }) => status?.uptime_seconds < (MINUTES * MINUTE) / 1e3)
+    const restarted = (cluster?.members ?? [])
+      .filter(({ status }) => status?.uptime_seconds < (MINUTES * MINUTE) / 1e3)
       .map(({ id, status }) => ({ id, time: clock(Date.now() - 1e3 * status.uptime_seconds) }));
     const responses = await Promise.all(liveOrigins().map((at) => get('/v1/load', { at, signal })));
     const results = responses.filter(({ ok }) => ok).map(({ data }) => data);
     if (results.length && ranges === undefined) ranges = await readableRanges(signal);
     if (signal.aborted) return;
     if (results.length) {
-      stats = { ...aggregate(results, Date.now()), ranges, restarted, n: results.length, all: session.others.length + 1 };
+      stats = {
+        ...aggregate(results, Date.now()),
+        ranges,
+        restarted,
+        n: results.length,
+        all: session.others.length + 1,
+      };
       draw();
     } else if (!stats || responses[0].error.code !== 'unreachable') {
       update(top, header(t('load.title'), explain(responses[0].error)));

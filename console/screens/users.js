@@ -1,7 +1,11 @@
 // Users screen: users, roles and permissions. Changes go through etcd's JSON API, which takes keys in base64.
 
-import { decodeKey, displayKey, encodeKey, get, nameOf, poll, prefixEnd, rangeOf, request, session, sessionEvents } from '../api.js';
-import { TARGET, badge, button, code, dialog, field, form, h, header, iconButton, panel, table, update } from '../dom.js';
+import {
+  decodeKey, displayKey, encodeKey, get, nameOf, poll, prefixEnd, rangeOf, request, session, sessionEvents,
+} from '../api.js';
+import {
+  TARGET, badge, button, code, dialog, field, form, h, header, iconButton, panel, table, update,
+} from '../dom.js';
 import { addTexts, explain, t } from '../i18n.js';
 
 const POLL_INTERVAL = 5_000;
@@ -46,8 +50,8 @@ addTexts('error.', {
   user_not_found: ['', '没有该用户'],
 });
 
-const reason = (error) => explain({ ...error,
-  message: error.message.replace('invalid auth management', t('users.fixed')) });
+const reason = (error) =>
+  explain({ ...error, message: error.message.replace('invalid auth management', t('users.fixed')) });
 
 // A permission covers the keys from `key` up to the exclusive `range_end`, which is empty for a single key.
 
@@ -57,23 +61,35 @@ const MIN_KEY = '\0';
 // Builds a permission from form values.
 function permissionOf({ permType, extent, start = '' }) {
   const key = decodeKey(nameOf(start));
-  return extent === 'key' ? { permType, key: btoa(key) }
-    : { permType, key: btoa(key || MIN_KEY), range_end: btoa(prefixEnd(key) || MIN_KEY) };
+  if (extent === 'key') return { permType, key: btoa(key) };
+  return { permType, key: btoa(key || MIN_KEY), range_end: btoa(prefixEnd(key) || MIN_KEY) };
 }
 
 // Converts a permission from `/v1/auth/policy` to etcd's format.
-const toEtcdPermission = ({ permission, key_base64: key, start_base64: start, end_base64: end = btoa(MIN_KEY) }) =>
-  ({ permType: permission.replace('_', '').toUpperCase(), key: key ?? start, range_end: key ? '' : end });
+const toEtcdPermission = ({ permission, key_base64: key, start_base64: start, end_base64: end = btoa(MIN_KEY) }) => ({
+  permType: permission.replace('_', '').toUpperCase(),
+  key: key ?? start,
+  range_end: key ? '' : end,
+});
+
+// Converts a role's permissions to etcd's format. The root role has all permissions, whatever the policy lists.
+function permissionsOf(role, listed) {
+  const permissions = role === 'root' ? [{ permission: 'read_write', start_base64: '' }] : listed;
+  return permissions.map(toEtcdPermission);
+}
 
 // Returns the kind of a permission's range.
-const extentOf = ({ key, range_end: end }) =>
-  (end ? rangeOf({ start_base64: key, end_base64: end === btoa(MIN_KEY) ? '' : end }).kind : 'key');
+function extentOf({ key, range_end: end }) {
+  if (!end) return 'key';
+  return rangeOf({ start_base64: key, end_base64: end === btoa(MIN_KEY) ? '' : end }).kind;
+}
 
 // Describes a permission, with its keys as code. `wrap` embeds it in a sentence.
 function describe(perm, wrap = (may) => may) {
   const keys = t(`users.${extentOf(perm)}`, { start: '\0', end: '\0' });
   const names = ['', perm.key, perm.range_end].map((key) => key && h('code.name', displayKey(encodeKey(atob(key)))));
-  return wrap(t(`users.${perm.permType ?? 'READ'}`, { keys })).split('\0').map((part, at) => [names[at], part]);
+  const sentence = wrap(t(`users.${perm.permType ?? 'READ'}`, { keys }));
+  return sentence.split('\0').map((part, at) => [names[at], part]);
 }
 
 // Returns the request body that identifies a user or role.
@@ -82,8 +98,11 @@ const named = (kind, name) => (kind === 'user' ? { name } : { role: name });
 // Forms.
 
 const text = (label, props) => field(t(label), { required: true, ...props });
-const choice = (label, props, ...options) => field(t(label), h('select', props, options.map((value) =>
-  h('option', { value }, t(`users.${value}`, { keys: '', start: '…' })))));
+const choice = (label, props, ...options) =>
+  field(
+    t(label),
+    h('select', props, options.map((value) => h('option', { value }, t(`users.${value}`, { keys: '', start: '…' })))),
+  );
 
 // Renders the form fields for a permission.
 function permissionFields(...permissions) {
@@ -91,83 +110,169 @@ function permissionFields(...permissions) {
   const onchange = ({ target }) => {
     start.lastChild.disabled = target.value === 'all';
   };
-  return [choice('users.permissions', { name: 'permType' }, ...permissions),
-    choice('screen.keys', { name: 'extent', onchange }, 'key', 'prefix', 'all'), start];
+  return [
+    choice('users.permissions', { name: 'permType' }, ...permissions),
+    choice('screen.keys', { name: 'extent', onchange }, 'key', 'prefix', 'all'),
+    start,
+  ];
 }
 
 export function show(route, { root, signal }) {
   // Users and roles are `[name, details]` pairs.
   let policy = null;
-  const [top, body, lists, result] = [h('div'), h('div'), h('div'), h('p', { role: 'status' })];
-  const split = h('div.split', { key: 'split' }, panel(t('users.ask'), form(t('users.answer'), checkPermission,
-    [text('name', { name: 'user', value: session.user }), permissionFields('READ', 'WRITE')]), result), lists);
+
+  const top = h('div');
+  const body = h('div');
+  const lists = h('div');
+  const result = h('p', { role: 'status' });
+  const checkFields = [text('name', { name: 'user', value: session.user }), permissionFields('READ', 'WRITE')];
+  const checkForm = form(t('users.answer'), checkPermission, checkFields);
+  const split = h('div.split', { key: 'split' }, panel(t('users.ask'), checkForm, result), lists);
   root.append(top, body);
 
   async function checkPermission(values) {
     const { user, permType, extent, start = '' } = values;
-    const query = new URLSearchParams({ user, permission: permType.toLowerCase(), [extent === 'key' ? extent : 'prefix']: start });
+    const query = new URLSearchParams({
+      user,
+      permission: permType.toLowerCase(),
+      [extent === 'key' ? extent : 'prefix']: start,
+    });
     const { ok, data, error } = await get(`/v1/auth/can?${query}`, { signal });
-    update(result, ok && badge(data.allowed ? 'ok' : 'bad', describe(permissionOf(values), (may) =>
-      t(data.allowed ? 'users.yes' : 'users.no', { user, may, n: data.roles.length, roles: data.roles.join(', ') }))));
-    return ok ? '' : explain(error);
+    if (!ok) {
+      update(result);
+      return explain(error);
+    }
+
+    const { allowed, roles } = data;
+    const verdict = (may) =>
+      t(allowed ? 'users.yes' : 'users.no', { user, may, n: roles.length, roles: roles.join(', ') });
+    update(result, badge(allowed ? 'ok' : 'bad', describe(permissionOf(values), verdict)));
+    return '';
   }
 
   // Opens a form. On submit, sends the requests that `steps` returns, each `[path, body]`.
   function open(title, verb, fields, steps, kind) {
     const done = new Set();
-    const node = dialog(title, form(verb, async (values) => {
+
+    async function submit(values) {
       for (const step of steps(values)) {
         // After an error, resubmitting skips the steps that succeeded.
         const name = JSON.stringify(step);
         if (done.has(name)) continue;
-        const { ok, error } = await request('POST', `/v3/auth/${step[0]}`, { body: step[1] });
+        const [path, body] = step;
+        const { ok, error } = await request('POST', `/v3/auth/${path}`, { body });
         if (!ok) return reason(error);
         done.add(name);
       }
       return node.close();
-    }, fields, kind));
+    }
+
+    const node = dialog(title, form(verb, submit, fields, kind));
     node.closed.then(() => refresh(true));
   }
 
-  const remove = (label, path, change, detail) =>
-    iconButton('delete', label, () => open(label, label, detail && h('p', detail()), () => [[path, change]], 'bad'));
+  // Renders a button that sends `change` to `path` after a confirmation. `detail` returns the text to confirm.
+  function remove(label, path, change, detail) {
+    const confirm = () => open(label, label, detail && h('p', detail()), () => [[path, change]], 'bad');
+    return iconButton('delete', label, confirm);
+  }
 
   function editUser(user, granted = []) {
     const roles = [...new Set([...BUILT_IN, ...policy.roles.map(([name]) => name)])];
-    open(user ? t('users.edit', { name: user }) : t('users.newUser'), t('save'), [
+    const checkbox = (role) =>
+      h('label', h('input', { type: 'checkbox', name: `role ${role}`, checked: granted.includes(role) }), ' ', role);
+    const fields = [
       !user && text('name', { name: 'name' }),
-      field(t('login.password'), { name: 'password', type: 'password', autocomplete: 'new-password' }, t(user ? 'users.stays' : 'users.bare')),
-      h('div.field', { role: 'group', 'aria-label': t('users.role') }, h('span', t('users.role')), roles.map((role) =>
-        h('label', h('input', { type: 'checkbox', name: `role ${role}`, checked: granted.includes(role) }), ' ', role))),
-    ], ({ name = user, password, ...values }) => [
-      !user && ['user/add', password ? { name, password } : { name, options: { no_password: true } }],
-      user && password && ['user/changepw', { name, password }],
-      ...roles.filter((role) => (`role ${role}` in values) !== granted.includes(role)).map((role) =>
-        (granted.includes(role) ? ['user/revoke', { name, role }] : ['user/grant', { user: name, role }])),
-    ].filter(Boolean));
+      field(
+        t('login.password'),
+        { name: 'password', type: 'password', autocomplete: 'new-password' },
+        t(user ? 'users.stays' : 'users.bare'),
+      ),
+      h('div.field', { role: 'group', 'aria-label': t('users.role') }, h('span', t('users.role')), roles.map(checkbox)),
+    ];
+
+    function stepsOf({ name = user, password, ...values }) {
+      const steps = [];
+      if (!user) steps.push(['user/add', password ? { name, password } : { name, options: { no_password: true } }]);
+      else if (password) steps.push(['user/changepw', { name, password }]);
+
+      // Send only the roles whose checkbox has changed.
+      for (const role of roles) {
+        const isWanted = `role ${role}` in values;
+        if (isWanted === granted.includes(role)) continue;
+        steps.push(isWanted ? ['user/grant', { user: name, role }] : ['user/revoke', { name, role }]);
+      }
+      return steps;
+    }
+
+    open(user ? t('users.edit', { name: user }) : t('users.newUser'), t('save'), fields, stepsOf);
   }
 
-  const addPermission = (role) => open(role ? t('users.give', { name: role }) : t('users.newRole'), t('save'),
-    [!role && text('name', { name: 'name' }), permissionFields('READ', 'WRITE', 'READWRITE')], ({ name = role, ...values }) =>
-      [!role && ['role/add', { name }], ['role/grant', { name, perm: permissionOf(values) }]].filter(Boolean));
+  // Grants a permission to `role`, or creates a role with its first permission.
+  function addPermission(role) {
+    const fields = [!role && text('name', { name: 'name' }), permissionFields('READ', 'WRITE', 'READWRITE')];
+    const stepsOf = ({ name = role, ...values }) => {
+      const grant = ['role/grant', { name, perm: permissionOf(values) }];
+      return role ? [grant] : [['role/add', { name }], grant];
+    };
+    open(role ? t('users.give', { name: role }) : t('users.newRole'), t('save'), fields, stepsOf);
+  }
 
-  const permissionItem = (role, perm, mayEdit) => h('li', describe(perm), ' ', mayEdit && remove(t('users.take', { name: role }),
-    'role/revoke', { role, key: perm.key, range_end: perm.range_end }, () => describe(perm)));
+  const mayEdit = () => session.writing && policy.isAll;
+
+  function permissionItem(role, perm) {
+    const change = { role, key: perm.key, range_end: perm.range_end };
+    const revoke = mayEdit() && remove(t('users.take', { name: role }), 'role/revoke', change, () => describe(perm));
+    return h('li', describe(perm), ' ', revoke);
+  }
+
+  // Renders the table of users or of roles. `cellOf` renders the second column, and `edit` opens the form for a row.
+  function listView(entries, { kind, title, column, editLabel, edit, cellOf }) {
+    if (!entries.length) return null;
+
+    const rows = entries.slice(0, MAX_ROWS).map(([name, details]) => {
+      const actions = mayEdit() && [
+        iconButton('pen', t(editLabel, { name }), () => edit(name, details.roles)),
+        remove(t('users.delete', { name }), `${kind}/delete`, named(kind, name)),
+      ];
+      return { key: name, cells: [[h('strong', name), ' ', actions], cellOf(details, name)] };
+    });
+    const columns = [[t('name'), 'name'], [t(column), 'name']];
+    const hidden = entries.length - MAX_ROWS;
+    return panel(t(title), table(t(title), columns, rows), hidden > 0 && `+ ${hidden}`);
+  }
 
   function draw() {
     const { enabled, isAll, users, roles } = policy;
-    const mayEdit = session.writing && isAll;
-    const list = (kind, names, title, column, label, edit, cellOf) => names.length > 0 && panel(t(title),
-      table(t(title), [[t('name'), 'name'], [t(column), 'name']], names.slice(0, MAX_ROWS).map(([name, details]) => ({ key: name, cells: [
-        [h('strong', name), ' ', mayEdit && [iconButton('pen', t(label, { name }), () => edit(name, details.roles)),
-          remove(t('users.delete', { name }), `${kind}/delete`, named(kind, name))]], cellOf(details, name)] }))),
-      names.length > MAX_ROWS && `+ ${names.length - MAX_ROWS}`);
-    update(top, header(t('users.title'), [t(enabled ? 'users.asked' : 'users.free'), !isAll && t('users.own')], mayEdit && [
-      button(t('users.newRole'), { onclick: () => addPermission() }), button(t('users.newUser'), { class: 'main', onclick: () => editUser() })]));
-    update(body, !enabled && h('div', t('users.enable'), code(`kvorum auth enable ${TARGET}`)), users.length + roles.length > 0 && split);
-    update(lists, list('user', users, 'screen.users', 'users.role', 'users.edit', editUser, (details) => details.roles?.join(', ')),
-      list('role', roles, 'users.role', 'users.permissions', 'users.give', addPermission, ({ perm = [] }, name) =>
-        h('ul', perm.map((perm) => permissionItem(name, perm, mayEdit)))));
+    const lead = [t(enabled ? 'users.asked' : 'users.free'), !isAll && t('users.own')];
+    const actions = mayEdit() && [
+      button(t('users.newRole'), { onclick: () => addPermission() }),
+      button(t('users.newUser'), { class: 'main', onclick: () => editUser() }),
+    ];
+    update(top, header(t('users.title'), lead, actions));
+    update(
+      body,
+      !enabled && h('div', t('users.enable'), code(`kvorum auth enable ${TARGET}`)),
+      users.length + roles.length > 0 && split,
+    );
+
+    const userList = listView(users, {
+      kind: 'user',
+      title: 'screen.users',
+      column: 'users.role',
+      editLabel: 'users.edit',
+      edit: editUser,
+      cellOf: (details) => details.roles?.join(', '),
+    });
+    const roleList = listView(roles, {
+      kind: 'role',
+      title: 'users.role',
+      column: 'users.permissions',
+      editLabel: 'users.give',
+      edit: addPermission,
+      cellOf: ({ perm = [] }, name) => h('ul', perm.map((one) => permissionItem(name, one))),
+    });
+    update(lists, userList, roleList);
   }
 
   async function refresh(force) {
@@ -178,8 +283,10 @@ export function show(route, { root, signal }) {
     if (signal.aborted) return;
     if (data) {
       const users = Object.entries(data.users).map(([name, roles]) => [name, { roles }]);
-      const permissionsOf = (name, permissions) => (name === 'root' ? [{ permission: 'read_write', start_base64: '' }] : permissions).map(toEtcdPermission);
-      const roles = Object.entries(data.roles).map(([name, permissions]) => [name, { perm: permissionsOf(name, permissions) }]);
+      const roles = Object.entries(data.roles).map(([name, permissions]) => [
+        name,
+        { perm: permissionsOf(name, permissions) },
+      ]);
       policy = { enabled: data.enabled, revision, isAll: data.all, users, roles };
       draw();
     } else if (httpStatus || !policy) {
