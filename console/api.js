@@ -83,6 +83,7 @@ export async function logIn(name, password) {
   });
   if (ok) return setLogin(name, data.token);
   if (status !== 503) return error.code === '3' ? localError('wrong_password').error : error;
+
   // Issuing a token needs a quorum, but a node can check a password locally. Its copy may be stale, so a rejection is
   // not conclusive.
   const token = `Basic ${btoa(decodeKey(nameOf(`${name}:${password}`)))}`;
@@ -148,10 +149,14 @@ async function send(method, path, options, isRetryable) {
         if (rejected?.response.status !== 503) rejected = { response, token };
         continue;
       }
+
+      // During an upgrade, another node may already support the request.
       if (!response.ok && /"code":"unknown_route"|"unknown_parameter":/.test(await response.clone().text())) {
         outdated = { code: 'older' };
         continue;
       }
+
+      // Later requests start with the node that responded.
       if (!at && (target !== first || session.isLost)) updateSession('node', { at: target, isLost: false });
       return { response, token };
     } catch {
@@ -160,6 +165,8 @@ async function send(method, path, options, isRetryable) {
       onLost?.();
     }
   }
+
+  // No node served the request. The connection counts as lost only if none responded at all.
   rejected ??= outdated;
   const isLost = !rejected;
   if (!at && session.isLost !== isLost) updateSession('node', { isLost });
@@ -171,6 +178,7 @@ let lastFailback = 0;
 async function failBack() {
   if (session.at === session.home || Date.now() - lastFailback < FAILBACK_INTERVAL) return;
   lastFailback = Date.now();
+
   const isOk = async (path) => (await get(path, { at: session.home, timeout: 3_000, quiet: true })).ok;
   const isUsable = (await isOk('/ready')) && (await isOk('/v1/status'));
   updateSession('node', isUsable ? { at: session.home } : {});
@@ -190,10 +198,14 @@ async function useLocalReads() {
 let loginPrompt = null;
 // Handles a rejected `token`, and returns whether to retry the request.
 function reauthenticate(error, token, isWrite) {
+  // The login has changed since the request was sent.
   if (session.token !== token) return true;
   if (token) setLogin();
+
   // A dismissed login dialog reopens only for a write.
   if (session.declined && !isWrite) return false;
+
+  // Concurrent requests share one dialog.
   loginPrompt ??= session.promptLogin(error).finally(() => {
     loginPrompt = null;
   });
@@ -246,8 +258,10 @@ export async function request(method, path, options = {}) {
   const idempotency = isKeyWrite && { 'Idempotency-Key': crypto.getRandomValues(new Uint32Array(4)).join('-') };
   const headers = { 'X-Requested-With': 'console', ...idempotency, ...options.headers };
   const body = options.body?.constructor === Object ? JSON.stringify(options.body) : options.body;
+
   failBack();
   const allowsLocal = reads && LOCAL_READS.test(path);
+
   // Once an attempt of a write is lost it may still execute, so the write must keep its stamp.
   let stamp;
   let isAmbiguous = false;
@@ -255,6 +269,7 @@ export async function request(method, path, options = {}) {
   const onLost = () => {
     isAmbiguous = Boolean(idempotency);
   };
+
   for (;;) {
     if (idempotency && !isAmbiguous) {
       const issued = await get('/v1/stamp', { signal, at, quiet: true });
@@ -268,6 +283,7 @@ export async function request(method, path, options = {}) {
     const attempt = { ...options, headers: { ...headers, ...stamp }, body, onLost };
     const { response, token, code } = await send(method, target, attempt, reads || stamp);
     if (!response) return localError(isAmbiguous && code !== 'canceled' ? 'lost' : code);
+
     const { ok, status } = response;
     let data = null;
     try {
@@ -277,6 +293,7 @@ export async function request(method, path, options = {}) {
       if (ok && signal?.aborted) return localError('canceled');
       if (ok) return localError(reads ? 'unreachable' : 'lost');
     }
+
     if (ok) {
       if (path === '/v1/members') discoverNodes(data);
       return { ok, status, data, error: null, headers: response.headers };
@@ -288,12 +305,15 @@ export async function request(method, path, options = {}) {
       useLocalReads();
       continue;
     }
-    // These requests need a quorum only to validate a token that the node does not know.
+
+    // A local read and the member list need a quorum only to validate a token that the node does not know.
     const needsLogin = status === 401 || (status === 503 && token && (isLocal || path === '/v1/members'));
     if (needsLogin && !quiet && (await recoverLogin(error, token, { at, first, isWrite: !reads }))) continue;
 
     // Any other error says nothing about the outcome of a lost attempt.
     if (isAmbiguous && !CACHED_ERRORS.includes(error.code)) return localError('lost');
+
+    // No attempt has executed, so the write can be repeated once with a new stamp.
     if (error.code === 'stale_stamp' && !wasStale) {
       wasStale = true;
       continue;
@@ -310,6 +330,8 @@ export function originOf({ addr, status }, other) {
   const portOf = (one) => one.replace(/^.*:/, ':');
   const hasPeerPort = other && portOf(other.addr) !== portOf(other.status.http_addr);
   const httpAddr = status?.http_addr ?? (hasPeerPort ? `0.0.0.0${portOf(other.status.http_addr)}` : addr);
+
+  // A client port that listens on all interfaces, or is the peer port, is reachable at the peer address's host.
   const parts = [addr, httpAddr].map((one) => one.split(/:(?=\d+$)/));
   const [[host, port], [httpHost, httpPort]] = parts;
   const isShared = port === httpPort || ['0.0.0.0', '[::]'].includes(httpHost);
@@ -339,11 +361,16 @@ async function discoverNodes({ leader_id: leader, members }) {
   const reported = (field) => members.map(({ status }) => status?.[field]).find(Boolean);
   const endpoints = members.map((member) => clientAddr(member, members));
   updateSession('cluster', { cluster: { name: reported('cluster_name'), id: reported('cluster_id'), endpoints } });
+
   const { up, need } = quorumOf(members);
   if (leader === null && members.length && up < need) useLocalReads();
+
+  // The failover targets are all members except the page's own node, so its ID is needed first.
   session.node ||= (await get('/v1/status', { at: session.home, quiet: true })).data?.node_id;
   if (!session.node) return;
   if (session.isStale) updateSession('node');
+
+  // A member that is down reports no client address, so it keeps the origin known from before.
   const before = session.others;
   session.others = members
     .filter(({ id }) => id !== session.node)
@@ -354,6 +381,8 @@ async function discoverNodes({ leader_id: leader, members }) {
     });
   saveSetting('node', session.node, TAB_STORAGE);
   saveSetting('others', JSON.stringify(session.others), TAB_STORAGE);
+
+  // Any response shows that this origin is allowed. Until one arrives, `false` prevents a second check.
   const other = session.others.find(({ reachable }) => reachable);
   if (session.canFailOver !== null || !other) return;
   session.canFailOver = false;
@@ -425,6 +454,7 @@ export async function* watch(path, { signal }) {
       yield { event: 'error', data: { error } };
       return;
     }
+
     if (signal.aborted) return;
     yield { event: 'lost' };
     await sleep(1_000);

@@ -40,10 +40,14 @@ async function show() {
   const route = parseRoute(location.hash);
   // Navigation closes all dialogs except the login.
   for (const node of document.querySelectorAll('dialog')) if (node !== login) node.close();
+
+  // A screen that can navigate within itself keeps its state.
   if (current?.name === route.name && current.screen?.navigate) {
     current.screen.navigate(route);
     return renderNotice();
   }
+
+  // Otherwise, stop the old screen's requests and start a new screen.
   const isFirst = !current;
   current?.controller.abort();
   const entry = { name: route.name, screen: null, controller: new AbortController(), keys: {} };
@@ -55,6 +59,8 @@ async function show() {
   };
   title(t(`screen.${entry.name}`));
   renderShell();
+
+  // The user may navigate elsewhere while the screen loads.
   try {
     const screen = await load(entry.name);
     if (current !== entry) return;
@@ -64,6 +70,8 @@ async function show() {
     console.error(error);
     if (current === entry) main.replaceChildren(empty(t('screen.missing')));
   }
+
+  // Move the focus to the new screen, as a page load would.
   if (isFirst || current !== entry) return;
   scrollTo(0, 0);
   (main.querySelector('h1') ?? main).focus({ preventScroll: true });
@@ -226,6 +234,7 @@ document.addEventListener('keydown', (event) => {
   // A closed dialog stays in the DOM until the next frame, and may keep the focus until then.
   const isBusy = document.querySelector('dialog[open]') || target.matches(':is(input, textarea, select):not(dialog *)');
   if (ctrlKey || altKey || metaKey || loadSetting('shortcuts') === 'off' || isBusy) return;
+
   const screen = event.timeStamp < chordDeadline && Object.keys(SCREENS).find((name) => SCREENS[name] === key);
   chordDeadline = key === 'g' ? event.timeStamp + 2_000 : 0;
 

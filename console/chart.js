@@ -86,10 +86,13 @@ export function lineChart({ title, names = [''], format, minTop = 1, linked = []
   function renderValues() {
     const point = currentPoint();
     if (!point) return;
+
     const texts = names.map((_, at) => (point.values[at] == null ? '–' : format(point.values[at])));
     values.forEach((value, at) => update(value, texts[at]));
     update(caption, cursor === null ? note : time(point.time));
     mark.setAttribute('d', cursor === null ? '' : `M${x(point.time)} 0V100`);
+
+    // To a screen reader, the plot is a slider over the points.
     plot.ariaValueMax = points.length;
     plot.ariaValueNow = points.indexOf(point) + 1;
     plot.ariaValueText = `${names.map((name, at) => `${name} ${texts[at]}`).join(', ')}, ${time(point.time)}`;
@@ -100,6 +103,7 @@ export function lineChart({ title, names = [''], format, minTop = 1, linked = []
     renderValues();
   });
   const setCursor = (when) => linked.forEach((chart) => chart(when));
+
   plot.onpointermove = ({ clientX }) => {
     const { left, width } = plot.getBoundingClientRect();
     if (points.length) setCursor(from + ((clientX - left) / width) * (to - from));
@@ -137,6 +141,7 @@ export function lineChart({ title, names = [''], format, minTop = 1, linked = []
     area.setAttribute('d', areas.join(''));
     renderValues();
   }
+
   return { node, draw };
 }
 
@@ -157,6 +162,7 @@ export function heatMap({ title, format, pick }) {
   }
 
   function draw(rows, times) {
+    // All cells of one shade form a single path, which keeps the number of elements constant.
     const max = Math.max(1, ...rows.flatMap(({ values }) => values));
     const cells = shades.map(() => '');
     for (const [row, { values }] of rows.entries()) {
@@ -166,6 +172,7 @@ export function heatMap({ title, format, pick }) {
     }
     shades.forEach((shade, level) => shade.setAttribute('d', cells[level]));
     svg.setAttribute('viewBox', `0 0 ${times.length || 1} ${rows.length || 1}`);
+
     update(timeAxis, axis(times[0], times.at(-1) + MINUTE));
     update(names, rows.map(rowLabel));
 
@@ -176,6 +183,7 @@ export function heatMap({ title, format, pick }) {
       if (row && times[column]) update(caption, `${row.name} · ${format(row.values[column])} · ${time(times[column])}`);
     };
   }
+
   return { node, draw };
 }
 

@@ -73,8 +73,11 @@ export function update(parent, ...children) {
   const wanted = nodesOf(children);
   const keys = new Set(wanted.map((child) => child.props?.key));
   const keyed = new Map(Array.from(parent.childNodes, (child) => [child.props?.key, child]));
+
   // Remove obsolete children first, or their later siblings would be moved and lose the focus.
   for (const [key, child] of keyed) if (!keys.has(key) && key !== undefined) child.remove();
+
+  // The children before `at` are final. Each wanted child is inserted or moved there, unless it is in place.
   let at = parent.firstChild;
   for (const next of wanted) {
     const old = reusableChild(parent, next, at, keyed);
@@ -86,6 +89,8 @@ export function update(parent, ...children) {
     else (parent.moveBefore ?? parent.insertBefore).call(parent, old, at);
     if (old !== next) morph(old, next);
   }
+
+  // The children that were not reused are now at the end.
   for (const rest of [...parent.childNodes].slice(wanted.length)) rest.remove();
 }
 
@@ -216,6 +221,7 @@ export function copy(text) {
   (focused.closest('dialog[open]') ?? document.body).append(area);
   area.select();
   const ok = document.execCommand('copy');
+
   area.remove();
   focused.focus();
   toast(t(ok ? 'copied' : 'uncopied'), ok ? 'ok' : 'bad');

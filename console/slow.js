@@ -54,6 +54,7 @@ function describeKeys({ lease, range_end: end, range_end_base64: endBase64, ...s
   if (lease !== undefined) return `${t('lease')} ${lease}`;
   const first = nameOf(start);
   if ((end ?? endBase64) === undefined) return displayKey(first);
+
   // As in etcd, the end `\0` means that there is none.
   const last = end === '\0' ? '' : nameOf({ key: end, key_base64: endBase64 });
   if (decodeKey(last) !== prefixEnd(decodeKey(first))) return `${displayKey(first)} … ${displayKey(last)}`;
@@ -125,6 +126,8 @@ export function slowRequests(signal) {
   async function refresh(members) {
     const { token } = session;
     if (token === denied) return;
+
+    // Each node knows only its own requests. An error is shown only if the query fails on every node.
     const responses = await Promise.all(liveOrigins().map((at) => get('/v1/slow-requests', { at, signal })));
     const results = responses.filter(({ ok }) => ok).map(({ data }) => data);
     if (signal.aborted) return;
@@ -146,5 +149,6 @@ export function slowRequests(signal) {
     summary = { threshold: [...thresholds].join(' / '), n: results.length, all: session.others.length + 1 };
     draw();
   }
+
   return { node, refresh };
 }

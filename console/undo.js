@@ -191,8 +191,11 @@ function parseTime(text) {
 async function resolveRevision(text, signal) {
   // Revisions have up to 16 digits after a bump. They stay below 2^53, so a double holds them exactly.
   if (/^\d+$/.test(text) && Number.isSafeInteger(Number(text))) return Number(text);
+
   const at = parseTime(text);
   if (!(at >= 0)) throw { message: t('undo.wrong', { text }) };
+
+  // The lookup fails only if no node answers it.
   const responses = await Promise.all(liveOrigins().map((node) => get(`/v1/revision?at=${at}`, { at: node, signal })));
   await unwrap(responses.find(({ ok }) => ok) ?? responses[0]);
   const revisions = responses
@@ -253,6 +256,8 @@ async function deletedSince(rows, prefix, after, before, signal) {
     hasGap ||= page.oldest_revision > after;
     isComplete = page.next === null && !isTruncated;
   }
+
+  // If the list was incomplete, check the history of each remaining key, a few at a time.
   const pending = isComplete ? [] : [...absent];
   while (pending.length) {
     await Promise.all(
@@ -276,6 +281,7 @@ const latest = (signal) => unwrap(get('/v1/changes?before=1', { signal }));
 const isLeased = ({ old, then }) =>
   Boolean(then?.lease && then.lease !== old?.lease)
   || (old?.create_revision !== then?.create_revision && Boolean(old?.lease || then?.lease));
+
 // Returns the original create revision of a leased key that would be recreated, or else 0.
 const queuePosition = ({ old, then }) => (!then && old.lease ? old.create_revision : 0);
 
@@ -298,6 +304,7 @@ async function changedKeys(prefix, from, to, signal) {
     isComplete = page.next === null && !isTruncated;
     if (isTruncated) break;
   }
+
   const named = [...keys.values()].slice(0, MAX_KEYS).sort((a, b) => (decodeKey(a.name) < decodeKey(b.name) ? -1 : 1));
   return { named, isComplete };
 }
@@ -329,6 +336,7 @@ async function differences(params, from, to, newest, signal) {
     const [old, then, now] = results.map((result) => result.get.items[0]);
     const isExpired = await hasExpiredLease(old, cache, signal);
     if (isSame(old, then, isExpired)) continue;
+
     bytes += valueOf(old).length + valueOf(then).length;
     if (bytes > MAX_BYTES) break;
     const state = skipReason({ old, then, now, isExpired }, from, params);
@@ -401,6 +409,7 @@ async function send(rows) {
   const guarded = rows.map(guardedRevert);
   const groups = [];
   while (guarded.length) groups.push({ txn: { then: guarded.splice(0, BATCH_SIZE) } });
+
   const { revision, results } = await unwrap(request('POST', '/v1/txn', { body: { then: groups } }));
   const outcomes = results.flatMap(({ txn }) => txn.results);
   return { revision, written: rows.filter((_, at) => outcomes[at].txn.succeeded) };
@@ -409,6 +418,7 @@ async function send(rows) {
 // Writes the first `length` rows of a plan, and returns how many were undone. The guards cannot detect a put followed
 // by a delete, so the history is checked before the transaction, and again after it for the revisions in between.
 async function writeBatch(plan, length) {
+  // Drop the keys that a client has put and deleted since the last check.
   const { revision: now } = await latest();
   const { deleted, hasGap } = await deletedSince(plan.rows, plan.prefix, plan.checked, now + 1);
   const batch = plan.rows.slice(0, length).filter(({ name }) => !deleted.has(name));
@@ -416,10 +426,15 @@ async function writeBatch(plan, length) {
   // The user decides whether to continue.
   if (hasGap) throw { message: t('undo.gap') };
   if (!batch.length) return 0;
+
   const { revision, written } = await send(batch);
+
+  // A key that a client put and deleted between the check and the transaction is deleted again.
   const { deleted: late } = await deletedSince(written, plan.prefix, now, revision);
   const reverted = written.filter(({ name }) => late.has(name));
   if (reverted.length) await send(reverted.map(({ key }) => ({ key, then: { mod_revision: revision } })));
+
+  // If no other write came in between, the next check can start after this transaction.
   plan.rows.splice(0, batch.length);
   if (written.length && revision === now + 1) plan.checked = revision;
   return written.length - reverted.length;
@@ -446,6 +461,7 @@ addEventListener('beforeunload', (event) => {
 async function write(plan) {
   if (isWriting) return;
   isWriting = true;
+
   const all = plan.rows.length;
   let done = 0;
   let limit = plan.isOnePerRevision ? 1 : MAX_KEYS;
@@ -456,6 +472,7 @@ async function write(plan) {
       try {
         done += await writeBatch(plan, length);
       } catch (error) {
+        // Retry with a smaller batch, or without the expired lease. Any other error ends the undo.
         if (/too_(large|many)/.test(error.code) && length > 1) limit = length >> 1;
         else if (error.code !== 'lease_not_found' || !handleExpiredLease(plan, error.details?.lease)) throw error;
       } finally {
@@ -501,6 +518,8 @@ async function undo(rows, plan, range) {
     describeAuthors(rows),
   ];
   if (!(await confirmDialog(counted('undo.do', rows.length), detail, t('undo.verb')))) return false;
+
+  // The tab holds one plan, so an unfinished one must not be overwritten. Nothing is written until the plan is stored.
   if (storedPlan()) return true;
   if (!storePlan(plan)) throw { message: t('undo.unsaved') };
   await write(plan);
@@ -583,12 +602,14 @@ function commandLabel(isComplete, fits) {
 }
 
 async function showComparison(box, params, signal, refresh) {
+  // Resolve both points to revisions, and limit them to the history that exists.
   const { revision: newest, oldest_revision: oldest } = await latest(signal);
   const [wanted, until] = await Promise.all(
     [params.from, params.to || `${newest}`].map((text) => resolveRevision(text.trim(), signal)),
   );
   if (wanted > until) throw { message: t('undo.order') };
   const [from, to] = [wanted, until].map((revision) => Math.min(newest, Math.max(oldest, revision)));
+
   const [{ rows, isComplete }, first, last, ranges] = await Promise.all([
     differences(params, from, to, newest, signal),
     describeRevision(from, signal),
@@ -650,6 +671,7 @@ function showErrors(box, signal, work) {
 function comparisonForm(params, refresh) {
   const { prefix } = params;
   const go = ({ start, ...values }) => {
+    // The displayed prefix may contain escapes, so an unedited one keeps its original bytes.
     const hash = compareLink(start === displayKey(prefix) ? prefix : nameOf(start), values);
     if (hash === location.hash) refresh();
     else location.assign(hash);

@@ -87,6 +87,7 @@ export async function showUsage(box, prefix, signal) {
   let drawnAt = 0;
 
   const numbers = (row) => [count(row.keys), size(row.bytes), size(row.history_bytes)];
+
   function cellsOf(row) {
     const { path, isDir, keys } = row;
     const name = encodeKey(path);
@@ -135,6 +136,7 @@ export async function showUsage(box, prefix, signal) {
 
   while (page.cursor !== null) {
     if (Date.now() - drawnAt >= DRAW_INTERVAL) draw();
+
     const cursor = page.cursor ? `&cursor=${encodeURIComponent(page.cursor)}` : '';
     const path = `/v1/usage?prefix=${encodeKey(prefix)}&separator=/&depth=1${cursor}`;
     const { data, error } = await get(path, { signal });
@@ -143,6 +145,7 @@ export async function showUsage(box, prefix, signal) {
       update(box, h('p.error', { role: 'alert' }, explain(error)));
       return;
     }
+
     page = data;
     for (const entry of page.entries) addEntry(rows, total, entry);
   }

@@ -77,6 +77,8 @@ function parseProtobuf(bytes = new Uint8Array()) {
     const number = Math.floor(tag / 8);
     const type = tag % 8;
     if (!number || ![0, 1, 2, 5].includes(type) || found.length > MAX_FIELDS) return null;
+
+    // Wire type 0 is a varint, 2 has a length prefix, and 1 and 5 have fixed lengths.
     let value = type === 0 && BigInt.asIntN(64, varint());
     if (type) {
       const length = type === 2 ? Number(varint()) : { 1: 8, 5: 4 }[type];
@@ -92,6 +94,7 @@ function parseProtobuf(bytes = new Uint8Array()) {
 function parseEnvelope(bytes) {
   if (hex(bytes.subarray(0, 4)) !== '6b 38 73 00') return null;
   const part = (fields, number) => fields?.find((one) => one.number === number && one.type === 2)?.value;
+
   const outer = parseProtobuf(bytes.subarray(4));
   const names = parseProtobuf(part(outer, 1));
   const [version, kind] = [1, 2].map((number) => decodeText(part(names, number) ?? encodeText('')));
@@ -165,6 +168,7 @@ function* jsonParts(bytes) {
 function* messageParts(fields, depth) {
   for (const { number, type, value } of fields) {
     yield [`${indented(depth)}${number}:`, 'b'];
+
     const text = type === 2 && decodeText(value);
     const inner = depth < 40 && (text === null || text[0] === '\n') && parseProtobuf(value);
     if (inner) yield* messageParts(inner, depth + 1);
@@ -216,6 +220,8 @@ function linesOf(bytes, format) {
 // Appends the first page of `nodes` to `box`, and adds a button for more.
 function paginate(box, nodes) {
   const more = button(t('more'), { onclick: next });
+
+  // A page is measured in characters, with a fixed surcharge for each node.
   function next() {
     for (let budget = 60_000; budget > 0;) {
       const { done, value } = nodes.next();
@@ -228,6 +234,7 @@ function paginate(box, nodes) {
       budget -= 20 + (value.length ?? value.textContent.length);
     }
   }
+
   const container = h('div', box, more);
   next();
   return container;
@@ -257,11 +264,14 @@ function shortestEdit(isEqual, width, height) {
     const low = MAX_EDITS + 1 - edits;
     const high = MAX_EDITS + 1 + edits;
     for (let k = low; k <= high; k += 2) {
+      // Extend the path of the neighbouring diagonal that reaches further, by one insertion or deletion.
       const isInsert = k === low || (k !== high && furthest[k - 1] < furthest[k + 1]);
       const from = isInsert ? k + 1 : k - 1;
       const ahead = k - MAX_EDITS - 1;
       let x = isInsert ? furthest[from] : furthest[from] + 1;
       const edit = edits && { isInsert, at: isInsert ? x - ahead - 1 : x - 1, before: paths[from] };
+
+      // Equal lines cost no edit.
       while (x < width && x - ahead < height && isEqual(x, x - ahead)) x += 1;
       furthest[k] = x;
       paths[k] = edit;
@@ -301,6 +311,7 @@ function markEdits(old, now) {
 function diff(old, now) {
   const { deleted, inserted } = markEdits(old, now);
 
+  // Runs of changed lines alternate with runs of equal lines.
   const blocks = [];
   let x = 0;
   let y = 0;
@@ -329,6 +340,8 @@ const isWordChar = (char) => /\w/.test(char);
 // Renders a line, highlighting the words that differ from `other`, if given.
 function lineOf(tag, line, other) {
   if (other === undefined) return h(tag, start(line));
+
+  // Measure the common start and end, and shorten each to a word boundary.
   const limit = Math.min(line.length, other.length);
   let from = 0;
   let to = 0;
@@ -336,6 +349,7 @@ function lineOf(tag, line, other) {
   while (from > 0 && isWordChar(line[from - 1])) from -= 1;
   while (to < limit - from && line.at(-1 - to) === other.at(-1 - to)) to += 1;
   while (to > 0 && isWordChar(line.at(-to))) to -= 1;
+
   const till = line.length - to;
   return h(tag, end(line.slice(0, from)), h('mark', start(line.slice(from, till))), start(line.slice(till)));
 }
@@ -346,7 +360,9 @@ function* rowsOf(blocks) {
     const text = lines.map(start).join('\n');
     return row(text, text, { class: 'twin', 'aria-hidden': true });
   };
+
   for (const [at, block] of blocks.entries()) {
+    // Of unchanged lines, show only the three next to a change.
     if (block.same) {
       const above = at ? 3 : 0;
       const below = at < blocks.length - 1 ? 3 : 0;
@@ -360,6 +376,8 @@ function* rowsOf(blocks) {
       }
       continue;
     }
+
+    // Split a long change into several rows, so that a page can end inside it.
     const { old, now } = block;
     for (let from = 0; from < Math.max(old.length, now.length); from += 50) {
       const side = (tag, lines, others) =>
@@ -373,6 +391,7 @@ function* rowsOf(blocks) {
 export function compare([oldTitle, old], [nowTitle, now]) {
   const formats = new Set([old, now].filter(Boolean).map(detectFormat));
   const plain = formats.has('binary') || formats.has('Kubernetes') ? 'binary' : 'text';
+
   let rows = h('p', t('value.equal'));
   // Fall back to the plain format: pretty-printing can hide differences, such as whitespace.
   for (const format of formats.size === 1 ? [...formats, plain] : [plain]) {

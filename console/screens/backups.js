@@ -71,6 +71,7 @@ const issueList = (issues) =>
 
 // Formats a timestamp for a `datetime-local` input.
 const localTime = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * MINUTE).toISOString().slice(0, -1);
+
 function utcOffset(ms) {
   const ahead = -new Date(ms).getTimezoneOffset();
   return (ahead < 0 ? '-' : '+') + new Date(Math.abs(ahead) * MINUTE).toISOString().slice(11, 16);
@@ -150,6 +151,7 @@ export function show(route, { root, title, signal }) {
     area.setAttribute('d', boxes);
     edge.setAttribute('d', boxes);
     mark.setAttribute('d', `M${x(selected)} 0V100`);
+
     update(ends, h('span', time(first)), h('span', time(now)));
     update(
       gaps,
@@ -192,9 +194,11 @@ export function show(route, { root, title, signal }) {
     const { windows, target, latest_restorable_ms: last, lag_ms: lag } = data;
     status = { ...data, historyStart };
     now = last ? last + lag : Date.now();
+
     // The idle period after the last write is restorable too. For any time in it, the command uses that write's time.
     status.written = windows.at(-1)?.to.time_ms;
     if (status.written < last) windows.at(-1).to.time_ms = last;
+
     const issues = findIssues(data, now);
     const headline = headlineOf(issues, windows, now);
     const lead = [t('backups.lead', { target, span: duration(lag / SECOND) }), describeTest(data.last_test_restore)];

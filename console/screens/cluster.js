@@ -121,6 +121,7 @@ function reportAdvice(report, { leader_id: leader, members, advice = [] }) {
   for (const { code: kind, severity, node_id: id, message, steps } of advice) {
     // Without a leader, the advice on the quorum covers these.
     if (leader === null && ['unreachable', 'not_ready'].includes(kind)) continue;
+
     const member = members.find((one) => one.id === id);
     const status = member?.status ?? {};
     const values = {
@@ -132,6 +133,7 @@ function reportAdvice(report, { leader_id: leader, members, advice = [] }) {
       lag: count(member?.lag ?? 0),
       days: Math.max(0, status.cert_expires_in_days),
     };
+
     const commands = steps.map((step) => step.replaceAll('{cluster}', TARGET).replaceAll('{node}', survivor));
     const key = Object.hasOwn(ISSUES, kind) ? kind : 'other';
     report(LEVELS[severity] ?? 'warn', key, values, ...(commands.length ? commands : [STATUS]));
@@ -217,6 +219,8 @@ function topology(members, isLost) {
     const position = [Math.cos(angle), Math.sin(angle)].map((part) => (radius * part).toFixed(1)).join(' ');
     return { id: member.id, state: stateOf(member, isLost), position };
   });
+
+  // A line joins the leader to each node that is up.
   const leader = nodes.find(({ state }) => state === 'leads');
   const lines = nodes.map(
     ({ id, state, position }) =>
@@ -304,9 +308,12 @@ export function gapsOf({ steps, step_ms: length }, members) {
     ({ id, status }) => steps.find(({ nodes }) => nodes.includes(id))?.time_ms ?? (status ? Infinity : 0),
   );
   const named = (key, ids) => ids.length && t(key, { n: ids.length, ids: ids.join(', ') });
+
   for (let to = steps[0].time_ms; to <= steps.at(-1).time_ms; to += length) {
     const { nodes = [], ready } = byTime.get(to) ?? {};
     const ids = members.map(({ id }) => id).filter((id, at) => firstSeen[at] < to && !nodes.includes(id));
+
+    // The cluster counts as down only if a quorum reported, because a node without metrics may have been ready.
     const { up, need } = quorumOf(members.map(({ id, role }) => ({ role, status: nodes.includes(id) })));
     const isDown = ready?.length === 0 && up >= need;
     const isSustained = isDown && [to - length, to + length].some((near) => byTime.get(near)?.ready.length === 0);
@@ -384,6 +391,7 @@ export function show(route, { root, title, signal }) {
   function subtitle(id) {
     const quorum = quorumOf(members);
     if (id === null) return t(quorum.up < quorum.need ? 'lead.few' : 'lead.none', quorum);
+
     const summary = t('lead.now', { id }) + t('lead.votes', quorum);
     if (quorum.up > quorum.need) return summary + t('lead.spare', { n: quorum.up - quorum.need });
     if (quorum.up < quorum.all) return [summary, h('strong.error', ' ', t('lead.last'))];
@@ -395,6 +403,7 @@ export function show(route, { root, title, signal }) {
     top.classList.toggle('alarm', isLost || ['down', 'bad'].includes(issues[0]?.level));
     update(top, header(label, lead), topology(members, isLost));
     update(issueList, issues.map(issueItem));
+
     const columns = Object.entries(COLUMNS).map(([name, kind]) => [t(`node.${name}`), kind]);
     const showsPriority = new Set(members.flatMap((member) => member.leader_priority ?? [])).size > 1;
     const rows = members.map((member) => ({
@@ -411,6 +420,8 @@ export function show(route, { root, title, signal }) {
       get('/v1/metrics/history', { signal, quiet: true, timeout: 6_000 }),
     ]);
     if (signal.aborted) return;
+
+    // If no node responds, keep showing the members as they were last seen.
     if (!ok && members.length && error.code === 'unreachable') {
       const label = t(session.canFailOver ? 'error.unreachable' : 'node.lost', { id: session.node });
       draw(label, t('lead.lost', { time: time(updatedAt) }), [], true);

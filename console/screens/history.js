@@ -60,6 +60,7 @@ export function show(route, { root, title, signal, keys }) {
     const requested = name;
     const data = await read(`keys_only=true${before ? `&before=${before}` : ''}`);
     if (!data || requested !== name) return;
+
     versions = before ? [...versions, ...data.versions] : data.versions;
     versions.hasMore = data.more;
     if (before) draw();
@@ -87,13 +88,16 @@ export function show(route, { root, title, signal, keys }) {
 
   // Compares a version with `other`, or by default with its predecessor.
   async function select(version, other) {
+    // The predecessor of the last listed version is on the next page.
     if (other === undefined && versions.hasMore && version === versions.at(-1)) await load(version.revision);
     now = version;
     old = other === undefined ? versions[versions.indexOf(version) + 1] : other;
     const selected = [old, now];
     draw();
+
     // Disable the old diff, whose buttons would restore the previously selected versions.
     diffView.querySelector('.diff')?.setAttribute('inert', '');
+
     // The newest version up to a revision is the one at that revision, even after a compaction.
     const values = await Promise.all(
       selected.map(
@@ -125,12 +129,15 @@ export function show(route, { root, title, signal, keys }) {
     const key = name;
     const [newest] = versions;
     const expected = newest.type === 'put' ? newest : { revision: 0, lease };
+
+    // A deleted key that had a lease may be a lock, so recreating it needs confirmation.
     if (expected !== newest && lease) {
       const isExpired = (await get(`/v1/leases/${lease}`)).error?.code === 'lease_not_found';
       const warning = t(isExpired ? 'history.ended' : 'history.leased');
       if (!(await confirmDialog(t('history.undo'), warning, t('history.restore'), 'bad'))) return;
       if (isExpired) expected.lease = null;
     }
+
     const { winner, errorText } = await put(key, bytes, expected);
     if (errorText) toast(errorText, 'bad');
     else if (winner === 'yours') toast(t('value.saved'), 'ok');

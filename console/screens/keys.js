@@ -74,6 +74,7 @@ function addPage(level, { items, prefixes, more }) {
   const dirs = prefixes.map(({ prefix, prefix_base64 }) => ({ key: prefix, key_base64: prefix_base64 }));
   const page = [...items.map(entryOf('key')), ...dirs.map(entryOf('dir'))].sort((a, b) => (a.path < b.path ? -1 : 1));
   entries.push(...page.filter(({ path }) => path !== entries.at(-1)?.path));
+
   const last = entries.at(-1);
   // Resume at the last key itself, because its successor may exceed the key size limit.
   if (more) level.next = last.kind === 'key' ? last.path : prefixEnd(last.path);
@@ -156,6 +157,7 @@ export function show(route, { root, title, signal, keys }) {
     if (level.isBusy || level.isDone || level.error) return;
     const treeRoot = top;
     level.isBusy = true;
+
     const range = `prefix=${encodeKey(level.start)}&start=${encodeKey(level.next)}&end=${encodeKey(level.end)}`;
     const limit = level.entries.length ? '' : `&limit=${FIRST_PAGE}`;
     const { data, error } = await get(`/v1/kv?keys_only=true&separator=/&${range}${limit}`, { signal });
@@ -170,13 +172,16 @@ export function show(route, { root, title, signal, keys }) {
     const isDenied = error?.code === 'permission_denied';
     if (isDenied) ranges = await readableRanges(signal);
     if (top !== treeRoot) return;
+
     // Typed text that is not a prefix may be a substring.
     if (level.isTyped && !wantsSizes && (isDenied || (data && !level.entries.length))) {
       findKeys();
       return;
     }
+
     renderTree();
     level.isBusy = false;
+
     // Expand a directory that is the only entry.
     const [only, other] = level.entries;
     if (level.isDone && only?.kind === 'dir' && !other && !only.below && level.depth < 8) toggle(only);
@@ -232,6 +237,8 @@ export function show(route, { root, title, signal, keys }) {
     const height = heightOf();
     const first = Math.max(0, Math.floor(tree.scrollTop / height) - OVERSCAN);
     const visible = rows.slice(first, first + Math.ceil(innerHeight / height) + 2 * OVERSCAN);
+
+    // Spacers stand in for the other rows, so that the scroll bar reflects the whole tree.
     const spacer = (key, length) => h('li', { key, role: 'none', style: { 'min-height': `${length * height}px` } });
     update(
       tree,
@@ -240,6 +247,8 @@ export function show(route, { root, title, signal, keys }) {
       spacer('below', rows.length - first - visible.length),
     );
     tree.setAttribute('aria-activedescendant', visible.includes(active) ? `row-${rows.indexOf(active)}` : '');
+
+    // A loading row that is rendered fetches the next page of its level.
     for (const { kind, level } of visible) if (kind === 'rest') extend(level);
   }
 
@@ -265,6 +274,7 @@ export function show(route, { root, title, signal, keys }) {
     rows = rowsOf(top);
     // Loaded entries replace their loading row.
     if (active?.kind === 'rest' || !rows.includes(active)) active = rows[Math.max(0, Math.min(at, rows.length - 1))];
+
     tree.hidden = !rows.length || hasSizes();
     update(note, top.search ? searchNote(top.search) : top.isTyped && searchOffer());
     update(none, failed ? failure() : emptyNote());
@@ -335,6 +345,7 @@ export function show(route, { root, title, signal, keys }) {
     failed = null;
     update(path);
     renderTree();
+
     try {
       const readable = await readableRanges(stop);
       progress.isRestricted = Boolean(readable);
@@ -351,6 +362,7 @@ export function show(route, { root, title, signal, keys }) {
     } catch (error) {
       level.error = error;
     }
+
     if (stop.aborted) return;
     progress.state = matches.size > MAX_MATCHES ? 'capped' : 'matches';
     failed = level.error && level;
@@ -376,6 +388,7 @@ export function show(route, { root, title, signal, keys }) {
   tree.onscroll = draw;
   tree.onkeydown = (event) => {
     if (!active || event.ctrlKey || event.altKey || event.metaKey) return;
+
     const { kind, isOpen, level } = active;
     const at = rows.indexOf(active);
     const to = (next) => () => moveTo(next);
@@ -402,6 +415,8 @@ export function show(route, { root, title, signal, keys }) {
   async function remove() {
     const { key, revision } = found;
     if (!(await confirmDialog(t('delete'), t('key.sure', { key: labelOf(key) }), t('delete'), 'bad'))) return;
+
+    // Delete only the version that the user has seen.
     const { error } = await request('DELETE', `/v1/kv/${encodeKey(key)}`, { headers: { 'If-Match': `"${revision}"` } });
     if (error) {
       toast(error.code === 'condition_failed' ? t('value.other') : explain(error), 'bad');
@@ -424,6 +439,8 @@ export function show(route, { root, title, signal, keys }) {
 
     async function save({ name, file }) {
       const value = file.name || !area ? new Uint8Array(await file.arrayBuffer()) : encodeText(area.value);
+
+      // Replacing JSON with something else is probably a typing error.
       const problem = bytes && detectFormat(bytes) === 'JSON' && jsonError(value);
       if (problem) {
         const warning = [t('key.breaks'), h('code.reason', problem)];
@@ -450,6 +467,7 @@ export function show(route, { root, title, signal, keys }) {
     node.oncancel = (event) => {
       if (area && area.value !== text) event.preventDefault();
     };
+
     const winner = await node.closed;
     if (winner === 'yours') toast(t('value.saved'), 'ok');
     if (winner && key === selected) go(key);
@@ -515,6 +533,8 @@ export function show(route, { root, title, signal, keys }) {
     }
     title(labelOf(key) || t('screen.keys'));
     renderDetail();
+
+    // The modification time needs another request, which must not delay the value.
     if (!loaded.bytes) return;
     const { data } = await get(`/v1/revision?revision=${loaded.revision}`, { signal, quiet: true });
     if (found !== loaded || !data?.time_ms) return;

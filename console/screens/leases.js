@@ -58,6 +58,7 @@ function lockOf({ key, key_base64: base64 }, id) {
 const keyLink = (name, label = displayKey(name)) => h('a', { href: link('keys', name) }, label);
 const more = (n) => n > 0 && h('small', t('lease.more', { n: count(n) }));
 const list = (items, all) => [h('ul', items.map((item) => h('li', item))), more(all - items.length)];
+
 // Labels a holder or waiter by its key's value (set by elections and `kvorum lock`), or else by its lease.
 function contenderLink({ name, lease, label }) {
   if (label) return keyLink(name, label);
@@ -92,6 +93,7 @@ function revocationWarning({ n, names }, held) {
 
 export function show(route, { root, signal, title }) {
   title(t('lease.title'));
+
   // Leases by ID, in order of discovery, so that rows do not move while the user reads them.
   const leases = new Map();
   let locks = [];
@@ -103,11 +105,13 @@ export function show(route, { root, signal, title }) {
   let text = displayKey(route.rest);
 
   async function fetchLease(id) {
+    // A user who may not read the lease's keys may still see its TTL.
     const path = `/v1/leases/${id}`;
     let { data, error } = await get(`${path}?keys=true`, { signal });
     if (error?.code === 'permission_denied') ({ data, error } = await get(path, { signal }));
     if (error?.code === 'lease_not_found') leases.delete(id);
     if (!data) return;
+
     const { ttl, granted_ttl: grantedTtl, keys = [] } = data;
     const now = Date.now();
     const names = keys.slice(0, MAX_KEYS).map(nameOf);
@@ -126,6 +130,7 @@ export function show(route, { root, signal, title }) {
   // Loads each lock's holder (the key created first) and waiters.
   async function fetchLocks() {
     const found = [...new Set([...leases.values()].flatMap((lease) => lease.locks))].map((range) => JSON.parse(range));
+
     const read = [];
     for (let from = 0; from < found.length; from += BATCH_SIZE) {
       const batch = found.slice(from, from + BATCH_SIZE);
@@ -149,6 +154,8 @@ export function show(route, { root, signal, title }) {
   }
 
   let isRestricted = false;
+
+  // Finds leases through the readable keys, for a user who may not list leases.
   async function readableLeases() {
     const ranges = (await readableRanges(signal)) ?? [];
     const pages = await Promise.all(ranges.slice(0, BATCH_SIZE).map(readRange));
@@ -167,6 +174,8 @@ export function show(route, { root, signal, title }) {
       const { data, error } = isRestricted ? await readableLeases() : listed;
       lastError = error;
       if (error) return;
+
+      // Forget the leases that have ended, and load new ones up to the limit.
       const ids = new Set(data.leases.map(String));
       all = ids.size;
       for (const id of leases.keys()) if (!ids.has(id)) leases.delete(id);
@@ -183,12 +192,14 @@ export function show(route, { root, signal, title }) {
   }
 
   async function revoke(id) {
+    // Refetch the lease, so that the user confirms with its current keys in view.
     await fetchLease(id);
     const lease = leases.get(id);
     if (!lease) return;
     const held = locks.filter(({ contenders }) => String(contenders[0].lease) === id).map(({ name }) => name);
     const detail = revocationWarning(lease, held);
     if (!(await confirmDialog(t('lease.ask', { id }), detail, t('lease.revoke'), 'bad'))) return;
+
     const { ok, error } = await request('DELETE', `/v1/leases/${id}`);
     toast(ok ? t('lease.done', { id }) : explain(error), ok ? 'ok' : 'bad');
     next = 0;

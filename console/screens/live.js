@@ -49,6 +49,7 @@ export function preview({ value, value_base64: base64 }) {
     return [text + (base64.length > PREVIEW_LENGTH ? '…' : ''), bytes];
   }
   if (value === undefined) return ['', null];
+
   // Force a copy, because a string slice keeps the whole value in memory.
   const text = Array.from(value.slice(0, 2 * PREVIEW_LENGTH))
     .slice(0, PREVIEW_LENGTH)
@@ -128,6 +129,7 @@ export function show(route, { root, title, signal, keys }) {
   }
 
   function draw() {
+    // The row of a change is rendered once and then reused.
     const matching = list.filter(matches);
     const unrendered = matching.filter(({ row }) => !row);
     const newRows = unrendered.map((one) => ({ key: one.key, cells: cellsOf(one) }));
@@ -149,6 +151,8 @@ export function show(route, { root, title, signal, keys }) {
       if (isMatch) matched += 1;
       return at < MAX_CHANGES || (isMatch && matched <= MAX_CHANGES);
     });
+
+    // The watch may be waiting for room in the buffer.
     buffered = [];
     wake();
     draw();
@@ -184,12 +188,16 @@ export function show(route, { root, title, signal, keys }) {
   // Handles a watch error, and returns the revision to resume after.
   async function recover({ error }, last, stopped) {
     const { code, details } = error;
+
+    // If the wanted revisions do not exist, mark the gap in the list and continue where the history does.
     const next = { compacted: details.oldest, future_revision: details.current + 1 }[code];
     if (next) {
       const label = t(`live.${code}`, { from: last + 1, to: next - 1 });
       buffered.push({ key: `gap ${Date.now()}`, kind: 'live.gap', revision: next - 1, text: label });
       return next - 1;
     }
+
+    // Otherwise, show the error and retry from the same revision.
     state = ['bad', explain(error)];
     const ranges = code === 'permission_denied' && (await readableRanges(stopped));
     if (!stopped.aborted) allowedRanges = ranges;
@@ -217,6 +225,7 @@ export function show(route, { root, title, signal, keys }) {
           last = await recover(data, last, stopped);
           continue;
         }
+
         if (event === 'created') {
           const { data: status } = await get('/v1/status', { signal: stopped });
           if (stopped.aborted) return;
@@ -226,15 +235,20 @@ export function show(route, { root, title, signal, keys }) {
           // Changes received while catching up have no known time.
           catchUpEnd = last === null ? 0 : (status?.revision ?? Infinity);
         }
+
         last = data.revision;
         const at = last > catchUpEnd ? Date.now() : null;
         for (const one of data.events ?? []) buffered.push({ key: serial++, ...changeOf(one, at) });
+
+        // A full buffer is flushed, unless the user is reading the list. Then the watch is closed.
         if (buffered.length < MAX_CHANGES) continue;
         if (isFrozen()) break;
         flush();
         // Yield to keep the page responsive.
         await sleep(0);
       }
+
+      // Wait for a flush before watching again.
       if (buffered.length < MAX_CHANGES || stopped.aborted) continue;
       state = ['quiet', t('live.waits', { revision: last })];
       await new Promise((resolve) => {
@@ -256,6 +270,7 @@ export function show(route, { root, title, signal, keys }) {
     isPaused = false;
     state = ['quiet', t('live.begins')];
     allowedRanges = null;
+
     search.value = displayKey(rest);
     title(`${t('screen.live')} ${displayKey(rest)}`);
     read(rest, AbortSignal.any([signal, controller.signal]));

@@ -33,8 +33,10 @@ const sum = (values) => values.reduce((all, value) => all + value, 0);
 function aggregate(responses, now) {
   const first = Math.floor(now / MINUTE) - MINUTES + 1;
   const times = Array.from({ length: MINUTES }, (_, at) => (first + at) * MINUTE);
+
   const rows = new Map();
   for (const { seconds, prefixes } of responses) {
+    // The column that follows this node's newest bucket.
     const end = Math.floor((now - seconds * 1_000) / MINUTE) - first + 1;
     for (const { prefix, prefix_base64: bytes, reads, writes } of prefixes) {
       const key = nameOf({ key: prefix, key_base64: bytes });
@@ -109,10 +111,14 @@ export function show(route, { root, signal }) {
     const restarted = (cluster?.members ?? [])
       .filter(({ status }) => status?.uptime_seconds < (MINUTES * MINUTE) / 1e3)
       .map(({ id, status }) => ({ id, time: clock(Date.now() - 1e3 * status.uptime_seconds) }));
+
+    // Each node counts only its own requests.
     const responses = await Promise.all(liveOrigins().map((at) => get('/v1/load', { at, signal })));
     const results = responses.filter(({ ok }) => ok).map(({ data }) => data);
     if (results.length && ranges === undefined) ranges = await readableRanges(signal);
     if (signal.aborted) return;
+
+    // If the query fails on every node, the last counts stay on the screen.
     if (results.length) {
       stats = {
         ...aggregate(results, Date.now()),

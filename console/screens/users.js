@@ -86,6 +86,7 @@ function extentOf({ key, range_end: end }) {
 
 // Describes a permission, with its keys as code. `wrap` embeds it in a sentence.
 function describe(perm, wrap = (may) => may) {
+  // NUL marks the places in the sentence where the keys go.
   const keys = t(`users.${extentOf(perm)}`, { start: '\0', end: '\0' });
   const names = ['', perm.key, perm.range_end].map((key) => key && h('code.name', displayKey(encodeKey(atob(key)))));
   const sentence = wrap(t(`users.${perm.permType ?? 'READ'}`, { keys }));
@@ -276,9 +277,11 @@ export function show(route, { root, signal }) {
   }
 
   async function refresh(force) {
+    // Unless forced, reload the policy only if its revision has changed.
     const status = await request('POST', '/v3/auth/status', { body: {}, reads: true, signal });
     const revision = status.data?.authRevision;
     if (policy && !force && (!status.ok || revision === policy.revision)) return;
+
     const { data, status: httpStatus, error } = await get('/v1/auth/policy', { signal });
     if (signal.aborted) return;
     if (data) {
@@ -290,6 +293,7 @@ export function show(route, { root, signal }) {
       policy = { enabled: data.enabled, revision, isAll: data.all, users, roles };
       draw();
     } else if (httpStatus || !policy) {
+      // An error response discards the policy. If no node responded, the last one stays on the screen.
       policy = null;
       update(top, header(t('users.title'), reason(error)));
       update(body);
