@@ -44,8 +44,8 @@ pub(super) async fn persist_membership(
 /// Saves the peer key once the auth store has one, then exits. Also exits when the node is dropped.
 pub(super) async fn persist_peer_key(node: Weak<NodeContext>, mut auth_changes: watch::Receiver<u64>) {
     while let Some(node) = node.upgrade() {
-        let (data, key) =
-            (Arc::clone(&node.data), node.state_machine.auth_store().peer_key().map(str::to_owned));
+        let data = Arc::clone(&node.data);
+        let key = node.state_machine.auth_store().peer_key().map(str::to_owned);
         drop(node);
         if let Some(key) = key {
             match tasks::spawn_blocking(move || peer_key::save(&data, &key)).await {

@@ -97,8 +97,8 @@ impl Requester for HttpRequester {
             Ok(response) => response.into_parts(),
             Err(failure) => return failure.into(),
         };
-        let (status, text) =
-            (head.status.as_u16(), || String::from_utf8_lossy(body.get(..KEPT_BODY).unwrap_or(&body)));
+        let status = head.status.as_u16();
+        let text = || String::from_utf8_lossy(body.get(..KEPT_BODY).unwrap_or(&body));
         match operation.classify(status, &body, self.shared.values.size()) {
             Verdict::Done => OpOutcome::Succeeded { absent: false },
             Verdict::Absent => OpOutcome::Succeeded { absent: true },

@@ -132,8 +132,8 @@ fn print_disk(disk: &DiskUsage, io: &mut Io<'_>) -> Result<(), Failure> {
         ("Raft log", disk.log_bytes, "the node, which keeps recent entries for followers"),
         ("snapshots", disk.snapshot_bytes, "the node, at its next snapshot"),
     ];
-    let (used, free) =
-        (human_size(parts.iter().map(|(_, bytes, _)| bytes).sum()), human_size(disk.free_bytes));
+    let used = human_size(parts.iter().map(|(_, bytes, _)| bytes).sum());
+    let free = human_size(disk.free_bytes);
     io.line(&format!("\nnode {} uses {used} of its disk, and {free} are free:", disk.node_id))?;
     let rows = parts.map(|(name, bytes, remedy)| vec![name.to_owned(), human_size(bytes), remedy.to_owned()]);
     io.rows(&["FILES", "SIZE", "FREED BY"], rows)?;

@@ -94,8 +94,8 @@ impl Terminal {
 
 fn prompt_hidden_on(terminal: &mut File, prompt: &str) -> io::Result<Reply> {
     let before = tcgetattr(&*terminal)?;
-    let (interrupt, quit) =
-        (before.special_codes[SpecialCodeIndex::VINTR], before.special_codes[SpecialCodeIndex::VQUIT]);
+    let interrupt = before.special_codes[SpecialCodeIndex::VINTR];
+    let quit = before.special_codes[SpecialCodeIndex::VQUIT];
     let mut hidden = before.clone();
     // Make the signal keys end the line. Killing the process would leave the terminal with echo off.
     hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ECHONL | LocalModes::ISIG);

@@ -149,8 +149,8 @@ impl Connections {
 
     /// Returns the eviction callback for an unauthenticated connection or request, which cancels `cancel`.
     fn eviction_callback(&self, cancel: &CancellationToken) -> impl FnOnce() + Send + use<> {
-        let (cancel, overload) =
-            (cancel.clone(), self.authenticator.get().map(|(_, overload)| overload.clone()));
+        let cancel = cancel.clone();
+        let overload = self.authenticator.get().map(|(_, overload)| overload.clone());
         move || {
             cancel.cancel();
             if let Some(overload) = overload {

@@ -110,13 +110,14 @@ impl Changes {
         self.node.transport.peer_status().followers.record_empty(peer.node_id);
         let vote = self.node.raft.metrics().borrow_watched().vote;
         let is_leader = vote.is_committed() && vote.leader_id().node_id == self.node.id();
+        if !is_leader {
+            return Err(not_leader());
+        }
+
         // Read the log end afterwards, so that it covers everything that the node ever acknowledged to this
         // leader.
-        let (true, Some(last), Some(cluster_state)) =
-            (is_leader, self.node.log.end(), self.node.data.cluster_state())
-        else {
-            return Err(not_leader());
-        };
+        let last = self.node.log.end().ok_or_else(not_leader)?;
+        let cluster_state = self.node.data.cluster_state().ok_or_else(not_leader)?;
         let log_end = LogPosition { term: vote.leader_id().term, index: last.index };
         self.peers.grant_join(peer, addr, cluster_state.cluster_id, Some(log_end)).await
     }

@@ -107,8 +107,8 @@ pub(in crate::network) async fn try_respond_json(
     write: impl FnOnce(&mut MeteredJson) -> serde_json::Result<()> + Send + 'static,
 ) -> Option<HttpResponse> {
     let prepaid = (reserved + counted.count()).saturating_sub(source_bytes);
-    let (before, mut json) =
-        (permit.reservation.bytes() - reserved, MeteredJson { bytes: Vec::new(), reserved: prepaid, permit });
+    let before = permit.reservation.bytes() - reserved;
+    let mut json = MeteredJson { bytes: Vec::new(), reserved: prepaid, permit };
     let written = offload(source_bytes, move || write(&mut json).map(|()| json)).await;
     // Every response type serializes, so the only possible error is an exhausted memory budget.
     let MeteredJson { mut bytes, mut permit, .. } = written.ok()?;

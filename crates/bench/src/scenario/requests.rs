@@ -167,8 +167,8 @@ impl Requests {
         for channel in self.servers.channels(self.connections, count).await? {
             // Key suffixes under the prefix are digits, which sort before `:`.
             let keys = std::iter::once(Bytes::from(prefix.to_owned())..Bytes::from(format!("{prefix}:")));
-            let (mut watchers, events) =
-                (Watchers::open(channel, keys, self.servers.timeout).await?, Arc::clone(events));
+            let mut watchers = Watchers::open(channel, keys, self.servers.timeout).await?;
+            let events = Arc::clone(events);
             tasks.spawn(async move {
                 loop {
                     match watchers.next().await {

@@ -35,8 +35,8 @@ impl Difference {
     /// leased key, or detach a key from its current lease. Changing only the value does not.
     pub(super) fn changes_lease_holder(&self) -> bool {
         let created = |item: Option<&Item>| item.map(|item| item.create_revision);
-        let (now, past) =
-            (self.from.as_ref().and_then(|item| item.lease), self.to.as_ref().and_then(|item| item.lease));
+        let now = self.from.as_ref().and_then(|item| item.lease);
+        let past = self.to.as_ref().and_then(|item| item.lease);
         let is_other_key = created(self.from.as_ref()) != created(self.to.as_ref());
         (now.is_some() && now != past) || (is_other_key && now.or(past).is_some())
     }
