@@ -652,6 +652,23 @@ fn advice_works_without_the_http_api() {
 }
 
 #[test]
+fn tour_excerpts_match_the_code() {
+    let without_indentation = |text: &str| text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
+    let tour = read(&root().join("docs/design/tour.md")).text;
+    let excerpts: Vec<_> = tour.split("<!-- excerpt: ").skip(1).collect();
+    assert!(!excerpts.is_empty());
+    assert_eq!(excerpts.len(), tour.matches("```rust").count(), "each excerpt names its file");
+
+    for excerpt in excerpts {
+        let (path, rest) = excerpt.split_once(" -->\n```rust\n").expect("a block follows its marker");
+        let (code, _) = rest.split_once("\n```").expect("the block is closed");
+        let source = without_indentation(&read(&root().join(path)).text);
+        let is_current = source.contains(&without_indentation(code));
+        assert!(is_current, "{path} no longer has this excerpt; update docs/design/tour.md:\n{code}");
+    }
+}
+
+#[test]
 fn long_lines_exempts_unwrappable_markdown() {
     let long = "word ".repeat(21);
     let markdown = format!(
