@@ -3,6 +3,7 @@
 //! All URLs in them are relative, because a proxy may serve the node under a path.
 
 mod complete;
+mod licenses;
 
 use std::sync::{Arc, LazyLock};
 
@@ -96,6 +97,10 @@ pub(super) async fn redirect_to_swagger_ui(ctx: HttpRequestContext) -> Result<Ht
 pub(super) async fn swagger_ui(ctx: HttpRequestContext) -> Result<HttpResponse, HttpError> {
     ctx.caller().may_view_status().await?;
     let file = ctx.request.uri().path().strip_prefix(SWAGGER_UI_PATH).ok_or(HttpError::UnknownPath)?;
+    if let Some(notices) = licenses::find(file) {
+        return Ok(HttpResponse::Ok().content_type(ContentType::plaintext()).body(notices));
+    }
+
     let found = utoipa_swagger_ui::serve(file, Arc::clone(&SWAGGER_UI_CONFIG))
         .ok()
         .flatten()
