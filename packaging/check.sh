@@ -93,6 +93,36 @@ sboms_are_complete() {
         sbom_lists etcd-image rocksdb etcd-client && ! sbom_lists linux proptest
 }
 
+# licenses_cover FILE: fails, and names them, if components of the binary's SBOM are missing from FILE. The SBOM comes
+# from Cargo's dependency tree, and not from the tool that wrote FILE.
+licenses_cover() {
+    local component missing=0
+    while read -r component; do
+        grep -qxF -- "$component" <(sed 's/^  //' "$1") || { say "$1 lacks $component" && missing=1; }
+    done < <(jq -r '.components[] | if .purl | startswith("pkg:cargo") then "\(.name) \(.version)" else .name end' \
+        "$RELEASE/kvorum-$VERSION-linux-$ARCH.cdx.json")
+    ((!missing))
+}
+
+# A file without one of the crates must fail, or the check proves nothing.
+licenses_are_complete() {
+    local licenses=$UNPACKED/usr/share/doc/kvorum/THIRD-PARTY-LICENSES
+    grep -v '^  ring ' "$licenses" >"$ETCD_WORK/incomplete-licenses"
+    licenses_cover "$licenses" && ! licenses_cover "$ETCD_WORK/incomplete-licenses" &&
+        grep '^NOTICE.txt of object_store' "$licenses" && grep 'The LevelDB Authors' "$licenses" &&
+        grep 'Yann Collet' "$licenses" && grep 'Jason Evans' "$licenses" && grep 'The etcd Authors' "$licenses"
+}
+
+# The comparison of the RPM with the Debian package covers that one.
+artifacts_have_licenses() {
+    local licenses=$UNPACKED/usr/share/doc/kvorum/THIRD-PARTY-LICENSES kind
+    tar -xzOf "$RELEASE"/*.tar.gz --wildcards '*/THIRD-PARTY-LICENSES' | cmp - "$licenses" || return
+    for kind in image etcd-image; do
+        unpack_image "$kind" && cmp "$IMAGE/root/usr/share/doc/kvorum/THIRD-PARTY-LICENSES" "$licenses" &&
+            cmp "$IMAGE/root/usr/share/doc/kvorum/LICENSE" "$ROOT/LICENSE" && rm -r "$IMAGE" || return
+    done
+}
+
 # blob DESCRIPTOR FILE: verifies the digest of the blob that DESCRIPTOR selects in FILE, and prints its path.
 blob() {
     local digest
@@ -285,7 +315,7 @@ existing_etcd_is_kept() {
 rpm_matches_debian_package() {
     local rpm=("$RELEASE"/*.rpm)
     diff <(rpm --query --package --queryformat '[%{FILEDIGESTS}  .%{FILENAMES}\n]' "${rpm[0]}" |
-        sed '/^ /d; / \.\/etc/d; /LICENSE$/d; s/site-functions/vendor-completions/' | sort) \
+        sed '/^ /d; / \.\/etc/d; /LICENSE$/d; s/site-functions/vendor-completions/; s,/licenses/,/doc/,' | sort) \
         <(cd "$UNPACKED" && find . -type f ! -name copyright ! -name changelog.Debian.gz -exec sha256sum {} + | sort) &&
         [[ $(rpm --query --package --queryformat '%{PACKAGER}' "${rpm[0]}") == "$MAINTAINER" ]] &&
         rpm --query --package --requires "${rpm[0]}" | grep '^libstdc++.*GLIBCXX'
@@ -408,6 +438,8 @@ part 'release is complete' release_is_complete || failed=1
 part 'chart archive is complete' chart_is_complete || failed=1
 part 'failed step aborts the release' failure_aborts_release || failed=1
 part 'SBOMs list the components' sboms_are_complete || failed=1
+part 'licenses cover every component' licenses_are_complete || failed=1
+part 'every artifact has the licenses' artifacts_have_licenses || failed=1
 part 'systemd unit is valid and hardened' unit_is_valid || failed=1
 part 'man pages render' man_pages_render || failed=1
 part 'RPM has the files of the Debian package' rpm_matches_debian_package || failed=1

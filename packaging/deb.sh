@@ -52,6 +52,7 @@ generate_files() {
     cp "$KVORUM_BIN" "$STAGE/release/kvorum"
     "$KVORUM_BIN" man "$GENERATED/man"
     for shell in bash fish zsh; do "$KVORUM_BIN" completions "$shell" >"$GENERATED/$shell"; done
+    "$ROOT/scripts/licenses.sh" >"$GENERATED/THIRD-PARTY-LICENSES"
     debian_changelog "$@" >"$GENERATED/doc/changelog.Debian"
     cp "$ROOT/CHANGELOG.md" "$GENERATED/doc/changelog"
     gzip --best --no-name "$GENERATED"/{man,doc}/*

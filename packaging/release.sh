@@ -58,6 +58,7 @@ make_archive() {
     mkdir "$WORK/$name"
     "$1-linux-gnu-strip" -o "$WORK/$name/kvorum" "$2"
     cp -r "$ROOT"/{LICENSE,README.md,README.zh-CN.md,CHANGELOG.md,config,docs} "$WORK/$name"
+    "$ROOT/scripts/licenses.sh" "$1" >"$WORK/$name/THIRD-PARTY-LICENSES"
     reproducible_tar "$WORK" "$name" | compress >"$OUT/$name.tar.gz"
     { crates "$1" && bundled_libraries "$1"; } | bill_of_materials application >"$OUT/$name.cdx.json"
 }
@@ -124,6 +125,7 @@ fill_image() {
     ln -s usr/{bin,lib,lib64} "$1"
     mkdir -m 1777 "$1/tmp"
     install "$WORK/kvorum-$VERSION-linux-$ARCH/kvorum" "$1/usr/bin"
+    install -D -m 644 -t "$1/usr/share/doc/kvorum" "$WORK/kvorum-$VERSION-linux-$ARCH"/{LICENSE,THIRD-PARTY-LICENSES}
     ln -s kvorum "$1/usr/bin/etcd"
     printf 'root:x:0:0::/:/bin/sh\nkvorum:x:%s::/var/lib/kvorum:/bin/sh\n' "$user" >"$1/etc/passwd"
     printf 'root:x:0:\nkvorum:x:%s:\n' "${user#*:}" >"$1/etc/group"

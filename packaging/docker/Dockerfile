@@ -9,7 +9,8 @@ WORKDIR /source
 COPY . .
 # The cache mounts speed up later builds.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/root/.cache/kvorum \
-    install -D "$(./run.sh build)" /built/kvorum
+    install -D "$(./run.sh build)" /built/kvorum \
+    && scripts/licenses.sh >/built/THIRD-PARTY-LICENSES
 
 FROM debian:bookworm-slim AS base
 # hadolint ignore=DL3008
@@ -17,6 +18,7 @@ RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates curl libstdc++6 tzdata \
     && rm -rf /var/lib/apt/lists/*
 COPY --from=build /built/kvorum /usr/bin/kvorum
+COPY --from=build /source/LICENSE /built/THIRD-PARTY-LICENSES /usr/share/doc/kvorum/
 RUN ln -s kvorum /usr/bin/etcd
 EXPOSE 2379
 

@@ -13,7 +13,8 @@ Version: %{deb_version}
 Release: %{deb_revision}
 Summary: %{deb_summary}
 Packager: %{deb_maintainer}
-License: Apache-2.0
+# Kvorum's own, and those of the libraries in the binary.
+License: Apache-2.0 AND BSD-2-Clause AND BSD-3-Clause AND ISC AND MIT AND Unicode-3.0 AND Zlib
 Requires(pre): shadow-utils
 Requires(post): coreutils
 Recommends: tzdata
@@ -29,6 +30,7 @@ install -D -m 644 -t ../../etc/kvorum kvorum/kvorum.toml
 mv zsh/vendor-completions zsh/site-functions
 rm doc/kvorum/changelog.Debian.gz doc/kvorum/copyright
 install -D -m 644 -t licenses/kvorum %{_sourcedir}/LICENSE
+mv doc/kvorum/THIRD-PARTY-LICENSES licenses/kvorum
 
 %pre
 getent group kvorum >/dev/null || groupadd --system kvorum
