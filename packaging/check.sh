@@ -51,7 +51,7 @@ install_actionlint() {
 # An invalid workflow must fail, or the check proves nothing.
 workflows_are_valid() {
     "$ACTIONLINT" "$ROOT"/.github/workflows/*.yml &&
-        ! sed 's/matrix.runner/matrix.missing/' "$ROOT/.github/workflows/release.yml" | "$ACTIONLINT" -
+        ! sed 's/needs: build/needs: missing/' "$ROOT/.github/workflows/release.yml" | "$ACTIONLINT" -
 }
 
 # ---- the release

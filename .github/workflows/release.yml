@@ -11,10 +11,8 @@ permissions: {}
 
 jobs:
   build:
-    strategy:
-      matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.runner }}
+    # Only x86-64: nobody has run Kvorum on arm64.
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     permissions:
       contents: read
@@ -45,14 +43,13 @@ jobs:
           MAINTAINER: ${{ vars.RELEASE_MAINTAINER }}
       # Each profile yields another binary, which no other workflow has run.
       - name: Test the released binary
-        if: runner.arch == 'X64'
         run: |
           tar --extract --file /tmp/dist/kvorum-*-linux-x86_64.tar.gz --directory /tmp --strip-components 1 --wildcards '*/kvorum'
           tests/scenario/cluster.sh /tmp/kvorum
           packaging/check.sh /tmp/kvorum
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
-          name: dist-${{ runner.arch }}
+          name: dist
           path: /tmp/dist/kvorum*
           if-no-files-found: error
 
@@ -66,7 +63,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          merge-multiple: true
+          name: dist
       - run: sha256sum kvorum* >SHA256SUMS
       - run: >-
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Kvorum ${GITHUB_REF_NAME#v}"
