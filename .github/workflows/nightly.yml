@@ -66,3 +66,22 @@ jobs:
           scripts/rocksdb.sh
           use_libraries
           cargo test --workspace --locked --no-fail-fast
+
+  # Compiles with the `rust-version` of Cargo.toml. Nothing is linked, so RocksDB need not be built.
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - shell: bash
+        run: |
+          source scripts/lib.sh
+          install_system_packages
+          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          rustup toolchain install --profile minimal "$version"
+          use_libraries
+          cargo "+$version" check --workspace --all-targets --locked
