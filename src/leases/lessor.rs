@@ -204,17 +204,20 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
     }
 
     /// Expires one batch of the leases that are due at `time`. Returns how much longer that took than a plain
-    /// tick.
+    /// tick, or a backoff if a short disk let none of them expire.
     async fn expire_due(&mut self, node: &L, time: u64) -> Result<Duration, ForwardError> {
         // A deposed leader must not expire leases.
         node.confirm().await?;
 
         let leases = node.leases();
         let due = leases.due(time, self.batch_size);
-        // Expired or revoked leases with keys left come last: clients already see them as gone.
-        let chunks = (self.batch_size - due.len()) / CHUNK_WEIGHT;
-        let ending = leases.ending(if node.space() == SpaceFor::Everything { chunks } else { 0 });
-        let batch: Vec<_> = due.iter().chain(ending.iter().cycle().take(chunks)).copied().collect();
+
+        // The rest of the batch goes to expired or revoked leases with keys left, which clients already see as gone.
+        // Each mention of such a lease deletes one chunk of its keys, so they are repeated until the batch is full.
+        let spare_chunks = (self.batch_size - due.len()) / CHUNK_WEIGHT;
+        let ending = leases.ending(if node.space() == SpaceFor::Everything { spare_chunks } else { 0 });
+        let mut batch = due.clone();
+        batch.extend(ending.iter().cycle().take(spare_chunks));
 
         let started = Instant::now();
         if Mutant::DeposedLessor.is_active() {
@@ -226,18 +229,22 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
             self.tick(node, time, batch).await?;
         }
 
-        // Other writes wait behind the batch, so adapt its size to the delay that it has caused.
         let cost = started.elapsed().saturating_sub(self.tick_latency);
-        if cost > TARGET_WRITE_DELAY {
-            self.batch_size = (self.batch_size / 2).max(MIN_EXPIRY_BATCH);
-        } else if cost < TARGET_WRITE_DELAY / 3 {
-            self.batch_size = (self.batch_size * 2).min(MAX_LEASES_EXPIRED);
-        }
+        self.adapt_batch_size(cost);
 
         let expired = due.iter().filter(|id| leases.get(**id).is_none_or(|lease| lease.ending)).count();
         node.count_expired(expired);
         // A long key may not have fitted, and repeating the tick at once would only fill the log.
         Ok(if expired == 0 && node.space() != SpaceFor::Everything { EXPIRY_DELAY_RANGE.1 } else { cost })
+    }
+
+    /// Adapts the size of the next batch to the `cost` of the last, because other writes wait behind it.
+    fn adapt_batch_size(&mut self, cost: Duration) {
+        if cost > TARGET_WRITE_DELAY {
+            self.batch_size = (self.batch_size / 2).max(MIN_EXPIRY_BATCH);
+        } else if cost < TARGET_WRITE_DELAY / 3 {
+            self.batch_size = (self.batch_size * 2).min(MAX_LEASES_EXPIRED);
+        }
     }
 
     async fn tick(&self, node: &L, time: u64, expired: Vec<i64>) -> Result<(), ForwardError> {

@@ -149,35 +149,48 @@ impl Service {
             "/pre-vote" => inbound.pre_vote(sender, encoding, body).await?,
             "/transfer-leader" => inbound.transfer_leader(sender, encoding, body).await?,
             OFFER_PATH => return self.json(&inbound.snapshot_offer(sender, parse(&body)?).await?),
-            "/forward" => {
-                let request =
-                    ForwardRequest::decode(body).map_err(|error| Error::Invalid(error.to_string()))?;
-                let response = self.consensus.handle_forwarded(sender, request).await;
-                let body = response.encode();
-                let reservations = response.reservations();
-                inbound.exchange(rpc.header(HEADER_FROM)).sent(body.len());
-                return Ok((FORWARD, PeerResponse::Reserved(body, reservations)));
-            }
+            "/forward" => return self.serve_forward(inbound, rpc, sender, body).await,
             // An unparsable body is treated as the default status request.
             "/peer-status" => return self.json(&self.status_for_peer(&parse(&body).unwrap_or_default())),
             "/manage" => return self.json(&self.handle_management(parse(&body)?).await),
-            JOIN_PATH => {
-                let join_request = parse(&body)?;
-                self.sync_auth_state(self.node.request_timeout()).await?;
-                // Check again with the latest auth store: the leader trusts this node and does not see the
-                // original sender.
-                check_sender(inbound, &rpc)?;
-                let JoinRequest { id, addr, votes } = join_request;
-                let result = self
-                    .members
-                    .changes
-                    .manage(ManageRequest::Join { id, addr, votes }, self.node.request_timeout())
-                    .await;
-                return self.json(&result.unwrap_or_else(|error| self.failed(error)));
-            }
+            JOIN_PATH => return self.serve_join(inbound, rpc, parse(&body)?).await,
             _ => return Err(Error::NotFound(format!("{path} is not a peer RPC"))),
         };
         Ok((unary, PeerResponse::Full(response)))
+    }
+
+    /// Handles a request that another node has forwarded to this one as its leader.
+    async fn serve_forward(
+        &self,
+        inbound: &Inbound,
+        rpc: impl PeerRequest,
+        sender: Sender,
+        body: Bytes,
+    ) -> Result<(&'static str, PeerResponse), Error> {
+        let request = ForwardRequest::decode(body).map_err(|error| Error::Invalid(error.to_string()))?;
+        let response = self.consensus.handle_forwarded(sender, request).await;
+
+        let body = response.encode();
+        let reservations = response.reservations();
+        inbound.exchange(rpc.header(HEADER_FROM)).sent(body.len());
+        Ok((FORWARD, PeerResponse::Reserved(body, reservations)))
+    }
+
+    /// Handles a node's request to join the cluster.
+    async fn serve_join(
+        &self,
+        inbound: &Inbound,
+        rpc: impl PeerRequest,
+        request: JoinRequest,
+    ) -> Result<(&'static str, PeerResponse), Error> {
+        // Check again with the latest auth store: the leader trusts this node and does not see the original sender.
+        self.sync_auth_state(self.node.request_timeout()).await?;
+        check_sender(inbound, &rpc)?;
+
+        let JoinRequest { id, addr, votes } = request;
+        let join = ManageRequest::Join { id, addr, votes };
+        let result = self.members.changes.manage(join, self.node.request_timeout()).await;
+        self.json(&result.unwrap_or_else(|error| self.failed(error)))
     }
 
     /// Executes a management request forwarded by a peer. Never forwards it again.

@@ -195,14 +195,9 @@ impl State {
 
             // Only the first revision of a message may be split. A later one is added whole or not at all.
             let may_split = batch.is_empty() && watcher.fragment;
-            if !batch.is_empty() {
-                // Stop summing at the limit: a revision may have a million events.
-                let within = |sum: usize, (_, event): (usize, &Event)| {
-                    Some(sum + message_bytes(event, with_previous)).filter(|sum| *sum <= max_bytes)
-                };
-                if wanted.clone().try_fold(batch_bytes, within).is_none() {
-                    break;
-                }
+            let sizes = wanted.clone().map(|(_, event)| message_bytes(event, with_previous));
+            if !batch.is_empty() && !fits(batch_bytes, sizes, max_bytes) {
+                break;
             }
 
             for (at, event) in wanted {
@@ -224,6 +219,18 @@ impl State {
         }
         (batch, false)
     }
+}
+
+/// Returns whether a message of `bytes` stays within `max_bytes` with events of these `sizes`.
+fn fits(mut bytes: usize, sizes: impl Iterator<Item = usize>, max_bytes: usize) -> bool {
+    // Stop summing at the limit: a revision may have a million events.
+    for size in sizes {
+        bytes += size;
+        if bytes > max_bytes {
+            return false;
+        }
+    }
+    true
 }
 
 /// Returns the bytes that `event` adds to a message.

@@ -211,7 +211,7 @@ pub(crate) fn parse_lease_id(text: &str) -> Result<i64, String> {
     } else {
         let digits = plain.unwrap_or(text);
         let is_plain = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-        is_plain.then(|| i64::from_str_radix(digits, 16).ok()).flatten()
+        if is_plain { i64::from_str_radix(digits, 16).ok() } else { None }
     };
     id.filter(|id| *id > 0)
         .ok_or_else(|| "expected a lease ID as printed by `lease grant` or etcdctl".to_owned())

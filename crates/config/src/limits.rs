@@ -161,29 +161,24 @@ impl FromStr for RateLimit {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut user = None;
-        let mut calls = None;
+        let mut class = None;
         let mut per_second = None;
         let mut bytes_per_second = None;
 
         // Each part must have a known name and a valid value, and may occur only once.
         for part in text.split(',') {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            let is_known = match name.trim() {
-                "user" => user.replace(value.trim().to_owned()).is_none(),
+            let value = value.trim();
+            let is_accepted = match name.trim() {
+                "user" => set_once(&mut user, Some(value.to_owned())),
                 "class" => {
-                    let kind = RequestClass::ALL.into_iter().find(|kind| kind.name() == value.trim());
-                    kind.is_some() && std::mem::replace(&mut calls, kind).is_none()
+                    set_once(&mut class, RequestClass::ALL.into_iter().find(|class| class.name() == value))
                 }
-                "per_second" => {
-                    let number: Option<u32> = value.trim().parse().ok();
-                    number.is_some() && std::mem::replace(&mut per_second, number).is_none()
-                }
-                "bytes_per_second" => {
-                    value.trim().parse().is_ok_and(|bytes| bytes_per_second.replace(bytes).is_none())
-                }
+                "per_second" => set_once(&mut per_second, value.parse().ok()),
+                "bytes_per_second" => set_once(&mut bytes_per_second, value.parse().ok()),
                 _ => false,
             };
-            if !is_known {
+            if !is_accepted {
                 let kinds = RequestClass::ALL.map(RequestClass::name).join(", ");
                 return Err(format!(
                     "{part:?} is not part of a limit; write user=ci,class=writes,per_second=100,bytes_per_second=1MiB, where class is one of {kinds}, or omitted for all"
@@ -193,12 +188,21 @@ impl FromStr for RateLimit {
 
         let has_rate = per_second.is_some() || bytes_per_second.is_some();
         match user {
-            Some(user) if has_rate => Ok(Self { user, class: calls, per_second, bytes_per_second }),
+            Some(user) if has_rate => Ok(Self { user, class, per_second, bytes_per_second }),
             _ => Err(format!(
                 "{text:?} needs user, and per_second or bytes_per_second, as user=ci,class=writes,per_second=100"
             )),
         }
     }
+}
+
+/// Stores `parsed` in `slot`. Returns false if it is invalid, or if the slot is already filled.
+fn set_once<T>(slot: &mut Option<T>, parsed: Option<T>) -> bool {
+    if slot.is_some() {
+        return false;
+    }
+    *slot = parsed;
+    slot.is_some()
 }
 
 #[cfg(test)]

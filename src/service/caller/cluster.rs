@@ -390,8 +390,8 @@ impl Caller {
     /// Returns its id and attributes.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if there are too many URLs or unstarted members, or any error of
-    /// [`Self::write`].
+    /// [`Error::Invalid`] if there are too many URLs or unstarted members, [`Error::Conflict`] if the member's
+    /// ID or address is in use, or any error of [`Self::write`].
     pub async fn add_unstarted_member(
         &self,
         peer_urls: Vec<String>,

@@ -119,31 +119,16 @@ impl Caller {
         + Sync
         + 'static,
     ) -> Result<(T, ResponseReservation), Error> {
-        let node = &self.service.node;
         let memory = self.memory_budget();
         let read = Arc::new(read);
         let mut reservation = memory.reserve();
         loop {
-            let mut budget = ResponseBudget::tracked(max_bytes, reservation);
-            let result;
-            if is_point_read {
-                (result, budget) = self.read_points(deadline, budget, &read).await?;
+            let budget = ResponseBudget::tracked(max_bytes, reservation);
+            let (result, budget) = if is_point_read {
+                self.read_points(deadline, budget, &read).await?
             } else {
-                let read = Arc::clone(&read);
-                let slot = Mutex::new(budget);
-                let scan = move |store: &Store, scan_budget: &ScanBudget<'_>| {
-                    // A scan may start over, and keeps its reservation if it does.
-                    let mut budget = slot.lock();
-                    budget.restart();
-                    let result = read(store, &mut budget, scan_budget)?;
-                    Ok((result, std::mem::replace(&mut *budget, ResponseBudget::new(0))))
-                };
-                (result, budget) = tokio::select! {
-                    biased;
-                    scanned = Box::pin(node.scan(self.flow_key(), deadline, scan)) => scanned?,
-                    () = starves_others(&memory) => return Err(self.memory_error()),
-                };
-            }
+                self.read_by_scan(deadline, budget, &read, &memory).await?
+            };
 
             if budget.used_more_than(max_bytes) {
                 return Err(Error::ResponseTooLarge { limit: max_bytes });
@@ -156,6 +141,33 @@ impl Caller {
             // wait for an idle node, and leave nothing for writes.
             let estimate = needed.saturating_mul(2).max(MIN_RETRY_BYTES).min(memory.capacity() / 2);
             reservation = Box::pin(self.wait_for_memory(&memory, estimate.max(needed), deadline)).await?;
+        }
+    }
+
+    /// Runs a read as a scan, which is given up if this caller's use of `memory` starves others.
+    async fn read_by_scan<T: Send + 'static>(
+        &self,
+        deadline: Deadline,
+        budget: ResponseBudget,
+        read: &Arc<
+            impl Fn(&Store, &mut ResponseBudget, &ScanBudget<'_>) -> Result<T, ReadError> + Send + Sync + 'static,
+        >,
+        memory: &MemoryBudget,
+    ) -> Result<(T, ResponseBudget), Error> {
+        let read = Arc::clone(read);
+        let slot = Mutex::new(budget);
+        let scan = move |store: &Store, scan_budget: &ScanBudget<'_>| {
+            // A scan may start over, and keeps its reservation if it does.
+            let mut budget = slot.lock();
+            budget.restart();
+            let result = read(store, &mut budget, scan_budget)?;
+            Ok((result, std::mem::replace(&mut *budget, ResponseBudget::new(0))))
+        };
+
+        tokio::select! {
+            biased;
+            scanned = Box::pin(self.service.node.scan(self.flow_key(), deadline, scan)) => scanned,
+            () = starves_others(memory) => Err(self.memory_error()),
         }
     }
 

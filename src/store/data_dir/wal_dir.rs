@@ -28,11 +28,11 @@ const PREFIX: &str = "kvorum-";
 pub(super) fn link(root: &Path, identity: &Identity, wal_dir: Option<&Path>) -> Result<(), DataDirError> {
     let link = root.join("log");
     let failed = |error: io::Error| StorageError::file("linking", &link, &error);
-    let name = fs::read_link(&link).ok().and_then(|it| log_name(&it));
+    let linked_name = fs::read_link(&link).ok().and_then(|it| log_name(&it));
     let wal_dir = wal_dir.map(std::path::absolute).transpose().map_err(failed)?;
 
     // The directory already links to a log. A missing one may be replaced only while the node has no cluster.
-    if let Some(name) = name {
+    if let Some(name) = linked_name {
         let log = wal_dir.as_ref().map_or_else(|| link.clone(), |dir| dir.join(&name));
         if log.try_exists().map_err(failed)? {
             if identity.force_new_cluster {
@@ -49,19 +49,33 @@ pub(super) fn link(root: &Path, identity: &Identity, wal_dir: Option<&Path>) -> 
         fs::remove_file(&link).map_err(failed)?;
     }
 
-    // Create a new log. The link can replace only an empty directory, because an existing log is never moved.
-    let Some(wal_dir) = wal_dir else { return Ok(()) };
-    let name = new_name().map_err(failed)?;
+    match wal_dir {
+        Some(wal_dir) => create_linked_log(root, identity, link, &wal_dir),
+        None => Ok(()),
+    }
+}
+
+/// Creates a new log in `wal_dir`, and makes `link` point to it.
+fn create_linked_log(
+    root: &Path,
+    identity: &Identity,
+    link: PathBuf,
+    wal_dir: &Path,
+) -> Result<(), DataDirError> {
+    let name = new_name().map_err(|error| StorageError::file("linking", &link, &error))?;
+
+    // The link can replace only an empty directory, because an existing log is never moved.
     if fs::remove_dir(&link).is_err_and(|error| error.kind() != ErrorKind::NotFound) {
         return Err(WalDirError::NotMoved { current: link, wanted: wal_dir.join(name) }.into());
     }
     // A restored node forms a new cluster, and the old log stays with the old data directory.
     if !identity.force_new_cluster && !root.join(TAKEOVER).exists() {
-        ensure_unused(root, &wal_dir)?;
+        ensure_unused(root, wal_dir)?;
     }
-    ensure_writable(&wal_dir)?;
+
+    ensure_writable(wal_dir)?;
     create_root(&wal_dir.join(&name))?;
-    claim(root, &wal_dir, &name)
+    claim(root, wal_dir, &name)
 }
 
 /// Gives `log` a new ID, so that no copy of `root` from before its recovery pairs with the new cluster's entries.
