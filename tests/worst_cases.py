@@ -149,6 +149,9 @@ class Node:
                     os.posix_fallocate(file.fileno(), filler.stat().st_size, min(surplus, 8 * MIB))
         # The node measures its disk once a second.
         time.sleep(1.5)
+        # A node that is short of space purges its log. Take that space too, or the disk would not be nearly full.
+        if free is not None and self.free() > free + 8 * MIB:
+            self.leave_free(free)
 
     def memory(self):
         """Checks the peak of the node's memory. Returns that and its current memory, without its executable."""
