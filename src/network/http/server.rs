@@ -21,7 +21,7 @@ use actix_service::{
     IntoService as _, Service as _, ServiceFactory, ServiceFactoryExt as _, apply_fn_factory, fn_factory,
     map_config,
 };
-use actix_web::dev::AppConfig;
+use actix_web::dev::{AppConfig, ServiceResponse};
 use actix_web::{App, rt, web};
 use futures_util::future::Either;
 use futures_util::{FutureExt as _, TryFutureExt as _};
@@ -343,27 +343,7 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
     let app = map_config(app, |()| AppConfig::default());
 
     // Every request passes the middleware before it is routed.
-    let app = apply_fn_factory(app, move |request: Request, app: &_| {
-        // A request without a connection is a placeholder for one whose handler `expect` has already started.
-        let Some(connection) = request.conn_data::<Rc<Connection>>().cloned() else {
-            return Either::Right(expect_continue::resume(&request));
-        };
-
-        connection.begin_request();
-        let checked = middleware.check(&request, &connection);
-        let pending = checked.map(|extra_headers| (extra_headers, app.call(request)));
-        Either::Left(async move {
-            let response = match pending {
-                Ok((extra_headers, pending)) => {
-                    let mut response = Response::from(pending.await?);
-                    extra_headers.apply(&mut response);
-                    response
-                }
-                Err(rejection) => rejection,
-            };
-            Ok(response.map_body(|_, body| ResponseBody::new(body, connection)))
-        })
-    });
+    let app = apply_fn_factory(app, move |request: Request, app: &_| respond(request, &middleware, app));
 
     // The request service and the `Expect` service share one app instance.
     let app = app.new_service(()).map_ok(Rc::new).boxed_local().shared();
@@ -404,19 +384,53 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
     });
 
     // A connection gets its permit and completes its handshake before any HTTP is read.
-    let admit = move |stream: TcpStream| {
-        let worker = Rc::clone(&worker);
-        let shutdown = shutdown.clone();
-        async move {
-            let accepted = tokio::select! {
-                biased;
-                accepted = worker.accept(stream) => accepted,
-                // Abandon pending handshakes at shutdown.
-                () = shutdown.notified() => None,
-            };
-            // A rejected connection is closed by dropping it.
-            accepted.ok_or(DispatchError::DisconnectTimeout)
-        }
+    let accept = move |stream: TcpStream| accept(stream, Rc::clone(&worker), shutdown.clone());
+    actix_service::fn_service(accept).and_then(http)
+}
+
+/// Passes `request` through the middleware and, unless that rejects it, to `app`.
+fn respond<S>(
+    request: Request,
+    middleware: &Middleware,
+    app: &S,
+) -> impl Future<Output = Result<Response<ResponseBody>, actix_web::Error>> + use<S>
+where
+    S: actix_service::Service<Request, Response = ServiceResponse, Error = actix_web::Error>,
+{
+    // A request without a connection is a placeholder for one whose handler `expect` has already started.
+    let Some(connection) = request.conn_data::<Rc<Connection>>().cloned() else {
+        return Either::Right(expect_continue::resume(&request));
     };
-    actix_service::fn_service(admit).and_then(http)
+
+    connection.begin_request();
+    let checked = middleware.check(&request, &connection);
+    let pending = checked.map(|extra_headers| (extra_headers, app.call(request)));
+
+    Either::Left(async move {
+        let response = match pending {
+            Ok((extra_headers, pending)) => {
+                let mut response = Response::from(pending.await?);
+                extra_headers.apply(&mut response);
+                response
+            }
+            Err(rejection) => rejection,
+        };
+        Ok(response.map_body(|_, body| ResponseBody::new(body, connection)))
+    })
+}
+
+/// Waits until `worker` has admitted `stream` and completed its handshake. Fails if the connection is rejected,
+/// which closes it.
+async fn accept(
+    stream: TcpStream,
+    worker: Rc<Worker>,
+    shutdown: GracefulShutdownSignal,
+) -> Result<(Socket, Option<SocketAddr>), DispatchError> {
+    let accepted = tokio::select! {
+        biased;
+        accepted = worker.accept(stream) => accepted,
+        // Abandon pending handshakes at shutdown.
+        () = shutdown.notified() => None,
+    };
+    accepted.ok_or(DispatchError::DisconnectTimeout)
 }
