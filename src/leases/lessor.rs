@@ -159,7 +159,9 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
                 self.node()?.report_space_wait();
             }
             upcoming.has_ending &= space == SpaceFor::Everything;
-            upcoming.first_expiry.take_if(|_| space == SpaceFor::Nothing);
+            if space == SpaceFor::Nothing {
+                upcoming.first_expiry = None;
+            }
 
             if let Err(error) = self.round(&mut clock, &upcoming).await? {
                 tracing::debug!(%error, "lease tick failed; retrying");

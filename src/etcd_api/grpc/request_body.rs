@@ -221,6 +221,14 @@ struct PendingAuth {
     bytes: usize,
 }
 
+impl PendingAuth {
+    /// Counts `bytes` more, and takes the check if the request has become too large to go on without it.
+    fn count(&mut self, bytes: usize) -> Option<AuthFuture> {
+        self.bytes = self.bytes.saturating_add(bytes);
+        if self.bytes > MAX_BYTES_BEFORE_AUTH { self.check.take() } else { None }
+    }
+}
+
 impl AuthGate {
     /// Creates a gate that runs `check`, or one that is open.
     pub(in crate::etcd_api) fn new(check: Option<AuthFuture>) -> Self {
@@ -232,11 +240,7 @@ impl AuthGate {
     /// # Errors
     /// The reason why the credentials are invalid, if the request has become too large without them.
     pub(in crate::etcd_api) async fn admit(self, bytes: usize) -> Result<(), Status> {
-        let check = self.0.and_then(|pending| {
-            let PendingAuth { check, bytes: total } = &mut *pending.lock();
-            *total = total.saturating_add(bytes);
-            check.take_if(|_| *total > MAX_BYTES_BEFORE_AUTH)
-        });
+        let check = self.0.and_then(|pending| pending.lock().count(bytes));
         match check {
             Some(check) => Ok(check.await?),
             None => Ok(()),

@@ -25,18 +25,24 @@ pub(super) async fn start(
 ) -> Result<Response<Messages<pb::RangeStreamResponse>>, Status> {
     let (revision, mut found, tail) = caller.stream_range(request, convert::item_len, consistency).await?;
     let reservation = std::mem::take(&mut found.counted);
+
     let head = split(std::mem::take(&mut found.items));
     let tail = stream::iter(tail.map(|tail| tail.pages)).flatten();
     let pages = Box::pin(stream::iter(head).map(Ok).chain(tail).peekable());
+
     let last = convert::range_response(context.header(revision), found);
     let responses = stream::try_unfold((pages, Some(last)), async |(mut pages, mut last)| {
         if last.is_none() {
             return Ok(None);
         }
+
+        // Only the last response has the header and the totals.
         let page = pages.try_next().await?.unwrap_or_default();
         let is_last = pages.as_mut().peek().await.is_none();
+        let summary = if is_last { last.take() } else { None };
+
         let kvs = page.into_iter().map(convert::key_value).collect();
-        let response = pb::RangeResponse { kvs, ..last.take_if(|_| is_last).unwrap_or_default() };
+        let response = pb::RangeResponse { kvs, ..summary.unwrap_or_default() };
         Ok(Some((pb::RangeStreamResponse { range_response: Some(response) }, (pages, last))))
     });
     Ok(with_reservation(Messages(responses.boxed()), reservation))

@@ -197,7 +197,9 @@ fn visit_intact_batches(path: &Path, number: u64, mut visit: impl FnMut(&[u8])) 
             if let Some(batch) = &mut batch {
                 batch.extend_from_slice(payload);
             }
-            if let Some(complete) = batch.take_if(|_| kind.ends()) {
+            if kind.ends()
+                && let Some(complete) = batch.take()
+            {
                 visit(&complete);
             }
         }

@@ -95,7 +95,10 @@ impl WriteSession<'_> {
             {
                 prefetch.entries.pop_front();
             }
-            let Some(from) = prefetch.next.take_if(|_| prefetch.entries.is_empty()) else { break };
+            if !prefetch.entries.is_empty() {
+                break;
+            }
+            let Some(from) = prefetch.next.take() else { break };
 
             // Bound the scan, so that it does not step over another prefix's tombstones.
             let end = KeyRange::prefix(name.clone()).end().map(Vec::from);
