@@ -110,7 +110,8 @@ licenses_are_complete() {
     grep -v '^  ring ' "$licenses" >"$ETCD_WORK/incomplete-licenses"
     licenses_cover "$licenses" && ! licenses_cover "$ETCD_WORK/incomplete-licenses" &&
         grep '^NOTICE.txt of object_store' "$licenses" && grep 'The LevelDB Authors' "$licenses" &&
-        grep 'Yann Collet' "$licenses" && grep 'Jason Evans' "$licenses" && grep 'The etcd Authors' "$licenses"
+        grep 'Yann Collet' "$licenses" && grep 'Jason Evans' "$licenses" && grep 'The etcd Authors' "$licenses" &&
+        grep '^ - highlight.js@' "$licenses"
 }
 
 # The comparison of the RPM with the Debian package covers that one.

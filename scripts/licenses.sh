@@ -36,7 +36,7 @@ section() {
 }
 
 bundled_libraries() {
-    local rocksdb jemalloc swagger_ui
+    local rocksdb jemalloc swagger_ui dependencies
     rocksdb=$(source_of librocksdb-sys "$METADATA")/rocksdb
     section 'rocksdb' <"$rocksdb/LICENSE.Apache"
     section 'leveldb, as part of rocksdb' <"$rocksdb/LICENSE.leveldb"
@@ -51,7 +51,11 @@ bundled_libraries() {
 
     swagger_ui=$(find "$(source_of utoipa-swagger-ui-vendored "$METADATA")" -name 'v*.zip')
     unzip -p -W "$swagger_ui" '*/NOTICE' '*/LICENSE' | section 'swagger-ui'
-    cat "$ROOT"/src/network/openapi/licenses/*.txt | section 'The JavaScript libraries in swagger-ui'
+    cat "$ROOT"/src/network/openapi/licenses/*.txt | section 'Notices in the scripts of swagger-ui'
+    dependencies=$ROOT/scripts/licenses/swagger-ui-$(basename "$swagger_ui" .zip).txt
+    [[ -f $dependencies ]] || die "$dependencies is missing; generate it with scripts/licenses/swagger-ui.sh"
+    section 'The JavaScript libraries in swagger-ui' <"$dependencies"
+
     section 'Protobuf definitions' <"$ROOT/crates/etcd-proto/proto/NOTICE"
 }
 

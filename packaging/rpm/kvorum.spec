@@ -14,7 +14,7 @@ Release: %{deb_revision}
 Summary: %{deb_summary}
 Packager: %{deb_maintainer}
 # Kvorum's own, and those of the libraries in the binary.
-License: Apache-2.0 AND BSD-2-Clause AND BSD-3-Clause AND ISC AND MIT AND Unicode-3.0 AND Zlib
+License: 0BSD AND Apache-2.0 AND BlueOak-1.0.0 AND BSD-2-Clause AND BSD-3-Clause AND CC0-1.0 AND ISC AND MIT AND Python-2.0 AND Unicode-3.0 AND Unlicense AND Zlib
 Requires(pre): shadow-utils
 Requires(post): coreutils
 Recommends: tzdata
