@@ -15,10 +15,12 @@ is_healthy() {
 
 part 'Docker loads the release images'
 start_docker --log-level warn
-# The builds use the prebuilt server, and pull nothing.
+# The builds use the prebuilt server and the release's licenses, and pull nothing.
 docker tag debian:bookworm-slim "$(awk '/ AS build$/ { print $2 }' packaging/docker/Dockerfile)"
 cp /lab/bin/kvorum prebuilt
 install /dev/stdin run.sh <<<$'#!/bin/sh\necho prebuilt'
+tar -xzOf /lab/release/kvorum-*-linux-"$(uname -m)".tar.gz --wildcards '*/THIRD-PARTY-LICENSES' >licenses
+install -D /dev/stdin scripts/licenses.sh <<<$'#!/bin/sh\ncat licenses'
 sed -i '/^# syntax=/d' packaging/docker/Dockerfile
 # Without CAP_SYS_RESOURCE, a container cannot exceed this process's limit.
 (($(ulimit -Hn) >= 65536)) || sed -i "s/nofile: 65536/nofile: $(ulimit -Hn)/" packaging/docker/compose.yaml
@@ -26,6 +28,7 @@ sed -i '/^# syntax=/d' packaging/docker/Dockerfile
 part 'one node stops cleanly and keeps its data'
 follow install 'docker run -d'
 retry is_healthy kv
+docker exec kv cat /usr/share/doc/kvorum/THIRD-PARTY-LICENSES | cmp - licenses
 retry kvorum put greeting hello
 docker stop kv
 [[ $(docker wait kv) == 0 ]]

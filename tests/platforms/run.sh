@@ -70,7 +70,7 @@ once "$DOWNLOADS/machine" install_machine
 [[ $PLATFORM == systemd ]] || once "$DOWNLOADS/base-image" install_base_image
 
 mkdir -p "$LAB"/{bin,source}
-cp -R "$ROOT"/{docs,packaging} "$LAB/source"
+cp -R "$ROOT"/{LICENSE,docs,packaging} "$LAB/source"
 cp -R "$ROOT/tests/platforms" "$LAB/tests"
 if [[ -n ${PLATFORMS_RELEASE-} ]]; then
     cp -R "$PLATFORMS_RELEASE" "$LAB/release"
