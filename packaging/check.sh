@@ -120,7 +120,11 @@ artifacts_have_licenses() {
     tar -xzOf "$RELEASE"/*.tar.gz --wildcards '*/THIRD-PARTY-LICENSES' | cmp - "$licenses" || return
     for kind in image etcd-image; do
         unpack_image "$kind" && cmp "$IMAGE/root/usr/share/doc/kvorum/THIRD-PARTY-LICENSES" "$licenses" &&
-            cmp "$IMAGE/root/usr/share/doc/kvorum/LICENSE" "$ROOT/LICENSE" && rm -r "$IMAGE" || return
+            cmp "$IMAGE/root/usr/share/doc/kvorum/LICENSE" "$ROOT/LICENSE" || return
+        # The utilities are under the GPL, and etcdctl contains Go libraries.
+        cmp {,"$IMAGE/root"}/usr/share/common-licenses/GPL-3 || return
+        [[ $kind == image ]] || grep 'Uber Technologies' "$IMAGE/root/usr/share/doc/etcd-client/THIRD-PARTY-LICENSES" || return
+        rm -r "$IMAGE"
     done
 }
 

@@ -117,6 +117,32 @@ instruction() {
             $1 == name && (stage == "base" || stage == target) { print substr($0, length(name) + 2) }'
 }
 
+# built_using PACKAGE: prints the source packages that are linked statically into PACKAGE.
+built_using() {
+    dpkg-query --show --showformat '${Built-Using}\n${Static-Built-Using}\n' "$1" | tr , '\n' |
+        awk 'NF { print $1 }' | sort -u
+}
+
+# static_copyrights PACKAGE: prints the copyright files of those source packages, which PACKAGE itself lacks.
+static_copyrights() (
+    local available source binary binaries=()
+    cd "$(mktemp -d -p "$WORK")"
+
+    # Any binary package of a source has its copyright file.
+    available=$(apt-cache dumpavail | awk '$1 == "Package:" { name = $2; print name, name } $1 == "Source:" { print $2, name }')
+    while read -r source; do
+        binary=$(awk -v source="$source" '$1 == source { print $2; exit }' <<<"$available")
+        [[ -n $binary ]] || die "APT knows no package of $source, which $1 contains; run \`apt-get update\`"
+        binaries+=("$binary")
+    done < <(built_using "$1")
+
+    apt-get download -qq -o APT::Sandbox::User=root "${binaries[@]}" >&2
+    for binary in "${binaries[@]}"; do
+        printf '\n==== %s ====\n\n' "$binary"
+        dpkg-deb --fsys-tarfile "$binary"_*.deb | tar -xO "./usr/share/doc/$binary/copyright"
+    done
+)
+
 # fill_image DIR: populates the root filesystem, and prints the Debian packages whose files it copied.
 fill_image() {
     local user file libraries package programs=() packages=(ca-certificates tzdata)
@@ -140,6 +166,7 @@ fill_image() {
         mkdir -p "$1/usr/local/bin" "$1$(instruction WORKDIR)"
         ln -s ../../bin/kvorum "$1/usr/local/bin/etcd"
         ln -s ../../bin/etcdctl "$1/usr/local/bin"
+        static_copyrights etcd-client | install -D -m 644 /dev/stdin "$1/usr/share/doc/etcd-client/THIRD-PARTY-LICENSES"
     fi
     libraries=$(ldd "$BINARY" "${programs[@]}" | grep -oP '\s\K/\S+(?= \()' | sort -u)
     for file in "${programs[@]}" $libraries; do
@@ -149,6 +176,8 @@ fill_image() {
         packages+=("$({ dpkg-query --search "$file" || dpkg-query --search "${file#/usr}"; } 2>/dev/null |
             sed -n '$s/: .*//p')")
     done
+    # The packages' copyright files refer to these texts.
+    cp --parents --recursive --no-dereference /usr/share/common-licenses "$1"
     for package in $(printf '%s\n' "${packages[@]}" | sort -u); do
         # Vulnerability scanners look here in images that have no package manager.
         dpkg-query --status "$package" >"$1/var/lib/dpkg/status.d/${package%:*}"
