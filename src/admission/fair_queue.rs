@@ -248,7 +248,11 @@ mod tests {
     async fn endless_job_yields_only_to_another_caller() {
         let (pool, runtime) = (FairPool::new(1), Handle::current());
         let [greedy, modest] = ["greedy", "modest"].map(FlowKey::user);
-        let mut endless = Box::pin(pool.run(&runtime, greedy, |job| while job.may_continue() {}));
+        let (end, ended) = oneshot::channel();
+        let mut endless = Box::pin(pool.run(&runtime, greedy, |job| {
+            while job.may_continue() {}
+            end.send(()).unwrap();
+        }));
         let mut next = Box::pin(pool.run(&runtime, greedy, |_| ()));
         for _ in 0..5 {
             assert!(endless.as_mut().now_or_never().is_none() && next.as_mut().now_or_never().is_none());
@@ -258,6 +262,8 @@ mod tests {
         // The permit reaches this job through `next`, although that is not polled.
         pool.run(&runtime, greedy, |_| ()).await.unwrap();
         next.await.unwrap();
+        // A job that is cancelled while it is preempted passes its permit on before its thread has returned.
+        ended.await.unwrap();
         let state = pool.0.lock();
         assert_eq!((state.free, state.preempted), (1, 0));
     }
