@@ -185,7 +185,45 @@ async fn cutover_fails_and_stays_frozen_if_a_lease_lacks_keys() {
     {
         assert!(outcome.stderr.contains(expected), "{outcome:?}");
     }
+    assert_gives_safe_order(&outcome.stderr);
     assert!(migration.is_frozen().await);
+}
+
+/// Asserts that `text` warns of renewals, and then has the steps that keep a lock from having two holders.
+#[track_caller]
+fn assert_gives_safe_order(text: &str) {
+    let parts = [
+        "old cluster still renews leases",
+        "Stop all members of the old cluster",
+        "Switch the clients that hold locks",
+        "longest TTL of a lock",
+        "the other clients",
+    ];
+    let positions = parts.map(|part| text.find(part));
+    assert!(positions[0].is_some() && positions.is_sorted(), "{positions:?}: {text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_leaves_leases_renewable_and_gives_the_order_in_which_to_switch() {
+    let commands = ["lease grant 10m --id 1", "lease grant 20m --id 2", "put lock v --lease 1"];
+    for options in [&[][..], &["--no-alarms"], &["--json"]] {
+        let migration = Migration::after(&commands).await;
+        let outcome = migration.cut_over(options, async |call| call).await;
+        if options == ["--json"] {
+            let summary = outcome.summary();
+            assert_gives_safe_order(&format!("{} {}", summary["warning"], summary["next_steps"]));
+            assert_eq!(summary["longest_ttl_seconds"], 1_200);
+        } else {
+            assert_gives_safe_order(&outcome.stdout);
+            assert!(outcome.stdout.contains("more than 1200 s"), "{outcome:?}");
+        }
+
+        // A revocation would pass the lock to a waiter in the old cluster.
+        let renewal =
+            migration.old.http.post(migration.old.addr(1), "/v1/leases/1/keep-alive", &json!({})).await;
+        assert_eq!(renewal.status, 200, "{options:?}");
+        assert_gives_safe_order(&Cli::new(&migration.old).ok(&["migrate", "--help"]).await);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

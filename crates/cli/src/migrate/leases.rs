@@ -45,6 +45,11 @@ impl Lease {
     pub(super) fn has_ended(&self) -> bool {
         self.status.is_none()
     }
+
+    /// Returns its granted TTL in seconds, or `None` if it has ended.
+    pub(super) fn ttl(&self) -> Option<i64> {
+        self.status.map(|status| status.ttl)
+    }
 }
 
 /// A response to `LeaseTimeToLive`.

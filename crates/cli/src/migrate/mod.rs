@@ -9,6 +9,9 @@
 //!
 //! No key of the old cluster is ever written. If the command ends before the cutover is complete, the old
 //! cluster keeps serving, and the next run resumes from where the new one is.
+//!
+//! The old cluster's leases are not revoked either, because its waiters would then get the locks. It goes on
+//! renewing them until the operator stops it, so the summary gives the order in which to switch clients.
 
 mod auth;
 mod change_feed;
@@ -36,7 +39,7 @@ use self::change_feed::Feed;
 use self::endpoint::{Login, MIGRATION, RESTART_HINT, RETRY_TIMEOUT, Side};
 use self::leases::{Lease, Verdict};
 use self::replay::Replay;
-use self::summary::{Summary, VerifiedLeases};
+use self::summary::{STILL_RENEWS, Summary, VerifiedLeases, switch_order};
 use self::verify::{Comparison, KeyCount, check_count, count_keys};
 use self::write_freeze::WriteFreeze;
 use crate::args::{OutputArgs, help, read_secret};
@@ -66,10 +69,18 @@ until Ctrl-C; the next run resumes from there. No other client may write to the 
 
 With --cutover, once both are equal, it freezes the old cluster with the alarms NOSPACE and
 CORRUPT, copies the last changes, users, roles and leases, and leaves the old cluster frozen.
-Then point clients to the new one. Revisions are preserved, so no client has to reload its
-keys; only leased keys get a new version and mod revision. If the cutover fails, the old cluster
-is unfrozen and continues as before. If only the final check of the leases fails, it stays
-frozen, and the command shows how to go on or back.
+Revisions are preserved, so no client has to reload its keys; only leased keys get a new version
+and mod revision. If the cutover fails, the old cluster is unfrozen and continues as before. If
+only the final check of the leases fails, it stays frozen, and the command shows how to go on or
+back.
+
+The old cluster still renews leases, so a lock could have a holder in each cluster. Once the
+cutover has succeeded, in either direction:
+
+  1. Stop all members of the old cluster, before any client switches.
+  2. Switch the clients that hold locks, such as Patroni's primary. If you do not know them,
+     wait instead until the longest TTL of a lock has passed since step 1.
+  3. Switch the other clients.
 
 Clients that still use the old cluster then get `etcdserver: corrupt cluster`. Nothing is
 corrupt: that is etcd's message for the alarm. With --no-alarms, you must stop all writers
@@ -147,15 +158,17 @@ impl MigrateArgs {
     fn ways_out(&self) -> String {
         let go_on = "To go on, list each lease's keys with `etcdctl lease timetolive ID --keys` in the old \
                      cluster. Attach them in the new one with `etcdctl put KEY --lease ID --ignore-value`, or \
-                     delete them if the lease has expired there, and point the clients to it";
-        let go_back = "To go back, delete the new cluster and";
+                     delete them if the lease has expired there";
+        let go_on = format!("{go_on}. {STILL_RENEWS} {}", switch_order(&self.to).join(" "));
+        let go_back = "To go back instead, delete the new cluster and";
         if self.no_alarms {
             return format!(
-                "keep the writers stopped for now. {go_on}. {go_back} let the writers use the old one"
+                "keep the writers stopped for now. {go_on} {go_back} let the writers use the old one"
             );
         }
-        let disarm = format!("etcdctl --endpoints {} alarm disarm", self.from.join(","));
-        format!("the old cluster stays frozen. {go_on}. {go_back} run `{disarm}`")
+        format!(
+            "the old cluster stays frozen. {go_on} {go_back} unfreeze the old one with `etcdctl alarm disarm`"
+        )
     }
 
     /// Returns clients for the old cluster and, if given, the new one.
@@ -286,7 +299,7 @@ impl Run<'_> {
         if self.args.cutover {
             let summary = self.cut_over(&mut replay, &mut feed, io).await?;
             io.clear_progress();
-            return io.done(&summary.text(&self.args.to, self.freeze.raises_alarms), &summary.json());
+            return io.done(&summary.text(self.args), &summary.json(self.args));
         }
 
         // Without a cutover, report that the clusters are equal, and keep them so.

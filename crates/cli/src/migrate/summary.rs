@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde_json::json;
 
+use super::MigrateArgs;
 use super::auth::AuthSync;
 use super::leases::Lease;
 use super::verify::KeyCount;
@@ -10,6 +11,23 @@ use crate::output::{Object, escape, pluralize};
 
 /// Maximum number of deleted keys that the text names.
 const MAX_NAMED_KEYS: usize = 10;
+
+/// Why the order of [`switch_order`] matters. No alarm blocks a lease renewal, in etcd or in Kvorum.
+pub(super) const STILL_RENEWS: &str =
+    "The old cluster still renews leases, so a lock could have a holder in each cluster.";
+
+/// Returns the steps that move all clients to `endpoints` without giving a lock to two holders.
+pub(super) fn switch_order(endpoints: &[String]) -> [String; 3] {
+    [
+        "Stop all members of the old cluster, before any client switches.".to_owned(),
+        format!(
+            "Switch the clients that hold locks, such as Patroni's primary, to {}. If you do not know them, wait \
+             instead until the longest TTL of a lock has passed since that stop.",
+            endpoints.join(",")
+        ),
+        "Then switch the other clients. The revisions that they have seen remain valid.".to_owned(),
+    ]
+}
 
 /// What the verification of the leases has found in the new cluster.
 #[derive(Serialize)]
@@ -27,6 +45,8 @@ pub(super) struct Summary {
     /// The number of keys at that revision.
     keys: u64,
     leases: u64,
+    /// The longest TTL of those leases, in seconds, or 0 if there are none.
+    longest_ttl_seconds: i64,
     /// The number of keys that got a new version and mod revision.
     leased_keys: u64,
     #[serde(flatten)]
@@ -45,6 +65,7 @@ impl Summary {
             cutover_revision: last.revision,
             keys: last.keys,
             leases: granted.len() as u64,
+            longest_ttl_seconds: granted.iter().filter_map(|lease| lease.ttl()).max().unwrap_or(0),
             leased_keys: granted.iter().map(|lease| lease.keys.len() as u64).sum(),
             verified,
             expired_keys: expired_keys.collect(),
@@ -52,28 +73,31 @@ impl Summary {
         }
     }
 
-    /// Formats the summary of a cutover to `endpoints`.
-    pub(super) fn text(&self, endpoints: &[String], is_frozen: bool) -> String {
+    /// Formats the summary.
+    pub(super) fn text(&self, args: &MigrateArgs) -> String {
         let keys = pluralize(self.keys, "key");
         let leases = pluralize(self.leases, "lease");
-        let mut lines = vec![
-            format!("cut over at revision {}: {keys}, {leases}", self.cutover_revision),
-            format!(
-                "Point all clients to {}; the revisions that they have seen remain valid.",
-                endpoints.join(",")
-            ),
-        ];
-        if is_frozen {
-            let rollback = "until the new one is written to, you can roll back with `etcdctl alarm disarm` on the old one";
-            lines.push(format!("The old cluster now rejects writes; {rollback}."));
-        }
+        let mut lines = vec![format!("cut over at revision {}: {keys}, {leases}", self.cutover_revision)];
         lines.extend(self.changes());
+
+        // What the operator must do comes last, where it is seen.
+        lines.push(format!("\n{STILL_RENEWS} Keep this order:"));
+        let steps = switch_order(&args.to).into_iter().zip(1..);
+        lines.extend(steps.map(|(step, number)| format!("  {number}. {step}")));
+        if self.leases > 0 {
+            lines.push(format!("No lease has a TTL of more than {} s.", self.longest_ttl_seconds));
+        }
+        lines.push(rollback(args));
         lines.join("\n")
     }
 
     /// Returns the summary as JSON.
-    pub(super) fn json(&self) -> Object {
-        Object::new(json!(self)).with("changes", self.changes())
+    pub(super) fn json(&self, args: &MigrateArgs) -> Object {
+        Object::new(json!(self))
+            .with("changes", self.changes())
+            .with("warning", STILL_RENEWS)
+            .with("next_steps", switch_order(&args.to))
+            .with("rollback", rollback(args))
     }
 
     /// Describes what is not as it was in the old cluster.
@@ -117,4 +141,17 @@ impl Summary {
         }
         lines
     }
+}
+
+/// Describes how to return to the old cluster.
+fn rollback(args: &MigrateArgs) -> String {
+    let reopen = if args.no_alarms {
+        "let the other clients use it".to_owned()
+    } else {
+        "unfreeze it with `etcdctl alarm disarm`".to_owned()
+    };
+    format!(
+        "Until a client writes to the new cluster, you can roll back: stop the new cluster, start the old one, \
+         switch the holders of locks back or wait as in step 2, and only then {reopen}."
+    )
 }
