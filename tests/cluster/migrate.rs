@@ -136,3 +136,24 @@ async fn migration_gives_each_cluster_only_its_own_credentials() {
         migrate(&["--from-user", "root:correct-horse-battery-staple", "--token-file", new_secret]).await;
     assert!(!error.contains("error"), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn migration_names_a_command_that_unfreezes_a_cluster_with_a_secret_and_no_users() {
+    let secret = "correct-horse-battery-staple";
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("secret");
+    std::fs::write(&file, secret).unwrap();
+    let file = file.to_str().unwrap();
+    let old = with_grpc().secret(secret).bootstrap(1).await;
+    let new = with_grpc().second_cluster().bootstrap(1).await;
+    let (cli, from, to) = (Cli::new(&old), etcd_addr(&old).await, etcd_addr(&new).await);
+
+    let migrate = ["migrate", "--from", &from, "--to", &to, "--cutover", "--from-token-file", file];
+    let summary = cli.ok(&migrate).await;
+    let error = String::from_utf8(cli.output(&migrate, b"").await.stderr).unwrap();
+    for text in [summary, error] {
+        assert!(text.contains("`kvorum alarm disarm --token-file SECRET`"), "{text}");
+    }
+    cli.ok(&["alarm", "disarm", "--token-file", file]).await;
+    old.put(1, "k-a", "accepted").await.ok();
+}

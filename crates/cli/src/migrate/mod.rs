@@ -41,7 +41,7 @@ use self::leases::{Lease, Verdict};
 use self::replay::Replay;
 use self::summary::{STILL_RENEWS, Summary, VerifiedLeases, switch_order};
 use self::verify::{Comparison, KeyCount, check_count, count_keys};
-use self::write_freeze::WriteFreeze;
+use self::write_freeze::{DISARM, WriteFreeze};
 use crate::args::{OutputArgs, help, read_secret};
 use crate::credential_args::{Credentials, LoginArgs, no_password};
 use crate::failure::{Exit, Failure};
@@ -166,9 +166,7 @@ impl MigrateArgs {
                 "keep the writers stopped for now. {go_on} {go_back} let the writers use the old one"
             );
         }
-        format!(
-            "the old cluster stays frozen. {go_on} {go_back} unfreeze the old one with `etcdctl alarm disarm`"
-        )
+        format!("the old cluster stays frozen. {go_on} {go_back} unfreeze the old one with {DISARM}")
     }
 
     /// Returns clients for the old cluster and, if given, the new one.

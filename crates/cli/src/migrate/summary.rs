@@ -7,6 +7,7 @@ use super::MigrateArgs;
 use super::auth::AuthSync;
 use super::leases::Lease;
 use super::verify::KeyCount;
+use super::write_freeze::DISARM;
 use crate::output::{Object, escape, pluralize};
 
 /// Maximum number of deleted keys that the text names.
@@ -148,7 +149,7 @@ fn rollback(args: &MigrateArgs) -> String {
     let reopen = if args.no_alarms {
         "let the other clients use it".to_owned()
     } else {
-        "unfreeze it with `etcdctl alarm disarm`".to_owned()
+        format!("unfreeze it with {DISARM}")
     };
     format!(
         "Until a client writes to the new cluster, you can roll back: stop the new cluster, start the old one, \

@@ -19,6 +19,10 @@ use crate::output::Io;
 /// The member ID for the alarms. Its bytes spell "migrate".
 const ALARM_MEMBER_ID: u64 = u64::from_be_bytes(*b"\0migrate");
 
+/// The commands that unfreeze a cluster. `etcdctl` cannot send Kvorum's cluster secret, which it needs if it has no users.
+pub(super) const DISARM: &str =
+    "`etcdctl alarm disarm`, or for Kvorum with `kvorum alarm disarm --token-file SECRET` at its HTTP port";
+
 /// The write freeze of the old cluster.
 pub(super) struct WriteFreeze {
     /// Whether to raise alarms. If not, the operator has stopped all writers.
@@ -44,7 +48,7 @@ impl WriteFreeze {
         let response = old.alarms(timeout).await.map_err(|status| old.failure(&status))?;
         if response.alarms.iter().any(|alarm| alarm.member_id == ALARM_MEMBER_ID) {
             let message = "the old cluster was frozen by an earlier run, and rejects writes";
-            let hint = "if the new one is not in use yet, `etcdctl alarm disarm` unfreezes the old one";
+            let hint = format!("if no client uses the new one yet, unfreeze the old one with {DISARM}");
             return Err(Failure::failed(MIGRATION, message).hint(hint));
         }
 
@@ -67,11 +71,11 @@ impl WriteFreeze {
         let (message, hint) = if cluster_id(&response) == old_id {
             let hint = "check the addresses; if it is an etcd restored from a snapshot, restore it with \
                         its own --initial-cluster-token";
-            ("the new cluster has the same ID as the old one", hint)
+            ("the new cluster has the same ID as the old one", hint.to_owned())
         } else if response.alarms.is_empty() {
             return Ok(());
         } else {
-            let hint = "`etcdctl alarm list` shows which, and `etcdctl alarm disarm` clears it";
+            let hint = format!("`etcdctl alarm list` shows which; clear it with {DISARM}");
             ("the new cluster rejects writes because an alarm is raised", hint)
         };
         Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(hint))
@@ -110,14 +114,13 @@ impl WriteFreeze {
         if !std::mem::take(&mut self.is_frozen) {
             return;
         }
-        let mut message = "the cutover was aborted, and the old cluster accepts writes again";
+        let mut message = "the cutover was aborted, and the old cluster accepts writes again".to_owned();
         for alarm in [AlarmType::Corrupt, AlarmType::Nospace] {
             if old.alarm(request(AlarmAction::Deactivate, alarm)).await.is_err() {
-                message =
-                    "warning: the old cluster still rejects writes; `etcdctl alarm disarm` unfreezes it";
+                message = format!("warning: the old cluster still rejects writes; unfreeze it with {DISARM}");
             }
         }
-        io.notice(message);
+        io.notice(&message);
     }
 }
 
