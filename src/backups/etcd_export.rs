@@ -7,6 +7,8 @@
 //! the node exits or the client disconnects. It must never take the disk reserve, which would stop writes (I14). Neither
 //! must the files that the dump pins while the client reads.
 
+mod leases;
+
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +20,7 @@ use kvorum_core::command::{Alarm, AlarmKind, MemberAttributes};
 use kvorum_core::error::{Error, StorageError};
 use kvorum_core::keyspace::KeyValue;
 use kvorum_etcd_snapshot::{self as etcd, Chunk};
-use kvorum_mvcc::{Dump, DumpedChange, LargeValues, Lease, Sorter};
+use kvorum_mvcc::{Dump, DumpedChange, LargeValues, Record, Sorter};
 use tokio::sync::{Mutex, OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -353,15 +355,7 @@ fn write(
     writer.auth(auth_store_in_dump(dump)?.to_etcd())?;
     writer.alarms(dump.alarms()?.into_iter().map(alarm).collect());
 
-    // The dump has negative IDs first, and a snapshot has them last.
-    for is_negative in [false, true] {
-        dump.leases(|lease, remaining_ms| {
-            if lease.id.is_negative() == is_negative {
-                writer.lease(&etcd_lease(lease, remaining_ms))?;
-            }
-            Ok::<_, ExportError>(())
-        })?;
-    }
+    let ended_leases = leases::write(dump, writer)?;
 
     let mut next = sorter.merge()?;
     let push = |DumpedChange { main, sub, key, record }| {
@@ -369,7 +363,10 @@ fn write(
             return Err(ExportError::Cancelled);
         }
         let event = match record {
-            Some(record) => put(KeyValue { key, record }),
+            Some(record) => {
+                let lease = ended_leases.id_in_snapshot(record.lease);
+                put(KeyValue { key, record: Record { lease, ..record } })
+            }
             None => etcd::Event::Delete { key },
         };
         Ok(writer.push(etcd::Revision { main, sub: i64::from(sub) }, &event)?)
@@ -396,14 +393,6 @@ fn alarm(raised: Alarm) -> etcd::Alarm {
         AlarmKind::Corrupt => etcd::Alarm::CORRUPT,
     };
     etcd::Alarm { member_id: raised.member, kind }
-}
-
-/// Converts a lease to etcd's format. An expired lease whose keys are still being deleted gets the minimum TTL,
-/// so that it expires promptly in etcd.
-fn etcd_lease(lease: Lease, remaining_ms: u64) -> etcd::Lease {
-    let ttl = lease.ttl.max(1);
-    let remaining = if lease.ending { 0 } else { i64::try_from(remaining_ms / 1_000).unwrap_or(i64::MAX) };
-    etcd::Lease { id: lease.id, ttl, remaining_ttl: remaining.clamp(1, ttl) }
 }
 
 #[cfg(test)]

@@ -153,6 +153,10 @@ snapshot_files() {
         "$(dirname "$(etcd_path 3.4 etcd)")" "$(dirname "$(etcd_path 3.5 etcd)")"
 }
 
+snapshot_leases() {
+    ETCD_BASE_PORT=$BASE_PORT run_interruptible "$ETCD_TESTS/snapshot_leases.sh" "$BINARY" "$1"
+}
+
 # ---- migrations ----
 
 migrations() {
@@ -195,6 +199,9 @@ if [[ $BINARY != etcd-* ]]; then
     for version in 3.5 "${OTHER_VERSIONS[@]}"; do
         part "migration from etcd $version and back" migrations "$version" || failed=1
         part "takeover of the data directories of etcd $version" takeovers "$version" || failed=1
+    done
+    for version in 3.4 3.5 "${OTHER_VERSIONS[@]}"; do
+        part "leases of a snapshot in etcd $version" snapshot_leases "$version" || failed=1
     done
     part 'data directories restored by etcd' restored_data_dirs || failed=1
     dns_discovery || failed=1

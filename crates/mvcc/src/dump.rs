@@ -12,8 +12,8 @@ use crate::alarm::Alarms;
 use crate::engine::Scan;
 use crate::large_values::read_value;
 use crate::schema::{
-    self, ALARMS_KEY, CHANGES, CURRENT, LEASE_CLOCK_KEY, LEASES, META, RecordCodec as _, StoredChange,
-    StoredValue, corrupt_change, corrupt_record,
+    self, ALARMS_KEY, CHANGES, CURRENT, LEASES, META, RecordCodec as _, StoredChange, StoredValue,
+    corrupt_change, corrupt_record,
 };
 use crate::view::View;
 use crate::{Change, ChangeKind, Lease, Record, Store};
@@ -251,25 +251,21 @@ impl Dump<'_> {
         Ok(alarms.0.into_iter().collect())
     }
 
-    /// Visits the leases in id order, each with its remaining lease time in milliseconds.
+    /// Visits the leases in id order.
     ///
     /// # Errors
     /// An error from `visit`, or a [`StorageError`] if the storage fails.
     pub fn leases<E: From<StorageError>>(
         &self,
-        mut visit: impl FnMut(Lease, u64) -> Result<(), E>,
+        mut visit: impl FnMut(Lease) -> Result<(), E>,
     ) -> Result<(), E> {
         let shared = self.view.shared;
-        let clock = self.view.db.get(shared.family(META), LEASE_CLOCK_KEY)?;
-        let clock = clock
-            .map_or(Ok(0), |value| schema::decode_u64(&value))
-            .map_err(|source| StorageError::Corrupt { what: "the lease clock", source })?;
         let mut cursor = self.view.db.cursor(shared.family(LEASES), ALL);
         cursor.first()?;
         while let Some((key, value)) = cursor.entry() {
             let lease = Lease::decode(key, value)
                 .map_err(|source| StorageError::Corrupt { what: "a lease", source })?;
-            visit(lease, lease.expires_at.saturating_sub(clock))?;
+            visit(lease)?;
             cursor.step()?;
         }
         Ok(())

@@ -5,7 +5,7 @@ use kvorum_core::auth::{AuthChange, AuthStore, MONITORING, Permission, Permissio
 use kvorum_core::command::Command;
 use kvorum_core::keyspace::KeyRange;
 use kvorum_etcd_snapshot::{Event, Reader, Revision};
-use kvorum_mvcc::{EngineOptions, Store};
+use kvorum_mvcc::{EngineOptions, Lease, Store};
 
 use super::*;
 use crate::node::replica::testing::{NOWHERE, Node, eventually};
@@ -133,26 +133,39 @@ fn compacted_writes_keep_their_shared_revision() {
     assert_eq!(positions, expected.map(|(at, key)| (at, key.to_owned())));
 }
 
-#[test]
-fn leases_are_exported_with_remaining_ttl() {
+/// Exports leases of 60 s with these IDs, each with one key. Those in `ended` have ended. Returns each lease's ID, TTL and
+/// remaining TTL in the snapshot, and each key's lease.
+fn export_leases(ids: &[i64], ended: &[i64]) -> (Vec<(i64, i64, i64)>, Vec<i64>) {
     let (_dir, store) = store();
-    let lease = |id, expires_at, ending| Lease { id, ttl: 60, expires_at, ending, owner: 0 };
     let mut session = store.begin();
     session.set_lease_clock(10_000);
-    for lease in [lease(4, 40_500, false), lease(5, 5_000, true), lease(-6, 50_000, false)] {
-        session.set_lease(lease);
+    for &id in ids {
+        session.set_lease(Lease { id, ttl: 60, expires_at: 15_000, ending: ended.contains(&id), owner: 0 });
+        session.put(id.to_string().into(), Bytes::new(), id).unwrap();
     }
     session.commit().unwrap();
-    write_keys(&store, &[("four", Some(""), 4), ("five", Some(""), 5), ("minus", Some(""), -6)]);
+
     let reader = export(&store);
-    let leases: Vec<_> =
-        reader.leases().map(Result::unwrap).map(|it| (it.id, it.ttl, it.remaining_ttl)).collect();
-    assert_eq!(leases, [(4, 60, 30), (5, 60, 1), (-6, 60, 40)]);
+    let leases = reader.leases().map(Result::unwrap).map(|it| (it.id, it.ttl, it.remaining_ttl));
     let attached = reader.keys().map(|event| match event.unwrap().1 {
         Event::Put(put) => put.lease,
         Event::Delete { .. } => panic!("nothing was deleted"),
     });
-    assert_eq!(attached.collect::<Vec<_>>(), [4, 5, -6]);
+    (leases.collect(), attached.collect())
+}
+
+#[test]
+fn leases_are_exported_without_remaining_ttl() {
+    assert_eq!(export_leases(&[4, -6], &[]), (vec![(4, 60, 0), (-6, 60, 0)], vec![4, -6]));
+}
+
+#[test]
+fn ended_leases_are_replaced_by_a_short_one_with_an_unused_id() {
+    let taken = 1 << 62;
+    let substitute = taken + 1;
+    let (leases, attached) = export_leases(&[4, 5, -6, -7, taken, i64::MAX], &[5, -7]);
+    assert_eq!(leases, [(4, 60, 0), (taken, 60, 0), (substitute, 1, 0), (i64::MAX, 60, 0), (-6, 60, 0)]);
+    assert_eq!(attached, [4, substitute, -6, substitute, taken, i64::MAX]);
 }
 
 #[test]

@@ -135,27 +135,26 @@ fn dump_does_not_see_later_writes() {
     assert!(reclaimed.unwrap());
     assert_eq!(states(&dump), before);
     let visited: Result<(), StorageError> =
-        dump.leases(|lease, _| panic!("{lease:?} was granted after the dump"));
+        dump.leases(|lease| panic!("{lease:?} was granted after the dump"));
     visited.unwrap();
     assert_eq!((dump.revision(), dump.compacted()), (3, 0));
 }
 
 #[test]
-fn dump_reports_remaining_lease_time() {
+fn dump_visits_leases_in_id_order() {
     let (_dir, store) = fresh();
     let lease = |id, expires_at| Lease { id, ttl: 60, expires_at, ending: false, owner: 0 };
     let mut session = store.begin();
     session.set_lease(lease(5, 70_000));
     session.set_lease(lease(-5, 9_000));
-    session.set_lease_clock(10_000);
     session.commit().unwrap();
     let mut visited = Vec::new();
-    let all: Result<(), StorageError> = store.dump().unwrap().leases(|lease, remaining| {
-        visited.push((lease.id, remaining));
+    let all: Result<(), StorageError> = store.dump().unwrap().leases(|lease| {
+        visited.push(lease);
         Ok(())
     });
     all.unwrap();
-    assert_eq!(visited, [(-5, 0), (5, 60_000)]);
+    assert_eq!(visited, [lease(-5, 9_000), lease(5, 70_000)]);
 }
 
 #[test]
