@@ -1,5 +1,6 @@
 //! Tests that a cutover is complete or says what it lacks (I16), with a proxy in front of the old cluster.
 
+use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -375,4 +376,76 @@ async fn cutover_is_refused_before_the_freeze_if_authentication_was_enabled_mean
     let logins = [&login[..], &["--user", "root:second-password"]].concat();
     let outcome = migration.cut_over(&logins, source(false)).await;
     assert_eq!(outcome.code, Some(0), "{outcome:?}");
+}
+
+/// Hides the stamp, without which `migrate` sends no idempotency keys, as to etcd.
+fn hide_stamp(call: &mut Call) {
+    call.headers.remove("x-kvorum-stamp");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_is_equal_if_the_first_response_to_each_request_is_lost() {
+    let mut migration = Migration::after(&[
+        "role add gone",
+        "role add kept",
+        "role grant kept read before",
+        "user add gone --no-password",
+        "user add kept --no-password",
+        "user grant kept kept",
+    ])
+    .await;
+    let cli = Cli::new(&migration.old);
+    let handover = ["put k-status 1", "put k-leader a", "del k-leader", "put k-leader b"];
+    let leases = ["lease grant 10m --id 1", "put lock v --lease 1"];
+    let roles = ["role add new", "role grant new read after", "role revoke kept before", "role delete gone"];
+    let users =
+        ["user add new --no-password", "user grant new new", "user revoke kept kept", "user delete gone"];
+    run(&cli, &[&handover[..], &leases, &roles, &users].concat()).await;
+    let keys = migration.old.scan(1, "k-", "linearizable").await;
+
+    let seen = Mutex::new(HashSet::new());
+    let lose_first = move |mut call: Call| {
+        hide_stamp(&mut call);
+        if seen.lock().unwrap().insert((call.method.clone(), call.request.clone())) {
+            call.response = Err(Status::unavailable("the response was lost"));
+        }
+        async { call }
+    };
+    let direct = migration.to.clone();
+    migration.to = proxy::start(&direct, lose_first).await;
+    let summary = migration.cut_over(&["--json"], async |call| call).await.summary();
+    migration.to = direct;
+
+    assert_eq!(migration.new.scan(1, "k-", "linearizable").await, keys);
+    assert_eq!(migration.leases_of_keys().await, ["k-leader:0", "k-status:0", "lock:1"]);
+    assert_eq!(summary["users_without_password"], json!(["new"]));
+    let new_cli = Cli::new(&migration.new);
+    for command in
+        [&["user", "list"][..], &["role", "list"], &["role", "get", "kept"], &["role", "get", "new"]]
+    {
+        assert_eq!(new_cli.ok(command).await, cli.ok(command).await, "{command:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cutover_does_not_take_a_foreign_write_to_the_same_key_for_its_own() {
+    let migration = Migration::after(&["put leader a"]).await;
+    let clients = Arc::new([Cli::new(&migration.old), Cli::new(&migration.new)]);
+    let has_written = Arc::new(AtomicBool::new(false));
+    // By then, all keys have been compared.
+    let hook = move |call: Call| {
+        let (clients, has_written) = (Arc::clone(&clients), Arc::clone(&has_written));
+        async move {
+            if call.method == "UserList" && !has_written.swap(true, Ordering::Relaxed) {
+                run(&clients[0], &["put leader b"]).await;
+                run(&clients[1], &["put leader c"]).await;
+            }
+            call
+        }
+    };
+    let outcome = migration.cut_over(&[], hook).await;
+
+    assert_eq!(outcome.code, Some(4), "{outcome:?}");
+    assert!(outcome.stderr.contains("is a different change in the new one"), "{outcome:?}");
+    assert!(!migration.is_frozen().await);
 }

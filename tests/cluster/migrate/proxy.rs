@@ -23,7 +23,9 @@ const PREFIX_BYTES: usize = 5;
 pub(super) struct Call {
     /// The method without its service, such as `Range`.
     pub(super) method: String,
-    request: Bytes,
+    pub(super) request: Bytes,
+    /// The response's metadata.
+    pub(super) headers: HeaderMap,
     pub(super) response: Result<Bytes, Status>,
 }
 
@@ -80,13 +82,16 @@ async fn forward(request: Request<Incoming>, mut upstream: SendRequest<Body>, ho
     let (head, body) = request.into_parts();
     let sent = body.collect().await.unwrap().to_bytes();
     let request = Request::from_parts(head, Body::new(Full::new(sent.clone())));
-    let (head, body) = upstream.send_request(request).await.unwrap().into_parts();
+    let (mut head, body) = upstream.send_request(request).await.unwrap().into_parts();
     let body = body.collect().await.unwrap();
     let status = Status::from_header_map(body.trailers().unwrap_or(&head.headers)).unwrap();
     let response =
         if status.code() == Code::Ok { Ok(body.to_bytes().slice(PREFIX_BYTES..)) } else { Err(status) };
 
-    let message = match hook(Call { method, request: sent.slice(PREFIX_BYTES..), response }).await.response {
+    let headers = std::mem::take(&mut head.headers);
+    let call = hook(Call { method, request: sent.slice(PREFIX_BYTES..), headers, response }).await;
+    head.headers = call.headers;
+    let message = match call.response {
         Ok(message) => message,
         Err(status) => return status.into_http(),
     };

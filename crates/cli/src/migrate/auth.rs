@@ -77,6 +77,20 @@ enum Step {
 }
 
 impl Step {
+    /// Returns the error with which etcd rejects the step if it has already taken effect, as in a retry after a lost
+    /// response. A grant can be repeated.
+    fn error_if_done(&self) -> Option<&'static str> {
+        match self {
+            Self::AddRole(_) => Some("etcdserver: role name already exists"),
+            Self::AddUser(_) => Some("etcdserver: user name already exists"),
+            Self::Revoke { .. } => Some("etcdserver: permission is not granted to the role"),
+            Self::RevokeRole { .. } => Some("etcdserver: role is not granted to the user"),
+            Self::DeleteUser(_) => Some("etcdserver: user name not found"),
+            Self::DeleteRole(_) => Some("etcdserver: role name not found"),
+            Self::Grant { .. } | Self::GrantRole { .. } => None,
+        }
+    }
+
     /// Names the user or role that the step changes.
     fn subject(&self) -> String {
         match self {
@@ -167,7 +181,12 @@ impl AuthSync {
                 self.users_without_password.insert(name.clone());
             }
             let context = format!("while copying {}", step.subject());
-            apply_step(new, step).await.map_err(|status| new.failure(&status).with_context(&context))?;
+            let error_if_done = step.error_if_done();
+            if let Err(status) = apply_step(new, step).await
+                && error_if_done != Some(status.message())
+            {
+                return Err(new.failure(&status).with_context(&context));
+            }
         }
         Ok(())
     }

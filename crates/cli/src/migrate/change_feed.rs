@@ -1,4 +1,4 @@
-//! Change feed of the old cluster, grouped by revision.
+//! Change feed of a cluster, grouped by revision.
 //!
 //! A background task watches the cluster and fails over to another node on error. It buffers up to 512 MiB of
 //! changes, because the old cluster may compact its history while the new one is still being set up.
@@ -36,19 +36,19 @@ pub(super) struct Feed {
 
 impl Feed {
     /// Starts watching at revision `next`.
-    pub(super) fn start(old: Arc<Side>, next: i64) -> Self {
+    pub(super) fn start(side: Arc<Side>, next: i64) -> Self {
         let (sender, changes) = mpsc::channel(BUFFER_KIB as usize);
         let capacity = Arc::new(Semaphore::new(BUFFER_KIB as usize));
-        let reader = Reader { old, next, sender, capacity, failing_since: None };
+        let reader = Reader { side, next, sender, capacity, failing_since: None };
         Self { changes, task: tokio::spawn(reader.read()) }
     }
 
     /// Waits for the next revision.
     ///
     /// # Errors
-    /// [`Failure`] if the watch cannot be resumed, or the old cluster has compacted the next revision.
+    /// [`Failure`] if the watch cannot be resumed, or the cluster has compacted the next revision.
     pub(super) async fn next(&mut self) -> Result<Change, Failure> {
-        let ended = "the watch on the old cluster has stopped";
+        let ended = "the watch has stopped";
         self.changes.recv().await.unwrap_or_else(|| Err(Failure::failed(MIGRATION, ended)))
     }
 
@@ -68,7 +68,7 @@ impl Drop for Feed {
 }
 
 struct Reader {
-    old: Arc<Side>,
+    side: Arc<Side>,
     /// The first revision not yet sent to the feed.
     next: i64,
     sender: mpsc::Sender<Result<Change, Failure>>,
@@ -80,22 +80,22 @@ struct Reader {
 impl Reader {
     async fn read(mut self) {
         loop {
-            let failovers = self.old.failovers();
+            let failovers = self.side.failovers();
             let Err(status) = self.forward_changes().await else { return };
             let since = *self.failing_since.get_or_insert_with(Instant::now);
-            if !self.old.is_retryable(&status) || since.elapsed() > RETRY_TIMEOUT {
-                let failure = self.old.failure(&status);
+            if !self.side.is_retryable(&status) || since.elapsed() > RETRY_TIMEOUT {
+                let failure = self.side.failure(&status);
                 // The receiver may have been dropped.
                 let _ = self.sender.send(Err(failure)).await;
                 return;
             }
-            self.old.fail_over(failovers).await;
+            self.side.fail_over(failovers).await;
         }
     }
 
     /// Forwards changes from one node. Returns `Ok` once the receiver is dropped.
     async fn forward_changes(&mut self) -> Result<(), Status> {
-        let mut responses = self.old.watch(self.next).await?;
+        let mut responses = self.side.watch(self.next).await?;
         while let Some(response) = responses.message().await? {
             if response.canceled {
                 return Err(cancel_status(&response));

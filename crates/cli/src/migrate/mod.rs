@@ -170,7 +170,7 @@ impl MigrateArgs {
     }
 
     /// Returns clients for the old cluster and, if given, the new one.
-    fn sides(&self, io: &mut Io<'_>) -> Result<(Arc<Side>, Option<Side>), Failure> {
+    fn sides(&self, io: &mut Io<'_>) -> Result<(Arc<Side>, Option<Arc<Side>>), Failure> {
         let tls = TlsOptions {
             ca: self.from_cacert.clone().map(Into::into).or_else(|| self.tls.ca.clone()),
             certificate: self.from_cert.clone().map(Into::into),
@@ -198,7 +198,8 @@ impl MigrateArgs {
         let hint = "pass a user with the root role with --user, or Kvorum's cluster secret with --token-file; for etcd, unset KVORUM_PASSWORD";
         let tls = self.tls.tls().map_err(Failure::usage)?;
         let login = Login { credentials, is_for_kvorum, hint };
-        Ok((Arc::new(old), Some(Side::new("the new cluster", &self.to, tls.as_ref(), login)?)))
+        let new = Side::new("the new cluster", &self.to, tls.as_ref(), login)?;
+        Ok((Arc::new(old), Some(Arc::new(new))))
     }
 
     fn old_credentials(&self, io: &mut Io<'_>) -> Result<Credentials, Failure> {
@@ -266,7 +267,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    async fn execute(mut self, new: Option<&Side>, io: &mut Io<'_>) -> Result<(), Failure> {
+    async fn execute(mut self, new: Option<&Arc<Side>>, io: &mut Io<'_>) -> Result<(), Failure> {
         let old_id = WriteFreeze::ensure_not_frozen(self.old, FIRST_REQUEST_TIMEOUT, io).await?;
 
         let mut feed = None;
@@ -327,7 +328,7 @@ impl Run<'_> {
     /// written. If a snapshot was just saved, waits for the new cluster to be created from it.
     async fn attach<'n>(
         &mut self,
-        new: &'n Side,
+        new: &'n Arc<Side>,
         saved_revision: Option<i64>,
         io: &mut Io<'_>,
     ) -> Result<Replay<'n>, Failure> {

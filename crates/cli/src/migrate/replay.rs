@@ -6,8 +6,13 @@
 //! Transactions are pipelined, because several take hardly longer than one. Each is guarded on its
 //! predecessor: if it arrives out of order, it changes nothing and is resent.
 //!
+//! A transaction whose response is lost is resent too, and etcd cannot recognize a retry. So each is also guarded
+//! against itself, and a batch holds nothing that could make that guard pass again.
+//!
 //! Leases are attached only at the end. Otherwise a leased key would expire whenever this command paused for
 //! longer than the TTL, and shift every later revision.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -18,7 +23,7 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use tonic::Status;
 
-use super::change_feed::{Change, Feed};
+use super::change_feed::Feed;
 use super::endpoint::{MIGRATION, RESTART_HINT, Side, revision_of};
 use super::leased_keys::LeasedKeys;
 use crate::failure::{Exit, Failure};
@@ -36,11 +41,10 @@ const PROGRESS_INTERVAL: i64 = 100;
 
 /// Replay state of the new cluster, which equals the old cluster at `revision`.
 pub(super) struct Replay<'a> {
-    pub(super) new: &'a Side,
+    pub(super) new: &'a Arc<Side>,
     /// The last replayed revision.
     pub(super) revision: i64,
-    /// Revisions waiting to be replayed.
-    steps: Vec<Step>,
+    queue: Queue,
     /// The leases that the replay has left out.
     pub(super) leased: LeasedKeys,
 }
@@ -52,12 +56,25 @@ struct Step {
     /// A key written by this step, whose `mod_revision` shows that the step was the last one applied. `None`
     /// if the step only deletes.
     marker_key: Option<Bytes>,
+    /// The key of the guard against a retry, if this step creates it. Deleting it would make the guard pass again.
+    created_key: Option<Bytes>,
+    deleted_keys: Vec<Bytes>,
     bytes: usize,
 }
 
 impl Step {
-    fn new(Change { revision, events, bytes, .. }: Change) -> Self {
-        Self { revision, marker_key: marker_key(&events), txn: replay_txn(revision, events), bytes }
+    fn new(revision: i64, events: Vec<Event>, bytes: usize) -> Self {
+        let created_key = events.first().filter(|event| is_creation(event)).and_then(key_of);
+        let deleted_keys = events.iter().filter(|event| is_deletion(event)).filter_map(key_of).collect();
+        let marker_key = events.iter().rfind(|event| !is_deletion(event)).and_then(key_of);
+        Self { revision, txn: replay_txn(revision, events), marker_key, created_key, deleted_keys, bytes }
+    }
+
+    /// Returns whether this step may be in one batch with the `earlier` ones.
+    fn may_follow(&self, earlier: &[Self]) -> bool {
+        let has_predecessor_guard = earlier.last().is_none_or(|previous| previous.marker_key.is_some());
+        let mut created_keys = earlier.iter().filter_map(|step| step.created_key.as_ref());
+        has_predecessor_guard && !created_keys.any(|key| self.deleted_keys.contains(key))
     }
 
     /// Returns the transaction, guarded so that it applies only directly after `previous`.
@@ -73,9 +90,69 @@ impl Step {
     }
 }
 
+/// The response to a step.
+#[derive(Debug, Clone, Copy)]
+struct TxnOutcome {
+    /// Whether its guards passed.
+    succeeded: bool,
+    /// The new cluster's revision afterwards.
+    revision: i64,
+}
+
+/// The consecutive steps that are not known to be applied.
+#[derive(Default)]
+struct Queue(Vec<Step>);
+
+impl Queue {
+    fn is_full(&self) -> bool {
+        let bytes: usize = self.0.iter().map(|step| step.bytes).sum();
+        self.0.len() >= MAX_BATCH_TXNS || bytes >= MAX_BATCH_BYTES
+    }
+
+    /// Returns the transactions of the first steps, which may arrive in any order and any number of times.
+    fn batch(&self) -> Vec<pb::TxnRequest> {
+        let mut txns = Vec::new();
+        for (index, step) in self.0.iter().enumerate() {
+            let (earlier, _) = self.0.split_at(index);
+            if !step.may_follow(earlier) {
+                break;
+            }
+            txns.push(step.guarded_txn(earlier.last()));
+        }
+        txns
+    }
+
+    /// Removes and returns the steps that the `outcomes` of a batch show to be applied, which includes the first.
+    ///
+    /// # Errors
+    /// A [`Failure`] if a step did not get its own revision.
+    fn take_applied(&mut self, outcomes: &[TxnOutcome]) -> Result<Vec<Step>, Failure> {
+        let mut applied = 0;
+        for (index, (step, outcome)) in self.0.iter().zip(outcomes).enumerate() {
+            // A later step that failed may have arrived too early. It stays queued, unless a successor succeeded.
+            if !outcome.succeeded && index > 0 {
+                continue;
+            }
+
+            // The first step has no predecessor guard. If it failed, an attempt whose response was lost has
+            // applied it, and later steps may have followed.
+            let is_in_place = if outcome.succeeded {
+                outcome.revision == step.revision
+            } else {
+                outcome.revision >= step.revision
+            };
+            if !is_in_place {
+                return Err(diverged(step.revision, &format!("became {}", outcome.revision)));
+            }
+            applied = index + 1;
+        }
+        Ok(self.0.drain(..applied).collect())
+    }
+}
+
 impl<'a> Replay<'a> {
-    pub(super) fn new(new: &'a Side, revision: i64) -> Self {
-        Self { new, revision, steps: Vec::new(), leased: LeasedKeys::default() }
+    pub(super) fn new(new: &'a Arc<Side>, revision: i64) -> Self {
+        Self { new, revision, queue: Queue::default(), leased: LeasedKeys::default() }
     }
 
     /// Replays all changes up to at least `revision`.
@@ -104,50 +181,44 @@ impl<'a> Replay<'a> {
     /// Same as [`Feed::next`]. Also a [`Failure`] if the new cluster rejects a change or has diverged from
     /// the old one.
     pub(super) async fn replay_batch(&mut self, feed: &mut Feed) -> Result<(), Failure> {
-        self.fill_batch(feed).await?;
+        self.fill_queue(feed).await?;
 
-        // Send all steps at once. A guard makes a step fail if it arrives before its predecessor has been applied.
         let new = self.new;
-        let previous = std::iter::once(None).chain(self.steps.iter().map(Some));
-        let sent =
-            self.steps.iter().zip(previous).map(|(step, previous)| new.txn(step.guarded_txn(previous)));
-        let responses = join_all(sent).await;
-
-        // Count the leading steps that were applied. One whose guard failed stays queued, with those after it.
-        let mut done = 0;
-        for (step, response) in self.steps.iter().zip(responses) {
+        let responses = join_all(self.queue.batch().into_iter().map(|txn| new.txn(txn))).await;
+        let mut outcomes = Vec::new();
+        for (step, response) in self.queue.0.iter().zip(responses) {
             let response = response.map_err(|status| replay_failure(new, step.revision, &status))?;
-            if !response.succeeded && done > 0 {
-                break;
-            }
-            let reached = revision_of(response.header).map_err(|status| new.failure(&status))?;
-            // The first step has no predecessor guard. If its compare fails, an attempt whose response was
-            // lost has already applied it, and later steps may have followed.
-            let is_applied = reached == step.revision || (!response.succeeded && reached > step.revision);
-            if !is_applied {
-                let mismatch = format!("revision {} of the old cluster became {reached}", step.revision);
-                let message = format!("{mismatch} in the new one: another client is writing to it");
-                return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(RESTART_HINT));
+            let revision = revision_of(response.header).map_err(|status| new.failure(&status))?;
+            outcomes.push(TxnOutcome { succeeded: response.succeeded, revision });
+        }
+
+        for (step, outcome) in self.queue.take_applied(&outcomes)?.iter().zip(outcomes) {
+            if !outcome.succeeded {
+                self.check_applied(step).await?;
             }
             self.revision = step.revision;
-            done += 1;
         }
-        self.steps.drain(..done);
         Ok(())
     }
 
-    /// Fills the next batch from the feed, with at least one change.
-    async fn fill_batch(&mut self, feed: &mut Feed) -> Result<(), Failure> {
-        loop {
-            let bytes: usize = self.steps.iter().map(|step| step.bytes).sum();
-            let is_full = self.steps.len() >= MAX_BATCH_TXNS || bytes >= MAX_BATCH_BYTES;
-            let (reached, change) = match self.steps.last() {
+    /// Checks that the new cluster has the change of `step` at its revision. A failed guard does not prove that,
+    /// because another write to the same key makes it fail too.
+    async fn check_applied(&self, step: &Step) -> Result<(), Failure> {
+        let found = Feed::start(Arc::clone(self.new), step.revision).next().await?;
+        if replay_txn(found.revision, found.events) == step.txn {
+            return Ok(());
+        }
+        Err(diverged(step.revision, "is a different change"))
+    }
+
+    /// Fills the queue with the changes that the feed has buffered, and waits for one if the queue is empty.
+    async fn fill_queue(&mut self, feed: &mut Feed) -> Result<(), Failure> {
+        while !self.queue.is_full() {
+            let (reached, change) = match self.queue.0.last() {
                 None => (self.revision, feed.next().await?),
-                // A step without a marker key gives its successor nothing to guard on.
-                Some(last) if is_full || last.marker_key.is_none() => return Ok(()),
                 Some(last) => match feed.try_next()? {
                     Some(change) => (last.revision, change),
-                    None => return Ok(()),
+                    None => break,
                 },
             };
 
@@ -164,9 +235,19 @@ impl<'a> Replay<'a> {
             for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
                 self.leased.record(kv);
             }
-            self.steps.push(Step::new(change));
+            self.queue.0.push(Step::new(change.revision, change.events, change.bytes));
         }
+        Ok(())
     }
+}
+
+/// Builds the failure for a `revision` that has this `difference` in the new cluster.
+fn diverged(revision: i64, difference: &str) -> Failure {
+    let message = format!(
+        "revision {revision} of the old cluster {difference} in the new one: another client is writing to it, or one of \
+         its members has hung and then executed an old request"
+    );
+    Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(RESTART_HINT)
 }
 
 /// Builds the failure for a `revision` that the new cluster rejected.
@@ -181,12 +262,6 @@ fn replay_failure(new: &Side, revision: i64, status: &Status) -> Failure {
     failure
 }
 
-/// Returns the last key written by `events`.
-fn marker_key(events: &[Event]) -> Option<Bytes> {
-    let last_put = events.iter().rfind(|event| !is_deletion(event))?;
-    last_put.kv.as_ref().map(|kv| kv.key.clone())
-}
-
 /// Builds an idempotent transaction that replays `revision`.
 fn replay_txn(revision: i64, events: Vec<Event>) -> pb::TxnRequest {
     let first = events.first().map(|event| not_applied_guard(revision, event));
@@ -196,16 +271,16 @@ fn replay_txn(revision: i64, events: Vec<Event>) -> pb::TxnRequest {
 
 /// Returns compares that hold until the event is applied, and fail afterwards whatever happens to its key.
 ///
-/// The exception is a create: a key that was deleted again looks like one that was never created.
+/// The exception is a create: a key that was deleted again looks like one that was never created. See
+/// [`Step::may_follow`].
 fn not_applied_guard(revision: i64, event: &Event) -> Vec<pb::Compare> {
-    let (key, version) = event.kv.as_ref().map(|kv| (kv.key.clone(), kv.version)).unwrap_or_default();
+    let key = key_of(event).unwrap_or_default();
     let is_older =
         compare(key.clone(), CompareResult::Less, CompareTarget::Mod, TargetUnion::ModRevision(revision));
-    if is_deletion(event) || version > 1 {
-        vec![compare(key, CompareResult::Greater, CompareTarget::Version, TargetUnion::Version(0)), is_older]
-    } else {
-        vec![is_older]
+    if is_creation(event) {
+        return vec![is_older];
     }
+    vec![compare(key, CompareResult::Greater, CompareTarget::Version, TargetUnion::Version(0)), is_older]
 }
 
 /// Builds a compare on a single key.
@@ -226,6 +301,14 @@ pub(super) fn compare(
 
 fn is_deletion(event: &Event) -> bool {
     event.r#type == i32::from(EventType::Delete)
+}
+
+fn is_creation(event: &Event) -> bool {
+    !is_deletion(event) && event.kv.as_ref().is_some_and(|kv| kv.version <= 1)
+}
+
+fn key_of(event: &Event) -> Option<Bytes> {
+    event.kv.as_ref().map(|kv| kv.key.clone())
 }
 
 fn operation(event: Event) -> Option<pb::RequestOp> {
@@ -253,90 +336,4 @@ pub(super) fn nested(mut operations: Vec<pb::RequestOp>) -> Vec<pb::RequestOp> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn event(kind: EventType, key: &str) -> Event {
-        let kv = KeyValue {
-            key: key.to_owned().into(),
-            value: "v".into(),
-            lease: 7,
-            mod_revision: 9,
-            ..Default::default()
-        };
-        Event { r#type: kind.into(), kv: Some(kv), prev_kv: None }
-    }
-
-    /// Returns the modified keys in order, and the summed length of the nested lists along the longest path.
-    fn flatten(operations: &[pb::RequestOp]) -> (Vec<Bytes>, usize) {
-        let (mut keys, mut deepest) = (Vec::new(), 0);
-        for operation in operations {
-            match operation.request.as_ref().unwrap() {
-                Request::RequestPut(put) => keys.push(put.key.clone()),
-                Request::RequestDeleteRange(delete) => keys.push(delete.key.clone()),
-                Request::RequestTxn(txn) => {
-                    let (inner, depth) = flatten(&txn.success);
-                    keys.extend(inner);
-                    deepest = deepest.max(depth);
-                }
-                Request::RequestRange(_) => panic!("unexpected range request"),
-            }
-        }
-        (keys, operations.len() + deepest)
-    }
-
-    #[test]
-    fn large_revision_fits_one_txn_in_order() {
-        for count in [1, MAX_OPS_PER_LIST, MAX_OPS_PER_LIST + 1, 1_000, 74_088] {
-            let events: Vec<_> =
-                (0..count).map(|number| event(EventType::Delete, &number.to_string())).collect();
-            let expected: Vec<_> = (0..count).map(|number| Bytes::from(number.to_string())).collect();
-            let txn = replay_txn(9, events);
-            let (keys, operations) = flatten(&txn.success);
-            assert!(keys == expected && operations <= 128, "{count}: {operations}");
-        }
-    }
-
-    #[test]
-    fn replay_txn_is_idempotent_and_omits_lease() {
-        let txn = replay_txn(9, vec![event(EventType::Put, "a"), event(EventType::Delete, "b")]);
-        let Some(Request::RequestPut(put)) = &txn.success[0].request else { panic!("{txn:?}") };
-        assert_eq!((&put.key[..], &put.value[..], put.lease), (&b"a"[..], &b"v"[..], 0));
-        assert!(matches!(txn.success[1].request, Some(Request::RequestDeleteRange(_))));
-        let [condition] = &txn.compare[..] else { panic!("{txn:?}") };
-        assert_eq!(condition.target_union, Some(TargetUnion::ModRevision(9)));
-        assert_eq!(condition.result, i32::from(CompareResult::Less));
-
-        let txn = replay_txn(9, vec![event(EventType::Delete, "b")]);
-        assert_eq!(txn.compare[0].target_union, Some(TargetUnion::Version(0)));
-        assert_eq!(txn.compare[0].result, i32::from(CompareResult::Greater));
-    }
-
-    #[test]
-    fn delete_and_update_require_older_existing_key() {
-        let mut update = event(EventType::Put, "a");
-        update.kv.as_mut().unwrap().version = 2;
-        for event in [update, event(EventType::Delete, "a")] {
-            let compares = replay_txn(9, vec![event]).compare;
-            let operands: Vec<_> = compares.into_iter().filter_map(|compare| compare.target_union).collect();
-            assert_eq!(operands, [TargetUnion::Version(0), TargetUnion::ModRevision(9)]);
-        }
-    }
-
-    #[test]
-    fn pipelined_step_is_guarded_on_predecessor() {
-        let step = |revision, events: Vec<Event>| {
-            let bytes = 0;
-            Step { revision, marker_key: marker_key(&events), txn: replay_txn(revision, events), bytes }
-        };
-        let puts =
-            vec![event(EventType::Put, "a"), event(EventType::Put, "b"), event(EventType::Delete, "c")];
-        let (first, next) = (step(9, puts), step(10, vec![event(EventType::Delete, "a")]));
-        assert_eq!(next.guarded_txn(None), next.txn);
-        let txn = next.guarded_txn(Some(&first));
-        let [_, _, guard] = &txn.compare[..] else { panic!("{txn:?}") };
-        assert_eq!((&guard.key[..], guard.result), (&b"b"[..], i32::from(CompareResult::Equal)));
-        assert_eq!(guard.target_union, Some(TargetUnion::ModRevision(9)));
-        assert_eq!(next.marker_key, None, "a delete-only step has no marker key");
-    }
-}
+mod tests;
