@@ -32,6 +32,8 @@ const ATTEMPTS: usize = 3;
 const CATCH_UP_TIME: Duration = Duration::from_millis(300);
 /// The revision that stands for a member's latest.
 const LATEST: i64 = 0;
+/// The end of etcd's error for a revision that a member has not reached.
+const FUTURE_REVISION: &str = "required revision is a future revision";
 
 /// The result of comparing the members' hashes.
 #[derive(Debug, PartialEq, Eq)]
@@ -43,6 +45,8 @@ pub enum HashComparison {
     },
     /// Some members differ. The message names them, and says what to do.
     Different(String),
+    /// The members are equal up to the lowest of their revisions, but some stay ahead. The message names them.
+    Ahead(String),
     /// No difference was found, but not all members could be compared, for this reason.
     Incomplete(String),
 }
@@ -73,31 +77,103 @@ pub async fn compare_hashes(config: &Config, dir: &EtcdDir) -> HashComparison {
         Err(reason) => return HashComparison::Incomplete(reason),
     };
     let cluster = EtcdPeers { client, cluster_id: dir.cluster_id };
+    compare_members(&dir.members, &async |member, revision| cluster.hash(member, revision).await).await
+}
 
-    let mut members: Vec<_> = dir.members.iter().collect();
-    let mut hashes = cluster.hashes(&members, LATEST).await;
+/// Requests the hash of a member at a revision.
+trait RequestHash: AsyncFn(&Member, i64) -> Result<HashResponse, String> {}
+
+impl<F: AsyncFn(&Member, i64) -> Result<HashResponse, String>> RequestHash for F {}
+
+async fn compare_members(members: &[Member], request: &impl RequestHash) -> HashComparison {
+    let mut members: Vec<_> = members.iter().collect();
+    let mut latest = hashes(&members, LATEST, request).await;
     // Ask no member again that has failed, because each request may take until its timeout.
-    let failed: Vec<_> = hashes.extract_if(.., |(_, hash)| hash.is_err()).collect();
-    members.retain(|member| hashes.iter().any(|(name, _)| *name == member.name));
+    let failed: Vec<_> = latest.extract_if(.., |(_, hash)| hash.is_err()).collect();
+    members.retain(|member| latest.iter().any(|(name, _)| *name == member.name));
 
-    let mut result = cluster.compare_at_common_revision(&members, hashes).await;
+    let mut result = compare_at_common_revision(&members, &latest, request).await;
     for _ in 1..ATTEMPTS {
         if matches!(result, HashComparison::Equal { .. }) {
             break;
         }
         tokio::time::sleep(CATCH_UP_TIME).await;
-        let hashes = cluster.hashes(&members, LATEST).await;
-        let next = cluster.compare_at_common_revision(&members, hashes).await;
-        // A compaction does not refute a difference.
-        if !matches!((&result, &next), (HashComparison::Different(_), HashComparison::Incomplete(_))) {
-            result = next;
-        }
+        let latest = hashes(&members, LATEST, request).await;
+        result = match (result, compare_at_common_revision(&members, &latest, request).await) {
+            // Neither a compaction nor a comparison of fewer revisions refutes an earlier result.
+            (
+                earlier @ HashComparison::Different(_),
+                HashComparison::Ahead(_) | HashComparison::Incomplete(_),
+            )
+            | (earlier @ HashComparison::Ahead(_), HashComparison::Incomplete(_)) => earlier,
+            (_, next) => next,
+        };
     }
 
-    match describe_failures(&failed) {
-        Some(reason) if !matches!(result, HashComparison::Different(_)) => HashComparison::Incomplete(reason),
-        Some(_) | None => result,
+    match (result, describe_failures(&failed)) {
+        (result @ HashComparison::Different(_), _) | (result, None) => result,
+        (HashComparison::Ahead(ahead), Some(reason)) => {
+            HashComparison::Incomplete(format!("{reason}; {ahead}"))
+        }
+        (HashComparison::Equal { .. } | HashComparison::Incomplete(_), Some(reason)) => {
+            HashComparison::Incomplete(reason)
+        }
     }
+}
+
+/// Compares the `latest` hashes of `members`. If their revisions differ, compares the hashes at the highest of them, or
+/// else at the lowest.
+async fn compare_at_common_revision(
+    members: &[&Member],
+    latest: &[MemberHash<'_>],
+    request: &impl RequestHash,
+) -> HashComparison {
+    let revisions = || latest.iter().filter_map(|(_, hash)| Some(hash.as_ref().ok()?.header.revision));
+    let highest = revisions().max().unwrap_or_default();
+    let lowest = revisions().min().unwrap_or_default();
+
+    // Besides saving a scan, this works if that revision is compacted, which some releases then refuse to hash.
+    if lowest == highest {
+        return compare(latest, highest);
+    }
+
+    // The lowest would need no wait, but would hide the extra revisions of a member that has diverged.
+    tokio::time::sleep(CATCH_UP_TIME).await;
+    let at_highest = hashes(members, highest, request).await;
+    let result = compare(&at_highest, highest);
+    let lacks_revision =
+        |(_, hash): &&MemberHash<'_>| hash.as_ref().is_err_and(|error| error.ends_with(FUTURE_REVISION));
+    let behind: Vec<_> = at_highest.iter().filter(lacks_revision).map(|(name, _)| *name).collect();
+    if behind.is_empty() {
+        return result;
+    }
+
+    // All members have the lowest, so a majority can show which one differs.
+    let ahead = at_highest.iter().filter(|(_, hash)| hash.is_ok()).map(|(name, _)| *name).collect();
+    let positions = format!(
+        "the data of {} is ahead of that of {}, at revision {highest}",
+        sorted(ahead),
+        sorted(behind)
+    );
+    match (compare(&hashes(members, lowest, request).await, lowest), result) {
+        (different @ HashComparison::Different(_), _) | (_, different @ HashComparison::Different(_)) => {
+            different
+        }
+        (HashComparison::Incomplete(reason), _) => {
+            HashComparison::Incomplete(format!("{positions}; {reason}"))
+        }
+        (HashComparison::Equal { .. } | HashComparison::Ahead(_), _) => {
+            HashComparison::Ahead(format!("{positions}; their hashes are equal at revision {lowest}"))
+        }
+    }
+}
+
+async fn hashes<'a>(
+    members: &[&'a Member],
+    revision: i64,
+    request: &impl RequestHash,
+) -> Vec<MemberHash<'a>> {
+    join_all(members.iter().map(async |member| (member.name.as_str(), request(member, revision).await))).await
 }
 
 /// A client for the peer URLs of one etcd cluster.
@@ -107,31 +183,6 @@ struct EtcdPeers {
 }
 
 impl EtcdPeers {
-    /// Compares the `latest` hashes of `members`, or if their revisions differ, the hashes at the highest of them.
-    async fn compare_at_common_revision(
-        &self,
-        members: &[&Member],
-        latest: Vec<MemberHash<'_>>,
-    ) -> HashComparison {
-        let revisions = || latest.iter().filter_map(|(_, hash)| Some(hash.as_ref().ok()?.header.revision));
-        let highest = revisions().max().unwrap_or_default();
-
-        // Besides saving a scan, this works if that revision is compacted, which some releases then refuse to hash.
-        if revisions().all(|revision| revision == highest) {
-            return compare(&latest, highest);
-        }
-
-        // The lowest would need no wait, but would hide the extra revisions of a member that has diverged.
-        tokio::time::sleep(CATCH_UP_TIME).await;
-        compare(&self.hashes(members, highest).await, highest)
-    }
-
-    async fn hashes<'a>(&self, members: &[&'a Member], revision: i64) -> Vec<MemberHash<'a>> {
-        let hashes =
-            members.iter().map(async |member| (member.name.as_str(), self.hash(member, revision).await));
-        join_all(hashes).await
-    }
-
     /// Returns the hash from the first peer URL of `member` that provides it.
     async fn hash(&self, member: &Member, revision: i64) -> Result<HashResponse, String> {
         let mut failure = "it has no peer URL".to_owned();
@@ -192,10 +243,6 @@ fn compare(hashes: &[MemberHash<'_>], revision: i64) -> HashComparison {
 
 /// Names the members that disagree with the majority of `by_hash`, or all if it has no majority.
 fn describe_difference(by_hash: &BTreeMap<u32, Vec<&str>>, revision: i64) -> String {
-    let sorted = |mut names: Vec<&str>| {
-        names.sort_unstable();
-        names.join(", ")
-    };
     let all: Vec<_> = by_hash.values().flatten().copied().collect();
     let advice = "remove it in etcd, and add it again with an empty data directory";
     let Some(majority) = by_hash.values().find(|names| 2 * names.len() > all.len()) else {
@@ -211,6 +258,12 @@ fn describe_difference(by_hash: &BTreeMap<u32, Vec<&str>>, revision: i64) -> Str
         sorted(others),
         sorted(majority.clone())
     )
+}
+
+/// Lists `names` in order.
+fn sorted(mut names: Vec<&str>) -> String {
+    names.sort_unstable();
+    names.join(", ")
 }
 
 /// Returns why some members have no hash, if there are any.
@@ -253,6 +306,51 @@ mod tests {
             (&[right, None, right], "Incomplete(\"b at url: down"),
         ] {
             assert!(compared(members).starts_with(expected), "{members:?}: {}", compared(members));
+        }
+    }
+
+    /// Compares members `a`, `b` and `c`. A history has one letter for the change at each revision. A member applies the
+    /// revisions after a `|` only once all have been asked twice.
+    async fn compared_histories(histories: [&str; 3]) -> String {
+        let member = |(id, name): (u64, &str)| Member {
+            id,
+            name: name.to_owned(),
+            peer_urls: Vec::new(),
+            client_urls: Vec::new(),
+            is_learner: false,
+        };
+        let members: Vec<_> = (0..).zip(["a", "b", "c"]).map(member).collect();
+        let requests = std::cell::Cell::new(0);
+        let request = async |member: &Member, revision: i64| {
+            let (applied, late) =
+                histories[member.id as usize].split_once('|').unwrap_or((histories[member.id as usize], ""));
+            requests.set(requests.get() + 1);
+            let history = if requests.get() > 6 { format!("{applied}{late}") } else { applied.to_owned() };
+            let length = if revision == LATEST { history.len() } else { revision as usize };
+            let hashed = history.get(..length).ok_or(format!("url: mvcc: {FUTURE_REVISION}"))?;
+            let header = ResponseHeader { revision: history.len() as i64 };
+            Ok(HashResponse { header, hash: crc32c::crc32c(hashed.as_bytes()), compact_revision: 0 })
+        };
+        format!("{:?}", compare_members(&members, &request).await)
+    }
+
+    #[tokio::test]
+    async fn hash_comparison_falls_back_to_the_lowest_revision() {
+        let cases = [
+            (["pq", "pxq", "pq"], "Different(\"the data of b differs from that of a, c at revision 2"),
+            (["pqr", "pqr", "px"], "Different(\"the data of c differs from that of a, b at revision 2"),
+            (["pqr", "pxr", "pq"], "Different(\"the data of b differs from that of a, c at revision 2"),
+            (["pqr", "pqx", "pq"], "Different(\"the data of a, b differs at revision 3"),
+            (
+                ["pq", "pqx", "pq"],
+                "Ahead(\"the data of b is ahead of that of a, c, at revision 3; their hashes",
+            ),
+            (["pqr", "pqr", "p"], "Ahead(\"the data of a, b is ahead of that of c, at revision 3"),
+            (["pqr", "pqr", "p|qr"], "Equal { revision: 3 }"),
+        ];
+        let results = join_all(cases.map(|(histories, _)| compared_histories(histories))).await;
+        for ((histories, expected), found) in cases.into_iter().zip(results) {
+            assert!(found.starts_with(expected), "{histories:?}: {found}");
         }
     }
 }

@@ -86,6 +86,9 @@ pub(crate) fn check(launch: &Launch) -> Result<String, String> {
                 lines.push(format!("All {} members have the same hash at revision {revision}.", dir.members.len()));
             }
             HashComparison::Different(refusal) => refusals.push(refusal),
+            HashComparison::Ahead(positions) => lines.push(format!(
+                "warning: {positions}. That is harmless if the others only lag, so run the check again. If it persists, a takeover could copy a state that only a minority has; replace the members that differ from the majority in etcd, whether they are ahead or behind"
+            )),
             HashComparison::Incomplete(reason) => lines.push(format!(
                 "warning: the members' data was not compared: {reason}. Run the check again, or compare the hashes from `etcdctl endpoint hashkv --cluster --rev REVISION`, with a recent revision such as {}",
                 dir.revision
