@@ -1,8 +1,11 @@
 //! Maps wall-clock times to revisions, so that users can name a point in history by its time.
 //!
-//! The node records one sample in each second in which the revision changed, and thins samples as they age.
+//! The node records one sample in each second in which keys, users or roles changed, and thins samples as they age.
 //! They are ordered by revision, whatever the wall clock does. Correctness never depends on them, so a
 //! missing or corrupt file only means fewer samples.
+//!
+//! Each sample also says until when its state is known to have been current. That tells a quiet cluster from a time in
+//! which this node was down or lagged, or whose samples were thinned.
 
 use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
@@ -11,29 +14,30 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub(crate) use kvorum_archive::Mark;
+pub(crate) use kvorum_archive::{Mark, Sample};
 use parking_lot::Mutex;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::deadline::millis;
 use crate::store::data_dir::{ClusterId, write_atomically};
 use crate::tasks;
 
-/// Minimum interval between samples.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between samples.
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of samples. After thinning, two months of them fit.
 const MAX_SAMPLES: usize = 10_000;
 /// Maximum number of samples left by thinning, so that it runs rarely.
 const MAX_SAMPLES_AFTER_THINNING: usize = 8_500;
 /// After thinning, adjacent samples are at least their age divided by this apart.
 const AGE_TO_GAP_RATIO: u64 = 800;
-/// Maximum number of marks returned at once.
-const MAX_MARKS: usize = 4_096;
+/// Maximum number of samples for one log segment.
+const MAX_SEGMENT_SAMPLES: usize = 4_096;
 
 /// Name of the file in the data directory.
 const FILE: &str = "revision-times";
 const MAGIC: [u8; 8] = *b"KVMOMENT";
 const HEADER_BYTES: usize = MAGIC.len() + 8;
-const SAMPLE_BYTES: usize = 8 + 8 + 4;
+const SAMPLE_BYTES: usize = 4 * 8 + 4;
 /// The file is rewritten once it would hold more samples than this.
 const MAX_SAMPLES_IN_FILE: usize = 2 * MAX_SAMPLES;
 
@@ -48,9 +52,9 @@ pub(crate) struct RevisionTimes {
 struct Samples {
     /// The cluster that the revisions belong to.
     cluster: Option<ClusterId>,
-    /// Samples in strictly increasing revision order.
-    entries: VecDeque<Mark>,
-    /// Number of trailing samples not yet written to the file.
+    /// Samples in strictly increasing order of [`state_of`].
+    entries: VecDeque<Sample>,
+    /// Number of trailing samples that the file lacks, or has with an earlier `current_ms`.
     unsaved: usize,
     /// Number of samples in the file; `None` if it must be rewritten.
     in_file: Option<usize>,
@@ -94,44 +98,63 @@ impl RevisionTimes {
 
     /// Returns the first sample at or after `revision`.
     pub(crate) fn first_from(&self, revision: i64) -> Option<Mark> {
-        self.samples.lock().entries.iter().find(|sample| sample.revision >= revision).copied()
+        self.samples.lock().entries.iter().find(|sample| sample.revision >= revision).map(Sample::mark)
     }
 
     /// Returns all samples in revision order, or none if they are not those of `cluster`.
     pub(crate) fn all(&self, cluster: ClusterId) -> Vec<Mark> {
         let samples = self.samples.lock();
-        if samples.cluster == Some(cluster) { samples.entries.iter().copied().collect() } else { Vec::new() }
+        if samples.cluster == Some(cluster) {
+            samples.entries.iter().map(Sample::mark).collect()
+        } else {
+            Vec::new()
+        }
     }
 
-    /// Returns the samples after `after_ms` and up to `up_to_revision`, ordered by both time and revision,
-    /// and evenly thinned to at most 4,096. If the clock was set back, samples that would break the order are
-    /// dropped.
-    pub(super) fn marks(&self, after_ms: u64, up_to_revision: i64) -> Vec<Mark> {
+    /// Returns the samples from the last one at or before `begin` up to `up_to_revision`, ordered by both time and
+    /// revision. Older ones are evenly thinned, so that at most 4,096 are left. If the clock was set back, samples that
+    /// would break the order are dropped.
+    pub(super) fn samples(&self, begin: Mark, up_to_revision: i64) -> Vec<Sample> {
         let samples = self.samples.lock();
-        let is_wanted = |sample: &&Mark| sample.time_ms > after_ms && sample.revision <= up_to_revision;
-        let mut marks: Vec<Mark> = Vec::new();
-        for sample in samples.entries.iter().rev().filter(is_wanted) {
-            if marks.last().is_none_or(|later| sample.time_ms <= later.time_ms) {
-                marks.push(*sample);
+        let mut found: Vec<Sample> = Vec::new();
+        for sample in samples.entries.iter().rev().filter(|sample| sample.revision <= up_to_revision) {
+            if found.last().is_none_or(|later| sample.time_ms <= later.time_ms) {
+                found.push(*sample);
+            }
+            if sample.time_ms <= begin.time_ms && sample.revision <= begin.revision {
+                break;
             }
         }
-        let step = marks.len().div_ceil(MAX_MARKS).max(1);
-        let mut marks: Vec<Mark> = marks.into_iter().step_by(step).collect();
-        marks.reverse();
-        marks
+
+        // The newest are usually the segment's own, and the others only the history of a base backup.
+        let half = MAX_SEGMENT_SAMPLES / 2;
+        let older = found.split_off(half.min(found.len()));
+        let step = older.len().div_ceil(half).max(1);
+        found.extend(older.into_iter().step_by(step));
+        found.reverse();
+        found
     }
 
-    /// Records a sample for `cluster`. Returns false if the revision has not advanced.
-    fn record(&self, cluster: ClusterId, sample: Mark) -> bool {
+    /// Records a sample for `cluster`. Returns false if the state has not advanced.
+    fn record(&self, cluster: ClusterId, sample: Sample) -> bool {
         let mut samples = self.samples.lock();
         if samples.cluster != Some(cluster) {
             // Another cluster's samples do not apply to this one.
             *samples = Samples { cluster: Some(cluster), ..Samples::default() };
         }
+
         // After a crash, the state restarts from a slightly earlier revision.
-        if samples.entries.back().is_some_and(|last| last.revision >= sample.revision) {
+        if let Some(last) = samples.entries.back_mut()
+            && state_of(last) >= state_of(&sample)
+        {
+            // A quiet node writes nothing, so this is saved with the next change.
+            if sample.current_ms > last.current_ms {
+                last.current_ms = sample.current_ms;
+                samples.unsaved = samples.unsaved.max(1);
+            }
             return false;
         }
+
         samples.entries.push_back(sample);
         samples.unsaved += 1;
         if samples.entries.len() > MAX_SAMPLES {
@@ -164,18 +187,22 @@ impl Samples {
         let Some((header, samples)) = file.split_at_checked(HEADER_BYTES) else { return Self::default() };
         let Some(cluster) = header.strip_prefix(&MAGIC).and_then(number) else { return Self::default() };
 
-        let mut entries: VecDeque<Mark> = VecDeque::new();
+        let mut entries: VecDeque<Sample> = VecDeque::new();
         let mut left = samples;
         while let Some((sample, rest)) = left.split_at_checked(SAMPLE_BYTES)
             && let Some(sample) = decode(sample)
-            && entries.back().is_none_or(|last| last.revision < sample.revision)
+            && entries.back().is_none_or(|last| state_of(last) <= state_of(&sample))
         {
+            // A second record of the same state has a later `current_ms`.
+            if entries.back().is_some_and(|last| state_of(last) == state_of(&sample)) {
+                entries.pop_back();
+            }
             entries.push_back(sample);
             left = rest;
         }
 
         // Appending after a corrupt record would be useless, so rewrite the file.
-        let in_file = left.is_empty().then_some(entries.len());
+        let in_file = left.is_empty().then_some(samples.len() / SAMPLE_BYTES);
         Self { cluster: Some(ClusterId(cluster)), entries, unsaved: 0, in_file }
     }
 
@@ -200,24 +227,30 @@ impl Samples {
     }
 }
 
+/// Returns what orders the states of a cluster.
+fn state_of(sample: &Sample) -> (i64, u64) {
+    (sample.revision, sample.auth_version)
+}
+
 /// Returns the last sample that the member of `cluster` in the data directory `dir` has saved, if any.
 pub fn last_revision_time(dir: &Path, cluster: ClusterId) -> Option<Mark> {
     RevisionTimes::open(dir).all(cluster).pop()
 }
 
-/// Samples the revision until `state` returns `None`. `state` returns the cluster id, if any, and the local
-/// revision. It is called for each sample, so that the sleeping task keeps nothing open.
-pub(super) async fn run(
-    revision_times: RevisionTimes,
-    state: impl Fn() -> Option<(Option<ClusterId>, i64)> + Send,
-) {
+/// Records samples until `state` returns `None`. `state` returns the cluster id, if any, and a sample of the local
+/// state. It is called for each sample, so that the sleeping task keeps nothing open.
+pub(super) async fn run<F>(revision_times: RevisionTimes, state: impl Fn() -> F + Send)
+where
+    F: Future<Output = Option<(Option<ClusterId>, Sample)>> + Send,
+{
+    let mut ticks = tokio::time::interval_at(Instant::now() + SAMPLE_INTERVAL, SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_saved = true;
     loop {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
-        let Some((cluster, revision)) = state() else { return };
+        ticks.tick().await;
+        let Some((cluster, sample)) = state().await else { return };
         let Some(cluster) = cluster else { continue };
-        // Read the clock after the state, so that the revision was reached by that time.
-        if !revision_times.record(cluster, Mark { time_ms: unix_ms(), revision }) {
+        if !revision_times.record(cluster, sample) {
             continue;
         }
 
@@ -246,8 +279,8 @@ pub(crate) fn unix_ms() -> u64 {
 }
 
 /// Returns the samples that are far enough from their predecessor for their age, including the newest.
-fn thinned(entries: &VecDeque<Mark>, now_ms: u64) -> VecDeque<Mark> {
-    let mut kept: VecDeque<Mark> = VecDeque::with_capacity(MAX_SAMPLES + 1);
+fn thinned(entries: &VecDeque<Sample>, now_ms: u64) -> VecDeque<Sample> {
+    let mut kept: VecDeque<Sample> = VecDeque::with_capacity(MAX_SAMPLES + 1);
     for sample in entries {
         let gap = now_ms.abs_diff(sample.time_ms) / AGE_TO_GAP_RATIO;
         if kept.back().is_none_or(|last| last.time_ms.abs_diff(sample.time_ms) >= gap) {
@@ -260,20 +293,28 @@ fn thinned(entries: &VecDeque<Mark>, now_ms: u64) -> VecDeque<Mark> {
     kept
 }
 
-fn encode(out: &mut Vec<u8>, sample: &Mark) {
+fn encode(out: &mut Vec<u8>, sample: &Sample) {
     let start = out.len();
     out.extend_from_slice(&sample.time_ms.to_le_bytes());
     out.extend_from_slice(&sample.revision.to_le_bytes());
+    out.extend_from_slice(&sample.auth_version.to_le_bytes());
+    out.extend_from_slice(&sample.current_ms.to_le_bytes());
     let sum = crc32c::crc32c(out.get(start..).unwrap_or_default());
     out.extend_from_slice(&sum.to_le_bytes());
 }
 
-fn decode(sample: &[u8]) -> Option<Mark> {
-    let (content, sum) = sample.split_at_checked(16)?;
-    let (time, revision) = content.split_at_checked(8)?;
-    let is_intact = crc32c::crc32c(content).to_le_bytes() == sum;
-    let mark = Mark { time_ms: number(time)?, revision: number(revision)?.cast_signed() };
-    is_intact.then_some(mark)
+fn decode(record: &[u8]) -> Option<Sample> {
+    let (content, sum) = record.split_last_chunk::<4>()?;
+    if crc32c::crc32c(content).to_le_bytes() != *sum {
+        return None;
+    }
+    let ([time, revision, auth_version, current], []) = content.as_chunks::<8>() else { return None };
+    Some(Sample {
+        time_ms: u64::from_le_bytes(*time),
+        revision: i64::from_le_bytes(*revision),
+        auth_version: u64::from_le_bytes(*auth_version),
+        current_ms: u64::from_le_bytes(*current),
+    })
 }
 
 fn number(bytes: &[u8]) -> Option<u64> {
@@ -294,11 +335,17 @@ mod tests {
         (dir, revision_times)
     }
 
+    fn sample(time_ms: u64, revision: i64) -> Sample {
+        Sample { time_ms, revision, auth_version: 2, current_ms: 0 }
+    }
+
     fn record(revision_times: &RevisionTimes, samples: &[(u64, i64)]) {
         for (time_ms, revision) in samples {
-            revision_times.record(CLUSTER, Mark { time_ms: *time_ms, revision: *revision });
+            revision_times.record(CLUSTER, sample(*time_ms, *revision));
         }
     }
+
+    const START: Mark = Mark { time_ms: 0, revision: 0 };
 
     #[test]
     fn lookup_by_time_and_by_revision() {
@@ -312,8 +359,40 @@ mod tests {
         let oldest =
             [0, 6, 10].map(|compacted| revision_times.first_from(compacted).map(|sample| sample.time_ms));
         assert_eq!(oldest, [Some(1_000), Some(3_000), None]);
-        assert_eq!(revision_times.marks(1_000, 9), [Mark { time_ms: 3_000, revision: 9 }]);
-        assert_eq!(revision_times.marks(0, 8), [Mark { time_ms: 1_000, revision: 5 }]);
+    }
+
+    #[test]
+    fn segment_gets_its_samples_and_the_last_one_before_it() {
+        let (_dir, revision_times) = empty();
+        record(&revision_times, &[(1_000, 1), (2_000, 5), (3_000, 9), (4_000, 12)]);
+        let revisions = |time_ms, revision, up_to| {
+            let samples = revision_times.samples(Mark { time_ms, revision }, up_to);
+            samples.iter().map(|sample| sample.revision).collect::<Vec<_>>()
+        };
+        assert_eq!(revisions(2_500, 5, 11), [5, 9]);
+        assert_eq!(revisions(9_000, 12, 12), [12]);
+        assert_eq!(revisions(3_000, 7, 12), [5, 9, 12], "a large backlog was split within one second");
+    }
+
+    #[test]
+    fn quiet_time_extends_the_last_sample_and_is_saved_with_the_next_change() {
+        let (dir, revision_times) = empty();
+        let current = |time_ms| Sample { current_ms: time_ms - 500, ..sample(time_ms, 5) };
+        let user_deleted = Sample { auth_version: 4, ..current(10_000) };
+        for (sample, is_change) in
+            [(current(1_000), true), (current(8_000), false), (sample(9_000, 5), false), (user_deleted, true)]
+        {
+            assert_eq!(revision_times.record(CLUSTER, sample), is_change);
+            if is_change {
+                revision_times.save().unwrap();
+            }
+        }
+
+        let expected = [Sample { current_ms: 7_500, ..current(1_000) }, user_deleted];
+        for times in [revision_times, RevisionTimes::open(dir.path())] {
+            assert_eq!(times.samples(START, 5), expected);
+            assert_eq!(times.time_of(5), Some(1_000));
+        }
     }
 
     #[test]
@@ -327,7 +406,7 @@ mod tests {
         let at = [5_500, 6_000, 10_500, 11_000].map(|time| revision_times.revision_at(time));
         assert_eq!(at, [Some(3), Some(5), Some(5), Some(6)]);
         assert_eq!(revision_times.time_of(3), Some(5_000));
-        let revisions = revision_times.marks(0, 6).iter().map(|mark| mark.revision).collect::<Vec<_>>();
+        let revisions = revision_times.samples(START, 6).iter().map(|it| it.revision).collect::<Vec<_>>();
         assert_eq!(revisions, [3, 5, 6], "times are in order too");
     }
 
@@ -345,7 +424,11 @@ mod tests {
             let gap = 4 * age / AGE_TO_GAP_RATIO + 2;
             assert!((second - gap.min(second)..=second).contains(&found), "{age} seconds ago: {found}");
         }
-        assert!(revision_times.marks(0, i64::MAX).len() <= MAX_MARKS);
+
+        let shipped = revision_times.samples(START, i64::MAX);
+        assert!(shipped.len() <= MAX_SEGMENT_SAMPLES);
+        let last_minute = shipped.iter().filter(|sample| sample.time_ms > (weeks - 60) * 1_000);
+        assert_eq!(last_minute.count(), 60);
     }
 
     #[test]
@@ -386,7 +469,7 @@ mod tests {
     fn cluster_change_resets_samples() {
         let (_dir, revision_times) = empty();
         record(&revision_times, &[(1_000, 500)]);
-        assert!(revision_times.record(ClusterId(8), Mark { time_ms: 2_000, revision: 3 }));
+        assert!(revision_times.record(ClusterId(8), sample(2_000, 3)));
         assert_eq!((revision_times.revision_at(1_500), revision_times.revision_at(2_000)), (None, Some(3)));
         assert_eq!([CLUSTER, ClusterId(8)].map(|cluster| revision_times.all(cluster).len()), [0, 1]);
     }

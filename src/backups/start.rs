@@ -10,11 +10,13 @@ use tokio::sync::Semaphore;
 
 use super::archiver::{ArchiverState, NodeHandles};
 use super::etcd_export::ExportDisk;
-use super::revision_times::RevisionTimes;
+use super::revision_times::{RevisionTimes, SAMPLE_INTERVAL, Sample, unix_ms};
 use super::{Backups, MAX_CONCURRENT_EXPORTS, MAX_QUEUED_EXPORTS};
 use super::{archiver, revision_times};
 use crate::admission::overload::OverloadReporter;
+use crate::consensus::Consensus;
 use crate::members::Members;
+use crate::store::data_dir::ClusterId;
 
 impl Backups {
     /// Spawns the tasks. They exit with Raft, and hold only weak references while they sleep.
@@ -41,11 +43,8 @@ impl Backups {
         }
 
         // Revision times are sampled even without an archive, because auto-compaction resumes from them.
-        let weak = Arc::downgrade(node);
-        let state = move || {
-            let node = weak.upgrade()?;
-            Some((node.data.cluster_state().map(|it| it.cluster_id), node.revision()))
-        };
+        let weak = Arc::downgrade(consensus);
+        let state = move || take_sample(weak.upgrade());
         node.runtime.spawn(revision_times::run(backups.revision_times.clone(), state));
 
         if let Some(options) = &node.config.archive {
@@ -87,4 +86,21 @@ impl Backups {
             node: Box::new(node_handles),
         }
     }
+}
+
+/// Returns the node's cluster id, if any, and a sample of its state; `None` once the node has stopped.
+async fn take_sample(consensus: Option<Arc<Consensus>>) -> Option<(Option<ClusterId>, Sample)> {
+    let consensus = consensus?;
+    let node = &consensus.node;
+
+    // Only a restore from the archive needs to know that the state was current, and that takes a quorum.
+    let started_ms = unix_ms();
+    let is_current = node.config.archive.is_some() && consensus.catch_up(SAMPLE_INTERVAL).await;
+    let current_ms = if is_current { started_ms } else { 0 };
+
+    // In this order of reads, the state has no change after `time_ms`.
+    let revision = node.revision();
+    let auth_version = node.state_machine.auth_store().version();
+    let sample = Sample { time_ms: unix_ms(), revision, auth_version, current_ms };
+    Some((node.data.cluster_state().map(|it| it.cluster_id), sample))
 }

@@ -2,6 +2,7 @@
 //! whether a read could be served.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use kvorum_core::error::Error;
 use kvorum_core::mutants::Mutant;
@@ -71,12 +72,17 @@ impl Consensus {
     /// would have arrived anyway, so it needs no quorum.
     pub(crate) async fn apply_deferred_commits(&self) {
         if !self.is_leader() && !self.node.state_machine.recent().is_enabled() {
-            let deadline = Deadline::after(2 * MAX_COMMIT_DELAY);
-            let catch_up = async {
-                self.wait_applied(self.read_index.get(Reader::Other).await.ok()?, deadline).await.ok()
-            };
-            let _ = tokio::time::timeout_at(deadline.at, Box::pin(catch_up)).await;
+            self.catch_up(2 * MAX_COMMIT_DELAY).await;
         }
+    }
+
+    /// Makes one attempt to apply everything that was committed before this call. Returns whether a quorum has confirmed
+    /// that within `timeout`. Unlike a read, it is not counted or retried.
+    pub(crate) async fn catch_up(&self, timeout: Duration) -> bool {
+        let deadline = Deadline::after(timeout);
+        let catch_up =
+            async { self.wait_applied(self.read_index.get(Reader::Other).await.ok()?, deadline).await.ok() };
+        tokio::time::timeout_at(deadline.at, Box::pin(catch_up)).await.is_ok_and(|applied| applied.is_some())
     }
 
     /// Waits until this node has applied the log up to the read index `read`, which includes the id of the

@@ -145,12 +145,12 @@ impl Archive {
     /// The first moment in the history of the base behind which a segment begins, as that tells; `None` if it
     /// tells of none.
     async fn history_before(&self, segment: &StoredObject) -> Result<Option<Position>, ArchiveError> {
-        let marks = match self.preamble(segment).await {
-            Ok(preamble) => preamble.header.marks,
+        let samples = match self.preamble(segment).await {
+            Ok(preamble) => preamble.header.samples,
             Err(error) if error.is_object_error() => return Ok(None),
             Err(error) => return Err(error),
         };
-        let first = marks.first().filter(|first| first.revision < segment.begin.revision);
+        let first = samples.first().filter(|first| first.revision < segment.begin.revision);
         Ok(first.map(|first| Position { revision: first.revision, time_ms: first.time_ms, ..segment.begin }))
     }
 

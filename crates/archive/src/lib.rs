@@ -47,7 +47,7 @@ pub use base::{BaseReader, BaseWriter};
 pub use catalog::{Catalog, Pruned, Window};
 pub use error::ArchiveError;
 pub use key::{Key, KeyError};
-pub use position::{Mark, Position, StoredObject};
+pub use position::{Mark, Position, Sample, StoredObject};
 pub use segment::{MAX_ENTRY_BYTES, Segment, SegmentHeader};
 pub use target::Target;
 pub use test_restore::{TestRestoreId, TestRestoreRecord};

@@ -18,12 +18,33 @@ pub struct Position {
 }
 
 /// A revision, and a time by which it had been reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
     /// The time, in Unix milliseconds.
     pub time_ms: u64,
     /// The revision.
     pub revision: i64,
+}
+
+/// A state of the cluster's keys, users and roles, and the time during which a node saw it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sample {
+    /// A time by which the state had been reached, in Unix milliseconds.
+    pub time_ms: u64,
+    /// Its revision.
+    pub revision: i64,
+    /// The version of its users and roles, whose changes take no revision.
+    pub auth_version: u64,
+    /// The state has every change that was committed before this time, in Unix milliseconds; 0 if none is known. It is
+    /// after `time_ms` if the cluster stayed quiet, and long before if the node lagged.
+    pub current_ms: u64,
+}
+
+impl Sample {
+    /// Returns its revision and time.
+    pub fn mark(&self) -> Mark {
+        Mark { time_ms: self.time_ms, revision: self.revision }
+    }
 }
 
 /// A base or segment, as described by a listing.
@@ -96,6 +117,11 @@ impl StoredObject {
 }
 
 impl Position {
+    /// Returns its revision and time.
+    pub fn mark(&self) -> Mark {
+        Mark { time_ms: self.time_ms, revision: self.revision }
+    }
+
     /// Returns the name of an object that starts here. Names sort like positions.
     pub(crate) fn name(&self) -> String {
         let Self { index, revision, time_ms } = self;

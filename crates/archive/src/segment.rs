@@ -12,7 +12,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use crate::encryption::{ContentError, take_array, unsupported_format};
-use crate::position::{Mark, Position};
+use crate::position::{Position, Sample};
 
 /// The magic bytes of a segment.
 const MAGIC: [u8; 8] = *b"KVSEGMNT";
@@ -26,9 +26,9 @@ const ENTRY_INFO_BYTES: usize = 8 + CHECKSUM_BYTES;
 /// compressed length.
 const END_BYTES: usize = ENTRY_INFO_BYTES + CHECKSUM_BYTES + 8;
 const CHECKSUM_BYTES: usize = 32;
-/// Maximum number of marks in a header.
-const MAX_MARKS: usize = 4_096;
-/// Maximum header size. The maximum number of marks takes half of it.
+/// Maximum number of samples in a header.
+const MAX_SAMPLES: usize = 4_096;
+/// Maximum header size. A sample takes at most 121 bytes of it.
 const MAX_HEADER_BYTES: usize = 512 << 10;
 /// Maximum size of a segment's entries. It exceeds the largest batch applied at once, which cannot be split
 /// because the state within it is unknown.
@@ -52,8 +52,8 @@ pub struct SegmentHeader {
     pub end: Position,
     /// The hash of keys, users and roles at `end`, as reported by `/v1/status`.
     pub state_hash: u64,
-    /// Times within the segment and the revisions reached by then, in order; at most 4,096.
-    pub marks: Vec<Mark>,
+    /// The states within the segment and the last one before it, in order; at most 4,096.
+    pub samples: Vec<Sample>,
     /// The checksum of the segment that ends where this one starts; empty if there is none, as after a gap.
     pub previous: String,
 }
@@ -191,9 +191,10 @@ fn validate_header(header: &SegmentHeader) -> Result<(), ContentError> {
     if header.begin >= header.end {
         return Err(ContentError::corrupt("it does not end after its start"));
     }
-    let is_in_order = |one: &Mark, next: &Mark| one.time_ms <= next.time_ms && one.revision <= next.revision;
-    if header.marks.len() > MAX_MARKS || !header.marks.is_sorted_by(is_in_order) {
-        return Err(ContentError::corrupt("it has too many marks, or they are out of order"));
+    let is_in_order =
+        |one: &Sample, next: &Sample| one.time_ms <= next.time_ms && one.revision <= next.revision;
+    if header.samples.len() > MAX_SAMPLES || !header.samples.is_sorted_by(is_in_order) {
+        return Err(ContentError::corrupt("it has too many samples, or they are out of order"));
     }
     Ok(())
 }

@@ -29,7 +29,7 @@ fn segment(begin: u64, end: u64, previous: &str) -> Segment {
         begin: at(begin),
         end: at(end),
         state_hash: end,
-        marks: Vec::new(),
+        samples: Vec::new(),
         previous: previous.to_owned(),
     };
     Segment { header, entries: Bytes::from(format!("{begin} to {end}")) }

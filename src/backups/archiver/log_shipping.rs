@@ -12,7 +12,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvorum_archive::{Archive, ChainEnd, Mark, Position, Segment, SegmentHeader, StoredObject};
+use kvorum_archive::{Archive, ChainEnd, Mark, Position, Sample, Segment, SegmentHeader, StoredObject};
 use kvorum_core::command::Write;
 use kvorum_core::mutants::Mutant;
 
@@ -194,11 +194,11 @@ impl Archiver {
             // so the first segment after the backup carries the timestamps of that history.
             let uploading = self.base_upload.as_ref().map(|uploading| uploading.at);
             let follows_base = begin == tail.base.begin || Some(begin) == uploading;
-            let marks = if follows_base {
-                let oldest = node_handles()?.state_machine.mvcc().compacted_revision();
-                marks_since(&self.state.revision_times, oldest, end.revision)
+            let samples = if follows_base {
+                let compacted = node_handles()?.state_machine.mvcc().compacted_revision();
+                samples_since(&self.state.revision_times, compacted.min(begin.revision), end.revision)
             } else {
-                self.state.revision_times.marks(begin.time_ms, end.revision)
+                self.state.revision_times.samples(begin.mark(), end.revision)
             };
 
             let header = SegmentHeader {
@@ -207,7 +207,7 @@ impl Archiver {
                 begin,
                 end,
                 state_hash: batch.end.state_hash,
-                marks,
+                samples,
                 previous: tail.end.checksum.clone(),
             };
             let bytes = batch.entries.len() as u64;
@@ -227,11 +227,11 @@ impl Archiver {
     }
 }
 
-/// Returns the recorded times of the revisions from `oldest` to `last`.
-fn marks_since(revision_times: &RevisionTimes, oldest: i64, last: i64) -> Vec<Mark> {
-    let mut marks = revision_times.marks(0, last);
-    marks.retain(|mark| mark.revision >= oldest);
-    marks
+/// Returns the samples of the revisions from `oldest` to `last`.
+fn samples_since(revision_times: &RevisionTimes, oldest: i64, last: i64) -> Vec<Sample> {
+    let mut samples = revision_times.samples(Mark { time_ms: 0, revision: 0 }, last);
+    samples.retain(|sample| sample.revision >= oldest);
+    samples
 }
 
 /// Returns the hash points after entry `index` at which a segment can end, the current state last, and the

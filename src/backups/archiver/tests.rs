@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use kvorum_archive::{ChainEnd, SegmentHeader, Target};
+use kvorum_archive::{ChainEnd, Mark, SegmentHeader, Target};
 use kvorum_core::codec::Reader;
 use kvorum_core::command::Command;
 use kvorum_mvcc::EngineOptions;
@@ -199,6 +199,44 @@ fn chain_survives_leader_changes_and_target_outage() {
     assert_eq!(one.bases(), 1);
     assert!(chain_of(&node, &one.archive).len() >= 5);
     assert_restores(&node, &one.archive);
+}
+
+#[test]
+fn backlog_keeps_the_times_of_changes_that_take_no_revision() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = Node::start_single_voter(NOWHERE, |config| config.security.bcrypt_cost = 4);
+    let mut manual = ManualArchiver::new(&node, temp.path(), &node);
+    let revision = write(&node, "a");
+    manual.step_until_bases(1);
+    manual.step().unwrap();
+
+    // Returns a time at which the current state has been sampled, and its hash.
+    let sampled = || {
+        let auth_version = node.replica.state_machine.auth_store().version();
+        let last = || {
+            node.replica
+                .service
+                .backups
+                .revision_times
+                .samples(Mark { time_ms: u64::MAX, revision }, revision)
+        };
+        eventually(|| last().pop().is_some_and(|sample| sample.auth_version == auth_version));
+        (unix_ms(), node.replica.service.status().state_hash.unwrap())
+    };
+    let mut states = vec![sampled()];
+    for user in ["ann", "bob"] {
+        node.run(node.anonymous().add_user(user.to_owned(), Some(user.to_owned()))).unwrap();
+        states.push(sampled());
+    }
+    write(&node, "b");
+    manual.step().unwrap();
+
+    let options = EngineOptions::new(1 << 20, 1 << 20);
+    for (time_ms, state_hash) in states {
+        let dir = tempfile::tempdir().unwrap();
+        let restored = node.run(replay(&manual.archive, Until::Time(time_ms), dir.path(), &options)).unwrap();
+        assert_eq!((restored.revision, format!("{:016x}", restored.state_hash)), (revision, state_hash));
+    }
 }
 
 #[test]

@@ -24,8 +24,8 @@ use kvorum_backup_format::Header;
 use kvorum_mvcc::{EngineOptions, OLDEST_REVISION, ReadError, Store};
 
 pub use self::error::{Object, ReplayError};
-use self::plan::{ReplayPlan, mark_of};
-use self::player::{BaseExtractor, Finished, Player};
+use self::plan::{ReplayPlan, marks};
+use self::player::{BaseExtractor, Finished, Player, Stop};
 use self::prefetch::Prefetcher;
 pub use self::revision_times::Times;
 use super::data_dir::create_dir;
@@ -39,8 +39,20 @@ pub enum Until {
     Newest,
     /// This revision.
     Revision(i64),
-    /// The last revision reached by this time, in Unix milliseconds.
+    /// The last state that is known to have been reached by this time, in Unix milliseconds.
     Time(u64),
+}
+
+/// An interval in which the archive cannot place changes in time, because the node that shipped them was down or lagged,
+/// or has thinned its samples.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UntimedInterval {
+    /// The recovered state has every change from before this time, in Unix milliseconds.
+    pub from_ms: u64,
+    /// A time by which the changes of the interval had been made, in Unix milliseconds.
+    pub to_ms: u64,
+    /// The revision at that time.
+    pub last_revision: i64,
 }
 
 /// The result of a replay.
@@ -54,6 +66,8 @@ pub struct Replayed {
     pub revision: i64,
     /// A time by which that revision had been reached, in Unix milliseconds, if known.
     pub time_ms: Option<u64>,
+    /// The interval around the target time whose changes may be missing, if there is one.
+    pub untimed: Option<UntimedInterval>,
     /// The times of this and earlier revisions, as far as the replayed log records them.
     pub times: Times,
     /// The last readable position of the archive.
@@ -200,7 +214,7 @@ async fn replay_avoiding(
     avoided: &BTreeSet<Object>,
     progress: &(dyn Fn(u64, u64) + Send + Sync),
 ) -> Result<(Replayed, Store), ReplayError> {
-    let ReplayPlan { base, segments, revision: wanted, time_ms } =
+    let ReplayPlan { base, segments, stop, time_ms, untimed } =
         ReplayPlan::find(archive, until, avoided).await?;
     let total = base.bytes + segments.iter().map(|segment| segment.bytes).sum::<u64>();
 
@@ -208,9 +222,9 @@ async fn replay_avoiding(
     let header = download_base(archive, &base.begin, dir, |read| progress(read, total)).await?;
     let player = open_base(archive, base.begin, header, dir, options).await?;
     let (player, summary) =
-        play_segments(archive, player, &base, segments, wanted, |read| progress(read, total)).await?;
+        play_segments(archive, player, &base, segments, stop, |read| progress(read, total)).await?;
     let Finished { store, revision, state_hash, is_rewound } =
-        finish_at(player, wanted, dir, options).await?;
+        finish_at(player, stop.map(|stop| stop.revision), dir, options).await?;
 
     // Only a replay to the end has seen where the archive ends.
     let Played { reached, mut times, verified_segments, bytes } = summary;
@@ -224,6 +238,7 @@ async fn replay_avoiding(
         base: base.begin,
         revision,
         time_ms,
+        untimed,
         times,
         newest: end.unwrap_or(reached),
         end_error,
@@ -259,14 +274,14 @@ struct Played {
     bytes: u64,
 }
 
-/// Applies the `segments` after `base`, the last one only up to the revision `wanted`. Reports the bytes read to
+/// Applies the `segments` after `base`, the last one only up to `stop`. Reports the bytes read to
 /// `progress`.
 async fn play_segments(
     archive: &Archive,
     mut player: Player,
     base: &StoredObject,
     segments: Vec<StoredObject>,
-    wanted: Option<i64>,
+    stop: Option<Stop>,
     progress: impl Fn(u64),
 ) -> Result<(Player, Played), ReplayError> {
     let mut summary =
@@ -274,9 +289,9 @@ async fn play_segments(
     let mut prefetcher = Prefetcher::new(archive.clone(), segments);
     while let Some((stored, segment, checksum)) = prefetcher.next().await? {
         summary.reached = summary.reached.max(segment.header.end);
-        summary.times.record(segment.header.marks.iter().copied().chain([mark_of(&segment.header.end)]));
+        summary.times.record(marks(&segment.header));
 
-        let stop_at = if prefetcher.is_done() { wanted } else { None };
+        let stop_at = if prefetcher.is_done() { stop } else { None };
         let (next, is_verified) = blocking(move || player.play(&segment, checksum, stop_at)).await?;
         player = next;
 

@@ -81,6 +81,25 @@ pub(super) struct Player {
     ends: Vec<(Position, String)>,
 }
 
+/// The state at which a replay ends: the first that has reached both numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Stop {
+    pub(super) revision: i64,
+    /// See [`AuthStore::version`].
+    pub(super) auth_version: u64,
+}
+
+impl Stop {
+    /// Returns the state right after the write of `revision`.
+    pub(super) fn at_revision(revision: i64) -> Self {
+        Self { revision, auth_version: 0 }
+    }
+
+    fn is_reached_by(self, batch: &EntryBatch<'_>) -> bool {
+        batch.session.revision() >= self.revision && batch.auth.auth_store.version() >= self.auth_version
+    }
+}
+
 /// A store that has reached the recovery target.
 pub(super) struct Finished {
     pub(super) store: Store,
@@ -128,18 +147,25 @@ impl Player {
         Err(ReplayError::bad_object(&self.cluster_id, object, reason))
     }
 
-    /// Applies a segment's new entries, up to the one that reaches the revision `wanted`. Also returns
+    /// Applies a segment's new entries, up to the one that reaches `stop`. Also returns
     /// whether the state at the segment's end was verified against the cluster's.
     pub(super) fn play(
         mut self,
         segment: &Segment,
         checksum: String,
-        wanted: Option<i64>,
+        stop: Option<Stop>,
     ) -> Result<(Self, bool), ReplayError> {
         let header = &segment.header;
         self.check_follows(header)?;
+
+        // The missing entries may matter even if none of this segment is needed.
+        let next = next_index(&self.applied);
+        if header.begin.index > next {
+            return Err(self.missing_entry(header, next));
+        }
+
         let mut entries = Reader::new(segment.entries.clone());
-        self.apply_entries(header, &mut entries, wanted)?;
+        self.apply_entries(header, &mut entries, stop)?;
 
         let is_fully_read = entries.remaining() == 0;
         let next = next_index(&self.applied);
@@ -173,18 +199,19 @@ impl Player {
         Ok(())
     }
 
-    /// Applies the `entries` that the store does not have yet, up to the one that reaches the revision `wanted`.
+    /// Applies the `entries` that the store does not have yet, up to the one that reaches `stop`.
     fn apply_entries(
         &mut self,
         header: &SegmentHeader,
         entries: &mut Reader,
-        wanted: Option<i64>,
+        stop: Option<Stop>,
     ) -> Result<(), ReplayError> {
         // A batch borrows its store, while `write` changes the player.
         let store = self.store.clone();
         let mut batch = EntryBatch::new(&store, self.applied.clone(), Arc::clone(&self.auth_store));
         let mut batched = 0;
-        while entries.remaining() > 0 {
+        // An entry may hold several commands, and so overshoot. `finish` rewinds those.
+        while entries.remaining() > 0 && !stop.is_some_and(|stop| stop.is_reached_by(&batch)) {
             let entry = read_entry(entries).map_err(|error| self.bad_segment(header, error))?;
             let next = next_index(&batch.applied);
             match entry.log_id.index.cmp(&next) {
@@ -202,10 +229,6 @@ impl Player {
             }
             batch.apply(&entry, &commands, None, drop)?;
             batched += 1;
-            // An entry may hold several commands, and so overshoot. `finish` rewinds those.
-            if wanted.is_some_and(|wanted| batch.session.revision() >= wanted) {
-                break;
-            }
         }
         Ok(self.write(batch)?)
     }

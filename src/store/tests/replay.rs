@@ -1,6 +1,6 @@
 //! Replays an archive of the synthetic log, and compares the result with the node's state at the time.
 
-use kvorum_archive::{Archive, ChainEnd, Mark, Position, Segment, SegmentHeader, Target};
+use kvorum_archive::{Archive, ChainEnd, Position, Sample, Segment, SegmentHeader, Target};
 use kvorum_backup_format::Header;
 use kvorum_core::codec::Writer as _;
 use kvorum_mvcc::{KeyValue, Lease, RangeQuery, Record};
@@ -8,7 +8,9 @@ use twox_hash::XxHash3_64;
 
 use super::*;
 use crate::store::apply::{load_auth_store, with_auth_hash};
-use crate::store::replay::{Object, ReplayError, Replayed, Until, replay, replay_with_fallback};
+use crate::store::replay::{
+    Object, ReplayError, Replayed, Until, UntimedInterval, replay, replay_with_fallback,
+};
 
 const CLUSTER: &str = "00000000000000ab";
 
@@ -17,7 +19,7 @@ struct Archived {
     node: Node,
     archive: Archive,
     seen: BTreeMap<i64, Seen>,
-    marks: Vec<Mark>,
+    samples: Vec<Sample>,
     tmp: TempDir,
 }
 
@@ -46,7 +48,8 @@ impl Archived {
         let target = tmp.path().join("archive");
         fs::create_dir(&target).unwrap();
         let archive = Target::open(target.to_str().unwrap(), None).unwrap().archive(CLUSTER);
-        let mut archived = Self { node: Node::new(), archive, seen: BTreeMap::new(), marks: Vec::new(), tmp };
+        let mut archived =
+            Self { node: Node::new(), archive, seen: BTreeMap::new(), samples: Vec::new(), tmp };
         archived.apply_to(4).await;
         archived.archive_base().await;
         archived
@@ -68,7 +71,8 @@ impl Archived {
             let before = self.position().revision;
             apply(&self.node.store, [entry(index)]).await;
             let Position { revision: after, time_ms, .. } = self.position();
-            self.marks.push(Mark { time_ms, revision: after });
+            let auth_version = self.node.store.auth_store().version();
+            self.samples.push(Sample { time_ms, revision: after, auth_version, current_ms: time_ms });
             let store = self.node.store.mvcc();
             for revision in before..=after {
                 let seen = self.seen.entry(revision).or_insert_with(|| {
@@ -92,14 +96,14 @@ impl Archived {
         }
         // The first segment after a base backup also carries the times of that backup's history.
         let after = if previous.is_empty() { 0 } else { begin.time_ms };
-        let is_within = |mark: &&Mark| (after + 1..=end.time_ms).contains(&mark.time_ms);
+        let is_within = |sample: &&Sample| (after..=end.time_ms).contains(&sample.time_ms);
         let header = SegmentHeader {
             node_id: NODE,
             release: "0.1.0".to_owned(),
             begin,
             end,
             state_hash: self.state_hash(),
-            marks: self.marks.iter().filter(is_within).copied().collect(),
+            samples: self.samples.iter().filter(is_within).copied().collect(),
             previous,
         };
         self.archive.append(&Segment { header, entries: entries.into() }).await.unwrap();
@@ -233,12 +237,12 @@ async fn log_gap_is_bridged_by_rewind_and_out_of_range_target_is_rejected() {
         archived.assert_matches_history(&replayed, temp_dir.path());
     }
 
-    // Between two marks the earlier one applies, also within the gap and before the first base backup.
+    // Between two samples the earlier one applies, also within the gap and before the first base backup.
     for time_ms in [4_500, before.time_ms, after_gap.time_ms - 1, after_gap.time_ms + 2_500] {
         let temp_dir = temp_dir();
         let until = Until::Time(time_ms);
         let replayed = replay(&archived.archive, until, temp_dir.path(), &small()).await.unwrap();
-        let reached = archived.marks.iter().rfind(|mark| mark.time_ms <= time_ms).unwrap();
+        let reached = archived.samples.iter().rfind(|sample| sample.time_ms <= time_ms).unwrap();
         assert_eq!(replayed.revision, reached.revision);
         assert!(replayed.time_ms.is_some_and(|reached| reached <= time_ms));
         archived.assert_matches_history(&replayed, temp_dir.path());
@@ -257,9 +261,61 @@ async fn log_gap_is_bridged_by_rewind_and_out_of_range_target_is_rejected() {
         let error = replay(&archived.archive, until, temp_dir.path(), &small()).await.unwrap_err();
         let ReplayError::OutOfRange { windows, .. } = &error else { panic!("{until:?}: {error}") };
         let [window] = &windows[..] else { panic!("the history bridges the gap: {windows:?}") };
-        assert_eq!((window.from.time_ms, window.to), (archived.marks[0].time_ms, end), "{until:?}");
+        assert_eq!((window.from.time_ms, window.to), (archived.samples[0].time_ms, end), "{until:?}");
         assert!(error.to_string().contains(&format!("{} to {}", window.from.revision, end.revision)));
         assert!(names(temp_dir.path()).is_empty());
+    }
+}
+
+#[tokio::test]
+async fn replay_to_a_time_reports_only_intervals_that_the_writer_has_not_followed() {
+    type Edit = fn(&mut Vec<Sample>);
+    let down: Edit = |samples| samples.retain(|it| !(11_000..30_000).contains(&it.time_ms));
+    let quiet: Edit = |samples| {
+        samples.retain(|it| !(11_000..30_000).contains(&it.time_ms));
+        samples.iter_mut().find(|it| it.time_ms == 10_000).unwrap().current_ms = 28_500;
+    };
+    let lagging: Edit = |samples| {
+        for sample in samples.iter_mut().filter(|it| (11_000..30_000).contains(&it.time_ms)) {
+            sample.current_ms = 10_000;
+        }
+    };
+    let never_back: Edit = |samples| samples.retain(|it| it.time_ms < 11_000);
+
+    for (name, edit, to_ms) in [
+        ("down", down, Some(30_000)),
+        ("quiet", quiet, None),
+        ("lagging", lagging, Some(30_000)),
+        ("never back", never_back, Some(36_000)),
+    ] {
+        // With a base backup in between, the target is in that backup's history instead of the log.
+        for has_gap in [false, true] {
+            let mut archived = Archived::new().await;
+            archived.apply_to(34).await;
+            if has_gap {
+                archived.archive_base().await;
+            }
+            archived.apply_to(35).await;
+            let revisions: BTreeMap<_, _> =
+                archived.samples.iter().map(|it| (it.time_ms, it.revision)).collect();
+            edit(&mut archived.samples);
+            archived.ship().await;
+
+            let interval = to_ms.map(|to_ms| UntimedInterval {
+                from_ms: 10_000,
+                to_ms,
+                last_revision: revisions[&to_ms],
+            });
+            for (time_ms, expected) in [(13_000, None), (13_001, interval), (29_999, interval)] {
+                let replayed =
+                    replay(&archived.archive, Until::Time(time_ms), temp_dir().path(), &small()).await;
+                assert_eq!(
+                    replayed.unwrap().untimed,
+                    expected,
+                    "{name}, with a gap: {has_gap}, at {time_ms}"
+                );
+            }
+        }
     }
 }
 

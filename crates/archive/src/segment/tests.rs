@@ -4,14 +4,14 @@ use super::*;
 
 fn segment() -> Segment {
     let at = |index, revision, time_ms| Position { index, revision, time_ms };
-    let mark = |time_ms, revision| Mark { time_ms, revision };
+    let sample = |time_ms, revision| Sample { time_ms, revision, auth_version: 2, current_ms: time_ms };
     let header = SegmentHeader {
         node_id: 3,
         release: "0.1.0".to_owned(),
         begin: at(7, 5, 1_700_000_000_000),
         end: at(9, 7, 1_700_000_005_000),
         state_hash: u64::MAX,
-        marks: vec![mark(1_700_000_001_000, 6), mark(1_700_000_005_000, 7)],
+        samples: vec![sample(1_700_000_001_000, 6), sample(1_700_000_005_000, 7)],
         previous: String::new(),
     };
     Segment { header, entries: Bytes::from_static(b"two entries") }
@@ -33,7 +33,7 @@ fn segment_round_trips_with_same_checksum() {
 /// Archives outlive releases, and each segment records the checksum of the previous one.
 #[test]
 fn segment_checksum_is_stable() {
-    let checksum = "7f0ea497afa555f101796a38a57bd3c23f49d1580ff6a32e3ef2fe52603462fa";
+    let checksum = "c2c787ee500da33ee81a281197c1221cf2d3079c064195a6a9c6a72ac7ad5787";
     assert_eq!(segment().checksum(), checksum);
 }
 
@@ -89,8 +89,8 @@ fn newer_format_is_rejected_with_its_version() {
 fn invalid_segment_is_not_encoded() {
     let changes: [fn(&mut Segment); 4] = [
         |segment| segment.header.end = segment.header.begin,
-        |segment| segment.header.marks.reverse(),
-        |segment| segment.header.marks = vec![segment.header.marks[0]; MAX_MARKS + 1],
+        |segment| segment.header.samples.reverse(),
+        |segment| segment.header.samples = vec![segment.header.samples[0]; MAX_SAMPLES + 1],
         |segment| segment.header.release = "x".repeat(MAX_HEADER_BYTES),
     ];
     for change in changes {
@@ -98,4 +98,16 @@ fn invalid_segment_is_not_encoded() {
         change(&mut segment);
         assert!(segment.encode().is_err(), "{:?}", segment.header.end);
     }
+}
+
+#[test]
+fn header_has_room_for_the_most_and_longest_samples() {
+    let time_ms = 9_999_999_999_999;
+    let mut segment = segment();
+    segment.header.samples =
+        vec![
+            Sample { time_ms, revision: i64::MAX, auth_version: u64::MAX, current_ms: time_ms };
+            MAX_SAMPLES
+        ];
+    segment.encode().unwrap();
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use kvorum::store::data_dir::create_dir;
-use kvorum::store::replay::{self, Object, ReplayError, Replayed, Until};
+use kvorum::store::replay::{self, Object, ReplayError, Replayed, Until, UntimedInterval};
 use kvorum_archive::{Archive, Key, Position, Target, Window};
 use kvorum_cli::time_spec::{format_elapsed, format_time};
 use kvorum_core::error::StorageError;
@@ -34,20 +34,21 @@ pub(super) struct Replay {
     pub(super) replayed: Replayed,
     /// Errors for the unusable objects that the restore worked around.
     pub(super) skipped: Vec<String>,
-    /// The requested time, if the archive ends before it.
-    missed_ms: Option<u64>,
+    /// The requested time, if the target is one.
+    requested_ms: Option<u64>,
     unencrypted_until_ms: Option<u64>,
 }
 
 impl Replay {
-    /// Describes how stale the state is, if the archive ends before the requested time.
+    /// Describes why the state may be older than the requested time, if it may.
     pub(super) fn staleness_warning(&self) -> Option<String> {
-        let end_ms = self.replayed.newest.time_ms;
-        let staleness_warning = format_elapsed(self.missed_ms?.saturating_sub(end_ms));
-        Some(format!(
-            "the archive ends at {}, {staleness_warning} before the requested time",
-            format_time(end_ms)
-        ))
+        let Replayed { revision, untimed, newest, .. } = &self.replayed;
+        if let Some(interval) = untimed {
+            return Some(describe_untimed(*interval, *revision));
+        }
+        let requested_ms = self.requested_ms.filter(|time_ms| *time_ms > newest.time_ms)?;
+        let age = format_elapsed(requested_ms - newest.time_ms);
+        Some(format!("the archive ends at {}, {age} before the requested time", format_time(newest.time_ms)))
     }
 
     /// Returns warnings for the operator.
@@ -56,7 +57,9 @@ impl Replay {
         let mut warnings = Vec::from_iter(self.staleness_warning());
         warnings
             .extend(self.skipped.iter().map(|error| format!("{error}; the restore bypassed this object")));
-        if base.revision > *revision {
+
+        // Changes to users and roles take no revision, so even a base backup at the same revision may be too new.
+        if base.revision > *revision || self.requested_ms.is_some_and(|time_ms| time_ms < base.time_ms) {
             let time = format_time(base.time_ms);
             warnings
                 .push(format!("users, roles and leases are as of {time}: the earlier log is unavailable"));
@@ -107,12 +110,12 @@ impl ArchiveSource {
             replay::replay_with_fallback(&self.archive, self.until, dir, &ENGINE_OPTIONS, &on_progress);
         let (replayed, store, skipped) =
             self.runtime.block_on(replaying).map_err(|error| with_hint(&error))?;
-        let missed_ms = match self.until {
-            Until::Time(time_ms) if time_ms > replayed.newest.time_ms => Some(time_ms),
-            Until::Time(_) | Until::Revision(_) | Until::Newest => None,
+        let requested_ms = match self.until {
+            Until::Time(time_ms) => Some(time_ms),
+            Until::Revision(_) | Until::Newest => None,
         };
         let skipped = skipped.iter().map(ToString::to_string).collect();
-        Ok((Replay { replayed, skipped, missed_ms, unencrypted_until_ms: self.unencrypted_until_ms }, store))
+        Ok((Replay { replayed, skipped, requested_ms, unencrypted_until_ms: self.unencrypted_until_ms }, store))
     }
 
     /// Returns how many keys differ between `revision` and `end`, or `None` if the history does not go back
@@ -135,6 +138,22 @@ impl ArchiveSource {
     }
 }
 
+/// Warns that the state at `revision` may lack the changes of `interval`, and says how to get them.
+fn describe_untimed(interval: UntimedInterval, revision: i64) -> String {
+    let UntimedInterval { from_ms, to_ms, last_revision } = interval;
+    let from = format_time(from_ms);
+    let to = format_time(to_ms.next_multiple_of(1_000));
+    let by_revision = if last_revision > revision {
+        format!("choose by revision, from {revision} to {last_revision}, with --to-revision, or")
+    } else {
+        "they have no revisions that --to-revision could tell apart, so".to_owned()
+    };
+    format!(
+        "the archive has no times for the changes between {from} and {to}, so keys, users and roles may be older than \
+         requested; {by_revision} name the end of that interval to get all its changes"
+    )
+}
+
 /// Converts a replay error into a failure with a hint.
 fn with_hint(error: &ReplayError) -> Failure {
     let hint = match error {
@@ -143,7 +162,10 @@ fn with_hint(error: &ReplayError) -> Failure {
         }
         ReplayError::BadObject { object: Object::Segment(Position { revision, time_ms, .. }), .. } => {
             let until = format_time(*time_ms);
-            format!("everything up to {until} can still be restored, with --to-revision {revision}")
+            format!(
+                "everything up to {until} can still be restored, with --at; for the last keys, but the users and roles \
+                 of their revision, use --to-revision {revision}"
+            )
         }
         ReplayError::Empty(_) => {
             "restore from a backup file instead; `kvorum backup status` shows the progress of archiving"

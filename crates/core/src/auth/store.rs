@@ -208,6 +208,12 @@ impl AuthStore {
         Some(Self { min_login_revision: 0, hash: OnceLock::new(), ..self.clone() })
     }
 
+    /// Returns a number that grows with every change to users, roles or the authentication setting. The auth revision
+    /// alone misses that authentication is enabled.
+    pub fn version(&self) -> u64 {
+        self.revision.saturating_mul(2).saturating_add(u64::from(self.enabled))
+    }
+
     /// Returns the auth revision, which counts changes to the store.
     pub fn revision(&self) -> u64 {
         self.revision

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use kvorum::store::recovery::force_new_cluster::former_archive;
-use kvorum_archive::{Archive, ChainEnd, Mark, Position, Segment, SegmentHeader, Target};
+use kvorum_archive::{Archive, ChainEnd, Position, Sample, Segment, SegmentHeader, Target};
 use kvorum_cli::history::HistorySource as _;
 use kvorum_core::codec::Writer as _;
 
@@ -51,14 +51,19 @@ async fn append_idle(archive: &Archive, store: &Store, time_ms: u64) {
     let ChainEnd { position: begin, checksum: previous } = archive.end().await.unwrap().unwrap();
     let end = Position { time_ms: begin.time_ms + time_ms, ..begin };
     let (release, state_hash) = ("0.1.0".to_owned(), store.state_hash().1);
-    let header = SegmentHeader { node_id: 1, release, begin, end, state_hash, marks: Vec::new(), previous };
+    let header = SegmentHeader { node_id: 1, release, begin, end, state_hash, samples: Vec::new(), previous };
     archive.append(&Segment { header, entries: Vec::new().into() }).await.unwrap();
 }
 
 /// Makes `count` more changes and archives them.
 async fn ship(archive: &Archive, store: &Store, count: u64) {
+    ship_with(archive, store, count, |_| {}).await;
+}
+
+/// Like [`ship`], but lets `edit` change the samples.
+async fn ship_with(archive: &Archive, store: &Store, count: u64, edit: impl FnOnce(&mut Vec<Sample>)) {
     let ChainEnd { position: begin, checksum: previous } = archive.end().await.unwrap().unwrap();
-    let (mut end, mut marks, mut entries) = (begin, Vec::new(), Vec::new());
+    let (mut end, mut samples, mut entries) = (begin, Vec::new(), Vec::new());
     for _ in 0..count {
         let revision = store.revision() + 1;
         let (key, value) = (if revision % 2 == 0 { "a" } else { "b" }, revision.to_string());
@@ -68,10 +73,11 @@ async fn ship(archive: &Archive, store: &Store, count: u64) {
         session.put(key.into(), value.into(), 0).unwrap();
         session.commit().unwrap();
         end = Position { index: end.index + 1, revision, time_ms: end.time_ms + 1_000 };
-        marks.push(Mark { time_ms: end.time_ms, revision });
+        samples.push(Sample { time_ms: end.time_ms, revision, auth_version: 0, current_ms: end.time_ms });
     }
+    edit(&mut samples);
     let (release, state_hash) = ("0.1.0".to_owned(), store.state_hash().1);
-    let header = SegmentHeader { node_id: 1, release, begin, end, state_hash, marks, previous };
+    let header = SegmentHeader { node_id: 1, release, begin, end, state_hash, samples, previous };
     archive.append(&Segment { header, entries: entries.into() }).await.unwrap();
 }
 
@@ -107,6 +113,37 @@ fn archive_restores_to_point_in_time() {
     assert_eq!([value(&past.store, "a"), value(&past.store, "b")], ["8", "9"]);
     let times = [1, 2, 6, 9].map(|revision| past.times.time_of(revision));
     assert_eq!(times, [None, Some(NOON + 1_000), Some(NOON + 5_000), Some(NOON + 8_000)]);
+}
+
+#[test]
+fn restore_and_dry_run_name_an_interval_without_times() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = write_archive(dir.path(), ONE, NOON);
+    let archive = Target::open(text(&target), None).unwrap().archive(ONE);
+    let store = Store::open(&dir.path().join(format!("{ONE}-store")), &ENGINE_OPTIONS).unwrap();
+    // The node was down from revision 13 to revision 29, and its backlog fills two segments.
+    for _ in 0..2 {
+        run(ship_with(&archive, &store, 10, |samples| samples.retain(|it| !(13..30).contains(&it.revision))));
+    }
+
+    let data_dir = dir.path().join("data");
+    let within = ["--from", text(&target), "--at", "2030-01-01 12:00:20"];
+    for mode in [&["--dry-run"][..], &["--data-dir", text(&data_dir)]] {
+        let Report { lines, json } = restored(&[&within[..], mode].concat()).unwrap();
+        let note = json["warnings"][0].as_str().unwrap();
+        assert_eq!(json["revision"], 12);
+        assert!(note.contains("between 2030-01-01 12:00:11 UTC and 2030-01-01 12:00:29 UTC"), "{note}");
+        assert!(note.contains("from 12 to 30, with --to-revision"), "{note}");
+        assert!(lines.contains(&format!("note: {note}")), "{lines:?}");
+    }
+    let undo = archive_reader::ArchiveReader::open(&parsed(&within)).unwrap();
+    assert!(undo.origin().contains("has no times"), "{}", undo.origin());
+
+    for (target_option, revision) in [(["--at", "2030-01-01 12:00:29"], 30), (["--to-revision", "21"], 21)] {
+        let json =
+            restored(&[&["--from", text(&target), "--dry-run"][..], &target_option].concat()).unwrap().json;
+        assert_eq!(json!([json["revision"], json["warnings"]]), json!([revision, []]));
+    }
 }
 
 #[test]

@@ -175,7 +175,7 @@ async fn from_reads_all_clusters_without_a_node() {
             begin,
             end: Position { index: 9, revision: 7, time_ms: start_ms + HOUR },
             state_hash: 0,
-            marks: Vec::new(),
+            samples: Vec::new(),
             previous: String::new(),
         };
         archive.append(&Segment { header, entries: Bytes::from_static(b"entries") }).await.unwrap();
