@@ -82,12 +82,15 @@ impl Archive {
             segments.push(segment);
         }
 
-        // For each base, the first and last segment before the next base.
+        // For each base, the first and last segment before the next base, or before a lost segment.
         let mut ends: Vec<Option<(StoredObject, StoredObject)>> = vec![None; bases.len()];
+        let mut next_index = 0;
         for segment in resolve_forks(segments) {
             // Segments before the first base are leftovers of pruning.
-            let next = bases.partition_point(|base| base.begin <= segment.begin);
-            if let Some(ends) = ends.get_mut(next.wrapping_sub(1)) {
+            let nth = bases.partition_point(|base| base.begin <= segment.begin).wrapping_sub(1);
+            let (Some(base), Some(ends)) = (bases.get(nth), ends.get_mut(nth)) else { continue };
+            if segment.begin.index <= next_index.max(base.begin.index) {
+                next_index = next_index.max(segment.link.map_or(0, |link| link.end));
                 *ends = Some((ends.map_or(segment, |(first, _)| first), segment));
             }
         }

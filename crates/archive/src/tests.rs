@@ -310,6 +310,17 @@ async fn catalog_shows_gap_before_next_base() {
 }
 
 #[tokio::test]
+async fn catalog_ends_a_window_at_a_lost_segment() {
+    let (store, archive) = with_a_gap().await;
+    let checksum = archive.end().await.unwrap().unwrap().checksum;
+    archive.append(&segment(50, 55, &checksum)).await.unwrap();
+    for lost in [10, 45] {
+        store.delete(&segment_path(&archive, lost).await).await.unwrap();
+    }
+    assert_eq!(archive.catalog().await.unwrap().windows, [window(10, 10), window(20, 30), window(40, 45)]);
+}
+
+#[tokio::test]
 async fn chain_verification_accepts_gap_and_reports_hole() {
     let (store, archive) = with_a_gap().await;
     archive.verify_chain(&at(10)).await.unwrap();

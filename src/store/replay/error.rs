@@ -40,6 +40,8 @@ pub enum ReplayError {
         object: Object,
         /// What is wrong with it.
         reason: String,
+        /// The position up to which the log before it can be restored, if it is known.
+        intact_until: Option<Position>,
     },
     /// There is no base backup yet.
     #[error("the archive of cluster {0} is empty: it has no base backup yet")]
@@ -84,7 +86,16 @@ impl ReplayError {
     }
 
     pub(super) fn bad_object(cluster_id: &str, object: Object, reason: impl fmt::Display) -> Self {
-        Self::BadObject { cluster_id: cluster_id.to_owned(), object, reason: reason.to_string() }
+        let intact_until = match object {
+            Object::Base(_) => None,
+            Object::Segment(begin) => Some(begin),
+        };
+        Self::BadObject {
+            cluster_id: cluster_id.to_owned(),
+            object,
+            reason: reason.to_string(),
+            intact_until,
+        }
     }
 }
 

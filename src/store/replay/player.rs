@@ -235,13 +235,14 @@ impl Player {
 
     /// Returns the error for a segment that skips the entry `index`.
     fn missing_entry(&self, header: &SegmentHeader, index: u64) -> ReplayError {
-        let is_first_segment = self.ends.is_empty();
-        if is_first_segment {
+        let reached = self.ends.iter().map(|(end, _)| *end).max();
+        let (object, reason) = match reached {
+            Some(_) => (Object::Segment(header.begin), format!("the log up to it is missing entry {index}")),
             // Blame the base backup, because an earlier one may work.
-            let reason = format!("the log after it is missing entry {index}");
-            return ReplayError::bad_object(&self.cluster_id, Object::Base(self.begin), reason);
-        }
-        self.bad_segment(header, format!("it is missing log entry {index}"))
+            None => (Object::Base(self.begin), format!("the log after it is missing entry {index}")),
+        };
+        let intact_until = Some(reached.unwrap_or(self.begin));
+        ReplayError::BadObject { cluster_id: self.cluster_id.clone(), object, reason, intact_until }
     }
 
     fn bad_segment(&self, header: &SegmentHeader, reason: impl fmt::Display) -> ReplayError {

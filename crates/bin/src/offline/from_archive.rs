@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use kvorum::store::data_dir::create_dir;
-use kvorum::store::replay::{self, Object, ReplayError, Replayed, Until, UntimedInterval};
+use kvorum::store::replay::{self, ReplayError, Replayed, Until, UntimedInterval};
 use kvorum_archive::{Archive, Key, Position, Target, Window};
 use kvorum_cli::time_spec::{format_elapsed, format_time};
 use kvorum_core::error::StorageError;
@@ -160,7 +160,7 @@ fn with_hint(error: &ReplayError) -> Failure {
         ReplayError::OutOfRange { windows, .. } if !windows.is_empty() => {
             format!("{}; by default the latest state is restored", describe_windows(windows))
         }
-        ReplayError::BadObject { object: Object::Segment(Position { revision, time_ms, .. }), .. } => {
+        ReplayError::BadObject { intact_until: Some(Position { revision, time_ms, .. }), .. } => {
             let until = format_time(*time_ms);
             format!(
                 "everything up to {until} can still be restored, with --at; for the last keys, but the users and roles \

@@ -147,6 +147,28 @@ fn restore_and_dry_run_name_an_interval_without_times() {
 }
 
 #[test]
+fn lost_segment_error_offers_a_revision_that_can_be_restored() {
+    // The first segment, one in the middle, and the last one before a segment without entries.
+    for (lost, offered) in [(0, 1), (1, 6), (2, 11)] {
+        let dir = tempfile::tempdir().unwrap();
+        let target = write_archive(dir.path(), ONE, NOON);
+        let archive = Target::open(text(&target), None).unwrap().archive(ONE);
+        let store = Store::open(&dir.path().join(format!("{ONE}-store")), &ENGINE_OPTIONS).unwrap();
+        run(ship(&archive, &store, 5));
+        run(append_idle(&archive, &store, 60_000));
+        let log = target.join(ONE).join("log");
+        fs::remove_file(log.join(&names(&log)[lost])).unwrap();
+
+        let dry_run = |more: &[&str]| restored(&[&["--from", text(&target), "--dry-run"], more].concat());
+        for more in [&[][..], &["--at", "2030-01-01 12:01:00"]] {
+            let hint = dry_run(more).unwrap_err().hint.unwrap();
+            assert!(hint.ends_with(&format!("--to-revision {offered}")), "{lost}: {hint}");
+        }
+        assert_eq!(dry_run(&["--to-revision", &offered.to_string()]).unwrap().json["revision"], offered);
+    }
+}
+
+#[test]
 fn changed_keys_are_counted_up_to_given_end_revision() {
     let dir = tempfile::tempdir().unwrap();
     let (target, scratch) = (write_archive(dir.path(), ONE, NOON), dir.path().join("place"));
