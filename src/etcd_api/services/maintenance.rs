@@ -44,7 +44,13 @@ fn validate_downgrade(version: &str) -> Result<String, Status> {
     if minor.checked_sub(1).map(|below| (major, below)) != Some(target) {
         return Err(Status::invalid_argument("etcdserver: invalid downgrade target version"));
     }
-    Ok(format!("{major}.{minor}"))
+    Ok(cluster_version())
+}
+
+/// Returns the served etcd version without its patch number.
+fn cluster_version() -> String {
+    let (major, minor) = minor_version(ETCD_VERSION).expect("the served etcd version is valid");
+    format!("{major}.{minor}")
 }
 
 /// Parses the alarm type of a request. `None` means any alarm or no alarm, depending on the action.
@@ -225,9 +231,8 @@ impl Maintenance for Services {
                     "etcdserver: etcd cannot read Kvorum's storage format; migrate the data with a snapshot",
                 ));
             }
-            Ok(DowngradeAction::Cancel) => {
-                return Err(Status::failed_precondition("etcdserver: no inflight downgrade job"));
-            }
+            // Since 3.6, etcd succeeds even if no downgrade is in progress.
+            Ok(DowngradeAction::Cancel) => cluster_version(),
             Err(_) => return Err(Status::unknown("etcdserver: unknown method")),
         };
         let header = Some(self.context.current_header());
