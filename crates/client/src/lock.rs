@@ -41,7 +41,9 @@ impl Session {
     /// `LeaseLost` if the session expires or its key is deleted while waiting.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the key stays in the queue until the session ends.
+    /// If the future is dropped, as by a timeout, the key stays in the queue. It then **acquires the lock unnoticed**,
+    /// and blocks all other clients until the session ends. So afterwards, either call [`Self::end`], or call
+    /// [`Self::try_lock`], which leaves the queue or returns the ownership.
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Ownership, Error> {
         self.elect(name, Bytes::new()).await
     }
