@@ -49,6 +49,7 @@ async fn migration_preserves_revisions_history_and_leases() {
     let data = data.to_str().unwrap();
     let printed = cli.ok(&["restore", "--from", file, "--data-dir", data, "--keep-revisions"]).await;
     assert!(printed.contains("with grpc_addr for etcd's clients"), "{printed}");
+    assert!(!printed.contains("stop all nodes of the old cluster"), "a mirror needs its source: {printed}");
     new.node(1).start().await;
     new.leader().await;
     // The cluster has history from revision 1, but did not start out empty.

@@ -40,7 +40,7 @@ use super::ENGINE_OPTIONS;
 use super::data_loss::{Risk, assess_risk};
 use super::quorum_check::{node_config, objection};
 use super::report::{Failure, Report};
-use super::restore::next_steps;
+use super::restore::{STOP_OLD_CLUSTER, next_steps};
 use super::revision_bump::{revision_warnings, unseen_revision};
 use super::staleness::{compare_archive, last_write};
 
@@ -291,6 +291,7 @@ fn execute(
         );
     }
     lines.extend(chosen.former_member_warnings(fence));
+    lines.push(STOP_OLD_CLUSTER.to_owned());
     lines.extend(next_steps(
         chosen.data.root(),
         chosen.data.node_id(),

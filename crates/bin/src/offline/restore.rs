@@ -50,6 +50,10 @@ Exit codes:
   141  output pipe closed
 ";
 
+/// What must happen before a restored or recovered cluster starts, or a lock can have a holder in each cluster.
+pub(super) const STOP_OLD_CLUSTER: &str = "Before you start this node, stop all nodes of the old cluster, which would go on \
+     accepting writes and renewing leases. Then stop the clients that hold locks, or wait for the longest TTL of a lock.";
+
 /// Required options are checked here rather than by Clap, so that the error can include a hint.
 const USAGE: &str = "kvorum restore --from <FILE-OR-TARGET> --data-dir <DIR> [OPTIONS]";
 
@@ -229,11 +233,12 @@ impl Restored {
 
         match &args.data_dir {
             Some(dir) if !args.dry_run => {
-                lines.push(if args.source.keep_revisions {
-                    format!("revision kept at {bumped}; only `kvorum migrate` may write to this cluster until the cutover")
+                if args.source.keep_revisions {
+                    lines.push(format!("revision kept at {bumped}; only `kvorum migrate` may write to this cluster until the cutover"));
                 } else {
-                    format!("revision bumped to {bumped}; clients must resynchronize, and those that held locks must restart")
-                });
+                    lines.push(format!("revision bumped to {bumped}; clients must resynchronize, and those that held locks must restart"));
+                    lines.push(STOP_OLD_CLUSTER.to_owned());
+                }
                 lines.extend(next_steps(
                     dir,
                     args.id,
