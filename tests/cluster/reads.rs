@@ -121,7 +121,7 @@ async fn long_reads_time_out_without_blocking_short_reads() {
     for _ in 0..32 {
         TcpStream::connect(addr).await.unwrap().write_all(request.as_bytes()).await.unwrap();
     }
-    let deadline = [("x-kvorum-timeout-ms", "3000")];
+    let deadline = [("x-kvorum-timeout-ms", "300")];
     let long = async {
         cluster.http.call("POST", addr, "/v1/txn", &deadline, body.clone()).await.error(504, "timeout")
     };
