@@ -52,7 +52,7 @@ Exit codes:
 
 /// What must happen before a restored or recovered cluster starts, or a lock can have a holder in each cluster.
 pub(super) const STOP_OLD_CLUSTER: &str = "Before you start this node, stop all nodes of the old cluster, which would go on \
-     accepting writes and renewing leases. Then stop the clients that hold locks, or wait for the longest TTL of a lock.";
+     accepting writes and renewing leases. Then stop the clients that hold locks, or wait until they have stepped down.";
 
 /// Required options are checked here rather than by Clap, so that the error can include a hint.
 const USAGE: &str = "kvorum restore --from <FILE-OR-TARGET> --data-dir <DIR> [OPTIONS]";

@@ -79,7 +79,7 @@ cutover has succeeded, in either direction:
 
   1. Stop all members of the old cluster, before any client switches.
   2. Switch the clients that hold locks, such as Patroni's primary. If you do not know them,
-     wait instead until the longest TTL of a lock has passed since step 1.
+     wait instead for the longest TTL of a lock, and five seconds more, from step 1.
   3. Switch the other clients.
 
 Clients that still use the old cluster then get `etcdserver: corrupt cluster`. Nothing is

@@ -22,8 +22,9 @@ pub(super) fn switch_order(endpoints: &[String]) -> [String; 3] {
     [
         "Stop all members of the old cluster, before any client switches.".to_owned(),
         format!(
-            "Switch the clients that hold locks, such as Patroni's primary, to {}. If you do not know them, wait \
-             instead until the longest TTL of a lock has passed since that stop.",
+            "Switch the clients that hold locks, such as Patroni's primary, to {}. If a lock's TTL has passed since \
+             the cutover, stop all of them before you switch any. If you do not know them, wait instead \
+             for the longest TTL of a lock, and five seconds more, from that stop.",
             endpoints.join(",")
         ),
         "Then switch the other clients. The revisions that they have seen remain valid.".to_owned(),
