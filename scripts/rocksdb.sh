@@ -47,6 +47,8 @@ FLAGS=(
     -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX
     -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT
     -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
+    # The crate omits this one. Without it, the block cache is not charged for the rounding of the allocator.
+    -DROCKSDB_MALLOC_USABLE_SIZE
 )
 case $ARCH in
     x86_64) FLAGS+=(-march=x86-64-v2 -mpclmul) ;;

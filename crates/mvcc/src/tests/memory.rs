@@ -99,3 +99,21 @@ fn shrunk_write_buffer_limits_the_sum_of_the_column_families() {
     store.shared.db.wait_for_background_work();
     assert!(store.disk_bytes() > before + MIB);
 }
+
+#[test]
+fn cache_is_charged_for_what_the_allocator_hands_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), &EngineOptions::default()).unwrap();
+    let mut charges = Vec::new();
+    for number in 0..3 {
+        put_all(&store, number..number + 1, &vec![7; 4_097 + number as usize].into());
+    }
+    store.flush().unwrap();
+    for number in 0..3 {
+        let before = store.memory_bytes().block_cache;
+        store.get(&key(number), None).unwrap();
+        charges.push(store.memory_bytes().block_cache - before);
+    }
+    // The first read also caches blocks. No allocator has a size class between the other two lengths.
+    assert_eq!(charges[1], charges[2]);
+}
