@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use kvorum_core::NodeId;
 use kvorum_core::command::{Alarm, AlarmKind, Command, Write};
-use kvorum_core::error::{Error, StorageError};
+use kvorum_core::error::Error;
 use openraft::Instant as _;
 use tokio::time::Instant;
 

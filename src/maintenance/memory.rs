@@ -1,4 +1,4 @@
-//! Fits the state's block cache to its size, and its write buffer to the space that is left.
+//! Fits the state's block cache to its live data, and its write buffer to the space that is left.
 //!
 //! This is not part of the disk checks, which must not wait while RocksDB saves its options.
 

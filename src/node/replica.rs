@@ -179,7 +179,6 @@ pub async fn start_replica(
     let disk_read_threads = config.storage.host.disk_read_threads(config.limits.max_value_bytes);
     let engine = EngineOptions {
         prefetch_threads: disk_read_threads,
-        cache_follows_data: config.storage.has_default_block_cache,
         ..EngineOptions::new(config.storage.block_cache_bytes, write_buffer_bytes)
     };
 

@@ -254,9 +254,7 @@ impl Config {
     }
 
     fn from_given(given: Options) -> Result<Self, ConfigError> {
-        let has_default_block_cache = given.block_cache_bytes.is_none();
-        let config = Self::from_options(&effective(given))?;
-        Ok(Self { storage: StorageConfig { has_default_block_cache, ..config.storage }, ..config })
+        Self::from_options(&effective(given))
     }
 
     fn from_options(options: &Options) -> Result<Self, ConfigError> {

@@ -17,8 +17,6 @@ pub struct StorageConfig {
     pub raft_log_cache_bytes: usize,
     /// Maximum size of the read cache for the state; a quarter of it, up to 32 MiB, holds recently written records.
     pub block_cache_bytes: usize,
-    /// Whether no option has set that size. The node then uses only as much of it as the state could fill.
-    pub has_default_block_cache: bool,
     /// Write buffer (memtable) size for the state.
     pub write_buffer_bytes: usize,
     /// Bytes kept free on the data directory's disk; zero disables the reserve. If `None`, it grows with the state.
@@ -50,8 +48,6 @@ impl StorageConfig {
             host,
             raft_log_cache_bytes: named!(options.raft_log_cache_bytes).size(1 << 20..=1 << 40)?,
             block_cache_bytes: named!(options.block_cache_bytes).size(1 << 20..=1 << 40)?,
-            // The options already include the defaults, so only `Config::from_given` can tell.
-            has_default_block_cache: false,
             write_buffer_bytes: named!(options.write_buffer_bytes).size(1 << 20..=1 << 40)?,
             disk_reserve_bytes: if options.disk_reserve_bytes.is_some() {
                 Some(named!(options.disk_reserve_bytes).bytes(0..=1 << 50)?)

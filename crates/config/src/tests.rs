@@ -751,11 +751,7 @@ fn printed_configuration_round_trips() {
     let printed = Config::print(node(&flags)).expect("valid");
     let (_dir, path) = file(&printed);
     let read = Config::load(args(&["--config", &path])).expect("the printed file is valid");
-
-    // The file sets the size of the cache, which the flags left to the host.
-    let mut expected = Config::load(node(&flags)).expect("valid");
-    expected.storage.has_default_block_cache = false;
-    assert_eq!(read, expected);
+    assert_eq!(read, Config::load(node(&flags)).expect("valid"));
 }
 
 #[test]
@@ -773,14 +769,4 @@ fn either_retention_option_keeps_the_log_from_growing_with_the_state() {
     assert_eq!(retention(&[]), (20_000, 64 << 20, true));
     assert_eq!(retention(&["--raft-log-entries-to-keep", "20000"]), (20_000, 64 << 20, false));
     assert_eq!(retention(&["--raft-log-bytes-to-keep", "1MiB"]), (20_000, 1 << 20, false));
-}
-
-#[test]
-fn explicit_block_cache_is_not_limited_to_the_size_of_the_state() {
-    let default = load(&[]).expect("valid").storage;
-    assert!(default.has_default_block_cache);
-    for bytes in [3 << 30, default.block_cache_bytes] {
-        let storage = load(&["--block-cache-bytes", &bytes.to_string()]).expect("valid").storage;
-        assert_eq!((storage.block_cache_bytes, storage.has_default_block_cache), (bytes, false));
-    }
 }

@@ -7,14 +7,16 @@
 //! An unfinished load guarantees nothing: the caller must discard the directory.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 
 use kvorum_core::error::StorageError;
 
 use crate::engine::{Batch, ColumnFamily, Scan};
 use crate::lease::store_attachment;
+use crate::live_values::LiveValueBytes;
 use crate::schema::{
     self, CHANGES, CURRENT, ChangeKind, HEAD_KEY, Head, LARGE_VALUE_BYTES, LEASE_KEYS, META, OLDEST_REVISION,
-    RecordCodec as _, StoredChange, StoredValue, VALUES, corrupt_record,
+    RecordCodec as _, StoredChange, VALUES, corrupt_record,
 };
 use crate::shared::{Shared, WriteGuard};
 use crate::{Record, Store};
@@ -35,6 +37,7 @@ pub struct BulkLoader<'a> {
     hash: u64,
     /// Number of live keys.
     keys: u64,
+    live_values: LiveValueBytes,
     /// The revision whose changes are kept for watches, and how many it has so far.
     watchable: Option<(i64, u32)>,
     scratch: Vec<u8>,
@@ -46,8 +49,7 @@ pub struct BulkLoader<'a> {
 struct LoadedRecord {
     mod_revision: i64,
     lease: i64,
-    /// Whether its value is stored separately.
-    is_separate: bool,
+    value_bytes: usize,
 }
 
 impl Store {
@@ -79,6 +81,7 @@ impl Store {
             pending: HashMap::new(),
             hash: Head::EMPTY.hash,
             keys: 0,
+            live_values: LiveValueBytes::default(),
             watchable: None,
             scratch: Vec::new(),
             _guard: guard,
@@ -113,7 +116,7 @@ impl BulkLoader<'_> {
 
         let before = self.loaded_record(key)?;
         // Delete first, because an earlier change of the same revision may have used the same value key.
-        if let Some(before) = before.filter(|before| before.is_separate) {
+        if let Some(before) = before.filter(|before| before.value_bytes >= LARGE_VALUE_BYTES) {
             self.batch.delete(self.values, &schema::value_key(before.mod_revision, key));
         }
         match record {
@@ -138,8 +141,9 @@ impl BulkLoader<'_> {
         let loaded = record.map(|record| LoadedRecord {
             mod_revision: record.mod_revision,
             lease: record.lease,
-            is_separate: record.value.len() >= LARGE_VALUE_BYTES,
+            value_bytes: record.value.len(),
         });
+        self.live_values.count(before.map(|it| it.value_bytes), loaded.map(|it| it.value_bytes));
         self.pending.insert(key.into(), loaded);
 
         if self.batch.size_in_bytes() >= BATCH_BYTES {
@@ -163,8 +167,11 @@ impl BulkLoader<'_> {
         }
         let Some(stored) = self.shared.db.get(self.current, key)? else { return Ok(None) };
         let (record, value) = Record::decode(&stored).map_err(corrupt_record)?;
-        let is_separate = matches!(value, StoredValue::Separate(_));
-        Ok(Some(LoadedRecord { mod_revision: record.mod_revision, lease: record.lease, is_separate }))
+        Ok(Some(LoadedRecord {
+            mod_revision: record.mod_revision,
+            lease: record.lease,
+            value_bytes: value.len(),
+        }))
     }
 
     /// Finishes the load at `revision`, which must not precede the last change, and returns the number of
@@ -186,7 +193,9 @@ impl BulkLoader<'_> {
         }
         let head = Head { revision, hash: self.hash, compacted: revision };
         self.batch.put(self.shared.family(META), HEAD_KEY, &head.encode());
+        self.live_values.add_to(&mut self.batch, self.shared.family(META));
         self.shared.commit(self.batch, head, None, None)?;
+        self.shared.live_value_bytes.store(self.live_values.0, Ordering::Relaxed);
         Ok(self.keys)
     }
 }

@@ -57,6 +57,7 @@ mod lease;
 mod lease_limit;
 mod list_changes;
 mod list_versions;
+mod live_values;
 mod pinned_view;
 mod prefetch;
 mod quota;

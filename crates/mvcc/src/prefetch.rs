@@ -49,7 +49,7 @@ impl Prefetcher {
         Self {
             permits: Arc::new(Semaphore::new(threads)),
             max_threads: threads,
-            window_bytes: (options.block_cache_bytes / 2).min(MAX_WINDOW_BYTES),
+            window_bytes: (options.block_cache_bytes / 4).min(MAX_WINDOW_BYTES),
             last_wait: Mutex::new(None),
         }
     }

@@ -19,6 +19,7 @@ use kvorum_core::error::StorageError;
 
 use crate::engine::Batch;
 use crate::lease::store_attachment;
+use crate::live_values::LiveValueBytes;
 use crate::schema::{
     self, CHANGES, CURRENT, HEAD_KEY, HISTORY, Head, IDEMPOTENCY, LEASE_KEYS, LEASES, META, RecordCodec as _,
     StoredChange, StoredValue, VALUES, corrupt_change, corrupt_record,
@@ -52,7 +53,7 @@ impl Store {
         let mut changes = shared.db.cursor(shared.family(CHANGES), shared.head().changes_after(revision));
         changes.last()?;
         loop {
-            let mut undo = UndoBatch::new(self);
+            let mut undo = UndoBatch::new(self)?;
             while let Some((position, stored)) = changes.entry()
                 && !undo.is_full()
             {
@@ -119,6 +120,7 @@ struct UndoBatch<'a> {
     store: &'a Store,
     batch: Batch,
     keys: BTreeMap<Vec<u8>, RestoredKey>,
+    live_values: LiveValueBytes,
     /// The number and total size of the changes.
     changes: usize,
     bytes: usize,
@@ -133,8 +135,9 @@ struct RestoredKey {
 }
 
 impl<'a> UndoBatch<'a> {
-    fn new(store: &'a Store) -> Self {
-        Self { store, batch: Batch::new(), keys: BTreeMap::new(), changes: 0, bytes: 0 }
+    fn new(store: &'a Store) -> Result<Self, StorageError> {
+        let live_values = LiveValueBytes::load(&store.shared.db)?;
+        Ok(Self { store, batch: Batch::new(), keys: BTreeMap::new(), live_values, changes: 0, bytes: 0 })
     }
 
     fn is_full(&self) -> bool {
@@ -178,16 +181,15 @@ impl<'a> UndoBatch<'a> {
         if let Some((_, StoredValue::Separate(_))) = written {
             self.batch.delete(shared.family(VALUES), &schema::value_key(main, &key));
         }
-        if let Some(replaced) = stored.replaced {
-            let (record, _) = Record::decode(replaced).map_err(corrupt_record)?;
-            if history::is_indexed(kind, sub, &record) {
-                let mut index_key = Vec::new();
-                schema::history_key(&mut index_key, &key, main);
-                self.batch.delete(shared.family(HISTORY), &index_key);
-            }
+        let replaced = stored.replaced.map(Record::decode).transpose().map_err(corrupt_record)?;
+        if replaced.as_ref().is_some_and(|(record, _)| history::is_indexed(kind, sub, record)) {
+            let mut index_key = Vec::new();
+            schema::history_key(&mut index_key, &key, main);
+            self.batch.delete(shared.family(HISTORY), &index_key);
         }
         self.batch.delete(shared.family(CHANGES), position);
 
+        self.live_values.count(written.map(|(_, value)| value.len()), replaced.map(|(_, value)| value.len()));
         self.changes += 1;
         self.bytes += value.len();
         Ok(())
@@ -195,7 +197,7 @@ impl<'a> UndoBatch<'a> {
 
     /// Returns the write batch, which writes each key once.
     fn into_batch(self) -> Result<Batch, StorageError> {
-        let Self { store, mut batch, keys, .. } = self;
+        let Self { store, mut batch, keys, live_values, .. } = self;
         let shared = &*store.shared;
         let current = shared.family(CURRENT);
         let lease_keys = shared.family(LEASE_KEYS);
@@ -218,6 +220,7 @@ impl<'a> UndoBatch<'a> {
             };
             store_attachment(&mut batch, lease_keys, &key, before, lease);
         }
+        live_values.add_to(&mut batch, shared.family(META));
         Ok(batch)
     }
 }

@@ -54,6 +54,8 @@ pub(super) const HEAD_KEY: &[u8] = b"head";
 pub(super) const LEASE_CLOCK_KEY: &[u8] = b"lease_clock";
 /// Metadata key of the [copied bytes](crate::Store::copied_bytes); initially absent.
 pub(super) const COPIED_BYTES_KEY: &[u8] = b"copied_bytes";
+/// Metadata key of the [size of the current large values](crate::live_values); absent while it is zero.
+pub(super) const LIVE_VALUE_BYTES_KEY: &[u8] = b"live_value_bytes";
 /// Metadata key of the one-byte feature level; initially absent.
 pub(super) const FEATURE_LEVEL_KEY: &[u8] = b"feature_level";
 /// Metadata key of the active alarms.

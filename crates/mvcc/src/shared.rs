@@ -46,6 +46,8 @@ pub(super) struct Shared {
     pub(super) feature_level: AtomicU8,
     /// The copied bytes as of the last visible batch.
     pub(super) copied_bytes: AtomicU64,
+    /// The [size of the current large values](crate::live_values) as of the last visible batch.
+    pub(super) live_value_bytes: AtomicU64,
     /// See [`crate::Store::deletion_progress`].
     pub(super) deletion_progress: AtomicU64,
     /// The highest number of a blob file that is not to be merged with others.

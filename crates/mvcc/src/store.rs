@@ -16,6 +16,7 @@ use crate::alarm::Alarms;
 use crate::compaction::{Reclaimer, initial_obsolete_bytes};
 use crate::count_cache::CountCache;
 use crate::engine::{Batch, Db, Wal};
+use crate::live_values::LiveValueBytes;
 use crate::prefetch::Prefetcher;
 use crate::quota;
 use crate::record_cache::RecordCache;
@@ -75,7 +76,8 @@ impl Store {
         let gaps = schema::decode_gaps(
             db.get(db.family(schema::META), schema::REVISION_GAPS_KEY)?.as_deref().unwrap_or_default(),
         );
-        db.fit_cache(db.family(schema::CURRENT));
+        let LiveValueBytes(live_value_bytes) = LiveValueBytes::load(&db)?;
+        db.divide_cache(live_value_bytes);
 
         Ok(Self {
             shared: Arc::new(Shared {
@@ -92,6 +94,7 @@ impl Store {
                 quotas: ArcSwap::from_pointee(quotas),
                 feature_level: AtomicU8::new(feature_level),
                 copied_bytes,
+                live_value_bytes: AtomicU64::new(live_value_bytes),
                 deletion_progress: AtomicU64::new(0),
                 merged_blob_files: AtomicU64::new(0),
                 write_lock: Mutex::default(),
@@ -223,13 +226,13 @@ impl Store {
         self.shared.db.memory()
     }
 
-    /// Fits a block cache that [follows the data](EngineOptions::cache_follows_data) to the size of the store, and a large
+    /// Fits the cache of large values to those of the current keys, and a large
     /// write buffer to the `headroom_bytes` by which the store may still grow. Call it about once a second. Blocks.
     ///
     /// # Errors
     /// [`StorageError::Database`] if RocksDB cannot save its options file. The new sizes apply nevertheless.
     pub fn fit_memory(&self, headroom_bytes: u64) -> Result<(), StorageError> {
-        self.shared.db.fit_cache(self.shared.family(schema::CURRENT));
+        self.shared.db.divide_cache(self.shared.live_value_bytes.load(Ordering::Relaxed));
         self.shared.db.fit_write_buffer(headroom_bytes)
     }
 

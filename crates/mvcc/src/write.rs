@@ -30,6 +30,7 @@ use crate::engine::{Batch, ColumnFamily};
 use crate::gaps::Gaps;
 use crate::large_values::LazyRecord;
 use crate::lease::LeaseDelta;
+use crate::live_values::LiveValueBytes;
 use crate::quota::QuotaDelta;
 use crate::range::{Source, Visitor};
 use crate::schema::{self, ChangeKind, HEAD_KEY, Head};
@@ -110,6 +111,7 @@ pub struct WriteSession<'a> {
 pub(super) struct MetaDelta {
     /// See [`WriteSession::copied_bytes`].
     pub(super) copied_bytes: u64,
+    live_values: LiveValueBytes,
     /// The active alarms, if a command raised or disarmed one.
     pub(super) alarms: Option<Alarms>,
     /// The feature level, if a command raised it.
@@ -152,6 +154,7 @@ impl<'a> WriteSession<'a> {
             quotas: QuotaDelta::new(shared),
             meta: MetaDelta {
                 copied_bytes: shared.copied_bytes.load(Ordering::Acquire),
+                live_values: LiveValueBytes(shared.live_value_bytes.load(Ordering::Relaxed)),
                 alarms: None,
                 feature_level: None,
             },
@@ -395,6 +398,9 @@ impl<'a> WriteSession<'a> {
                 &self.meta.copied_bytes.to_le_bytes(),
             );
         }
+        if self.meta.live_values.0 != self.shared.live_value_bytes.load(Ordering::Relaxed) {
+            self.meta.live_values.add_to(&mut self.batch, self.families.meta);
+        }
         Ok(())
     }
 
@@ -410,6 +416,7 @@ impl<'a> WriteSession<'a> {
             self.shared.feature_level.store(level, Ordering::Release);
         }
         self.shared.copied_bytes.store(self.meta.copied_bytes, Ordering::Release);
+        self.shared.live_value_bytes.store(self.meta.live_values.0, Ordering::Relaxed);
 
         // These hints describe the committed state, so the next session gets them only if the write succeeded.
         self.hints.lease_key_gaps = lease_key_gaps;

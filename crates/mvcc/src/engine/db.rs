@@ -400,7 +400,7 @@ impl Db {
     /// Returns the current memory usage.
     pub fn memory(&self) -> MemoryUsage {
         MemoryUsage {
-            block_cache: self.tuning.cache_bytes(),
+            block_cache: self.tuning.cache.used_bytes(),
             write_buffers: self.sum_property(CUR_SIZE_ALL_MEM_TABLES),
             table_readers: self.sum_property(ESTIMATE_TABLE_READERS_MEM),
         }

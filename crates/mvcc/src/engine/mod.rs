@@ -6,6 +6,7 @@
 //! is unknown. Memory use is bounded by [`EngineOptions`], independent of the amount of data.
 
 mod batch;
+mod cache;
 mod column_family;
 mod cursor;
 mod db;

@@ -1,22 +1,20 @@
 //! `RocksDB` tuning, with the reason for each setting.
 
-use std::ops::RangeInclusive;
-
 use kvorum_core::fd_limit::FdBudget;
-use parking_lot::Mutex;
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, CompactionPri,
-    DBCompressionType, DataBlockIndexType, InfoLogger, LogLevel, LruCacheOptions, Options,
-    WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, CompactionPri, DBCompressionType,
+    DataBlockIndexType, InfoLogger, LogLevel, Options, WriteBufferManager,
 };
+
+use super::cache::BlockCache;
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
 /// A block cache of up to this size holds only what was read. A larger one also receives new blocks of
-/// [`Workload::HotLookup`], and can [grow with the data](EngineOptions::cache_follows_data).
-const SMALL_CACHE_BYTES: usize = 128 * MIB;
+/// [`Workload::HotLookup`].
+pub(super) const SMALL_CACHE_BYTES: usize = 128 * MIB;
 /// A larger write buffer [shrinks to this](super::Db::fit_write_buffer) while space is short.
 pub(super) const SMALL_WRITE_BUFFER_BYTES: usize = 32 * MIB;
 /// Maximum target size of the level below L0. A compaction of L0 rewrites all of it, and meanwhile needs as much again on
@@ -27,11 +25,6 @@ const MAX_BASE_FILE_BYTES: usize = 16 * MIB;
 /// Size of a memtable's Bloom filter, relative to the memtable.
 const MEMTABLE_FILTER_RATIO: f64 = 0.02;
 
-/// Minimum size of a shard of the block cache. A block that exceeds its shard is read again for every use, however empty
-/// the cache is. This is several times the largest value that the default limits allow.
-const MIN_SHARD_BYTES: usize = 6 * MIB;
-/// Maximum number of shards, as in RocksDB's default.
-const MAX_SHARDS: usize = 64;
 /// Target size of a partition of an index or a filter. It exceeds the default key size limit, because a partition that
 /// is full after one key makes the top-level index as large as the whole index.
 const PARTITION_BYTES: usize = 5 * KIB;
@@ -82,10 +75,8 @@ fn set_by_name(options: &mut Options, option: &str) {
 /// one good value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineOptions {
-    /// Maximum size of the cache for data blocks, indexes and filters.
+    /// Maximum size of the cache for data blocks, indexes, filters and large values.
     pub block_cache_bytes: usize,
-    /// Whether a large cache starts small, and [grows](super::Db::fit_cache) with the database.
-    pub cache_follows_data: bool,
     /// Total memtable size across all column families before a flush. Usage can reach three times this while
     /// a flush is slow.
     pub write_buffer_bytes: usize,
@@ -105,7 +96,6 @@ impl EngineOptions {
     pub const fn new(block_cache_bytes: usize, write_buffer_bytes: usize) -> Self {
         Self {
             block_cache_bytes,
-            cache_follows_data: false,
             write_buffer_bytes,
             auto_compaction: true,
             prefetch_threads: 0,
@@ -175,9 +165,8 @@ pub struct ReadStats {
 
 /// The options and block cache shared by all column families.
 pub(super) struct Tuning {
-    cache: Cache,
-    /// The bounds of the cache's capacity. Locked while it is resized.
-    cache_limits: Mutex<RangeInclusive<usize>>,
+    pub(super) cache: BlockCache,
+    is_cache_large: bool,
     /// Holds the statistics, which all copies of these options share.
     base: Options,
     /// Flushes when all memtables together reach its size, which is at most `write_buffer_bytes`.
@@ -188,14 +177,6 @@ pub(super) struct Tuning {
 
 impl Tuning {
     pub(super) fn new(options: &EngineOptions) -> Self {
-        let max_cache_bytes = options.block_cache_bytes;
-        let min_cache_bytes =
-            if options.cache_follows_data { max_cache_bytes.min(SMALL_CACHE_BYTES) } else { max_cache_bytes };
-        let shards = (min_cache_bytes / MIN_SHARD_BYTES).clamp(1, MAX_SHARDS);
-        let mut lru = LruCacheOptions::default();
-        lru.set_capacity(min_cache_bytes);
-        lru.set_num_shard_bits(shards.ilog2().cast_signed());
-
         let write_buffer_bytes = options.write_buffer_bytes.max(256 * KIB);
         let mut base = options_with_checksums();
         base.set_advise_random_on_open(!options.reads_ahead);
@@ -203,8 +184,8 @@ impl Tuning {
         base.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
         Self {
             base,
-            cache: Cache::new_lru_cache_opts(&lru),
-            cache_limits: Mutex::new(min_cache_bytes..=max_cache_bytes),
+            cache: BlockCache::new(options.block_cache_bytes),
+            is_cache_large: options.block_cache_bytes > SMALL_CACHE_BYTES,
             write_buffer: WriteBufferManager::new_write_buffer_manager(write_buffer_bytes, false),
             write_buffer_bytes,
             auto_compaction: options.auto_compaction,
@@ -243,7 +224,7 @@ impl Tuning {
     /// Returns the table options that all workloads share.
     fn table(&self) -> BlockBasedOptions {
         let mut table = versioned_table_options();
-        table.set_block_cache(&self.cache);
+        table.set_block_cache(&self.cache.blocks);
         // Indexes and filters grow with the number of keys, so charge them to the high-priority part of the
         // block cache instead of holding them outside it.
         table.set_cache_index_and_filter_blocks(true);
@@ -323,7 +304,7 @@ impl Tuning {
                 options.set_min_blob_size(0);
                 options.set_blob_file_size(BLOB_FILE_BYTES);
                 options.set_blob_compression_type(DBCompressionType::Lz4);
-                options.set_blob_cache(&self.cache);
+                options.set_blob_cache(&self.cache.values);
                 compact_tombstones(&mut options);
             }
             Workload::Metadata => {
@@ -337,7 +318,7 @@ impl Tuning {
         options.set_block_based_table_factory(&table);
 
         // This modifies the table factory, so it comes last.
-        if workload == Workload::HotLookup && *self.cache_limits.lock().end() > SMALL_CACHE_BYTES {
+        if workload == Workload::HotLookup && self.is_cache_large {
             set_by_name(&mut options, PREPOPULATE_OPTION);
         }
         options
@@ -349,20 +330,6 @@ impl Tuning {
         MEMTABLE_FILTER_RATIO / growth.max(1.0)
     }
 
-    /// Sets the capacity of the cache to `extra_bytes` above its minimum, up to its maximum.
-    pub(super) fn resize_cache(&self, extra_bytes: usize) {
-        let limits = self.cache_limits.lock();
-        self.cache.clone().set_capacity(limits.start().saturating_add(extra_bytes).min(*limits.end()));
-    }
-
-    /// Shrinks a large cache for good.
-    pub(super) fn shrink_cache(&self) {
-        let mut limits = self.cache_limits.lock();
-        let bytes = SMALL_CACHE_BYTES.min(*limits.end());
-        *limits = bytes..=bytes;
-        self.cache.clone().set_capacity(bytes);
-    }
-
     pub(super) fn read_stats(&self) -> ReadStats {
         let count = |ticker| self.base.get_ticker_count(ticker);
         ReadStats {
@@ -370,11 +337,6 @@ impl Tuning {
             cache_misses: count(Ticker::BlockCacheMiss) + count(Ticker::BlobDbCacheMiss),
             file_bytes: count(Ticker::LastLevelReadBytes) + count(Ticker::NonLastLevelReadBytes),
         }
-    }
-
-    /// Returns the block cache usage in bytes.
-    pub(super) fn cache_bytes(&self) -> u64 {
-        self.cache.get_usage() as u64
     }
 }
 

@@ -64,7 +64,7 @@ fn far_apart() -> impl Iterator<Item = u64> {
 #[tokio::test]
 async fn writer_prefetches_one_window_of_records_at_a_time() {
     let dir = store_with_values_of(500);
-    let store = Store::open(dir.path(), &EngineOptions { block_cache_bytes: 2 << 20, ..options() }).unwrap();
+    let store = Store::open(dir.path(), &EngineOptions { block_cache_bytes: 4 << 20, ..options() }).unwrap();
     let expected = Box::new(far_apart().map(key).collect());
     let mut session = store.begin();
     session.expect_keys(&expected);

@@ -4,8 +4,7 @@ use super::read_cost::{bytes_read, scattered};
 use super::*;
 
 const MIB: u64 = 1 << 20;
-const LARGE: EngineOptions =
-    EngineOptions { cache_follows_data: true, ..EngineOptions::new(2 << 30, 128 << 20) };
+const LARGE: EngineOptions = EngineOptions::new(2 << 30, 128 << 20);
 
 fn key(number: u64) -> Bytes {
     scattered(number).to_vec().into()
@@ -43,7 +42,7 @@ fn only_a_large_cache_receives_records_as_they_are_flushed_and_compacted() {
 }
 
 #[test]
-fn large_cache_grows_with_the_files_until_it_is_shrunk() {
+fn large_cache_grows_with_the_live_values_until_it_is_shrunk() {
     const VALUES: u64 = 160;
     let value = incompressible_mebibyte();
     let dir = tempfile::tempdir().unwrap();
@@ -65,6 +64,64 @@ fn large_cache_grows_with_the_files_until_it_is_shrunk() {
     store.shrink_cache();
     store.fit_memory(u64::MAX).unwrap();
     assert!(cached_mebibytes() <= 128);
+}
+
+#[test]
+fn replaced_and_deleted_values_do_not_fill_the_cache() {
+    const VALUES: u64 = 20;
+    let value = incompressible_mebibyte();
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), &LARGE).unwrap();
+    put_all(&store, 0..VALUES, &value);
+    for half in [0..VALUES / 2, VALUES / 2..VALUES].into_iter().cycle().take(8) {
+        put_all(&store, half, &value);
+        store.flush().unwrap();
+        store.fit_memory(u64::MAX).unwrap();
+        let read_all = || (0..VALUES).for_each(|number| drop(store.get(&key(number), None).unwrap()));
+        read_all();
+        assert_eq!(bytes_read(&store, read_all), 0, "the live values are cached");
+        assert!(store.memory_bytes().block_cache <= 2 * VALUES * MIB);
+    }
+
+    let mut session = store.begin();
+    (0..VALUES).for_each(|number| assert!(session.delete(key(number)).unwrap().is_some()));
+    session.commit().unwrap();
+    store.fit_memory(u64::MAX).unwrap();
+    assert!(store.memory_bytes().block_cache <= 9 * MIB);
+}
+
+#[test]
+fn live_value_bytes_follow_writes_rewinds_and_bulk_loads() {
+    let live_bytes = |store: &Store| crate::live_values::LiveValueBytes::load(&store.shared.db).unwrap().0;
+    let value = |length| Bytes::from(vec![7; length]);
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), &LARGE).unwrap();
+    let mut expected = vec![(store.revision(), 0)];
+    for (keys, length, bytes) in
+        [(0..3, 2_000, 6_000), (1..2, 1_023, 4_000), (1..3, 1_024, 4_048), (0..3, 0, 0)]
+    {
+        put_all(&store, keys, &value(length));
+        assert_eq!(live_bytes(&store), bytes);
+        expected.push((store.revision(), bytes));
+    }
+    store.close().unwrap();
+    for (revision, bytes) in expected.into_iter().rev() {
+        let store = Store::open(dir.path(), &LARGE).unwrap();
+        store.rewind(revision).unwrap();
+        assert_eq!(live_bytes(&store), bytes, "at revision {revision}");
+        store.close().unwrap();
+    }
+
+    let (_dir, store) = fresh();
+    let mut loader = store.bulk_load().unwrap();
+    for (revision, name, length) in [(2, "a", 5_000), (3, "b", 2_000), (4, "a", 3_000)] {
+        let record =
+            Record { value: value(length), create_revision: 2, mod_revision: revision, version: 1, lease: 0 };
+        loader.load(revision, 0, name.as_bytes(), Some(&record)).unwrap();
+    }
+    loader.finish(4).unwrap();
+    put_all(&store, 0..1, &value(1_024));
+    assert_eq!(live_bytes(&store), 6_024);
 }
 
 #[test]

@@ -156,6 +156,7 @@ impl WriteSession<'_> {
         let length_before = previous.map(|previous| previous.value().len());
         let length_after = record.map(|record| record.value.len());
         self.quotas.count(key, length_before, length_after);
+        self.meta.live_values.count(length_before, length_after);
         Ok(())
     }
 

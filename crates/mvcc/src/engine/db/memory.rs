@@ -1,13 +1,11 @@
-//! Resizes a large block cache and a large write buffer while the database is open. Small ones never change.
+//! Divides the block cache, and resizes a large write buffer, while the database is open.
 
 use kvorum_core::error::StorageError;
 
 use super::Db;
-use crate::engine::options::{SMALL_WRITE_BUFFER_BYTES, memtable_bytes};
-use crate::engine::{ColumnFamily, database_error};
+use crate::engine::database_error;
+use crate::engine::options::{SMALL_CACHE_BYTES, SMALL_WRITE_BUFFER_BYTES, memtable_bytes};
 
-/// How many times the size of its files a column family may take in the cache, which holds blocks uncompressed.
-const MAX_COMPRESSION_RATIO: u64 = 10;
 /// Headroom, in write buffers, below which the write buffer shrinks. Three may be unflushed, and the rest is for the
 /// writes until the next call.
 const SHRINK_HEADROOM: u64 = 6;
@@ -15,20 +13,14 @@ const SHRINK_HEADROOM: u64 = 6;
 const GROW_HEADROOM: u64 = 8;
 
 impl Db {
-    /// Limits a block cache that [follows the data](crate::EngineOptions::cache_follows_data) to what that could fill: the
-    /// column family `hot` uncompressed, and the other files. Call it regularly.
-    ///
-    /// RocksDB evicts the blocks of deleted files, but not deleted large values. Those would in time fill any cache,
-    /// however small the database.
-    pub fn fit_cache(&self, hot: ColumnFamily<'_>) {
-        let hot_bytes = MAX_COMPRESSION_RATIO * self.sst_bytes(hot) + self.memtable_bytes(hot);
-        let wanted = usize::try_from(hot_bytes + self.disk_bytes()).unwrap_or(usize::MAX);
-        self.tuning.resize_cache(wanted);
+    /// Divides the block cache between blocks and large values, of which `live_value_bytes` are live. Call it regularly.
+    pub fn divide_cache(&self, live_value_bytes: u64) {
+        self.tuning.cache.divide(live_value_bytes);
     }
 
     /// Shrinks a large block cache for good.
     pub fn shrink_cache(&self) {
-        self.tuning.shrink_cache();
+        self.tuning.cache.limit(SMALL_CACHE_BYTES);
     }
 
     /// Shrinks a large write buffer if the files may grow by only `headroom_bytes`, and restores it once there is room
