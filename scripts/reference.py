@@ -186,7 +186,7 @@ def cli_reference(binary):
 def configuration_reference(binary):
     def print_config(*flags):
         printed = run(binary, "serve", "--print-config", "--id", "1", "--data-dir", "/nonexistent", *flags)
-        return dict(re.findall(r'^(\w+) = "?(.*?)"?$', printed, re.M))
+        return dict(re.findall(r'^(?:# )?(\w+) = "?(.*?)"?(?:  # follows the host)?$', printed, re.M))
 
     # With so many nodes on this machine, no default grows with its memory.
     defaults = print_config("--nodes-on-host", "1024")

@@ -176,6 +176,7 @@ pub async fn start_replica(
     let space = Arc::new(open_disks(config, &data)?);
     let log_options = log_options(config, &space);
     let write_buffer_bytes = cap_buffer(&space, STATE_BUFFER_DIVISOR, config.storage.write_buffer_bytes);
+    warn_of_large_caches(&config.storage);
     let disk_read_threads = config.storage.host.disk_read_threads(config.limits.max_value_bytes);
     let engine = EngineOptions {
         prefetch_threads: disk_read_threads,
@@ -291,6 +292,18 @@ fn log_options(config: &Config, space: &DiskSpace) -> LogOptions {
         write_buffer_bytes: cap_buffer(space, LOG_BUFFER_DIVISOR, write_buffer_bytes),
         queue_bytes: host.scaled(defaults.queue_bytes),
         ..defaults
+    }
+}
+
+fn warn_of_large_caches(storage: &kvorum_config::StorageConfig) {
+    if storage.exceeds_half_of_memory() {
+        tracing::warn!(
+            code = "memory_overcommitted",
+            block_cache_bytes = storage.block_cache_bytes,
+            write_buffer_bytes = storage.write_buffer_bytes,
+            memory_bytes = storage.host.memory,
+            "block cache and three write buffers exceed half of the memory; lower or unset their options"
+        );
     }
 }
 

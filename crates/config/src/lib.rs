@@ -215,12 +215,26 @@ impl Config {
     /// # Errors
     /// The same [`ConfigError`] as [`Config::load`].
     pub fn print(args: ServeArgs) -> Result<String, ConfigError> {
-        let mut options = effective(given(args, rust_log())?);
+        let given = given(args, rust_log())?;
+        let mut options = effective(given.clone());
         let config = Self::from_options(&options)?;
         options.id = Some(config.id);
         options.advertise_addr = Some(config.network.advertise_addr);
         options.peer_addr = config.network.peer_addr;
-        Ok(toml::to_string(&options).expect("validated options are representable in TOML"))
+
+        // In a saved file, such a default would count as set, and could exceed the memory of another host.
+        let from_host = set_keys(&config.storage.host.defaults(&given));
+        let from_operator = set_keys(&given);
+        let mut text = String::new();
+        for line in to_toml(&options).lines() {
+            let key = toml_key(line);
+            if from_host.contains(key) && !from_operator.contains(key) {
+                text.extend(["# ", line, "  # follows the host\n"]);
+            } else {
+                text.extend([line, "\n"]);
+            }
+        }
+        Ok(text)
     }
 
     /// Returns the key (16 hexadecimal digits) of the cluster that this node bootstraps with others, or
@@ -287,6 +301,19 @@ impl Config {
             auto_finalize: named!(options.auto_finalize).required()?,
         })
     }
+}
+
+fn to_toml(options: &Options) -> String {
+    toml::to_string(options).expect("validated options are representable in TOML")
+}
+
+fn toml_key(line: &str) -> &str {
+    line.split_once(" = ").map_or(line, |(key, _)| key)
+}
+
+/// Returns the names of the options that are set.
+fn set_keys(options: &Options) -> BTreeSet<String> {
+    to_toml(options).lines().map(|line| toml_key(line).to_owned()).collect()
 }
 
 /// Validates the name in `option`. An empty one is unset.

@@ -35,6 +35,11 @@ pub struct StorageConfig {
 }
 
 impl StorageConfig {
+    /// Returns whether the block cache and three write buffers, as during a slow flush, exceed half of the host's memory.
+    pub fn exceeds_half_of_memory(&self) -> bool {
+        self.block_cache_bytes as u64 + 3 * self.write_buffer_bytes as u64 > self.host.memory / 2
+    }
+
     pub(super) fn from_options(options: &Options, host: Host) -> Result<Self, ConfigError> {
         let quota_bytes = named!(options.quota_bytes).bytes(0..=1 << 50)?;
         if (1..MIN_QUOTA_BYTES).contains(&quota_bytes) {

@@ -755,6 +755,34 @@ fn printed_configuration_round_trips() {
 }
 
 #[test]
+fn printed_configuration_pins_no_default_that_follows_the_host() {
+    let printed = Config::print(node(&["--write-buffer-bytes", "9MiB"])).expect("valid");
+    let line = |key: &str| printed.lines().find(|line| line.contains(&format!("{key} = "))).unwrap();
+    for key in ["block_cache_bytes", "raft_log_cache_bytes", "max_inflight_bytes", "max_inflight_requests"] {
+        assert!(line(key).starts_with("# "), "{printed}");
+    }
+    assert_eq!(line("write_buffer_bytes"), "write_buffer_bytes = \"9MiB\"");
+}
+
+#[test]
+fn only_chosen_sizes_exceed_half_of_the_memory() {
+    let storage = |mebibytes: u64, given: Options| {
+        let host = Host { memory: mebibytes << 20, ..Host::UNLIMITED };
+        let options = given.clone().or(host.defaults(&given)).or(Options::defaults());
+        StorageConfig::from_options(&options, host).expect("valid")
+    };
+    for mebibytes in (64..=40_000).step_by(32) {
+        assert!(!storage(mebibytes, Options::default()).exceeds_half_of_memory(), "{mebibytes} MiB");
+    }
+
+    // The default write buffer of such a host has 16 MiB.
+    for (cache, exceeds) in [(464, false), (465, true)] {
+        let given = Options { block_cache_bytes: Some(ByteSize(cache << 20)), ..Options::default() };
+        assert_eq!(storage(1_024, given).exceeds_half_of_memory(), exceeds);
+    }
+}
+
+#[test]
 fn printed_configuration_hides_the_secret() {
     let printed = Config::print(node(&["--cluster-secret", "hunter2-and-many-more-letters"])).expect("valid");
     assert!(printed.contains("cluster_secret = \"<redacted>\"") && !printed.contains("hunter2"), "{printed}");
