@@ -171,7 +171,7 @@ impl Maintenance {
             for disk in space.disks() {
                 disk.ensure_ballast()?;
             }
-            Ok::<_, StorageError>(())
+            space.grow_flush_ballast(state_machine.mvcc().memory_bytes().write_buffers)
         });
         if let Ok(Err(error)) = checked.await {
             tracing::warn!(code = "disk_check_failed", %error, "failed to check disk space");

@@ -316,6 +316,7 @@ fn cap_buffer(space: &DiskSpace, divisor: u64, wanted: usize) -> usize {
 fn open_disks(config: &Config, data: &DataDir) -> Result<DiskSpace, StorageError> {
     let reserve = config.storage.disk_reserve_bytes;
     let space = DiskSpace::open(data.root(), reserve)?.with_log_in(&data.log(), reserve)?;
+    space.release_flush_ballast_if_short()?;
     for disk in space.disks() {
         disk.release_ballast_if_full()?;
     }

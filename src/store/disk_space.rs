@@ -2,7 +2,8 @@
 //!
 //! Freeing space takes space: a delete is a log entry, and compaction writes new files before it removes old
 //! ones. Part of the disk is therefore a reserve, which writes that add data may not use. Other programs can
-//! fill the disk too, so there is also a small ballast file, which is deleted if startup finds no free space.
+//! fill the disk too, so there is also a small ballast file, which is deleted if startup finds no free space. A second
+//! one holds the space for the unflushed writes of a large write buffer, and is deleted as soon as space gets short.
 //! This module knows nothing of alarms or members.
 
 use std::collections::BTreeMap;
@@ -24,6 +25,10 @@ use super::StateMachineStore;
 pub(super) const BALLAST: &str = "BALLAST";
 /// Maximum ballast size, enough to flush the log's memtables when it is opened.
 const MAX_BALLAST_BYTES: u64 = 64 << 20;
+/// Name of the file in the data directory that holds the space for flushing a large write buffer.
+const FLUSH_BALLAST: &str = "BALLAST.flush";
+/// That file grows in steps of this size. Less than one step is left to the free space, as with a small write buffer.
+const FLUSH_BALLAST_STEP: u64 = 32 << 20;
 /// Bytes that deletions may take between two refreshes however full the disk is, so that locks are still released.
 const MIN_SPARE_BYTES: u64 = 32 << 10;
 /// The reserve is at most the disk size divided by this, so that small disks stay usable.
@@ -264,7 +269,8 @@ impl DiskSpace {
         // In this order, data that is written or flushed meanwhile counts twice instead of not at all.
         let copied = store.copied_bytes();
         let unflushed = store.memory_bytes().write_buffers;
-        let free = self.refresh()?.free;
+        self.refresh()?;
+        let free = self.release_flush_ballast_if_short()?.free;
 
         let state_bytes = store.disk_bytes();
         for disk in self.disks() {
@@ -333,7 +339,7 @@ impl DiskSpace {
     /// Returns the space that the ballast and the files in `dirs` take on this disk. Hard links count once.
     fn allocated_bytes(&self, dirs: &[PathBuf]) -> u64 {
         let device = fs::metadata(&self.dir).map(|it| it.dev()).ok();
-        let mut paths = [dirs, &[self.ballast()]].concat();
+        let mut paths = [dirs, &[self.ballast(), self.dir.join(FLUSH_BALLAST)]].concat();
         let mut blocks = BTreeMap::new();
         while let Some(path) = paths.pop() {
             // Files disappear meanwhile.
@@ -366,6 +372,44 @@ impl DiskSpace {
 
     fn ballast_bytes(&self) -> u64 {
         (self.reserve() / 4).min(MAX_BALLAST_BYTES)
+    }
+
+    /// Grows the flush ballast to cover `unflushed_bytes`, if the disk had ample space for that at the last refresh. It
+    /// does not shrink after a flush, because the write buffer fills again.
+    ///
+    /// # Errors
+    /// As for [`Self::ensure_ballast`].
+    pub fn grow_flush_ballast(&self, unflushed_bytes: u64) -> Result<(), StorageError> {
+        let bytes = unflushed_bytes - unflushed_bytes % FLUSH_BALLAST_STEP;
+        // Enough is left afterwards that it is not released again at once.
+        let has_room = self.usage().free >= self.reserve().saturating_add(4 * bytes);
+        if bytes == 0 || !has_room || bytes <= self.flush_ballast_bytes() {
+            return Ok(());
+        }
+        self.allocate_ballast(&self.dir.join(FLUSH_BALLAST), bytes, allocate)
+    }
+
+    /// Deletes the flush ballast if less than twice its size was free beyond the reserve at the last refresh. Returns the
+    /// usage afterwards. Call it at startup too, because the replayed writes need the same space.
+    ///
+    /// # Errors
+    /// [`StorageError`] on I/O errors.
+    pub fn release_flush_ballast_if_short(&self) -> Result<DiskUsage, StorageError> {
+        let bytes = self.flush_ballast_bytes();
+        if bytes == 0 || self.usage().free >= self.reserve().saturating_add(2 * bytes) {
+            return Ok(self.usage());
+        }
+        let path = self.dir.join(FLUSH_BALLAST);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(StorageError::file("removing", path, &error))
+            }
+            Ok(()) | Err(_) => self.refresh(),
+        }
+    }
+
+    fn flush_ballast_bytes(&self) -> u64 {
+        fs::metadata(self.dir.join(FLUSH_BALLAST)).map_or(0, |file| file.len())
     }
 
     /// Deletes the ballast if less than its size is free. Call it at startup, before any other write.
@@ -418,15 +462,26 @@ impl DiskSpace {
         let path = self.ballast();
         let bytes = self.ballast_bytes();
         let create_range = self.reserve().saturating_mul(2)..=self.reserve().saturating_mul(8);
-        let can_allocate = self.can_allocate.load(Ordering::Relaxed);
-        if bytes == 0 || !can_allocate || !create_range.contains(&free) || path.exists() {
+        if bytes == 0 || !create_range.contains(&free) || path.exists() {
             return Ok(());
         }
-        File::create(&path).and_then(|file| allocate(&file, bytes)).map_err(|error| {
+        self.allocate_ballast(&path, bytes, allocate)
+    }
+
+    fn allocate_ballast(
+        &self,
+        path: &Path,
+        bytes: u64,
+        allocate: fn(&File, u64) -> io::Result<()>,
+    ) -> Result<(), StorageError> {
+        if !self.can_allocate.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        File::create(path).and_then(|file| allocate(&file, bytes)).map_err(|error| {
             // A file without allocated blocks would be mistaken for a ballast.
-            let _ = fs::remove_file(&path);
+            let _ = fs::remove_file(path);
             self.can_allocate.store(error.kind() != io::ErrorKind::Unsupported, Ordering::Relaxed);
-            StorageError::file("allocating space for", &path, &error)
+            StorageError::file("allocating space for", path, &error)
         })
     }
 }
@@ -623,6 +678,27 @@ mod tests {
         assert!(!path.exists());
         // With no ballast left to release, startup still proceeds.
         space.release_ballast_if_full().unwrap();
+    }
+
+    #[test]
+    fn flush_ballast_covers_the_unflushed_writes_until_space_is_short() {
+        let dir = tempfile::tempdir().unwrap();
+        let space = space(dir.path(), 100 * MIB);
+        for (free, unflushed, expected) in [
+            (9_000, 31, 0),
+            (227, 40, 0),
+            (228, 40, 32),
+            (9_000, 70, 64),
+            (9_000, 0, 64),
+            (228, 100, 64),
+            (227, 100, 0),
+        ] {
+            set_free(&space, free * MIB);
+            space.release_flush_ballast_if_short().unwrap();
+            set_free(&space, free * MIB);
+            space.grow_flush_ballast(unflushed * MIB).unwrap();
+            assert_eq!(space.flush_ballast_bytes(), expected * MIB, "{free} MiB free, {unflushed} unflushed");
+        }
     }
 
     #[test]

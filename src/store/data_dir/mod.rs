@@ -7,6 +7,7 @@
 //! DATA/committed-revision  where the revision gap of the last recovery begins
 //! DATA/FENCED            present if the node's cluster was replaced; `FENCED.lifted-ID` once that is lifted
 //! DATA/BALLAST           optional: reserved space, released to start on a full disk
+//! DATA/BALLAST.flush     optional: reserved space, released to flush a large write buffer
 //! DATA/secret            the cluster secret, if an operator has put it here
 //! DATA/operator-token    grants all permissions on this node until it restarts
 //! DATA/membership.json   cached membership, for startup without a readable state
