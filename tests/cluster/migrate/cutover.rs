@@ -449,3 +449,18 @@ async fn cutover_does_not_take_a_foreign_write_to_the_same_key_for_its_own() {
     assert!(outcome.stderr.contains("is a different change in the new one"), "{outcome:?}");
     assert!(!migration.is_frozen().await);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn broken_snapshot_download_is_started_over_twice() {
+    let old = Box::pin(with_grpc().bootstrap(1)).await;
+    let cli = Cli::new(&old);
+    old.put_once(1, "large", &"v".repeat(500_000)).await;
+    let dir = tempfile::tempdir().unwrap();
+
+    for (cuts, is_saved) in [(2, true), (3, false)] {
+        let from = proxy::start_cutting(&etcd_addr(&old).await, cuts, 200_000).await;
+        let file = dir.path().join(format!("{cuts}.db"));
+        let output = cli.output(&["migrate", "--from", &from, "--save", file.to_str().unwrap()], b"").await;
+        assert_eq!((output.status.success(), file.exists()), (is_saved, is_saved), "{output:?}");
+    }
+}

@@ -1,6 +1,7 @@
 //! A gRPC proxy in front of a node, with which a test imitates a release of etcd, or acts between two requests.
 
 use std::convert::Infallible;
+use std::iter::{repeat, repeat_n};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use hyper::client::conn::http2::SendRequest;
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
+use tokio::io::{AsyncReadExt as _, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -68,6 +70,30 @@ where
             stream.set_nodelay(true).unwrap();
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             tokio::spawn(server.serve_connection(TokioIo::new(stream), service.clone()));
+        }
+    });
+    addr
+}
+
+/// Starts a TCP relay for `upstream` that closes its first `cuts` connections after `bytes` of responses. Returns its
+/// address.
+pub(super) async fn start_cutting(upstream: &str, cuts: usize, bytes: u64) -> String {
+    let upstream = upstream.to_owned();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        for limit in repeat_n(bytes, cuts).chain(repeat(u64::MAX)) {
+            let (mut client, _) = listener.accept().await.unwrap();
+            let mut server = TcpStream::connect(&upstream).await.unwrap();
+            tokio::spawn(async move {
+                let (mut requests, mut to_client) = client.split();
+                let (responses, mut to_server) = server.split();
+                let mut responses = responses.take(limit);
+                tokio::select! {
+                    _ = copy(&mut requests, &mut to_server) => {}
+                    _ = copy(&mut responses, &mut to_client) => {}
+                }
+            });
         }
     });
     addr

@@ -7,19 +7,22 @@
 //! ends; `FILE` appears only when complete.
 
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use kvorum_etcd_proto::etcdserverpb::SnapshotResponse;
 use kvorum_etcd_snapshot::{Event, KeyValue, ReadError, Reader, SnapshotInfo, WriteError, Writer};
 use serde_json::{Value, json};
 use tokio::task::yield_now;
-use tonic::Status;
+use tonic::{Status, Streaming};
 
 use super::endpoint::{MIGRATION, Side};
 use crate::atomic_file::{TempFile, private, suffixed};
 use crate::failure::Failure;
 use crate::output::{Io, human_size, shell_quote};
 
+/// Maximum number of times that the download is started.
+const MAX_DOWNLOAD_ATTEMPTS: u32 = 3;
 /// Bytes between progress updates.
 const PROGRESS_BYTES: u64 = 4 << 20;
 /// Number of changes between yield points, at which the command can be interrupted.
@@ -85,15 +88,41 @@ fn handle(temp_file: &TempFile) -> Result<File, Failure> {
     temp_file.file.try_clone().map_err(|error| Failure::cannot_write(&temp_file.path, error))
 }
 
+/// Downloads the snapshot. A stream cannot be resumed, so a broken one is started over, at the next node.
 async fn receive(old: &Side, download: &TempFile, io: &mut Io<'_>) -> Result<(), Failure> {
-    let failed = |status: Status| old.failure(&status);
-    let mut chunks = old.snapshot().await.map_err(failed)?;
+    let mut attempts = 1;
+    loop {
+        let chunks = old.snapshot().await.map_err(|status| old.failure(&status))?;
+        let failovers = old.failovers();
+        let Some(status) = write_chunks(chunks, download, io).await? else { return Ok(()) };
+        if attempts == MAX_DOWNLOAD_ATTEMPTS {
+            return Err(old.failure(&status));
+        }
+        attempts += 1;
+        old.fail_over(failovers).await;
+    }
+}
+
+/// Replaces the contents of `download` with `chunks`. Returns the status with which the stream broke, if it did.
+async fn write_chunks(
+    mut chunks: Streaming<SnapshotResponse>,
+    download: &TempFile,
+    io: &mut Io<'_>,
+) -> Result<Option<Status>, Failure> {
+    let cannot_write = |error| Failure::cannot_write(&download.path, error);
+    let mut file = &download.file;
+    file.set_len(0).and_then(|()| file.rewind()).map_err(cannot_write)?;
+
     let mut bytes = 0;
     let mut last_step = 0;
-    while let Some(chunk) = chunks.message().await.map_err(failed)? {
-        (&download.file)
-            .write_all(&chunk.blob)
-            .map_err(|error| Failure::cannot_write(&download.path, error))?;
+    loop {
+        let chunk = match chunks.message().await {
+            Ok(Some(chunk)) => chunk,
+            Ok(None) => return Ok(None),
+            Err(status) => return Ok(Some(status)),
+        };
+        file.write_all(&chunk.blob).map_err(cannot_write)?;
+
         bytes += chunk.blob.len() as u64;
         if bytes / PROGRESS_BYTES > last_step {
             last_step = bytes / PROGRESS_BYTES;
@@ -101,7 +130,6 @@ async fn receive(old: &Side, download: &TempFile, io: &mut Io<'_>) -> Result<(),
             io.detail(&format!("{} of {total}", human_size(bytes)));
         }
     }
-    Ok(())
 }
 
 /// Rewrites a snapshot without leases, and returns its revision.
