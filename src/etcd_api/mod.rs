@@ -309,7 +309,7 @@ impl EtcdApi {
         if counted.is_none() {
             let unfinished = RequestBytes::new(&admission.streamed.share_of(caller), &admission.overload);
             gateway = gateway
-                .with_partial_hook(PartialRequestHook(Arc::new(move |bytes| unfinished.grow_to(bytes))));
+                .with_partial_hook(PartialRequestHook(Arc::new(move |bytes| unfinished.resize(bytes))));
         }
 
         let gate = RequestContext::auth_gate(&request);

@@ -7,8 +7,9 @@
 
 use std::future::Future;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::{SinkExt as _, Stream, StreamExt as _, stream};
@@ -19,14 +20,16 @@ use hyper::{HeaderMap, Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use kvorum_etcd_proto::method_at;
 use parking_lot::Mutex;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{
+    AsyncBufRead as _, AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader, ReadBuf,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::frame::Frame as WebSocketFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::frame::{Frame as WebSocketFrame, FrameHeader};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_util::io::InspectReader;
 use tonic::body::Body;
@@ -129,13 +132,7 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
         }
     });
 
-    let config = WebSocketConfig::default()
-        .read_buffer_size(READ_BYTES)
-        // Send each message immediately.
-        .write_buffer_size(0)
-        .max_message_size(Some(2 * MAX_STREAMED_BYTES))
-        .max_frame_size(Some(2 * MAX_STREAMED_BYTES));
-    let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
+    let mut socket = open(FrameBoundedReader::new(stream)).await;
 
     // The client's messages form the body of a gateway request, whose response goes back in fragments.
     let (requests, body) = mpsc::channel(BUFFERED_REQUESTS);
@@ -145,7 +142,7 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
 
     // Every write is awaited before the next read, so a client that does not read cannot fill the write
     // buffer with responses or pongs.
-    let mut request = None;
+    let mut request: Option<Bytes> = None;
     loop {
         tokio::select! {
             message = socket.next(), if request.is_none() => match message {
@@ -156,8 +153,14 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
                 Some(Err(_)) | None => break,
             },
             slot = requests.reserve(), if request.is_some() => {
+                let request = request.take().unwrap_or_default();
+                // The library never shrinks its buffers. After a whole message they are empty, so replace them.
+                if request.len() > READ_BYTES {
+                    socket = open(socket.into_inner()).await;
+                }
+
                 // An RPC that accepts no more requests may still have responses.
-                if let (Ok(slot), Some(request)) = (slot, request.take()) {
+                if let Ok(slot) = slot {
                     slot.send(Ok::<_, io::Error>(Frame::data(request)));
                 }
             }
@@ -173,6 +176,79 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
     // Errors mean that the client has already disconnected.
     let _ = socket.close(None).await;
     let _ = socket.get_mut().shutdown().await;
+}
+
+/// Starts the server's side of the protocol on `stream`, which is between two messages.
+async fn open<S: AsyncRead + AsyncWrite + Unpin>(stream: S) -> WebSocketStream<S> {
+    let config = WebSocketConfig::default()
+        .read_buffer_size(READ_BYTES)
+        // Send each message immediately.
+        .write_buffer_size(0)
+        .max_message_size(Some(2 * MAX_STREAMED_BYTES))
+        .max_frame_size(Some(2 * MAX_STREAMED_BYTES));
+    WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await
+}
+
+/// A socket on which no read goes past the end of a frame. The library thus never buffers the start of the next message.
+struct FrameBoundedReader<S> {
+    stream: BufReader<S>,
+    /// The bytes of the next frame's header that have been passed on.
+    header: Vec<u8>,
+    /// Bytes of the current frame's payload that have not been passed on.
+    remaining: usize,
+}
+
+impl<S: AsyncRead> FrameBoundedReader<S> {
+    fn new(stream: S) -> Self {
+        Self { stream: BufReader::with_capacity(READ_BYTES, stream), header: Vec::new(), remaining: 0 }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for FrameBoundedReader<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { stream, header, remaining } = &mut *self;
+        let available = ready!(Pin::new(&mut *stream).poll_fill_buf(context))?;
+
+        // The length of a header is not known in advance, so it passes byte by byte.
+        let length = available.len().min(buffer.remaining()).min((*remaining).max(1));
+        let (passed, _) = available.split_at(length);
+        buffer.put_slice(passed);
+        if *remaining > 0 {
+            *remaining -= length;
+        } else {
+            header.extend_from_slice(passed);
+            let complete = FrameHeader::parse(&mut io::Cursor::new(&*header)).map_err(io::Error::other)?;
+            if let Some((_, payload_bytes)) = complete {
+                *remaining = usize::try_from(payload_bytes).unwrap_or(usize::MAX);
+                header.clear();
+            }
+        }
+
+        stream.consume(length);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FrameBoundedReader<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
 }
 
 /// Converts a JSON body to the frames of text messages, one message per document. A long one has several frames

@@ -17,9 +17,10 @@ use kvorum_etcd_proto::gateway::ProtobufLength;
 use tonic::Status;
 use tonic::body::Body;
 
-/// A line up to this size is not counted. A connection has only one response at a time.
-const UNCOUNTED_BYTES: usize = 128 << 10;
-/// The memory that a longer line waits for: a value of etcd's default maximum, in Base64.
+/// A unary response up to this size is not counted. A connection has only one at a time. Every joined line of a stream is
+/// counted, because all connections may get the same event at once.
+const UNCOUNTED_UNARY_BYTES: usize = 128 << 10;
+/// The memory that a line of a stream waits for: a value of etcd's default maximum, in Base64.
 const INITIAL_BYTES: usize = 2 << 20;
 /// How long it waits. Clients that have stopped reading may hold the budget.
 const MAX_WAIT: Duration = Duration::from_secs(2);
@@ -31,19 +32,34 @@ const JSON_FACTOR: usize = 2;
 /// Joins the pieces of a stream's lines, or of a unary response, in memory from `budget`.
 pub(super) fn join_response(response: Response<Body>, budget: Arc<MemoryBudget>) -> Response<Body> {
     let Some(ProtobufLength(length)) = response.extensions().get() else {
-        return response.map(|body| join(body, budget, INITIAL_BYTES, MAX_WAIT));
+        return response.map(|body| join(body, budget, 0, INITIAL_BYTES, MAX_WAIT));
     };
     let expected_bytes = length * JSON_FACTOR;
     // Joining only the start would take the budget and help no client.
     if expected_bytes > budget.capacity() / 2 {
         return response;
     }
-    response.map(|body| join(body, budget, expected_bytes, MAX_UNARY_WAIT))
+    response.map(|body| join(body, budget, UNCOUNTED_UNARY_BYTES, expected_bytes, MAX_UNARY_WAIT))
 }
 
-/// Joins the pieces of each line of `body`. A long line waits up to `max_wait` for `initial_bytes` of `budget`.
-fn join(body: Body, budget: Arc<MemoryBudget>, initial_bytes: usize, max_wait: Duration) -> Body {
-    let lines = Lines { body, budget, initial_bytes, max_wait, has_timed_out: false, is_in_pieces: false };
+/// Joins the pieces of each line of `body`. A line that exceeds `uncounted_bytes` waits up to `max_wait` for
+/// `initial_bytes` of `budget`.
+fn join(
+    body: Body,
+    budget: Arc<MemoryBudget>,
+    uncounted_bytes: usize,
+    initial_bytes: usize,
+    max_wait: Duration,
+) -> Body {
+    let lines = Lines {
+        body,
+        budget,
+        uncounted_bytes,
+        initial_bytes,
+        max_wait,
+        has_timed_out: false,
+        is_in_pieces: false,
+    };
     Body::new(StreamBody::new(stream::try_unfold(lines, async |mut lines| {
         Ok::<_, Status>(lines.next().await?.map(|chunk| (Frame::data(chunk), lines)))
     })))
@@ -52,6 +68,7 @@ fn join(body: Body, budget: Arc<MemoryBudget>, initial_bytes: usize, max_wait: D
 struct Lines {
     body: Body,
     budget: Arc<MemoryBudget>,
+    uncounted_bytes: usize,
     initial_bytes: usize,
     max_wait: Duration,
     /// Whether the last long line got no memory. The next one does not wait, or the stream would fall behind.
@@ -100,7 +117,7 @@ impl Lines {
 
     /// Returns whether `chunk` may grow by another piece.
     async fn reserve(&mut self, chunk: &mut Chunk) -> bool {
-        if chunk.bytes.len() > UNCOUNTED_BYTES && chunk.reservation.is_none() {
+        if chunk.bytes.len() > self.uncounted_bytes && chunk.reservation.is_none() {
             let wait = if self.has_timed_out { Duration::ZERO } else { self.max_wait };
             let reservation = self.budget.acquire(self.initial_bytes.min(self.budget.capacity()));
             chunk.reservation = tokio::time::timeout(wait, reservation).await.ok();
@@ -108,7 +125,7 @@ impl Lines {
         }
         match &mut chunk.reservation {
             Some(reservation) => reservation.grow(chunk.bytes.len().saturating_sub(reservation.bytes())),
-            None => chunk.bytes.len() <= UNCOUNTED_BYTES,
+            None => chunk.bytes.len() <= self.uncounted_bytes,
         }
     }
 }
@@ -126,7 +143,7 @@ mod tests {
     fn lines(budget: &Arc<MemoryBudget>, max_wait: Duration) -> Body {
         let long = [vec![b'x'; LINE_BYTES - 1], vec![b'\n']].concat();
         let pieces = long.chunks(16 << 10).map(<[u8]>::to_vec).chain([b"short\n".to_vec()]);
-        join(parts(pieces.collect()), Arc::clone(budget), INITIAL_BYTES, max_wait)
+        join(parts(pieces.collect()), Arc::clone(budget), 0, INITIAL_BYTES, max_wait)
     }
 
     async fn chunk(body: &mut Body) -> Option<Bytes> {

@@ -32,8 +32,9 @@ const PREFIXES: [&str; 2] = ["/v3", "/v3beta"];
 const V2_PREFIXES: [&str; 6] =
     ["/v2/keys", "/v2/members", "/v2/machines", "/v2/stats", "/v2/leader", "/v2/auth"];
 
-/// Number of request body chunks that may be buffered.
-const BUFFERED_CHUNKS: usize = 1;
+/// Number of request body chunks that may be buffered. With fewer, a large request piles up in Actix's own buffer, which
+/// never shrinks.
+const BUFFERED_CHUNKS: usize = 8;
 
 /// A request or response body.
 pub type EtcdBody = UnsyncBoxBody<Bytes, io::Error>;

@@ -17,10 +17,11 @@ const BLOCK_CACHE_SHARE: Share = Share { divisor: 8, max_bytes: 2 << 30 };
 const WRITE_BUFFER_SHARE: Share = Share { divisor: 64, max_bytes: 128 << 20 };
 /// Memory for each worker thread that serves clients, with its stacks, buffers and share of the caches.
 const MEMORY_PER_WORKER: u64 = 64 << 20;
-/// Memory for each client connection: its buffers, and as much again for everything else.
-const MEMORY_PER_CONNECTION: u64 = 64 << 10;
-/// Memory for each streaming RPC: its buffers, and as much again for everything else.
-const MEMORY_PER_STREAM: u64 = 32 << 10;
+/// Memory for each client connection. The buffers of an idle one take less, and normally under half of that, which leaves
+/// the rest for everything else. `tests/connection_memory.py` checks this for every protocol.
+const MEMORY_PER_CONNECTION: u64 = 256 << 10;
+/// Likewise for each streaming RPC.
+const MEMORY_PER_STREAM: u64 = 64 << 10;
 /// File descriptors for each worker, which has a thread with its own descriptors on every port.
 const FDS_PER_WORKER: u64 = 128;
 /// Tasks (`pids.max`) for each worker: a thread on every port, and blocking threads.

@@ -83,7 +83,10 @@ where
             }
         }
 
-        // The buffer holds no complete message yet.
+        // The buffer holds no complete message yet. An idle stream must not keep the allocation of its last one.
+        if buffer.is_empty() {
+            *buffer = BytesMut::new();
+        }
         match body.frame().await {
             // Request trailers are ignored.
             Some(frame) => buffer.extend_from_slice(&frame?.into_data().unwrap_or_default()),

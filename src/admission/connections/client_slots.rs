@@ -91,9 +91,14 @@ impl ConnectionState {
             || self.limiter.clients.lock().preemptible_for(self.address).is_some()
     }
 
+    /// Returns whether the connection belongs to an authenticated peer.
+    pub fn is_peer(&self) -> bool {
+        self.is_peer.load(Relaxed)
+    }
+
     /// Marks the connection as belonging to an authenticated peer.
     pub fn mark_peer_authenticated(&self) {
-        if !self.is_peer.load(Relaxed) {
+        if !self.is_peer() {
             self.is_peer.store(true, Relaxed);
             self.is_authenticated.store(true, Relaxed);
             self.leave_preauth();

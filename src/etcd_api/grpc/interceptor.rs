@@ -33,9 +33,10 @@ use super::metered_body::Metered;
 use super::metrics::{BLOCKING_METHODS, GrpcMetrics, OTHER, code_name};
 use super::prepaid_body::Prepayment;
 use super::read_ahead::read_ahead;
-use super::request_body::{AuthGate, RequestBytes, StreamMeter, UploadMeter};
+use super::request_body::{AuthGate, RequestBytes, UploadMeter};
 use super::request_context::RequestContext;
 use super::request_message::{MessageLimits, inflate, read_message};
+use super::request_stream::{RequestStream, whole_messages};
 use super::response_body::{MeteredResponse, trailers};
 use super::stream_backlog::StreamBacklog;
 use crate::admission::connections::PreAuthPermit;
@@ -285,9 +286,13 @@ impl Interceptor {
 
         // A JSON body has already passed a gate.
         let gate = if self.is_gateway { AuthGate::default() } else { RequestContext::auth_gate(&request) };
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
         let Some(bytes) = bytes else {
-            let body = self.meter_stream(body, name, caller, upload, gate, is_gzip);
+            let mut body = self.meter_stream(body, name, caller, upload, gate, is_gzip);
+            // Reflection is a library's service, and reads its body itself.
+            if method(name).is_some() {
+                head.extensions.insert(RequestStream::new(std::mem::take(&mut body)));
+            }
             return self.shared.services.call(Request::from_parts(head, body));
         };
 
@@ -327,15 +332,13 @@ impl Interceptor {
         let account = || RequestBytes::new(&admission.streamed.share_of(caller), &admission.overload);
 
         let body = Body::new(Metered { body: gate.guard(body, None), meter: upload });
-        let body = self.metrics().count_received(name, body);
-        let mut body = Body::new(StreamMeter::new(body, account()));
+        let mut body = Body::new(self.metrics().count_received(name, body));
 
         // A compressed message is charged both as it arrives and decompressed.
         if is_gzip {
-            let inflated = inflate(body, MAX_STREAMED_BYTES, gate, preauth_permit);
-            body = Body::new(StreamMeter::new(inflated, account()));
+            body = inflate(whole_messages(body, account()), MAX_STREAMED_BYTES, gate, preauth_permit);
         }
-        read_ahead(body, account())
+        whole_messages(read_ahead(body, account()), account())
     }
 
     /// Returns the means to reserve memory for a large request that is charged to `bytes`.

@@ -15,6 +15,7 @@ mod read_ahead;
 pub(super) mod request_body;
 pub(super) mod request_context;
 mod request_message;
+pub(super) mod request_stream;
 pub(super) mod response_body;
 pub(super) mod server;
 pub(super) mod stream_backlog;

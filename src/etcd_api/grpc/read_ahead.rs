@@ -21,7 +21,7 @@ use super::server::STREAM_WINDOW;
 
 /// Size of the buffer from which the client must wait.
 const FULL_BYTES: usize = 64 << 10;
-/// Maximum that is passed on at a time, because the decoder's buffer is not counted.
+/// Maximum that is passed on at a time, because it is no longer counted then.
 const CHUNK_BYTES: usize = 16 << 10;
 
 struct ReadAhead {

@@ -1,7 +1,7 @@
 //! Request bodies, metered against the memory budget as they arrive.
 //!
 //! Small requests are not counted, since the overhead would outweigh the benefit. A stream is charged for its
-//! largest message, which arrives in chunks and whose buffer is reused for later ones.
+//! incomplete message (`request_stream.rs`).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,7 +15,6 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use kvorum_core::grpc_status::too_many_requests;
 use kvorum_core::memory_budget::{FlowKey, MemoryBudget, Reservation};
 use kvorum_core::overload_limit::LimitKind;
-use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix};
 use kvorum_etcd_proto::gateway::BodyRejection;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -28,7 +27,6 @@ use crate::admission::connections::{AuthFuture, AuthState, OpenRequest, PreAuthP
 use crate::admission::controller::AdmissionController;
 use crate::admission::overload::OverloadReporter;
 use crate::admission::request_tracker::TrackedRequest;
-use crate::etcd_api::MAX_STREAMED_BYTES;
 
 /// Bytes per request that are not counted.
 pub(super) const UNCOUNTED_BYTES: usize = 4 << 10;
@@ -127,6 +125,18 @@ impl RequestBytes {
     pub(in crate::etcd_api) fn grow_to(&self, bytes: usize) -> Result<(), Status> {
         let total = self.0.lock().total;
         if bytes <= total || self.grow(bytes - total) { Ok(()) } else { Err(self.reject(0)) }
+    }
+
+    /// Like [`Self::grow_to`], but also lowers the charge.
+    ///
+    /// # Errors
+    /// `ResourceExhausted` if the bytes do not fit in the budget.
+    pub(in crate::etcd_api) fn resize(&self, bytes: usize) -> Result<(), Status> {
+        let total = self.0.lock().total;
+        if bytes < total {
+            self.release();
+        }
+        self.grow_to(bytes)
     }
 
     /// Returns etcd's error for a request with this many `operations` that does not fit.
@@ -357,64 +367,12 @@ impl Meter for RequestMeter {
     }
 }
 
-/// Charges the messages of a request stream to the memory budget as they arrive.
-#[derive(Debug)]
-pub(in crate::etcd_api) struct StreamMeter {
-    bytes: RequestBytes,
-    /// The bytes received so far of the next message's length prefix.
-    prefix: Vec<u8>,
-    /// Bytes of the current message that are still missing, and that have been received.
-    remaining: usize,
-    received: usize,
-}
-
-impl StreamMeter {
-    pub(in crate::etcd_api) fn new<B>(body: B, bytes: RequestBytes) -> Metered<B, Self> {
-        Metered {
-            body,
-            meter: Self { bytes, prefix: Vec::with_capacity(PREFIX_BYTES), remaining: 0, received: 0 },
-        }
-    }
-}
-
-impl Meter for StreamMeter {
-    type Error = Status;
-
-    /// Charges for the largest number of bytes received of any one message.
-    fn count(&mut self, mut data: &[u8]) -> Result<(), Status> {
-        let mut longest = 0;
-        while !data.is_empty() {
-            let is_prefix = self.remaining == 0;
-            let wanted = if is_prefix { PREFIX_BYTES - self.prefix.len() } else { self.remaining };
-            let (part, rest) = data.split_at(wanted.min(data.len()));
-            data = rest;
-
-            if !is_prefix {
-                self.remaining -= part.len();
-                self.received += part.len();
-                longest = longest.max(self.received);
-                continue;
-            }
-
-            self.prefix.extend_from_slice(part);
-            if let Some(Prefix { length, .. }) = Prefix::parse(&self.prefix) {
-                self.prefix.clear();
-                self.remaining = length;
-                self.received = 0;
-            }
-        }
-
-        // The decoder rejects an oversized message with a more specific error.
-        self.bytes.grow_to(longest.min(MAX_STREAMED_BYTES))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::etcd_api::tests::{framed, parts};
+    use crate::etcd_api::tests::parts;
 
     #[tokio::test]
     async fn request_bytes_are_charged_until_end_and_limited() {
@@ -433,38 +391,6 @@ mod tests {
         let error = other.collect().await.unwrap_err();
         assert_eq!(error.downcast::<BodyRejection>().unwrap().0.code(), Code::ResourceExhausted);
         drop(bytes);
-        assert_eq!(budget.reserved(), 0);
-    }
-
-    #[tokio::test]
-    async fn stream_is_charged_for_largest_message() {
-        let budget = MemoryBudget::new(100_000);
-        let messages = [10, 60_000, 0, 50_000].map(|length| framed(&vec![7; length])).concat();
-        for length in [1, 4, 5, 7, 4_096, messages.len()] {
-            let sent = parts(messages.chunks(length).map(<[u8]>::to_vec).collect());
-            let mut streamed = StreamMeter::new(sent, RequestBytes::new(&budget, &OverloadReporter::new(1)));
-            let mut received = Vec::new();
-            while let Some(frame) = streamed.frame().await {
-                received.extend_from_slice(frame.unwrap().data_ref().unwrap());
-            }
-            assert!(received == messages, "{length}");
-            assert_eq!(budget.reserved(), 60_000 - UNCOUNTED_BYTES, "{length}");
-        }
-        // An incomplete message is charged only for the bytes received.
-        let partial = |bytes| parts(vec![framed(&vec![7; 90_000])[..bytes].to_vec()]);
-        let mut announced =
-            StreamMeter::new(partial(PREFIX_BYTES), RequestBytes::new(&budget, &OverloadReporter::new(1)));
-        announced.frame().await.unwrap().unwrap();
-        assert_eq!(budget.reserved(), 0);
-        let mut held =
-            StreamMeter::new(partial(60_000), RequestBytes::new(&budget, &OverloadReporter::new(1)));
-        held.frame().await.unwrap().unwrap();
-        let error = StreamMeter::new(partial(60_000), RequestBytes::new(&budget, &OverloadReporter::new(1)))
-            .frame()
-            .await
-            .unwrap();
-        assert_eq!(error.unwrap_err().code(), Code::ResourceExhausted);
-        drop(held);
         assert_eq!(budget.reserved(), 0);
     }
 

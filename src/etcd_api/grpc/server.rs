@@ -23,7 +23,7 @@ use kvorum_config::KeepAlive;
 use kvorum_core::fd_limit::FdBudget;
 use kvorum_tls::{Acceptor, PortInfo};
 use kvorum_write_coalescing::CoalescingStream;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -65,6 +65,10 @@ pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// Maximum size of HTTP/1.1 request headers. Tokens can be several kilobytes.
 const MAX_HEADER_BYTES: usize = 64 << 10;
+
+/// Maximum size of one read over HTTP/1.1. Hyper doubles a connection's buffer whenever a read fills it, and an idle
+/// connection keeps that size.
+const MAX_HTTP1_READ_BYTES: u64 = 15 << 10;
 
 /// Maximum size of gRPC request metadata. Proxies and tracing add to it, and clients assume no limit. Large
 /// headers count against the memory budget.
@@ -257,7 +261,9 @@ fn builder(options: &ServerOptions, streams: StreamExecutor) -> Builder<StreamEx
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
-        .max_buf_size(MAX_HEADER_BYTES);
+        .max_buf_size(MAX_HEADER_BYTES)
+        // Queue the frames of a body. Otherwise they are copied into a buffer that never shrinks.
+        .writev(true);
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -592,7 +598,9 @@ impl AsyncRead for CountingSocket {
 
         let before = buffer.filled().len();
         let mut headers_budget = counts.headers_budget.load(Ordering::Relaxed);
-        let read = rewriter.poll_read(stream, context, buffer, &mut headers_budget);
+        let max_bytes = if rewriter.is_http2() { u64::MAX } else { MAX_HTTP1_READ_BYTES };
+        let read =
+            rewriter.poll_read(&mut (&mut *stream).take(max_bytes), context, buffer, &mut headers_budget);
         counts.headers_budget.store(headers_budget, Ordering::Relaxed);
 
         let bytes = buffer.filled().len() - before;

@@ -19,6 +19,7 @@ use super::context::{Reply, Services};
 use super::{Context, require_leader, with_reservation};
 use crate::etcd_api::grpc::interceptor::requires_leader;
 use crate::etcd_api::grpc::request_body::RequestBytes;
+use crate::etcd_api::grpc::request_stream::RequestStream;
 use crate::service::{Caller, Consistency, LeaseList, LeaseRenewed};
 
 /// Maximum number of keep-alives from one stream in a batch.
@@ -72,7 +73,7 @@ impl Lease for Services {
         let caller = self.context.caller(&request);
 
         // Batch only requests that have already arrived, so that a lone request is not delayed.
-        let requests = request.into_inner().ready_chunks(MAX_RENEWAL_BATCH);
+        let requests = RequestStream::take(&request).ready_chunks(MAX_RENEWAL_BATCH);
         let renewals = requests.map(move |requests| renewals(&context, &caller, requests));
         // The first error ends the stream for the client.
         let responses = renewals.buffered(MAX_INFLIGHT_BATCHES).flat_map(stream::iter);

@@ -28,13 +28,15 @@ use tonic::{Request, Response, Status, Streaming};
 use super::context::{Reply, Services};
 use super::{Context, convert, require_leader};
 use crate::etcd_api::grpc::interceptor::requires_leader;
+use crate::etcd_api::grpc::request_stream::RequestStream;
 use crate::service::{WatchCallError, Watches};
 use crate::watch::{CancelReason, CreateWatchError, EventPages, WatchEvent, WatchMessage, WatchRequest};
 
 /// The watch id in responses about a watcher that was not created.
 const NO_WATCHER: i64 = -1;
-/// Total event size from which a response is encoded incrementally.
-const LARGE_BYTES: usize = 64 << 10;
+/// Total event size from which a response is encoded incrementally. Others are copied into tonic's buffer, which the
+/// stream keeps.
+const LARGE_BYTES: usize = 16 << 10;
 /// Number of events from which a response is encoded incrementally.
 const LARGE_EVENTS: usize = 1_000;
 
@@ -78,7 +80,7 @@ impl Watch for Services {
             aside: aside.clone(),
             session: self.context.caller(&request).watches(),
             context: Arc::clone(&self.context),
-            requests: Some(request.into_inner()),
+            requests: Some(RequestStream::take(&request)),
         };
         let responses = stream::try_unfold(state, async |mut state| {
             let response = state.next().await?;
@@ -96,7 +98,7 @@ struct WatchStreamState {
     context: Arc<Context>,
     session: Watches,
     /// `None` once the client has closed its side.
-    requests: Option<Streaming<pb::WatchRequest>>,
+    requests: Option<BoxStream<pb::WatchRequest>>,
     /// Side channel for large responses.
     aside: SideChannel,
 }
@@ -113,7 +115,7 @@ impl WatchStreamState {
                 None => self.session.next().await,
                 Some(requests) => tokio::select! {
                     message = self.session.next() => message,
-                    request = requests.message() => {
+                    request = requests.try_next() => {
                         match request? {
                             Some(request) => {
                                 if let Some(response) = self.handle_request(request).await? {

@@ -307,10 +307,11 @@ async fn json_stream_works_over_websocket() {
     let addr = fixture.addr();
     let client = tokio::task::spawn_blocking(move || {
         let mut socket = websocket(addr, "/v3/watch", None).unwrap();
-        // Send several requests before reading the first response.
-        for _ in 0..3 {
-            socket.send(r#"{"create_request":{}}"#.into()).unwrap();
+        // Send several requests in one write. The server replaces its buffers after a large one.
+        for padding in [10_000, 0, 10_000] {
+            socket.write(format!(r#"{{"create_request":{}{{}}}}"#, " ".repeat(padding)).into()).unwrap();
         }
+        socket.flush().unwrap();
         for number in 0..3 {
             let response: Value = serde_json::from_str(socket.read().unwrap().to_text().unwrap()).unwrap();
             let expected = (number > 0).then(|| number.to_string());

@@ -10,6 +10,8 @@ use kvorum_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, Unlo
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::etcd_api::grpc::request_stream::RequestStream;
+
 /// Returns each lock name as its key. `hang` never responds, `slow` responds after a delay, and `who` returns
 /// the client's address.
 pub(super) struct Locks;
@@ -50,9 +52,14 @@ impl Watch for Watches {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let numbered = request.into_inner().enumerate().map(|(number, request)| {
-            request.map(|_| WatchResponse { watch_id: number as i64, created: true, ..Default::default() })
-        });
+        let numbered =
+            RequestStream::take::<_, WatchRequest>(&request).enumerate().map(|(number, request)| {
+                request.map(|_| WatchResponse {
+                    watch_id: number as i64,
+                    created: true,
+                    ..Default::default()
+                })
+            });
         Ok(Response::new(Box::pin(numbered.chain(stream::pending()))))
     }
 }

@@ -8,7 +8,7 @@
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -19,7 +19,7 @@ use actix_web::{HttpRequest, rt};
 use bytes::Bytes;
 use kvorum_core::memory_budget::FlowKey;
 use kvorum_tls::{Accepted, Acceptor, Stream};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::admission::client_info::Client;
@@ -32,6 +32,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Backstop for idle connections. Actix normally closes them sooner, but waits forever for the rest of a
 /// request body that no handler reads.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Maximum that Actix gets at a time of a client's request. It reads all that it can get, into a buffer that never shrinks.
+const SLICE_BYTES: usize = 16 << 10;
 
 /// What a connection is currently doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,6 +111,8 @@ pub(in crate::network) struct Socket {
     stream: Stream<TcpStream>,
     /// State shared with request handlers.
     pub(in crate::network) connection: Rc<Connection>,
+    /// Bytes read since Actix last had to wait, and so processed its buffer.
+    unprocessed_bytes: usize,
     _permit: ConnectionPermit,
 }
 
@@ -124,10 +129,22 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let is_peer = self.connection.state.is_peer();
+        let max_bytes =
+            if is_peer { buffer.remaining() } else { SLICE_BYTES.saturating_sub(self.unprocessed_bytes) };
+        if max_bytes == 0 && !is_peer {
+            self.unprocessed_bytes = 0;
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+
         let before = buffer.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        self.connection.state.record_read(buffer.filled().len() - before, true);
-        if buffer.filled().len() > before && self.connection.phase.get() == Phase::Idle {
+        let read = pin!((&mut self.stream).take(max_bytes as u64)).poll_read(context, buffer);
+        let bytes = buffer.filled().len() - before;
+        self.unprocessed_bytes = if read.is_pending() { 0 } else { self.unprocessed_bytes + bytes };
+
+        self.connection.state.record_read(bytes, true);
+        if bytes > 0 && self.connection.phase.get() == Phase::Idle {
             self.connection.set_phase(Phase::Headers);
         }
         read
@@ -143,6 +160,20 @@ impl AsyncWrite for Socket {
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
         self.connection.state.set_blocked(written.is_pending());
         written
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.connection.state.set_blocked(written.is_pending());
+        written
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -267,7 +298,7 @@ impl Worker {
             worker: Rc::clone(&self),
         });
         self.connections.borrow_mut().push(Rc::downgrade(&connection));
-        Some((Socket { stream, connection, _permit: permit }, addr))
+        Some((Socket { stream, connection, unprocessed_bytes: 0, _permit: permit }, addr))
     }
 
     fn sweep(&self) {

@@ -48,6 +48,9 @@ use crate::service::Service;
 /// they close first and no request is lost.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
 
+/// Chunks of a response below this size are copied into a buffer that the connection keeps. Others are written directly.
+const MAX_COPIED_BYTES: usize = 16 << 10;
+
 /// Length of the listen backlog.
 const BACKLOG: u32 = 1024;
 
@@ -366,6 +369,7 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
         .client_disconnect_timeout(DISCONNECT_TIMEOUT)
         // Treat a half-closed connection as a disconnect, and cancel its request.
         .h1_allow_half_closed(false)
+        .h1_write_buffer_size(MAX_COPIED_BYTES)
         .graceful_shutdown_signal(move || {
             let stopping = stopping.clone();
             async move { stopping.notified().await }

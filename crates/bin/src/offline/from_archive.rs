@@ -115,7 +115,10 @@ impl ArchiveSource {
             Until::Revision(_) | Until::Newest => None,
         };
         let skipped = skipped.iter().map(ToString::to_string).collect();
-        Ok((Replay { replayed, skipped, requested_ms, unencrypted_until_ms: self.unencrypted_until_ms }, store))
+        Ok((
+            Replay { replayed, skipped, requested_ms, unencrypted_until_ms: self.unencrypted_until_ms },
+            store,
+        ))
     }
 
     /// Returns how many keys differ between `revision` and `end`, or `None` if the history does not go back

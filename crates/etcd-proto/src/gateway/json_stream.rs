@@ -18,6 +18,8 @@ pub(super) struct Documents {
     depth: usize,
     in_string: bool,
     after_backslash: bool,
+    /// Whether bytes have been split off the buffer, which then still has their allocation.
+    is_oversized: bool,
     max_bytes: usize,
     on_partial: Option<PartialRequestHook>,
 }
@@ -32,6 +34,7 @@ impl Documents {
             depth: 0,
             in_string: false,
             after_backslash: false,
+            is_oversized: false,
             max_bytes,
             on_partial,
         }
@@ -52,6 +55,7 @@ impl Documents {
         if self.depth == 0 {
             let space = self.buffer.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
             let _ = self.buffer.split_to(space);
+            self.is_oversized |= space > 0;
         }
 
         // Track only strings and nesting, which suffices to find the end of the document.
@@ -83,11 +87,17 @@ impl Documents {
                     if self.depth == 0 {
                         let document = self.buffer.split_to(self.scanned).freeze();
                         self.scanned = 0;
+                        self.is_oversized = true;
                         return Ok(Some(document));
                     }
                 }
                 _ => {}
             }
+        }
+
+        // The stream may now be idle for long, so keep only what is needed.
+        if std::mem::take(&mut self.is_oversized) {
+            self.buffer = BytesMut::from(&self.buffer[..]);
         }
 
         // The document is incomplete, and the hook may refuse to buffer it.
