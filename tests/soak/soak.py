@@ -84,11 +84,8 @@ class Node:
     async def revision(self):
         return (await self.kv.Range(pb.RangeRequest(key=ALL), timeout=TIMEOUT)).header.revision
 
-    async def sample(self):
-        values = dict.fromkeys(("pid", "rss_bytes", "cache_bytes", "fds", "threads"), "")
-        values["disk_bytes"] = await asyncio.to_thread(disk_bytes, self.dir)
-        with contextlib.suppress(OSError, TypeError):  # The node may be paused, or still starting.
-            values["cache_bytes"] = int(await asyncio.wait_for(self.metric("block_cache_bytes"), 1))
+    def sample(self):
+        values = {"pid": "", "rss_bytes": "", "fds": "", "threads": "", "disk_bytes": disk_bytes(self.dir)}
         with contextlib.suppress(AttributeError, KeyError, OSError):  # The node may be down.
             proc = Path(f"/proc/{self.process.pid}")
             status = dict(re.findall(r"^(\w+):\s+(\d+)", (proc / "status").read_text(), re.M))
@@ -287,7 +284,7 @@ class Soak:
                 values.clear()
             for node in self.nodes:
                 assert not node.process or node.process.poll() is None, f"node {node.id} exited by itself"
-                row |= await node.sample()
+                row |= await asyncio.to_thread(node.sample)
             row |= {"leader": "", "archive_bytes": await asyncio.to_thread(disk_bytes, WORK / "archive")}
             with contextlib.suppress(OSError):  # Node 1 may be paused.
                 row["leader"] = int(await asyncio.wait_for(self.nodes[0].metric("raft_leader_id"), 1))
@@ -329,6 +326,8 @@ class Soak:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
         for node in self.nodes:
             node.options = ["--join", ",".join(node.http for node in self.nodes), "--archive-url", WORK / "archive"]
+            # The cache fills during the warm-up, so any later growth of the RSS is a leak.
+            node.options += ["--block-cache-bytes", "32MiB"]
             node.start()
         await self.healthy()
         watched = [(ALL, node) for node in self.nodes] + [(prefix, None) for prefix in PREFIXES]
