@@ -39,6 +39,9 @@ pub use self::descriptors::{ConnectionPermit, Port};
 use super::overload::OverloadReporter;
 use super::preauth_pool::{PreAuthPool, PreAuthSlot};
 
+/// Why a request is rejected if its connection finds no client slot.
+pub const CONNECTION_LIMIT: &str = "this node has reached its connection limit; the request was not executed";
+
 /// Maximum number of unauthenticated connections. Three quarters of it exceeds the capacity of the login
 /// queue.
 const MAX_PREAUTH_CONNECTIONS: usize = 1_500;

@@ -83,6 +83,11 @@ impl MemoryEstimate {
 }
 
 impl AuthorityRewriter {
+    /// Returns whether the client has sent the whole preface of HTTP/2.
+    pub(in crate::etcd_api) fn is_http2(&self) -> bool {
+        matches!(self.parser, FrameParser::Preface(0) | FrameParser::Frame(_))
+    }
+
     /// Returns the estimated memory of the frames read since the last call, or `None` if the protocol is not
     /// HTTP/2.
     pub(in crate::etcd_api) fn take_memory_estimate(&mut self) -> Option<usize> {

@@ -1,7 +1,7 @@
 //! The server for etcd clients: gRPC and JSON, over HTTP/2 and HTTP/1.1, on one port.
 
 use std::convert::Infallible;
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -21,6 +21,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use kvorum_config::KeepAlive;
 use kvorum_core::fd_limit::FdBudget;
+use kvorum_etcd_proto::gateway;
 use kvorum_tls::{Acceptor, PortInfo};
 use kvorum_write_coalescing::CoalescingStream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
@@ -38,10 +39,13 @@ use super::preauth_eviction::StreamExecutor;
 use super::request_body::DrainOnDrop;
 use super::request_context::RequestContext;
 use crate::admission::client_info::Client;
-use crate::admission::connections::{ConnectionState, Connections, OpenRequest, PreAuthPermit};
+use crate::admission::connections::{
+    CONNECTION_LIMIT, ConnectionState, Connections, OpenRequest, PreAuthPermit,
+};
 use crate::admission::sockets;
+use crate::etcd_api::health::Probe;
 use crate::etcd_api::websocket::Upgrade;
-use crate::etcd_api::{EtcdApi, ResponseFuture, UnknownPath};
+use crate::etcd_api::{EtcdApi, ResponseFuture, UnknownPath, is_grpc};
 
 /// Length of the HTTP/2 connection preface.
 const PREFACE_BYTES: usize = 24;
@@ -87,7 +91,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Connection settings of the server.
 #[derive(Debug, Clone)]
 pub struct ServerOptions {
-    /// The connection limiter. Connections that it rejects are closed immediately.
+    /// The connection limiter.
     pub connections: Arc<Connections>,
     /// Performs the handshake, with or without TLS.
     pub acceptor: Arc<Acceptor>,
@@ -290,14 +294,21 @@ fn is_connection_error(error: &io::Error) -> bool {
     )
 }
 
-/// Performs the TLS handshake, if any. Returns `None` if it fails, the server stops first, or no client slot
-/// is available.
+/// A connection after its handshake.
+struct Established {
+    stream: Socket,
+    client: Client,
+    /// Whether it needs a client slot and has found none.
+    is_over_limit: bool,
+}
+
+/// Performs the TLS handshake, if any. Returns `None` if it fails or the server stops first.
 async fn handshake(
     stream: Accepted,
     conn_state: &Arc<ConnectionState>,
     acceptor: &Acceptor,
     mut phase: watch::Receiver<Phase>,
-) -> Option<(Socket, Client)> {
+) -> Option<Established> {
     let establishing = async {
         match stream {
             Either::Left(stream) => {
@@ -317,11 +328,8 @@ async fn handshake(
         _ = phase.wait_for(|phase| *phase != Phase::Serving) => return None,
     };
 
-    if !conn_state.finish_handshake(client.has_certificate, true).await {
-        conn_state.record_rejection();
-        return None;
-    }
-    Some((stream, client))
+    let is_over_limit = !conn_state.finish_handshake(client.has_certificate, true).await;
+    Some(Established { stream, client, is_over_limit })
 }
 
 /// Adds to the response for an unknown path which port was reached. The caller may be a peer or an HTTP API
@@ -344,7 +352,7 @@ fn headers_too_large<B: Default>() -> hyper::Response<B> {
 
 /// Serves the requests of a connection, and then its WebSocket session if the client has requested one.
 async fn serve_connection(
-    (stream, client): (Socket, Client),
+    Established { stream, client, is_over_limit }: Established,
     conn_state: &Arc<ConnectionState>,
     api: EtcdApi,
     options: &ServerOptions,
@@ -354,6 +362,7 @@ async fn serve_connection(
     let socket = CountingSocket {
         stream,
         rewriter: AuthorityRewriter::default(),
+        refuses_http2: is_over_limit && !options.only_probes,
         conn_state: Arc::clone(conn_state),
         counts: Arc::clone(&handler.counts),
         metrics: Arc::clone(handler.api.metrics()),
@@ -506,12 +515,19 @@ impl RequestHandler {
         RequestContext::new(client, Some(self.connection.clone()), auth_state, headers)
     }
 
-    /// Closes the connection without a response, because no client slot is available for it.
+    /// Responds to a request for whose connection no client slot is available, and then closes the connection.
     fn reject_connection(&self, request: &hyper::Request<Incoming>) -> ResponseFuture {
+        self.connection.drain();
+
+        // A failed liveness probe would get a busy node killed.
+        if Probe::from_request(request).is_some() {
+            return self.api.probe(request);
+        }
+
         self.conn_state.record_rejection();
-        self.api.log_unrouted(request, hyper::StatusCode::SERVICE_UNAVAILABLE);
-        self.conn_state.close();
-        Box::pin(pending())
+        let status = Status::unavailable(format!("etcdserver: {CONNECTION_LIMIT}"));
+        let response = if is_grpc(request) { status.into_http() } else { gateway::error_response(&status) };
+        self.api.respond(request, response)
     }
 
     /// Passes a request to the API. The body of an unauthenticated HTTP/2 request takes over the guard `open`.
@@ -560,6 +576,9 @@ struct Counts {
 struct CountingSocket {
     stream: Socket,
     rewriter: AuthorityRewriter,
+    /// Whether to fail the connection before the server's preface, if it turns out to be HTTP/2. A gRPC client then uses
+    /// its other endpoints. After an error response, it would reconnect at once and keep sending requests here.
+    refuses_http2: bool,
     conn_state: Arc<ConnectionState>,
     counts: Arc<Counts>,
     metrics: Arc<GrpcMetrics>,
@@ -582,13 +601,28 @@ impl CountingSocket {
     }
 }
 
+/// Tells a client why its HTTP/2 connection is refused, with a `GOAWAY` frame (RFC 9113, section 6.8). The socket is new,
+/// so it accepts the frame at once unless it has failed.
+fn send_goaway(stream: &mut Socket, context: &mut Context<'_>) {
+    const GOAWAY: u8 = 7;
+    const REFUSED_STREAM: u32 = 7;
+    let last_stream = 0_u32;
+    let payload =
+        [&last_stream.to_be_bytes(), &REFUSED_STREAM.to_be_bytes(), CONNECTION_LIMIT.as_bytes()].concat();
+    let [_, length @ ..] = (payload.len() as u32).to_be_bytes();
+    let flags_and_stream = [0; 5];
+    let frame = [&length[..], &[GOAWAY], &flags_and_stream, &payload].concat();
+    let _ = Pin::new(&mut *stream).poll_write(context, &frame);
+    let _ = Pin::new(stream).poll_flush(context);
+}
+
 impl AsyncRead for CountingSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, rewriter, conn_state, counts, metrics } = &mut *self;
+        let Self { stream, rewriter, refuses_http2, conn_state, counts, metrics } = &mut *self;
 
         // Backpressure: responses would pile up for an unauthenticated client that keeps sending requests
         // without reading.
@@ -602,6 +636,12 @@ impl AsyncRead for CountingSocket {
         let read =
             rewriter.poll_read(&mut (&mut *stream).take(max_bytes), context, buffer, &mut headers_budget);
         counts.headers_budget.store(headers_budget, Ordering::Relaxed);
+
+        if *refuses_http2 && rewriter.is_http2() {
+            conn_state.record_rejection();
+            send_goaway(stream, context);
+            return Poll::Ready(Err(io::Error::other(CONNECTION_LIMIT)));
+        }
 
         let bytes = buffer.filled().len() - before;
         metrics.received.add(bytes);

@@ -15,7 +15,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::lifecycle::websocket;
 use super::*;
-use crate::admission::connections::Connections;
+use crate::admission::connections::{CONNECTION_LIMIT, Connections};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -228,19 +228,24 @@ async fn connections_are_limited() {
         let streaming = tokio::task::spawn_blocking(move || websocket(addr, "/v3/watch", None).unwrap());
         kept.push(streaming.await.unwrap());
     }
-    let mut third = TcpStream::connect(fixture.addr()).await.unwrap();
-    assert_eq!(read_to_end(&mut third).await, b"");
-    drop(kept);
-    // The slots are free once the server has seen the other connections close.
-    let served = async {
-        loop {
-            let mut stream = TcpStream::connect(fixture.addr()).await.unwrap();
-            let _ = stream.write_all(b"GET /version HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").await;
-            if !read_to_end(&mut stream).await.is_empty() {
-                break;
-            }
-        }
+    let exchange = async |request: &[u8]| {
+        let mut stream = TcpStream::connect(fixture.addr()).await.unwrap();
+        let _ = stream.write_all(request).await;
+        String::from_utf8_lossy(&read_to_end(&mut stream).await).into_owned()
     };
+
+    // The server closes each of these connections after its response.
+    let rejected = exchange(b"GET /other HTTP/1.1\r\nHost: h\r\n\r\n").await;
+    assert!(rejected.starts_with("HTTP/1.1 503") && rejected.contains(CONNECTION_LIMIT), "{rejected}");
+    let probed = exchange(b"GET /livez HTTP/1.1\r\nHost: h\r\n\r\n").await;
+    assert!(probed.starts_with("HTTP/1.1 200"), "{probed}");
+    let goaway = format!("\0\0\x50\x07\0\0\0\0\0\0\0\0\0\0\0\0\x07{CONNECTION_LIMIT}");
+    assert_eq!(exchange(PREFACE).await, goaway, "without settings, a client counts the connection as failed");
+
+    // The slots are free once the server has seen the other connections close.
+    drop(kept);
+    let request = b"GET /other HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n";
+    let served = async { while !exchange(request).await.starts_with("HTTP/1.1 404") {} };
     timeout(TIMEOUT, served).await.unwrap();
 }
 

@@ -24,6 +24,7 @@ use kvorum_tls::{PortInfo, PortKind};
 
 use super::connection::Connection;
 use crate::admission::connections::AuthState;
+use crate::admission::connections::CONNECTION_LIMIT;
 use crate::admission::cors::{CONSOLE_HEADER, CorsRequest, Header, Origin, OriginPolicy, reject_browsers};
 use crate::admission::request_tracker::{RequestTracker, TRACEPARENT};
 use crate::network::error::HttpError;
@@ -253,8 +254,7 @@ fn preflight_response(allowed: CorsRequest) -> Response<BoxBody> {
 
 fn reject_connection(connection: &Connection) -> Response<BoxBody> {
     connection.state.record_rejection();
-    let reason = "this node has reached its connection limit; the request was not executed".to_owned();
-    let rejection = HttpError::Service(Error::unavailable(reason));
+    let rejection = HttpError::Service(Error::unavailable(CONNECTION_LIMIT.to_owned()));
     let mut response = reject(&rejection);
     response.head_mut().set_connection_type(ConnectionType::Close);
     response
