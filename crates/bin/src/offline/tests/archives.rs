@@ -127,7 +127,7 @@ fn restore_and_dry_run_name_an_interval_without_times() {
     }
 
     let data_dir = dir.path().join("data");
-    let within = ["--from", text(&target), "--at", "2030-01-01 12:00:20"];
+    let within = ["--from", text(&target), "--at", "2030-01-01 12:00:19"];
     for mode in [&["--dry-run"][..], &["--data-dir", text(&data_dir)]] {
         let Report { lines, json } = restored(&[&within[..], mode].concat()).unwrap();
         let note = json["warnings"][0].as_str().unwrap();
