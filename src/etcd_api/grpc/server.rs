@@ -520,7 +520,7 @@ impl RequestHandler {
         self.connection.drain();
 
         // A failed liveness probe would get a busy node killed.
-        if Probe::from_request(request).is_some() {
+        if matches!(Probe::from_request(request), Some(Probe::Health { .. } | Probe::Checks { .. })) {
             return self.api.probe(request);
         }
 
