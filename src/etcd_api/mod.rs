@@ -66,6 +66,9 @@ use crate::admission::controller::AdmissionController;
 pub use crate::admission::controller::MAX_STREAMED_BYTES;
 use crate::admission::cors::{CorsRequest, Origin, OriginError, OriginPolicy};
 
+/// Maximum size of a health or reflection request, which holds only names. Their streams keep its buffer, uncounted.
+const MAX_LIBRARY_REQUEST_BYTES: usize = 4 << 10;
+
 /// The etcd version whose API is served, as reported by `/version` and `Status`.
 pub const ETCD_VERSION: &str = kvorum_config::ETCD_VERSION;
 
@@ -125,10 +128,12 @@ pub struct EtcdApi {
 impl EtcdApi {
     /// Serves `services`, together with reflection and health checks based on `health`.
     pub fn new(services: Dispatch, health: Arc<dyn HealthSource>, options: EtcdOptions) -> Self {
+        let v1 = reflection().build_v1().expect("the descriptors were compiled with this crate");
+        let v1alpha = reflection().build_v1alpha().expect("the descriptors were compiled with this crate");
         let services = services
-            .with(Health::server(Arc::clone(&health)))
-            .with(reflection().build_v1().expect("the descriptors were compiled with this crate"))
-            .with(reflection().build_v1alpha().expect("the descriptors were compiled with this crate"));
+            .with(Health::server(Arc::clone(&health)).max_decoding_message_size(MAX_LIBRARY_REQUEST_BYTES))
+            .with(v1.max_decoding_message_size(MAX_LIBRARY_REQUEST_BYTES))
+            .with(v1alpha.max_decoding_message_size(MAX_LIBRARY_REQUEST_BYTES));
 
         let limit = max_message_bytes(options.max_request_bytes);
         let metrics = GrpcMetrics::new(&options.admission, options.extensive_metrics);

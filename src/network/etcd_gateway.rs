@@ -12,6 +12,7 @@ use actix_web::http::StatusCode;
 use actix_web::web::{self, Payload};
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyDataStream, BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame};
@@ -35,6 +36,8 @@ const V2_PREFIXES: [&str; 6] =
 /// Number of request body chunks that may be buffered. With fewer, a large request piles up in Actix's own buffer, which
 /// never shrinks.
 const BUFFERED_CHUNKS: usize = 8;
+/// Maximum size of each. Under backpressure, Actix would deliver 128 KiB at a time.
+const MAX_CHUNK_BYTES: usize = 16 << 10;
 
 /// A request or response body.
 pub type EtcdBody = UnsyncBoxBody<Bytes, io::Error>;
@@ -93,6 +96,12 @@ async fn relay(
 
 /// Converts an Actix request to a Hyper request. Returns `None` if it cannot be represented.
 fn to_hyper_request(request: &HttpRequest, payload: Payload) -> Option<Request<EtcdBody>> {
+    let payload = payload.flat_map(|chunk| {
+        stream::iter(match chunk {
+            Ok(chunk) => chunk.chunks(MAX_CHUNK_BYTES).map(|part| Ok(chunk.slice_ref(part))).collect(),
+            Err(error) => vec![Err(error)],
+        })
+    });
     let to_frame = |chunk: Result<Bytes, _>| Some(chunk.map(Frame::data).map_err(io::Error::other));
     let body =
         ReceiverStream::new(request_body_channel::forward(payload, BUFFERED_CHUNKS, Duration::MAX, to_frame));

@@ -289,7 +289,7 @@ impl Interceptor {
         let (mut head, body) = request.into_parts();
         let Some(bytes) = bytes else {
             let mut body = self.meter_stream(body, name, caller, upload, gate, is_gzip);
-            // Reflection is a library's service, and reads its body itself.
+            // Health and reflection are a library's services, and read their bodies themselves.
             if method(name).is_some() {
                 head.extensions.insert(RequestStream::new(std::mem::take(&mut body)));
             }

@@ -215,6 +215,8 @@ async fn grpc_health_reports_liveness_or_readiness_of_a_named_service() {
     assert_eq!(status(health.check(request("")).await.unwrap()), ServingStatus::NotServing);
     let next = timeout(TIMEOUT, changes.message()).await.unwrap();
     assert_eq!(next.unwrap().unwrap().status(), ServingStatus::NotServing);
+    let too_large = health.watch(request(&"x".repeat(5_000))).await.unwrap_err();
+    assert_eq!(too_large.code(), Code::OutOfRange, "its stream would keep the buffer");
     let mut unknown = health.watch(request("unknown")).await.unwrap().into_inner();
     assert_eq!(unknown.message().await.unwrap().unwrap().status(), ServingStatus::ServiceUnknown);
 }
