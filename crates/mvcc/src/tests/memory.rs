@@ -76,6 +76,8 @@ fn replaced_and_deleted_values_do_not_fill_the_cache() {
     for half in [0..VALUES / 2, VALUES / 2..VALUES].into_iter().cycle().take(8) {
         put_all(&store, half, &value);
         store.flush().unwrap();
+        // A compaction reads files too, and its new ones are not cached.
+        store.shared.db.wait_for_background_work();
         store.fit_memory(u64::MAX).unwrap();
         let read_all = || (0..VALUES).for_each(|number| drop(store.get(&key(number), None).unwrap()));
         read_all();
