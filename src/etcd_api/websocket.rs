@@ -28,12 +28,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::frame::{Frame as WebSocketFrame, FrameHeader};
-use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_util::io::InspectReader;
 use tonic::body::Body;
 
+use super::grpc::request_body::RequestBytes;
 use super::grpc::request_context::RequestContext;
 use super::{EtcdApi, MAX_STREAMED_BYTES, check_origin};
 use crate::admission::connections::AuthState;
@@ -124,15 +125,17 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
     // The connection may already have failed.
     let Ok(stream) = upgrade.await else { return };
 
-    let auth_state = RequestContext::from_extensions(rpc.extensions()).auth_state.clone();
-    // The RPC sees only complete messages, so an unauthenticated client's bytes are counted on arrival.
+    // The RPC sees only complete messages, so the client's bytes are counted on arrival.
+    let context = RequestContext::from_extensions(rpc.extensions());
+    let auth_state = context.auth_state.clone();
+    let admission = api.interceptor.admission();
+    let unfinished = RequestBytes::new(&admission.streamed.share_of(context.flow_key()), &admission.overload);
     let stream = InspectReader::new(TokioIo::new(stream), |bytes: &[u8]| {
         if let Some(preauth_permit) = auth_state.as_ref().and_then(AuthState::permit) {
             preauth_permit.grow(bytes.len());
         }
     });
-
-    let mut socket = open(FrameBoundedReader::new(stream)).await;
+    let mut socket = open(FrameBoundedReader::new(stream, unfinished.clone())).await;
 
     // The client's messages form the body of a gateway request, whose response goes back in fragments.
     let (requests, body) = mpsc::channel(BUFFERED_REQUESTS);
@@ -154,6 +157,7 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
             },
             slot = requests.reserve(), if request.is_some() => {
                 let request = request.take().unwrap_or_default();
+                unfinished.release();
                 // The library never shrinks its buffers. After a whole message they are empty, so replace them.
                 if request.len() > READ_BYTES {
                     socket = open(socket.into_inner()).await;
@@ -174,7 +178,10 @@ async fn serve(PendingUpgrade { rpc, upgrade }: PendingUpgrade, api: EtcdApi) {
     }
 
     // Errors mean that the client has already disconnected.
-    let _ = socket.close(None).await;
+    let rejection = socket.get_ref().is_over_budget.then(|| unfinished.reject(0));
+    let _ = socket
+        .close(rejection.map(|it| CloseFrame { code: CloseCode::Again, reason: it.message().into() }))
+        .await;
     let _ = socket.get_mut().shutdown().await;
 }
 
@@ -190,17 +197,24 @@ async fn open<S: AsyncRead + AsyncWrite + Unpin>(stream: S) -> WebSocketStream<S
 }
 
 /// A socket on which no read goes past the end of a frame. The library thus never buffers the start of the next message.
+/// Reads fail once the current message does not fit in the memory budget.
 struct FrameBoundedReader<S> {
     stream: BufReader<S>,
     /// The bytes of the next frame's header that have been passed on.
     header: Vec<u8>,
     /// Bytes of the current frame's payload that have not been passed on.
     remaining: usize,
+    /// Whether that is part of a message. The library keeps nothing of a control frame.
+    is_data: bool,
+    /// The bytes of the current message.
+    unfinished: RequestBytes,
+    is_over_budget: bool,
 }
 
 impl<S: AsyncRead> FrameBoundedReader<S> {
-    fn new(stream: S) -> Self {
-        Self { stream: BufReader::with_capacity(READ_BYTES, stream), header: Vec::new(), remaining: 0 }
+    fn new(stream: S, unfinished: RequestBytes) -> Self {
+        let stream = BufReader::with_capacity(READ_BYTES, stream);
+        Self { stream, header: Vec::new(), remaining: 0, is_data: false, unfinished, is_over_budget: false }
     }
 }
 
@@ -210,19 +224,25 @@ impl<S: AsyncRead + Unpin> AsyncRead for FrameBoundedReader<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, header, remaining } = &mut *self;
+        let Self { stream, header, remaining, is_data, unfinished, is_over_budget } = &mut *self;
         let available = ready!(Pin::new(&mut *stream).poll_fill_buf(context))?;
 
         // The length of a header is not known in advance, so it passes byte by byte.
         let length = available.len().min(buffer.remaining()).min((*remaining).max(1));
         let (passed, _) = available.split_at(length);
+        if *remaining > 0 && *is_data && !unfinished.grow(length) {
+            *is_over_budget = true;
+            return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
+        }
+
         buffer.put_slice(passed);
         if *remaining > 0 {
             *remaining -= length;
         } else {
             header.extend_from_slice(passed);
             let complete = FrameHeader::parse(&mut io::Cursor::new(&*header)).map_err(io::Error::other)?;
-            if let Some((_, payload_bytes)) = complete {
+            if let Some((frame, payload_bytes)) = complete {
+                *is_data = matches!(frame.opcode, OpCode::Data(_));
                 *remaining = usize::try_from(payload_bytes).unwrap_or(usize::MAX);
                 header.clear();
             }

@@ -268,6 +268,36 @@ async fn ping_flood_gets_backpressure() {
 }
 
 #[tokio::test]
+async fn incomplete_websocket_messages_count_against_the_budget() {
+    const SENT_BYTES: usize = 450_000;
+    let fixture = Fixture::new();
+    let addr = fixture.addr();
+    let budget = Arc::clone(fixture.api.interceptor.admission().streamed.total());
+    let client = tokio::task::spawn_blocking(move || {
+        // A text frame, masked with zeros, of which the end is missing.
+        let header = [&[0x81, 0xff][..], &500_000_u64.to_be_bytes(), &[0; 4]].concat();
+        let mut held = Vec::new();
+        let started = std::time::Instant::now();
+        loop {
+            let mut socket = websocket(addr, "/v3/watch", None).unwrap();
+            let _ = socket.get_mut().write_all(&[header.clone(), vec![b' '; SENT_BYTES]].concat());
+
+            // Either nearly all of it is charged, or the connection is closed.
+            socket.get_mut().set_read_timeout(Some(Duration::from_millis(10))).unwrap();
+            while budget.reserved() < (held.len() + 1) * (SENT_BYTES - 4_096) {
+                assert!(started.elapsed() < TIMEOUT, "the message is not counted");
+                if let Ok(tokio_tungstenite::tungstenite::Message::Close(frame)) = socket.read() {
+                    return frame.map(|frame| u16::from(frame.code));
+                }
+            }
+            held.push(socket);
+        }
+    });
+    assert_eq!(client.await.unwrap(), Some(1013));
+    fixture.assert_serves().await;
+}
+
+#[tokio::test]
 async fn cross_origin_requests_are_rejected() {
     let fixture = Fixture::new();
     let body = r#"{"name":"YQ=="}"#;
