@@ -14,9 +14,7 @@
 //! kept, up to a fraction of the free space; beyond that, the archiver starts over with a new base backup.
 //!
 //! A [`Shortage`] of disk space lowers the limits, because the log alone could otherwise keep `NOSPACE` raised. Only
-//! entries that nobody is known to need are purged early.
-
-use std::time::Duration;
+//! entries that every member has applied are purged early.
 
 use kvorum_config::Config;
 
@@ -70,12 +68,6 @@ impl Shortage {
             (_, false) => Self::Writable,
             (_, true) => Self::Alarm,
         }
-    }
-
-    /// Returns for how long after its last response a member's entries are not purged early.
-    pub(super) fn absence_grace(self) -> Duration {
-        // A reboot takes minutes, but a dead member must not prolong an outage.
-        Duration::from_secs(if self == Self::Alarm { 30 } else { 300 })
     }
 
     /// Returns what remains of a limit of `bytes`.

@@ -161,6 +161,8 @@ impl Maintenance {
 
     /// Returns the index up to which a shortage of space purges the log before `snapshot`, or zero if there is none. It spares
     /// what the archive and the other members need. A follower does so too, because it may lead when a member returns.
+    ///
+    /// That holds however long a member is away. It would otherwise need a snapshot, which a nearly full disk cannot take.
     fn early_purge_index(&self, retention: &Retention, extent: &LogExtent, snapshot: u64) -> u64 {
         if extent.log_shortage == Shortage::None {
             return 0;
@@ -170,7 +172,7 @@ impl Maintenance {
         if self.node.config.archive.is_some() {
             upto = upto.min(self.archived_index().unwrap_or(0));
         }
-        upto.min(self.peers.least_applied_index(extent.log_shortage.absence_grace()))
+        upto.min(self.peers.least_applied_index())
     }
 
     /// Returns the index up to which the retention limits allow the log before `snapshot` to be purged.

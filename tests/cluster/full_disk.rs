@@ -323,13 +323,15 @@ async fn log_is_purged_early_while_space_is_short_except_for_an_absent_follower(
     }
     // This is above the reserve of 32 MiB, but too little to clear an alarm.
     cluster.disks[&leader].leave_free(42 * MIB);
+    let alarm = json!({ "action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "99" });
+    cluster.http.post(cluster.addr(leader), "/v3/maintenance/alarm", &alarm).await.ok();
     eventually("a snapshot is built", async || match cluster.counter(leader, "snapshots_built").await {
         0 => Err("there is none".to_owned()),
         _ => Ok(()),
     })
     .await;
-    // Leave time for a purge that must not happen.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // Leave time for a purge that must not happen, even if the member is away for as long as a reboot takes.
+    tokio::time::sleep(Duration::from_secs(35)).await;
 
     cluster.node(absent).start().await;
     cluster.converge().await;

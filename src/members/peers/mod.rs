@@ -9,8 +9,12 @@ pub(crate) mod status;
 mod client_addrs;
 mod poll;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
+
+use kvorum_core::NodeId;
+use parking_lot::Mutex;
 
 use self::client_addrs::ClientAddrs;
 use crate::consensus::Consensus;
@@ -23,7 +27,8 @@ pub struct Peers {
     pub(super) client_addrs: ClientAddrs,
     /// The result of the latest poll.
     pub(crate) statuses: tokio::sync::watch::Sender<status::Statuses>,
-    applied_indexes: status::AppliedIndexes,
+    /// The applied index that each member has last reported.
+    applied_indexes: Mutex<BTreeMap<NodeId, u64>>,
     /// Returns the seconds until this node's peer certificate expires. Unset if it has no expiring certificate.
     pub(crate) cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set once this node, which has etcd's flags, has confirmed that it is a member.
@@ -38,7 +43,7 @@ impl Peers {
             client_addrs: ClientAddrs::default(),
             cert_expires_in_seconds: OnceLock::new(),
             statuses: tokio::sync::watch::Sender::default(),
-            applied_indexes: status::AppliedIndexes::default(),
+            applied_indexes: Mutex::default(),
             has_served: AtomicBool::new(false),
         });
         peers.node.runtime.spawn(poll::run(Arc::downgrade(&peers), consensus.raft_status.clone()));

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures_util::future::{OptionFuture, join_all};
 use kvorum_api::{ErrorCode, Status};
 use kvorum_core::NodeId;
-use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::Peers;
@@ -21,40 +20,14 @@ const FIRST_REFRESH_TIMEOUT: Duration = Duration::from_millis(300);
 /// The status of each member, or why it has not responded.
 pub(crate) type Statuses = BTreeMap<NodeId, Result<Status, String>>;
 
-/// The applied index that each member has last reported, and when.
-pub(super) struct AppliedIndexes {
-    reports: Mutex<BTreeMap<NodeId, (u64, tokio::time::Instant)>>,
-    started_at: tokio::time::Instant,
-}
-
-impl Default for AppliedIndexes {
-    fn default() -> Self {
-        Self { reports: Mutex::default(), started_at: tokio::time::Instant::now() }
-    }
-}
-
-impl AppliedIndexes {
-    /// Returns the least index that one of the `members` has reported within `max_age` before `now`, or `u64::MAX`. One that
-    /// has never reported counts with index zero, as of this node's start.
-    fn least(
-        &self,
-        members: impl Iterator<Item = NodeId>,
-        max_age: Duration,
-        now: tokio::time::Instant,
-    ) -> u64 {
-        let reports = self.reports.lock();
-        let latest = members.map(|id| reports.get(&id).copied().unwrap_or((0, self.started_at)));
-        latest.filter(|(_, at)| now - *at < max_age).map(|(index, _)| index).fold(u64::MAX, u64::min)
-    }
-}
-
 impl Peers {
-    /// Returns the least applied index of the other members that have responded within `max_age`, or `u64::MAX` if there
-    /// are none. It lags by up to the interval of the status poll.
-    pub(crate) fn least_applied_index(&self, max_age: Duration) -> u64 {
+    /// Returns the least applied index that the other members have reported, or `u64::MAX` if there are none. It lags by up
+    /// to the interval of the status poll, and is zero until all of them have responded to this process.
+    pub(crate) fn least_applied_index(&self) -> u64 {
         let membership = self.consensus.raft_status().membership;
         let others = membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.node.id());
-        self.applied_indexes.least(others, max_age, tokio::time::Instant::now())
+        let reported = self.applied_indexes.lock();
+        others.map(|id| reported.get(&id).copied().unwrap_or(0)).min().unwrap_or(u64::MAX)
     }
 
     /// Fetches the statuses of all other members, on the connections for `purpose`.
@@ -87,8 +60,7 @@ impl Peers {
         let status: Status = serde_json::from_slice(&body)
             .map_err(|error| format!("its status cannot be decoded: {error}"))?;
         self.client_addrs.record(&status);
-        let report = (status.applied_index.unwrap_or(0), tokio::time::Instant::now());
-        self.applied_indexes.reports.lock().insert(id, report);
+        self.applied_indexes.lock().insert(id, status.applied_index.unwrap_or(0));
         Ok((status, body))
     }
 
@@ -138,19 +110,5 @@ impl Peers {
         } else {
             self.client_addrs.leader_priority(id)
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn member_counts_only_for_a_while_after_its_last_report() {
-        let indexes = AppliedIndexes::default();
-        let at = |seconds| indexes.started_at + Duration::from_secs(seconds);
-        indexes.reports.lock().extend([(2, (70, at(10))), (3, (90, at(20))), (9, (1, at(99)))]);
-        let least = |seconds| indexes.least(2..=4, Duration::from_secs(30), at(seconds));
-        assert_eq!([29, 30, 40, 50].map(least), [0, 70, 90, u64::MAX]);
     }
 }
