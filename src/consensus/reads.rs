@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kvorum_api::human_size;
 use kvorum_core::error::Error;
 use kvorum_core::mutants::Mutant;
 
@@ -114,15 +115,27 @@ impl Consensus {
         self.probe_failure().map_or(Error::ReadTimeout(deadline.timeout), Error::unavailable)
     }
 
-    /// Returns why the latest readiness probe failed, and blames the disk if it has stalled. The probe fails once peers
-    /// commit an entry that this node cannot apply; until then, the node still serves reads.
+    /// Returns why the latest readiness probe failed, and blames the disk if it has stalled or cannot take a snapshot. The
+    /// probe fails once peers commit an entry that this node cannot apply; until then, the node still serves reads.
     pub(crate) fn probe_failure(&self) -> Option<String> {
         let reason = self.readiness.not_ready_reason()?;
-        let Some(seconds) = self.node.stalled_fsync_seconds() else { return Some(reason) };
-        Some(format!(
-            "the disk of node {} has stalled: an fsync of the Raft log has been running for {seconds} s; check the disk",
-            self.node.id()
-        ))
+        let node = self.node.id();
+        if let Some(seconds) = self.node.stalled_fsync_seconds() {
+            return Some(format!(
+                "the disk of node {node} has stalled: an fsync of the Raft log has been running for {seconds} s; check the disk"
+            ));
+        }
+        let applied = self.node.state_machine.applied_index().load(Ordering::Acquire);
+        if let Some(bytes) = self.node.state_machine.snapshots().unfit_bytes(applied)
+            && self.has_leader()
+        {
+            return Some(format!(
+                "node {node} needs a snapshot of {}, which does not fit on its disk; free that much space there, or, if the \
+                 other members are a healthy quorum, restart it with an empty data directory",
+                human_size(bytes)
+            ));
+        }
+        Some(reason)
     }
 
     /// Returns whether this node knows that it was removed from the cluster.

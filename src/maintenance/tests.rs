@@ -81,6 +81,6 @@ fn tenth_of_the_state_is_kept_as_log_until_a_snapshot_is_requested() {
 fn proportional_log_makes_room_for_a_snapshot_even_on_a_corrupt_node() {
     let node = node_with_proportional_log();
     node.replica.service.node.health.record_corruption("block checksum mismatch");
-    node.replica.state_machine.snapshots().request_space();
+    node.replica.state_machine.snapshots().request_space(0, 1);
     eventually(|| kept_entries(&node) == 0);
 }

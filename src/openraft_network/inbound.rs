@@ -745,12 +745,14 @@ impl Inbound {
                 return Ok(SnapshotResponse::<TypeConfig>::new(mine).encode(encoding));
             }
             self.inner.vote_guard.may_follow(&theirs)?;
+            self.inner.state_machine.snapshots().clear_unfit();
             let _ = proceed_tx.send(());
         }
 
         let received = receiving.await.map_err(stopped)?;
-        if matches!(received, Err(ReceiveError::NoSpace { .. })) {
-            self.inner.state_machine.snapshots().request_space();
+        if let Err(ReceiveError::NoSpace { needed, .. }) = received {
+            let applied = self.inner.state_machine.applied_log_id().map_or(0, |applied| applied.index);
+            self.inner.state_machine.snapshots().request_space(applied, needed);
         }
         let Received { vote, meta, dir, fsync_time } = received.map_err(|error| {
             let ReceiveError::Corrupt(reason) = error else { return PeerRejection::Snapshot(error) };

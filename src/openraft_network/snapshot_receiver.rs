@@ -52,7 +52,7 @@ pub enum ReceiveError {
         "the snapshot needs {needed} bytes, but this node's disk has only {free} free; free up disk space"
     )]
     NoSpace {
-        /// Size of the snapshot in bytes.
+        /// Size of the snapshot in bytes, with some headroom.
         needed: u64,
         /// Free disk space in bytes.
         free: u64,
@@ -270,12 +270,9 @@ fn check_names<'a>(names: impl Iterator<Item = &'a String>) -> Result<(), Receiv
 /// Checks the disk space up front, rather than failing after the whole transfer. Leaves headroom for
 /// concurrent writes.
 fn check_disk_space(files: &[SnapshotFile], free: u64) -> Result<(), ReceiveError> {
-    let needed = files.iter().fold(0_u64, |sum, file| sum.saturating_add(file.size));
-    if free >= needed.saturating_add(needed / 16) {
-        Ok(())
-    } else {
-        Err(ReceiveError::NoSpace { needed, free })
-    }
+    let size = files.iter().fold(0_u64, |sum, file| sum.saturating_add(file.size));
+    let needed = size.saturating_add(size / 16);
+    if free >= needed { Ok(()) } else { Err(ReceiveError::NoSpace { needed, free }) }
 }
 
 struct TargetFile<'a> {
@@ -335,7 +332,7 @@ mod tests {
         let files = [file("1.sst", 1_000), file("2.sst", 600)];
         check_disk_space(&files, 1_700).unwrap();
         let error = check_disk_space(&files, 1_699).unwrap_err();
-        assert!(matches!(error, ReceiveError::NoSpace { needed: 1_600, free: 1_699 }), "{error}");
+        assert!(matches!(error, ReceiveError::NoSpace { needed: 1_700, free: 1_699 }), "{error}");
         assert!(check_disk_space(&[file("1", u64::MAX), file("2", 2)], u64::MAX - 1).is_err());
     }
 }

@@ -344,3 +344,37 @@ async fn log_is_purged_early_while_space_is_short_except_for_an_absent_follower(
     .await;
     assert!(cluster.counter(leader, "snapshots_built").await <= 2);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_says_what_to_do_if_a_snapshot_does_not_fit() {
+    if !can_mount() {
+        return;
+    }
+    let mut cluster = Builder::new().disk_size(256 * MIB).bootstrap(3).await;
+    let leader = cluster.leader().await;
+    let absent = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    cluster.converge().await;
+    cluster.node(absent).kill();
+    for number in 0..60 {
+        let path = format!("/v1/kv/large/{number}");
+        cluster.http.call("PUT", cluster.addr(leader), &path, &[], noise(number)).await.ok();
+    }
+    eventually("the log is purged", async || {
+        cluster.http.post(cluster.addr(leader), "/v1/snapshot", &json!({})).await.ok();
+        let status = cluster.status(leader).await;
+        if status.purged_index == status.snapshot_index { Ok(()) } else { Err(format!("{status:?}")) }
+    })
+    .await;
+
+    cluster.disks[&absent].leave_free(50 * MIB);
+    cluster.node(absent).start().await;
+    eventually("the member says why it is not ready", async || {
+        let reason = cluster.status(absent).await.not_ready_reason.unwrap_or_default();
+        let has_advice = reason.contains("does not fit") && reason.contains("empty data directory");
+        if has_advice { Ok(()) } else { Err(reason) }
+    })
+    .await;
+
+    cluster.disks[&absent].remove_filler();
+    cluster.converge().await;
+}

@@ -40,6 +40,8 @@ pub struct Snapshots {
     is_stale: AtomicBool,
     /// Whether a snapshot from a peer has been rejected for lack of space.
     needs_space: AtomicBool,
+    /// The applied index at the last such rejection, and the free bytes that the snapshot needed.
+    unfit: Mutex<Option<(u64, u64)>>,
 }
 
 impl Snapshots {
@@ -60,6 +62,7 @@ impl Snapshots {
             is_overdue: false.into(),
             is_stale: false.into(),
             needs_space: false.into(),
+            unfit: Mutex::default(),
         })
     }
 
@@ -96,12 +99,25 @@ impl Snapshots {
         self.is_stale.store(is_stale, Ordering::Relaxed);
     }
 
-    /// Asks for the log to be purged as on a full disk, because a snapshot from a peer does not fit.
-    pub fn request_space(&self) {
+    /// Asks for the log to be purged as on a full disk, because a snapshot from a peer needs `bytes` of free space. This
+    /// node has `applied` that index.
+    pub fn request_space(&self, applied: u64, bytes: u64) {
+        *self.unfit.lock() = Some((applied, bytes));
         self.needs_space.store(true, Ordering::Relaxed);
     }
 
-    /// Returns and clears that request.
+    /// Returns the free bytes that the last snapshot from a peer needed, if it did not fit, and this node has `applied`
+    /// nothing since.
+    pub fn unfit_bytes(&self, applied: u64) -> Option<u64> {
+        self.unfit.lock().filter(|(rejected_at, _)| *rejected_at == applied).map(|(_, bytes)| bytes)
+    }
+
+    /// Forgets that a snapshot did not fit, because another transfer begins.
+    pub fn clear_unfit(&self) {
+        *self.unfit.lock() = None;
+    }
+
+    /// Returns and clears the request for space.
     pub fn take_space_request(&self) -> bool {
         self.needs_space.swap(false, Ordering::Relaxed)
     }
