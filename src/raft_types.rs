@@ -57,6 +57,14 @@ pub(crate) fn checked_membership(
     Membership::new(voter_sets, nodes).map_err(|error| error.to_string())
 }
 
+/// Returns the size of the proposal in `entry`, or zero if it has none.
+pub(crate) fn proposal_bytes(entry: &Entry) -> usize {
+    match &entry.payload {
+        openraft::EntryPayload::Normal(proposal) => proposal.as_bytes().len(),
+        openraft::EntryPayload::Blank | openraft::EntryPayload::Membership(_) => 0,
+    }
+}
+
 /// Returns whether both entries can be in the same log, along which the leader ID never decreases.
 pub(crate) fn can_share_log(one: &LogId, other: &LogId) -> bool {
     one.cmp(other) == one.index.cmp(&other.index)

@@ -18,8 +18,11 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::wire::StreamResponse;
+use crate::raft_types::proposal_bytes;
 use crate::store::StateMachineStore;
 use crate::store::log::timeline::Timeline;
+use crate::store::recent_bytes::RecentBytes;
+use crate::{Entry, LogId};
 
 /// The apply lag up to which nothing is held. It covers a flush or a large batch.
 const TOLERATED_LAG: Duration = Duration::from_millis(250);
@@ -37,23 +40,20 @@ pub(super) struct FlowControl {
     node: NodeId,
     timeline: Arc<Timeline>,
     state_machine: StateMachineStore,
-    catch_up: Mutex<CatchUp>,
+    /// The entries that have arrived recently, and were not committed yet.
+    new_writes: Mutex<RecentBytes>,
 }
 
 impl FlowControl {
-    /// Creates the flow control of a `node` that has just started.
     pub(super) fn new(node: NodeId, timeline: Arc<Timeline>, state_machine: StateMachineStore) -> Self {
-        Self { node, timeline, state_machine, catch_up: Mutex::new(CatchUp::Pending) }
+        Self { node, timeline, state_machine, new_writes: Mutex::new(RecentBytes::new(Instant::now())) }
     }
 
-    /// Records the commit index in an append from the leader.
-    pub(super) fn record_leader_commit(&self, committed: u64) {
-        self.catch_up.lock().advance(committed, self.applied(), Instant::now());
-    }
-
-    /// Records that a snapshot has been installed, after which the node catches up again.
-    pub(super) fn record_snapshot(&self) {
-        *self.catch_up.lock() = CatchUp::Pending;
+    /// Records the `entries` of an append. Those up to `leader_commit` are ones that this node has missed: however fast they
+    /// arrive, no writer waits for them.
+    pub(super) fn record_append(&self, entries: &[Entry], leader_commit: Option<LogId>) {
+        let uncommitted = entries.iter().filter(|entry| Some(entry.log_id) > leader_commit);
+        self.new_writes.lock().add(uncommitted.map(proposal_bytes).sum(), Instant::now());
     }
 
     /// Returns how long after its arrival an append may be acknowledged now.
@@ -65,49 +65,18 @@ impl FlowControl {
         lag.saturating_sub(TOLERATED_LAG).min(MAX_HOLD)
     }
 
-    /// Returns whether the lag comes from the rate of writes, and this node could lower that rate.
+    /// Returns whether this node could lower the rate of writes, and that would shorten its lag much. Below half of the
+    /// rate at which it applies them, the lag shrinks anyway, whatever has caused it.
     fn would_help(&self) -> bool {
-        let has_caught_up = *self.catch_up.lock() == CatchUp::Done;
-        let is_applying =
-            !self.state_machine.apply_halted() && self.state_machine.time_since_apply() < STANDSTILL;
-        has_caught_up && is_applying && self.state_machine.has_voter(self.node)
+        let now = Instant::now();
+        let executed = self.state_machine.recently_executed();
+        let is_applying = !self.state_machine.apply_halted() && now - executed.updated_at < STANDSTILL;
+        let are_writes_fast = self.new_writes.lock().get(now) >= executed.get(now) / 2.0;
+        is_applying && are_writes_fast && self.state_machine.has_voter(self.node)
     }
 
     fn applied(&self) -> u64 {
         self.state_machine.applied_index().load(Ordering::Acquire)
-    }
-}
-
-/// The progress of a node through what it has missed, which is no sign that writes are too fast for it.
-///
-/// It is counted in rounds, as in section 4.2.1 of Ongaro's dissertation. Each applies what the leader had committed at
-/// its start. The node has caught up after a short round. After one that is no shorter than the last, it never will.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CatchUp {
-    /// The node does not know the leader's commit index yet.
-    Pending,
-    Round {
-        end_index: u64,
-        started_at: Instant,
-        previous_round: Duration,
-    },
-    Done,
-}
-
-impl CatchUp {
-    /// Starts or ends a round, given the leader's `committed` index and this node's `applied` index.
-    fn advance(&mut self, committed: u64, applied: u64, now: Instant) {
-        let next_round =
-            |previous_round| Self::Round { end_index: committed, started_at: now, previous_round };
-        match *self {
-            Self::Pending => *self = next_round(Duration::MAX),
-            Self::Round { end_index, started_at, previous_round } if applied >= end_index => {
-                let took = now - started_at;
-                let is_last = took <= TOLERATED_LAG || took >= previous_round;
-                *self = if is_last { Self::Done } else { next_round(took) };
-            }
-            Self::Round { .. } | Self::Done => {}
-        }
     }
 }
 
@@ -189,7 +158,6 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::LogId;
     use crate::store::log::codec::LeaderId;
 
     const HOUR: Duration = Duration::from_secs(3_600);
@@ -247,34 +215,5 @@ mod tests {
         let mut released = pin!(held(endless, || HOUR));
         assert_eq!(released.next().now_or_never(), Some(Some(matched(0))));
         assert_eq!(released.next().now_or_never(), None);
-    }
-
-    /// Returns after how many of the rounds with these durations in milliseconds a node has finished catching up.
-    fn rounds_until_done(rounds: &[u64]) -> Option<usize> {
-        let mut now = Instant::now();
-        let mut committed = 1_000;
-        let mut catch_up = CatchUp::Pending;
-        catch_up.advance(committed, 0, now);
-        for (finished, millis) in (1..).zip(rounds) {
-            let end_index = committed;
-            committed += 1_000;
-            catch_up.advance(committed, end_index - 1, now);
-            assert_ne!(catch_up, CatchUp::Done);
-
-            now += Duration::from_millis(*millis);
-            catch_up.advance(committed, end_index, now);
-            if catch_up == CatchUp::Done {
-                return Some(finished);
-            }
-        }
-        None
-    }
-
-    #[test]
-    fn catch_up_lasts_while_the_node_gains_on_the_leader() {
-        assert_eq!(rounds_until_done(&[10]), Some(1));
-        assert_eq!(rounds_until_done(&[60_000, 9_000, 1_000]), None);
-        assert_eq!(rounds_until_done(&[60_000, 9_000, 1_000, 200]), Some(4));
-        assert_eq!(rounds_until_done(&[2_000, 3_000, 4_500]), Some(2));
     }
 }

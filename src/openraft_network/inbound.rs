@@ -777,7 +777,6 @@ impl Inbound {
 
         let snapshot = Snapshot { meta, snapshot: dir };
         let response = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
-        self.inner.flow_control.record_snapshot();
         Ok(response.encode(encoding))
     }
 
@@ -822,15 +821,11 @@ impl Inbound {
         let Some(request) = decoder.next_frame::<AppendEntriesRequest<TypeConfig>>()? else {
             return Ok(None);
         };
-        // The limited index would hide how much this node has to catch up on.
-        let leader_commit = request.leader_commit;
         let request = limit_commit(request);
         self.check_append(sender, &request)?;
 
         self.record_leader_contact(request.vote);
-        if let Some(committed) = leader_commit {
-            self.inner.flow_control.record_leader_commit(committed.index);
-        }
+        self.inner.flow_control.record_append(&request.entries, request.leader_commit);
         Ok(Some(request))
     }
 }

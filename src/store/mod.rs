@@ -12,6 +12,7 @@ pub mod event_cache;
 pub mod lease_table;
 pub mod log;
 pub mod partial_snapshot;
+pub(crate) mod recent_bytes;
 pub mod recovery;
 pub mod replay;
 pub mod snapshot;

@@ -20,10 +20,12 @@ use tokio::sync::watch;
 
 use super::StateMachineStore;
 use super::apply_timer::ApplyTimer;
+use crate::raft_types::proposal_bytes;
 use crate::store::LogReader;
 use crate::store::applied_state::Applied;
 use crate::store::apply::{Decoded, Login, MAX_RESPONSE_BYTES};
 use crate::store::entry_batch::{EntryBatch, compacts, decode_commands, point_keys};
+use crate::store::recent_bytes::RecentBytes;
 use crate::store::slow_warning::SlowWarning;
 use crate::tasks::run_blocking;
 use crate::{Entry, LogId, TypeConfig};
@@ -60,8 +62,8 @@ pub(super) struct Applier {
     inflight: Arc<MemoryBudget>,
     slow: Mutex<SlowWarning>,
     timer: ApplyTimer,
-    /// When an entry was last executed. A batch can take seconds on a starved node, although it keeps advancing.
-    advanced_at: Mutex<Instant>,
+    /// The entries that were executed recently. Each counts at once, because a batch can take seconds on a starved node.
+    executed: Mutex<RecentBytes>,
     /// Set once the `ApplyTwice` mutant has nothing left to apply twice.
     has_applied: AtomicBool,
 }
@@ -83,13 +85,13 @@ impl Applier {
             inflight,
             slow,
             timer: ApplyTimer::default(),
-            advanced_at: Mutex::new(Instant::now()),
+            executed: Mutex::new(RecentBytes::new(tokio::time::Instant::now())),
             has_applied,
         }
     }
 
-    fn record_progress(&self) {
-        *self.advanced_at.lock() = Instant::now();
+    fn record_progress(&self, entry: &Entry) {
+        self.executed.lock().add(proposal_bytes(entry), tokio::time::Instant::now());
     }
 
     fn warn_if_slow(&self, took: Duration, last: LogId, entries: usize, bytes: usize) {
@@ -107,15 +109,15 @@ impl Applier {
         }
     }
 
-    /// Spends the time that the simulation charges for executing `entries`.
+    /// Spends the time that the simulation charges for executing `batch`, whose entries count as executed meanwhile.
     #[cfg(feature = "simulation")]
-    async fn simulate_execution(&self, entries: usize) {
-        for _ in 0..entries {
+    async fn simulate_execution(&self, batch: &[EntryResponder<TypeConfig>]) {
+        for (entry, _) in batch {
             let time = crate::simulation::world().apply_time(crate::simulation::current_node());
             if !time.is_zero() {
                 tokio::time::sleep(time).await;
-                self.record_progress();
             }
+            self.record_progress(entry);
         }
     }
 
@@ -184,9 +186,9 @@ impl StateMachineStore {
         &self.shared.applier.timer
     }
 
-    /// Returns how long ago this node last executed an entry, or else started.
-    pub(crate) fn time_since_apply(&self) -> Duration {
-        self.shared.applier.advanced_at.lock().elapsed()
+    /// Returns the bytes of the entries that this node has executed recently.
+    pub(crate) fn recently_executed(&self) -> RecentBytes {
+        *self.shared.applier.executed.lock()
     }
 
     /// Applies all `entries`, batching those that are immediately available.
@@ -216,7 +218,7 @@ impl StateMachineStore {
 
         let entries = batch.len();
         #[cfg(feature = "simulation")]
-        self.shared.applier.simulate_execution(entries).await;
+        self.shared.applier.simulate_execution(&batch).await;
         let bytes = payload_bytes(&batch);
         let started = Instant::now();
         self.record_hash_point(entries, bytes);
@@ -304,7 +306,9 @@ impl StateMachineStore {
         }
 
         pending.entries += 1;
-        applier.record_progress();
+        if !cfg!(feature = "simulation") {
+            applier.record_progress(entry);
+        }
         if let Some(responder) = responder {
             pending.responses.push((responder, outcomes));
         }
@@ -432,9 +436,5 @@ pub(in crate::store) fn is_large(batch: &[EntryResponder<TypeConfig>]) -> bool {
 }
 
 fn payload_bytes<'a>(entries: impl IntoIterator<Item = &'a EntryResponder<TypeConfig>>) -> usize {
-    let size = |(entry, _): &EntryResponder<TypeConfig>| match &entry.payload {
-        EntryPayload::Normal(proposal) => proposal.as_bytes().len(),
-        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
-    };
-    entries.into_iter().map(size).sum()
+    entries.into_iter().map(|(entry, _)| proposal_bytes(entry)).sum()
 }

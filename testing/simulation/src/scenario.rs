@@ -37,6 +37,8 @@ const WARM_UP: Duration = Duration::from_secs(3);
 const FAULT_TIME: Duration = Duration::from_secs(20);
 /// Time after the fault from which latency is measured.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
+/// Much longer than a put takes unless it is held up.
+const SLOW_PUT: Duration = Duration::from_millis(100);
 /// How long a node that is restarted stays down.
 const OUTAGE: Duration = Duration::from_secs(2);
 /// Default TTL of the clients' leases, in seconds.
@@ -225,7 +227,9 @@ pub(crate) struct Observed {
     put_ms: Option<u128>,
     /// Likewise, at the node that led.
     former_leader_put_ms: Option<u128>,
-    /// The median latency of the reads that started then.
+    /// Number of puts at that node that took longer than [`SLOW_PUT`].
+    slow_former_leader_puts: usize,
+    /// The median latency of the reads that started after the [`RECOVERY_TIME`].
     read_ms: Option<u128>,
     /// The median latency of the renewals that started then.
     renewal_ms: Option<u128>,
@@ -336,6 +340,12 @@ impl Clients {
                 && !store.get(it.key.as_bytes(), None).is_ok_and(|found| found.record.is_some())
         };
         self.successes.borrow().iter().filter(is_lost).count()
+    }
+
+    fn slow_puts(&self, node: NodeId) -> usize {
+        let is_slow =
+            |it: &&Success| (it.node, it.request) == (node, Request::Put) && it.end - it.start > SLOW_PUT;
+        self.successes.borrow().iter().filter(is_slow).count()
     }
 
     /// Returns the longest time since `begin` in which one of `nodes` completed no `request`.
@@ -642,6 +652,7 @@ impl Scenario {
             former_leader_put_ms: clients
                 .latency(&[leader], Request::Put, begin + RECOVERY_TIME)
                 .map(|it| it.as_millis()),
+            slow_former_leader_puts: clients.slow_puts(leader),
             read_ms: latency(Request::Read),
             renewal_ms: latency(Request::Renew(0)),
             failed_writes: clients.failures.borrow().iter().filter(|(_, it)| *it == Request::Put).count(),

@@ -552,6 +552,14 @@ fn flow_control_holds_nothing_while_apply_stands_still() {
 
 #[test]
 fn flow_control_holds_nothing_while_a_returning_member_catches_up() {
-    let scenario = json!({"fault": {"returning_follower_apply": 12}, "seconds": 10});
+    let scenario = json!({"fault": {"returning_follower_apply": 6}, "seconds": 10});
     assert_at_most(&scenario, &[("former_leader_put_ms", 5), ("former_leader_write_gap_ms", 200)]);
+}
+
+/// Apply stalls, and then needs several seconds for the backlog, although it is over twice as fast as the writes.
+#[test]
+fn flow_control_holds_nothing_while_a_backlog_shrinks_anyway() {
+    let scenario =
+        json!({"fault": {"follower_apply": 9}, "down": [3], "apply_stall": [[2], 8_000], "seconds": 30});
+    assert_at_most(&scenario, &[("slow_former_leader_puts", 60), ("terms", 0)]);
 }
