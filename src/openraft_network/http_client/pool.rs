@@ -1,13 +1,14 @@
 //! A pool of HTTP/1.1 connections to peers.
 //!
-//! A request that finds no idle connection waits for one, and meanwhile for a slot to dial (`dial.rs`). The pool has
-//! its own slot for its first connection to a peer, so that no purpose can lock out another. Additional connections
+//! A request that finds no idle connection waits in line for one, and meanwhile for a slot to dial (`dial.rs`). The pool
+//! has its own slot for its first connection to a peer, so that no purpose can lock out another. Additional connections
 //! need a second slot, which the pools for client traffic share.
 //!
 //! The pool of `hyper-util` does not allow this. It completes a dial for every request that has had to wait, and aborts
 //! the handshake of a request that is cancelled. Here, a dial begins only while a request waits, and its connection
 //! enters the pool even if that request is gone.
 
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -70,15 +71,38 @@ struct PeerPool {
     url: Uri,
     host_header: HeaderValue,
     purpose: Purpose,
-    /// The idle connections and since when they are idle, most recently used last.
-    idle: Mutex<Vec<(Connection, Instant)>>,
+    idle: Mutex<Idle>,
     /// Number of connections, idle or not.
     open: AtomicUsize,
-    /// Wakes one request when a connection becomes idle, and all when the first is opened or the last is closed.
+    /// Wakes the waiting requests when the first connection is opened or the last is closed.
     changed: Notify,
     first_slot: Arc<Semaphore>,
     additional_slot: Arc<Semaphore>,
     pacer: Arc<Pacer>,
+}
+
+/// The connections that wait for a request, or else the requests that wait for a connection.
+#[derive(Debug, Default)]
+struct Idle {
+    /// With the time since when each is idle, most recently used last.
+    connections: Vec<(Connection, Instant)>,
+    /// Oldest first. Otherwise a request could starve, and a later pre-vote could overtake a vote.
+    waiters: VecDeque<oneshot::Sender<Connection>>,
+}
+
+/// A request's place in line. If it is dropped with a connection, that goes to the next.
+struct Waiter<'a> {
+    peer: &'a PeerPool,
+    connection: oneshot::Receiver<Connection>,
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.connection.close();
+        if let Ok(connection) = self.connection.try_recv() {
+            self.peer.put_idle(connection);
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -134,9 +158,11 @@ impl Pool {
         *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
 
         loop {
-            let connection = match peer.take_idle() {
-                Some(connection) => connection,
-                None => Box::pin(self.wait_for_connection(&peer)).await.map_err(PoolError::Connect)?,
+            let connection = match peer.take_idle_or_wait() {
+                Ok(connection) => connection,
+                Err(waiter) => {
+                    Box::pin(self.wait_for_connection(&peer, waiter)).await.map_err(PoolError::Connect)?
+                }
             };
 
             let (connection, result) = self.exchange(&peer, connection, request).await;
@@ -220,27 +246,20 @@ impl Pool {
         Ok(peer)
     }
 
-    /// Returns the first connection that becomes idle, or the result of this request's own dial.
-    async fn wait_for_connection(&self, peer: &Arc<PeerPool>) -> Result<Connection, DialError> {
-        let mut own_dial = None;
-        loop {
-            let mut changed = pin!(peer.changed.notified());
-            changed.as_mut().enable();
-            if let Some(connection) = peer.take_idle() {
-                return Ok(connection);
-            }
-            if let Some(own_dial) = &mut own_dial {
-                tokio::select! {
-                    biased;
-                    dialed = own_dial => return Result::unwrap_or_else(dialed, |_| Err("the node is stopping".into())),
-                    () = changed => continue,
-                }
-            }
-            tokio::select! {
-                biased;
-                () = changed => {}
-                permit = peer.wait_for_slot() => own_dial = Some(self.start_dial(Arc::clone(peer), permit?)),
-            }
+    /// Returns the connection that is handed to `waiter`, or the result of this request's own dial if that comes first.
+    async fn wait_for_connection(
+        &self,
+        peer: &Arc<PeerPool>,
+        mut waiter: Waiter<'_>,
+    ) -> Result<Connection, DialError> {
+        let own_dial = async {
+            let permit = peer.wait_for_slot().await?;
+            self.start_dial(Arc::clone(peer), permit).await.map_err(|_| "the node is stopping")?
+        };
+        tokio::select! {
+            biased;
+            Ok(connection) = &mut waiter.connection => Ok(connection),
+            dialed = own_dial => dialed,
         }
     }
 
@@ -285,30 +304,55 @@ impl PeerPool {
         self.open.load(Ordering::SeqCst) > 0
     }
 
+    /// Waits for the slot of the first or of an additional connection, whichever the next one would be.
     async fn wait_for_slot(&self) -> Result<OwnedSemaphorePermit, AcquireError> {
-        if !self.is_connected() {
-            return Arc::clone(&self.first_slot).acquire_owned().await;
+        loop {
+            let changed = self.changed.notified();
+            let slot = async {
+                if !self.is_connected() {
+                    return Arc::clone(&self.first_slot).acquire_owned().await;
+                }
+                let permit = Arc::clone(&self.additional_slot).acquire_owned().await?;
+                self.pacer.pause(self.purpose).await;
+                Ok(permit)
+            };
+            tokio::select! {
+                biased;
+                () = changed => {}
+                permit = slot => return permit,
+            }
         }
-        let permit = Arc::clone(&self.additional_slot).acquire_owned().await?;
-        self.pacer.pause(self.purpose).await;
-        Ok(permit)
     }
 
-    fn take_idle(&self) -> Option<Connection> {
+    /// Returns an idle connection, or else a place at the end of the line.
+    fn take_idle_or_wait(&self) -> Result<Connection, Waiter<'_>> {
         self.close_expired();
-        self.idle.lock().pop().map(|(connection, _)| connection)
+        let mut idle = self.idle.lock();
+        if let Some((connection, _)) = idle.connections.pop() {
+            return Ok(connection);
+        }
+        let (sender, connection) = oneshot::channel();
+        idle.waiters.retain(|waiter| !waiter.is_closed());
+        idle.waiters.push_back(sender);
+        Err(Waiter { peer: self, connection })
     }
 
-    fn put_idle(&self, connection: Connection) {
-        self.idle.lock().push((Connection { was_idle: true, ..connection }, Instant::now()));
-        // Oldest first, or a later pre-vote would overtake a vote.
-        self.changed.notify_one();
+    /// Hands `connection` to the request that has waited longest, or else keeps it for the next.
+    fn put_idle(&self, mut connection: Connection) {
+        connection.was_idle = true;
+        let mut idle = self.idle.lock();
+        while let Some(waiter) = idle.waiters.pop_front() {
+            let Err(unwanted) = waiter.send(connection) else { return };
+            connection = unwanted;
+        }
+        idle.connections.push((connection, Instant::now()));
     }
 
     fn close_expired(&self) {
         let now = Instant::now();
         self.idle
             .lock()
+            .connections
             .retain(|(connection, since)| now - *since < IDLE_TIMEOUT && !connection.sender.is_closed());
     }
 
@@ -398,7 +442,7 @@ mod tests {
         assert!(send(&t.pool, &t.peer).now_or_never().is_none());
         let socket = t.accept().await;
         soon(async {
-            while t.peer.idle.lock().is_empty() {
+            while t.peer.idle.lock().connections.is_empty() {
                 tokio::task::yield_now().await;
             }
         })
@@ -433,13 +477,26 @@ mod tests {
     #[tokio::test]
     async fn idle_connection_goes_to_the_request_that_has_waited_longest() {
         let t = Fixture::new().await;
-        let _socket = connect(&t).await;
+        let mut socket = connect(&t).await;
         let _taken = t.peer.additional_slot.acquire().await.unwrap();
-        let busy = t.peer.take_idle().unwrap();
-        let [mut first, mut second] = [(); 2].map(|()| Box::pin(t.pool.wait_for_connection(&t.peer)));
-        assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+        let busy = t.peer.take_idle_or_wait().ok().unwrap();
+        let request =
+            |path| Request::post(format!("{}{path}", t.peer.url)).body(PeerBody::default()).unwrap();
+        let [mut cancelled, mut oldest, mut younger, mut newest] =
+            ["cancelled", "oldest", "younger", "newest"].map(|path| Box::pin(t.pool.send(request(path))));
+        assert!(
+            [&mut cancelled, &mut oldest, &mut younger].into_iter().all(|it| it.now_or_never().is_none())
+        );
+
+        // A new request runs before those that wait for the freed connection.
         t.peer.put_idle(busy);
-        assert!(second.now_or_never().is_none() && first.now_or_never().is_some());
+        assert!((&mut newest).now_or_never().is_none());
+        drop(cancelled);
+        assert!([&mut newest, &mut younger, &mut oldest].into_iter().all(|it| it.now_or_never().is_none()));
+
+        let mut head = [0; 12];
+        soon(socket.read_exact(&mut head)).await.unwrap();
+        assert_eq!(&head, b"POST /oldest");
     }
 
     #[tokio::test]
