@@ -4,7 +4,9 @@
 //! write from this node's state (I1). Lease renewals have a queue of their own that does not wait for that: the leader's
 //! lease clock keeps running while this node is behind.
 //!
-//! A request holds up to 512 writes or 1 MiB. The leader batches them with its own.
+//! A request holds up to 512 writes or 1 MiB. The leader batches them with its own. While a request waits in line for a
+//! connection, further writes accumulate, because a pool may grow much more slowly than batches are due
+//! (`http_client/dial.rs`).
 
 use std::future::Future;
 use std::sync::Arc;
@@ -16,13 +18,14 @@ use kvorum_core::memory_budget::MemoryBudget;
 use tokio::sync::watch;
 
 use super::raft_status::RaftStatus;
-use super::write_queue::{BatchLimits, ProposalResult, Responders, WriteQueue};
+use super::write_queue::{BatchLimits, ProposalResult, Responders, Turn, WriteQueue};
 use crate::admission::stages::CommitTimes;
 use crate::context::NodeContext;
 use crate::openraft_network::forward::{
     FORWARD, ForwardError, ForwardRequest, ForwardResponse, LeaderCommit,
 };
-use crate::openraft_network::transport::{PeerError, Purpose};
+use crate::openraft_network::http_client::OnDispatch;
+use crate::openraft_network::transport::{PeerError, Purpose, post};
 use crate::openraft_network::{Inbound, Transport};
 use crate::store::log::timeline::Timeline;
 use crate::tasks::spawn;
@@ -73,24 +76,21 @@ pub(super) fn start(
 ) -> WriteQueue {
     let transport = node.transport.clone();
     let timeout = node.request_timeout();
-    WriteQueue::start(&node.runtime, BATCH_LIMITS, move |proposals, waiters| {
-        let transport = transport.clone();
-        let budget = Arc::clone(&budget);
-        send(proposals, waiters, raft_status.clone(), transport, local.clone(), timeout, budget)
+    WriteQueue::start(&node.runtime, BATCH_LIMITS, move |proposals, waiters, turn| {
+        let response = send_to_leader(proposals, turn, raft_status.clone(), transport.clone(), timeout);
+        respond(response, waiters, local.clone(), timeout, Arc::clone(&budget))
     })
 }
 
-/// Forwards one batch, and responds to its writes.
-async fn send(
-    proposals: Vec<Proposal>,
+/// Awaits the leader's `response` to one batch, and responds to its writes.
+async fn respond(
+    response: impl Future<Output = Result<LeaderResponse, ForwardError>>,
     mut waiters: Responders,
-    raft_status: watch::Receiver<RaftStatus>,
-    transport: Transport,
     local: Option<LocalProgress>,
     timeout: Duration,
     budget: Arc<MemoryBudget>,
 ) {
-    let mut response = match send_to_leader(proposals, raft_status, &transport, timeout).await {
+    let mut response = match response.await {
         Ok(response) => response,
         Err(error) => return waiters.fail(&error),
     };
@@ -112,8 +112,9 @@ async fn send(
 /// Sends `proposals` to the current leader, and waits for its response unless it is replaced.
 async fn send_to_leader(
     proposals: Vec<Proposal>,
-    raft_status: watch::Receiver<RaftStatus>,
-    transport: &Transport,
+    turn: Turn,
+    mut raft_status: watch::Receiver<RaftStatus>,
+    transport: Transport,
     timeout: Duration,
 ) -> Result<LeaderResponse, ForwardError> {
     let leader = raft_status.borrow().leader_addr();
@@ -123,9 +124,23 @@ async fn send_to_leader(
         return Err(ForwardError::NotLeader { leader: None });
     }
 
+    // The next batch must not wait for a connection to a former leader.
+    let exchange = exchange(proposals, turn.clone(), id, &addr, &transport, timeout);
+    let exchange = unless_deposed(raft_status.clone(), id, exchange);
+    let pass_turn_if_deposed = async {
+        let _ = raft_status.wait_for(|raft_status| raft_status.leader != Some(id)).await;
+        turn.pass();
+        std::future::pending().await
+    };
+    let response = tokio::select! {
+        biased;
+        response = exchange => response,
+        never = pass_turn_if_deposed => never,
+    };
+    turn.pass();
+
     // A leader that is replaced may have appended the writes, so their outcome is unknown.
-    let exchange = exchange(proposals, id, &addr, transport, timeout);
-    unless_deposed(raft_status, id, exchange).await.unwrap_or_else(|| {
+    response.unwrap_or_else(|| {
         Err(ForwardError::Unknown(format!("node {id} was replaced as the leader before it responded")))
     })
 }
@@ -166,9 +181,11 @@ fn apply_timeout_error(timeout: Duration) -> ForwardError {
     ))
 }
 
-/// Sends one request with `proposals` to `leader`, and decodes the response.
+/// Sends one request with `proposals` to `leader`, and decodes the response. Passes `turn` once the request no
+/// longer waits in line for a connection.
 async fn exchange(
     proposals: Vec<Proposal>,
+    turn: Turn,
     leader: NodeId,
     addr: &str,
     transport: &Transport,
@@ -176,8 +193,10 @@ async fn exchange(
 ) -> Result<LeaderResponse, ForwardError> {
     let expected = proposals.len();
     let body = ForwardRequest::Write(proposals).encode();
+    let on_dispatch = OnDispatch(Arc::new(move || turn.pass()));
+    let request = || post(FORWARD).extension(on_dispatch.clone());
     let response = transport
-        .call_as(Purpose::Forward, leader, addr, "/forward", FORWARD, body, timeout)
+        .call_as(Purpose::Forward, leader, addr, "/forward", request, body, timeout)
         .await
         .map_err(|error| to_forward_error(&error))?;
 

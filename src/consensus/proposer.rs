@@ -34,7 +34,7 @@ pub(super) fn start(
     let raft = node.raft.clone();
     let timeline = node.log.timeline();
     let timeout = node.request_timeout();
-    WriteQueue::start(&node.runtime, BATCH_LIMITS, move |proposals, waiters| {
+    WriteQueue::start(&node.runtime, BATCH_LIMITS, move |proposals, waiters, _| {
         let (proposals, fullest) = complete_proposals(proposals, &clock, &space_limits);
         let entries = Proposal::batch_entries(proposals);
         write_entries(raft.clone(), Arc::clone(&timeline), entries, waiters, fullest, timeout)
@@ -176,7 +176,7 @@ mod tests {
     async fn outcome_is_unknown_when_raft_stops() {
         for first in [None, Some(Fatal::Stopped)] {
             let first = std::sync::Mutex::new(Some(finite_stream(first)));
-            let queue = WriteQueue::start(&Handle::current(), BATCH_LIMITS, move |_, waiters| {
+            let queue = WriteQueue::start(&Handle::current(), BATCH_LIMITS, move |_, waiters, _| {
                 let written = first.lock().unwrap().take();
                 async move {
                     let until = Instant::now() + Duration::from_secs(60);

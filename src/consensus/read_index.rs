@@ -33,7 +33,7 @@ use super::raft_status::{RaftStatus, describe_fatal};
 use crate::context::NodeContext;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
-use crate::openraft_network::transport::Purpose;
+use crate::openraft_network::transport::{Purpose, post};
 use crate::store::{DiskSpace, RocksLogStore};
 use crate::tasks::{self, Handle};
 use crate::{LogId, Raft};
@@ -462,7 +462,7 @@ impl ReadIndex {
             leader,
             addr,
             "/forward",
-            FORWARD,
+            || post(FORWARD),
             body,
             self.inner.timeout,
         );

@@ -5,7 +5,8 @@
 //! each write immediately. The next batch normally starts when the previous one completes. It starts earlier
 //! if enough writes have accumulated, or if peer latency makes each batch slow.
 //!
-//! A write waits at most 20 ms for its batch, unless 16 batches are in flight. It wakes no thread meanwhile.
+//! A write waits at most 20 ms for its batch, unless 16 batches are in flight or the last waits for a connection. It
+//! wakes no thread meanwhile.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -48,6 +49,18 @@ pub(super) struct BatchLimits {
     pub(super) writes: usize,
     /// Maximum total proposal bytes, not counting the last write.
     pub(super) bytes: usize,
+}
+
+/// Keeps the next batch from starting, until it is passed on or all clones are dropped. Writes thus accumulate in the
+/// queue while a batch waits for a connection, and not as many small batches behind it.
+#[derive(Debug, Clone)]
+pub(super) struct Turn(Arc<Mutex<Option<OwnedSemaphorePermit>>>);
+
+impl Turn {
+    /// Lets the next batch start.
+    pub(super) fn pass(&self) {
+        self.0.lock().take();
+    }
 }
 
 /// Fair queue that passes writes to a consumer in batches. Admission control and the `Backlog` bound its length.
@@ -164,7 +177,7 @@ impl WriteQueue {
     pub(super) fn start<F>(
         runtime: &Handle,
         limits: BatchLimits,
-        submit: impl Fn(Vec<Proposal>, Responders) -> F + Send + 'static,
+        submit: impl Fn(Vec<Proposal>, Responders, Turn) -> F + Send + 'static,
     ) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -270,13 +283,14 @@ impl Batches {
 }
 
 /// Passes one batch after another to `submit`, until the queue is closed and empty.
-async fn run<F>(batches: Batches, submit: impl Fn(Vec<Proposal>, Responders) -> F)
+async fn run<F>(batches: Batches, submit: impl Fn(Vec<Proposal>, Responders, Turn) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
     let permits = Arc::new(Semaphore::new(MAX_INFLIGHT_BATCHES));
     // Small batches run one at a time.
     let small_batch_permits = Arc::new(Semaphore::new(1));
+    let turns = Arc::new(Semaphore::new(1));
     let mut last_started = Instant::now();
 
     loop {
@@ -286,6 +300,7 @@ where
         if !batches.wait_for_writes(1).await {
             return;
         }
+        let Ok(turn) = Arc::clone(&turns).acquire_owned().await else { return };
 
         // The batch is empty if all of its writes were cancelled.
         let (proposals, responders) = batches.next();
@@ -295,7 +310,8 @@ where
 
         // The batch runs in a task of its own, which holds the permits until it completes.
         last_started = Instant::now();
-        let submitted = submit(proposals, Responders(responders.into_iter()));
+        let submitted =
+            submit(proposals, Responders(responders.into_iter()), Turn(Arc::new(Mutex::new(Some(turn)))));
         tasks::spawn(async move {
             submitted.await;
             drop((small_batch_permit, permit));
@@ -317,7 +333,7 @@ mod tests {
     /// Returns a queue whose batches the test receives and completes by hand.
     fn queue(limits: BatchLimits) -> (WriteQueue, Submitted) {
         let (sender, batches) = mpsc::channel(100);
-        let queue = WriteQueue::start(&Handle::current(), limits, move |proposals, responders| {
+        let queue = WriteQueue::start(&Handle::current(), limits, move |proposals, responders, _| {
             let sender = sender.clone();
             async move {
                 let (end, ended) = oneshot::channel();
@@ -369,6 +385,22 @@ mod tests {
         let _second = queue.enqueue(FlowKey::default(), write("b")).unwrap();
         assert_eq!(batches.recv().await.unwrap().0, [write("b")]);
         drop(in_flight);
+    }
+
+    #[tokio::test]
+    async fn writes_accumulate_until_the_last_batch_has_passed_its_turn() {
+        let (sender, mut batches) = mpsc::channel(100);
+        let queue = WriteQueue::start(&Handle::current(), WIDE, move |proposals, _, turn| {
+            sender.try_send((proposals, turn)).unwrap();
+            std::future::pending()
+        });
+        let _first = queue.enqueue(FlowKey::default(), write("a")).unwrap();
+        let (_, turn) = batches.recv().await.unwrap();
+        let _second = queue.enqueue(FlowKey::default(), write("b")).unwrap();
+        tokio::time::sleep(3 * MAX_BATCH_DELAY).await;
+        let _third = queue.enqueue(FlowKey::default(), write("c")).unwrap();
+        turn.pass();
+        assert_eq!(batches.recv().await.unwrap().0, [write("b"), write("c")]);
     }
 
     #[tokio::test]

@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::flow_control::Released;
 use super::log_loss_detector::Tracker;
 use super::metrics::PeerCounters;
-use super::transport::{PeerBody, PeerError, PeerResponseBody, Purpose, Transport};
+use super::transport::{PeerBody, PeerError, PeerResponseBody, Purpose, Transport, post};
 use super::validate::check_append_response;
 use super::wire::{
     AppendRejection, Encoding, FollowerFrame, FrameDecoder, StreamResponse, WireError, encode_frame,
@@ -84,7 +84,8 @@ where
         encode_requests(requests, transport.clone(), target, Arc::clone(&inflight), Arc::clone(&exchange));
 
     // The follower sends its headers without waiting for the body to end.
-    let opening = transport.open(Purpose::Append, target, &addr, "/append", encoding.stream_type(), body);
+    let opening =
+        transport.open(Purpose::Append, target, &addr, "/append", post(encoding.stream_type()), body);
     let response = match tokio::time::timeout(STALL, opening).await {
         Ok(response) => response.map_err(|error| to_rpc_error(&error))?,
         Err(_) => return Err(timed_out(&transport, target)),

@@ -5,6 +5,7 @@
 
 #[cfg(not(feature = "simulation"))]
 mod dial;
+mod on_dispatch;
 #[cfg(not(feature = "simulation"))]
 mod pool;
 
@@ -15,6 +16,7 @@ use super::transport::{PeerBody, Purpose};
 
 #[cfg(not(feature = "simulation"))]
 pub use dial::DialOptions;
+pub use on_dispatch::OnDispatch;
 #[cfg(not(feature = "simulation"))]
 pub use real::{PeerHttpClient, PeerResponseBody};
 

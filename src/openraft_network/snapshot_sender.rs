@@ -42,7 +42,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use twox_hash::XxHash3_64;
 
 use super::metrics::PeerCounters;
-use super::transport::{PeerBody, PeerError, Purpose, Transport};
+use super::transport::{PeerBody, PeerError, Purpose, Transport, post};
 use super::wire::{
     Encoding, Message as _, OFFER_PATH, OfferResponse, SnapshotFile, SnapshotFrame, encode_frame,
 };
@@ -177,7 +177,7 @@ pub async fn send(
     let body: PeerBody = StreamBody::new(ReceiverStream::new(receiver)).boxed_unsync();
     let exchange = async {
         let opening =
-            transport.open(Purpose::Snapshot, target, addr, "/snapshot", encoding.stream_type(), body);
+            transport.open(Purpose::Snapshot, target, addr, "/snapshot", post(encoding.stream_type()), body);
         let response = match opening.await {
             Ok(response) => response,
             Err(error) => {

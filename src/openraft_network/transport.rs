@@ -305,8 +305,10 @@ impl Transport {
 
     /// Fetches the incarnation of `target` after it has rejected a token, since it may have restarted.
     async fn refresh_incarnation(&self, purpose: Purpose, target: NodeId, addr: &str) -> Option<()> {
-        let response =
-            self.send(purpose, target, addr, HANDSHAKE_PATH, JSON, full_body("{}".into())).await.ok()?;
+        let response = self
+            .send(purpose, target, addr, HANDSHAKE_PATH, post(JSON), full_body("{}".into()))
+            .await
+            .ok()?;
         let response =
             Limited::new(response.into_body(), MAX_SMALL_RESPONSE_BYTES).collect().await.ok()?.to_bytes();
         let response: serde_json::Value = serde_json::from_slice(&response).ok()?;
@@ -395,7 +397,7 @@ impl Transport {
         let handshake = async {
             let body = full_body("{}".into());
             let response =
-                self.send(Purpose::Heartbeat, ANY_NODE, addr, HANDSHAKE_PATH, JSON, body).await.ok()?;
+                self.send(Purpose::Heartbeat, ANY_NODE, addr, HANDSHAKE_PATH, post(JSON), body).await.ok()?;
             let authentication = response.extensions().get().copied().unwrap_or(Authentication::None);
             let body = Limited::new(response.into_body(), MAX_SMALL_RESPONSE_BYTES).collect().await.ok()?;
             Some((body.to_bytes(), authentication))
@@ -403,7 +405,7 @@ impl Transport {
         timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()?
     }
 
-    /// Starts a POST and returns once the response headers have arrived.
+    /// Starts a `request` from `post` and returns once the response headers have arrived.
     ///
     /// # Errors
     /// See [`PeerError`]; any status but 200 is [`PeerError::Rejected`].
@@ -413,10 +415,10 @@ impl Transport {
         target: NodeId,
         addr: &str,
         path: &str,
-        content_type: &'static str,
+        request: Builder,
         body: PeerBody,
     ) -> Result<Response<PeerResponseBody>, PeerError> {
-        let sent = self.send(purpose, target, addr, path, content_type, body).await;
+        let sent = self.send(purpose, target, addr, path, request, body).await;
         if sent.as_ref().is_err_and(|error| self.is_token_rejected(target, error)) {
             // Refresh for the next request. If this fails, that request will fail too and report why.
             let _ =
@@ -431,14 +433,11 @@ impl Transport {
         target: NodeId,
         addr: &str,
         path: &str,
-        content_type: &'static str,
+        request: Builder,
         body: PeerBody,
     ) -> Result<Response<PeerResponseBody>, PeerError> {
         let (url, attempt) = self.url(target, addr).await;
-        let request = Request::builder()
-            .method(Method::POST)
-            .uri(format!("{url}{path}"))
-            .header(CONTENT_TYPE, content_type);
+        let request = request.uri(format!("{url}{path}"));
         let request = self.with_peer_headers(request, purpose, target, path).body(body).map_err(|error| {
             PeerError::Broken { target, addr: addr.to_owned(), reason: error.to_string() }
         })?;
@@ -554,7 +553,7 @@ impl Transport {
         deadline: Duration,
     ) -> Result<Bytes, PeerError> {
         let body = serde_json::to_vec(request).expect("peer messages serialize to JSON");
-        self.call_as(purpose, target, addr, path, JSON, body.into(), deadline).await
+        self.call_as(purpose, target, addr, path, || post(JSON), body.into(), deadline).await
     }
 
     /// Like [`Self::call_json`], for a Raft message that is already in [`Self::encoding`].
@@ -570,10 +569,11 @@ impl Transport {
         body: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, PeerError> {
-        self.call_as(purpose, target, addr, path, self.encoding().content_type(), body, deadline).await
+        self.call_as(purpose, target, addr, path, || post(self.encoding().content_type()), body, deadline)
+            .await
     }
 
-    /// Like [`Self::call`], with an explicit content type.
+    /// Like [`Self::call`], but `request` begins each attempt with `post`.
     ///
     /// # Errors
     /// See [`PeerError`].
@@ -587,7 +587,7 @@ impl Transport {
         target: NodeId,
         addr: &str,
         path: &str,
-        content_type: &'static str,
+        request: impl Fn() -> Builder + Sync,
         body: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, PeerError> {
@@ -607,7 +607,7 @@ impl Transport {
             counters.sent(body.len());
             let open = || {
                 let body = shared.as_ref().map_or_else(|| full_body(body.clone()), SharedCall::body);
-                self.open(purpose, target, addr, path, content_type, body)
+                self.open(purpose, target, addr, path, request(), body)
             };
             let response = match open().await {
                 // The request was not executed, and the retry has a token for the peer's current incarnation.
@@ -654,6 +654,11 @@ impl Prober for Transport {
         };
         timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()?
     }
+}
+
+/// Begins a POST with a body of `content_type`.
+pub(crate) fn post(content_type: &'static str) -> Builder {
+    Request::builder().method(Method::POST).header(CONTENT_TYPE, content_type)
 }
 
 /// Returns a request body that is already in memory.

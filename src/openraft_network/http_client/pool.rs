@@ -20,6 +20,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{HOST, HeaderValue};
+use hyper::http::Extensions;
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use kvorum_tls::Stream;
@@ -31,6 +32,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::dial::{DialError, Dialer, Pacer, Slot};
+use super::on_dispatch::OnDispatch;
 use super::{Authentication, PeerBody, Purpose};
 
 /// Shorter than the server's keep-alive, so that the client closes an idle connection first.
@@ -160,11 +162,12 @@ impl Pool {
         loop {
             let connection = match peer.take_idle_or_wait() {
                 Ok(connection) => connection,
-                Err(waiter) => {
-                    Box::pin(self.wait_for_connection(&peer, waiter)).await.map_err(PoolError::Connect)?
-                }
+                Err(waiter) => Box::pin(self.wait_for_connection(&peer, waiter, request.extensions()))
+                    .await
+                    .map_err(PoolError::Connect)?,
             };
 
+            OnDispatch::notify(request.extensions());
             let (connection, result) = self.exchange(&peer, connection, request).await;
             let mut error = match result {
                 Ok(mut response) => {
@@ -251,9 +254,11 @@ impl Pool {
         &self,
         peer: &Arc<PeerPool>,
         mut waiter: Waiter<'_>,
+        extensions: &Extensions,
     ) -> Result<Connection, DialError> {
         let own_dial = async {
             let permit = peer.wait_for_slot().await?;
+            OnDispatch::notify(extensions);
             self.start_dial(Arc::clone(peer), permit).await.map_err(|_| "the node is stopping")?
         };
         tokio::select! {
@@ -497,6 +502,31 @@ mod tests {
         let mut head = [0; 12];
         soon(socket.read_exact(&mut head)).await.unwrap();
         assert_eq!(&head, b"POST /oldest");
+    }
+
+    #[tokio::test]
+    async fn request_is_dispatched_once_it_dials_or_has_a_connection() {
+        let t = Fixture::new().await;
+        let dispatched = Arc::new(AtomicUsize::new(0));
+        let send =
+            || {
+                let counter = Arc::clone(&dispatched);
+                let on_dispatch = OnDispatch(Arc::new(move || {
+                    counter.fetch_add(1, Ordering::SeqCst);
+                }));
+                Box::pin(t.pool.send(
+                    Request::post(&t.peer.url).extension(on_dispatch).body(PeerBody::default()).unwrap(),
+                ))
+            };
+        let _socket = connect(&t).await;
+        let taken = t.peer.additional_slot.acquire().await.unwrap();
+
+        let (mut first, mut second) = (send(), send());
+        assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+        assert_eq!(dispatched.load(Ordering::SeqCst), 1);
+        drop(taken);
+        assert!((&mut second).now_or_never().is_none());
+        assert_eq!(dispatched.load(Ordering::SeqCst), 2);
     }
 
     #[tokio::test]

@@ -19,7 +19,7 @@ use futures_util::{FutureExt as _, stream};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame};
 use hyper::{Request, Response, StatusCode};
-use kvorum::openraft_network::http_client::SendError;
+use kvorum::openraft_network::http_client::{OnDispatch, SendError};
 use kvorum::openraft_network::transport::{PeerBody, PeerResponseBody, Purpose};
 use kvorum::service::peers::PeerResponse;
 use kvorum::simulation::{Handle, current_node};
@@ -385,6 +385,8 @@ pub(crate) fn send_request(
             return Err(SendError { not_delivered: true, reason, ..SendError::default() });
         };
         trace::record(|| format!("{from}>{to} {purpose:?} {}", head.uri.path()));
+        // These pools dial at once.
+        OnDispatch::notify(&head.extensions);
         let (route, is_new) = connect(from, to, purpose).await;
         let is_heartbeat = purpose == Purpose::Heartbeat && head.uri.path() == "/append";
         if is_heartbeat && with_net(|net| net.loses_heartbeat.remove(&to)) {
