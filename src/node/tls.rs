@@ -290,8 +290,15 @@ fn dialer_settings(config: &Config, data_dir: &Path) -> Option<Settings> {
     settings(config, data_dir, "peers", &side).map(|it| Settings {
         label: "peer_client",
         only_dials: true,
+        other_files: identity_files(&config.security.tls.peers.identity),
         ..it
     })
+}
+
+/// Returns the certificate and key files of `identity`, if the operator provides them.
+fn identity_files(identity: &TlsIdentity) -> Option<Files> {
+    let TlsIdentity::Files { cert_file, key_file } = identity else { return None };
+    Some(Files { certificate: cert_file.clone(), key: key_file.clone(), ..Files::default() })
 }
 
 /// Returns the TLS settings for clients or peers, or `None` if they use plaintext.
@@ -345,6 +352,7 @@ fn settings(config: &Config, data_dir: &Path, role: &'static str, side: &TlsSide
             skips_address_check: etcd.peer.skips_san_check,
         }),
         only_dials: false,
+        other_files: etcd.and_then(|etcd| identity_files(&etcd.peer.client_identity)),
         system_cas: etcd.and_then(|etcd| etcd.peer.system_cas.clone()),
         uses_cluster_secret: for_peers && config.security.requires_secret(),
         min_version: version(config.security.tls.min_version),

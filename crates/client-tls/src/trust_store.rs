@@ -101,6 +101,27 @@ impl TrustStore {
         &self.subjects
     }
 
+    /// Returns whether `chain`, which starts with the certificate of an end entity, is in the file or currently leads to one
+    /// of its CAs. Does not check names or revocation.
+    pub fn vouches_for(&self, chain: &[CertificateDer<'_>], usage: Usage) -> bool {
+        let Some((certificate, intermediates)) = chain.split_first() else { return false };
+        if self.certificates.iter().any(|(known, _)| known == certificate) {
+            return true;
+        }
+
+        let usage = match usage {
+            Usage::Server => webpki::KeyUsage::server_auth(),
+            Usage::Client => webpki::KeyUsage::client_auth(),
+        };
+        let algorithms = provider().signature_verification_algorithms.all;
+        webpki::EndEntityCert::try_from(certificate).is_ok_and(|certificate| {
+            let anchors = &self.roots.roots;
+            certificate
+                .verify_for_usage(algorithms, anchors, intermediates, UnixTime::now(), usage, None, None)
+                .is_ok()
+        })
+    }
+
     /// Returns whether `certificate` is itself in the file, and so needs no chain. Does not check its names.
     ///
     /// # Errors

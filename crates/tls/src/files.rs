@@ -1,6 +1,7 @@
 //! Loading and validation of certificate, key, CA and revocation list (CRL) files.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -59,6 +60,19 @@ pub enum Error {
         /// The certificate file.
         certificate: PathBuf,
     },
+    /// Peers with this node's CA file and allowed names would reject its certificate.
+    #[error(
+        "peers with the CAs in {} would reject the certificate in {}; install the matching certificate or CA file too, \
+         or keep both CAs in that file until all certificates are replaced; if they match, check the certificate's name, \
+         and that it allows serverAuth and clientAuth",
+        trusted_ca.display(), certificate.display()
+    )]
+    Untrusted {
+        /// The certificate file.
+        certificate: PathBuf,
+        /// The CA file.
+        trusted_ca: PathBuf,
+    },
     /// The settings leave no cipher suite.
     #[error("no supported cipher suite is allowed for these TLS versions")]
     NoCipherSuite,
@@ -96,7 +110,7 @@ pub(crate) struct Contents {
 }
 
 /// A group of files that are reloaded together.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileGroup {
     /// The certificate and its key.
     CertAndKey,
@@ -107,10 +121,27 @@ pub(crate) enum FileGroup {
 }
 
 impl FileGroup {
-    pub(crate) const ALL: [Self; 3] = [Self::CertAndKey, Self::TrustedCa, Self::Crl];
+    /// The sets of groups that a reload tries in turn. A new CA and the certificate from it may be usable only together.
+    pub(crate) const ATTEMPTS: [&[Self]; 4] =
+        [&[Self::CertAndKey, Self::TrustedCa], &[Self::CertAndKey], &[Self::TrustedCa], &[Self::Crl]];
 }
 
 impl Contents {
+    /// Returns whether taking only the CRLs of `found` would drop those of a CA that then stays trusted, although `found`
+    /// has another CA file. Its revoked certificates would be accepted again.
+    pub(crate) fn would_lose_crls(&self, found: &Self) -> bool {
+        self.trusted_ca != found.trusted_ca && !self.crl_issuers().is_subset(&found.crl_issuers())
+    }
+
+    /// Returns the encoded names of the issuers of the CRLs that can be parsed.
+    fn crl_issuers(&self) -> BTreeSet<Vec<u8>> {
+        let lists =
+            self.crl.as_deref().and_then(|text| parse_crls(Path::new(""), text).ok()).unwrap_or_default();
+        let issuer =
+            |list: &[u8]| Some(CertificateRevocationList::from_der(list).ok()?.1.issuer().as_raw().to_vec());
+        lists.iter().filter_map(|list| issuer(list)).collect()
+    }
+
     /// Returns a copy in which `part` is taken from `others`.
     pub(crate) fn with(&self, part: FileGroup, others: &Self) -> Self {
         let own = self.clone();

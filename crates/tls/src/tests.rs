@@ -315,6 +315,98 @@ async fn reload_keeps_good_certificate_over_unacceptable_one() {
     }
 }
 
+/// Returns whether `tls` presents a certificate from the CA of `pki`, and accepts one.
+async fn uses_ca_of(tls: &Arc<Tls>, pki: &TestPki) -> bool {
+    let own = pki.issue("kv2", Role::Member, &[]);
+    TestServer::for_clients(tls).await.accepts(client(&pki.ca, Some(&own))).await.is_authenticated
+}
+
+#[tokio::test]
+async fn peer_changes_its_ca_only_once_all_files_fit_together() {
+    let orders = (0..256).map(|number| [0, 2, 4, 6].map(|shift| (number >> shift) & 3));
+    for order in orders.filter(|order| (0..4).all(|step| order.contains(&step))) {
+        let (old, new) = (TestPki::new(), TestPki::new());
+        let settings = peer_settings(old.member("kv1"));
+        let other_files = Files { trusted_ca: None, crl: None, ..old.member("dialer").files };
+        let tls = Tls::load(Settings { other_files: Some(other_files), ..settings }).unwrap();
+        let (member, dialer) = (new.issue("kv1", Role::Member, &[]), new.issue("kv1", Role::Client, &[]));
+        let steps = [
+            vec![("kv1-authorities.pem", new.ca.cert_and_key().certificate)],
+            vec![("kv1-certificate.pem", member.certificate), ("kv1-key.pem", member.key)],
+            vec![("dialer-certificate.pem", dialer.certificate)],
+            vec![("dialer-key.pem", dialer.key)],
+        ];
+
+        for step in order {
+            assert!(uses_ca_of(&tls, &old).await, "{order:?}, before {step}");
+            for (name, text) in &steps[step] {
+                old.write(name, text);
+            }
+            if let ReloadOutcome::Failed(error) = reload(&tls) {
+                assert!(error.to_string().contains("matching"), "{error}");
+            }
+        }
+        assert!(uses_ca_of(&tls, &new).await && tls.reload_failures() > 0, "{order:?}");
+    }
+}
+
+#[tokio::test]
+async fn peer_keeps_the_revocations_of_a_ca_that_it_still_trusts() {
+    let (old, new) = (TestPki::new(), TestPki::new());
+    let tls = Tls::load(peer_settings(old.member("kv1"))).unwrap();
+    let server = TestServer::for_clients(&tls).await;
+    let revoked = old.issue("kv2", Role::Member, &[]);
+    old.write("kv1-authorities.pem", &new.ca.cert_and_key().certificate);
+
+    // The old CA's list applies, and then stays.
+    for list in [old.ca.revoke([revoked.certificate.as_str()], 30), new.ca.revoke([], 30)] {
+        old.write("kv1-revoked.pem", &list.unwrap());
+        assert!(matches!(reload(&tls), ReloadOutcome::Failed(Error::Untrusted { .. })));
+        assert_eq!(server.rejects(client(&old.ca, Some(&revoked))).await, HandshakeError::Revoked);
+    }
+
+    let member = new.issue("kv1", Role::Member, &[]);
+    old.write("kv1-certificate.pem", &member.certificate);
+    old.write("kv1-key.pem", &member.key);
+    assert!(matches!(reload(&tls), ReloadOutcome::Reloaded));
+    assert!(matches!(reload(&tls), ReloadOutcome::Unchanged));
+}
+
+#[test]
+fn peer_keeps_its_certificate_over_one_with_a_name_that_is_not_allowed() {
+    let pki = TestPki::new();
+    let names = AllowedNames::Common(vec!["kv1".to_owned()]);
+    let tls = Tls::load(Settings { names, ..peer_settings(pki.member("kv1")) }).unwrap();
+    let renamed = pki.issue("kv2", Role::Member, &[]);
+    pki.write("kv1-certificate.pem", &renamed.certificate);
+    pki.write("kv1-key.pem", &renamed.key);
+    assert!(matches!(reload(&tls), ReloadOutcome::Failed(Error::Untrusted { .. })));
+}
+
+#[test]
+fn peer_reloads_the_documented_rotation_its_own_revocation_and_files_that_never_fitted() {
+    let (old, new) = (TestPki::new(), TestPki::new());
+    let [old_ca, new_ca] = [&old, &new].map(|pki| pki.ca.cert_and_key().certificate);
+    let tls = Tls::load(peer_settings(old.member("kv1"))).unwrap();
+    let install = |tls: &Tls, files: &[(&str, &str)]| {
+        for (kind, text) in files {
+            old.write(&format!("kv1-{kind}.pem"), text);
+        }
+        assert!(matches!(reload(tls), ReloadOutcome::Reloaded), "{:?}", files[0].0);
+    };
+
+    let member = new.issue("kv1", Role::Member, &[]);
+    install(&tls, &[("authorities", &format!("{old_ca}{new_ca}"))]);
+    install(&tls, &[("certificate", &member.certificate), ("key", &member.key)]);
+    install(&tls, &[("authorities", &new_ca)]);
+    install(&tls, &[("revoked", &new.ca.revoke([member.certificate.as_str()], 30).unwrap())]);
+
+    // Its CA file need only have the CAs of the other members.
+    old.write("kv1-authorities.pem", &old_ca);
+    let tls = Tls::load(tls.settings().clone()).unwrap();
+    install(&tls, &[("authorities", &TestPki::new().ca.cert_and_key().certificate)]);
+}
+
 #[tokio::test]
 async fn invalid_crl_does_not_block_certificate_reload() {
     let pki = TestPki::new();
@@ -560,7 +652,7 @@ async fn peer_handshake_errors_name_the_cause() {
     assert!(received.as_ref().is_err_and(|error| error.contains("kv3-authorities.pem")), "{received:?}");
     // The outsider now trusts the cluster's CA, but not the other way round.
     outsider.write("kv3-authorities.pem", &pki.ca.cert_and_key().certificate);
-    assert!(matches!(reload(&theirs), ReloadOutcome::Reloaded));
+    let theirs = load(theirs.settings().clone());
     let (_, received) = connect_as_peer(&theirs, &server, "localhost").await;
     assert!(received.as_ref().is_err_and(|error| error.contains("does not trust the CA")), "{received:?}");
 

@@ -63,6 +63,8 @@ pub struct Settings {
     pub peer_rules: Option<PeerNameRules>,
     /// Whether the certificate is presented only when dialing, and so need not suit a server.
     pub only_dials: bool,
+    /// For a peer that accepts connections and dials with different certificates, the other one and its key.
+    pub other_files: Option<Files>,
     /// Whether dialed peers authenticate with the cluster secret. If so, their certificates are verified only
     /// if a CA file is configured.
     pub uses_cluster_secret: bool,
@@ -75,6 +77,11 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns what the certificate is for, and what the other one is for.
+    fn usages(&self) -> (Usage, Usage) {
+        if self.only_dials { (Usage::Client, Usage::Server) } else { (Usage::Server, Usage::Client) }
+    }
+
     /// Returns a crypto provider with only the allowed cipher suites, which determine the TLS versions too.
     fn provider(&self) -> Arc<CryptoProvider> {
         let allowed = self.min_version..=self.max_version.unwrap_or(Version::Tls13);
@@ -108,7 +115,7 @@ struct Configs {
 impl Configs {
     fn build(settings: &Settings, contents: &Contents) -> Result<Self, Error> {
         let provider = settings.provider();
-        let usage = if settings.only_dials { Usage::Client } else { Usage::Server };
+        let (usage, _) = settings.usages();
         let ParsedFiles { own, trusted, revoked, expiries, problem } =
             ParsedFiles::parse(&settings.files, contents, usage, &provider)?;
         let files = &settings.files;
@@ -228,7 +235,7 @@ impl Tls {
     }
 
     /// Polls the files, and applies changes once two consecutive polls see the same content. Each group of
-    /// files is applied independently, so that an invalid CRL does not block a new certificate. Open
+    /// files can be applied on its own, so that an invalid CRL does not block a new certificate. Open
     /// connections are unaffected.
     pub fn reload(&self) -> ReloadOutcome {
         let mut state = self.reload_state();
@@ -250,16 +257,22 @@ impl Tls {
         // Adopt each changed group that is valid together with the files adopted so far.
         let label = self.settings.label;
         let mut rebuilt = None;
-        for part in FileGroup::ALL {
-            let next = state.contents.with(part, &found);
+        for groups in FileGroup::ATTEMPTS {
+            let next = groups.iter().fold(state.contents.clone(), |next, group| next.with(*group, &found));
             if next == state.contents {
                 continue;
             }
-            match self.rebuild(&next) {
+            // The error of the CA file is reported for both.
+            if groups == [FileGroup::Crl] && state.contents.would_lose_crls(&found) {
+                continue;
+            }
+            match self.rebuild(&next, groups.contains(&FileGroup::TrustedCa)) {
                 Ok(configs) => {
                     state.contents = next;
                     rebuilt = Some(configs);
                 }
+                // The attempts with single groups follow, and say which one is at fault.
+                Err(_) if groups.len() > 1 => {}
                 Err(error) => {
                     first_error.get_or_insert(error);
                 }
@@ -290,15 +303,51 @@ impl Tls {
     }
 
     /// Builds new configurations. Fails if that would replace an acceptable certificate with one that remote
-    /// ends reject.
-    fn rebuild(&self, contents: &Contents) -> Result<Configs, Error> {
-        let configs = Configs::build(&self.settings, contents)?;
-        match &configs.problem {
-            Some(problem) if self.configs.load().problem.is_none() => {
-                Err(Error::unusable(&self.settings.files.certificate, problem))
-            }
-            _ => Ok(configs),
+    /// ends reject, or cut this node off from its peers.
+    fn rebuild(&self, contents: &Contents, changes_ca: bool) -> Result<Configs, Error> {
+        let next = Configs::build(&self.settings, contents)?;
+        let current = self.configs.load();
+        if let Some(problem) = &next.problem
+            && current.problem.is_none()
+        {
+            return Err(Error::unusable(&self.settings.files.certificate, problem));
         }
+        if self.settings.for_peers {
+            self.check_still_accepted(&current, &next, changes_ca)?;
+        }
+        Ok(next)
+    }
+
+    /// Checks that peers with the `next` CA file accept this node, as far as those with the `current` one do. Open
+    /// connections would hide the damage until the next leader change. A revocation is intended, and does not count.
+    fn check_still_accepted(&self, current: &Configs, next: &Configs, changes_ca: bool) -> Result<(), Error> {
+        let Settings { files, names, other_files, only_dials, .. } = &self.settings;
+        let Some(trusted_ca) = &files.trusted_ca else { return Ok(()) };
+        let untrusted = |files: &Files| Error::Untrusted {
+            certificate: files.certificate.clone(),
+            trusted_ca: trusted_ca.clone(),
+        };
+        let (usage, other_usage) = self.settings.usages();
+
+        let loses = |is_accepted: &dyn Fn(&Configs) -> bool| is_accepted(current) && !is_accepted(next);
+        let loses_usage = |usage| loses(&|configs| configs.trusted.vouches_for(&configs.own.cert, usage));
+        let has_both_usages = other_files.is_none() && !only_dials;
+        let loses_name =
+            loses(&|configs| configs.own.cert.first().is_some_and(|own| names.check(own).is_ok()));
+        if loses_usage(usage) || (has_both_usages && loses_usage(other_usage)) || loses_name {
+            return Err(untrusted(files));
+        }
+
+        // The other certificate is reloaded separately, and must be ready to change to a new CA at the same time.
+        if let Some(other_files) = other_files
+            && changes_ca
+        {
+            let other = ParsedFiles::parse(other_files, &other_files.read()?, other_usage, &provider())?.own;
+            if loses(&|configs| configs.trusted.vouches_for(&other.cert, other_usage)) {
+                return Err(untrusted(other_files));
+            }
+        }
+        Ok(())
     }
 
     /// Reads the files, after renewing a self-signed certificate if needed. Unreadable files keep their

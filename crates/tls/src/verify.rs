@@ -30,7 +30,7 @@ pub enum AllowedNames {
 }
 
 impl AllowedNames {
-    fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
+    pub(crate) fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let is_allowed = match self {
             Self::Any => true,
             Self::Common(allowed) => common_name(certificate).is_some_and(|name| allowed.contains(&name)),
