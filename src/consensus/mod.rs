@@ -462,6 +462,8 @@ fn start_readiness_probe(
         node: node.id(),
         advertised: node.addrs.advertise.clone(),
         raft: node.raft.clone(),
+        log: node.log.clone(),
+        state_machine: node.state_machine.clone(),
         read_index: read_index.clone(),
         transport: node.transport.clone(),
         vote_guard: node.vote_guard.clone(),

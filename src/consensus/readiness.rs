@@ -26,7 +26,7 @@ use openraft::async_runtime::Instant as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use self::lag::LagTracker;
+use self::lag::{LagTracker, StallTracker};
 use self::logging::LeaderChangeLogger;
 use self::state::ReadinessState;
 use super::raft_status::{RaftStatus, no_leader_reason};
@@ -35,8 +35,9 @@ use crate::openraft_network::forward::ForwardError;
 use crate::openraft_network::pause_detector::PauseDetector;
 use crate::openraft_network::{Transport, VoteGuard};
 use crate::raft_types::with_raft_state;
+use crate::store::{RocksLogStore, StateMachineStore};
 use crate::tasks::Handle;
-use crate::{Raft, Vote};
+use crate::{LogId, Raft, Vote};
 
 /// Timeout of one probe. A node whose reads take longer is not considered ready.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,13 +53,15 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// least the minimum. Elections take less.
 const LEADER_LOSS_CAMPAIGNS: u32 = 3;
 const MIN_LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the log may lack committed entries without growing, before the streams that require a leader are closed.
+const LOG_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node's sustained connectivity to its cluster, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Connectivity {
     /// The node has a leader.
     Connected,
-    /// No leader is confirmed.
+    /// No leader is confirmed, or its entries do not arrive or cannot be applied.
     Leaderless,
     /// The cluster is making progress without this node.
     Isolated,
@@ -101,6 +104,8 @@ pub(super) struct ReadinessProbe {
     /// This node's advertised peer address.
     pub(super) advertised: String,
     pub(super) raft: Raft,
+    pub(super) log: RocksLogStore,
+    pub(super) state_machine: StateMachineStore,
     pub(super) read_index: ReadIndex,
     pub(super) transport: Transport,
     pub(super) vote_guard: VoteGuard,
@@ -199,6 +204,7 @@ impl ReadinessProbe {
         let mut status = self.status.clone();
         let mut last_had_leader = self.started;
         let mut lag = LagTracker::new(self.started);
+        let mut stall = StallTracker::default();
         let mut logger = LeaderChangeLogger::new(self.node, self.advertised.clone());
 
         loop {
@@ -215,6 +221,7 @@ impl ReadinessProbe {
                 },
                 state = self.probe(&latest, was_removed, &mut lag) => state,
             };
+            let state = self.detect_stall(state, &mut stall);
 
             // The streams that open right after a takeover must not be closed for the time that it took.
             if state.has_leader() || self.transport.is_taking_over() {
@@ -247,6 +254,29 @@ impl ReadinessProbe {
         }
     }
 
+    /// Returns `state`, or [`ReadinessState::LogStalled`] if the node is behind because its log has stopped growing.
+    fn detect_stall(&self, state: ReadinessState, stall: &mut StallTracker) -> ReadinessState {
+        let ReadinessState::Behind { applied, committed } = state else { return state };
+
+        // Entries beyond the local commit index may be those of a former leader, and apply waits for the fsync.
+        let index = |log_id: Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
+        let durable = index(*self.log.durable().borrow());
+        let local_commit = index(self.log.committed());
+        let logged = local_commit.min(durable).max(applied);
+
+        // A node that does not know its leader's address lacks at least that entry.
+        let lacks_entries = committed.is_none_or(|committed| logged < committed);
+        // A large deletion may stop the log too, because Raft's queue for apply is bounded.
+        let waits_for_apply = applied < logged && local_commit <= durable;
+        let is_waiting = lacks_entries && !waits_for_apply;
+        match stall.record(is_waiting.then_some(logged), Instant::now()) {
+            Some(since) if self.pauses().running_time(since) >= LOG_STALL_TIMEOUT => {
+                ReadinessState::LogStalled(logged)
+            }
+            Some(_) | None => state,
+        }
+    }
+
     /// Returns whether this process has been paused for longer than a probe may take since `start`.
     fn was_paused_since(&self, start: Instant) -> bool {
         start.elapsed() > self.pauses().running_time(start) + PROBE_TIMEOUT
@@ -259,10 +289,11 @@ impl ReadinessProbe {
             return Connectivity::Isolated;
         }
         // An ordinary election must not close any stream.
-        if leaderless_for < self.leader_loss_timeout() {
-            return Connectivity::Connected;
-        }
+        let is_recent = leaderless_for < self.leader_loss_timeout();
         match state {
+            ReadinessState::LogStalled(_) => Connectivity::Leaderless,
+            ReadinessState::Behind { .. } if self.state_machine.apply_halted() => Connectivity::Leaderless,
+            _ if is_recent => Connectivity::Connected,
             ReadinessState::Isolated(_) | ReadinessState::Removed => Connectivity::Isolated,
             ReadinessState::Ready | ReadinessState::Behind { .. } | ReadinessState::NoLeader(_) => {
                 Connectivity::Leaderless

@@ -37,11 +37,39 @@ impl LagTracker {
     }
 }
 
+/// Finds since when this node's log has lacked committed entries without growing.
+#[derive(Debug, Default)]
+pub(super) struct StallTracker {
+    /// The last committed index in the log, and when it was first known to be too low.
+    lacking: Option<(u64, Instant)>,
+}
+
+impl StallTracker {
+    /// Records the index at which the log ends, if it is `lacking` later entries. Returns since when that has been so.
+    pub(super) fn record(&mut self, lacking: Option<u64>, now: Instant) -> Option<Instant> {
+        let since = self.lacking.filter(|(index, _)| Some(*index) == lacking).map_or(now, |(_, since)| since);
+        self.lacking = lacking.map(|index| (index, since));
+        lacking.map(|_| since)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn stall_counts_from_the_first_lack_and_starts_over_when_the_log_grows() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let mut tracker = StallTracker::default();
+        assert_eq!(tracker.record(None, at(0)), None);
+        assert_eq!(tracker.record(Some(5), at(3_600)), Some(at(3_600)));
+        assert_eq!(tracker.record(Some(5), at(3_610)), Some(at(3_600)));
+        assert_eq!(tracker.record(Some(6), at(3_620)), Some(at(3_620)));
+        assert_eq!(tracker.record(None, at(3_630)), None);
+    }
 
     #[test]
     fn node_that_never_catches_up_reports_its_distance_and_not_its_uptime() {

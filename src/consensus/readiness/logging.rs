@@ -65,7 +65,7 @@ impl LeaderChangeLogger {
                 self.leader = leader;
                 self.previous = Some(id);
             }
-            self.logged_not_ready = None;
+            self.log_stall(state);
             return;
         }
 
@@ -84,6 +84,21 @@ impl LeaderChangeLogger {
         tracing::warn!(code = "no_leader", previous = self.previous, seconds, reason, "no confirmed leader");
         self.leader = None;
         self.logged_not_ready = Some(state.clone());
+    }
+
+    /// Warns once if a node that has a leader receives no entries.
+    fn log_stall(&mut self, state: &ReadinessState) {
+        let is_stalled = matches!(state, ReadinessState::LogStalled(_));
+        let is_logged = self.logged_not_ready.as_ref().is_some_and(|logged| logged.is_same_kind(state));
+        if is_stalled && !is_logged {
+            let reason = state.not_ready_reason(self.node).unwrap_or_default();
+            tracing::warn!(
+                code = "log_stalled",
+                reason,
+                "receiving no log entries; ending the watches that require a leader"
+            );
+        }
+        self.logged_not_ready = is_stalled.then(|| state.clone());
     }
 
     /// Logs the membership if it has changed.

@@ -13,6 +13,9 @@ pub(crate) enum ReadinessState {
         /// `None` while the node is still learning the membership.
         committed: Option<u64>,
     },
+    /// There is a leader, but for a long time none of the entries that this node lacks has reached its log, which ends at
+    /// this index.
+    LogStalled(u64),
     /// No leader can confirm its leadership with a quorum.
     NoLeader(String),
     /// There is a leader, but its messages do not reach this node.
@@ -23,7 +26,7 @@ pub(crate) enum ReadinessState {
 
 impl ReadinessState {
     pub(super) fn has_leader(&self) -> bool {
-        matches!(self, Self::Ready | Self::Behind { .. })
+        matches!(self, Self::Ready | Self::Behind { .. } | Self::LogStalled(_))
     }
 
     /// Returns whether both are the same variant, ignoring their fields.
@@ -39,6 +42,9 @@ impl ReadinessState {
                 let committed = committed.map_or_else(|| "more".to_owned(), |index| index.to_string());
                 format!("node {node} is catching up: it has applied log index {applied} of {committed}")
             }
+            Self::LogStalled(logged) => format!(
+                "node {node} hears from the leader, but receives no entries after log index {logged}; unless it is receiving a snapshot, check its disk, and that large packets reach it (MTU)"
+            ),
             Self::NoLeader(reason) => format!("no confirmed leader: {reason}"),
             Self::Isolated(leader) => format!(
                 "node {leader} is the leader, but its messages don't reach node {node}; check the address of node {node} in the membership, and the network"

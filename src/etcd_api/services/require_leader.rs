@@ -1,8 +1,8 @@
 //! Ends event streams when the node can no longer deliver events.
 //!
 //! A partitioned node would otherwise keep them open and silent. As in etcd, a client that requires a leader
-//! (`hasleader` in the metadata) gets an error after some time without one. Other clients get an error only
-//! when the cluster is making progress without this node, because they can then be served elsewhere. If there
+//! (`hasleader` in the metadata) gets an error after some time without one, or without its entries. Other clients get
+//! an error only when the cluster is making progress without this node, because they can then be served elsewhere. If there
 //! is no leader at all, they may as well wait here.
 
 use futures_util::{Stream, StreamExt as _, stream};

@@ -39,6 +39,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of the chunks in which data crosses a link with limited bandwidth. At least ten arrive per second.
 const THROTTLED_CHUNK_BYTES: usize = 16 << 10;
+/// The largest chunk that crosses a link with a wrong MTU.
+const MAX_SMALL_CHUNK_BYTES: usize = 1_000;
 
 /// The connection pools of all nodes.
 struct Pools {
@@ -73,8 +75,15 @@ impl Route {
 
     /// Waits until the route is not blocked.
     async fn wait_until_open(self) {
+        self.wait_until_open_for(0).await;
+    }
+
+    /// Waits until the route carries a chunk of `bytes`.
+    async fn wait_until_open_for(self, bytes: usize) {
+        let is_too_large =
+            || bytes > MAX_SMALL_CHUNK_BYTES && with_net(|net| net.wrong_mtu.contains(&self.to));
         let mut changes = with_net(|net| net.changes.subscribe());
-        while self.is_blocked() {
+        while self.is_blocked() || is_too_large() {
             if changes.changed().await.is_err() {
                 return;
             }
@@ -91,6 +100,8 @@ struct Net {
     slow: BTreeMap<(NodeId, NodeId), Duration>,
     /// Nodes behind a firewall that drops all packets of incoming connections.
     blocked_ports: BTreeSet<NodeId>,
+    /// Nodes that receive no large chunks.
+    wrong_mtu: BTreeSet<NodeId>,
     /// When a firewall started to drop the packets of all connections that were open then.
     dropped_at: Option<Instant>,
     /// Nodes whose next heartbeat is lost.
@@ -121,6 +132,7 @@ pub(crate) fn begin(rng: SeededRng, latency_us: usize, resets_per_10k: usize) {
         cut: BTreeSet::new(),
         slow: BTreeMap::new(),
         blocked_ports: BTreeSet::new(),
+        wrong_mtu: BTreeSet::new(),
         dropped_at: None,
         loses_heartbeat: BTreeSet::new(),
         bandwidth: BTreeMap::new(),
@@ -167,6 +179,11 @@ pub(crate) fn leave(node: NodeId) {
 /// Drops all packets of the connections that `node` accepts. Those that it opens keep working.
 pub(crate) fn block_port(node: NodeId) {
     with_net(|net| net.blocked_ports.insert(node));
+}
+
+/// Drops the large packets to `node`, as a tunnel with a wrong MTU does. Heartbeats still arrive.
+pub(crate) fn drop_large_packets(node: NodeId) {
+    with_net(|net| net.wrong_mtu.insert(node));
 }
 
 /// Drops all packets of the connections that are open now. New connections work.
@@ -244,6 +261,7 @@ pub(crate) fn heal() {
         net.cut.clear();
         net.slow.clear();
         net.blocked_ports.clear();
+        net.wrong_mtu.clear();
         net.bandwidth.clear();
         net.resets_per_10k = 0;
         net.changes.send_modify(|changes| *changes += 1);
@@ -334,7 +352,7 @@ async fn receive(chunks: &mut mpsc::Receiver<Chunk>, route: Route) -> io::Result
         Chunk::End(due) => (None, due),
     };
     sleep_until(due).await;
-    route.wait_until_open().await;
+    route.wait_until_open_for(data.as_ref().map_or(0, Bytes::len)).await;
     Ok(data)
 }
 

@@ -82,6 +82,8 @@ enum Fault {
     LeaderFsync(u64),
     /// Each fsync takes this long on the leader, and on the follower with the highest id.
     TwoNodesFsync(u64),
+    /// Each fsync takes this long on the follower with the highest id.
+    FollowerFsync(u64),
     /// Each fsync takes this long on all followers.
     FollowersFsync(u64),
     /// Each fsync takes this long on all nodes.
@@ -114,6 +116,8 @@ enum Fault {
     PowerOffLeaderAnd(NodeId),
     /// This many messages in 10,000 are lost with their connection.
     LoseMessages(usize),
+    /// Large packets do not reach this node, and a large value is written.
+    DropLargePackets(NodeId),
     /// A firewall drops the packets of all open connections.
     DropConnections,
     /// A follower misses [`BACKLOG_MEGABYTES`], and is then reconnected by a link of this many kbit/s.
@@ -760,6 +764,7 @@ impl Scenario {
             }
             Fault::LeaderFsync(ms) => slow_disks(&[leader], ms),
             Fault::TwoNodesFsync(ms) => slow_disks(&[leader, follower], ms),
+            Fault::FollowerFsync(ms) => slow_disks(&[follower], ms),
             Fault::FollowersFsync(ms) => slow_disks(followers, ms),
             Fault::AllFsync(ms) => slow_disks(&cluster.all(), ms),
             Fault::LeaderFsyncStalls(ms) => drop(spawn_local(async move {
@@ -818,6 +823,11 @@ impl Scenario {
                 cluster.start(node).await;
             }
             Fault::LoseMessages(per_10k) => net::set_resets(per_10k),
+            Fault::DropLargePackets(node) => {
+                net::drop_large_packets(node);
+                let put = Command::put("large", vec![0; 5_000]);
+                call(cluster, leader, async |caller| caller.write(put).await).await?;
+            }
             Fault::DropConnections => net::drop_connections(),
             Fault::FlakyThinLink => drop(spawn_local(flaky_thin_link(Rc::clone(cluster), leader, follower))),
             Fault::ThinLink(kbit_per_second) => {

@@ -131,6 +131,31 @@ fn partitioned_member_cancels_its_watches_after_three_seconds() {
 }
 
 #[test]
+fn follower_that_gets_heartbeats_but_no_entries_cancels_its_watches_after_thirty_seconds() {
+    let mut scenario = json!({"fault": {"drop_large_packets": 3}, "seconds": 29});
+    assert_observed(&scenario, &json!({"terms": 0, "canceled_watches": 0}));
+    scenario["seconds"] = json!(35);
+    assert_observed(&scenario, &json!({"terms": 0, "canceled_watches": 1, "isolated_nodes": 0}));
+
+    // The time of a pause does not count.
+    scenario["pauses"] = json!({"nodes": [3], "ms": 500, "gap_ms": 1_000, "count": 20});
+    assert_observed(&scenario, &json!({"canceled_watches": 0}));
+}
+
+#[test]
+fn follower_whose_disk_hangs_cancels_its_watches() {
+    let scenario = json!({"fault": {"follower_fsync": 1_000_000}, "seconds": 40});
+    assert_observed(&scenario, &json!({"terms": 0, "canceled_watches": 1}));
+}
+
+#[test]
+fn slow_apply_cancels_no_watch() {
+    for nodes in [json!([3]), json!([1, 2, 3])] {
+        assert_at_most(&json!({"apply_stall": [nodes, 100_000], "seconds": 110}), &[("canceled_watches", 0)]);
+    }
+}
+
+#[test]
 fn frozen_leader_is_replaced_after_its_lease_and_an_election_timeout() {
     assert_at_most(&pauses(&[1], 5_000, 1, false), &[("terms", 1), ("last_election_ms", 1_200)]);
 }
