@@ -333,13 +333,22 @@ impl ReadinessProbe {
 
         // The leader gave no commit index. Tell a removal from a node that is still joining, and from a lost leader.
         let hears_leader = self.has_recent_heartbeat(leader).await;
-        match request {
-            Some(Err(ForwardError::NotMember)) if !hears_leader => ReadinessState::Removed,
+        if !hears_leader {
             // The nodes that knew of the removal may be gone by now.
-            _ if was_removed && !hears_leader => ReadinessState::Removed,
-            _ if !hears_leader && self.ask_peers(status).await == PeersReport::Removed => {
-                ReadinessState::Removed
+            if was_removed || request == Some(Err(ForwardError::NotMember)) {
+                return ReadinessState::Removed;
             }
+            // A learner never campaigns, so it keeps a dead leader until the next one reaches it. The first message of a
+            // leader that has just been elected changes the status, which cancels this probe.
+            match self.ask_peers(status).await {
+                PeersReport::Removed => return ReadinessState::Removed,
+                PeersReport::Leader(current) if !self.wait_for_heartbeat(leader).await => {
+                    return ReadinessState::Isolated(current);
+                }
+                PeersReport::Leader(_) | PeersReport::NoLeader => {}
+            }
+        }
+        match request {
             // A joining node learns of the members one by one.
             Some(Err(ForwardError::NotMember)) => behind(None),
             _ if hears_leader && status.leader_addr().is_none() => behind(None),

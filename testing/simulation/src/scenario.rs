@@ -104,6 +104,8 @@ enum Fault {
     BlockLeaderPort,
     /// Likewise, but only for ten seconds.
     BlockLeaderPortBriefly,
+    /// The port of this node is blocked, and the leader's process is killed.
+    BlockPortAndKillLeader(NodeId),
     /// The leader's port is blocked, and the followers cannot reach each other either.
     BlockLeaderPortAndSplitFollowers,
     /// A follower's disk hangs, and five seconds later the leader's port is blocked.
@@ -793,6 +795,10 @@ impl Scenario {
             }
             Fault::LowDisk(node) => world::fill_disk(node, true, Some(1 << 20)),
             Fault::BlockPort(node) => net::block_port(node),
+            Fault::BlockPortAndKillLeader(node) => {
+                net::block_port(node);
+                cluster.crash(leader, Crash::Process).await;
+            }
             Fault::BlockLeaderPort => net::block_port(leader),
             Fault::BlockLeaderPortBriefly => {
                 net::block_port(leader);

@@ -309,6 +309,14 @@ fn follower_that_nobody_can_call_cancels_its_watches_after_a_leader_change_too()
 }
 
 #[test]
+fn learner_that_nobody_can_call_cancels_all_watches_after_the_leader_has_died() {
+    let mut scenario = json!({"fault": "kill_leader", "learners": 1});
+    assert_observed(&scenario, &json!({"isolated_nodes": 0, "canceled_watches": 0}));
+    scenario["fault"] = json!({"block_port_and_kill_leader": 4});
+    assert_observed(&scenario, &json!({"terms": 1, "isolated_nodes": 1}));
+}
+
+#[test]
 fn leader_that_nobody_can_call_stays_if_the_others_need_a_hung_disk() {
     let scenario = json!({"fault": "hang_follower_then_block_leader_port"});
     assert_at_most(&scenario, &[("terms", 0), ("former_leader_write_gap_ms", 100)]);
