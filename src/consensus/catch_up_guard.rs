@@ -40,8 +40,7 @@ impl Consensus {
         }
 
         let until = started + tail_timeout(&node.config.raft);
-        let mut applied = node.state_machine.watch_applied();
-        let _ = timeout_at(until.min(deadline.at), applied.wait_for(|_| is_resolved())).await;
+        let _ = timeout_at(until.min(deadline.at), self.wait_for_state(is_resolved)).await;
 
         // Only a leader can resolve the tail, and local reads must remain possible without one.
         if is_resolved() || (Instant::now() >= until && self.readiness.leader().is_none()) {

@@ -140,7 +140,9 @@ impl Consensus {
         let deadline = self.node.deadline();
         let pending =
             proposals.into_iter().map(|proposal| self.proposer.enqueue(flow_key, proposal)).collect();
-        let results = collect_results(pending, deadline, times).await;
+        let results = self.unless_cut_off(collect_results(pending, deadline, times)).await;
+        let stopping = || vec![Err(ForwardError::Unknown("the leader is stopping".to_owned())); count];
+        let results = results.unwrap_or_else(stopping);
 
         self.backlog.record_completed(results.iter().filter(|result| result.is_ok()).count());
         results

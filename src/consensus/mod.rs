@@ -65,6 +65,8 @@ const MIN_RETRY_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(320);
 /// Backoff before proposing an internal write again after an unknown outcome.
 const INTERNAL_RETRY_BACKOFF: Duration = Duration::from_millis(20);
+/// Interval at which a leader that is stopping checks whether it still has a quorum.
+const STOPPING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Hint on how a node without a join list gets a cluster.
 const INIT_HINT: &str =
@@ -92,6 +94,8 @@ pub struct Consensus {
     probed_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// The end of the log when this node started, and that time.
     startup_tail: (Option<crate::LogId>, Instant),
+    /// Becomes `true` when this node is stopping, and accepts no more appends.
+    inbound_closed: watch::Receiver<bool>,
 }
 
 impl Consensus {
@@ -119,6 +123,7 @@ impl Consensus {
         let proposer = proposer::start(node, clock, Arc::clone(&space_limits));
 
         // Otherwise they are forwarded, and all but lease renewals wait until this node has applied them.
+        let inbound_closed = inbound.closed();
         let local = forwarder::LocalProgress {
             applied: state_machine.watch_applied(),
             timeline: log.timeline(),
@@ -148,6 +153,7 @@ impl Consensus {
             blocker,
             probed_at: Mutex::default(),
             startup_tail: (log.end(), Instant::now()),
+            inbound_closed,
         })
     }
 
@@ -234,6 +240,37 @@ impl Consensus {
         self.backlog.drain(timeout).await;
     }
 
+    /// Returns whether this node is stopping, and can learn of no more commits. Only a leader with a quorum still does.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        *self.inbound_closed.borrow() && !self.has_quorum()
+    }
+
+    /// Awaits `work`, but returns `None` once this node [is cut off](Self::is_cut_off) by its shutdown (I17).
+    pub(crate) async fn unless_cut_off<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let cut_off = async {
+            let _ = self.inbound_closed.clone().wait_for(|is_closed| *is_closed).await;
+            while self.has_quorum() {
+                tokio::time::sleep(STOPPING_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            output = work => Some(output),
+            () = cut_off => None,
+        }
+    }
+
+    /// Waits until `condition` holds, which is checked whenever entries have been applied. The caller sets the timeout.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the node is stopping, and [`Error::Internal`] if its state machine has failed.
+    pub(crate) async fn wait_for_state(&self, condition: impl Fn() -> bool) -> Result<(), Error> {
+        let mut applied = self.node.state_machine.watch_applied();
+        let reached = async { applied.wait_for(|_| condition()).await.map(drop) };
+        let reached = self.unless_cut_off(reached).await.ok_or_else(stopping_error)?;
+        reached.map_err(|_| self.node.state_machine_stopped())
+    }
+
     /// Commits and applies `proposal` for `flow_key`, forwarding it if another node is the leader.
     pub(crate) async fn commit(
         &self,
@@ -302,6 +339,9 @@ impl Consensus {
             // Fail fast, so that the client can try another node.
             self.node.ensure_not_diverged()?;
             self.readiness.ensure_not_isolated()?;
+            if self.is_cut_off() {
+                return Err(stopping_error());
+            }
 
             // Marked before the leader is read, so that any later change ends the backoff below.
             status.borrow_and_update();
@@ -324,7 +364,7 @@ impl Consensus {
             last_failure = Some(failure);
 
             let Some(next_backoff) = wait_to_retry(&mut status, backoff, deadline.at).await else {
-                return Err(Error::unavailable("the node is stopping"));
+                return Err(stopping_error());
             };
             backoff = next_backoff;
         }
@@ -407,8 +447,10 @@ impl Consensus {
         // If the write times out or is cancelled, the guard attributes its wait to a stage.
         let mut unfinished =
             UnfinishedWrite { node: &self.node, is_leader: forwarder.is_none(), timer: Some(timer) };
-        let waited = tokio::time::timeout_at(deadline.at, pending.result()).await;
-        let (result, commit) = waited.map_err(|_| timeout_error(deadline))?;
+        let waited = tokio::time::timeout_at(deadline.at, self.unless_cut_off(pending.result())).await;
+        let waited = waited.map_err(|_| timeout_error(deadline))?;
+        let (result, commit) =
+            waited.ok_or_else(|| ForwardError::Unknown("the node is stopping".to_owned()))?;
 
         // Only an applied write has commit times. An attempt that was not executed counts as forwarding time.
         match &result {
@@ -579,6 +621,10 @@ pub(crate) async fn wait_to_retry(
     }
 }
 
+fn stopping_error() -> Error {
+    Error::unavailable("the node is stopping")
+}
+
 /// Returns the error for a write that got no response by its deadline.
 fn timeout_error(deadline: Deadline) -> ForwardError {
     ForwardError::Unknown(format!("no response within {:?}", deadline.timeout))
@@ -633,6 +679,44 @@ mod tests {
             retry(|| Deadline::after(Duration::ZERO), deletion_progress, time_out).await.unwrap_err();
             assert_eq!(attempts.get(), batches + 1);
         }
+    }
+
+    #[test]
+    fn shutdown_ends_what_can_no_longer_finish() {
+        let node = Node::start_single_voter(NOWHERE, |config| {
+            config.limits.request_timeout = Duration::from_secs(3_600);
+        });
+        let consensus = &node.replica.consensus;
+        let caller = node.anonymous();
+        node.run(caller.write(Command::put("k", "v"))).unwrap();
+        let applied = node.replica.state_machine.applied_log_id().unwrap();
+        let future_index = crate::LogId { index: applied.index + 9, ..applied };
+
+        // While it has a quorum, a leader still serves.
+        node.replica.inbound.close();
+        node.run(consensus.wait_for(consistency::Consistency::Linearizable, consensus.node.deadline()))
+            .unwrap();
+
+        let requests = async {
+            let put = Command::put("k", "v").encode();
+            let lose_quorum = async {
+                node.replica
+                    .raft
+                    .add_learner(2, crate::Member { addr: NOWHERE.to_string() }, false)
+                    .await
+                    .unwrap();
+                let raft = node.replica.raft.clone();
+                tokio::spawn(async move { raft.change_membership(BTreeSet::from([1, 2]), false).await });
+                let mut status = consensus.raft_status.clone();
+                status.wait_for(|status| status.membership.voter_ids().count() == 2).await.unwrap();
+                consensus.propose(put, consensus.node.deadline()).await
+            };
+            tokio::join!(consensus.wait_applied(future_index, consensus.node.deadline()), lose_quorum)
+        };
+        let (waiting, write) =
+            node.run(async { tokio::time::timeout(Duration::from_secs(60), requests).await }).unwrap();
+        assert!(matches!(waiting, Err(Error::Unavailable { .. })), "{waiting:?}");
+        assert!(matches!(write, Err(ForwardError::Unknown(_) | ForwardError::NotLeader { .. })), "{write:?}");
     }
 
     #[test]

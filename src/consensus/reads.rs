@@ -8,10 +8,10 @@ use kvorum_api::human_size;
 use kvorum_core::error::Error;
 use kvorum_core::mutants::Mutant;
 
-use super::Consensus;
 use super::consistency::Consistency;
 use super::read_index::Reader;
 use super::readiness::Connectivity;
+use super::{Consensus, stopping_error};
 use crate::LogId;
 use crate::admission::stages::{Stage, StageTimer};
 use crate::deadline::Deadline;
@@ -45,8 +45,11 @@ impl Consensus {
             Consistency::Linearizable => {
                 self.counters.reads_linearizable.increment();
                 let confirm = || self.try_read_index(reader);
-                let confirmed = tokio::time::timeout_at(deadline.at, self.on_leader(deadline, confirm)).await;
-                let index = confirmed.unwrap_or_else(|_| Err(self.read_timeout_error(deadline)))?;
+                let confirmed = self.unless_cut_off(self.on_leader(deadline, confirm));
+                let confirmed = tokio::time::timeout_at(deadline.at, confirmed).await;
+                let index = confirmed
+                    .map_err(|_| self.read_timeout_error(deadline))?
+                    .ok_or_else(stopping_error)??;
 
                 if let Some(timer) = timer
                     && self.node.state_machine.applied_index().load(Ordering::Acquire) < index.index
@@ -100,13 +103,8 @@ impl Consensus {
         if is_applied() {
             return Ok(());
         }
-        let mut progress = self.node.state_machine.watch_applied();
-        let reached = progress.wait_for(|_| is_applied());
-        match tokio::time::timeout_at(deadline.at, reached).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(self.node.state_machine_stopped()),
-            Err(_) => Err(self.read_timeout_error(deadline)),
-        }
+        let reached = tokio::time::timeout_at(deadline.at, self.wait_for_state(is_applied)).await;
+        reached.map_err(|_| self.read_timeout_error(deadline))?
     }
 
     /// Returns the error for a read that missed its deadline, with the cause if this node is known not to be

@@ -321,7 +321,7 @@ impl Node {
         service.consensus.drain_writes(FINISH_TIMEOUT).await;
 
         // Append streams last for a leader's term and watches for as long as their clients want, so both
-        // would block server shutdown.
+        // would block server shutdown. Without appends, the requests that wait for apply fail too.
         etcd.close();
         inbound.close();
         service.cancel_watches().await;

@@ -251,6 +251,11 @@ impl Inbound {
         self.inner.closed.send_replace(true);
     }
 
+    /// Returns a channel whose value is `true` after [`Self::close`].
+    pub(crate) fn closed(&self) -> watch::Receiver<bool> {
+        self.inner.closed.subscribe()
+    }
+
     /// Authenticates the sender, checks the addressed node and cluster, and returns the sender.
     ///
     /// Kvorum nodes always send both the node and the cluster header. JSON messages from an operator or a

@@ -99,7 +99,7 @@ impl Changes {
             // Retry until the deadline while the leader is changing or unavailable.
             let may_retry = matches!(error, Error::NotLeader { .. } | Error::Unavailable { .. });
             let has_no_leader = matches!(error, Error::NotLeader { leader: None, .. });
-            let is_final = !may_retry || Instant::now() >= deadline;
+            let is_final = !may_retry || Instant::now() >= deadline || self.consensus.is_cut_off();
             if is_final && has_no_leader {
                 let reason = "no leader has a quorum to commit this change; a majority of the voters must \
                               be running and reachable";

@@ -208,9 +208,8 @@ impl Changes {
         let is_complete = |raft_status: &RaftStatus| {
             raft_status.membership.get_node(&wanted.id).is_some_and(|it| it.addr == wanted.addr)
         };
-        let is_complete =
-            matches!(tokio::time::timeout(timeout, raft_status.wait_for(is_complete)).await, Ok(Ok(_)));
-        if is_complete {
+        let completed = self.consensus.unless_cut_off(raft_status.wait_for(is_complete));
+        if matches!(tokio::time::timeout(timeout, completed).await, Ok(Some(Ok(_)))) {
             return Ok(None);
         }
         Ok(Some("the member responds at the new address, but the leader has not reached it yet".to_owned()))

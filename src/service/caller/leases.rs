@@ -157,6 +157,8 @@ impl Caller {
                     Some(revision) => return Ok(self.service.node.revision().max(revision)),
                     None => return Err(Error::LeaseNotFound { id }),
                 },
+                // That error would say that nothing has happened.
+                Err(Error::Unavailable { .. }) if revoked_at.is_some() => return Err(still_revoking(id)),
                 Err(error) => return Err(error),
             }
 
@@ -177,11 +179,9 @@ impl Caller {
     /// could hit a new lease with the same id.
     async fn wait_until_revoked(&self, id: i64, revision: i64, deadline: Instant) -> Result<i64, Error> {
         let node = &self.service.node;
-        let mut applied = node.state_machine.watch_applied();
-        let removed =
-            applied.wait_for(|_| node.state_machine.leases().get(id).is_none_or(|lease| !lease.ending));
-        match tokio::time::timeout_at(deadline, removed).await {
-            Ok(Ok(_)) => Ok(node.revision().max(revision)),
+        let is_removed = || node.state_machine.leases().get(id).is_none_or(|lease| !lease.ending);
+        match tokio::time::timeout_at(deadline, self.service.consensus.wait_for_state(is_removed)).await {
+            Ok(Ok(())) => Ok(node.revision().max(revision)),
             Ok(Err(_)) | Err(_) => Err(still_revoking(id)),
         }
     }

@@ -164,13 +164,11 @@ impl Caller {
 
         // A compaction takes effect when it is applied. This node may have forwarded it to the leader and not
         // applied it yet.
-        let mut applied = self.service.node.state_machine.watch_applied();
+        let is_compacted = || self.service.node.state_machine.mvcc().compacted_revision() >= revision;
         let reached =
-            applied.wait_for(|_| self.service.node.state_machine.mvcc().compacted_revision() >= revision);
-        match tokio::time::timeout_at(deadline.at, reached).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(_)) => return Err(self.service.node.state_machine_stopped()),
-            Err(_) => return Err(still_running("has not applied the compaction yet")),
+            tokio::time::timeout_at(deadline.at, self.service.consensus.wait_for_state(is_compacted)).await;
+        if !matches!(reached, Ok(Ok(()))) {
+            return Err(still_running("has not applied the compaction yet"));
         }
 
         // Wait until the old versions are removed, then have the files rewritten without them.

@@ -384,9 +384,8 @@ impl Service {
             return Ok(());
         }
 
-        let mut applied = self.node.state_machine.watch_applied();
-        let raised = applied.wait_for(|_| needed <= self.node.feature_level());
-        if let Ok(Ok(_)) = tokio::time::timeout_at(deadline.at, raised).await {
+        let raised = self.consensus.wait_for_state(|| needed <= self.node.feature_level());
+        if let Ok(Ok(())) = tokio::time::timeout_at(deadline.at, raised).await {
             return Ok(());
         }
 
