@@ -12,7 +12,7 @@ use actix_web::http::Method;
 use actix_web::http::header::CONTENT_TYPE;
 use actix_web::web::{self, Bytes, Payload};
 use actix_web::{HttpRequest, HttpResponse, ResponseError as _};
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use kvorum_core::error::Error;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -119,7 +119,9 @@ impl PeerRequest for HttpPeerRequest<'_> {
     }
 
     fn chunks(self, idle_timeout: Duration, exchange: Arc<PeerCounters>) -> mpsc::Receiver<Bytes> {
-        request_body_channel::forward(self.payload, BUFFERED_CHUNKS, idle_timeout, move |chunk| {
+        let data = self.payload.try_filter(|chunk| std::future::ready(!chunk.is_empty()));
+        let chunks = data.chain(stream::iter([Ok(Bytes::new())]));
+        request_body_channel::forward(chunks, BUFFERED_CHUNKS, idle_timeout, move |chunk| {
             let chunk = chunk.ok()?;
             exchange.received(chunk.len());
             Some(chunk)

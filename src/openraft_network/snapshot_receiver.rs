@@ -89,7 +89,7 @@ pub fn verify_offer(
 }
 
 /// Reads the stream from `chunks` up to the end frame, and writes the files into a new directory under
-/// `snapshots`. Blocks its thread while writing.
+/// `snapshots`. Blocks its thread while writing. An empty chunk marks the end of a complete request.
 ///
 /// The sender's vote is first sent to `announced`. Nothing is written unless the caller then signals
 /// `proceed`.
@@ -239,6 +239,8 @@ impl Frames {
                 return Ok(frame);
             }
             match self.chunks.recv().await {
+                // The request is complete, so sending it again would not help.
+                Some(chunk) if chunk.is_empty() => return Err(invalid("it ends before its end frame")),
                 Some(chunk) => self.decoder.push(&chunk),
                 None => return Err(ReceiveError::Truncated),
             }

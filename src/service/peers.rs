@@ -71,8 +71,8 @@ pub trait PeerRequest {
     /// Returns an [`Error`] if the body exceeds `max_bytes` or is truncated.
     fn body(&mut self, max_bytes: usize) -> impl Future<Output = Result<Bytes, Error>>;
 
-    /// Streams the body's chunks and counts them in `exchange`. If the body is truncated or idle for longer
-    /// than `timeout`, the channel just closes, and the reader notices the missing end frame.
+    /// Streams the body's chunks and counts them in `exchange`. An empty chunk marks the end of a complete body.
+    /// If the body is truncated or idle for longer than `timeout`, the channel closes without one.
     fn chunks(self, timeout: Duration, exchange: Arc<PeerCounters>) -> mpsc::Receiver<Bytes>;
 }
 

@@ -6,6 +6,18 @@ use std::net::Shutdown;
 use proptest::prelude::*;
 
 use super::Fixture;
+use crate::openraft_network::wire::{BINARY, BINARY_STREAM, JSON, JSON_STREAM};
+
+#[test]
+fn complete_snapshot_request_with_junk_is_invalid() {
+    let t = Fixture::new();
+    for content_type in [JSON, JSON_STREAM, BINARY, BINARY_STREAM] {
+        for body in ["", "x", "{}", "junk", "junk\n", "\0\0\0\u{9}a", "\u{9}\0\0\0a"] {
+            t.request_with("POST", "/snapshot", &[("Content-Type", content_type)], body)
+                .error(400, "invalid_request");
+        }
+    }
+}
 
 #[test]
 fn oversized_body_is_rejected_with_or_without_content_length() {

@@ -90,8 +90,9 @@ impl PeerRequest for SimulatedRequest<'_> {
     fn chunks(self, _timeout: Duration, _exchange: Arc<PeerCounters>) -> mpsc::Receiver<Bytes> {
         let (mut body, (sender, receiver)) = (self.body, mpsc::channel(MAX_BUFFERED_CHUNKS));
         Handle::current().spawn(async move {
-            while let Ok(Some(chunk)) = body.next().await {
-                if sender.send(chunk).await.is_err() {
+            while let Ok(chunk) = body.next().await {
+                let is_end = chunk.is_none();
+                if sender.send(chunk.unwrap_or_default()).await.is_err() || is_end {
                     return;
                 }
             }
