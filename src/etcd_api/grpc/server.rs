@@ -379,8 +379,18 @@ async fn serve_connection(
         () = session => {}
         // The sender is dropped only after this task has been aborted.
         _ = phase.wait_for(|phase| *phase == Phase::Closed) => {}
-        () = stalled => {}
+        () = stalled => log_stalled(handler.client.addr),
     }
+}
+
+/// Logs that a connection is closed, with all its other requests. Its client sees no reason. That takes seconds of holding a
+/// connection, so the connection limit bounds the rate of these lines.
+fn log_stalled(remote: Option<SocketAddr>) {
+    tracing::warn!(
+        code = "client_stalled",
+        remote = remote.map(tracing::field::display),
+        "closed a connection whose client has stopped reading a response"
+    );
 }
 
 /// Passes the HTTP requests on `socket` to `handler`. Returns `true` once they have ended in order, and `false` if the
@@ -425,7 +435,7 @@ async fn serve_requests(
                 awaiting_preface = false;
             }
             () = stalled.as_mut() => {
-                tracing::debug!(?remote, "closed connection: client is not reading responses");
+                log_stalled(remote);
                 return false;
             }
             () = connection.drain_requested() => serving.as_mut().graceful_shutdown(),
