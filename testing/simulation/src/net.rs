@@ -181,9 +181,15 @@ pub(crate) fn block_port(node: NodeId) {
     with_net(|net| net.blocked_ports.insert(node));
 }
 
-/// Drops the large packets to `node`, as a tunnel with a wrong MTU does. Heartbeats still arrive.
-pub(crate) fn drop_large_packets(node: NodeId) {
-    with_net(|net| net.wrong_mtu.insert(node));
+/// Sets whether the large packets to `node` are dropped, as by a tunnel with a wrong MTU. Heartbeats still arrive.
+pub(crate) fn drop_large_packets(node: NodeId, are_dropped: bool) {
+    with_net(|net| {
+        if are_dropped {
+            net.wrong_mtu.insert(node);
+        } else if net.wrong_mtu.remove(&node) {
+            net.changes.send_modify(|changes| *changes += 1);
+        }
+    });
 }
 
 /// Drops all packets of the connections that are open now. New connections work.

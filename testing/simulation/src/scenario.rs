@@ -830,7 +830,7 @@ impl Scenario {
             }
             Fault::LoseMessages(per_10k) => net::set_resets(per_10k),
             Fault::DropLargePackets(node) => {
-                net::drop_large_packets(node);
+                net::drop_large_packets(node, true);
                 let put = Command::put("large", vec![0; 5_000]);
                 call(cluster, leader, async |caller| caller.write(put).await).await?;
             }

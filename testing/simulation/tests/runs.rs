@@ -46,7 +46,7 @@ fn canaries_that_keep_all_answers_right_fail_the_liveness_phase() {
     for (canary, fault, symptom) in
         [("keep-leading", "BlockedPort", "cancels its watches"), ("keep-log", "ThinLink", "has grown")]
     {
-        let output = run(&["--seeds", "12", "--canary", canary]);
+        let output = run(&["--seeds", "24", "--canary", canary]);
         let stdout = String::from_utf8_lossy(&output.stdout);
         let is_detected = |line: &str| ["liveness", fault, symptom].iter().all(|part| line.contains(part));
         assert!(stdout.lines().any(is_detected), "{canary}: {stdout}");

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{join_all, try_join4};
+use futures_util::future::{join_all, try_join_all, try_join4};
 use kvorum::Vote;
 use kvorum::service::Consistency::Linearizable;
 use kvorum::service::{Caller, Connectivity};
@@ -35,6 +35,8 @@ const FILLER_BYTES: usize = 16 << 10;
 /// A leader keeps eight times the snapshot threshold for a lagging follower. The rest is for the entries that arrive
 /// until its stream has timed out.
 const MAX_LOG_BYTES: u64 = 20 * SNAPSHOT_LOG_BYTES;
+/// How long a watch may be silent: the server's 30 s, and time for its probes.
+const MAX_SILENCE: Duration = Duration::from_secs(40);
 
 /// The error says what the quorum has failed to do.
 type Checked = Result<(), String>;
@@ -97,6 +99,54 @@ impl Checks<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that each of `nodes`, however sick, applies entries or ends the watches that require a leader (I17).
+    pub(super) async fn no_watch_is_silent(&self, nodes: &[NodeId]) -> Checked {
+        // A member of the quorum may be cut off from the leader.
+        let key = unique_key("silent");
+        let mut written = None;
+        for node in &self.quorum {
+            if written.is_none() {
+                written = self.put(*node, &key, 0).await.ok();
+            }
+        }
+        let Some(revision) = written else { return Ok(()) };
+        try_join_all(nodes.iter().map(|node| self.delivers_or_ends(*node, revision))).await.map(drop)
+    }
+
+    /// Checks that a watch at `node` gets an event or ends, if the node lacks `revision` and makes no progress towards it.
+    async fn delivers_or_ends(&self, node: NodeId, revision: i64) -> Checked {
+        let Some(core) = self.cluster.core(node) else { return Ok(()) };
+        let applied = core.state_machine.applied_log_id();
+        let ended = core.service.wait_disconnected(Connectivity::Leaderless);
+        let watch = async move |it: Caller| {
+            let mut watches = it.watches();
+            if watches
+                .create(WatchRequest { from: Some(revision), ..WatchRequest::new(KeyRange::all()) })
+                .await
+                .is_ok()
+            {
+                while matches!(
+                    watches.next().await,
+                    WatchMessage::Created { .. } | WatchMessage::Progress { .. }
+                ) {}
+            }
+            Ok(())
+        };
+
+        // The call also ends if the node exits.
+        tokio::select! {
+            biased;
+            _ = call(self.cluster, node, watch) => Ok(()),
+            () = ended => Ok(()),
+            () = sleep(MAX_SILENCE) => {
+                if core.state_machine.applied_log_id() > applied && core.state_machine.mvcc().revision() < revision {
+                    return Ok(());
+                }
+                Err(format!("a watch at node {node} has neither received revision {revision} nor ended"))
+            }
+        }
     }
 
     async fn keeps_leader_and_bounds_log(&self, nodes: &[NodeId], vote: Vote) -> Checked {

@@ -40,6 +40,9 @@ pub(super) enum PermanentFault {
     CannotSendTo(Vec<NodeId>),
     /// The packets of these nodes do not reach it.
     CannotReceiveFrom(Vec<NodeId>),
+    /// Large packets do not reach it, except while the leader is cut off from a node. A known limit: a leader does not give
+    /// way if its quorum gets heartbeats but no entries.
+    WrongMtu,
     /// Each of its connections carries this many bytes per second, which is less than the clients write.
     ThinLink(u64),
     /// Another program has filled one of its disks. Once the leader knows, the node exits if nothing is `free`, or
@@ -57,7 +60,8 @@ impl PermanentFault {
         peers.retain(|peer| *peer != node);
         let (first, percent) = (*rng.pick(&peers), *rng.pick(&[50, 100]));
         peers.retain(|peer| *peer == first || rng.chance(percent));
-        match rng.below(11) {
+        match rng.below(12) {
+            11 => Self::WrongMtu,
             9 | 10 => Self::LowDisk {
                 is_log: rng.chance(30),
                 free: *rng.pick(&[0, 1 << 20, 1 << 20, 1 << 30]),
@@ -74,6 +78,14 @@ impl PermanentFault {
             6 => Self::CannotSendTo(peers),
             7 => Self::CannotReceiveFrom(peers),
             _ => Self::ThinLink(*rng.pick(&[8_000, 32_000, 100_000])),
+        }
+    }
+
+    /// Returns whether the node's watches may be silent: it does not run, or its apply is slow.
+    pub(super) fn excuses_silence(&self) -> bool {
+        match self {
+            Self::LowDisk { and: Some(next), .. } => next.excuses_silence(),
+            fault => matches!(fault, Self::Paused | Self::HungRaft | Self::SlowApply(_)),
         }
     }
 
@@ -121,6 +133,15 @@ impl PermanentFault {
             Self::BlockedPort => net::block_port(node),
             Self::CannotSendTo(peers) => net::cut(&links(&[node], peers)),
             Self::CannotReceiveFrom(peers) => net::cut(&links(peers, &[node])),
+            Self::WrongMtu => {
+                while timeout(POLL_INTERVAL, verdict.changed()).await.is_err() {
+                    let is_cut_off_leader = |id| {
+                        let is_leader = cluster.service(id).is_some_and(|(_, service)| service.is_leader());
+                        is_leader && cluster.all().into_iter().any(|other| net::is_cut(id, other))
+                    };
+                    net::drop_large_packets(node, !cluster.all().into_iter().any(is_cut_off_leader));
+                }
+            }
             Self::ThinLink(bytes_per_second) => net::throttle(node, *bytes_per_second),
         }
         let _ = verdict.changed().await;

@@ -69,6 +69,8 @@ pub(crate) async fn run(cluster: &Rc<Cluster>, watcher: &Watcher, mut rng: Seede
     let faults: Vec<_> = others.map(|node| (node, PermanentFault::random(node, cluster, &mut rng))).collect();
     let situation = format!("liveness: quorum {quorum:?}, faults {faults:?}");
     trace::record(|| situation.clone());
+    let mut watched = cluster.all();
+    watched.retain(|node| !faults.iter().any(|(faulty, fault)| faulty == node && fault.excuses_silence()));
     let verdict = watch::Sender::new(());
     let inject = |(node, fault): (_, PermanentFault)| {
         spawn_local(fault.inject(Rc::clone(cluster), node, verdict.subscribe()))
@@ -86,6 +88,9 @@ pub(crate) async fn run(cluster: &Rc<Cluster>, watcher: &Watcher, mut rng: Seede
         }
         cluster.upgrade_rejected_nodes().await;
         sleep(POLL_INTERVAL).await;
+    }
+    if let Err(error) = checks.no_watch_is_silent(&watched).await {
+        cluster.report_problem(format!("{situation}: {error}"));
     }
     drop(verdict);
     join_all(injectors).await;
