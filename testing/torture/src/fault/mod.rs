@@ -43,7 +43,7 @@ enum Overlap {
 
 impl Fault {
     /// All faults. The seed selects them by index, so their order matters.
-    pub const ALL: [Self; 41] = [
+    pub const ALL: [Self; 42] = [
         // A node is killed and restarted.
         Self::new("kill-one", FaultKind::Kill, Any, |builder| processes::kill(builder, 1)),
         // The leader is killed.
@@ -130,6 +130,8 @@ impl Fault {
         Self::new("switchover", FaultKind::Membership, First, members::switchover),
         // All nodes are paused, as when their host stalls.
         Self::new("pause-all", FaultKind::Pause, Any, processes::pause_all),
+        // A busy node is stopped gracefully, with no other fault active.
+        Self::new("stop", FaultKind::Restart, Exclusive, processes::stop),
     ];
 
     const fn new(

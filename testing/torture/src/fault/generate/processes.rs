@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{PlanBuilder, millis};
 use crate::cluster::Journal;
 use crate::fault::plan::Action;
+use crate::workload::probes::Probe;
 
 pub(in crate::fault) fn kill_leader(builder: &mut PlanBuilder<'_>) {
     builder.plan.leader_first = true;
@@ -88,6 +89,17 @@ pub(in crate::fault) fn restart(builder: &mut PlanBuilder<'_>) {
         time += down + builder.rng.millis(1_000, 3_500);
     }
     builder.plan.detail = format!("rolling restart of {nodes} nodes");
+}
+
+pub(in crate::fault) fn stop(builder: &mut PlanBuilder<'_>) {
+    builder.target(1);
+    let stop_at = builder.rng.millis(300, 600);
+    let end = stop_at + millis(1_500);
+    builder.start_probe(Duration::ZERO, Probe::GracefulStop { time: end });
+    builder.at(stop_at, Action::Terminate(0));
+    builder.at(end, Action::AwaitProbes);
+    builder.at(end, Action::Release(0));
+    "SIGTERM while it serves reads and writes".clone_into(&mut builder.plan.detail);
 }
 
 pub(in crate::fault) fn clock_jump(builder: &mut PlanBuilder<'_>) {

@@ -10,6 +10,7 @@
 mod burst;
 mod cert_rotation;
 mod disk_full;
+mod graceful_stop;
 mod idle_connections;
 mod isolated_node;
 #[cfg(test)]
@@ -58,6 +59,11 @@ pub enum Probe {
     /// A watcher on the first node either receives each change or has its watch closed, and the node reports
     /// ready only if it serves reads.
     Unreachable {
+        /// Duration of the probe.
+        time: Duration,
+    },
+    /// No request waits for its timeout at the first node, which is being stopped.
+    GracefulStop {
         /// Duration of the probe.
         time: Duration,
     },
@@ -117,6 +123,7 @@ impl Probe {
             Self::NoSpace => disk_full::no_space(context).await,
             Self::Removal { keys } => disk_full::removal(context, keys).await,
             Self::Unreachable { time } => isolated_node::probe_unreachable(context, time).await,
+            Self::GracefulStop { time } => graceful_stop::probe_stop(context, time).await,
             Self::IdleConnections { connections, time } => {
                 idle_connections::probe_idle_connections(context, connections, time).await
             }
