@@ -82,6 +82,7 @@ class Node(worst_cases.Node):
         self.call("POST", "/init", [])
         until("the node serves", lambda: self.try_call("GET", "/v1/kv/absent")[0] == 404)
         self.fill((f"listed/{number}", noise(LISTED_VALUE_BYTES), 0) for number in range(200))
+        self.fill([(WATCHED, "first", 0)])
 
     def write_events(self):
         connection = self.connect()
@@ -375,7 +376,7 @@ class Grpc(Client):
             raise Refused(self.end)
         number, stream, step = 2 * len(self.streams) + 1, Stream(), 16 * KIB
         self.streams[number], self.credits[number] = stream, 0
-        headers = {":method": "POST", ":scheme": "http", ":path": f"/etcdserverpb.{method}", ":authority": "127.0.0.1",
+        headers = {":method": "POST", ":scheme": "http", ":path": f"/{method}", ":authority": "127.0.0.1",
                    "content-type": "application/grpc", "te": "trailers", "x-padding": padding}
         block = b"".join(b"\0" + hpack_string(name) + hpack_string(value) for name, value in headers.items())
         for at in range(0, len(block), step):
@@ -402,14 +403,16 @@ class Grpc(Client):
         return stream.size
 
     def compare(self, value, padding):
-        return self.call("KV/Txn", field(1, field(2, 3) + field(3, b"absent") + field(7, value.encode())), padding)
+        compare = field(2, 3) + field(3, b"absent") + field(7, value.encode())
+        return self.call("etcdserverpb.KV/Txn", field(1, compare), padding)
 
     def list(self, limit):
-        return self.call("KV/Range", field(1, b"listed/") + field(2, b"listed0") + field(3, limit))
+        return self.call("etcdserverpb.KV/Range", field(1, b"listed/") + field(2, b"listed0") + field(3, limit))
 
     def start_watch(self, size, padding):
         # The node skips the unknown field.
-        return self.start("Watch/Watch", field(1, field(1, WATCHED.encode())) + field(99, bytes(size)), padding, False)
+        request = field(1, field(1, WATCHED.encode())) + field(99, bytes(size))
+        return self.start("etcdserverpb.Watch/Watch", request, padding, False)
 
 
 class GrpcStreams(Grpc):
@@ -417,8 +420,20 @@ class GrpcStreams(Grpc):
     watch_count = STREAMS_PER_CONNECTION
 
 
-PROTOCOLS = {"grpc": Grpc, "grpc_streams": GrpcStreams, "json": Json, "json_on_http_port": JsonOnHttpPort,
-             "websocket": WebSocket, "http_api": HttpApi, "server_sent_events": ServerSentEvents}
+class GrpcObserver(Grpc):
+    """A connection that observes the election whose leader has the watched key."""
+    created = b""
+
+    async def start_watch(self, _, padding):
+        stream = await self.start("v3electionpb.Election/Observe", field(1, b"watched"), padding, True)
+        while not stream.events and not stream.end:
+            await self.next_frame()
+        return stream
+
+
+PROTOCOLS = {"grpc": Grpc, "grpc_streams": GrpcStreams, "grpc_observer": GrpcObserver, "json": Json,
+             "json_on_http_port": JsonOnHttpPort, "websocket": WebSocket, "http_api": HttpApi,
+             "server_sent_events": ServerSentEvents}
 
 
 async def add_clients(node, protocol, count, *usage):

@@ -1,4 +1,4 @@
-//! Incremental encoding of large watch responses, at the rate that the client reads them.
+//! Incremental encoding of large responses to watches and to `Observe`, at the rate that the client reads them.
 //!
 //! All changes of one revision form one message, however large, and each watcher gets its own. Encoded
 //! eagerly, each would stay in memory for as long as its client takes to read it. This module encodes one
@@ -23,6 +23,7 @@ use tonic::body::Body;
 use crate::etcdserverpb::WatchResponse;
 use crate::framing::put_prefix;
 use crate::mvccpb::{Event, KeyValue};
+use crate::v3electionpb::LeaderResponse;
 
 /// Approximate number of bytes encoded at a time.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -35,11 +36,12 @@ const EVENT_TYPE: u32 = 1;
 const EVENT_KV: u32 = 2;
 const EVENT_PREV_KV: u32 = 3;
 const KV_VALUE: u32 = 5;
+const LEADER_KV: u32 = 2;
 
 /// A watch response whose events are built lazily.
 pub struct LazyWatchResponse {
-    length: u32,
-    response: WatchResponse,
+    /// The length prefix and the fields before the events.
+    head: VecDeque<Bytes>,
     events: Box<dyn Iterator<Item = Event> + Send>,
     /// The events after those.
     pages: Option<EventPages>,
@@ -58,22 +60,45 @@ impl LazyWatchResponse {
     /// Combines `response`, which has no events yet, with `events`, each converted by `to_event`. Returns
     /// `None` if the message exceeds the maximum gRPC length.
     pub fn new<E: Send + 'static>(
-        response: WatchResponse,
+        response: &WatchResponse,
         events: Vec<E>,
         to_event: impl Fn(&E) -> Event + Send + 'static,
     ) -> Option<Self> {
         let length =
             response.encoded_len() + events.iter().map(|event| event_len(&to_event(event))).sum::<usize>();
         let events = Box::new(events.into_iter().map(move |event| to_event(&event)));
-        Some(Self { length: u32::try_from(length).ok()?, response, events, pages: None })
+        Some(Self { head: head(length, response)?, events, pages: None })
     }
 
     /// Like [`Self::new`], for the events of `pages`, whose [`event_len`]s add up to `bytes`. A failure of `pages`
     /// resets the stream.
-    pub fn paged(response: WatchResponse, bytes: usize, pages: EventPages) -> Option<Self> {
-        let length = u32::try_from(response.encoded_len() + bytes).ok()?;
-        Some(Self { length, response, events: Box::new(std::iter::empty()), pages: Some(pages) })
+    pub fn paged(response: &WatchResponse, bytes: usize, pages: EventPages) -> Option<Self> {
+        let head = head(response.encoded_len() + bytes, response)?;
+        Some(Self { head, events: Box::new(std::iter::empty()), pages: Some(pages) })
     }
+
+    /// Encodes a `response` to `Observe`, without copying a long value. Returns `None` if it exceeds the maximum gRPC length.
+    pub fn leader(mut response: LeaderResponse) -> Option<Self> {
+        let length = response.encoded_len();
+        let leader = response.kv.take();
+        let mut head = head(length, &response)?;
+        if let Some(leader) = leader {
+            let mut chunk = BytesMut::new();
+            encode_key(LEADER_KV, WireType::LengthDelimited, &mut chunk);
+            encode_varint(leader.encoded_len() as u64, &mut chunk);
+            put_item(&mut head, &mut chunk, leader);
+            head.extend((!chunk.is_empty()).then(|| chunk.freeze()));
+        }
+        Some(Self { head, events: Box::new(std::iter::empty()), pages: None })
+    }
+}
+
+/// Encodes the prefix of a message of `length` bytes, and its first `fields`. Returns `None` if that length is too large.
+fn head(length: usize, fields: &impl Message) -> Option<VecDeque<Bytes>> {
+    let mut head = BytesMut::new();
+    put_prefix(&mut head, u32::try_from(length).ok()?);
+    put(&mut head, fields);
+    Some(VecDeque::from([head.freeze()]))
 }
 
 /// Side channel through which a response stream passes the messages to encode lazily. Clones share the
@@ -169,11 +194,8 @@ struct ChunkEncoder {
 }
 
 impl ChunkEncoder {
-    fn new(LazyWatchResponse { length, response, events, pages }: LazyWatchResponse) -> Self {
-        let mut head = BytesMut::new();
-        put_prefix(&mut head, length);
-        put(&mut head, &response);
-        Self { encoded: VecDeque::from([head.freeze()]), events: Some(events), pages }
+    fn new(LazyWatchResponse { head, events, pages }: LazyWatchResponse) -> Self {
+        Self { encoded: head, events: Some(events), pages }
     }
 
     fn is_empty(&self) -> bool {
@@ -268,17 +290,35 @@ mod tests {
     }
 
     #[test]
+    fn leader_is_encoded_as_by_prost_and_shares_its_value() {
+        for lease in [0, 7] {
+            let value = Bytes::from(vec![1; LONG_VALUE_BYTES]);
+            let leader = KeyValue { key: "e/1".into(), value: value.clone(), lease, ..KeyValue::default() };
+            let header = crate::etcdserverpb::ResponseHeader { revision: 9, ..Default::default() };
+            let response = LeaderResponse { header: Some(header), kv: Some(leader) };
+            let mut expected = BytesMut::new();
+            put_prefix(&mut expected, response.encoded_len() as u32);
+            put(&mut expected, &response);
+
+            let mut encoder = ChunkEncoder::new(LazyWatchResponse::leader(response).unwrap());
+            let chunks: Vec<_> = std::iter::from_fn(|| encoder.next()).collect();
+            assert_eq!(chunks.concat(), expected);
+            assert!(chunks.iter().any(|chunk| chunk.as_ptr() == value.as_ptr()));
+        }
+    }
+
+    #[test]
     fn chunks_concatenate_to_eager_encoding() {
         let encoded = WatchResponse { events: events(), ..response() }.encode_to_vec();
         let expected = [&[0][..], &u32::try_from(encoded.len()).unwrap().to_be_bytes(), &encoded].concat();
         let mut chunks =
-            ChunkEncoder::new(LazyWatchResponse::new(response(), events(), Event::clone).unwrap());
+            ChunkEncoder::new(LazyWatchResponse::new(&response(), events(), Event::clone).unwrap());
         let chunks: Vec<Bytes> = std::iter::from_fn(|| chunks.next()).collect();
         assert!(chunks.concat() == expected);
         let mut copied = chunks.iter().map(Bytes::len).filter(|length| *length < 1 << 20);
         assert!(copied.all(|length| length < 2 * CHUNK_BYTES));
-        let none = LazyWatchResponse::new(response(), Vec::new(), Event::clone).unwrap();
-        assert_eq!(none.length as usize, response().encoded_len());
+        let none = LazyWatchResponse::new(&response(), Vec::new(), Event::clone).unwrap();
+        assert_eq!(none.head[0].len(), crate::framing::PREFIX_BYTES + response().encoded_len());
     }
 
     #[tokio::test]
@@ -289,7 +329,7 @@ mod tests {
             let sender = sender.clone();
             async move {
                 if step == 1 {
-                    sender.send(LazyWatchResponse::new(response(), Vec::new(), Event::clone).unwrap()).await;
+                    sender.send(LazyWatchResponse::new(&response(), Vec::new(), Event::clone).unwrap()).await;
                 }
                 let frame: Result<_, Status> = Ok(Frame::data(Bytes::from_static(b"-")));
                 (step < 3).then_some((frame, step + 1))

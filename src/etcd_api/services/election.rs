@@ -9,14 +9,16 @@ use kvorum_core::command::{Compare, DeleteOp, Op, PutOp, Relation, Target, Txn};
 use kvorum_core::error::Error;
 use kvorum_core::grpc_status;
 use kvorum_core::keyspace::{KeyRange, KeyValue};
-use kvorum_core::memory_budget::{Reservation, ResponseReservation, UNCOUNTED_RESPONSE_BYTES};
+use kvorum_core::memory_budget::{Reservation, ResponseReservation};
 use kvorum_etcd_proto::v3electionpb as pb;
 use kvorum_etcd_proto::v3electionpb::election_server::Election;
+use kvorum_etcd_proto::watch_encoding::{LazyWatchResponse, SideChannel};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::context::{Reply, Services};
 use super::wait_queue::{self, LockWaiter, RETRY_BACKOFF};
+use super::watch::LARGE_BYTES;
 use super::{Context, convert, require_leader, with_reservation};
 use crate::etcd_api::grpc::interceptor::requires_leader;
 use crate::etcd_api::grpc::request_context::RequestContext;
@@ -104,6 +106,7 @@ impl Election for Services {
 
     async fn observe(&self, request: Request<pb::LeaderRequest>) -> Reply<Self::ObserveStream> {
         let needs_leader = requires_leader(request.metadata().as_ref());
+        let aside = SideChannel::default();
         let observer = Observer {
             caller: self.context.caller(&request),
             context: Arc::clone(&self.context),
@@ -111,13 +114,16 @@ impl Election for Services {
             target: WatchTarget::Nothing,
             pending: VecDeque::new(),
             looked_up: ResponseReservation::default(),
-            sending: None,
+            aside: aside.clone(),
         };
         let responses = stream::try_unfold(observer, async |mut observer| {
             let response = observer.next().await?;
             Ok(response.map(|response| (response, observer)))
         });
-        Ok(Response::new(require_leader::while_connected(&self.context, needs_leader, responses)))
+        let mut response =
+            Response::new(require_leader::while_connected(&self.context, needs_leader, responses));
+        response.extensions_mut().insert(aside);
+        Ok(response)
     }
 
     async fn resign(&self, request: Request<pb::ResignRequest>) -> Reply<pb::ResignResponse> {
@@ -145,8 +151,20 @@ struct Observer {
     pending: VecDeque<pb::LeaderResponse>,
     /// The memory of the pending response that a lookup has read.
     looked_up: ResponseReservation,
-    /// The memory of a large response, which is being sent until the next is requested.
-    sending: Option<Reservation>,
+    /// Side channel for large responses. tonic would copy them into a buffer that the stream keeps.
+    aside: SideChannel,
+}
+
+/// A value that counts against a budget until it has been sent.
+struct ReservedValue {
+    value: Bytes,
+    _reservation: Reservation,
+}
+
+impl AsRef<[u8]> for ReservedValue {
+    fn as_ref(&self) -> &[u8] {
+        &self.value
+    }
 }
 
 enum WatchTarget {
@@ -164,17 +182,25 @@ impl Observer {
     /// # Errors
     /// A [`Status`] if the node stops or the election cannot be read.
     async fn next(&mut self) -> Result<Option<pb::LeaderResponse>, Status> {
-        self.sending = None;
         loop {
-            // A large response holds memory until the next one is requested.
-            if let Some(response) = self.pending.pop_front() {
-                let bytes = response.kv.as_ref().map_or(0, |leader| leader.value.len());
-                if bytes > UNCOUNTED_RESPONSE_BYTES {
-                    let budget = self.context.service().admission.streamed.share_of(self.caller.flow_key());
-                    self.sending = Some(budget.acquire(bytes.min(budget.capacity())).await);
-                }
+            if let Some(mut response) = self.pending.pop_front() {
+                let Some(leader) = response.kv.as_mut().filter(|leader| leader.value.len() >= LARGE_BYTES)
+                else {
+                    self.looked_up = ResponseReservation::default();
+                    return Ok(Some(response));
+                };
+
+                let budget = self.context.service().admission.streamed.share_of(self.caller.flow_key());
+                let reservation = budget.acquire(leader.value.len().min(budget.capacity())).await;
+                leader.value = Bytes::from_owner(ReservedValue {
+                    value: leader.value.clone(),
+                    _reservation: reservation,
+                });
                 self.looked_up = ResponseReservation::default();
-                return Ok(Some(response));
+                self.aside
+                    .send(LazyWatchResponse::leader(response).expect("a value is far below 4 GiB"))
+                    .await;
+                continue;
             }
 
             // Read the election if nothing is being watched, as at the start or after a cancellation.

@@ -44,10 +44,10 @@ pub fn all(context: &Arc<Context>) -> Dispatch {
     let kv_context = Arc::clone(context);
     Dispatch::default()
         .with_named(kv_server::SERVICE_NAME, move |call| kv::route(Arc::clone(&kv_context), call))
-        .with(watch::ChunkedWatchServer(WatchServer::new(all())))
+        .with(watch::ChunkedServer(WatchServer::new(all())))
         .with(LeaseServer::new(all()).max_decoding_message_size(MAX_STREAMED_BYTES))
         .with(LockServer::new(all()).max_decoding_message_size(limit))
-        .with(ElectionServer::new(all()).max_decoding_message_size(limit))
+        .with(watch::ChunkedServer(ElectionServer::new(all()).max_decoding_message_size(limit)))
         .with(ClusterServer::new(all()).max_decoding_message_size(limit))
         .with(MaintenanceServer::new(all()).max_decoding_message_size(limit))
         .with(AuthServer::new(all()).max_decoding_message_size(limit))

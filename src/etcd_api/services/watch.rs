@@ -15,7 +15,7 @@ use kvorum_core::grpc_status;
 use kvorum_core::keyspace::{KeyRange, KeyValue, Record};
 use kvorum_etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use kvorum_etcd_proto::etcdserverpb::watch_request::RequestUnion;
-use kvorum_etcd_proto::etcdserverpb::watch_server::{Watch, WatchServer};
+use kvorum_etcd_proto::etcdserverpb::watch_server::Watch;
 use kvorum_etcd_proto::mvccpb::event::EventType;
 use kvorum_etcd_proto::watch_encoding::{LazyWatchResponse, SideChannel, event_len};
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
@@ -36,25 +36,29 @@ use crate::watch::{CancelReason, CreateWatchError, EventPages, WatchEvent, Watch
 const NO_WATCHER: i64 = -1;
 /// Total event size from which a response is encoded incrementally. Others are copied into tonic's buffer, which the
 /// stream keeps.
-const LARGE_BYTES: usize = 16 << 10;
+pub(super) const LARGE_BYTES: usize = 16 << 10;
 /// Number of events from which a response is encoded incrementally.
 const LARGE_EVENTS: usize = 1_000;
 
-/// Wraps the Watch server so that large responses are encoded as the client reads them.
+/// Wraps a server so that the large responses of its streams are encoded as the client reads them.
 #[derive(Clone)]
-pub(super) struct ChunkedWatchServer(pub(super) WatchServer<Services>);
+pub(super) struct ChunkedServer<S>(pub(super) S);
 
-impl NamedService for ChunkedWatchServer {
-    const NAME: &'static str = <WatchServer<Services> as NamedService>::NAME;
+impl<S: NamedService> NamedService for ChunkedServer<S> {
+    const NAME: &'static str = S::NAME;
 }
 
-impl TowerService<http::Request<Body>> for ChunkedWatchServer {
+impl<S> TowerService<http::Request<Body>> for ChunkedServer<S>
+where
+    S: TowerService<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S::Future: Send + 'static,
+{
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<http::Response<Body>, Infallible>;
 
     fn poll_ready(&mut self, context: &mut task::Context<'_>) -> Poll<Result<(), Infallible>> {
-        TowerService::<http::Request<Body>>::poll_ready(&mut self.0, context)
+        self.0.poll_ready(context)
     }
 
     fn call(&mut self, call: http::Request<Body>) -> Self::Future {
@@ -168,7 +172,7 @@ impl WatchStreamState {
     ) -> Result<(), Status> {
         let response = pb::WatchResponse { fragment: more, ..self.empty_response(id, revision) };
         self.aside
-            .send(LazyWatchResponse::new(response, events, event).ok_or_else(revision_too_large)?)
+            .send(LazyWatchResponse::new(&response, events, event).ok_or_else(revision_too_large)?)
             .await;
         Ok(())
     }
@@ -190,7 +194,7 @@ impl WatchStreamState {
                 Ok(pages.next().await?.map(|(events, _)| (events.iter().map(event).collect(), pages)))
             });
             let pages = Box::pin(pages.map_err(unavailable));
-            let response = LazyWatchResponse::paged(self.empty_response(id, revision), bytes, pages);
+            let response = LazyWatchResponse::paged(&self.empty_response(id, revision), bytes, pages);
             self.aside.send(response.ok_or_else(revision_too_large)?).await;
         }
         Ok(())
