@@ -119,8 +119,8 @@ impl Middleware {
         let is_over_limit = auth_state.is_none();
         connection.auth_state.replace(auth_state);
 
-        // A node at its connection limit is alive; a liveness probe must not restart it.
-        if is_over_limit && path != "/health" {
+        // A node at its connection limit serves its clients. Probes must neither restart it nor take it out of service.
+        if is_over_limit && !["/health", "/ready"].contains(&&*path) {
             return Err(reject_connection(connection));
         }
 

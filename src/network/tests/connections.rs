@@ -38,12 +38,18 @@ fn connection_limit_rejects_clients_but_serves_peers() {
     let mut rejected = t.client();
     rejected.request("PUT", "/v1/kv/other", &[], b"v").error(503, "unavailable");
     assert!(rejected.is_closed());
-    // A node at its limit still responds to one liveness probe per connection.
-    eventually(|| {
-        let mut probe = t.client();
-        probe.send(&request("GET", "/health", &[], b""));
-        probe.read_response(false).is_some_and(|response| response.status == 200) && probe.is_closed()
-    });
+    // A node at its limit still responds to one probe per connection.
+    for path in ["/health", "/ready"] {
+        eventually(|| {
+            let mut probe = t.client();
+            probe.send(&request("GET", path, &[], b""));
+            // Writes are paused, so the node need not be ready.
+            let is_answered = |response: super::RawResponse| {
+                response.status == 200 || (path == "/ready" && !response.text().contains("connection limit"))
+            };
+            probe.read_response(false).is_some_and(is_answered) && probe.is_closed()
+        });
+    }
     // The permit is released once the server notices the disconnect.
     eventually(|| {
         let mut peer = t.client();
