@@ -63,6 +63,14 @@ impl Consensus {
 
     /// Serves a peer's readiness probe, which also reports its free disk `space`.
     fn commit_index_for(&self, sender: Sender, space: SpaceReport) -> Result<u64, ForwardError> {
+        // Its last acknowledgement by a quorum would never age, because that time counts as a pause.
+        if self.node.transport.peer_status().pauses.is_raft_hung() {
+            return Err(ForwardError::Unavailable(format!(
+                "the Raft thread of node {} hangs",
+                self.node.id()
+            )));
+        }
+
         let mut committed = self.read_index.unconfirmed_commit_index();
         // A leader without a quorum may have an outdated membership, and must not tell a node that it was removed.
         if committed.is_ok() && self.is_non_member(sender) {

@@ -453,10 +453,11 @@ impl Inbound {
         let mut response = Box::pin(async move { raft.append_entries(request).await });
 
         // Raft waits while the log's queue is full. On slow disks the leader would lose its quorum meanwhile,
-        // reject writes and fall silent.
+        // reject writes and fall silent. But it must not count on a node whose Raft will never append anything.
+        let pauses = &self.inner.transport.peer_status().pauses;
         match tokio::time::timeout(HEARTBEAT_WAIT, &mut response).await {
             Ok(result) => result.map_err(stopped),
-            Err(_) if is_empty && self.is_durable(vote, prev) => {
+            Err(_) if is_empty && self.is_durable(vote, prev) && !pauses.is_raft_hung() => {
                 self.inner.runtime.spawn(response);
                 Ok(Ok(prev))
             }

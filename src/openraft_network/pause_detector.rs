@@ -19,6 +19,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 const MAX_INTERVAL: Duration = Duration::from_millis(100);
 /// How late the timer may fire on a machine that is merely busy.
 const TOLERANCE: Duration = Duration::from_millis(10);
+/// A timer that is this late while other threads run means that Raft's thread hangs.
+const HANG_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of pauses that are remembered. Earlier ones count as running time.
 const MAX_PAUSES: usize = 512;
 
@@ -69,6 +71,12 @@ impl PauseDetector {
     /// Returns the time that has elapsed `since` an instant, without the pauses.
     pub(crate) fn running_time(&self, since: Instant) -> Duration {
         self.0.lock().running_time(since, Instant::now())
+    }
+
+    /// Returns whether Raft's thread hangs, so that the caller's thread must not respond in its place. That is also so for a
+    /// moment after a long pause of the whole process.
+    pub(crate) fn is_raft_hung(&self) -> bool {
+        self.0.lock().late_at.is_some_and(|late_at| late_at.elapsed() > HANG_TIMEOUT)
     }
 
     /// Returns whether the last `elapsed` time includes more running time than `limit`.

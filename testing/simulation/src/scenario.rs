@@ -112,6 +112,10 @@ enum Fault {
     HangFollowerThenBlockLeaderPort,
     /// The leader is partitioned from all followers but one, which reaches every node.
     IsolateLeaderExceptOneFollower,
+    /// The leader reaches only two followers, and the Raft thread of one of them hangs.
+    IsolateLeaderWithHungFollower,
+    /// The leader's Raft thread hangs, and so does the disk of the follower with the highest id.
+    HangLeaderAndFollowerDisk,
     /// This node is partitioned from all others.
     Isolate(NodeId),
     /// This node loses power together with the leader, and starts again without it.
@@ -819,6 +823,19 @@ impl Scenario {
             Fault::IsolateLeaderExceptOneFollower => {
                 let others = followers.get(1..).unwrap_or_default();
                 net::cut(&[links(&[leader], others), links(others, &[leader])].concat());
+            }
+            Fault::IsolateLeaderWithHungFollower => {
+                let others = followers.get(2..).unwrap_or_default();
+                net::cut(&links(&[leader], others));
+                followers
+                    .first()
+                    .and_then(|node| cluster.service(*node))
+                    .into_iter()
+                    .for_each(|(scope, _)| scope.pause_raft());
+            }
+            Fault::HangLeaderAndFollowerDisk => {
+                slow_disks(&[follower], 1_000_000);
+                cluster.service(leader).into_iter().for_each(|(scope, _)| scope.pause_raft());
             }
             Fault::Isolate(node) => {
                 net::cut(&[links(&[node], &cluster.all()), links(&cluster.all(), &[node])].concat())

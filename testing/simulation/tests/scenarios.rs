@@ -149,6 +149,17 @@ fn follower_whose_disk_hangs_cancels_its_watches() {
 }
 
 #[test]
+fn node_whose_raft_thread_hangs_vouches_for_nothing() {
+    // The others need the leader's only healthy follower for an election.
+    let scenario = json!({"fault": "isolate_leader_with_hung_follower", "voters": 5});
+    assert_observed(&scenario, &json!({"terms": 1}));
+
+    // The follower cannot save the new leader's vote, and keeps asking the former one.
+    let scenario = json!({"fault": "hang_leader_and_follower_disk", "voters": 5});
+    assert_observed(&scenario, &json!({"terms": 1, "canceled_watches": 1}));
+}
+
+#[test]
 fn slow_apply_cancels_no_watch() {
     for nodes in [json!([3]), json!([1, 2, 3])] {
         assert_at_most(&json!({"apply_stall": [nodes, 100_000], "seconds": 110}), &[("canceled_watches", 0)]);
