@@ -15,6 +15,8 @@ const MIN_SHARD_BYTES: usize = 6 * MIB;
 const MAX_SHARDS: usize = 16;
 /// Capacity for values beyond what the live ones need, for reads of the history.
 const SPARE_VALUE_BYTES: usize = 8 * MIB;
+/// That is at most the total divided by this, because blocks cannot use it. The smallest node still fits the largest value.
+const SPARE_DIVISOR: usize = 6;
 /// Each kind may take at least the total divided by this.
 const MIN_SHARE_DIVISOR: usize = 4;
 
@@ -56,7 +58,8 @@ impl BlockCache {
         // Half as much again covers the allocator's rounding, and dead values that were read later than live ones.
         let live_bytes = usize::try_from(live_bytes).unwrap_or(usize::MAX);
         let mut capacity = self.capacity.lock();
-        capacity.wanted_for_values = live_bytes.saturating_add(live_bytes / 2 + SPARE_VALUE_BYTES);
+        let spare = SPARE_VALUE_BYTES.min(capacity.total / SPARE_DIVISOR);
+        capacity.wanted_for_values = live_bytes.saturating_add(live_bytes / 2 + spare);
         self.resize(*capacity);
     }
 

@@ -67,6 +67,19 @@ fn large_cache_grows_with_the_live_values_until_it_is_shrunk() {
 }
 
 #[test]
+fn blocks_have_most_of_a_small_cache_if_there_are_no_large_values() {
+    const KEYS: u64 = 10_000;
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), &EngineOptions::new(4 << 20, 32 << 20)).unwrap();
+    put_all(&store, 0..KEYS, &vec![7; 500].into());
+    store.flush().unwrap();
+    store.shared.db.wait_for_background_work();
+    (0..KEYS).for_each(|number| drop(store.get(&key(number), None).unwrap()));
+    // A quarter is for recently written records.
+    assert!(store.memory_bytes().block_cache > 2 * MIB);
+}
+
+#[test]
 fn replaced_and_deleted_values_do_not_fill_the_cache() {
     const VALUES: u64 = 20;
     let value = incompressible_mebibyte();
