@@ -78,8 +78,9 @@ The old cluster still renews leases, so a lock could have a holder in each clust
 cutover has succeeded, in either direction:
 
   1. Stop all members of the old cluster, before any client switches.
-  2. Switch the clients that hold locks, such as Patroni's primary. If you do not know them,
-     wait instead for the longest TTL of a lock, and five seconds more, from step 1.
+  2. Switch the clients that hold locks, such as Patroni's primary. If a lock's TTL has passed
+     since the cutover, stop all of them before you switch any. If you do not know them, wait
+     instead for the longest TTL of a lock, and five seconds more, from step 1.
   3. Switch the other clients.
 
 Clients that still use the old cluster then get `etcdserver: corrupt cluster`. Nothing is
