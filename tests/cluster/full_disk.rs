@@ -330,13 +330,13 @@ async fn log_is_purged_early_while_space_is_short_except_for_an_absent_follower(
         _ => Ok(()),
     })
     .await;
+    let applied = cluster.status(leader).await.applied_index.unwrap();
     // Leave time for a purge that must not happen, even if the member is away for as long as a reboot takes.
     tokio::time::sleep(Duration::from_secs(35)).await;
 
     cluster.node(absent).start().await;
     cluster.converge().await;
     assert_eq!(cluster.counter(absent, "snapshots_installed").await, 0);
-    let applied = cluster.status(leader).await.applied_index.unwrap();
     eventually("the log is purged", async || match cluster.status(leader).await.purged_index {
         Some(purged) if purged + 5 > applied => Ok(()),
         purged => Err(format!("purged up to {purged:?} of {applied}")),

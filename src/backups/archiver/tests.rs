@@ -221,7 +221,11 @@ fn backlog_keeps_the_times_of_changes_that_take_no_revision() {
                 .samples(Mark { time_ms: u64::MAX, revision }, revision)
         };
         eventually(|| last().pop().is_some_and(|sample| sample.auth_version == auth_version));
-        (unix_ms(), node.replica.service.status().state_hash.unwrap())
+
+        // The next change must not fall into the same millisecond.
+        let now_ms = unix_ms();
+        eventually(|| unix_ms() > now_ms);
+        (now_ms, node.replica.service.status().state_hash.unwrap())
     };
     let mut states = vec![sampled()];
     for user in ["ann", "bob"] {
