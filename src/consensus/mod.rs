@@ -13,6 +13,7 @@ pub(crate) mod metrics;
 pub(crate) mod raft_status;
 pub mod read_index;
 pub(crate) mod readiness;
+pub(crate) mod rounds;
 pub(crate) mod space_limits;
 
 mod backlog;

@@ -40,7 +40,7 @@ use crate::{Membership, TypeConfig, Vote};
 /// Maximum number of completed rounds that may still have responses outstanding.
 const MAX_STRAGGLERS: usize = 64;
 /// Number of unanswered requests from which on a voter is contacted only by rounds that need it. A link around the
-/// globe has about ten in flight. `read_index.rs` bounds the rounds themselves.
+/// globe has about ten in flight. `rounds.rs` bounds the rounds themselves.
 const MAX_UNANSWERED: usize = 16;
 /// How long a round tries to do without such a voter, whose requests may have been lost in a partition that has healed.
 const BACKLOGGED_VOTER_DELAY: Duration = Duration::from_millis(200);

@@ -1,54 +1,34 @@
 //! Read index: the log index that must be applied before a linearizable read is served.
 //!
 //! The leader takes its commit index, confirms its leadership with a quorum (`quorum_check.rs`), and returns
-//! the index together with its leader id as one log id. Reads are batched: while one confirmation round is in
-//! flight, new readers queue for the next. They must not join the round in flight, because it may have
-//! started before a write they have to observe was acknowledged. A round that takes long, on a distant or dead
-//! connection, does not hold back the next, and its readers join later rounds too. Any round that started
-//! after a reader arrived may answer it.
-//!
-//! If no round is in flight, a client read runs one on its own thread, because the hop to Raft's thread and
-//! back would be a fifth of its latency. All other rounds run on Raft's runtime, so a busy worker thread
-//! delays other readers by at most one round.
+//! the index together with its leader id as one log id. Concurrent reads share a round (`rounds.rs`).
 
-use std::mem;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select_all;
 use kvorum_core::NodeId;
 use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::{LinearizerOption, ServerState};
-use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::forwarder::{to_forward_error, unless_deposed};
 use super::metrics::ConsensusCounters;
 use super::quorum_check::{QuorumCheck, QuorumCheckError};
 use super::raft_status::{RaftStatus, describe_fatal};
+use super::rounds::{self, Reader, Round, RoundQueue};
 use crate::context::NodeContext;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::transport::{Purpose, post};
 use crate::store::{DiskSpace, RocksLogStore};
-use crate::tasks::{self, Handle};
+use crate::tasks::Handle;
 use crate::{LogId, Raft};
 
 /// Interval at which a new leader polls for its first quorum acknowledgement.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum number of yields while collecting readers for a round.
-const MAX_YIELDS: usize = 8;
-/// How long a round in flight holds back the next one.
-const PIPELINING_DELAY: Duration = Duration::from_millis(20);
-/// Added to that delay for each earlier round that is still in flight. Each needs a connection, so this limits
-/// them to about 40 within the default request timeout.
-const DELAY_PER_SLOW_ROUND: Duration = Duration::from_millis(5);
-/// Interval at which a reader without a response joins another round.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Rounds that take longer than this are counted as slow.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 
@@ -62,25 +42,6 @@ const QUORUM_ACK_HEARTBEATS: u32 = 3;
 type Confirmation = Result<LogId, ForwardError>;
 /// A commit index that has not been confirmed by a quorum.
 type Committed = Result<u64, ForwardError>;
-
-#[derive(Debug, Default)]
-struct Queue {
-    /// Whether a task is running rounds for this queue.
-    busy: bool,
-    /// Readers waiting for the next round.
-    waiting: Vec<oneshot::Sender<Confirmation>>,
-    /// Has a clone for each round in flight that no longer holds back the next.
-    slow_rounds: Arc<()>,
-}
-
-/// The kind of thread on which a read waits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reader {
-    /// An API worker thread. It never blocks, so other readers can safely wait for a round that runs on it.
-    ApiWorker,
-    /// Any other thread.
-    Other,
-}
 
 /// Batches and confirms read-index requests. Clones share the same state.
 #[derive(Clone)]
@@ -101,58 +62,34 @@ struct Inner {
     quorum_ack_window: Duration,
     counters: Arc<ConsensusCounters>,
     /// Local readers whose read index has to be requested from the leader.
-    local_queue: Mutex<Queue>,
+    local_queue: RoundQueue<(), LogId>,
     /// Readers whose read index this node confirms as the leader.
-    leader_queue: Mutex<Queue>,
+    leader_queue: RoundQueue<(), LogId>,
 }
 
-/// Ownership of a queue's confirmation rounds. On drop, including when a reader's thread exits, any remaining
-/// rounds move to Raft's runtime.
-struct RoundOwner(ReadIndex, QueueKind);
+/// A round that confirms one read index for all its readers.
+#[derive(Clone)]
+struct ReadRound(ReadIndex, QueueKind);
 
-impl RoundOwner {
-    /// Runs a round, and returns the ownership unless no reader was waiting or the round was slow.
-    async fn run_round(self) -> Option<Self> {
-        let this = self.0.clone();
-        let kind = self.1;
-        this.collect_readers(kind).await;
-        let (waiting, slow_rounds) = {
-            let mut queue = this.queue(kind).lock();
-            debug_assert!(queue.busy, "only the owner of a queue starts its rounds");
-            (mem::take(&mut queue.waiting), Arc::strong_count(&queue.slow_rounds) - 1)
-        };
-        if waiting.is_empty() {
-            return None;
+impl Round for ReadRound {
+    type Request = ();
+    type Response = LogId;
+
+    fn queue(&self) -> &RoundQueue<(), LogId> {
+        let Self(ReadIndex { inner }, kind) = self;
+        match kind {
+            QueueKind::Local => &inner.local_queue,
+            QueueKind::Leader => &inner.leader_queue,
         }
-
-        // New readers wait for this round, but only so long. Each slow round still in flight extends that time.
-        let delay = DELAY_PER_SLOW_ROUND.saturating_mul(u32::try_from(slow_rounds).unwrap_or(u32::MAX));
-        let mut round = pin!(this.round(kind, waiting));
-        if tokio::time::timeout(PIPELINING_DELAY + delay, &mut round).await.is_ok() {
-            return Some(self);
-        }
-
-        // Give up the ownership, so that the next round can start while this one finishes.
-        let _slow = Arc::clone(&this.queue(kind).lock().slow_rounds);
-        drop(self);
-        round.await;
-        None
     }
-}
 
-impl Drop for RoundOwner {
-    fn drop(&mut self) {
-        let this = self.0.clone();
-        let kind = self.1;
-        if !this.try_go_idle(kind) {
-            // The task creates its own owner, since a runtime that has stopped drops new tasks at once.
-            self.0.inner.runtime.spawn(async move {
-                let mut owner = Some(Self(this, kind));
-                while let Some(current) = owner {
-                    owner = current.run_round().await;
-                }
-            });
-        }
+    async fn run(&self, readers: Vec<()>) -> Result<Vec<LogId>, ForwardError> {
+        let Self(read_index, kind) = self;
+        let read = match kind {
+            QueueKind::Local => read_index.count_round(read_index.request_from_leader()).await?,
+            QueueKind::Leader => read_index.count_round(read_index.confirm()).await?,
+        };
+        Ok(vec![read; readers.len()])
     }
 }
 
@@ -174,8 +111,8 @@ impl ReadIndex {
             timeout: node.request_timeout(),
             quorum_ack_window: quorum_ack_window(config.raft.heartbeat_interval),
             counters,
-            local_queue: Mutex::default(),
-            leader_queue: Mutex::default(),
+            local_queue: RoundQueue::new(runtime),
+            leader_queue: RoundQueue::new(runtime),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -207,64 +144,15 @@ impl ReadIndex {
     }
 
     async fn join(&self, kind: QueueKind, reader: Reader) -> Confirmation {
-        let mut latest = self.enqueue(kind, reader);
-        let mut earlier = Vec::new();
-        let mut response = tokio::time::timeout(RETRY_INTERVAL, &mut latest).await;
-        loop {
-            if let Ok(result) = response {
-                return result
-                    .unwrap_or_else(|_| Err(ForwardError::Unavailable("the node is stopping".to_owned())));
-            }
-            earlier.push(mem::replace(&mut latest, self.enqueue(kind, reader)));
-            let any = select_all(earlier.iter_mut().chain([&mut latest]));
-            response = tokio::time::timeout(RETRY_INTERVAL, any).await.map(|(result, ..)| result);
-        }
+        rounds::join(&ReadRound(self.clone(), kind), (), reader).await
     }
 
-    /// Queues a reader for the next round, and starts that if no round holds it back.
-    fn enqueue(&self, kind: QueueKind, reader: Reader) -> oneshot::Receiver<Confirmation> {
-        let (sender, receiver) = oneshot::channel();
-        let was_busy = {
-            let mut queue = self.queue(kind).lock();
-            queue.waiting.push(sender);
-            mem::replace(&mut queue.busy, true)
-        };
-
-        if !was_busy {
-            let owner = RoundOwner(self.clone(), kind);
-            match reader {
-                Reader::ApiWorker => {
-                    tasks::nearest(&self.inner.runtime).spawn(async move { drop(owner.run_round().await) });
-                }
-                Reader::Other => drop(owner),
-            }
-        }
-        receiver
-    }
-
-    fn queue(&self, kind: QueueKind) -> &Mutex<Queue> {
-        match kind {
-            QueueKind::Local => &self.inner.local_queue,
-            QueueKind::Leader => &self.inner.leader_queue,
-        }
-    }
-
-    /// Marks the queue idle if no reader is waiting, and returns whether it did.
-    fn try_go_idle(&self, kind: QueueKind) -> bool {
-        let mut queue = self.queue(kind).lock();
-        queue.busy = !queue.waiting.is_empty();
-        !queue.busy
-    }
-
-    /// Runs one confirmation round for the `waiting` readers.
-    async fn round(&self, kind: QueueKind, waiting: Vec<oneshot::Sender<Confirmation>>) {
+    /// Awaits `round`, and counts it in the metrics.
+    async fn count_round(&self, round: impl Future<Output = Confirmation>) -> Confirmation {
         let counters = &self.inner.counters;
         let started = Instant::now();
         counters.read_index_rounds.increment();
-        let result = match kind {
-            QueueKind::Local => self.request_from_leader().await,
-            QueueKind::Leader => self.confirm().await,
-        };
+        let result = round.await;
 
         if started.elapsed() > SLOW_THRESHOLD {
             counters.read_index_slow.increment();
@@ -272,24 +160,7 @@ impl ReadIndex {
         if result.is_err() {
             counters.read_index_failed.increment();
         }
-
-        for reader in waiting {
-            let _ = reader.send(result.clone());
-        }
-    }
-
-    /// Yields to runnable tasks for as long as each yield adds readers. A completed round wakes many readers
-    /// at once, and the work they unblock produces the next readers.
-    async fn collect_readers(&self, kind: QueueKind) {
-        let mut collected = 0;
-        for _ in 0..MAX_YIELDS {
-            tokio::task::yield_now().await;
-            let waiting = self.queue(kind).lock().waiting.len();
-            if waiting <= collected {
-                return;
-            }
-            collected = waiting;
-        }
+        result
     }
 
     /// Returns the commit index, once a quorum has confirmed that this node was the leader when it was taken.

@@ -9,8 +9,8 @@ use kvorum_core::error::Error;
 use kvorum_core::mutants::Mutant;
 
 use super::consistency::Consistency;
-use super::read_index::Reader;
 use super::readiness::Connectivity;
+use super::rounds::Reader;
 use super::{Consensus, stopping_error};
 use crate::LogId;
 use crate::admission::stages::{Stage, StageTimer};

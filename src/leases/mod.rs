@@ -30,7 +30,7 @@ use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
 use crate::admission::overload::OverloadReporter;
 use crate::admission::stages::StageTimer;
 use crate::consensus::Consensus;
-use crate::consensus::read_index::Reader;
+use crate::consensus::rounds::Reader;
 use crate::context::NodeContext;
 use crate::deadline::Deadline;
 use crate::openraft_network::forward::ForwardError;

@@ -12,8 +12,8 @@ use kvorum_core::metrics::MetricSet;
 
 use super::Service;
 use crate::consensus::consistency::Consistency;
-use crate::consensus::read_index::Reader;
 use crate::consensus::readiness::Connectivity;
+use crate::consensus::rounds::Reader;
 use crate::deadline::Deadline;
 
 /// Interval between checks of whether the node has a cluster.

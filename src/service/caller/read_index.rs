@@ -6,7 +6,7 @@ use kvorum_core::error::Error;
 use super::Caller;
 use crate::admission::stages::StageTimer;
 use crate::consensus::consistency::Consistency;
-use crate::consensus::read_index::Reader;
+use crate::consensus::rounds::Reader;
 use crate::deadline::Deadline;
 use crate::service::probes::no_leader;
 
