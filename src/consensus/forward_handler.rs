@@ -8,14 +8,15 @@ use kvorum_core::memory_budget::FlowKey;
 use openraft::ServerState;
 use tokio::time::Instant;
 
+use super::quorum_check::FollowerVote;
 use super::write_queue::{Pending, ProposalResult};
 use super::{Consensus, timeout_error};
-use crate::LogId;
 use crate::admission::stages::CommitTimes;
 use crate::deadline::Deadline;
 use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse, LeaderCommit};
 use crate::openraft_network::inbound::Sender;
 use crate::store::SpaceReport;
+use crate::{LogId, Vote};
 
 /// Maximum bytes of transaction responses in one reply to a forwarding node. The rest of the message limit is
 /// left for all other outcomes.
@@ -26,7 +27,9 @@ impl Consensus {
     pub async fn handle_forwarded(&self, sender: Sender, request: ForwardRequest) -> ForwardResponse {
         match request {
             ForwardRequest::Write(proposals) => self.write_for(sender, proposals).await,
-            ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.read_index_for(sender).await),
+            ForwardRequest::ReadLogId(vote) => {
+                ForwardResponse::ReadLogId(self.read_index_for(sender, vote).await)
+            }
             ForwardRequest::Committed(space) => {
                 ForwardResponse::Committed(self.commit_index_for(sender, space))
             }
@@ -100,12 +103,18 @@ impl Consensus {
         self.space_limits.record(node, space, needs_snapshot);
     }
 
-    /// Serves a peer's read index request.
-    async fn read_index_for(&self, sender: Sender) -> Result<LogId, ForwardError> {
+    /// Serves a peer's read index request, with the `vote` that it has sent.
+    pub(crate) async fn read_index_for(
+        &self,
+        sender: Sender,
+        vote: Option<Vote>,
+    ) -> Result<LogId, ForwardError> {
         if let Some(node) = sender.node {
             self.node.transport.peer_status().coalescer.record_read(node);
         }
-        let confirmed = self.read_index.get_for_peer().await?;
+
+        let follower = sender.node.zip(vote).map(|(follower, vote)| FollowerVote { follower, vote });
+        let confirmed = self.read_index.get_for_peer(follower).await?;
         // Only a confirmed leader's membership is known to be current.
         if self.is_non_member(sender) { Err(ForwardError::NotMember) } else { Ok(confirmed) }
     }

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use kvorum_core::NodeId;
+use kvorum_core::mutants::Mutant;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -61,6 +62,23 @@ pub(super) enum QuorumCheckError {
         /// The voters that confirmed, including this node.
         confirmed: BTreeSet<NodeId>,
     },
+}
+
+/// The durable vote that a follower had after the reads in its request had arrived.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FollowerVote {
+    pub(super) follower: NodeId,
+    pub(super) vote: Vote,
+}
+
+impl FollowerVote {
+    /// Returns whether the follower and the leader with `vote` are a quorum of `membership` that had not voted for a
+    /// newer leader when those reads arrived.
+    pub(super) fn confirms(self, vote: Vote, membership: &Membership) -> bool {
+        let both = BTreeSet::from([vote.leader_id.node_id, self.follower]);
+        let follows_leader = self.vote == vote && vote.is_committed();
+        follows_leader && (is_quorum(membership, &both) || Mutant::MinorityConfirms.is_active())
+    }
 }
 
 /// One attempt to confirm leadership.
@@ -392,6 +410,33 @@ mod tests {
         ] {
             let nodes = nodes.iter().copied().collect();
             assert_eq!(is_quorum(&membership(configs), &nodes), expected, "{configs:?} {nodes:?}");
+        }
+    }
+
+    #[test]
+    fn follower_confirms_only_its_own_leader_and_only_as_a_quorum() {
+        let vote = Vote::new_committed(7, 1);
+        for (configs, follower, expected) in [
+            (&[&[1, 2, 3][..]][..], 2, true),
+            (&[&[1, 2]], 2, true),
+            (&[&[1, 2, 3]], 1, false),
+            (&[&[1, 2, 3, 4]], 2, false),
+            (&[&[1, 2, 3, 4, 5]], 2, false),
+            // The follower is a learner, and then the leader is.
+            (&[&[1, 2, 3]], 4, false),
+            (&[&[2, 3, 4]], 2, false),
+            (&[&[1, 2, 3], &[1, 2, 4]], 2, true),
+            (&[&[1, 2, 3], &[1, 2, 4]], 3, false),
+            (&[&[1, 2, 3], &[1, 2, 4]], 4, false),
+        ] {
+            let confirms = FollowerVote { follower, vote }.confirms(vote, &membership(configs));
+            assert_eq!(confirms, expected, "{configs:?} {follower}");
+        }
+
+        let three = membership(&[&[1, 2, 3]]);
+        for other in [Vote::new(7, 1), Vote::new_committed(6, 1), Vote::new_committed(8, 1), Vote::new(8, 3)]
+        {
+            assert!(!FollowerVote { follower: 2, vote: other }.confirms(vote, &three), "{other}");
         }
     }
 

@@ -2,6 +2,9 @@
 //!
 //! The leader takes its commit index, confirms its leadership with a quorum (`quorum_check.rs`), and returns
 //! the index together with its leader id as one log id. Concurrent reads share a round (`rounds.rs`).
+//!
+//! A follower sends its vote with its request, which proves as much as its response to a heartbeat would. Where it and
+//! the leader are a quorum, as two of three voters are, the leader therefore contacts nobody.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,16 +19,16 @@ use tokio::time::Instant;
 
 use super::forwarder::{to_forward_error, unless_deposed};
 use super::metrics::ConsensusCounters;
-use super::quorum_check::{QuorumCheck, QuorumCheckError};
+use super::quorum_check::{FollowerVote, QuorumCheck, QuorumCheckError};
 use super::raft_status::{RaftStatus, describe_fatal};
 use super::rounds::{self, Reader, Round, RoundQueue};
 use crate::context::NodeContext;
-use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::transport::{Purpose, post};
+use crate::openraft_network::{Transport, VoteGuard};
 use crate::store::{DiskSpace, RocksLogStore};
 use crate::tasks::Handle;
-use crate::{LogId, Raft};
+use crate::{LogId, Raft, Vote};
 
 /// Interval at which a new leader polls for its first quorum acknowledgement.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -54,6 +57,7 @@ struct Inner {
     log: RocksLogStore,
     space: Arc<DiskSpace>,
     transport: Transport,
+    vote_guard: VoteGuard,
     leadership: QuorumCheck,
     status: watch::Receiver<RaftStatus>,
     runtime: Handle,
@@ -87,7 +91,7 @@ impl Round for ReadRound {
         let Self(read_index, kind) = self;
         let read = match kind {
             QueueKind::Local => read_index.count_round(read_index.request_from_leader()).await?,
-            QueueKind::Leader => read_index.count_round(read_index.confirm()).await?,
+            QueueKind::Leader => read_index.count_round(read_index.confirm(None)).await?,
         };
         Ok(vec![read; readers.len()])
     }
@@ -104,6 +108,7 @@ impl ReadIndex {
             space: Arc::clone(&node.space),
             raft: raft.clone(),
             log: log.clone(),
+            vote_guard: node.vote_guard.clone(),
             leadership: QuorumCheck::new(transport.clone(), runtime.clone()),
             transport: transport.clone(),
             status,
@@ -138,9 +143,26 @@ impl ReadIndex {
         self.join(QueueKind::Leader, Reader::Other).await
     }
 
-    /// Returns the read index for a peer's request, or fails if this node is not the leader.
-    pub(super) async fn get_for_peer(&self) -> Confirmation {
-        self.join(QueueKind::Leader, Reader::ApiWorker).await
+    /// Returns the read index for a peer's request, or fails if this node is not the leader. `follower` is the vote in
+    /// that request.
+    pub(super) async fn get_for_peer(&self, follower: Option<FollowerVote>) -> Confirmation {
+        let is_quorum = follower.is_some_and(|follower| {
+            let status = self.inner.status.borrow();
+            follower.confirms(status.vote, status.membership.membership())
+        });
+        if !is_quorum {
+            return self.join(QueueKind::Leader, Reader::ApiWorker).await;
+        }
+
+        // This round is not shared, because the vote may be older than the reads of other nodes.
+        self.count_round(self.confirm(follower)).await
+    }
+
+    /// Returns the vote with which this node confirms its leader, for requests that have already arrived. There is none
+    /// while the node may not vote, since it may have lost a later one.
+    pub(crate) fn confirming_vote(&self) -> Option<Vote> {
+        self.inner.vote_guard.may_vote().ok()?;
+        self.inner.log.vote()
     }
 
     async fn join(&self, kind: QueueKind, reader: Reader) -> Confirmation {
@@ -163,8 +185,9 @@ impl ReadIndex {
         result
     }
 
-    /// Returns the commit index, once a quorum has confirmed that this node was the leader when it was taken.
-    async fn confirm(&self) -> Confirmation {
+    /// Returns the commit index, once a quorum has confirmed that this node was the leader when it was taken. With
+    /// a `follower`, it may only have been the leader when that sent its request, which suffices for its reads.
+    async fn confirm(&self, follower: Option<FollowerVote>) -> Confirmation {
         let deadline = Instant::now() + self.inner.timeout;
         let before = self.inner.raft.metrics().borrow_watched().vote;
 
@@ -186,6 +209,11 @@ impl ReadIndex {
         // Nor may a later vote of its own confirm an index taken under an earlier one.
         if vote != before || !vote.is_committed() || vote.leader_id().node_id != transport.node_id() {
             return Err(ForwardError::NotLeader { leader: None });
+        }
+
+        // The vote or the voters may have changed while this waited for the index.
+        if follower.is_some_and(|follower| follower.confirms(vote, membership.membership())) {
+            return Ok(LogId::new(vote.leader_id, index));
         }
 
         let remaining = deadline.saturating_duration_since(Instant::now());
@@ -247,7 +275,7 @@ impl ReadIndex {
         };
         if id == self.inner.transport.node_id() {
             // This node was elected after the readers queued.
-            return self.confirm().await;
+            return self.confirm(None).await;
         }
         self.request_read_index(id, &addr).await
     }
@@ -313,7 +341,7 @@ impl ReadIndex {
     }
 
     async fn request_read_index(&self, leader: NodeId, addr: &str) -> Confirmation {
-        match self.send_request(&ForwardRequest::ReadLogId, leader, addr).await? {
+        match self.send_request(&ForwardRequest::ReadLogId(self.confirming_vote()), leader, addr).await? {
             ForwardResponse::ReadLogId(read) => read,
             ForwardResponse::Committed(_) | ForwardResponse::Write { .. } => Err(unexpected_response(leader)),
         }

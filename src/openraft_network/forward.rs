@@ -30,8 +30,9 @@ pub const FORWARD: &str = "application/vnd.kvorum.forward";
 pub enum ForwardRequest {
     /// Propose these commands, in order.
     Write(Vec<Proposal>),
-    /// Confirm leadership, and return the leader ID and the read index.
-    ReadLogId,
+    /// Confirm leadership, and return the leader ID and the read index. The sender's vote counts towards the quorum;
+    /// it sends none if it may not vote.
+    ReadLogId(Option<Vote>),
     /// Return the commit index if a quorum has recently acknowledged the leader. Contacts no peer, so the
     /// result must not be used for a linearizable read. It reports the sender's free disk space.
     Committed(SpaceReport),
@@ -101,7 +102,7 @@ impl ForwardRequest {
                 out.reserve(8 + proposals.iter().map(|it| 4 + it.as_bytes().len()).sum::<usize>());
                 out.tag(1).list(proposals)
             }
-            Self::ReadLogId => out.tag(2),
+            Self::ReadLogId(vote) => out.tag(2).field(vote),
             Self::Committed(SpaceReport { applied, limit, background_limit, free, reserve }) => {
                 out.tag(3).field(applied).field(limit).field(background_limit).field(free).field(reserve)
             }
@@ -113,7 +114,7 @@ impl ForwardRequest {
     pub fn decode(input: Bytes) -> Result<Self, DecodeError> {
         read_versioned(input, "forwarded request", WIRE_VERSION, |r| match r.u8("forwarded request")? {
             1 => r.list("proposal count", |r| r.bytes("proposal").map(Proposal::from_bytes)).map(Self::Write),
-            2 => Ok(Self::ReadLogId),
+            2 => r.option("vote", read_vote).map(Self::ReadLogId),
             3 => Ok(Self::Committed(SpaceReport {
                 applied: r.u64("applied index")?,
                 limit: r.u64("space limit")?,
@@ -498,7 +499,7 @@ mod tests {
         prop_oneof![
             4 => proptest::collection::vec(proposals, 0..9).prop_map(ForwardRequest::Write),
             1 => Just(ForwardRequest::Committed(SpaceReport::UNLIMITED)),
-            1 => Just(ForwardRequest::ReadLogId),
+            1 => proptest::option::of(Just(Vote::new_committed(7, 2))).prop_map(ForwardRequest::ReadLogId),
         ]
     }
 

@@ -46,11 +46,13 @@ pub enum Mutant {
     EarlyCompaction,
     /// A revocation deletes each of the lease's keys at a revision of its own.
     SplitRevocation,
+    /// A follower's read index request confirms its leader, even if the two are no quorum.
+    MinorityConfirms,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::AcknowledgeUnsynced,
         Self::ReadWithoutIndex,
         Self::LeaderRestore,
@@ -68,6 +70,7 @@ impl Mutant {
         Self::IgnoreRevision,
         Self::EarlyCompaction,
         Self::SplitRevocation,
+        Self::MinorityConfirms,
     ];
 
     /// Returns the mutant's name in `KVORUM_MUTANT`.
@@ -90,6 +93,7 @@ impl Mutant {
             Self::IgnoreRevision => "ignore-revision",
             Self::EarlyCompaction => "early-compaction",
             Self::SplitRevocation => "split-revocation",
+            Self::MinorityConfirms => "minority-confirms",
         }
     }
 

@@ -16,7 +16,7 @@ use openraft::raft::{AppendEntriesRequest, VoteResponse};
 
 use super::testing::{NOWHERE, Node, eventually};
 use super::*;
-use crate::openraft_network::forward::LeaderCommit;
+use crate::openraft_network::forward::{ForwardError, LeaderCommit};
 use crate::openraft_network::inbound::Headers;
 use crate::openraft_network::wire::{AppendRejection, AppendResponse, Message as _};
 use crate::service::Consistency;
@@ -86,6 +86,39 @@ fn persisted_vote_confirms_only_the_current_leader() {
     node.run(raft.shutdown()).unwrap();
     assert_eq!(confirm(later), Some(AppendResponse::Success), "the confirmation must not need Raft");
     assert_eq!(confirm(earlier), None);
+}
+
+/// Returns a heartbeat of the leader with `vote`.
+fn heartbeat(vote: Vote) -> AppendEntriesRequest<TypeConfig> {
+    AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }
+}
+
+#[test]
+fn follower_sends_no_vote_with_its_reads_while_it_may_not_vote() {
+    let node = single_voter();
+    let Replica { inbound, raft, consensus, .. } = &node.replica;
+    raft.runtime_config().elect(false);
+    let vote = Vote::new_committed(7, 2);
+    for (refill, expected) in [(None, Some(vote)), (Some("7/1000"), None)] {
+        let sender = inbound.check_sender(Headers { refill, ..Headers::default() }).unwrap();
+        node.run(inbound.append(sender, Encoding::Binary, heartbeat(vote).encode(Encoding::Binary))).unwrap();
+        assert_eq!(consensus.read_index.confirming_vote(), expected);
+    }
+}
+
+#[test]
+fn follower_does_not_confirm_a_leader_that_is_deposed_during_the_round() {
+    let node = single_voter();
+    node.lose_quorum();
+    let Replica { inbound, raft, log, consensus, .. } = &node.replica;
+    let sender = inbound.check_sender(Headers { from: Some("2"), ..Headers::default() }).unwrap();
+
+    // Both wait for Raft, which learns of the new leader first.
+    let resume = node.pause_raft();
+    let deposing = raft.append_entries(heartbeat(Vote::new_committed(9, 2)));
+    let reading = consensus.read_index_for(sender, log.vote());
+    let (_, read, ()) = node.run(async { tokio::join!(biased; deposing, reading, async { drop(resume) }) });
+    assert!(matches!(read, Err(ForwardError::NotLeader { .. })), "{read:?}");
 }
 
 #[test]
@@ -182,9 +215,7 @@ fn pre_vote_with_a_shorter_log_starts_a_campaign() {
     let Replica { inbound, raft, log, .. } = &node.replica;
     raft.runtime_config().elect(false);
     let (sender, vote) = (inbound.check_sender(Headers::default()).unwrap(), Vote::new_committed(7, 2));
-    let heartbeat =
-        AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-    node.run(raft.append_entries(heartbeat)).unwrap().unwrap();
+    node.run(raft.append_entries(heartbeat(vote))).unwrap().unwrap();
     let is_granted = |last_log_id| {
         let request = VoteRequest::<TypeConfig>::new(Vote::new(8, 3), last_log_id).encode(Encoding::Binary);
         let response = node.run(inbound.pre_vote(sender, Encoding::Binary, request)).unwrap();

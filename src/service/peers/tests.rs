@@ -157,7 +157,7 @@ fn forwarded_messages_keep_their_encoding() {
         "forward-request",
         [
             write,
-            ForwardRequest::ReadLogId,
+            ForwardRequest::ReadLogId(None),
             ForwardRequest::Committed(crate::store::SpaceReport {
                 applied: 1,
                 limit: 3,

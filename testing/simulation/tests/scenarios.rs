@@ -356,8 +356,13 @@ fn reads_pass_connections_that_a_firewall_has_dropped() {
 }
 
 #[test]
-fn read_at_a_follower_takes_two_round_trips() {
-    assert_at_most(&json!({"round_trip_ms": 150}), &[("read_ms", 350)]);
+fn read_at_a_follower_takes_one_round_trip_if_it_and_the_leader_are_a_quorum() {
+    assert_at_most(&json!({"round_trip_ms": 150}), &[("read_ms", 200)]);
+    for scenario in [json!({"round_trip_ms": 150, "voters": 5}), json!({"round_trip_ms": 150, "learners": 1})]
+    {
+        let read_ms = run(&scenario, 1)["read_ms"].as_u64();
+        assert!(read_ms.is_some_and(|ms| (201..=350).contains(&ms)), "{scenario}: {read_ms:?}");
+    }
 }
 
 /// The 6 MB take 12 s at the link's full rate, and 17 s at 70% of it.
