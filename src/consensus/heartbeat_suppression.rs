@@ -15,12 +15,13 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::raft_status::RaftStatus;
 use crate::openraft_network::Transport;
 use crate::openraft_network::connection::ELECTION_RPC_TIMEOUT;
 use crate::raft_types::is_quorum;
+use crate::tasks::housekeeping;
 use crate::{Raft, Vote};
 
 /// Exceeds the round trip of a link around the globe.
@@ -64,7 +65,7 @@ async fn monitor_quorum(raft: &Raft, transport: &Transport, vote: Vote) {
     // The first acknowledgement takes as long as a vote: a new connection, and an fsync.
     let mut period = heartbeat_period.max(ELECTION_RPC_TIMEOUT);
     loop {
-        sleep(check_interval).await;
+        housekeeping::sleep(check_interval).await;
         let mut responders = peers.followers.responders(vote, period_start);
         responders.insert(transport.node_id());
         let has_quorum =

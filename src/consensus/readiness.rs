@@ -36,7 +36,7 @@ use crate::openraft_network::pause_detector::PauseDetector;
 use crate::openraft_network::{Transport, VoteGuard};
 use crate::raft_types::with_raft_state;
 use crate::store::{RocksLogStore, StateMachineStore};
-use crate::tasks::Handle;
+use crate::tasks::{Handle, housekeeping};
 use crate::{LogId, Raft, Vote};
 
 /// Timeout of one probe. A node whose reads take longer is not considered ready.
@@ -239,8 +239,11 @@ impl ReadinessProbe {
             logger.log_readiness(&state, &latest, leaderless_for);
             let current = self.connectivity(&state, leaderless_for);
             connectivity.send_if_modified(|connectivity| std::mem::replace(connectivity, current) != current);
-            let interval =
-                if state == ReadinessState::Ready { PROBE_INTERVAL } else { NOT_READY_PROBE_INTERVAL };
+            let next_probe = if state == ReadinessState::Ready {
+                housekeeping::next_run(PROBE_INTERVAL)
+            } else {
+                Instant::now() + NOT_READY_PROBE_INTERVAL
+            };
             let current_at = lag.current_at(*self.applied.borrow());
             reports.send_replace(ProbeReport { state, vote: latest.vote, started_at, current_at });
 
@@ -249,7 +252,7 @@ impl ReadinessProbe {
                 biased;
                 changed = status.changed() => if changed.is_err() { return },
                 () = probe_requested.notified() => {}
-                () = tokio::time::sleep(interval) => {}
+                () = tokio::time::sleep_until(next_probe) => {}
             }
         }
     }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::Maintenance;
 use crate::store::Level;
-use crate::tasks;
+use crate::tasks::{self, housekeeping};
 
 /// Maximum number of requests that wait for the next defragmentation. They all share it.
 pub(super) const MAX_REQUESTS: usize = 64;
@@ -50,8 +50,11 @@ pub(super) async fn run(maintenance: Weak<Maintenance>, mut receiver: mpsc::Rece
     let mut latest = Instant::now() + MAX_INTERVAL;
     loop {
         let mut requests = Vec::new();
-        let count =
-            tokio::time::timeout(POLL_INTERVAL, receiver.recv_many(&mut requests, MAX_REQUESTS)).await;
+        let count = tokio::time::timeout_at(
+            housekeeping::next_run(POLL_INTERVAL),
+            receiver.recv_many(&mut requests, MAX_REQUESTS),
+        )
+        .await;
         let Some(maintenance) = maintenance.upgrade() else { return };
         let is_closed = count == Ok(0);
         if is_closed {

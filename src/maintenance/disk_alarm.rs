@@ -31,6 +31,7 @@ use super::Maintenance;
 use crate::consensus::space_limits::{STALE_AGE, VoterSpace};
 use crate::raft_types::is_quorum;
 use crate::store::{DiskSpace, Level};
+use crate::tasks::housekeeping;
 use crate::{Membership, Vote, tasks};
 
 /// Maximum interval between disk checks.
@@ -81,7 +82,14 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
         let interval = maintenance.space_check_interval();
         let level_changed = Arc::clone(&maintenance.consensus.space_limits.level_changed);
         drop(maintenance);
-        let _ = tokio::time::timeout(interval, level_changed.notified()).await;
+
+        // A check that is due sooner must not wait for the others.
+        let due = if interval < MAX_CHECK_INTERVAL {
+            Instant::now() + interval
+        } else {
+            housekeeping::next_run(interval)
+        };
+        let _ = tokio::time::timeout_at(due, level_changed.notified()).await;
     }
 }
 

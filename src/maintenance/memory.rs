@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Maintenance;
 use crate::store::{BackendQuota, DiskSpace};
-use crate::tasks;
+use crate::tasks::{self, housekeeping};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -24,7 +24,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
             // RocksDB warns of this itself, and never reads that file.
             tracing::debug!(%error, "failed to save the new size of the write buffer");
         }
-        tokio::time::sleep(INTERVAL).await;
+        housekeeping::sleep(INTERVAL).await;
     }
 }
 

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use super::Maintenance;
 use crate::consensus::raft_status::RaftStatus;
+use crate::tasks::housekeeping;
 
 /// Maximum number of quotas exported as metrics, to limit label cardinality.
 const MAX_EXPORTED_QUOTAS: usize = 100;
@@ -31,9 +32,13 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 pub(super) async fn run(maintenance: Weak<Maintenance>, mut raft_status: watch::Receiver<RaftStatus>) {
     while raft_status.wait_for(|raft_status| raft_status.state == ServerState::Leader).await.is_ok() {
         let Some(maintenance) = maintenance.upgrade() else { return };
-        let delay = if maintenance.count_next_batch().await { BATCH_DELAY } else { POLL_INTERVAL };
+        let has_counted = maintenance.count_next_batch().await;
         drop(maintenance);
-        tokio::time::sleep(delay).await;
+        if has_counted {
+            tokio::time::sleep(BATCH_DELAY).await;
+        } else {
+            housekeeping::sleep(POLL_INTERVAL).await;
+        }
     }
 }
 

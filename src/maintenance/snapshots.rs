@@ -17,10 +17,11 @@ use tokio::time::Instant;
 use super::Maintenance;
 use super::retention::{LogExtent, Retention, Shortage};
 use crate::store::Level;
+use crate::tasks::housekeeping;
 use crate::{TypeConfig, tasks};
 
 /// Interval between checks whether a snapshot is due.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(256);
 /// Interval between measurements of the files that only the snapshot pins, which stat every file. While
 /// space is short they are measured at every check: each file that RocksDB compacts then takes its space twice.
 const STALE_SCAN_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,7 +44,7 @@ pub(super) async fn run(maintenance: Weak<Maintenance>) {
     #[cfg(not(feature = "simulation"))]
     let mut recorded_commit = None;
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        housekeeping::sleep(POLL_INTERVAL).await;
         let Some(maintenance) = maintenance.upgrade() else { return };
         #[cfg(not(feature = "simulation"))]
         maintenance.node.log.record_idle_commit(&mut recorded_commit).await;

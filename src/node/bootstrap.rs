@@ -23,6 +23,7 @@ use crate::members::bootstrap::discovery::DiscoveryResult;
 use crate::members::bootstrap::takeover::Step;
 use crate::members::state::NodeState;
 use crate::store::data_dir::{DataDir, IMPORTED, LogPosition};
+use crate::tasks::housekeeping;
 
 /// Interval between discovery rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
@@ -45,6 +46,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node must be absent from the membership before it considers itself removed.
 const REMOVAL_CONFIRMATION_DELAY: Duration = Duration::from_secs(5);
+/// Interval between checks for a removal, which the readiness probe reports no more often.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Spawns the bootstrap task on `runtime`, which cancels it when the node stops. Returns the signal by which a takeover
 /// requests a restart.
@@ -162,7 +165,7 @@ pub(super) async fn removed(consensus: Arc<Consensus>) {
         } else if since.get_or_insert_with(Instant::now).elapsed() >= REMOVAL_CONFIRMATION_DELAY {
             return;
         }
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        housekeeping::sleep(REMOVAL_CHECK_INTERVAL).await;
     }
 }
 

@@ -28,9 +28,9 @@ mod tls;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use kvorum_config::{Config, ConsoleMode};
 use kvorum_core::command::url_addr;
 use kvorum_core::error::StorageError;
@@ -58,13 +58,14 @@ use crate::openraft_network::Inbound;
 use crate::service::Service;
 use crate::store::FatalHook;
 use crate::store::data_dir::{DataDir, LockedDir, claim_restored};
+use crate::tasks::housekeeping;
 
 /// Timeout for transferring leadership at shutdown.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for pending writes to complete at shutdown.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often to check that Raft is still running, and that its directories are still in place.
-const FAILURE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How often to check that the node's directories are still in place.
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A running node. Dropping it stops it abruptly, like a crash.
 pub struct Node {
@@ -273,27 +274,8 @@ impl Node {
     /// # Cancel safety
     /// Cancel safe.
     pub async fn failed(&mut self) -> String {
-        let mut metrics = self.service.node.raft.metrics();
-        let raft = async {
-            // Poll instead of subscribing: the metrics change with every entry, and waking up each time would
-            // be wasteful.
-            let mut ticker = tokio::time::interval(FAILURE_CHECK_INTERVAL);
-            loop {
-                ticker.tick().await;
-                let is_closed = matches!(metrics.changed().now_or_never(), Some(Err(_)));
-                if let Err(fatal) = &metrics.borrow_watched().running_state {
-                    return format!("Raft stopped: {fatal}");
-                }
-                // A panicked Raft task reports no error; it only closes the channel. Without this check, the
-                // node would keep listening and reject every request.
-                if is_closed {
-                    return "Raft panicked".to_owned();
-                }
-            }
-        };
-
         tokio::select! {
-            reason = raft => reason,
+            reason = raft_stopped(&self.service) => reason,
             reason = directory_lost(&self.locked_dirs) => reason,
             reason = self.service.members.fencing.fenced() => reason,
             reason = self.servers.failed() => reason,
@@ -355,20 +337,37 @@ impl Node {
     }
 }
 
+/// Waits until Raft has stopped, and returns why.
+async fn raft_stopped(service: &Service) -> String {
+    // Raft's own metrics change with every entry and heartbeat, and would wake this thread each time.
+    let _ = service.consensus.raft_status.clone().wait_for(|_| false).await;
+
+    match &service.node.raft.metrics().borrow_watched().running_state {
+        Err(fatal) => format!("Raft stopped: {fatal}"),
+        // A task that has panicked reports no error; it only closes the channels.
+        Ok(()) => "Raft panicked".to_owned(),
+    }
+}
+
 /// Waits until one of `dirs` is gone. Writes to its open files would still succeed, but no restart would find them.
 async fn directory_lost(dirs: &[LockedDir]) -> String {
-    loop {
-        tokio::time::sleep(FAILURE_CHECK_INTERVAL).await;
-        let dirs = dirs.to_vec();
-        if let Ok(Some(dir)) =
-            tokio::task::spawn_blocking(move || dirs.iter().find_map(LockedDir::lost_path)).await
-        {
-            return format!(
-                "{} or its LOCK file was deleted, moved or replaced while the node was running; unless that was intended, put it back before the next start",
-                dir.display()
-            );
+    // The checks may block, so one thread both waits and checks. It ends with this future.
+    let dirs = dirs.to_vec();
+    let (_is_awaited, cancelled) = std::sync::mpsc::sync_channel::<()>(0);
+    let checks = tokio::task::spawn_blocking(move || {
+        while cancelled.recv_timeout(DIRECTORY_CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            if let Some(dir) = dirs.iter().find_map(LockedDir::lost_path) {
+                return Some(dir);
+            }
         }
-    }
+        None
+    });
+
+    let Ok(Some(dir)) = checks.await else { return std::future::pending().await };
+    format!(
+        "{} or its LOCK file was deleted, moved or replaced while the node was running; unless that was intended, put it back before the next start",
+        dir.display()
+    )
 }
 
 /// Generates a random 128-bit token.
@@ -379,7 +378,13 @@ fn operator_token() -> std::io::Result<String> {
 
 /// Builds a multi-threaded runtime with `workers` threads called `name`.
 fn build_runtime(name: &str, workers: usize) -> std::io::Result<Runtime> {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(workers).thread_name(name).enable_all().build()
+    let epoch = tokio::time::Instant::now();
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(workers)
+        .thread_name(name)
+        .on_thread_start(move || housekeeping::set_epoch(epoch))
+        .enable_all()
+        .build()
 }
 
 /// A runtime that can be dropped anywhere, even inside another runtime.

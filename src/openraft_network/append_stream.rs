@@ -48,8 +48,9 @@ pub const STALL: Duration = Duration::from_secs(2);
 
 /// Minimum interval between keep-alive frames.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a response that reports no progress waits to be coalesced with the next one. Far below [`STALL`].
-const COALESCE_DELAY: Duration = Duration::from_millis(50);
+/// How long a response that reports no progress waits to be coalesced with the next one. It is far below [`STALL`], but
+/// longer than the interval between lease ticks, so that the response to each tick's commit needs no message of its own.
+const COALESCE_DELAY: Duration = Duration::from_millis(500);
 /// Maximum bytes of such delayed responses (I10).
 const MAX_COALESCED_BYTES: usize = 4 << 10;
 /// The leader is told of holds from this length on. Even a response that is not held spends microseconds in the queue.
@@ -208,7 +209,7 @@ impl Outbox {
     /// may be waiting.
     fn add_response(&mut self, Released { response, held_for }: Released) -> bool {
         if self.frames.is_empty() {
-            self.flush_at = Instant::now() + COALESCE_DELAY;
+            self.flush_at = Instant::now() + COALESCE_DELAY.saturating_sub(held_for);
         }
         let is_repeated = self.last_success.as_ref() == Some(&response);
         if let Ok(matched) = response {

@@ -15,8 +15,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::tasks::housekeeping;
+
 /// Maximum interval of the timer. This much of a pause can go unnoticed.
-const MAX_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_INTERVAL: Duration = Duration::from_millis(128);
 /// How late the timer may fire on a machine that is merely busy.
 const TOLERANCE: Duration = Duration::from_millis(10);
 /// A timer that is this late while other threads run means that Raft's thread hangs.
@@ -59,7 +61,7 @@ impl PauseDetector {
         let mut stopped = pin!(stopped);
         loop {
             let now = Instant::now();
-            let due = now + heartbeat_interval.min(MAX_INTERVAL);
+            let due = housekeeping::next_run(heartbeat_interval.min(MAX_INTERVAL));
             self.0.lock().record_tick(now, due);
             if timeout_at(due, &mut stopped).await.is_ok() {
                 break;

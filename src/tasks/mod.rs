@@ -3,6 +3,8 @@
 //! This is the one module that the simulation replaces, because it must kill all of a node's tasks at once,
 //! as a crash does, and run without threads. All code below the API servers must spawn its tasks here.
 
+pub(crate) mod housekeeping;
+
 #[cfg(feature = "simulation")]
 mod runtime;
 

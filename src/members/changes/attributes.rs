@@ -15,6 +15,7 @@ use super::Changes;
 use crate::consensus::raft_status::RaftStatus;
 use crate::store::apply::{AttributesByMember, published, stored_attributes};
 use crate::store::data_dir::membership_cache::save_peer_urls;
+use crate::tasks::housekeeping;
 
 /// Interval between attribute checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,7 +26,10 @@ const PUBLISH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) async fn run(changes: Weak<Changes>, mut status: watch::Receiver<RaftStatus>) {
     let mut cached = BTreeMap::new();
     // This wait completes only when Raft stops.
-    while tokio::time::timeout(CHECK_INTERVAL, status.wait_for(|_| false)).await.is_err() {
+    while tokio::time::timeout_at(housekeeping::next_run(CHECK_INTERVAL), status.wait_for(|_| false))
+        .await
+        .is_err()
+    {
         let Some(changes) = changes.upgrade() else { return };
         changes.cache_peer_urls(&mut cached).await;
         if changes.consensus.has_leader() {

@@ -17,6 +17,7 @@ use super::list::ClusterMember;
 use crate::consensus::consistency::Consistency;
 use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::transport::ANY_NODE;
+use crate::tasks::housekeeping;
 
 /// Interval between probes of the pending members.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +27,7 @@ pub(super) async fn run(changes: Weak<Changes>, mut raft_status: watch::Receiver
     // The last error logged for each pending member.
     let mut logged = BTreeMap::new();
     while raft_status.wait_for(|status| status.state == ServerState::Leader).await.is_ok() {
-        tokio::time::sleep(PROBE_INTERVAL).await;
+        housekeeping::sleep(PROBE_INTERVAL).await;
         let Some(changes) = changes.upgrade() else { return };
         changes.add_pending_members(&mut logged).await;
     }

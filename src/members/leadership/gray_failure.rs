@@ -25,6 +25,7 @@ use crate::LogId;
 use crate::consensus::raft_status::RaftStatus;
 use crate::raft_types::is_quorum;
 use crate::store::Level;
+use crate::tasks::housekeeping;
 
 /// Interval at which the leader checks itself.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
@@ -72,7 +73,13 @@ async fn monitor_term(leadership: &Weak<Leadership>, raft_status: &watch::Receiv
     let mut disk = SlowDiskDetector::default();
     let mut retry_at = elected_at;
     loop {
-        sleep(SAMPLE_INTERVAL).await;
+        // The detector counts samples to time an entry, so they must be regular only while it waits for one.
+        if disk.is_waiting() {
+            sleep(SAMPLE_INTERVAL).await;
+        } else {
+            housekeeping::sleep(SAMPLE_INTERVAL).await;
+        }
+
         let Some(leadership) = leadership.upgrade() else { return TermEnd::NodeDropped };
         // A leader that has lost its quorum, or is transferring leadership, is replaced anyway.
         if raft_status.borrow().vote != vote || !leadership.consensus.has_quorum() {

@@ -22,6 +22,7 @@ use super::peers::Peers;
 use crate::Vote;
 use crate::consensus::Consensus;
 use crate::context::NodeContext;
+use crate::tasks::housekeeping;
 
 /// Interval between checks of the certificate, the role and the priorities.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,7 +67,7 @@ async fn run(leadership: Weak<Leadership>) {
     let mut logged = None;
     let mut history = priority::History::default();
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        housekeeping::sleep(CHECK_INTERVAL).await;
         let Some(leadership) = leadership.upgrade() else { return };
         leadership.check_certificate(&mut logged).await;
         if !leadership.consensus.is_learner() {

@@ -43,6 +43,11 @@ pub(super) struct SlowDiskDetector {
 }
 
 impl SlowDiskDetector {
+    /// Returns whether an entry was not durable at the latest sample.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
     /// Records a sample of the log's last index `end` and last `durable` index. `holders` returns the other voters
     /// that have an index on disk, if they form a quorum. Returns the faster voters if the disk is too slow.
     pub(super) fn sample(
