@@ -252,7 +252,7 @@ fn request_kind(request: Request<'_>) -> &'static str {
         Write::Compact { .. } | Write::BumpRevision { .. } => "compaction",
         Write::LeaseGrant { .. } => "lease grant",
         Write::LeaseRevoke { .. } => "lease revoke",
-        Write::LeaseRenew { .. } | Write::LeaseTick { .. } => "lease renewal",
+        Write::LeaseRenew { .. } | Write::LeaseTick { .. } | Write::LeaseExtend { .. } => "lease renewal",
         Write::Auth(_) | Write::Login { .. } => "auth",
         Write::Alarm { .. }
         | Write::FeatureLevel { .. }

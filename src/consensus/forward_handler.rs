@@ -13,7 +13,7 @@ use super::write_queue::{Pending, ProposalResult};
 use super::{Consensus, timeout_error};
 use crate::admission::stages::CommitTimes;
 use crate::deadline::Deadline;
-use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse, LeaderCommit};
+use crate::openraft_network::forward::{ForwardError, ForwardResponse, LeaderCommit};
 use crate::openraft_network::inbound::Sender;
 use crate::store::SpaceReport;
 use crate::{LogId, Vote};
@@ -23,21 +23,8 @@ use crate::{LogId, Vote};
 const MAX_FORWARDED_RESPONSE_BYTES: usize = 56 << 20;
 
 impl Consensus {
-    /// Executes a request forwarded by a peer. Never forwards it again.
-    pub async fn handle_forwarded(&self, sender: Sender, request: ForwardRequest) -> ForwardResponse {
-        match request {
-            ForwardRequest::Write(proposals) => self.write_for(sender, proposals).await,
-            ForwardRequest::ReadLogId(vote) => {
-                ForwardResponse::ReadLogId(self.read_index_for(sender, vote).await)
-            }
-            ForwardRequest::Committed(space) => {
-                ForwardResponse::Committed(self.commit_index_for(sender, space))
-            }
-        }
-    }
-
-    /// Executes a peer's writes.
-    async fn write_for(&self, sender: Sender, proposals: Vec<Proposal>) -> ForwardResponse {
+    /// Executes a peer's writes. Never forwards them again.
+    pub(crate) async fn write_for(&self, sender: Sender, proposals: Vec<Proposal>) -> ForwardResponse {
         let mut times = CommitTimes::default();
         let results = if let Some(reason) = self.node.health.quarantine_reason() {
             // The outcomes would be computed from this node's untrusted data.
@@ -65,7 +52,7 @@ impl Consensus {
     }
 
     /// Serves a peer's readiness probe, which also reports its free disk `space`.
-    fn commit_index_for(&self, sender: Sender, space: SpaceReport) -> Result<u64, ForwardError> {
+    pub(crate) fn commit_index_for(&self, sender: Sender, space: SpaceReport) -> Result<u64, ForwardError> {
         // Its last acknowledgement by a quorum would never age, because that time counts as a pause.
         if self.node.transport.peer_status().pauses.is_raft_hung() {
             return Err(ForwardError::Unavailable(format!(
@@ -112,7 +99,15 @@ impl Consensus {
         if let Some(node) = sender.node {
             self.node.transport.peer_status().coalescer.record_read(node);
         }
+        self.confirm_for(sender, vote).await
+    }
 
+    /// Confirms this node's leadership for a peer's request with `vote`, and returns the read index.
+    pub(crate) async fn confirm_for(
+        &self,
+        sender: Sender,
+        vote: Option<Vote>,
+    ) -> Result<LogId, ForwardError> {
         let follower = sender.node.zip(vote).map(|(follower, vote)| FollowerVote { follower, vote });
         let confirmed = self.read_index.get_for_peer(follower).await?;
         // Only a confirmed leader's membership is known to be current.

@@ -140,7 +140,12 @@ impl ReadIndex {
 
     /// Returns the read index, or fails if this node is not the leader.
     pub(crate) async fn get_as_leader(&self) -> Confirmation {
-        self.join(QueueKind::Leader, Reader::Other).await
+        self.get_as_leader_on(Reader::Other).await
+    }
+
+    /// Like [`Self::get_as_leader`], but lets an API worker thread identify itself through `reader`.
+    pub(crate) async fn get_as_leader_on(&self, reader: Reader) -> Confirmation {
+        self.join(QueueKind::Leader, reader).await
     }
 
     /// Returns the read index for a peer's request, or fails if this node is not the leader. `follower` is the vote in
@@ -336,19 +341,25 @@ impl ReadIndex {
         let response = self.inner.runtime.spawn(request).await;
         match response.map_err(|_| ForwardError::Unavailable("the node is stopping".to_owned()))?? {
             ForwardResponse::Committed(index) => index,
-            ForwardResponse::ReadLogId(_) | ForwardResponse::Write { .. } => Err(unexpected_response(leader)),
+            ForwardResponse::ReadLogId(_)
+            | ForwardResponse::Write { .. }
+            | ForwardResponse::Renewed(_)
+            | ForwardResponse::TimeToLive(_) => Err(unexpected_response(leader)),
         }
     }
 
     async fn request_read_index(&self, leader: NodeId, addr: &str) -> Confirmation {
         match self.send_request(&ForwardRequest::ReadLogId(self.confirming_vote()), leader, addr).await? {
             ForwardResponse::ReadLogId(read) => read,
-            ForwardResponse::Committed(_) | ForwardResponse::Write { .. } => Err(unexpected_response(leader)),
+            ForwardResponse::Committed(_)
+            | ForwardResponse::Write { .. }
+            | ForwardResponse::Renewed(_)
+            | ForwardResponse::TimeToLive(_) => Err(unexpected_response(leader)),
         }
     }
 
     /// Sends `request` to `leader` and decodes the response.
-    async fn send_request(
+    pub(crate) async fn send_request(
         &self,
         request: &ForwardRequest,
         leader: NodeId,
@@ -374,7 +385,8 @@ impl ReadIndex {
     }
 }
 
-fn unexpected_response(leader: NodeId) -> ForwardError {
+/// Returns the error for a response of `leader` that does not match its request.
+pub(crate) fn unexpected_response(leader: NodeId) -> ForwardError {
     ForwardError::Unavailable(format!("unexpected response from node {leader}"))
 }
 

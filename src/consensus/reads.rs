@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use kvorum_api::human_size;
 use kvorum_core::error::Error;
 use kvorum_core::mutants::Mutant;
@@ -44,12 +45,7 @@ impl Consensus {
             }
             Consistency::Linearizable => {
                 self.counters.reads_linearizable.increment();
-                let confirm = || self.try_read_index(reader);
-                let confirmed = self.unless_cut_off(self.on_leader(deadline, confirm));
-                let confirmed = tokio::time::timeout_at(deadline.at, confirmed).await;
-                let index = confirmed
-                    .map_err(|_| self.read_timeout_error(deadline))?
-                    .ok_or_else(stopping_error)??;
+                let index = self.read_on_leader(deadline, || self.read_index.get(reader)).await?;
 
                 if let Some(timer) = timer
                     && self.node.state_machine.applied_index().load(Ordering::Acquire) < index.index
@@ -61,15 +57,28 @@ impl Consensus {
         }
     }
 
-    /// Makes one attempt to get a read index. That has no side effects, so unlike a write it can be retried when its
-    /// outcome is unknown.
-    async fn try_read_index(&self, reader: Reader) -> Result<LogId, ForwardError> {
-        self.read_index.get(reader).await.map_err(|error| match error {
+    /// Repeats a read-only `attempt` until the leader has answered it. It has no side effects, so unlike a write it is
+    /// also retried when its outcome is unknown.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] or [`Error::ReadTimeout`] at the `deadline`, or once this node cannot reach a leader.
+    pub(crate) async fn read_on_leader<T, F>(
+        &self,
+        deadline: Deadline,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, ForwardError>>,
+    {
+        let not_executed = |error| match error {
             ForwardError::Unknown(reason) => ForwardError::Unavailable(reason),
             other @ (ForwardError::NotLeader { .. }
             | ForwardError::NotMember
             | ForwardError::Unavailable(_)) => other,
-        })
+        };
+        let answered = self.unless_cut_off(self.on_leader(deadline, || attempt().map_err(not_executed)));
+        let answered = tokio::time::timeout_at(deadline.at, answered).await;
+        answered.map_err(|_| self.read_timeout_error(deadline))?.ok_or_else(stopping_error)?
     }
 
     /// Applies the commits that the leader may have deferred because this node has no watchers. Gives up once they

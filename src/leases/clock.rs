@@ -8,7 +8,8 @@
 //!
 //! While leases exist, the leader proposes a `LeaseTick` about twice a second. A tick takes effect only in a
 //! log entry of the term that it names. The clock counts milliseconds, and the grace period is half a second. An
-//! election extends leases by the leaderless period plus at most one tick.
+//! election stops it for the leaderless period plus at most one tick, and while the new leader extends leases
+//! (`lessor.rs`).
 
 use std::time::Duration;
 

@@ -2,8 +2,10 @@
 //!
 //! The task runs on every node, but is active only while the node is the leader and leases exist. It never
 //! expires a lease directly: it proposes ticks that are valid only in its own term, and the log order
-//! decides. A keep-alive that precedes the expiry in the log wins, so an acknowledged keep-alive always
-//! holds.
+//! decides. A keep-alive that precedes the expiry in the log wins.
+//!
+//! An acknowledged keep-alive always does. Each tick carries the renewals that the leader has deferred, and before its
+//! first tick, a new leader extends every lease whose renewal a predecessor may have deferred.
 //!
 //! An expiry is proposed only after a quorum has confirmed this node's leadership. One command deletes at
 //! most 1,000 keys, or those of one larger lease. A lease with more keys than any command may delete expires
@@ -19,6 +21,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::clock::{LeaseClock, Step};
+use super::deferred::{DeferredRenewals, MAX_DEFERRED};
 use crate::consensus::raft_status::RaftStatus;
 use crate::openraft_network::forward::ForwardError;
 use crate::store::lease_table::PendingExpiry;
@@ -52,6 +55,9 @@ pub(super) trait Leader: Send + Sync {
     /// Returns this node's lease table.
     fn leases(&self) -> &LeaseTable;
 
+    /// Returns the renewals that this node has acknowledged without logging them.
+    fn deferred(&self) -> &DeferredRenewals;
+
     /// Returns what there is disk space for.
     fn space(&self) -> SpaceFor;
 
@@ -67,7 +73,11 @@ pub(super) trait Leader: Send + Sync {
         term: u64,
         clock: u64,
         expired: Vec<i64>,
+        renewed: Vec<i64>,
     ) -> impl Future<Output = Result<(), ForwardError>> + Send;
+
+    /// Likewise proposes to extend the leases `ids`.
+    fn extend(&self, ids: Vec<i64>) -> impl Future<Output = Result<(), ForwardError>> + Send;
 
     /// Adds `count` to the expired-leases metric.
     fn count_expired(&self, count: usize);
@@ -131,10 +141,9 @@ struct Lessor<'a, F> {
 impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
     /// Advances lease time for as long as this node leads in this term.
     async fn lead(&mut self) -> Result<(), Stopped> {
-        // Apply earlier leaders' entries first, because the clock continues from their last tick.
         while self.is_leader() {
-            let confirmed = self.node()?.confirm().await;
-            if confirmed.is_ok() {
+            let has_begun = self.begin_term(&self.node()?).await.is_ok();
+            if has_begun {
                 break;
             }
             self.sleep(RETRY_BACKOFF).await?;
@@ -172,6 +181,21 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
                 self.sleep(RETRY_BACKOFF).await?;
             }
         }
+        Ok(())
+    }
+
+    /// Honors the renewals that earlier leaders may have deferred. The clock must not advance before this has succeeded.
+    async fn begin_term(&self, node: &L) -> Result<(), ForwardError> {
+        // Apply their entries first, because the clock continues from their last tick.
+        node.confirm().await?;
+
+        node.deferred().clear();
+        if !Mutant::SkipExtension.is_active() {
+            for ids in node.leases().to_extend().chunks(MAX_DEFERRED) {
+                node.extend(ids.to_vec()).await?;
+            }
+        }
+        node.deferred().record_extension(self.leader_term.term);
         Ok(())
     }
 
@@ -250,7 +274,12 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
     }
 
     async fn tick(&self, node: &L, time: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
-        node.tick(self.leader_term.term, time, expired).await?;
+        // A tick that failed may have been applied since. Renewing its leases again would prolong them.
+        let deferred = node.deferred();
+        deferred.forget_applied(node.leases());
+        node.tick(self.leader_term.term, time, expired, deferred.for_tick()).await?;
+        deferred.forget_applied(node.leases());
+
         if node.leases().clock() < time {
             // The tick was appended in another term, so it had no effect.
             return Err(ForwardError::NotLeader { leader: None });

@@ -1,48 +1,43 @@
-//! Lease renewal and expiry. Renewals go through the Raft log, and the leader expires leases.
+//! Lease renewal and expiry.
 //!
 //! Leases are replicated state, so they survive failover. A lease never expires early: `clock` keeps lease
 //! time, `lessor` proposes ticks and expiries from it, and a renewal that precedes the expiry in the log
 //! wins.
 //!
-//! Lease time advances in ticks, so a second renewal within one tick is a no-op. It is served by read index
-//! instead and costs no fsync. This matters because etcd clients send a renewal right after each grant.
+//! Lease time advances in ticks, so all renewals between two ticks have the same effect. If enough of its lease is left,
+//! a renewal is therefore *deferred*: it is served by read index (`deferral`), and logged with the next tick
+//! (`deferred`). The others go through the Raft log before they are acknowledged (`renewals`).
 
+pub(crate) mod deferral;
 pub(crate) mod renewals;
 
 mod clock;
+mod deferred;
 mod lessor;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
-use kvorum_core::auth::{Principal, Request};
+use kvorum_core::auth::Principal;
 use kvorum_core::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use kvorum_core::error::Error;
 use kvorum_core::memory_budget::FlowKey;
 use kvorum_core::metrics::Counter;
 use kvorum_core::mutants::Mutant;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
+use self::deferral::Deferral;
+use self::deferred::DeferredRenewals;
 use self::lessor::{Leader, SpaceFor};
-use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
+use self::renewals::{LeaseRenewed, Renew, Renewals};
 use crate::admission::overload::OverloadReporter;
 use crate::admission::stages::StageTimer;
 use crate::consensus::Consensus;
-use crate::consensus::rounds::Reader;
 use crate::context::NodeContext;
-use crate::deadline::Deadline;
-use crate::openraft_network::forward::ForwardError;
+use crate::openraft_network::forward::{ForwardError, Renewed};
 use crate::store::LeaseTable;
 
-/// How long a no-op renewal waits for a read index before it falls back to the Raft log.
-const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(100);
-/// Maximum number of lease keys that one check looks up, on a thread that serves other clients too.
-pub(crate) const MAX_LEASE_KEY_LOOKUPS: usize = 256;
-/// How long renewals go straight to the Raft log after that timeout. On a long link or a node that is
-/// behind, each would wait in vain. It is short, because a busy node on a LAN can time out too, and the log serves far fewer renewals.
-const READ_INDEX_BACKOFF: Duration = Duration::from_secs(1);
 /// Disk space in bytes below which the lessor waits for the next reports. It is enough for a key of 4 KiB.
 const MIN_EXPIRY_BYTES: u64 = 20 << 10;
 
@@ -52,8 +47,7 @@ pub(crate) struct Leases {
     consensus: Arc<Consensus>,
     /// Keep-alives waiting to be proposed.
     renewals: Renewals,
-    /// When a renewal last timed out waiting for a read index.
-    read_index_timed_out: Mutex<Option<Instant>>,
+    pub(crate) deferral: Deferral,
     /// Number of renewals served by this node.
     pub(crate) renewed: Counter,
     /// Number of leases that this node expired as leader.
@@ -73,7 +67,7 @@ impl Leases {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
             renewals,
-            read_index_timed_out: Mutex::default(),
+            deferral: Deferral::new(consensus),
             renewed: Counter::default(),
             expired: Counter::default(),
             space_waits: Counter::default(),
@@ -135,45 +129,37 @@ impl Leases {
         }
     }
 
-    /// Serves renewals of `ids` by read index. Returns `None` unless all of them are no-ops in the latest
-    /// state.
+    /// Serves renewals of `ids` by read index. Returns `None` unless the leader has deferred all of them.
     async fn renew_by_read_index(&self, ids: &[i64], principal: &Principal) -> Option<Vec<LeaseRenewed>> {
-        let fresh = |id: &i64| self.node.state_machine.leases().fresh(*id);
-        if ids.is_empty()
-            || !ids.iter().all(|id| fresh(id).is_some())
-            || self.read_index_timed_out.lock().is_some_and(|at| at.elapsed() < READ_INDEX_BACKOFF)
-        {
-            return None;
-        }
+        let Renewed { revision, ttls } = self.accept(self.deferral.renew(ids, principal).await?);
+        Some(ttls.into_iter().map(|ttl| LeaseRenewed { revision, ttl }).collect())
+    }
 
-        // Catch up with the leader. After a timeout, renewals go through the log for a while.
-        let deadline = Deadline::after(READ_INDEX_TIMEOUT);
-        let catch_up = async {
-            let index = self.consensus.read_index.get(Reader::ApiWorker).await.ok()?;
-            self.consensus.wait_applied(index, deadline).await.ok()
+    /// Counts the renewals that the leader has answered, and returns that answer as this node's.
+    fn accept(&self, Renewed { revision, ttls }: Renewed) -> Renewed {
+        self.renewed.add(ttls.len());
+        // A client must be able to read a revision that it has received from this node (I1).
+        Renewed { revision: revision.min(self.node.revision()), ttls }
+    }
+
+    /// Proposes `write` as the leader, and waits until it is applied.
+    async fn propose(&self, write: Write) -> Result<(), ForwardError> {
+        let command = Command::new(write);
+        let deadline = self.node.deadline();
+        let outcome = if Mutant::DeposedLessor.is_active() {
+            let committed = self
+                .consensus
+                .commit(FlowKey::default(), &command.encode(), deadline, &StageTimer::start())
+                .await;
+            committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?
+        } else {
+            self.consensus.propose(command.encode(), deadline).await?
         };
-        if timeout_at(deadline.at, catch_up).await.ok().flatten().is_none() {
-            if deadline.has_passed() {
-                *self.read_index_timed_out.lock() = Some(Instant::now());
-            }
-            return None;
-        }
 
-        // Apply does not see these renewals, so leave it those whose keys cannot all be checked here.
-        let state_machine = &self.node.state_machine;
-        let mut lookups = MAX_LEASE_KEY_LOOKUPS;
-        let mut attached =
-            |lease, from: &Bytes| state_machine.mvcc().nearby_lease_key(lease, from, &mut lookups);
-        if state_machine.auth_store().authorize(principal, Request::Renew(ids), &mut attached).ok()?.is_some()
-            || lookups == 0
-        {
-            return None;
+        if let OutcomeResult::Rejected(rejection) = outcome.result {
+            return Err(ForwardError::Unavailable(rejection.to_string()));
         }
-
-        // Read the revision first, so that the leases are known to have been alive at it.
-        let revision = self.node.revision();
-        let renewed = ids.iter().map(|id| Some(LeaseRenewed { revision, ttl: fresh(id)? }));
-        renewed.collect::<Option<Vec<_>>>().inspect(|renewed| self.renewed.add(renewed.len()))
+        Ok(())
     }
 }
 
@@ -192,9 +178,7 @@ impl Renew for Weak<Leases> {
         if let OutcomeResult::LeasesRenewed { ttls } = result
             && ttls.len() == requested
         {
-            leases.renewed.add(requested);
-            // A client must be able to read a revision that it has received from this node (I1).
-            return Ok(Renewed { revision: revision.min(leases.node.revision()), ttls });
+            return Ok(leases.accept(Renewed { revision, ttls }));
         }
         Err(leases.node.unexpected("a keep-alive"))
     }
@@ -203,6 +187,10 @@ impl Renew for Weak<Leases> {
 impl Leader for Arc<Leases> {
     fn leases(&self) -> &LeaseTable {
         self.node.state_machine.leases()
+    }
+
+    fn deferred(&self) -> &DeferredRenewals {
+        self.deferral.deferred()
     }
 
     fn space(&self) -> SpaceFor {
@@ -237,7 +225,13 @@ impl Leader for Arc<Leases> {
         applied.map_err(|error| ForwardError::Unavailable(error.to_string()))
     }
 
-    async fn tick(&self, term: u64, clock: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
+    async fn tick(
+        &self,
+        term: u64,
+        clock: u64,
+        expired: Vec<i64>,
+        renewed: Vec<i64>,
+    ) -> Result<(), ForwardError> {
         // While the alarm is active the tick would expire nothing, and would be proposed again immediately.
         if !expired.is_empty()
             && let Some(alarm) = self.node.state_machine.mvcc().alarm_of(AlarmKind::Corrupt)
@@ -247,22 +241,11 @@ impl Leader for Arc<Leases> {
             )));
         }
 
-        let command = Command::new(Write::LeaseTick { term, clock, expired });
-        let deadline = self.node.deadline();
-        let outcome = if Mutant::DeposedLessor.is_active() {
-            let committed = self
-                .consensus
-                .commit(FlowKey::default(), &command.encode(), deadline, &StageTimer::start())
-                .await;
-            committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?
-        } else {
-            self.consensus.propose(command.encode(), deadline).await?
-        };
+        self.propose(Write::LeaseTick { term, clock, expired, renewed }).await
+    }
 
-        if let OutcomeResult::Rejected(rejection) = outcome.result {
-            return Err(ForwardError::Unavailable(rejection.to_string()));
-        }
-        Ok(())
+    async fn extend(&self, ids: Vec<i64>) -> Result<(), ForwardError> {
+        self.propose(Write::LeaseExtend { ids }).await
     }
 
     fn count_expired(&self, count: usize) {

@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::admission::fair_queue::FairQueue;
 use crate::admission::overload::OverloadReporter;
+use crate::openraft_network::forward::Renewed;
 use crate::tasks::{self, Handle};
 
 /// Maximum number of queued keep-alives per caller. Further ones are rejected.
@@ -94,16 +95,6 @@ pub(super) trait Renew: Clone + Send + Sync + 'static {
         ids: Vec<i64>,
         principal: Principal,
     ) -> impl Future<Output = Result<Renewed, Error>> + Send;
-}
-
-/// The result of a batch of renewals.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Renewed {
-    /// The store's revision.
-    pub(super) revision: i64,
-    /// Each lease's TTL in seconds, in request order; 0 if the lease does not exist, and negative if permission is
-    /// denied.
-    pub(super) ttls: Vec<i64>,
 }
 
 struct Job {

@@ -36,6 +36,27 @@ pub enum ForwardRequest {
     /// Return the commit index if a quorum has recently acknowledged the leader. Contacts no peer, so the
     /// result must not be used for a linearizable read. It reports the sender's free disk space.
     Committed(SpaceReport),
+    /// Confirm leadership as for [`Self::ReadLogId`], and acknowledge these `LeaseRenew` commands if they need not be
+    /// logged first.
+    Renew(Option<Vote>, Vec<Proposal>),
+    /// Confirm leadership likewise, and return the remaining TTLs of these leases.
+    TimeToLive(Option<Vote>, Vec<i64>),
+}
+
+/// The result of a batch of renewals.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Renewed {
+    /// The store's revision.
+    pub revision: i64,
+    /// Each lease's TTL in seconds, in request order; 0 if the lease does not exist, and negative if permission is
+    /// denied.
+    pub ttls: Vec<i64>,
+}
+
+impl Encode for Renewed {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.revision).list(&self.ttls);
+    }
 }
 
 /// Why a forwarded request failed.
@@ -91,6 +112,10 @@ pub enum ForwardResponse {
     Committed(Result<u64, ForwardError>),
     /// The read index, with the ID of the leader that confirmed it.
     ReadLogId(Result<LogId, ForwardError>),
+    /// The result of each command, in order; `None` for one that must be logged.
+    Renewed(Result<Vec<Option<Renewed>>, ForwardError>),
+    /// Each lease's remaining TTL in seconds, in order; 0 if it does not exist.
+    TimeToLive(Result<Vec<i64>, ForwardError>),
 }
 
 impl ForwardRequest {
@@ -106,6 +131,8 @@ impl ForwardRequest {
             Self::Committed(SpaceReport { applied, limit, background_limit, free, reserve }) => {
                 out.tag(3).field(applied).field(limit).field(background_limit).field(free).field(reserve)
             }
+            Self::Renew(vote, renewals) => out.tag(4).field(vote).list(renewals),
+            Self::TimeToLive(vote, ids) => out.tag(5).field(vote).list(ids),
         };
         out.into()
     }
@@ -113,7 +140,7 @@ impl ForwardRequest {
     /// Decodes the output of [`Self::encode`].
     pub fn decode(input: Bytes) -> Result<Self, DecodeError> {
         read_versioned(input, "forwarded request", WIRE_VERSION, |r| match r.u8("forwarded request")? {
-            1 => r.list("proposal count", |r| r.bytes("proposal").map(Proposal::from_bytes)).map(Self::Write),
+            1 => read_proposals(r).map(Self::Write),
             2 => r.option("vote", read_vote).map(Self::ReadLogId),
             3 => Ok(Self::Committed(SpaceReport {
                 applied: r.u64("applied index")?,
@@ -122,9 +149,23 @@ impl ForwardRequest {
                 free: r.u64("free space")?,
                 reserve: r.u64("disk reserve")?,
             })),
+            4 => Ok(Self::Renew(r.option("vote", read_vote)?, read_proposals(r)?)),
+            5 => Ok(Self::TimeToLive(r.option("vote", read_vote)?, r.list("leases", |r| r.i64("lease"))?)),
             tag => Err(DecodeError::UnknownTag { field: "forwarded request", tag }),
         })
     }
+}
+
+fn read_proposals(r: &mut Reader) -> Result<Vec<Proposal>, DecodeError> {
+    r.list("proposal count", |r| r.bytes("proposal").map(Proposal::from_bytes))
+}
+
+fn read_ttls(r: &mut Reader) -> Result<Vec<i64>, DecodeError> {
+    r.list("leases", |r| r.i64("time to live"))
+}
+
+fn read_renewed(r: &mut Reader) -> Result<Option<Renewed>, DecodeError> {
+    r.option("renewal", |r| Ok(Renewed { revision: r.i64("revision")?, ttls: read_ttls(r)? }))
 }
 
 impl ForwardResponse {
@@ -147,6 +188,8 @@ impl ForwardResponse {
             }
             Self::Committed(result) => out.tag(2).field(result),
             Self::ReadLogId(result) => out.tag(3).field(result),
+            Self::Renewed(result) => out.tag(4).field(result),
+            Self::TimeToLive(result) => out.tag(5).field(result),
         };
         out.into()
     }
@@ -187,6 +230,8 @@ impl ForwardResponse {
             }
             2 => read_result(r, |r| r.u64("commit index")).map(Self::Committed),
             3 => read_result(r, read_log_id).map(Self::ReadLogId),
+            4 => read_result(r, |r| r.list("renewals", read_renewed)).map(Self::Renewed),
+            5 => read_result(r, read_ttls).map(Self::TimeToLive),
             tag => Err(DecodeError::UnknownTag { field: "forwarded response", tag }),
         })
     }
@@ -208,6 +253,12 @@ impl Encode<InResponse> for (NodeId, String) {
     /// Encodes a leader's ID and address.
     fn encode_to(&self, out: &mut Vec<u8>) {
         out.field(&self.0).field(&self.1);
+    }
+}
+
+impl<K, T: Encode<K>> Encode<InResponse<K>> for Vec<T> {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.list(self);
     }
 }
 
@@ -495,11 +546,15 @@ mod tests {
     }
 
     fn requests() -> impl Strategy<Value = ForwardRequest> {
-        let proposals = "[a-z]{1,9}".prop_map(|key| Command::delete(key).encode());
+        let proposals =
+            || proptest::collection::vec("[a-z]{1,9}".prop_map(|key| Command::delete(key).encode()), 0..9);
+        let votes = || proptest::option::of(Just(Vote::new_committed(7, 2)));
         prop_oneof![
-            4 => proptest::collection::vec(proposals, 0..9).prop_map(ForwardRequest::Write),
+            4 => proposals().prop_map(ForwardRequest::Write),
             1 => Just(ForwardRequest::Committed(SpaceReport::UNLIMITED)),
-            1 => proptest::option::of(Just(Vote::new_committed(7, 2))).prop_map(ForwardRequest::ReadLogId),
+            1 => votes().prop_map(ForwardRequest::ReadLogId),
+            1 => (votes(), proposals()).prop_map(|(vote, renewals)| ForwardRequest::Renew(vote, renewals)),
+            1 => (votes(), any::<Vec<i64>>()).prop_map(|(vote, ids)| ForwardRequest::TimeToLive(vote, ids)),
         ]
     }
 
@@ -516,8 +571,12 @@ mod tests {
             let times = CommitTimes { fsync, replication, flow_control, apply };
             ForwardResponse::Write { results, applied_index, times, commit }
         });
+        let renewed = any::<(i64, Vec<i64>)>().prop_map(|(revision, ttls)| Renewed { revision, ttls });
+        let renewals = proptest::collection::vec(proptest::option::of(renewed), 0..4);
         prop_oneof![
             4 => writes,
+            1 => maybe_err(renewals, errors()).prop_map(ForwardResponse::Renewed),
+            1 => maybe_err(any::<Vec<i64>>(), errors()).prop_map(ForwardResponse::TimeToLive),
             1 => maybe_err(log_ids(), errors()).prop_map(ForwardResponse::ReadLogId),
             1 => maybe_err(any::<u64>(), errors()).prop_map(ForwardResponse::Committed),
         ]

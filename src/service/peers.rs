@@ -20,7 +20,9 @@ use tokio::sync::mpsc;
 
 use super::{JoinRequest, Service};
 use crate::openraft_network::Inbound;
-use crate::openraft_network::forward::{FORWARD, ForwardRequest, ManageError, ManageRequest, ManageResponse};
+use crate::openraft_network::forward::{
+    FORWARD, ForwardRequest, ForwardResponse, ManageError, ManageRequest, ManageResponse,
+};
 use crate::openraft_network::inbound::{Headers, PeerRejection, Sender};
 use crate::openraft_network::metrics::PeerCounters;
 use crate::openraft_network::snapshot_receiver::ReceiveError;
@@ -168,7 +170,21 @@ impl Service {
         body: Bytes,
     ) -> Result<(&'static str, PeerResponse), Error> {
         let request = ForwardRequest::decode(body).map_err(|error| Error::Invalid(error.to_string()))?;
-        let response = self.consensus.handle_forwarded(sender, request).await;
+        let response = match request {
+            ForwardRequest::Write(proposals) => self.consensus.write_for(sender, proposals).await,
+            ForwardRequest::ReadLogId(vote) => {
+                ForwardResponse::ReadLogId(self.consensus.read_index_for(sender, vote).await)
+            }
+            ForwardRequest::Committed(space) => {
+                ForwardResponse::Committed(self.consensus.commit_index_for(sender, space))
+            }
+            ForwardRequest::Renew(vote, renewals) => {
+                ForwardResponse::Renewed(self.leases.deferral.renew_for(sender, vote, &renewals).await)
+            }
+            ForwardRequest::TimeToLive(vote, ids) => {
+                ForwardResponse::TimeToLive(self.leases.deferral.remaining_for(sender, vote, &ids).await)
+            }
+        };
 
         let body = response.encode();
         let reservations = response.reservations();

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvorum_core::error::StorageError;
+use kvorum_core::mutants::Mutant;
 use kvorum_mvcc::{Lease, LeaseChange, Store};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
@@ -19,6 +20,8 @@ use crate::deadline::millis;
 /// Grace period added to a lease's TTL, in milliseconds, because the replicated lease clock may lag the
 /// leader's by this much.
 pub const GRACE_PERIOD_MS: u64 = 500;
+/// The longest TTL, in seconds, whose renewals may be deferred. A failover can extend such a lease by half of it.
+const MAX_DEFERRED_TTL: i64 = 600;
 /// How far the lease clock is extrapolated after its last tick. The leader ticks about twice a second, so a
 /// longer gap means that the clock has stopped.
 const MAX_EXTRAPOLATION: Duration = Duration::from_secs(2);
@@ -30,6 +33,26 @@ const LOAD_PAGE_SIZE: usize = 4_096;
 pub(super) fn expiry(clock: u64, ttl: i64) -> u64 {
     let ttl_ms = ttl.unsigned_abs().saturating_mul(1_000);
     clock.saturating_add(ttl_ms).saturating_add(GRACE_PERIOD_MS)
+}
+
+/// Returns whether `lease` lasts as long as if it had been renewed at `clock`.
+fn is_renewed_since(lease: &Lease, clock: u64) -> bool {
+    lease.expires_at >= expiry(clock, lease.ttl)
+}
+
+/// Returns whether a leader whose lease clock is at `clock` may acknowledge a renewal of `lease` before it logs it: half
+/// of the TTL is left, and no leader has extended the lease since its last logged renewal.
+fn may_defer_renewal(lease: &Lease, clock: u64) -> bool {
+    let half_ttl_ms = lease.ttl.unsigned_abs().saturating_mul(500);
+    let left_ms = lease.expires_at.saturating_sub(clock.saturating_add(GRACE_PERIOD_MS));
+    !lease.ending && !lease.is_extended && lease.ttl <= MAX_DEFERRED_TTL && left_ms >= half_ttl_ms
+}
+
+/// Returns whether a leader may have acknowledged a renewal that `lease` lacks, in a state whose lease clock is at
+/// `clock`. The tick that was in flight then has advanced the clock by at most the grace period. Part of the log's
+/// semantics.
+pub(super) fn may_lack_renewal(lease: &Lease, clock: u64) -> bool {
+    may_defer_renewal(lease, clock.saturating_sub(GRACE_PERIOD_MS)) && !is_renewed_since(lease, clock)
 }
 
 /// The lease table. Every method briefly takes a lock.
@@ -46,7 +69,15 @@ struct Entry {
     expires_at: u64,
     ttl: i64,
     ending: bool,
+    is_extended: bool,
     owner: u64,
+}
+
+impl Entry {
+    fn lease(self, id: i64) -> Lease {
+        let Self { expires_at, ttl, ending, is_extended, owner } = self;
+        Lease { id, ttl, expires_at, ending, is_extended, owner }
+    }
 }
 
 #[derive(Debug)]
@@ -154,20 +185,51 @@ impl LeaseTable {
     /// Returns the live lease `id` and a lower bound on its remaining TTL in whole seconds, or `None` if it
     /// does not exist or is being revoked.
     pub fn remaining(&self, id: i64, now: Instant) -> Option<(Lease, i64)> {
+        self.remaining_after_renewal(id, None, now)
+    }
+
+    /// Like [`Self::remaining`], but also counts a renewal at the lease clock `renewed_at` that is not logged yet.
+    pub fn remaining_after_renewal(
+        &self,
+        id: i64,
+        renewed_at: Option<u64>,
+        now: Instant,
+    ) -> Option<(Lease, i64)> {
         let inner = self.inner.read();
-        let lease = inner.get(id).filter(|lease| !lease.ending)?;
+        let lease = inner.live(id)?;
+        let expires_at = renewed_at.map_or(0, |clock| expiry(clock, lease.ttl)).max(lease.expires_at);
+
         let since_seen = now.saturating_duration_since(inner.clock_seen).min(MAX_EXTRAPOLATION);
         let running = inner.clock.saturating_add(millis(since_seen));
-        let remaining = lease.expires_at.saturating_sub(GRACE_PERIOD_MS).saturating_sub(running);
+        let remaining = expires_at.saturating_sub(GRACE_PERIOD_MS).saturating_sub(running);
         Some((lease, i64::try_from(remaining / 1_000).unwrap_or(i64::MAX)))
     }
 
-    /// Returns the TTL of the lease `id` in seconds if a renewal would be a no-op: the lease is live, and was
-    /// granted or renewed since the last tick.
-    pub fn fresh(&self, id: i64) -> Option<i64> {
+    /// Returns the lease `id` and the lease clock, if a leader with this state need not log a renewal before it
+    /// acknowledges it: the renewal may be deferred, or would change nothing.
+    pub fn deferrable(&self, id: i64) -> Option<(Lease, u64)> {
         let inner = self.inner.read();
-        let lease = inner.get(id).filter(|lease| !lease.ending)?;
-        (lease.expires_at >= expiry(inner.clock, lease.ttl)).then_some(lease.ttl)
+        let lease = inner.live(id)?;
+        let is_deferrable = may_defer_renewal(&lease, inner.clock) || Mutant::DeferLateRenewal.is_active();
+        (is_deferrable || is_renewed_since(&lease, inner.clock)).then_some((lease, inner.clock))
+    }
+
+    /// Returns whether the lease `id` is live, and would last longer if it had been renewed at `clock`.
+    pub fn lacks_renewal(&self, id: i64, clock: u64) -> bool {
+        self.inner.read().live(id).is_some_and(|lease| !is_renewed_since(&lease, clock))
+    }
+
+    /// Returns whether a leader may have acknowledged a renewal of the lease `id` that this state lacks.
+    pub fn may_lack_renewal(&self, id: i64) -> bool {
+        let inner = self.inner.read();
+        inner.get(id).is_some_and(|lease| may_lack_renewal(&lease, inner.clock))
+    }
+
+    /// Returns the ids of all such leases, in order. A new leader must extend them.
+    pub fn to_extend(&self) -> Vec<i64> {
+        let inner = self.inner.read();
+        let leases = inner.leases.iter().map(|(id, entry)| entry.lease(*id));
+        leases.filter(|lease| may_lack_renewal(lease, inner.clock)).map(|lease| lease.id).collect()
     }
 
     /// Returns the ids of up to `limit` live leases that have expired at `clock`, oldest expiry first.
@@ -225,13 +287,16 @@ impl Inner {
     }
 
     fn get(&self, id: i64) -> Option<Lease> {
-        let Entry { expires_at, ttl, ending, owner } = *self.leases.get(&id)?;
-        Some(Lease { id, ttl, expires_at, ending, owner })
+        Some(self.leases.get(&id)?.lease(id))
+    }
+
+    fn live(&self, id: i64) -> Option<Lease> {
+        self.get(id).filter(|lease| !lease.ending)
     }
 
     fn set(&mut self, lease: Lease) {
-        let Lease { id, ttl, expires_at, ending, owner } = lease;
-        let replaced = self.leases.insert(id, Entry { expires_at, ttl, ending, owner });
+        let Lease { id, ttl, expires_at, ending, is_extended, owner } = lease;
+        let replaced = self.leases.insert(id, Entry { expires_at, ttl, ending, is_extended, owner });
         if let Some(before) = replaced {
             self.unindex(id, before);
         }
@@ -263,7 +328,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn lease(id: i64, ttl: i64, expires_at: u64) -> Lease {
-        Lease { id, ttl, expires_at, ending: false, owner: 0 }
+        Lease { id, ttl, expires_at, ending: false, is_extended: false, owner: 0 }
     }
 
     fn with(changes: &[LeaseChange]) -> LeaseTable {
@@ -316,6 +381,31 @@ mod tests {
     }
 
     #[test]
+    fn renewal_is_deferrable_only_with_half_of_the_ttl_left() {
+        let granted = |ttl| lease(1, ttl, expiry(0, ttl));
+        let extended = Lease { is_extended: true, ..granted(10) };
+        for (lease, clock, is_deferrable, is_to_extend) in [
+            (granted(10), 0, true, false),
+            (granted(10), 1, true, true),
+            (granted(10), 5_000, true, true),
+            // The tick in flight may have got this far.
+            (granted(10), 5_001, false, true),
+            (granted(10), 5_000 + GRACE_PERIOD_MS, false, true),
+            (granted(10), 5_001 + GRACE_PERIOD_MS, false, false),
+            (granted(600), 1, true, true),
+            (granted(601), 0, true, false),
+            (granted(601), 1, false, false),
+            (extended, 0, true, false),
+            (extended, 1, false, false),
+            (Lease { ending: true, ..granted(10) }, 0, false, false),
+        ] {
+            let table = with(&[LeaseChange::Set(lease), LeaseChange::Clock(clock)]);
+            assert_eq!(table.deferrable(1), is_deferrable.then_some((lease, clock)), "{lease:?} at {clock}");
+            assert_eq!(table.to_extend() == [1], is_to_extend, "{lease:?} at {clock}");
+        }
+    }
+
+    #[test]
     fn idle_time_without_leases_is_not_counted() {
         let table = with(&[LeaseChange::Clock(100_000)]);
         let long_ago = Instant::now().checked_sub(Duration::from_secs(1)).unwrap();
@@ -345,7 +435,7 @@ mod tests {
     fn changes() -> impl Strategy<Value = Vec<LeaseChange>> {
         let change = prop_oneof![
             4 => (0_i64..8, 0_u64..6, any::<bool>()).prop_map(|(id, expires_at, ending)| {
-                LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending, owner: 0 })
+                LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending, is_extended: false, owner: 0 })
             }),
             2 => (0_i64..8).prop_map(LeaseChange::Removed),
             1 => (0_u64..9).prop_map(LeaseChange::Clock),

@@ -130,20 +130,20 @@ async fn lease_expires_on_time_despite_failovers() {
 async fn expire_across_failover() -> Duration {
     let mut cluster = Builder::new().bootstrap(3).await;
     let old = cluster.leader().await;
-    let (id, requested_at) = grant(&cluster, old, 8, "k").await;
-    wait_until_elapsed(&cluster, old, &id, 8, 4).await;
+    let (id, requested_at) = grant(&cluster, old, 12, "k").await;
+    wait_until_elapsed(&cluster, old, &id, 12, 10).await;
     cluster.node(old).kill();
     let killed = Instant::now();
     let new = cluster.leader().await;
     let elected = Instant::now();
-    // Neither reset to the full TTL, nor shorter than the wall clock allows.
+    // Neither extended, because less than half of it was left, nor shorter than the wall clock allows.
     let remaining =
         eventually("the new leader reports the TTL", async || remaining_ttl(&cluster, new, &id).await).await;
-    let at_least = 7 - requested_at.elapsed().as_secs().cast_signed();
+    let at_least = 11 - requested_at.elapsed().as_secs().cast_signed();
     assert!((at_least..=5).contains(&remaining), "{remaining} s remaining");
     let expired_at = wait_until_deleted(&cluster, new, "k").await;
     assert!(
-        expired_at - requested_at >= Duration::from_secs(8),
+        expired_at - requested_at >= Duration::from_secs(12),
         "the lease lived for {:?}",
         expired_at - requested_at
     );
@@ -151,7 +151,7 @@ async fn expire_across_failover() -> Duration {
     assert_eq!(renew(&cluster, new, &id).await, Ok(0));
     cluster.node(old).start().await;
     cluster.converge().await;
-    (expired_at - requested_at).saturating_sub(Duration::from_secs(8) + (elected - killed))
+    (expired_at - requested_at).saturating_sub(Duration::from_secs(12) + (elected - killed))
 }
 
 /// Returns by how much the lease outlived its TTL and the failovers.
@@ -182,8 +182,36 @@ async fn expire_across_repeated_elections() -> Duration {
     let lived = expired_at - requested_at;
     assert!(lived >= Duration::from_secs(6), "the lease lived for {lived:?}");
     // Each failover adds its own duration, plus at most the time that the old leader had not yet
-    // checkpointed.
-    lived.saturating_sub(Duration::from_secs(6) + without_leader + leaders * Duration::from_secs(1))
+    // checkpointed. One of them may also extend the lease by half its TTL and the grace period.
+    let extension = Duration::from_millis(3_500);
+    lived.saturating_sub(
+        Duration::from_secs(6) + extension + without_leader + leaders * Duration::from_secs(1),
+    )
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deferred_renewal_is_visible_everywhere_and_survives_its_leader() {
+    const TTL: i64 = 600;
+    let mut cluster = Builder::new().bootstrap(3).await;
+    let leader = cluster.leader().await;
+    let (id, _) = grant(&cluster, leader, TTL as u32, "k").await;
+    wait_until_elapsed(&cluster, leader, &id, TTL, 7).await;
+
+    let sent = Instant::now();
+    let assert_renewed = async |cluster: &TestCluster, node| {
+        let remaining =
+            eventually("the TTL is reported", async || remaining_ttl(cluster, node, &id).await).await;
+        // The remaining TTL is rounded down, and counts up to two seconds for which the lease clock has stood still.
+        let at_least = TTL - 3 - sent.elapsed().as_secs().cast_signed();
+        assert!((at_least..=TTL).contains(&remaining), "{remaining} s remain on node {node}");
+    };
+    assert_eq!(renew(&cluster, cluster.other_than(leader), &id).await, Ok(TTL as u64));
+    for node in cluster.ids() {
+        assert_renewed(&cluster, node).await;
+    }
+    cluster.node(leader).kill();
+    let successor = cluster.leader().await;
+    assert_renewed(&cluster, successor).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

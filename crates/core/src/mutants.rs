@@ -48,11 +48,17 @@ pub enum Mutant {
     SplitRevocation,
     /// A follower's read index request confirms its leader, even if the two are no quorum.
     MinorityConfirms,
+    /// A renewal is deferred however little of its lease is left.
+    DeferLateRenewal,
+    /// Deferred renewals are forgotten once they are proposed, even if the proposal fails.
+    ForgetRenewal,
+    /// A new leader advances the lease clock without extending any lease.
+    SkipExtension,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 21] = [
         Self::AcknowledgeUnsynced,
         Self::ReadWithoutIndex,
         Self::LeaderRestore,
@@ -71,6 +77,9 @@ impl Mutant {
         Self::EarlyCompaction,
         Self::SplitRevocation,
         Self::MinorityConfirms,
+        Self::DeferLateRenewal,
+        Self::ForgetRenewal,
+        Self::SkipExtension,
     ];
 
     /// Returns the mutant's name in `KVORUM_MUTANT`.
@@ -94,6 +103,9 @@ impl Mutant {
             Self::EarlyCompaction => "early-compaction",
             Self::SplitRevocation => "split-revocation",
             Self::MinorityConfirms => "minority-confirms",
+            Self::DeferLateRenewal => "defer-late-renewal",
+            Self::ForgetRenewal => "forget-renewal",
+            Self::SkipExtension => "skip-extension",
         }
     }
 

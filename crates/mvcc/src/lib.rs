@@ -283,6 +283,8 @@ pub struct Lease {
     /// Whether it has expired or been revoked and still has keys to delete. It can no longer be renewed or
     /// have keys attached.
     pub ending: bool,
+    /// Whether a new leader has extended it since its last logged renewal. It is `false` while it is `ending`.
+    pub is_extended: bool,
     /// A hash of the user against whose share of the lease limit it counts; zero for none.
     pub owner: u64,
 }
@@ -290,7 +292,7 @@ pub struct Lease {
 /// A change to a lease or to the lease clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseChange {
-    /// The lease was granted, renewed or marked as `ending`.
+    /// The lease was granted, renewed, extended or marked as `ending`.
     Set(Lease),
     /// The lease with this id was removed.
     Removed(i64),

@@ -490,6 +490,10 @@ pub(super) fn attachment_key(out: &mut Vec<u8>, id: i64, key: &[u8]) {
 pub(super) const ATTACHMENT_PREFIX_BYTES: usize = 8;
 
 const LEASE_VERSION: u8 = 1;
+/// The states of a stored lease.
+const LEASE_LIVE: u8 = 0;
+const LEASE_ENDING: u8 = 1;
+const LEASE_EXTENDED: u8 = 2;
 
 impl Lease {
     /// Encodes the lease without its id, which is the key.
@@ -498,7 +502,13 @@ impl Lease {
         out.put_u8(LEASE_VERSION);
         out.put_i64_le(self.ttl);
         out.put_u64_le(self.expires_at);
-        out.put_u8(u8::from(self.ending));
+        out.put_u8(if self.ending {
+            LEASE_ENDING
+        } else if self.is_extended {
+            LEASE_EXTENDED
+        } else {
+            LEASE_LIVE
+        });
         if self.owner != 0 {
             out.put_u64_le(self.owner);
         }
@@ -516,14 +526,15 @@ impl Lease {
         }
         let ttl = i64::from_le_bytes(fields.array("time to live")?);
         let expires_at = u64::from_le_bytes(fields.array("expiry time")?);
-        let ending = match fields.array("ending")? {
-            [0] => false,
-            [1] => true,
-            [tag] => return Err(DecodeError::UnknownTag { field: "ending", tag }),
+        let (ending, is_extended) = match fields.array("lease state")? {
+            [LEASE_LIVE] => (false, false),
+            [LEASE_ENDING] => (true, false),
+            [LEASE_EXTENDED] => (false, true),
+            [tag] => return Err(DecodeError::UnknownTag { field: "lease state", tag }),
         };
         let owner = if fields.0.is_empty() { 0 } else { u64::from_le_bytes(fields.array("owner")?) };
         fields.finish()?;
-        Ok(Self { id, ttl, expires_at, ending, owner })
+        Ok(Self { id, ttl, expires_at, ending, is_extended, owner })
     }
 }
 
@@ -751,11 +762,11 @@ mod tests {
 
         #[test]
         fn leases_round_trip_and_sort_by_id(
-            a in any::<(i64, i64, u64, bool)>(),
+            a in any::<(i64, i64, u64, bool, bool)>(),
             b in any::<i64>(),
         ) {
-            let (id, ttl, expires_at, ending) = a;
-            let lease = Lease { id, ttl, expires_at, ending, owner: 0 };
+            let (id, ttl, expires_at, ending, is_extended) = a;
+            let lease = Lease { id, ttl, expires_at, ending, is_extended: is_extended && !ending, owner: 0 };
             prop_assert_eq!(Lease::decode(&lease_key(id), &lease.encode()), Ok(lease));
             prop_assert_eq!(lease_key(id).cmp(&lease_key(b)), id.cmp(&b));
         }

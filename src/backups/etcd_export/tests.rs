@@ -140,7 +140,14 @@ fn export_leases(ids: &[i64], ended: &[i64]) -> (Vec<(i64, i64, i64)>, Vec<i64>)
     let mut session = store.begin();
     session.set_lease_clock(10_000);
     for &id in ids {
-        session.set_lease(Lease { id, ttl: 60, expires_at: 15_000, ending: ended.contains(&id), owner: 0 });
+        session.set_lease(Lease {
+            id,
+            ttl: 60,
+            expires_at: 15_000,
+            ending: ended.contains(&id),
+            is_extended: false,
+            owner: 0,
+        });
         session.put(id.to_string().into(), Bytes::new(), id).unwrap();
     }
     session.commit().unwrap();

@@ -8,12 +8,14 @@ use kvorum_mvcc::{Lease, LeaseChange};
 use parking_lot::Mutex;
 
 use super::*;
+use crate::store::apply::granted;
 use crate::store::lease_table::GRACE_PERIOD_MS;
 use crate::{StoredMembership, Vote};
 
 #[derive(Default)]
 struct FakeNode {
     leases: LeaseTable,
+    deferred: DeferredRenewals,
     /// The term in which the log appends entries.
     log_term: AtomicU64,
     has_quorum: AtomicBool,
@@ -22,15 +24,15 @@ struct FakeNode {
     confirmed: AtomicUsize,
     /// The number of leases in each tick, in order.
     ticks: Mutex<Vec<usize>>,
-    /// Failures to inject into the next ticks. Ticks succeed once it is empty.
+    /// Failures to inject into the next proposals. Proposals succeed once it is empty.
     failures: Mutex<VecDeque<Failure>>,
     expired: AtomicUsize,
 }
 
 enum Failure {
-    /// The tick is applied, but its response is lost.
+    /// The proposal is applied, but its response is lost.
     ResponseLost,
-    /// The tick is never applied.
+    /// The proposal is never applied.
     RequestLost,
 }
 
@@ -39,22 +41,43 @@ impl FakeNode {
         let node = Self::default();
         node.log_term.store(term, Ordering::SeqCst);
         node.has_quorum.store(true, Ordering::SeqCst);
-        let lease =
-            |(id, expires_at)| LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending: false, owner: 0 });
+        let lease = |(id, expires_at)| {
+            LeaseChange::Set(Lease { id, ttl: 2, expires_at, ending: false, is_extended: false, owner: 0 })
+        };
         node.leases.apply(&leases.into_iter().map(lease).collect::<Vec<_>>());
         Arc::new(node)
     }
 
-    fn apply(&self, term: u64, clock: u64, expired: &[i64]) {
+    fn apply(&self, term: u64, clock: u64, expired: &[i64], renewed: &[i64]) {
         self.ticks.lock().push(expired.len());
         if term != self.log_term.load(Ordering::SeqCst) {
             return;
         }
+        self.renew(renewed, false);
         let mut changes = vec![LeaseChange::Clock(clock.max(self.leases.clock()))];
         let is_due =
             |id: &&i64| self.leases.get(**id).is_some_and(|lease| lease.ending || lease.expires_at <= clock);
         changes.extend(expired.iter().filter(is_due).map(|id| LeaseChange::Removed(*id)));
         self.leases.apply(&changes);
+    }
+
+    fn renew(&self, ids: &[i64], is_extended: bool) {
+        for lease in ids.iter().filter_map(|id| self.leases.get(*id)) {
+            let renewed = Lease { is_extended, ..granted(lease.id, lease.ttl, self.leases.clock()) };
+            self.leases.apply(&[LeaseChange::Set(renewed)]);
+        }
+    }
+
+    /// Calls `apply` unless the next failure prevents that.
+    fn propose(&self, apply: impl FnOnce()) -> Result<(), ForwardError> {
+        let failure = self.failures.lock().pop_front();
+        if !matches!(failure, Some(Failure::RequestLost)) {
+            apply();
+        }
+        match failure {
+            Some(_) => Err(ForwardError::Unknown("lost".to_owned())),
+            None => Ok(()),
+        }
     }
 
     fn has_no_leases(&self) -> bool {
@@ -65,6 +88,10 @@ impl FakeNode {
 impl Leader for Arc<FakeNode> {
     fn leases(&self) -> &LeaseTable {
         &self.leases
+    }
+
+    fn deferred(&self) -> &DeferredRenewals {
+        &self.deferred
     }
 
     fn space(&self) -> SpaceFor {
@@ -83,15 +110,18 @@ impl Leader for Arc<FakeNode> {
         Err(ForwardError::Unavailable("no quorum".to_owned()))
     }
 
-    async fn tick(&self, term: u64, clock: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
-        let failure = self.failures.lock().pop_front();
-        if !matches!(failure, Some(Failure::RequestLost)) {
-            self.apply(term, clock, &expired);
-        }
-        match failure {
-            Some(_) => Err(ForwardError::Unknown("lost".to_owned())),
-            None => Ok(()),
-        }
+    async fn tick(
+        &self,
+        term: u64,
+        clock: u64,
+        expired: Vec<i64>,
+        renewed: Vec<i64>,
+    ) -> Result<(), ForwardError> {
+        self.propose(|| self.apply(term, clock, &expired, &renewed))
+    }
+
+    async fn extend(&self, ids: Vec<i64>) -> Result<(), ForwardError> {
+        self.propose(|| self.renew(&ids, true))
     }
 
     fn count_expired(&self, count: usize) {
@@ -157,7 +187,14 @@ fn lease_expires_after_its_ttl_and_not_before() {
         // The idle time before the grant does not count.
         let started = Instant::now();
         let expires_at = 1_000 + GRACE_PERIOD_MS;
-        node.leases.apply(&[LeaseChange::Set(Lease { id: 7, ttl: 1, expires_at, ending: false, owner: 0 })]);
+        node.leases.apply(&[LeaseChange::Set(Lease {
+            id: 7,
+            ttl: 1,
+            expires_at,
+            ending: false,
+            is_extended: false,
+            owner: 0,
+        })]);
         until(|| node.has_no_leases()).await;
         assert!(started.elapsed() >= Duration::from_millis(expires_at), "took {:?}", started.elapsed());
         assert!(node.leases.clock() >= expires_at);
@@ -239,12 +276,49 @@ fn tick_with_unknown_outcome_is_retried() {
 }
 
 #[test]
+fn deferred_renewal_is_proposed_again_after_a_failed_tick() {
+    run_test(async {
+        let node = FakeNode::new(1, []);
+        node.leases.apply(&[LeaseChange::Set(granted(7, 600, 0))]);
+        let lessor = start(&node, ServerState::Leader, 1);
+        until(|| node.leases.clock() > 0).await;
+
+        // The lessor shares this thread, so no tick comes in between.
+        let renewed_at = node.leases.clock();
+        assert_eq!(node.deferred.defer(&node.leases, 7), Some(600));
+        node.failures.lock().push_back(Failure::RequestLost);
+        until(|| node.leases.clock() > renewed_at).await;
+        assert_eq!(node.leases.get(7), Some(granted(7, 600, renewed_at)));
+        assert!(node.deferred.for_tick().is_empty());
+        lessor.task.abort();
+    });
+}
+
+#[test]
+fn new_leader_extends_leases_before_it_advances_the_clock() {
+    run_test(async {
+        let node = FakeNode::new(1, []);
+        let ids = 1..=MAX_DEFERRED as i64 + 1;
+        let grants = ids.clone().map(|id| LeaseChange::Set(granted(id, 600, 0)));
+        node.leases.apply(&grants.chain([LeaseChange::Clock(9_000)]).collect::<Vec<_>>());
+        node.failures.lock().extend([Failure::RequestLost, Failure::ResponseLost, Failure::RequestLost]);
+
+        let lessor = start(&node, ServerState::Leader, 1);
+        until(|| node.leases.clock() > 9_000).await;
+        for id in ids {
+            assert_eq!(node.leases.get(id), Some(Lease { is_extended: true, ..granted(id, 600, 9_000) }));
+        }
+        lessor.task.abort();
+    });
+}
+
+#[test]
 fn revoked_lease_is_included_in_ticks_until_removed() {
     run_test(async {
         let node = FakeNode::new(1, [(1, 60_000)]);
         let lessor = start(&node, ServerState::Leader, 1);
         tokio::time::sleep(Duration::from_millis(50)).await;
-        let ending = Lease { id: 2, ttl: 2, expires_at: 90_000, ending: true, owner: 0 };
+        let ending = Lease { id: 2, ttl: 2, expires_at: 90_000, ending: true, is_extended: false, owner: 0 };
         node.leases.apply(&[LeaseChange::Set(ending)]);
         until(|| node.leases.get(2).is_none()).await;
         assert_eq!(node.leases.len(), 1);

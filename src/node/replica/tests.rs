@@ -228,23 +228,28 @@ fn pre_vote_with_a_shorter_log_starts_a_campaign() {
 }
 
 #[test]
-fn lease_renewal_is_logged_only_if_expiry_changes() {
+fn lease_renewal_is_logged_with_the_next_tick_unless_the_ttl_is_long() {
     let node = single_voter();
     let (caller, Replica { log, state_machine, .. }) = (node.anonymous(), &node.replica);
-    let id = node.run(caller.lease_grant(0, 600)).unwrap().id;
-    let renew = || node.run(caller.lease_keep_alive(id)).unwrap().ttl;
-    // A lease clock tick may occur between any two steps, so retry.
+    let leases = state_machine.leases();
+    let [short, long] = [600, 601].map(|ttl| node.run(caller.lease_grant(0, ttl)).unwrap().id);
+    let renew = |id| node.run(caller.lease_keep_alive(id)).unwrap().ttl;
+
+    // A tick may occur between any two steps, so retry.
+    let mut renewed_at = 0;
     eventually(|| {
         let end = log.end();
-        renew() == 600 && log.end() == end
+        renewed_at = leases.clock();
+        leases.lacks_renewal(short, renewed_at) && renew(short) == 600 && log.end() == end
     });
-    let (expiry, clock) =
-        (state_machine.leases().get(id).unwrap().expires_at, state_machine.leases().clock());
-    eventually(|| state_machine.leases().clock() > clock);
-    assert_eq!(renew(), 600);
-    assert!(state_machine.leases().get(id).unwrap().expires_at > expiry);
-    node.run(caller.lease_revoke(id)).unwrap();
-    assert_eq!(renew(), 0);
+    eventually(|| !leases.lacks_renewal(short, renewed_at));
+
+    assert!(leases.lacks_renewal(long, renewed_at));
+    assert_eq!(renew(long), 601);
+    assert!(!leases.lacks_renewal(long, renewed_at));
+
+    node.run(caller.lease_revoke(short)).unwrap();
+    assert_eq!(renew(short), 0);
 }
 
 #[test]

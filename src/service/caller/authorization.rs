@@ -26,7 +26,7 @@ use kvorum_core::keyspace::KeyRange;
 use crate::admission::controller::ConcurrencyPermit;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
-use crate::leases::MAX_LEASE_KEY_LOOKUPS;
+use crate::leases::deferral::MAX_LEASE_KEY_LOOKUPS;
 use crate::service::probes::no_leader;
 
 use super::Caller;

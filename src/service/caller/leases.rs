@@ -3,8 +3,8 @@
 //! Grants and revocations are ordinary writes. Queries are served from this node's in-memory lease table,
 //! after a read index check.
 //!
-//! A renewal is authorized here and again at apply, like any write. Unlike one, it returns before this node has applied
-//! it, so that a lease does not expire while its follower is behind.
+//! A renewal is authorized here, and again by the leader if it defers it, or else at apply. Unlike a write, it returns
+//! before this node has applied it, so that a lease does not expire while its follower is behind.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
@@ -259,7 +259,13 @@ impl Caller {
         let request = if keys { Request::LeaseKeys(id) } else { Request::ClusterInfo };
         self.catch_up_and_authorize(request, consistency, deadline).await?;
 
+        // Only the leader knows the renewals that it has deferred.
         let service = &self.service;
+        let at_leader = match consistency {
+            Consistency::Linearizable => service.leases.deferral.remaining(id, deadline).await?,
+            Consistency::Local => None,
+        };
+
         let remaining = service.node.state_machine.leases().remaining(id, StdInstant::now());
         let revision = service.node.revision();
         let Some((lease, ttl)) = remaining else {
@@ -272,6 +278,9 @@ impl Caller {
                 reservation: ResponseReservation::default(),
             });
         };
+
+        // The lease may have been granted again in between, with another TTL.
+        let ttl = at_leader.map_or(ttl, |at_leader| at_leader.min(lease.ttl).max(ttl));
 
         let (keys, reservation) =
             if keys { self.read_lease_keys(id, deadline).await? } else { Default::default() };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_api::Status;
-use kvorum_core::command::{Command, Outcome, OutcomeResult, Proposal};
+use kvorum_core::command::{Command, Outcome, OutcomeResult, Proposal, Write};
 use openraft::EntryPayload;
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
@@ -22,7 +22,7 @@ use crate::admission::stages::CommitTimes;
 use crate::members::bootstrap::join::JoinRequest;
 use crate::members::peers::handshake::{HandshakeRequest, HandshakeResponse};
 use crate::openraft_network::forward::{
-    ForwardError, ForwardRequest, ForwardResponse, LeaderCommit, ManageRequest, ManageResponse,
+    ForwardError, ForwardRequest, ForwardResponse, LeaderCommit, ManageRequest, ManageResponse, Renewed,
 };
 use crate::openraft_network::wire::{
     AppendRejection, AppendResponse, Encoding, FollowerFrame, Message, SnapshotFile, SnapshotFrame,
@@ -165,6 +165,11 @@ fn forwarded_messages_keep_their_encoding() {
                 free: 5,
                 reserve: 4,
             }),
+            ForwardRequest::Renew(
+                Some(Vote::new_committed(3, 1)),
+                vec![Command::new(Write::LeaseRenew { ids: vec![7] }).encode()],
+            ),
+            ForwardRequest::TimeToLive(None, vec![7]),
         ]
         .map(|it| it.encode()),
     );
@@ -182,7 +187,13 @@ fn forwarded_messages_keep_their_encoding() {
         commit: Some(LeaderCommit { vote: Vote::new_committed(3, 1), committed: log_id(7) }),
         times: CommitTimes { fsync, replication, flow_control, apply },
     };
-    let responses = [write, ForwardResponse::ReadLogId(Ok(log_id(7))), ForwardResponse::Committed(Ok(8))];
+    let responses = [
+        write,
+        ForwardResponse::ReadLogId(Ok(log_id(7))),
+        ForwardResponse::Committed(Ok(8)),
+        ForwardResponse::Renewed(Ok(vec![Some(Renewed { revision: 9, ttls: vec![10] }), None])),
+        ForwardResponse::TimeToLive(Ok(vec![10])),
+    ];
     assert_encoded("forward-response", responses.map(|it| it.encode()));
 }
 

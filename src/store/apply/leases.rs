@@ -1,4 +1,4 @@
-//! Applies lease commands: grant, renew, revoke, and lease clock ticks.
+//! Applies lease commands: grant, renew, extend, revoke, and lease clock ticks.
 
 use bytes::Bytes;
 use kvorum_core::auth::{AuthStore, Principal, Request};
@@ -8,7 +8,7 @@ use kvorum_core::mutants::Mutant;
 use kvorum_mvcc::{DeleteLimit, Lease, WriteSession};
 use twox_hash::XxHash3_64;
 
-use crate::store::lease_table::expiry;
+use crate::store::lease_table::{expiry, may_lack_renewal};
 
 // These limits are part of the log's semantics; see `tests/agreement.rs`.
 
@@ -51,7 +51,7 @@ pub(super) fn grant(
 /// Returns a new lease with a TTL of `ttl` seconds, granted at lease clock `clock`.
 pub fn granted(id: i64, ttl: i64, clock: u64) -> Lease {
     let ttl = ttl.max(MIN_LEASE_TTL);
-    Lease { id, ttl, expires_at: expiry(clock, ttl), ending: false, owner: 0 }
+    Lease { id, ttl, expires_at: expiry(clock, ttl), ending: false, is_extended: false, owner: 0 }
 }
 
 pub(super) fn revoke(
@@ -132,7 +132,7 @@ impl Revoker {
             return Ok(Revocation::Complete);
         }
         if !lease.ending {
-            session.set_lease(Lease { ending: true, ..lease });
+            session.set_lease(Lease { ending: true, is_extended: false, ..lease });
         }
         Ok(Revocation::Partial)
     }
@@ -154,35 +154,59 @@ pub(super) fn renew(
             ttls.push(-1);
             continue;
         }
-        let lease = session.lease(*id)?.filter(|lease| !lease.ending);
-        ttls.push(lease.map_or(0, |lease| lease.ttl));
-        if let Some(lease) = lease {
-            let expires_at = expiry(clock, lease.ttl);
-            if expires_at > lease.expires_at {
-                session.set_lease(Lease { expires_at, ..lease });
-            }
-        }
+        ttls.push(restart_ttl(session, *id, clock)?);
     }
     Ok(OutcomeResult::LeasesRenewed { ttls })
 }
 
-/// Advances the lease clock monotonically, and revokes the leases in `expired` that have expired by it, up to
-/// the per-command limits. The leader proposes the rest again. A lease with many keys may be listed several
-/// times.
+/// Renews the lease `id` at the lease clock `clock`. Returns its TTL in seconds, or zero if it has ended.
+fn restart_ttl(session: &mut WriteSession<'_>, id: i64, clock: u64) -> Result<i64, StorageError> {
+    let Some(lease) = session.lease(id)?.filter(|lease| !lease.ending) else { return Ok(0) };
+    let expires_at = expiry(clock, lease.ttl).max(lease.expires_at);
+    let renewed = Lease { expires_at, is_extended: false, ..lease };
+    if renewed != lease {
+        session.set_lease(renewed);
+    }
+    Ok(lease.ttl)
+}
+
+/// Renews and marks those of the leases `ids` that may lack a renewal which an earlier leader has acknowledged.
+pub(super) fn extend(session: &mut WriteSession<'_>, ids: &[i64]) -> Result<(), StorageError> {
+    let clock = session.lease_clock()?;
+    for id in ids {
+        if let Some(lease) = session.lease(*id)?
+            && may_lack_renewal(&lease, clock)
+        {
+            session.set_lease(Lease { expires_at: expiry(clock, lease.ttl), is_extended: true, ..lease });
+        }
+    }
+    Ok(())
+}
+
+/// Renews the leases in `renewed`, advances the lease clock monotonically, and revokes the leases in `expired` that have
+/// expired by it, up to the per-command limits. The leader proposes the rest again. A lease with many keys may be listed
+/// several times.
 ///
 /// `is_deposed` is only set by a mutant, and revokes the leases regardless of the clock.
 pub(super) fn tick(
     session: &mut WriteSession<'_>,
+    renewed: &[i64],
     clock: u64,
     expired: &[i64],
     max: DeleteLimit,
     is_deposed: bool,
 ) -> Result<(), StorageError> {
+    // These renewals are acknowledged, so no permission is checked again.
     let before = session.lease_clock()?;
+    for id in renewed {
+        restart_ttl(session, *id, before)?;
+    }
+
     let clock = clock.max(before);
     if clock > before {
         session.set_lease_clock(clock);
     }
+
     // Do not delete lease keys while the data may be corrupt.
     if session.alarm_of(AlarmKind::Corrupt).is_some() {
         return Ok(());

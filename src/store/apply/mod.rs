@@ -31,7 +31,7 @@ use self::idempotency::execute_idempotent;
 pub use self::idempotency::{EXPIRED_PER_COMMAND, MAX_CACHED_BYTES, idempotency_records};
 pub(super) use self::idempotency::{has_cached_outcome, idempotency_clock};
 pub use self::leases::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, granted};
-use self::leases::{grant, renew, revoke, tick};
+use self::leases::{extend, grant, renew, revoke, tick};
 pub use self::members::{
     AttributesByMember, published, stored_address_update, stored_attributes, stored_intents,
 };
@@ -231,11 +231,15 @@ fn execute(
         Write::LeaseGrant { id, ttl } => grant(session, *id, *ttl, &auth.auth_store, &command.principal)?,
         Write::LeaseRevoke { id } => revoke(session, *id, removed)?,
         Write::LeaseRenew { ids } => renew(session, ids, &auth.auth_store, &command.principal)?,
-        Write::LeaseTick { term, clock, expired } => {
+        Write::LeaseExtend { ids } => {
+            extend(session, ids)?;
+            OutcomeResult::Nothing
+        }
+        Write::LeaseTick { term, clock, expired, renewed } => {
             // A deposed leader's clock must never take effect.
             let is_deposed = *term != context.term;
             if !is_deposed || Mutant::DeposedLessor.is_active() {
-                tick(session, *clock, expired, removed, is_deposed)?;
+                tick(session, renewed, *clock, expired, removed, is_deposed)?;
             }
             OutcomeResult::Nothing
         }

@@ -33,6 +33,7 @@
 mod batch;
 mod clients;
 mod cluster;
+mod lapsing_clients;
 mod liveness;
 mod nemesis;
 mod net;

@@ -23,6 +23,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, call};
+use crate::lapsing_clients::{self, Lapsed};
 use crate::net::links;
 use crate::plan::Plan;
 use crate::run::{bootstrap, run_plan};
@@ -33,6 +34,9 @@ use crate::{net, trace, world};
 const IDLE_TIME: Duration = Duration::from_secs(35);
 /// How long the clients run before the fault, unless the cluster is idle.
 const WARM_UP: Duration = Duration::from_secs(3);
+/// At the fault, the lapsing leases have almost any age. None has expired yet, and the next tick is nearly due, so
+/// many renewals are not logged.
+const LAPSING_LEAD: Duration = Duration::from_millis(6_350);
 /// How long the clients run after the fault has started.
 const FAULT_TIME: Duration = Duration::from_secs(20);
 /// Time after the fault from which latency is measured.
@@ -56,6 +60,8 @@ enum Fault {
     KillLeader,
     /// Likewise, after a follower has missed this many entries.
     KillLeaderAheadOfFollower(u64),
+    /// This many leaders are each killed after this long, and started again at once.
+    KillLeaders(usize, u64),
     /// The leader shuts down gracefully.
     StopLeader,
     /// The operator removes the leader from the cluster.
@@ -159,6 +165,8 @@ pub(crate) struct Scenario {
     sequential_leases: usize,
     /// Number of leases that one more client renews every second, in concurrent batches.
     bulk_leases: usize,
+    /// Whether more clients each renew a lease once, and let it expire. They start [`LAPSING_LEAD`] before the others.
+    lapsing_leases: bool,
     /// A client that replaces all others. It starts a second before the fault.
     steady: Option<SteadyWriter>,
     /// The leader priorities of the first nodes.
@@ -267,6 +275,8 @@ pub(crate) struct Observed {
     blocked_port_reports: usize,
     #[serde(flatten)]
     written: Option<Written>,
+    #[serde(flatten)]
+    lapsed: Option<Lapsed>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -433,6 +443,21 @@ async fn lose_power(cluster: Rc<Cluster>, nodes: Vec<NodeId>, delay: Duration) {
     }
 }
 
+/// Kills and restarts `count` leaders in a row, each after `tenure`.
+async fn kill_leaders(cluster: Rc<Cluster>, count: usize, tenure: Duration) {
+    for _ in 0..count {
+        let leader = loop {
+            if let Some(leader) = cluster.leader() {
+                break leader;
+            }
+            sleep(Duration::from_millis(1)).await;
+        };
+        sleep(tenure).await;
+        cluster.crash(leader, Crash::Process).await;
+        cluster.start(leader).await;
+    }
+}
+
 /// Makes `nodes` take `time` longer for the first entry after [`RECOVERY_TIME`].
 async fn stall_apply(nodes: Vec<NodeId>, time: Duration) {
     sleep(RECOVERY_TIME).await;
@@ -573,6 +598,10 @@ impl Scenario {
         }
         let nodes: Vec<_> = cluster.all().into_iter().filter(|node| !self.down.contains(node)).collect();
         sleep(IDLE_TIME).await;
+        let lapsed = self.lapsing_leases.then(|| lapsing_clients::start(cluster));
+        if lapsed.is_some() {
+            sleep(LAPSING_LEAD).await;
+        }
         let clients =
             Clients { cluster: Rc::clone(cluster), successes: Rc::default(), failures: Rc::default() };
         let start_clients = || {
@@ -676,6 +705,7 @@ impl Scenario {
             blocked_port_reports: statuses.iter().filter(|it| it.blocked_peers == [leader]).count(),
             former_leader_not_ready,
             written,
+            lapsed: lapsed.map(|lapsed| *lapsed.borrow()),
             last_ready_ms: last_ready.map(|it| it.as_millis()),
         })
     }
@@ -700,7 +730,7 @@ impl Scenario {
         });
         let renewing = Rc::clone(cluster);
         spawn_local(async move {
-            // Renewing a lease twice within a tick would bypass the log, so take turns.
+            // Renewing a lease twice within a tick would change nothing, so take turns.
             for ids in bulk.chunks(bulk.len().div_ceil(20).max(1)).cycle() {
                 let (cluster, ids) = (Rc::clone(&renewing), ids.to_vec());
                 let renew = async move |caller: Caller| Ok(caller.lease_keep_alive_batch(&ids).await);
@@ -721,6 +751,9 @@ impl Scenario {
                 net::cut(&links(&[leader], &[follower]));
                 self.write_entries(cluster, leader, entries).await?;
                 cluster.crash(leader, Crash::Process).await;
+            }
+            Fault::KillLeaders(count, ms) => {
+                drop(spawn_local(kill_leaders(Rc::clone(cluster), count, Duration::from_millis(ms))))
             }
             Fault::StopLeader => cluster.stop(leader).await,
             Fault::RemoveLeader => {

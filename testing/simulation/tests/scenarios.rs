@@ -7,7 +7,14 @@ use serde_json::{Value, json};
 /// Runs `scenario`, and returns what it observed.
 #[track_caller]
 fn run(scenario: &Value, seed: u64) -> Value {
+    run_mutant(None, scenario, seed)
+}
+
+/// Likewise, with the planted bug `mutant`, if any.
+#[track_caller]
+fn run_mutant(mutant: Option<&str>, scenario: &Value, seed: u64) -> Value {
     let mut program = Command::new(env!("CARGO_BIN_EXE_kvorum-simulation"));
+    program.envs(mutant.map(|name| ("KVORUM_MUTANT", name)));
     let output = program.args(["--scenario", &scenario.to_string(), "--seed", &seed.to_string()]).output();
     let output = output.expect("the simulator starts");
     assert!(output.status.success(), "seed {seed}: {}", String::from_utf8_lossy(&output.stderr));
@@ -59,9 +66,73 @@ fn sequential_renewals_keep_their_leases_alive_beside_large_batches() {
 }
 
 #[test]
-fn renewal_on_a_long_link_takes_as_long_as_a_put() {
+fn renewal_on_a_long_link_takes_one_round_trip() {
     let scenario = json!({"round_trip_ms": 170, "bulk_leases": 40});
-    assert_at_most(&scenario, &[("put_ms", 400), ("renewal_ms", 400)]);
+    assert_at_most(&scenario, &[("put_ms", 400), ("renewal_ms", 200)]);
+}
+
+#[test]
+fn renewal_waits_for_no_fsync() {
+    assert_at_most(&json!({"fsync_ms": 500}), &[("renewal_ms", 49), ("lost_leases", 0)]);
+}
+
+/// Returns `scenario` with clients that renew once and then let their leases expire.
+fn with_lapsing_leases(mut scenario: Value) -> Value {
+    scenario["lapsing_leases"] = true.into();
+    scenario
+}
+
+/// The leader's lease runs out, so it rejects the next tick, but it keeps its term.
+fn rejected_tick() -> Value {
+    let mut scenario = pauses(&[1, 2, 3], 800, 1, false);
+    scenario["round_trip_ms"] = 10.into();
+    with_lapsing_leases(scenario)
+}
+
+#[test]
+fn no_fault_loses_a_deferred_renewal() {
+    for mut scenario in [
+        json!({}),
+        json!({"fault": "kill_leader"}),
+        json!({"fault": "kill_leader", "voters": 5, "round_trip_ms": 80}),
+        // The next leaders are killed before, while or just after they extend the leases.
+        json!({"fault": {"kill_leaders": [3, 60]}, "round_trip_ms": 40}),
+        json!({"fault": {"kill_leaders": [3, 140]}, "round_trip_ms": 40}),
+        json!({"fault": {"kill_leaders": [3, 220]}, "round_trip_ms": 40}),
+        json!({"fault": {"transfer": 2}}),
+        json!({"fault": {"isolate": 1}}),
+        json!({"power_loss": [[1, 2, 3], 0]}),
+        json!({"power_loss": [[1], 0], "voters": 1}),
+        json!({"apply_stall": [[1], 3_000]}),
+        pauses(&[1], 2_500, 1, false),
+        rejected_tick(),
+    ] {
+        scenario["seconds"] = 20.into();
+        let expected = json!({"early_expiries": 0, "invisible_renewals": 0});
+        let observed = assert_observed(&with_lapsing_leases(scenario), &expected);
+        assert!(observed["lapsed_leases"].as_u64() > Some(300), "{observed}");
+    }
+}
+
+#[test]
+fn mutants_that_lose_a_deferred_renewal_cause_early_expiries() {
+    let failover = with_lapsing_leases(json!({"fault": "kill_leader"}));
+    for (mutant, mut scenario) in [
+        ("defer-late-renewal", failover.clone()),
+        ("forget-renewal", rejected_tick()),
+        ("skip-extension", failover),
+    ] {
+        scenario["seconds"] = 20.into();
+        let observed = run_mutant(Some(mutant), &scenario, 1);
+        assert!(observed["early_expiries"].as_u64() > Some(0), "{mutant}: {observed}");
+    }
+}
+
+#[test]
+fn repeated_failovers_extend_a_lease_only_once() {
+    // Half the TTL, two grace periods, and what a dozen elections take.
+    let scenario = with_lapsing_leases(json!({"fault": {"kill_leaders": [12, 2_000]}, "seconds": 30}));
+    assert_at_most(&scenario, &[("early_expiries", 0), ("overrun_ms", 8_500)]);
 }
 
 /// Near the heartbeat interval, each response arrives between two heartbeats.
@@ -204,7 +275,8 @@ fn killed_leader_is_replaced_at_once_by_followers_that_received_no_entry() {
 #[test]
 fn killed_leader_is_replaced_in_one_term_on_slow_disks() {
     for (voters, fsync_ms, gap_ms) in [(3, 450, 3_500), (5, 450, 5_000), (3, 1_000, 7_500)] {
-        let scenario = json!({"fault": "kill_leader", "voters": voters, "fsync_ms": fsync_ms});
+        // For about one log length in ten, Openraft's search for the follower's last entry takes one more fsync.
+        let scenario = json!({"fault": "kill_leader", "voters": voters, "fsync_ms": fsync_ms, "entries": 1});
         assert_at_most(&scenario, &[("terms", 1), ("write_gap_ms", gap_ms), ("lost_leases", 0)]);
     }
 }

@@ -76,7 +76,7 @@ const BITROT_RUNS: u64 = 6;
 
 /// The server's mutants, each with the faults that expose it. Running all faults would expose them too, but
 /// more slowly.
-const MUTANTS: [(&str, &str); 16] = [
+const MUTANTS: [(&str, &str); 18] = [
     ("acknowledge-unsynced", "power-loss,kill-leader"),
     ("read-without-index", "pause,partition,isolate-leader,one-way,slow-link"),
     ("leader-restore", "power-loss,kill"),
@@ -91,6 +91,8 @@ const MUTANTS: [(&str, &str); 16] = [
     ("ignore-revision", "compact"),
     ("early-compaction", "compact"),
     ("split-revocation", "compact"),
+    ("defer-late-renewal", "kill-leader,transfer"),
+    ("skip-extension", "kill-leader,transfer"),
     ("unverified-transfer", BITROT),
     ("vote-after-loss", BITROT),
 ];

@@ -113,8 +113,8 @@ impl Proposal {
         self.small_write_ops()
     }
 
-    /// Returns the number of operations, if the command grants or renews leases, or touches only single keys at the
-    /// current revision, and contains every value that it writes. Such a command applies quickly, and cannot
+    /// Returns the number of operations, if the command changes leases without ending any, or touches only single keys
+    /// at the current revision, and contains every value that it writes. Such a command applies quickly, and cannot
     /// read a revision created within the same entry.
     fn small_write_ops(&self) -> Option<usize> {
         let mut r = Reader::new(self.as_bytes().clone());
@@ -122,7 +122,12 @@ impl Proposal {
 
         match WriteTag::decode_from(&mut r).ok()? {
             WriteTag::Put | WriteTag::Delete | WriteTag::LeaseGrant => Some(1),
-            WriteTag::LeaseRenew => r.u32("leases").ok().map(|count| (count as usize).max(1)),
+            WriteTag::LeaseRenew | WriteTag::LeaseExtend => count_leases(&mut r),
+            WriteTag::LeaseTick => {
+                r.u64("term").and_then(|_| r.u64("lease clock")).ok()?;
+                let expires_nothing = r.u32("leases").ok()? == 0;
+                if expires_nothing { count_leases(&mut r) } else { None }
+            }
             WriteTag::Txn => {
                 let txn = Txn::decode_from(&mut r).ok()?;
                 let is_small = txn.has_only_point_ops() && !txn.may_keep_value();
@@ -130,7 +135,6 @@ impl Proposal {
             }
             WriteTag::Compact
             | WriteTag::LeaseRevoke
-            | WriteTag::LeaseTick
             | WriteTag::Alarm
             | WriteTag::FeatureLevel
             | WriteTag::BumpRevision
@@ -141,6 +145,11 @@ impl Proposal {
             | WriteTag::ExpireIdempotency => None,
         }
     }
+}
+
+/// Reads the length of a list of leases, each of which counts as an operation. An empty list counts as one.
+fn count_leases(r: &mut Reader) -> Option<usize> {
+    r.u32("leases").ok().map(|count| (count as usize).max(1))
 }
 
 /// The JSON representation of an entry.
@@ -239,6 +248,16 @@ mod tests {
         assert_eq!(commands.collect::<Vec<_>>(), all);
         assert_eq!(entries[0].0.small_writes(), Some(3));
         assert_eq!((put("a").small_writes(), entries[1].0.small_writes()), (Some(1), None));
+    }
+
+    #[test]
+    fn lease_tick_is_small_unless_it_expires_a_lease() {
+        let tick = |expired, renewed| {
+            Command::new(Write::LeaseTick { term: 1, clock: 2, expired, renewed }).encode()
+        };
+        assert_eq!(tick(vec![], vec![]).small_writes(), Some(1));
+        assert_eq!(tick(vec![], vec![7, 8, 9]).small_writes(), Some(3));
+        assert_eq!(tick(vec![7], vec![]).small_writes(), None);
     }
 
     #[test]

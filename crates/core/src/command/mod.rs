@@ -103,7 +103,8 @@ pub enum Write {
         /// Lease ids; some may no longer exist.
         ids: Vec<i64>,
     },
-    /// Advances the lease clock and expires the leases that are due.
+    /// Renews the leases whose renewals the leader has deferred, advances the lease clock, and expires the leases that
+    /// are due.
     LeaseTick {
         /// Term of the proposing leader. The command is a no-op in a log entry of another term, so that a
         /// deposed leader's clock never takes effect.
@@ -112,6 +113,14 @@ pub enum Write {
         clock: u64,
         /// Leases that the leader considers expired. Any that were renewed in the meantime are skipped.
         expired: Vec<i64>,
+        /// Leases whose renewals the leader has already authorized and acknowledged.
+        renewed: Vec<i64>,
+    },
+    /// Renews, at the start of a term, those of the leases whose renewals an earlier leader may have acknowledged
+    /// without logging them. It marks them, so that no leader extends them again before their next renewal.
+    LeaseExtend {
+        /// Lease ids; some may no longer exist.
+        ids: Vec<i64>,
     },
     /// Raises or disarms an alarm.
     Alarm {
@@ -180,6 +189,7 @@ enum WriteTag {
     Quota = 14,
     Member = 15,
     ExpireIdempotency = 16,
+    LeaseExtend = 17,
 }
 
 impl WriteTag {
@@ -278,6 +288,7 @@ impl Write {
             ) => (Store, Effect::None, Administration),
             Self::Alarm { kind: AlarmKind::LowDisk | AlarmKind::QuorumLowDisk, .. }
             | Self::LeaseTick { .. }
+            | Self::LeaseExtend { .. }
             | Self::FeatureLevel { .. }
             | Self::Login { .. }
             | Self::Quota(QuotaChange::Count { .. })
@@ -303,6 +314,7 @@ impl Write {
             | Self::Compact { .. }
             | Self::LeaseGrant { .. }
             | Self::LeaseRenew { .. }
+            | Self::LeaseExtend { .. }
             | Self::Alarm { .. }
             | Self::FeatureLevel { .. }
             | Self::BumpRevision { .. }
@@ -416,9 +428,10 @@ impl Encode for Write {
             Self::LeaseGrant { id, ttl } => out.field(&WriteTag::LeaseGrant).field(id).field(ttl),
             Self::LeaseRevoke { id } => out.field(&WriteTag::LeaseRevoke).field(id),
             Self::LeaseRenew { ids } => out.field(&WriteTag::LeaseRenew).list(ids),
-            Self::LeaseTick { term, clock, expired } => {
-                out.field(&WriteTag::LeaseTick).field(term).field(clock).list(expired)
+            Self::LeaseTick { term, clock, expired, renewed } => {
+                out.field(&WriteTag::LeaseTick).field(term).field(clock).list(expired).list(renewed)
             }
+            Self::LeaseExtend { ids } => out.field(&WriteTag::LeaseExtend).list(ids),
             Self::Alarm { kind, member, raised } => {
                 out.field(&WriteTag::Alarm).tag(kind.tag()).field(member).field(raised)
             }
@@ -544,7 +557,9 @@ fn read_write(r: &mut Reader) -> Result<Write, DecodeError> {
             term: r.u64("term")?,
             clock: r.u64("lease clock")?,
             expired: r.list("leases", |r| r.i64("lease"))?,
+            renewed: r.list("leases", |r| r.i64("lease"))?,
         },
+        WriteTag::LeaseExtend => Write::LeaseExtend { ids: r.list("leases", |r| r.i64("lease"))? },
         WriteTag::Alarm => Write::Alarm {
             kind: AlarmKind::from_tag(r.u8("alarm kind")?)?,
             member: r.u64("member")?,

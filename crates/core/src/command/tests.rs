@@ -146,8 +146,9 @@ fn commands() -> impl Strategy<Value = Command> {
         1 => any::<(i64, i64)>().prop_map(|(id, ttl)| Write::LeaseGrant { id, ttl }),
         1 => any::<i64>().prop_map(|id| Write::LeaseRevoke { id }),
         1 => any::<Vec<i64>>().prop_map(|ids| Write::LeaseRenew { ids }),
-        1 => any::<(u64, u64, Vec<i64>)>()
-            .prop_map(|(term, clock, expired)| Write::LeaseTick { term, clock, expired }),
+        1 => any::<(u64, u64, Vec<i64>, Vec<i64>)>()
+            .prop_map(|(term, clock, expired, renewed)| Write::LeaseTick { term, clock, expired, renewed }),
+        1 => any::<Vec<i64>>().prop_map(|ids| Write::LeaseExtend { ids }),
         1 => (alarm_kinds(), any::<u64>(), any::<bool>())
             .prop_map(|(kind, member, raised)| Write::Alarm { kind, member, raised }),
         1 => any::<(u64, u8)>().prop_map(|(term, level)| Write::FeatureLevel { term, level }),
@@ -290,7 +291,7 @@ proptest! {
         let proposal = Command { space_limit: None, ..Command::new(command.write) }.encode();
         // The tag follows the level, the principal and two absent options.
         let level = match proposal.as_bytes()[4] {
-            1..=16 => 1,
+            1..=17 => 1,
             // A release at a lower level would reject a new kind of write that newer members apply.
             _ => 2,
         };

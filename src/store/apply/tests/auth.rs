@@ -88,7 +88,10 @@ fn each_renewal_is_authorized_against_the_keys_of_its_lease() {
         run(Write::LeaseGrant { id, ttl: 60 }, Principal::Operator);
         run(Write::Put { key: key.into(), value: "v".into(), lease: id }, Principal::Operator);
     }
-    run(Write::LeaseTick { term: TERM, clock: 1_000, expired: Vec::new() }, Principal::Anonymous);
+    run(
+        Write::LeaseTick { term: TERM, clock: 1_000, expired: Vec::new(), renewed: Vec::new() },
+        Principal::Anonymous,
+    );
     let renew = |principal| run(Write::LeaseRenew { ids: vec![2, 1, 3] }, principal);
     assert_eq!(renew(Principal::Anonymous), rejected(AuthError::Anonymous));
     assert_eq!(renew(by("bob")), OutcomeResult::LeasesRenewed { ttls: vec![-1, 60, 0] });
@@ -96,6 +99,13 @@ fn each_renewal_is_authorized_against_the_keys_of_its_lease() {
     assert_eq!(expires_at(1), expires_at(2) + 1_000);
     machine.run(&change(AuthChange::RevokeRole { user: text("bob"), role: text("r") }));
     assert_eq!(renew(by("bob")), OutcomeResult::LeasesRenewed { ttls: vec![-1, -1, 0] });
+
+    // The leader has authorized and acknowledged those in a tick.
+    run(
+        Write::LeaseTick { term: TERM, clock: 2_000, expired: Vec::new(), renewed: vec![2] },
+        Principal::Anonymous,
+    );
+    assert_eq!(expires_at(2), expires_at(1));
 }
 
 #[test]
@@ -167,7 +177,10 @@ fn each_revision_of_a_batch_records_its_own_author() {
         (attach(1), by("bob")),
         (Write::LeaseRevoke { id: 1 }, by("root")),
         (attach(2), Principal::Operator),
-        (Write::LeaseTick { term: TERM, clock: 1 << 40, expired: vec![2] }, Principal::Anonymous),
+        (
+            Write::LeaseTick { term: TERM, clock: 1 << 40, expired: vec![2], renewed: Vec::new() },
+            Principal::Anonymous,
+        ),
         (Write::Auth(AuthChange::Disable), by("root")),
         (attach(0), Principal::Anonymous),
     ];

@@ -25,7 +25,7 @@ fn renew(machine: &Machine, ids: &[i64]) -> OutcomeResult {
 }
 
 fn tick(machine: &Machine, term: u64, clock: u64, expired: &[i64]) {
-    let write = Write::LeaseTick { term, clock, expired: expired.to_vec() };
+    let write = Write::LeaseTick { term, clock, expired: expired.to_vec(), renewed: Vec::new() };
     assert_eq!(machine.run(&Command::new(write)).result, OutcomeResult::Nothing);
 }
 
@@ -57,7 +57,14 @@ fn grant_enforces_min_ttl_and_rejects_duplicate_id() {
     let machine = Machine::new();
     assert_eq!(grant(&machine, 7, -3), OutcomeResult::LeaseGranted { id: 7, ttl: MIN_LEASE_TTL });
     assert_eq!(grant(&machine, 7, 60), OutcomeResult::Rejected(Rejection::LeaseExists { id: 7 }));
-    let granted = Lease { id: 7, ttl: 2, expires_at: 2_000 + GRACE_PERIOD_MS, ending: false, owner: 0 };
+    let granted = Lease {
+        id: 7,
+        ttl: 2,
+        expires_at: 2_000 + GRACE_PERIOD_MS,
+        ending: false,
+        is_extended: false,
+        owner: 0,
+    };
     assert_eq!(lease(&machine, 7), Some(granted));
     assert_eq!(machine.mvcc().revision(), 1, "a grant consumes no revision");
 }
@@ -217,6 +224,43 @@ fn renewal_earlier_in_log_prevents_expiry() {
 }
 
 #[test]
+fn tick_renews_leases_at_the_previous_time_and_only_in_its_term() {
+    let machine = Machine::new();
+    grant(&machine, 7, 2);
+    tick(&machine, TERM, 1_000, &[]);
+    let renewing_tick = |term| {
+        let write = Write::LeaseTick { term, clock: 2_500, expired: vec![7], renewed: vec![7, 8] };
+        machine.run(&Command::new(write));
+        lease(&machine, 7).map(|lease| lease.expires_at)
+    };
+    assert_eq!(renewing_tick(TERM + 1), Some(expiry(0, 2)));
+    assert_eq!(renewing_tick(TERM), Some(expiry(1_000, 2)));
+    assert_eq!(lease(&machine, 8), None);
+}
+
+#[test]
+fn lease_is_extended_only_once_between_renewals() {
+    let machine = Machine::new();
+    for (id, ttl) in [(1, 10), (2, 9), (3, 601)] {
+        grant(&machine, id, ttl);
+    }
+    let extend_at = |clock| {
+        tick(&machine, TERM, clock, &[]);
+        machine.run(&Command::new(Write::LeaseExtend { ids: vec![1, 2, 3, 4] }));
+        [1, 2, 3].map(|id| lease(&machine, id).unwrap().expires_at)
+    };
+    let first = 5_000 + GRACE_PERIOD_MS;
+    assert_eq!(extend_at(first), [expiry(first, 10), expiry(0, 9), expiry(0, 601)]);
+    assert_eq!(extend_at(6_000)[0], expiry(first, 10));
+
+    renew(&machine, &[1]);
+    assert_eq!(extend_at(7_000)[0], expiry(7_000, 10));
+    // Even a renewal that leaves the expiry as it is removes the mark.
+    renew(&machine, &[1]);
+    assert_eq!(extend_at(8_000)[0], expiry(8_000, 10));
+}
+
+#[test]
 fn lease_clock_is_monotonic_and_ignores_other_terms() {
     let machine = Machine::new();
     grant(&machine, 7, 2);
@@ -234,7 +278,7 @@ fn lease_commands_see_earlier_commands_in_batch() {
     let machine = Machine::new();
     let put = |key: &'static str, lease| Write::Put { key: key.into(), value: Bytes::new(), lease };
     let proposals: Vec<_> = [
-        Write::LeaseTick { term: TERM, clock: 10_000, expired: Vec::new() },
+        Write::LeaseTick { term: TERM, clock: 10_000, expired: Vec::new(), renewed: Vec::new() },
         Write::LeaseGrant { id: 7, ttl: 5 },
         put("a", 7),
         put("b", 7),
@@ -258,7 +302,14 @@ fn lease_commands_see_earlier_commands_in_batch() {
             OutcomeResult::LeaseGranted { id: 7, ttl: 9 }
         ]
     );
-    let granted = |ttl: i64| Lease { id: 7, ttl, expires_at: expiry(10_000, ttl), ending: false, owner: 0 };
+    let granted = |ttl: i64| Lease {
+        id: 7,
+        ttl,
+        expires_at: expiry(10_000, ttl),
+        ending: false,
+        is_extended: false,
+        owner: 0,
+    };
     assert_eq!(
         session.commit().unwrap().leases,
         [

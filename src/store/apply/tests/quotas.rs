@@ -180,7 +180,12 @@ fn lease_expiry_frees_quota() {
     machine.run(&Command::new(Write::LeaseGrant { id: LEASE, ttl: 60 }));
     machine.run(&Command::new(Write::Put { key: "a/1".into(), value: "1".into(), lease: LEASE }));
     assert!(matches!(machine.put("a/2", "2").result, OutcomeResult::Rejected(_)));
-    machine.run(&Command::new(Write::LeaseTick { term: TERM, clock: 100_000, expired: vec![LEASE] }));
+    machine.run(&Command::new(Write::LeaseTick {
+        term: TERM,
+        clock: 100_000,
+        expired: vec![LEASE],
+        renewed: Vec::new(),
+    }));
     assert_eq!(machine.put("a/2", "2").result, set(true, 1));
 }
 

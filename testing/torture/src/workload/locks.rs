@@ -133,9 +133,14 @@ async fn hold(
         if now >= hold_until.min(held.safe_until) || !session.shared.is_running() {
             break;
         }
-        // Usually renew well before the lease could expire, but occasionally too late.
+        // Usually renew early enough for the leader to defer it. A long wait shows whether the previous renewal was lost.
         let remaining = held.safe_until - now;
-        let delay = if session.rng.chance(95) { remaining / 3 } else { remaining };
+        let delay = match session.rng.below(20) {
+            0 => remaining,
+            1..6 => remaining * 19 / 20,
+            6..13 => remaining * 9 / 20,
+            _ => remaining / 3,
+        };
         session.shared.sleep(delay.min(hold_until.saturating_duration_since(now))).await;
         let sent = Instant::now();
         if sent >= hold_until.min(held.safe_until) {
