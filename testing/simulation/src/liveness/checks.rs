@@ -141,7 +141,11 @@ impl Checks<'_> {
             _ = call(self.cluster, node, watch) => Ok(()),
             () = ended => Ok(()),
             () = sleep(MAX_SILENCE) => {
-                if core.state_machine.applied_log_id() > applied && core.state_machine.mvcc().revision() < revision {
+                // A real process exits when its Raft fails, but the supervisor leaves a sick node alone.
+                let has_exited = core.raft.metrics().borrow_watched().running_state.is_err();
+                let is_catching_up =
+                    core.state_machine.applied_log_id() > applied && core.state_machine.mvcc().revision() < revision;
+                if has_exited || is_catching_up {
                     return Ok(());
                 }
                 Err(format!("a watch at node {node} has neither received revision {revision} nor ended"))
