@@ -199,14 +199,19 @@ impl Caller {
                 .await
         };
         let renewed = renew().await;
-        if self.has_caught_up_after(&renewed).await { renew().await } else { renewed }
+        if self.has_caught_up_after(&renewed).await? { renew().await } else { renewed }
     }
 
     /// Catches up if a renewal was rejected because this node had not yet applied the entry that enabled authentication.
-    async fn has_caught_up_after(&self, renewed: &Result<LeaseRenewed, Error>) -> bool {
-        matches!(renewed, Err(Error::Auth(AuthError::Anonymous)))
-            && self.has_credentials()
-            && self.wait_for_read_index(Consistency::Linearizable, self.deadline(), None).await.is_ok()
+    ///
+    /// # Errors
+    /// Why it cannot catch up. The client gets that instead of the rejection, which would blame its credentials.
+    async fn has_caught_up_after(&self, renewed: &Result<LeaseRenewed, Error>) -> Result<bool, Error> {
+        if !matches!(renewed, Err(Error::Auth(AuthError::Anonymous))) || !self.has_credentials() {
+            return Ok(false);
+        }
+        self.wait_for_read_index(Consistency::Linearizable, self.deadline(), None).await?;
+        Ok(true)
     }
 
     /// Renews each of `ids` and returns the results in the same order.
@@ -215,9 +220,11 @@ impl Caller {
     /// which permission is denied is rejected along with all later ones.
     pub async fn lease_keep_alive_batch(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
         let renewed = self.renew_batch(ids).await;
-        match renewed.first() {
-            Some(first) if self.has_caught_up_after(first).await => self.renew_batch(ids).await,
-            Some(_) | None => renewed,
+        let Some(first) = renewed.first() else { return renewed };
+        match self.has_caught_up_after(first).await {
+            Ok(true) => self.renew_batch(ids).await,
+            Ok(false) => renewed,
+            Err(error) => vec![Err(error); ids.len()],
         }
     }
 
@@ -406,6 +413,18 @@ fn random_lease_id() -> Result<i64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::replica::testing::{NOWHERE, Node};
+    use crate::service::Credentials;
+
+    #[test]
+    fn renewal_does_not_blame_the_credentials_if_its_node_cannot_catch_up() {
+        let node = Node::start_single_voter(NOWHERE, |_| {});
+        node.lose_quorum();
+        let credentials = Credentials { token: Some("token".to_owned()), ..Credentials::default() };
+        let caller = node.replica.service.caller(credentials).with_timeout(Duration::from_millis(100));
+        let caught_up = node.run(caller.has_caught_up_after(&Err(AuthError::Anonymous.into())));
+        assert!(matches!(caught_up, Err(Error::Unavailable { .. } | Error::ReadTimeout(_))), "{caught_up:?}");
+    }
 
     #[test]
     fn random_lease_id_is_positive_and_exact_as_f64() {
