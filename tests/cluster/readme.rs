@@ -1,5 +1,5 @@
-//! Runs the README as a script: every `console` block is executed against a `kvorum local` cluster and must
-//! print what the page shows. Only ports and process IDs are substituted.
+//! Runs the README and the quick start as scripts: every `console` block is executed against a `kvorum local`
+//! cluster and must print what the page shows. Only ports and process IDs are substituted.
 
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
@@ -11,7 +11,9 @@ use crate::support::cluster::Builder;
 use crate::support::node::{binary, free_addr};
 use crate::support::{eventually, node_environment};
 
-/// The README's ports: the HTTP API's, then the etcd API's.
+const QUICK_START: &str = "docs/getting-started/quick-start.md";
+
+/// The pages' ports: the HTTP API's, then the etcd API's.
 const PORTS: [&str; 6] = [":21001", ":21002", ":21003", ":2379", ":22379", ":32379"];
 
 /// Returns the language and text of each code block on a page.
@@ -45,38 +47,58 @@ fn free_ports() -> [u16; 6] {
 fn check_output(step: &Step, printed: &str, is_same: fn(&str, &str) -> bool) -> Result<(), String> {
     match step.expected.iter().find(|expected| !printed.lines().any(|line| is_same(expected, line))) {
         Some(missing) => {
-            Err(format!("$ {}\n{printed}\nmissing line from the README: {missing:?}", step.command))
+            Err(format!("$ {}\n{printed}\nmissing line from the page: {missing:?}", step.command))
         }
         None => Ok(()),
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readme_commands_print_expected_output() {
-    run_readme(false).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readme_works_after_the_puts_that_the_banner_suggests() {
-    run_readme(true).await;
-}
-
-async fn run_readme(obeys_banner: bool) {
-    let ports = free_ports();
-    let sessions = blocks("README.md").into_iter().filter(|(language, _)| language == "console");
+/// Returns the steps of all terminal sessions on a page, with `ports` in place of [`PORTS`].
+fn steps_of(page: &str, ports: [u16; 6]) -> Vec<Step> {
+    let sessions = blocks(page).into_iter().filter(|(language, _)| language == "console");
     let text =
         PORTS.iter().zip(ports).fold(sessions.map(|(_, text)| text).collect::<String>(), |text, port| {
             text.replace(port.0, &format!(":{}", port.1))
         });
-    let mut steps = parse_transcript(&text);
+    parse_transcript(&text)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readme_commands_print_expected_output() {
+    run_page("README.md", false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readme_works_after_the_puts_that_the_banner_suggests() {
+    run_page("README.md", true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quick_start_commands_print_expected_output() {
+    run_page(QUICK_START, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quick_start_works_after_the_puts_that_the_banner_suggests() {
+    run_page(QUICK_START, true).await;
+}
+
+async fn run_page(page: &str, obeys_banner: bool) {
+    let ports = free_ports();
+    // Both pages start with `./run.sh`, but only the quick start shows its banner.
+    let start = steps_of(QUICK_START, ports).remove(0);
+    assert_eq!(start.command, "./run.sh");
+
+    // The test does the setup itself, because the binary is already built.
+    let mut steps = steps_of(page, ports);
+    steps.retain(|step| step.command != start.command);
     let mut take =
         |prefix: &str| steps.remove(steps.iter().position(|it| it.command.starts_with(prefix)).unwrap());
-    // The test does the setup itself, because the binary is already built.
-    let (start, _, export) = (take("./run.sh"), take("alias kvorum="), take("export KVORUM_ENDPOINTS="));
+    let (_, export) = (take("alias kvorum="), take("export KVORUM_ENDPOINTS="));
     let (mut operator, no_cluster) = (Operator::new(), Builder::new().start(0).await);
     operator.set("KVORUM_ENDPOINTS", export.command.split_once('=').unwrap().1);
     operator.set("no_proxy", "*");
-    // As the README advises for etcdctl 3.3, which Ubuntu 22.04 has.
+    // As both pages advise for etcdctl 3.3, which Ubuntu 22.04 has.
     operator.set("ETCDCTL_API", "3");
 
     let log = File::create(operator.path("terminal")).unwrap();
