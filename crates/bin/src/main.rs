@@ -29,7 +29,7 @@ use kvorum::store::data_dir::DataDirError;
 use kvorum::store::exit_on_failure;
 use kvorum::{Node, start_node};
 use kvorum_cli::{ClusterAccess, usage};
-use kvorum_config::{Config, ConfigError, LogFormat, ServeArgs, Spelling, reject_former_name};
+use kvorum_config::{Config, ConfigError, LogFormat, ServeArgs};
 use kvorum_etcd_snapshot::EtcdDir;
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -125,14 +125,11 @@ fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
     usage::parse(words.to_vec()).map_err(|error| explain_parse_error(words, error))
 }
 
-/// Replaces Clap's `error` with a more helpful one if a flag in `words` was renamed, or belongs to etcd or etcdctl.
+/// Replaces Clap's `error` with a more helpful one if a flag in `words` belongs to etcd or etcdctl.
 fn explain_parse_error(words: &[OsString], error: clap::Error) -> clap::Error {
     let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let flag = text(ContextKind::InvalidArg);
     let suggested = text(ContextKind::SuggestedArg);
-    if let Some(renamed) = former_name_error(words, &flag) {
-        return clap::Error::raw(ErrorKind::UnknownArgument, format!("{renamed}\n"));
-    }
 
     let is_similar = !suggested.is_empty() && (suggested.starts_with(&flag) || flag.starts_with(&suggested));
     let is_etcds = error.kind() == ErrorKind::UnknownArgument
@@ -155,16 +152,6 @@ fn explain_parse_error(words: &[OsString], error: clap::Error) -> clap::Error {
         _ => return error,
     };
     clap::Error::raw(ErrorKind::UnknownArgument, format!("`{flag}` is a flag of etcd\nhint: {hint}\n"))
-}
-
-/// Returns an error if `flag` is the former name of a flag of the command in `words`.
-fn former_name_error(words: &[OsString], flag: &str) -> Option<ConfigError> {
-    let error = reject_former_name(flag, Spelling::Flag).err()?;
-    let ConfigError::Renamed { current, .. } = &error else { return None };
-    let root = Cli::command();
-    let command = root.find_subcommand(words.get(1)?)?;
-    let has_flag = command.get_arguments().any(|argument| argument.get_long() == current.strip_prefix("--"));
-    has_flag.then_some(error)
 }
 
 fn bench(mut args: kvorum_bench::Args, context: Option<String>) -> u8 {
@@ -574,22 +561,6 @@ mod tests {
             let error = parse(&words).err().unwrap().to_string();
             assert!(error.contains(hint), "{line}: {error}");
         }
-    }
-
-    #[test]
-    fn former_flag_is_an_error_that_names_the_current_one() {
-        let error = |line: &str| {
-            let words: Vec<_> = format!("kvorum {line}").split(' ').map(OsString::from).collect();
-            parse(&words).err().unwrap().to_string()
-        };
-        for (line, current) in [
-            ("serve --request-timeout-ms 5000", "--request-timeout"),
-            ("serve --id 1 --learner-catch-up-timeout-ms=1m", "--learner-catch-up-timeout"),
-            ("setup --archive-retention-days 7", "--archive-retention"),
-        ] {
-            assert!(error(line).contains(&format!("renamed to {current},")), "{line}: {}", error(line));
-        }
-        assert!(!error("setup --request-timeout-ms 5000").contains("renamed"));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use serde::Deserialize as _;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
-use super::{ConfigError, Options, Spelling, reject_former_name};
+use super::{ConfigError, Options};
 
 /// TOML tables that group options by name prefix: `url` in `[archive]` is `archive_url`.
 const TABLES: [&str; 1] = ["archive"];
@@ -86,9 +86,5 @@ fn parse(text: &str) -> Result<Options, ParseError> {
         }
     }
 
-    for key in options.keys() {
-        reject_former_name(key.get_ref(), Spelling::FileKey)
-            .map_err(|error| (key.span().start, error.to_string()))?;
-    }
     Options::deserialize(Deserializer::from(root)).map_err(parse_error)
 }

@@ -22,7 +22,6 @@ mod named_value;
 mod network;
 mod options;
 mod raft;
-mod renamed;
 mod security;
 mod storage;
 mod tls;
@@ -61,7 +60,6 @@ pub use options::{
     TlsVersion, Years,
 };
 pub use raft::RaftConfig;
-pub use renamed::{Spelling, reject_former_name};
 pub use security::SecurityConfig;
 pub use storage::{MIN_QUOTA_BYTES, StorageConfig};
 pub use tls::{Tls, TlsIdentity, TlsSide};
@@ -102,16 +100,6 @@ pub enum ConfigError {
          in the configuration file; to try Kvorum out, run `kvorum local`"
     )]
     Unconfigured,
-    /// An option is given by its former name, which had a unit.
-    #[error("{former} has been renamed to {current}, whose value needs a unit, such as {example}")]
-    Renamed {
-        /// The name that was given.
-        former: String,
-        /// The name to use.
-        current: String,
-        /// A valid value.
-        example: &'static str,
-    },
     /// An option has an invalid value.
     #[error("{option} is {value}: {requirement}")]
     Value {
@@ -334,9 +322,6 @@ fn rust_log() -> Option<String> {
 
 /// Merges the options from all sources.
 fn given(args: ServeArgs, rust_log: Option<String>) -> Result<Options, ConfigError> {
-    for (variable, _) in std::env::vars_os() {
-        reject_former_name(&variable.to_string_lossy(), Spelling::Variable)?;
-    }
     let mut overrides = args.options;
     if overrides.log_filter.is_none() {
         overrides.log_filter = rust_log;

@@ -179,51 +179,6 @@ fn auth_token_ttl_takes_bare_seconds_as_in_etcd() {
 }
 
 #[test]
-fn former_key_is_an_error_that_names_the_current_one() {
-    for former in [
-        "archive_interval_seconds",
-        "archive_retention_days",
-        "corrupt_check_interval_ms",
-        "election_timeout_max_ms",
-        "election_timeout_min_ms",
-        "heartbeat_interval_ms",
-        "idempotency_ttl_ms",
-        "learner_catch_up_timeout_ms",
-        "request_timeout_ms",
-        "scrub_interval_seconds",
-        "shutdown_timeout_ms",
-        "slow_request_ms",
-    ] {
-        let (current, _unit) = former.rsplit_once('_').expect("the name ends with a unit");
-        let (_dir, path) = file(&format!("id = 1\n{former} = 1\n"));
-        let message = load_error(&["--config", &path]);
-        assert!(message.contains(&format!("line 2: {former} has been renamed to {current},")), "{message}");
-
-        let (_, example) = message.rsplit_once("such as ").expect("the error has an example");
-        let (_dir, path) = file(&format!("{current} = '{example}'"));
-        load(&["--config", &path]).expect("the example is valid");
-    }
-    let (_dir, path) = file("[archive]\nretention_days = 3\n");
-    assert!(load_error(&["--config", &path]).contains("renamed to archive_retention,"));
-}
-
-#[test]
-fn former_variable_is_an_error_and_unknown_variables_are_not() {
-    let child = std::process::Command::new(std::env::current_exe().expect("the test binary has a path"))
-        .args(["--exact", "--ignored", "tests::environment_in_child"])
-        .env_clear()
-        .env("KVORUM_REQUEST_TIMEOUT_MS", "5000")
-        .output()
-        .expect("the test binary starts");
-    let output = String::from_utf8_lossy(&child.stdout);
-    assert!(output.contains("renamed to KVORUM_REQUEST_TIMEOUT,"), "{output}");
-
-    for injected in ["KVORUM_SERVICE_HOST", "KVORUM_PORT", "KVORUM_PORT_2379_TCP", "KVORUM_OTHER_MS"] {
-        reject_former_name(injected, Spelling::Variable).expect("Kubernetes sets such variables");
-    }
-}
-
-#[test]
 fn unstable_options_are_hidden_from_the_help_and_listed_apart_in_the_manual() {
     let help = command().render_long_help().to_string();
     let (_, section) = MANUAL.split_once("## Unstable options").expect("the manual has the section");

@@ -34,8 +34,6 @@ const PER_NODE: [&str; 16] = [
 ];
 /// The options for a node's peer certificate, which `setup` does not issue.
 const PEER_IDENTITY: [&str; 2] = ["peer_cert_file", "peer_key_file"];
-/// The endings of former option names, each with the unit that is now part of the value. A node rejects those names.
-const FORMER_SUFFIXES: [(&str, &str); 3] = [("_ms", "ms"), ("_seconds", "s"), ("_days", "d")];
 
 /// The configuration of an existing node.
 pub(super) struct Source {
@@ -46,27 +44,9 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Creates a source in which every option has its current name.
-    pub(super) fn new(name: &str, dir: PathBuf, given: Settings) -> Self {
-        let mut settings = Settings::new();
-        for (option, value) in given {
-            match with_unit_in_value(&option, &value) {
-                // If the file has both names, the current one wins.
-                Some((option, value)) => drop(settings.entry(option).or_insert(value)),
-                None => drop(settings.insert(option, value)),
-            }
-        }
+    pub(super) fn new(name: &str, dir: PathBuf, settings: Settings) -> Self {
         Self { name: name.to_owned(), dir, settings }
     }
-}
-
-/// Converts an option such as `request_timeout_ms = 500` to `request_timeout = "500ms"`.
-fn with_unit_in_value(option: &str, value: &str) -> Option<(String, String)> {
-    let number: u64 = value.trim_matches('"').parse().ok()?;
-    FORMER_SUFFIXES.iter().find_map(|(suffix, unit)| {
-        let name = option.strip_suffix(suffix)?;
-        Some((name.to_owned(), format!("\"{number}{unit}\"")))
-    })
 }
 
 /// The settings for new nodes.

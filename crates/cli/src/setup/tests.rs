@@ -222,28 +222,6 @@ async fn added_node_inherits_manual_settings() {
 }
 
 #[tokio::test]
-async fn added_node_inherits_former_options_under_their_current_names() {
-    let dir = tempfile::tempdir().unwrap();
-    let out = dir.path();
-    run(out, "--nodes a=10.0.0.1").await;
-    append(
-        out,
-        "a",
-        "request_timeout_ms = 500\n[archive]\nurl = '/mnt/b'\ninterval_seconds = 5\nretention_days = 3\n",
-    );
-    let (exit, captured) = run(out, "--nodes b=10.0.0.2").await;
-    assert_eq!(exit, Exit::Done, "{}", captured.err());
-
-    let found = settings(out, "b");
-    let values =
-        ["request_timeout", "archive_interval", "archive_retention"].map(|name| found[name].as_str());
-    assert_eq!(values, ["\"500ms\"", "\"5s\"", "\"3d\""]);
-    for former in ["request_timeout_ms", "archive_interval_seconds", "archive_retention_days"] {
-        assert!(!found.contains_key(former), "{former}");
-    }
-}
-
-#[tokio::test]
 async fn removal_keeps_ids_and_an_existing_node_to_join() {
     let out = tempfile::tempdir().unwrap();
     assert_eq!(run(out.path(), "--nodes a=10.0.0.1,b=10.0.0.2").await.0, Exit::Done);
