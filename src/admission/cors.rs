@@ -17,15 +17,12 @@ use std::borrow::Cow;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kvorum_api::ErrorCode;
 use kvorum_config::ANY;
+use kvorum_core::throttle::Throttle;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-/// Minimum interval between warnings about rejected requests.
-const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Top-level domains that cannot be registered, so no page on the internet can use them.
 const PRIVATE_TLDS: [&str; 5] = ["internal", "local", "localhost", "svc", "test"];
@@ -117,7 +114,7 @@ pub struct OriginPolicy {
     members: Option<MemberUrls>,
     /// With etcd's flags, the value of `--host-whitelist`, which is empty by default.
     host_whitelist: Option<Vec<String>>,
-    last_warning: Arc<Mutex<Option<Instant>>>,
+    warnings: Arc<Mutex<Throttle>>,
 }
 
 impl OriginPolicy {
@@ -159,9 +156,7 @@ impl OriginPolicy {
         header: impl Fn(&'static str) -> Option<&'a [u8]>,
     ) -> Result<Origin, OriginError> {
         self.classify(method, path, uses_tls, header).inspect_err(|error| {
-            let mut last_warning = self.last_warning.lock();
-            if last_warning.is_none_or(|last| last.elapsed() >= WARN_INTERVAL) {
-                *last_warning = Some(Instant::now());
+            if self.warnings.lock().try_acquire(Instant::now().into()).is_some() {
                 tracing::warn!(code = error.code().label(), reason = %error, "rejected HTTP request");
             }
         })

@@ -14,6 +14,7 @@ use kvorum_core::auth::{Principal, Request};
 use kvorum_core::command::Write;
 use kvorum_core::error::Error;
 use kvorum_core::metrics::{Counter, Histogram, MetricSet};
+use kvorum_core::throttle::Throttle;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -69,7 +70,7 @@ pub(crate) struct SlowRequests {
     /// The threshold of etcd's second warning, if that is enabled.
     unary_threshold: Option<Duration>,
     /// The limits on the lines about successes, about failures, and of etcd's second warning.
-    rate_limits: [Mutex<LogRateLimit>; 3],
+    throttles: [Mutex<Throttle>; 3],
     count: Counter,
     /// Indexed by stage.
     stage_times: [Histogram; STAGE_NAMES.len()],
@@ -87,35 +88,12 @@ pub(crate) struct SlowRequestTimer<'a> {
     pub(crate) stages: StageTimer,
 }
 
-/// Limits the number of lines logged per window.
-#[derive(Debug, Default)]
-struct LogRateLimit {
-    until: Option<Instant>,
-    lines: u64,
-    suppressed: u64,
-}
-
-impl LogRateLimit {
-    /// If a line may be logged now, returns how many were suppressed since the previous one.
-    fn try_acquire(&mut self, now: Instant) -> Option<u64> {
-        if self.until.is_none_or(|until| now >= until) {
-            (self.until, self.lines) = (Some(now + WINDOW), 0);
-        }
-        if self.lines == MAX_LINES {
-            self.suppressed += 1;
-            return None;
-        }
-        self.lines += 1;
-        Some(std::mem::take(&mut self.suppressed))
-    }
-}
-
 impl SlowRequests {
     pub(crate) fn new(config: &LoggingConfig) -> Self {
         Self {
             threshold: config.slow_request,
             unary_threshold: config.slow_unary_request,
-            rate_limits: Default::default(),
+            throttles: std::array::from_fn(|_| Mutex::new(Throttle::new(MAX_LINES, WINDOW))),
             count: Counter::default(),
             stage_times: Default::default(),
             recent: Mutex::default(),
@@ -144,13 +122,13 @@ impl SlowRequests {
     }
 
     fn record(&self, slow: SlowRequest, times: StageTimes) {
-        let [successes, failures, unary] = &self.rate_limits;
+        let [successes, failures, unary] = &self.throttles;
         let took: Duration = times.iter().sum();
 
         // A macro, because a log message must be a literal.
         macro_rules! log {
-            ($rate_limit:expr, $threshold:expr, $code:literal, $message:literal) => {
-                let suppressed = $rate_limit.lock().try_acquire(Instant::now());
+            ($throttle:expr, $threshold:expr, $code:literal, $message:literal) => {
+                let suppressed = $throttle.lock().try_acquire(Instant::now().into());
                 if let Some(suppressed) = suppressed {
                     let [admission, forwarding, fsync, replication, flow_control, apply, read_index, scan] =
                         times.map(|time| (!time.is_zero()).then(|| tracing::field::debug(time)));
@@ -267,17 +245,6 @@ mod tests {
     use kvorum_config::Config;
 
     use super::*;
-
-    #[test]
-    fn rate_limit_reports_suppressed_lines() {
-        let (mut rate_limit, now) = (LogRateLimit::default(), Instant::now());
-        assert_eq!((0..25).filter_map(|_| rate_limit.try_acquire(now)).collect::<Vec<_>>(), [0; 10]);
-        assert_eq!(rate_limit.try_acquire(now + WINDOW / 2), None);
-        assert_eq!(
-            [rate_limit.try_acquire(now + WINDOW), rate_limit.try_acquire(now + WINDOW)],
-            [Some(16), Some(0)]
-        );
-    }
 
     #[test]
     fn only_authorized_requests_above_the_threshold_are_kept_with_their_outcomes() {

@@ -24,6 +24,7 @@ use kvorum_core::error::Error;
 use kvorum_core::memory_budget::FlowKey;
 use kvorum_core::metrics::Counter;
 use kvorum_core::mutants::Mutant;
+use kvorum_core::throttle::Throttle;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -54,7 +55,7 @@ pub(crate) struct Leases {
     pub(crate) expired: Counter,
     /// Number of minutes in which expiry has waited for disk space.
     pub(crate) space_waits: Counter,
-    space_wait_reported: Mutex<Option<Instant>>,
+    space_warnings: Mutex<Throttle>,
 }
 
 impl Leases {
@@ -71,7 +72,7 @@ impl Leases {
             renewed: Counter::default(),
             expired: Counter::default(),
             space_waits: Counter::default(),
-            space_wait_reported: Mutex::default(),
+            space_warnings: Mutex::new(Throttle::new(1, Duration::from_secs(60))),
         });
 
         let weak = Arc::downgrade(&leases);
@@ -206,9 +207,7 @@ impl Leader for Arc<Leases> {
     }
 
     fn report_space_wait(&self) {
-        let mut reported = self.space_wait_reported.lock();
-        if reported.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
-            *reported = Some(Instant::now());
+        if self.space_warnings.lock().try_acquire(Instant::now().into()).is_some() {
             self.space_waits.increment();
             let member = self.consensus.space_limits.get().fullest;
             tracing::warn!(code = "lease_expiry_delayed", member, "lease expiry is waiting for disk space");

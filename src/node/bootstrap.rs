@@ -12,6 +12,7 @@ use std::time::Duration;
 use kvorum_config::{
     ClientListener, Config, ETCD_CLUSTER_VERSION, EtcdNode, InitialCluster, JoinAs, ListenAddr, TlsIdentity,
 };
+use kvorum_core::throttle::Throttle;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -93,9 +94,8 @@ pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) -
 /// Runs rounds of the takeover of `cluster`, until one needs a restart.
 async fn advance_takeover(members: &Members, cluster: &InitialCluster) {
     let files = members.node.data.etcd_files();
-    let mut throttle = WarningThrottle::default();
+    let mut throttle = blocker_throttle(Instant::now());
     loop {
-        let began = Instant::now();
         match members.bootstrap.advance_takeover(cluster).await {
             Ok(Step::Import | Step::Discard) => return,
             Ok(Step::LockOut) => tracing::info!(file = %files.lock_out_path().display(), "locked etcd out"),
@@ -107,7 +107,7 @@ async fn advance_takeover(members: &Members, cluster: &InitialCluster) {
                     "etcd's files are unchanged; do not delete them"
                 };
                 let reason = format!("{blocker}. {way_back}");
-                if throttle.is_due(true, began, Instant::now()) {
+                if throttle.try_acquire(Instant::now().into()).is_some() {
                     tracing::warn!(
                         code = "takeover_waiting",
                         reason,
@@ -181,16 +181,17 @@ fn quiet_rounds(election_timeout_max: Duration) -> u32 {
 async fn become_member(members: &Arc<Members>, required_rounds: u32) {
     let mut bootstrapper = Bootstrapper { members, required_rounds, stable: None, join_accepted: false };
     let started = Instant::now();
-    let mut throttle = WarningThrottle::default();
+    let mut throttle = blocker_throttle(started);
 
     while !members.node.is_member() {
-        let began = Instant::now();
         // A node that already has a log only needs to apply it.
         let is_new = members.node.is_initialized().await.is_ok_and(|is_initialized| !is_initialized);
         let blocker =
             if is_new && !bootstrapper.join_accepted { bootstrapper.round().await.err() } else { None };
 
-        if throttle.is_due(blocker.is_some(), began, Instant::now()) {
+        if blocker.is_none() {
+            throttle = blocker_throttle(Instant::now());
+        } else if throttle.try_acquire(Instant::now().into()).is_some() {
             let blocker =
                 blocker.as_deref().unwrap_or_default().replace("kvorum init", &init_command(members));
             tracing::warn!(
@@ -376,22 +377,9 @@ async fn announce_peer(members: &Members) {
     }
 }
 
-/// Rate-limits the warning about what blocks bootstrap.
-#[derive(Default)]
-struct WarningThrottle {
-    next: Option<Instant>,
-}
-
-impl WarningThrottle {
-    /// Returns whether to log at `now`, after a round that started at `began`.
-    fn is_due(&mut self, is_blocked: bool, began: Instant, now: Instant) -> bool {
-        self.next = is_blocked.then(|| self.next.unwrap_or(began + FIRST_WARNING_DELAY));
-        let is_due = self.next.is_some_and(|next| next <= now);
-        if is_due {
-            self.next = Some(now + WARNING_INTERVAL);
-        }
-        is_due
-    }
+/// Returns the throttle for the warning about what has blocked bootstrap from `since` on.
+fn blocker_throttle(since: Instant) -> Throttle {
+    Throttle::new(1, WARNING_INTERVAL).starting_at((since + FIRST_WARNING_DELAY).into())
 }
 
 #[cfg(test)]
@@ -423,12 +411,11 @@ mod tests {
 
     #[test]
     fn blocker_is_logged_after_5s_then_every_10s() {
-        let (start, mut throttle) = (Instant::now(), WarningThrottle::default());
-        let logged = (0..50).filter(|second| {
-            let now = start + Duration::from_secs(*second);
-            throttle.is_due(*second != 30, now, now)
-        });
-        assert_eq!(logged.collect::<Vec<_>>(), [5, 15, 25, 36, 46]);
+        let start = Instant::now();
+        let mut throttle = blocker_throttle(start);
+        let at = |second| (start + Duration::from_secs(second)).into();
+        let logged = (0..30).filter(|second| throttle.try_acquire(at(*second)).is_some());
+        assert_eq!(logged.collect::<Vec<_>>(), [5, 15, 25]);
     }
 
     #[test]

@@ -1,17 +1,15 @@
-//! Rate limit for slow-disk warnings, which a slow disk would otherwise trigger on every write.
+//! The summary of slow operations for a warning, which a slow disk would otherwise trigger on every write.
 
 use std::time::{Duration, Instant};
 
-/// Minimum interval between warnings.
-const WARN_INTERVAL: Duration = Duration::from_secs(10);
+use kvorum_core::throttle::Throttle;
 
 /// Aggregates slow operations between warnings.
 #[derive(Debug)]
 pub(super) struct SlowWarning {
     /// Latency above which an operation is slow.
     threshold: Duration,
-    last_warning: Option<Instant>,
-    count: u64,
+    throttle: Throttle,
     longest: Duration,
 }
 
@@ -24,7 +22,7 @@ pub(super) struct Report {
 
 impl SlowWarning {
     pub(super) fn above(threshold: Duration) -> Self {
-        Self { threshold, last_warning: None, count: 0, longest: Duration::ZERO }
+        Self { threshold, throttle: Throttle::default(), longest: Duration::ZERO }
     }
 
     /// Records an operation's latency. Returns a report if a warning is due.
@@ -32,15 +30,9 @@ impl SlowWarning {
         if took <= self.threshold {
             return None;
         }
-        self.count += 1;
         self.longest = self.longest.max(took);
-        if self.last_warning.is_some_and(|last_warning| now.duration_since(last_warning) < WARN_INTERVAL) {
-            return None;
-        }
-        self.last_warning = Some(now);
-        let report = Report { count: self.count, longest: self.longest };
-        (self.count, self.longest) = (0, Duration::ZERO);
-        Some(report)
+        let suppressed = self.throttle.try_acquire(now)?;
+        Some(Report { count: suppressed + 1, longest: std::mem::take(&mut self.longest) })
     }
 }
 
@@ -54,9 +46,9 @@ mod tests {
         let (start, millis) = (Instant::now(), Duration::from_millis);
         assert_eq!(slow.record(millis(100), start), None);
         assert_eq!(slow.record(millis(150), start), Some(Report { count: 1, longest: millis(150) }));
-        assert_eq!(slow.record(millis(900), start + WARN_INTERVAL / 2), None);
-        assert_eq!(slow.record(millis(20), start + WARN_INTERVAL), None);
-        let later = slow.record(millis(300), start + WARN_INTERVAL);
+        assert_eq!(slow.record(millis(900), start + millis(5_000)), None);
+        assert_eq!(slow.record(millis(20), start + millis(10_000)), None);
+        let later = slow.record(millis(300), start + millis(10_000));
         assert_eq!(later, Some(Report { count: 2, longest: millis(900) }));
     }
 }

@@ -15,6 +15,7 @@ use kvorum::admission::sockets;
 use kvorum::network::{BindOptions, bind_with};
 use kvorum::node::sd_notify::{self, Notification};
 use kvorum_core::fd_limit;
+use kvorum_core::throttle::Throttle;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt as _, copy};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -87,17 +88,16 @@ fn is_own_address(endpoint: SocketAddr, own: SocketAddr) -> bool {
 async fn serve(listener: TcpListener, members: Members, max_clients: usize) -> Infallible {
     let members = Arc::new(members);
     let permits = Arc::new(Semaphore::new(max_clients));
-    let mut warned: Option<Instant> = None;
+    let mut warnings = Throttle::new(1, WARN_INTERVAL);
     let mut counter = 0_usize;
 
     loop {
-        if permits.available_permits() == 0 && warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+        if permits.available_permits() == 0 && warnings.try_acquire(Instant::now()).is_some() {
             tracing::warn!(
                 code = "too_many_connections",
                 clients = max_clients,
                 "gateway connection limit reached, so new clients wait; raise the file descriptor limit"
             );
-            warned = Some(Instant::now());
         }
 
         // Take the permit before accepting, so that a client beyond the limit uses no file descriptor.

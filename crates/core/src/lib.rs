@@ -15,6 +15,7 @@ pub mod memory_budget;
 pub mod metrics;
 pub mod mutants;
 pub mod overload_limit;
+pub mod throttle;
 
 /// A node's ID, unique within its cluster.
 pub type NodeId = u64;

@@ -20,12 +20,13 @@ mod descriptors;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kvorum_core::fd_limit::{self, FdBudget};
 use kvorum_core::memory_budget::{AtomicFlowKey, FlowKey};
 use kvorum_core::metrics::MetricSet;
 use kvorum_core::overload_limit::LimitKind;
+use kvorum_core::throttle::Throttle;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -52,9 +53,6 @@ const MAX_PREAUTH_REQUEST_BYTES: usize = 16 << 20;
 /// Budget for bytes that the HTTP libraries buffer for all unauthenticated connections.
 const MAX_PREAUTH_BUFFERED_BYTES: usize = 32 << 20;
 
-/// Minimum interval between warnings about rejected connections.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-
 /// Connection limiter shared by all listeners.
 #[derive(Debug)]
 pub struct Connections {
@@ -69,7 +67,7 @@ pub struct Connections {
     started: Instant,
     next_id: AtomicU64,
     rejected: AtomicU64,
-    last_warning: Mutex<Option<Instant>>,
+    warnings: Mutex<Throttle>,
 }
 
 /// The pre-auth pools, one per resource.
@@ -100,7 +98,7 @@ impl Connections {
             started: Instant::now(),
             next_id: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
-            last_warning: Mutex::new(None),
+            warnings: Mutex::default(),
         })
     }
 
@@ -117,9 +115,7 @@ impl Connections {
     /// Counts a rejected connection and logs a rate-limited warning.
     pub fn record_rejection(&self) {
         let rejected = self.rejected.fetch_add(1, Relaxed) + 1;
-        let mut last_warning = self.last_warning.lock();
-        if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-            *last_warning = Some(Instant::now());
+        if self.warnings.lock().try_acquire(Instant::now()).is_some() {
             tracing::warn!(
                 code = "too_many_connections",
                 limit = self.fd_budget.clients,
