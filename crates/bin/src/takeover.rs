@@ -79,7 +79,7 @@ pub(crate) fn check(launch: &Launch) -> Result<String, String> {
         }
     }
 
-    // Restored members compare their data during the takeover.
+    // Compare the members' data now, unless they were restored: then the takeover itself compares it.
     if dir.members.len() > 1 && !dir.is_restored {
         match compare_members(&launch.config, dir) {
             HashComparison::Equal { revision } => {

@@ -165,12 +165,14 @@ async fn run<S: Source>(
                 }
 
                 // From the first key of Kubernetes on, each key gets its own revision, unless the user chose otherwise.
-                // The notice is printed once, when the batch size changes.
                 if !is_one_per_revision && is_kubernetes_key(&record.key) {
                     is_one_per_revision = one_per_revision.resolve(client, true).await?;
                 }
-                if is_one_per_revision && batch.max_keys.replace(1) != Some(1) && !io.is_json() {
-                    io.notice(one_per_revision::NOTICE);
+                if is_one_per_revision && batch.max_keys != Some(1) {
+                    batch.max_keys = Some(1);
+                    if !io.is_json() {
+                        io.notice(one_per_revision::NOTICE);
+                    }
                 }
                 batch.push(record);
             }

@@ -51,6 +51,49 @@ include!(concat!(env!("OUT_DIR"), "/schemas.rs"));
 #[error("the response cannot be converted to JSON: {0}")]
 pub struct JsonEncodeError(&'static str);
 
+/// The key of a field and the varint that follows it.
+struct FieldHeader {
+    field: &'static Field,
+    /// The value of a number. For the other types, the bytes of their payload.
+    varint: u64,
+    /// Encoded size of this header.
+    bytes: usize,
+    /// Size of the string, bytes or message that follows this header; zero for a number.
+    payload_bytes: usize,
+}
+
+impl FieldHeader {
+    /// Reads the header at the start of `input`, in a message of type `schema` that has `unread` bytes left. Returns
+    /// `None` if that needs more input.
+    fn read(input: &[u8], schema: Schema, unread: usize) -> Result<Option<Self>, JsonEncodeError> {
+        // The input may go on beyond this message.
+        let available = input.get(..unread).unwrap_or(input);
+        let mut rest = available;
+        let decoded = decode_key(&mut rest).and_then(|key| Ok((key, decode_varint(&mut rest)?)));
+        let Ok(((number, wire_type), varint)) = decoded else {
+            let is_incomplete = available.len() < unread.min(MAX_FIELD_HEADER_BYTES);
+            return if is_incomplete { Ok(None) } else { Err(JsonEncodeError("a field is malformed")) };
+        };
+        let bytes = available.len() - rest.len();
+
+        let mut fields = SCHEMAS.get(schema.0).copied().unwrap_or_default().iter();
+        let field =
+            fields.find(|field| field.number == number).ok_or(JsonEncodeError("a field is unknown"))?;
+
+        // The wire type must match the schema, and the payload must fit into the message.
+        let (expected_type, payload_bytes) = match field.kind {
+            Kind::String | Kind::Bytes | Kind::Message(_) => {
+                (WireType::LengthDelimited, usize::try_from(varint).unwrap_or(usize::MAX))
+            }
+            Kind::Bool | Kind::Uint32 | Kind::Int64 | Kind::Uint64 | Kind::Enum(_) => (WireType::Varint, 0),
+        };
+        if wire_type != expected_type || payload_bytes > unread - bytes {
+            return Err(JsonEncodeError("a field has the wrong type or length"));
+        }
+        Ok(Some(Self { field, varint, bytes, payload_bytes }))
+    }
+}
+
 /// Converts one message, which may arrive in pieces of any size.
 #[derive(Debug)]
 pub(crate) struct Transcoder {
@@ -124,68 +167,41 @@ impl Transcoder {
     /// input.
     fn convert_field(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Result<bool, JsonEncodeError> {
         let Some(message) = self.open.last_mut() else { return Ok(false) };
-
-        // A field starts with its key and a varint, which is either the value or its length.
-        let in_message = self.remaining - message.end;
-        let mut rest = input.get(..in_message).unwrap_or(input);
-        let available = rest.len();
-        let header = decode_key(&mut rest).and_then(|key| Ok((key, decode_varint(&mut rest)?)));
-        let Ok(((number, wire_type), value)) = header else {
-            let is_incomplete = available < in_message.min(MAX_FIELD_HEADER_BYTES);
-            return if is_incomplete { Ok(false) } else { Err(JsonEncodeError("a field is malformed")) };
+        let Some(header) = FieldHeader::read(input, message.schema, self.remaining - message.end)? else {
+            return Ok(false);
         };
+        let FieldHeader { field, varint, payload_bytes, .. } = header;
 
-        let mut fields = SCHEMAS.get(message.schema.0).copied().unwrap_or_default().iter();
-        let field =
-            fields.find(|field| field.number == number).ok_or(JsonEncodeError("a field is unknown"))?;
-
-        // The wire type must match the schema, and the length must fit into the enclosing message. A string is
-        // converted only once it is complete.
-        let mut consumed = available - rest.len();
-        let length = usize::try_from(value).ok().filter(|length| *length <= in_message - consumed);
-        let length = match (field.kind, wire_type, length) {
-            (Kind::String, WireType::LengthDelimited, Some(length)) if length > rest.len() => {
-                return Ok(false);
-            }
-            (Kind::String | Kind::Bytes | Kind::Message(_), WireType::LengthDelimited, Some(length)) => {
-                length
-            }
-            (Kind::Bool | Kind::Uint32 | Kind::Int64 | Kind::Uint64 | Kind::Enum(_), WireType::Varint, _) => {
-                0
-            }
-            _ => return Err(JsonEncodeError("a field has the wrong type or length")),
-        };
-
+        // A string is converted only once it is complete.
+        if matches!(field.kind, Kind::String) && input.len() < header.bytes + payload_bytes {
+            return Ok(false);
+        }
         message.begin_value(field, out);
+        self.consume(input, header.bytes);
+
         // Writing to a vector cannot fail.
         match field.kind {
-            Kind::Bool => drop(write!(out, "{}", value != 0)),
-            Kind::Uint32 => drop(write!(out, "{value}")),
-            Kind::Int64 => write_quoted(value.cast_signed(), out),
-            Kind::Uint64 => write_quoted(value, out),
+            Kind::Bool => drop(write!(out, "{}", varint != 0)),
+            Kind::Uint32 => drop(write!(out, "{varint}")),
+            Kind::Int64 => write_quoted(varint.cast_signed(), out),
+            Kind::Uint64 => write_quoted(varint, out),
             Kind::Enum(names) => {
-                let name = names.iter().find(|(number, _)| *number == value);
+                let name = names.iter().find(|(number, _)| *number == varint);
                 drop(write!(out, "\"{}\"", name.ok_or(JsonEncodeError("an enum value is unknown"))?.1));
             }
             Kind::String => {
-                let text = rest.get(..length).and_then(|text| std::str::from_utf8(text).ok());
-                drop(serde_json::to_writer(out, text.ok_or(JsonEncodeError("a string is not UTF-8"))?));
-                consumed += length;
+                let text = std::str::from_utf8(self.consume(input, payload_bytes));
+                drop(serde_json::to_writer(out, text.map_err(|_| JsonEncodeError("a string is not UTF-8"))?));
             }
             Kind::Bytes => {
                 out.push(b'"');
-                self.value = Some(length);
+                self.value = Some(payload_bytes);
             }
             Kind::Message(schema) => {
                 out.push(b'{');
-                self.open.push(OpenMessage {
-                    schema,
-                    end: self.remaining - consumed - length,
-                    last_field: None,
-                });
+                self.open.push(OpenMessage { schema, end: self.remaining - payload_bytes, last_field: None });
             }
         }
-        self.consume(input, consumed);
         Ok(true)
     }
 

@@ -369,7 +369,7 @@ async fn serve_connection(
     };
 
     let mut stalled = pin!(handler.connection.abandoned());
-    if !serve_requests(socket, &handler, options, &mut phase, stalled.as_mut()).await {
+    if serve_requests(socket, &handler, options, &mut phase, stalled.as_mut()).await == Ending::Aborted {
         return;
     }
 
@@ -393,15 +393,23 @@ fn log_stalled(remote: Option<SocketAddr>) {
     );
 }
 
-/// Passes the HTTP requests on `socket` to `handler`. Returns `true` once they have ended in order, and `false` if the
-/// connection has failed or must be closed. `stalled` completes when the client has stopped reading.
+/// How the HTTP requests of a connection have ended.
+#[derive(PartialEq, Eq)]
+enum Ending {
+    /// All are complete. The last may have been a WebSocket handshake.
+    Complete,
+    /// The connection has failed or must be closed.
+    Aborted,
+}
+
+/// Passes the HTTP requests on `socket` to `handler`. `stalled` completes when the client has stopped reading.
 async fn serve_requests(
     socket: CountingSocket,
     handler: &RequestHandler,
     options: &ServerOptions,
     phase: &mut watch::Receiver<Phase>,
     mut stalled: Pin<&mut impl Future<Output = ()>>,
-) -> bool {
+) -> Ending {
     let RequestHandler { conn_state, connection, counts, .. } = handler;
     let remote = handler.client.addr;
     let service = service_fn(|request: hyper::Request<Incoming>| handler.handle(request));
@@ -423,25 +431,25 @@ async fn serve_requests(
             result = poll_with_budget => {
                 if let Err(error) = result {
                     tracing::debug!(?remote, error, "connection failed");
-                    return false;
+                    return Ending::Aborted;
                 }
-                return true;
+                return Ending::Complete;
             }
             () = handshake_timer.as_mut(), if awaiting_preface => {
                 if counts.received.load(Ordering::Relaxed) < PREFACE_BYTES {
                     tracing::debug!(?remote, "closed connection: no request within the handshake timeout");
-                    return false;
+                    return Ending::Aborted;
                 }
                 awaiting_preface = false;
             }
             () = stalled.as_mut() => {
                 log_stalled(remote);
-                return false;
+                return Ending::Aborted;
             }
             () = connection.drain_requested() => serving.as_mut().graceful_shutdown(),
             changed = phase.changed() => {
                 if changed.is_err() || *phase.borrow() == Phase::Closed {
-                    return false;
+                    return Ending::Aborted;
                 }
                 serving.as_mut().graceful_shutdown();
             }

@@ -161,6 +161,12 @@ struct QueuePosition {
 }
 
 impl QueuePosition {
+    /// Joins the queue by writing the waiter's key. A waiter without a lease is granted one, which is revoked again
+    /// if joining fails.
+    ///
+    /// # Errors
+    /// Those of the permission check, the grant and the write. A failed grant takes precedence, because it causes
+    /// the write to fail.
     async fn enqueue(caller: &Caller, waiter: LockWaiter) -> Result<Self, Error> {
         let LockWaiter { name, lease, value, lost_message } = waiter;
         // A slice would keep the whole request in memory during the wait.
@@ -181,22 +187,27 @@ impl QueuePosition {
             is_in_doubt.fetch_or(matches!(granted, Err(Error::Unknown { .. })), Ordering::Relaxed);
             granted
         };
+        let (granted, written) = tokio::join!(biased; until_known(grant), write());
 
-        let enqueued = match tokio::join!(biased; until_known(grant), write()) {
-            (_, Ok(position)) => Ok(position),
-            // If the lease already exists, an earlier attempt granted it.
-            (Ok(_) | Err(Error::LeaseExists { .. }), Err(Error::LeaseNotFound { .. })) => write().await,
-            (Ok(_) | Err(Error::LeaseExists { .. }), Err(error)) => Err(error),
-            (Err(error), Err(_)) if is_in_doubt.load(Ordering::Relaxed) => Err(error),
-            // No lease was granted, so no key was written.
-            (Err(error), Err(_)) => return Err(error),
+        // If the lease already exists, an earlier attempt granted it.
+        let is_granted = matches!(granted, Ok(_) | Err(Error::LeaseExists { .. }));
+        let error = match written {
+            Ok(position) => return Ok(position),
+            // The write has overtaken the grant.
+            Err(Error::LeaseNotFound { .. }) if is_granted => match write().await {
+                Ok(position) => return Ok(position),
+                Err(error) => error,
+            },
+            Err(error) if is_granted => error,
+            Err(error) => granted.err().unwrap_or(error),
         };
 
-        if enqueued.is_err() {
-            // Revoking the lease also deletes the key, in case it was written.
+        // Revoking the lease also deletes the key, in case it was written.
+        let may_be_granted = is_granted || is_in_doubt.load(Ordering::Relaxed);
+        if may_be_granted {
             let _ = caller.lease_revoke(lease).await;
         }
-        enqueued
+        Err(error)
     }
 
     /// Creates the key, or joins the one that an earlier request with the same lease created.

@@ -76,58 +76,81 @@ pub(super) async fn select_cluster(
     Err(ambiguity_error(&all, args, location).await)
 }
 
-/// Selects a cluster if that is unambiguous. A `running` cluster's own history is preferred, unless it may
-/// have been bootstrapped by mistake in place of a lost cluster.
+/// Selects a cluster if that is unambiguous.
+///
+/// For example, B was restored from A, and C was later bootstrapped on empty disks after B was lost. The heads are B
+/// and C, with the lineages B, A and C. Without C, any point is found in the lineage of B. With C, a point is found
+/// only if exactly one of the lineages covers it, so the newest state is ambiguous.
 async fn select_unambiguous<'a>(
     all: &'a [Candidate],
     running: Option<&str>,
     until: Until,
 ) -> Option<&'a Candidate> {
+    // A head is a cluster that no other supersedes.
     let superseded: BTreeSet<_> = all.iter().flat_map(|it| it.superseded(all)).map(Candidate::id).collect();
-    // Of two timelines with one id, the unconfirmed one counts as a different cluster.
-    let is_fork = |it: &Candidate| {
-        all.iter().any(|other| other.archive.has_same_cluster_id(it.id()) && other.replaces(it))
-    };
+    let heads: Vec<_> = all.iter().filter(|it| !superseded.contains(it.id())).collect();
 
-    // Prefer the running cluster, unless a cluster without a successor ended before it began.
-    let is_running = |it: &&Candidate| {
-        running.is_some_and(|running| it.archive.has_same_cluster_id(running)) && !is_fork(it)
-    };
+    if let Some(running) = running
+        && let Some(chosen) = select_from_running(all, &heads, running, until).await
+    {
+        return Some(chosen);
+    }
+    match heads[..] {
+        [head] => select_from_only_lineage(all, head, until).await,
+        _ => select_among_lineages(all, &heads, until).await,
+    }
+}
+
+/// Selects from the lineage of the cluster with the ID `running`, if that covers the requested point.
+async fn select_from_running<'a>(
+    all: &'a [Candidate],
+    heads: &[&Candidate],
+    running: &str,
+    until: Until,
+) -> Option<&'a Candidate> {
+    let is_running = |it: &&Candidate| it.archive.has_same_cluster_id(running) && !it.is_fork(all);
     let same_id: Vec<_> = all.iter().filter(is_running).collect();
-    if let [running] = same_id[..] {
-        let lineage = running.lineage(all);
-        let is_lost = |other: &&Candidate| {
-            !superseded.contains(other.id()) && other.end.time_ms <= running.begin.time_ms
-        };
-        if !all.iter().any(|other| is_lost(&other))
-            && let Some(chosen) = covering(&lineage, until)
-            && chosen.covers(until).await
-        {
-            return Some(chosen);
-        }
+    let [running] = same_id[..] else { return None };
+
+    // It may have been bootstrapped by mistake in place of a lost cluster, which ended before it began.
+    if heads.iter().any(|head| head.end.time_ms <= running.begin.time_ms) {
+        return None;
     }
 
-    // Otherwise start from the clusters that nothing supersedes. If there is only one, use its lineage.
-    let last: Vec<_> = all.iter().filter(|it| !superseded.contains(it.id())).collect();
-    if let [last] = last[..] {
-        let chosen = covering(&last.lineage(all), until)?;
-        if chosen.covers(until).await {
-            return Some(chosen);
-        }
-        // Another timeline with the same id may reach back to before the fork.
-        for other in all.iter().filter(|it| is_fork(it)) {
-            if other.covers(until).await {
-                return None;
-            }
-        }
+    let chosen = covering(&running.lineage(all), until)?;
+    chosen.covers(until).await.then_some(chosen)
+}
+
+/// Selects from the lineage of the only `head`. If no cluster covers the requested point, the restore reports that.
+async fn select_from_only_lineage<'a>(
+    all: &'a [Candidate],
+    head: &'a Candidate,
+    until: Until,
+) -> Option<&'a Candidate> {
+    let chosen = covering(&head.lineage(all), until)?;
+    if chosen.covers(until).await {
         return Some(chosen);
     }
 
-    // Of several lineages, exactly one must cover the requested point.
+    // Another timeline with the same id may reach back to before the fork.
+    for fork in all.iter().filter(|it| it.is_fork(all)) {
+        if fork.covers(until).await {
+            return None;
+        }
+    }
+    Some(chosen)
+}
+
+/// Selects from the lineages of several `heads`, if exactly one of them covers the requested point.
+async fn select_among_lineages<'a>(
+    all: &'a [Candidate],
+    heads: &[&'a Candidate],
+    until: Until,
+) -> Option<&'a Candidate> {
     let mut found = Vec::new();
-    for last in last {
+    for head in heads {
         // Overlapping clusters within one lineage are ambiguous too.
-        let chosen = covering(&last.lineage(all), until)?;
+        let chosen = covering(&head.lineage(all), until)?;
         if until != Until::Newest && chosen.covers(until).await {
             found.push(chosen);
         }
@@ -170,6 +193,12 @@ impl Candidate {
         let is_fork = |it: &&Self| self.archive.has_same_cluster_id(it.id()) && self.replaces(it);
         superseded.extend(all.iter().filter(is_fork));
         superseded
+    }
+
+    /// Returns whether another timeline with the same cluster id was confirmed over this one, which then counts as a
+    /// different cluster.
+    fn is_fork(&self, all: &[Self]) -> bool {
+        all.iter().any(|other| other.archive.has_same_cluster_id(self.id()) && other.replaces(self))
     }
 
     /// Returns whether this cluster claims to replace `other`.
