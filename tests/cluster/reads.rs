@@ -1,5 +1,7 @@
 //! Tests that any node serves any request, and that linearizable reads are never stale.
 
+use std::io::ErrorKind;
+
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -114,24 +116,41 @@ async fn long_reads_time_out_without_blocking_short_reads() {
     let all = json!({"get": {"prefix": "", "count_only": true}});
     let exist = json!({"prefix": "", "target": "version", "relation": ">", "number": 0});
     let counts = json!({"compare": vec![exist; 128], "then": vec![all; 128]});
-    // Clients that disconnect before the response must leave no work behind.
     let body = counts.to_string();
     let request =
         format!("POST /v1/txn HTTP/1.1\r\nHost: {addr}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let start_long_read = async || {
+        let mut connection = TcpStream::connect(addr).await.unwrap();
+        connection.write_all(request.as_bytes()).await.unwrap();
+        connection
+    };
+
+    // Clients that disconnect before the response must leave no work behind.
     for _ in 0..32 {
-        TcpStream::connect(addr).await.unwrap().write_all(request.as_bytes()).await.unwrap();
+        drop(start_long_read().await);
+    }
+
+    // These have no deadline. They are running by the time that a later one has timed out.
+    let mut long_reads = Vec::new();
+    for _ in 0..8 {
+        long_reads.push(start_long_read().await);
     }
     let deadline = [("x-kvorum-timeout-ms", "300")];
-    let long = async {
-        cluster.http.call("POST", addr, "/v1/txn", &deadline, body.clone()).await.error(504, "timeout")
-    };
-    let short = async {
-        for _ in 0..20 {
-            let listed = cluster.http.call("GET", addr, "/v1/kv?prefix=key%20000000", &[], "").await;
-            assert_eq!(listed.ok().json()["items"].as_array().unwrap().len(), 10);
-        }
-    };
-    tokio::join!(long, short);
+    cluster.http.call("POST", addr, "/v1/txn", &deadline, body).await.error(504, "timeout");
+
+    // The short reads finish before any long one.
+    for _ in 0..20 {
+        let listed = cluster.http.call("GET", addr, "/v1/kv?prefix=key%20000000", &[], "").await;
+        assert_eq!(listed.ok().json()["items"].as_array().unwrap().len(), 10);
+    }
+    for connection in long_reads {
+        let response = connection.into_std().unwrap().peek(&mut [0]);
+        assert_eq!(
+            response.map_err(|error| error.kind()),
+            Err(ErrorKind::WouldBlock),
+            "a long read ended first"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -108,8 +108,9 @@ async fn learner_is_promoted_after_cli_exit_and_failover() {
     cluster.converge().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn promotion_waits_for_a_voter_only_if_it_would_raise_the_quorum() {
+/// Returns a cluster of three voters, its leader, and a voter that is down. Node 4 awaits its promotion, which would
+/// raise the quorum to three.
+async fn cluster_with_blocked_promotion() -> (TestCluster, NodeId, NodeId) {
     let mut cluster = Builder::new().bootstrap(3).await;
     let leader = cluster.leader().await;
     let down = cluster.other_than(leader);
@@ -117,31 +118,55 @@ async fn promotion_waits_for_a_voter_only_if_it_would_raise_the_quorum() {
     cluster.add_node(4).await;
     let body = json!({ "addr": cluster.addr(4), "promote": true });
     cluster.http.post(cluster.addr(leader), "/v1/members", &body).await.error(409, "no_quorum");
+    (cluster, leader, down)
+}
 
-    // The intent does not depend on the learner's data directory.
-    cluster.node(4).kill();
-    std::fs::remove_dir_all(cluster.node(4).data_dir()).unwrap();
-    cluster.node(4).start().await;
-    eventually("the learner has caught up, and is not ready", async || {
-        let response = cluster.http.get(cluster.addr(4), "/ready").await;
-        if response.status == 200 {
-            // A stalled machine has missed the ten seconds for which that lasts.
-            cluster.node(4).kill();
-            cluster.node(4).start().await;
-        }
-        let response = response.text();
-        if response.contains("waiting for its promotion") { Ok(()) } else { Err(response) }
-    })
-    .await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn promotion_waits_for_a_voter_if_it_would_raise_the_quorum() {
+    let (mut cluster, leader, down) = cluster_with_blocked_promotion().await;
     let advice = cluster.members(leader).await.advice;
     assert!(advice.iter().any(|it| it.code == "awaiting_promotion" && it.node_id == Some(4)), "{advice:?}");
+
     cluster.node(down).start().await;
     wait_for_voters(&cluster, leader, &[], &[1, 2, 3, 4]).await;
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn promotion_does_not_wait_for_a_voter_if_the_quorum_stays() {
+    let mut cluster = Builder::new().bootstrap(4).await;
+    let leader = cluster.leader().await;
+    let down = cluster.other_than(leader);
     cluster.node(down).kill();
+
     cluster.options_mut().join = Some(vec![cluster.addr(leader).to_owned()]);
     cluster.add_node(5).await;
     wait_for_voters(&cluster, leader, &[], &[1, 2, 3, 4, 5]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn promotion_is_still_awaited_after_the_learner_lost_its_data_directory() {
+    let (mut cluster, leader, down) = cluster_with_blocked_promotion().await;
+    cluster.node(4).kill();
+    std::fs::remove_dir_all(cluster.node(4).data_dir()).unwrap();
+
+    // The learner withholds its readiness for ten seconds after it has started, which a stalled machine can miss.
+    for starts in 1.. {
+        cluster.node(4).start().await;
+        let is_waiting = eventually("the learner has caught up", async || {
+            let response = cluster.http.get(cluster.addr(4), "/ready").await;
+            let is_waiting = response.text().contains("waiting for its promotion");
+            if is_waiting || response.status == 200 { Ok(is_waiting) } else { Err(response.text()) }
+        })
+        .await;
+        if is_waiting {
+            break;
+        }
+        assert!(starts < 5, "the learner is ready without waiting for its promotion");
+        cluster.node(4).kill();
+    }
+
+    cluster.node(down).start().await;
+    wait_for_voters(&cluster, leader, &[], &[1, 2, 3, 4]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -183,9 +183,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keep_alive_of_expired_lease_is_not_found() {
-        let (_node, client) = node([Step::error(404, "lease_not_found")]).await;
-        let outcome = client.lease_keep_alive(7).await.unwrap_err();
-        assert_eq!(outcome.code(), "lease_not_found");
+    async fn keep_alive_is_retried_after_a_lost_response_but_not_after_expiry() {
+        let renewed = Step::reply(200, r#"{"revision":5,"id":7,"ttl":30}"#);
+        let (node, client) = node([Step::Close, Step::error(404, "lease_not_found"), renewed]).await;
+        let error = client.lease_keep_alive(7).await.unwrap_err();
+        assert_eq!(error.code(), "lease_not_found");
+        assert_eq!(sent(&node), ["POST /v1/leases/7/keep-alive "; 2]);
     }
 }
