@@ -125,8 +125,17 @@ fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
     usage::parse(words.to_vec()).map_err(|error| explain_parse_error(words, error))
 }
 
-/// Replaces Clap's `error` with a more helpful one if a flag in `words` belongs to etcd or etcdctl.
+/// Replaces Clap's `error` with a more helpful one if `words` try to start a node with the wrong command, or have
+/// a flag of etcd or etcdctl.
 fn explain_parse_error(words: &[OsString], error: clap::Error) -> clap::Error {
+    if words.get(1).is_some_and(|command| command == "start") {
+        let hint = "use `kvorum serve` to run a node, or `kvorum local` for a cluster on this machine";
+        return clap::Error::raw(
+            ErrorKind::InvalidSubcommand,
+            format!("there is no command `start`\nhint: {hint}\n"),
+        );
+    }
+
     let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let flag = text(ContextKind::InvalidArg);
     let suggested = text(ContextKind::SuggestedArg);
@@ -148,6 +157,9 @@ fn explain_parse_error(words: &[OsString], error: clap::Error) -> clap::Error {
         }
         _ if words.get(1).is_some_and(|it| it == "serve") && is_etcds && !is_similar => {
             (&*flag, "`kvorum etcd` takes etcd's flags; `kvorum serve --help` lists its own")
+        }
+        _ if is_etcds && words.get(1).is_some_and(|it| it.to_string_lossy().starts_with(&flag)) => {
+            (&*flag, "put `kvorum etcd` before etcd's flags, or use `kvorum serve` with Kvorum's own")
         }
         _ => return error,
     };
@@ -546,10 +558,13 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_etcd_get_a_hint() {
+    fn flags_of_etcd_and_wrong_ways_to_start_a_node_get_a_hint() {
         for (line, hint) in [
             ("serve --listen-client-urls http://a:1", "`kvorum etcd`"),
             ("serve --data-dir d --initial-cluster=a", "`kvorum etcd`"),
+            ("--data-dir x --name a", "put `kvorum etcd` before"),
+            ("--json get a --name b", "unexpected argument '--name'"),
+            ("start", "`kvorum serve`"),
             ("member add four --endpoints a:1 --peer-urls=http://a:1", "`kvorum member add ID"),
             ("--json member add --learner four", "`etcdctl member add`"),
             ("member update 8e9e --peer-urls http://a:1", "`kvorum member update ID"),

@@ -56,7 +56,16 @@ Deleting several keys at once prints the command that undoes it, on standard err
 An empty prefix matches every key: that asks for confirmation, or needs --yes without a terminal."
 );
 
-const PREFIX_HINT: &str = "add --prefix for all keys that start with this text";
+/// Returns a hint if `key`, which does not exist, was probably meant to select several keys.
+fn prefix_hint(key: &[u8]) -> Option<&'static str> {
+    match key.last()? {
+        b'/' => Some("add --prefix for all keys that start with this text"),
+        b'*' => {
+            Some("`*` is not a wildcard; remove it, and add --prefix for all keys that start with the rest")
+        }
+        _ => None,
+    }
+}
 
 /// Arguments of `put`.
 #[derive(Debug, Args)]
@@ -232,7 +241,8 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let at = args.revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default();
         let message = format!("key \"{}\" does not exist{at}", escape(&key));
         let failure = Failure::new(Exit::NotFound, ErrorCode::NotFound, message);
-        return Err(if key.ends_with(b"/") { failure.hint(PREFIX_HINT) } else { failure });
+        let Some(hint) = prefix_hint(&key) else { return Err(failure) };
+        return Err(failure.hint(hint));
     };
 
     // A value that is written to a file is not printed too.
@@ -316,9 +326,13 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     )?;
 
     // Help with the two likely mistakes: a forgotten `--prefix`, and a prefix that matched too much.
-    if deleted == 0 && !args.prefix && key.ends_with(b"/") && !io.is_json() {
+    if deleted == 0
+        && !args.prefix
+        && !io.is_json()
+        && let Some(hint) = prefix_hint(&key)
+    {
         io.out.flush()?;
-        io.notice(&format!("hint: {PREFIX_HINT}"));
+        io.notice(&format!("hint: {hint}"));
     }
     if deleted > 1 && !args.chunked {
         undo_options.print_undo_hint(&key, first_revision.unwrap_or(revision)..=revision, false, io)

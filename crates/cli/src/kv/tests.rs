@@ -302,7 +302,7 @@ async fn put_without_a_value_leaves_standard_input_unread() {
 }
 
 #[tokio::test]
-async fn missing_key_that_ends_in_a_slash_suggests_the_prefix_option() {
+async fn missing_key_that_ends_in_a_slash_or_an_asterisk_suggests_the_prefix_option() {
     let node = MockServer::start(|request| {
         if request.method == "GET" {
             Step::error(404, "not_found")
@@ -311,9 +311,10 @@ async fn missing_key_that_ends_in_a_slash_suggests_the_prefix_option() {
         }
     })
     .await;
-    for line in [["get", "a/"], ["get", "a"], ["del", "a/"], ["del", "a"]] {
+    for line in [["get", "a/"], ["get", "a/*"], ["get", "a"], ["del", "a/"], ["del", "a*"], ["del", "a"]] {
         let mut captured = Captured::default();
         captured.run(&node, &line).await;
-        assert_eq!(captured.err().contains("--prefix"), line[1] == "a/", "{}", captured.err());
+        assert_eq!(captured.err().contains("--prefix"), line[1] != "a", "{}", captured.err());
+        assert_eq!(captured.err().contains("wildcard"), line[1].ends_with('*'), "{}", captured.err());
     }
 }
