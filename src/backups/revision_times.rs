@@ -299,6 +299,7 @@ fn encode(out: &mut Vec<u8>, sample: &Sample) {
     out.extend_from_slice(&sample.revision.to_le_bytes());
     out.extend_from_slice(&sample.auth_version.to_le_bytes());
     out.extend_from_slice(&sample.current_ms.to_le_bytes());
+    debug_assert!(start <= out.len());
     let sum = crc32c::crc32c(out.get(start..).unwrap_or_default());
     out.extend_from_slice(&sum.to_le_bytes());
 }

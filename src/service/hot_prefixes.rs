@@ -160,6 +160,7 @@ fn for_each_txn_key(txn: &Txn, visit: &mut impl FnMut(bool, &[u8])) {
 fn prefix_of(key: &[u8]) -> &[u8] {
     let slashes = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
     let end = slashes.take(2).last().map_or(0, |(at, _)| at + 1);
+    debug_assert!(end <= key.len());
     key.get(..end.min(MAX_PREFIX_BYTES)).unwrap_or_default()
 }
 

@@ -202,8 +202,7 @@ impl Decryptor {
 
     /// Detects the encoding, and parses the header once it is complete.
     fn read_header(&mut self) -> Result<Encoding, ContentError> {
-        let prefix_len = self.buffer.len().min(MAGIC.len());
-        if !MAGIC.starts_with(self.buffer.get(..prefix_len).unwrap_or_default()) {
+        if !MAGIC.starts_with(self.buffer.get(..MAGIC.len()).unwrap_or(&self.buffer)) {
             return self.accept_plaintext();
         }
         if self.buffer.len() < HEADER_BYTES {
@@ -211,6 +210,7 @@ impl Decryptor {
         }
 
         let header = self.buffer.split_to(HEADER_BYTES);
+        debug_assert!(MAGIC.len() <= header.len());
         let mut rest = header.get(MAGIC.len()..).unwrap_or_default();
         let found = u32::from_le_bytes(take_array(&mut rest));
         if found != FORMAT {

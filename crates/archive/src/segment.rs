@@ -116,6 +116,7 @@ impl Segment {
     /// `ContentError::Corrupt` if it fails verification or has a newer format.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, String), ContentError> {
         let preamble = Preamble::read(bytes)?.ok_or_else(|| ContentError::corrupt("it is truncated"))?;
+        debug_assert!(preamble.bytes <= bytes.len());
         let frame = bytes.get(preamble.bytes..).unwrap_or_default();
         if frame.len() as u64 != preamble.frame_bytes {
             return Err(ContentError::corrupt("its length does not match its header"));
@@ -172,6 +173,7 @@ impl Preamble {
 
         // Verify the checksum before interpreting the header.
         let covered = START_BYTES + length + ENTRY_INFO_BYTES;
+        debug_assert!(covered <= bytes.len());
         if sha256(bytes.get(..covered).unwrap_or_default()) != checksum {
             return Err(ContentError::corrupt("checksum mismatch in its header"));
         }

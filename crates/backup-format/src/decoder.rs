@@ -194,6 +194,7 @@ impl Decoder {
             }
             Expected::Header => {
                 let (at, part) = self.take_verified_part()?;
+                debug_assert!(START_BYTES <= part.len());
                 let json = part.get(START_BYTES..).unwrap_or_default();
                 let header =
                     serde_json::from_slice(json).map_err(|_| corrupt(at, "its header is malformed"))?;
@@ -240,6 +241,7 @@ impl Decoder {
     fn entry(&mut self, at: u64, part: &[u8]) -> Result<Part, FormatError> {
         let (name, size) = part.split_last_chunk::<SIZE_BYTES>().expect("an entry ends with a size");
         let size = u64::from_le_bytes(*size);
+        debug_assert!(LENGTH_BYTES <= name.len());
         let name = name.get(LENGTH_BYTES..).unwrap_or_default();
         if name.is_empty() {
             if size != self.files {

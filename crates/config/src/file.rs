@@ -45,6 +45,7 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
 
 /// Converts an error at a byte offset of `text`, the contents of `path`, into one that names the line and key.
 fn locate_error(path: &Path, text: &str, (start, message): ParseError) -> ConfigError {
+    debug_assert!(text.is_char_boundary(start));
     let line = 1 + text.get(..start).unwrap_or_default().matches('\n').count();
     // The list of all options would bury the unknown key.
     let reason = match message.split_once(", expected one of") {

@@ -94,6 +94,7 @@ impl Level {
 
     fn first_key(&self) -> &[u8] {
         let bytes = self.elements.first().map_or(0, |first| first.key_bytes as usize);
+        debug_assert!(bytes <= self.data.len());
         self.data.get(..bytes).unwrap_or_default()
     }
 

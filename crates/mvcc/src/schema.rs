@@ -273,6 +273,7 @@ pub(super) fn value_key(revision: i64, key: &[u8]) -> Vec<u8> {
 
 /// Returns the client's key within a [`value_key`].
 pub(super) fn key_of_value(value_key: &[u8]) -> &[u8] {
+    debug_assert!(size_of::<i64>() <= value_key.len());
     value_key.get(size_of::<i64>()..).unwrap_or_default()
 }
 
@@ -435,6 +436,7 @@ fn escape_with_end(out: &mut Vec<u8>, key: &[u8], end: u8) {
         let (before, after) = rest.split_at(zero);
         out.extend_from_slice(before);
         out.extend_from_slice(&[ESCAPE, ESCAPED_ZERO]);
+        debug_assert!(!after.is_empty());
         rest = after.get(1..).unwrap_or_default();
     }
     out.extend_from_slice(rest);

@@ -214,6 +214,7 @@ impl Acceptor {
         let mut first = [0; FIRST_BYTES];
         let Ok(seen @ 1..) = stream.peek(&mut first).await else { return Ok(None) };
         if first.first() != Some(&HANDSHAKE) {
+            debug_assert!(seen <= first.len());
             return self.accept_plain_text(stream, first.get(..seen).unwrap_or_default()).await;
         }
 

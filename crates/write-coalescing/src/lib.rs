@@ -51,6 +51,7 @@ impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
     /// it is empty.
     fn poll_send(&mut self, context: &mut Context<'_>, more: &[u8]) -> Poll<io::Result<usize>> {
         loop {
+            debug_assert!(self.sent <= self.buffered.len());
             let buffered = self.buffered.get(self.sent..).unwrap_or_default();
             if buffered.is_empty() {
                 self.buffered.clear();

@@ -136,6 +136,7 @@ impl AuthorityRewriter {
                 };
 
                 let passed = self.parser.scan(new, headers_budget, &mut self.memory);
+                debug_assert!(passed <= new.len());
                 self.buffered.extend_from_slice(new.get(passed..).unwrap_or_default());
                 buffer.set_filled(before + passed);
                 if passed > 0 {
@@ -186,6 +187,7 @@ impl FrameParser {
                     // Anything but the HTTP/2 preface ends the parsing.
                     let now = rest.len().min(*remaining);
                     let (part, tail) = rest.split_at_mut(now);
+                    debug_assert!(*remaining <= PREFACE.len());
                     let expected = PREFACE.get(PREFACE.len() - *remaining..).unwrap_or_default();
                     if !expected.starts_with(part) {
                         *self = Self::None;

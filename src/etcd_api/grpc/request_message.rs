@@ -82,6 +82,7 @@ pub(super) async fn read_message(body: Body, limits: MessageLimits) -> Result<By
         charge(message.len())?;
     }
     if is_txn {
+        debug_assert!(PREFIX_BYTES <= message.len());
         let operations = operations_in_txn(message.get(PREFIX_BYTES..).unwrap_or_default());
         if !bytes.grow(operations.saturating_mul(OPERATION_OVERHEAD_BYTES)) {
             return Err(bytes.reject(operations));

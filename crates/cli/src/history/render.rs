@@ -174,6 +174,7 @@ pub(super) fn render_value(value: &[u8], other: &[u8]) -> String {
     while !text.is_char_boundary(start) {
         start -= 1;
     }
+    debug_assert!(text.is_char_boundary(start));
     let excerpt: String = text.get(start..).unwrap_or_default().chars().take(MAX_VALUE_CHARS).collect();
     let before = if start > 0 { "…" } else { "" };
     let after = if start + excerpt.len() < text.len() { "…" } else { "" };

@@ -212,7 +212,7 @@ fn tail(path: &Path, start: u64) -> std::io::Result<String> {
     file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<_> = text.lines().collect();
-    let shown = lines.get(lines.len().saturating_sub(TAIL_LINES)..).unwrap_or_default();
+    let shown = lines.rchunks(TAIL_LINES).next().unwrap_or_default();
     Ok(if shown.is_empty() { "(the log is empty)".to_owned() } else { shown.join("\n") })
 }
 

@@ -24,7 +24,9 @@ impl ConfigText {
     /// hold a secret.
     pub(super) fn parse(text: &str, path: &Path) -> Result<Self, Failure> {
         text.parse().map(Self).map_err(|error| {
-            let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
+            let start = error.span().map_or(0, |span| span.start);
+            debug_assert!(text.is_char_boundary(start));
+            let before = text.get(..start).unwrap_or_default();
             let line = 1 + before.matches('\n').count();
             let message = format!("{}, line {line}: {}", path.display(), error.message());
             Failure::failed(ERROR_CODE, message).hint("correct the file, and run the command again")

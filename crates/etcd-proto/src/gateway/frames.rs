@@ -84,6 +84,7 @@ impl Responses {
                 ));
             }
             (message, Some(Prefix { length, .. })) => {
+                debug_assert!(PREFIX_BYTES <= input.len());
                 input = input.get(PREFIX_BYTES..).unwrap_or_default();
                 if self.method.server_streaming {
                     json.extend_from_slice(b"{\"result\":");

@@ -136,6 +136,7 @@ pub fn check_file(
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => return Err(file_error("reading", &path, &error)),
         };
+        debug_assert!(bytes <= chunk.len());
         checksum = crc32c::crc32c_append(checksum, chunk.get(..bytes).unwrap_or_default());
         read += bytes as u64;
         if progress(bytes as u64).is_break() {
