@@ -63,8 +63,9 @@ source "$ROOT/scripts/steps.sh"
 MORE='`.ci/run` adds the static checks, the other cluster tests, the simulation and the comparison with etcd.
 `./test.sh more` runs fault injection, random seeds, etcd clients, the console and packaging.'
 
-# Most tests wait on a disk or a timer, so run more threads than there are cores.
+# Most tests wait on a disk or a timer, so run more threads than there are cores, as far as memory allows.
 THREADS=$((4 * $(nproc)))
+if ((THREADS > BUILD_MEMORY_MIB / 400)); then THREADS=$((1 + BUILD_MEMORY_MIB / 400)); fi
 
 # use_seed SEED: seeds the property tests, and the tests that crash a store.
 use_seed() {
@@ -200,12 +201,12 @@ run_tests() {
     run_program "$ROOT" "$program" "${@:3}"
 }
 
-# Creates and prints a scratch directory for the server's unit tests, on tmpfs if 4 GiB are free there. They open
-# thousands of databases and only simulate power loss, so a real disk would double their run time for no benefit.
+# Creates and prints a scratch directory for the server's unit tests, on tmpfs if memory allows. They open thousands
+# of databases and only simulate power loss, so a real disk would double their run time for no benefit.
 make_scratch() {
     local free
     free=$(df --output=avail /dev/shm 2>/dev/null | tail -n 1) || free=0
-    if [[ -w /dev/shm ]] && ((free >= 4 << 20)); then mktemp -d -p /dev/shm; else mktemp -d; fi
+    if [[ -w /dev/shm ]] && ((free >= 4 << 20)) && ! saves_memory; then mktemp -d -p /dev/shm; else mktemp -d; fi
 }
 
 # ---- the short suite ----
@@ -261,7 +262,7 @@ cluster() {
 
 # Runs a script that reports a result for each of its parts.
 with_parts() {
-    SCENARIO_RESULTS=$PARTS ETCD_RESULTS=$PARTS "$@"
+    PART_RESULTS=$PARTS "$@"
 }
 
 mutants() {
@@ -583,6 +584,7 @@ case $PART in
 esac
 [[ $PART =~ ^(of|etcd|size)$ ]] || ((${#ARGUMENTS[@]} == 0)) || die "$PART takes no arguments; see ./test.sh --help"
 
+report_memory
 install_system_packages "${PACKAGES[@]}"
 require_cargo
 # shellcheck disable=SC2086  # a list of names

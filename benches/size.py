@@ -7,7 +7,7 @@ GB is the size of the store, 1 by default. The output is a Markdown table, which
 compare counts and bytes, never times, and a failed check does not stop the run.
 
 Each process runs in its own memory cgroup, and the script is skipped if it cannot create one. The data is in TMPDIR, or
-else in /var/tmp. SCENARIO_RESULTS may name a file that receives one line per step: result, seconds, name.
+else in /var/tmp. PART_RESULTS may name a file that receives one line per step: result, seconds, name.
 """
 
 import base64, hashlib, http.client, json, os, random, shutil, signal, socket, subprocess, sys  # noqa: E401
@@ -398,7 +398,7 @@ class Benchmark:
         result, cost = "FAILED" if self.failures else "ok", self.cost
         print(f"| {name} | {result} | {cost['wall']:.1f} | {cost['cpu']:.1f} | {cost['read'] / MB:,.0f} "
               f"| {cost['disk'] / MB:,.0f} | {details} |", flush=True)
-        report("SCENARIO_RESULTS", result, round(time.monotonic() - started), name)
+        report("PART_RESULTS", result, round(time.monotonic() - started), name)
         return [f"FAILED {name}: {failure}" for failure in self.failures]
 
     def run(self):

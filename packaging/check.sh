@@ -43,9 +43,9 @@ ACTIONLINT=$CACHE_DIR/actionlint-$ACTIONLINT_VERSION/actionlint
 
 # install_actionlint DIR: keeps only the one program, which does not depend on its location.
 install_actionlint() {
-    micromamba create --yes --quiet --root-prefix "$ETCD_WORK/mamba" --prefix "$ETCD_WORK/actionlint" \
+    micromamba create --yes --quiet --root-prefix "$WORK/mamba" --prefix "$WORK/actionlint" \
         --channel conda-forge "actionlint=$ACTIONLINT_VERSION" &&
-        cp "$ETCD_WORK/actionlint/bin/actionlint" "$1" && "$1/actionlint" -version
+        cp "$WORK/actionlint/bin/actionlint" "$1" && "$1/actionlint" -version
 }
 
 # An invalid workflow must fail, or the check proves nothing.
@@ -56,30 +56,30 @@ workflows_are_valid() {
 
 # ---- the release
 
-RELEASE=$ETCD_WORK/release PACKAGE='' UNPACKED=$ETCD_WORK/unpacked IMAGE=''
+RELEASE=$WORK/release PACKAGE='' UNPACKED=$WORK/unpacked IMAGE=''
 VERSION=$(locked_version kvorum)
 MAINTAINER='Release test <release@kvorum.example>'
 
 build_release() {
     "$PACKAGING/release.sh" --maintainer "$MAINTAINER" --binary "$BINARY" --fast "$RELEASE" 2>&1 |
-        tee "$ETCD_WORK/release.log" && PACKAGE=$(echo "$RELEASE"/*.deb) && dpkg-deb --extract "$PACKAGE" "$UNPACKED"
+        tee "$WORK/release.log" && PACKAGE=$(echo "$RELEASE"/*.deb) && dpkg-deb --extract "$PACKAGE" "$UNPACKED"
 }
 
 release_is_complete() {
     local files=("$RELEASE"/kvorum*)
     (cd "$RELEASE" && sha256sum --check SHA256SUMS) && ((${#files[@]} == $(wc -l <"$RELEASE/SHA256SUMS"))) &&
-        tar -xzf "$RELEASE"/*.tar.gz -C "$ETCD_WORK" && "$ETCD_WORK"/kvorum-*-linux-*/kvorum --version &&
+        tar -xzf "$RELEASE"/*.tar.gz -C "$WORK" && "$WORK"/kvorum-*-linux-*/kvorum --version &&
         [[ $(dpkg-deb --field "$PACKAGE" Maintainer) == "$MAINTAINER" ]] &&
         diff -r "$ROOT/docs/monitoring" "$UNPACKED/usr/share/kvorum/monitoring" &&
         [[ -f $UNPACKED$(grep -m 1 -oP 'runbook_url: file://\K[^#]+' "$ROOT/docs/monitoring/alerts.yml") ]] &&
-        { [[ $ARCH == aarch64 ]] || grep '^arm64 is skipped' "$ETCD_WORK/release.log"; } &&
-        ! "$PACKAGING/release.sh" --binary "$BINARY" "$ETCD_WORK/without-a-maintainer"
+        { [[ $ARCH == aarch64 ]] || grep '^arm64 is skipped' "$WORK/release.log"; } &&
+        ! "$PACKAGING/release.sh" --binary "$BINARY" "$WORK/without-a-maintainer"
 }
 
 # A link to the alert rules would dangle outside the checkout, which fails the comparison.
 chart_is_complete() {
-    mkdir "$ETCD_WORK/chart" && tar -xzf "$RELEASE/kvorum-$VERSION-chart.tgz" -C "$ETCD_WORK/chart" &&
-        diff -r "$PACKAGING/helm/kvorum" "$ETCD_WORK/chart/kvorum"
+    mkdir "$WORK/chart" && tar -xzf "$RELEASE/kvorum-$VERSION-chart.tgz" -C "$WORK/chart" &&
+        diff -r "$PACKAGING/helm/kvorum" "$WORK/chart/kvorum"
 }
 
 # sbom_lists KIND NAME...: succeeds if the SBOM lists each component with a version.
@@ -107,8 +107,8 @@ licenses_cover() {
 # A file without one of the crates must fail, or the check proves nothing.
 licenses_are_complete() {
     local licenses=$UNPACKED/usr/share/doc/kvorum/THIRD-PARTY-LICENSES
-    grep -v '^  ring ' "$licenses" >"$ETCD_WORK/incomplete-licenses"
-    licenses_cover "$licenses" && ! licenses_cover "$ETCD_WORK/incomplete-licenses" &&
+    grep -v '^  ring ' "$licenses" >"$WORK/incomplete-licenses"
+    licenses_cover "$licenses" && ! licenses_cover "$WORK/incomplete-licenses" &&
         grep '^NOTICE.txt of object_store' "$licenses" && grep 'The LevelDB Authors' "$licenses" &&
         grep 'Yann Collet' "$licenses" && grep 'Jason Evans' "$licenses" && grep 'The etcd Authors' "$licenses" &&
         grep '^ - highlight.js@' "$licenses"
@@ -138,7 +138,7 @@ blob() {
 # unpack_image KIND: extracts the root filesystem to $IMAGE/root, and the configuration to $IMAGE/config.
 unpack_image() {
     local manifest config layer
-    IMAGE=$ETCD_WORK/$1
+    IMAGE=$WORK/$1
     mkdir -p "$IMAGE/root" && tar -xf "$RELEASE/kvorum-$VERSION-$1-$ARCH.tar" -C "$IMAGE" &&
         manifest=$(blob '.manifests[0]' "$IMAGE/index.json") && config=$(blob .config "$manifest") &&
         layer=$(blob '.layers[0]' "$manifest") && tar -xzf "$layer" -C "$IMAGE/root" && cp "$config" "$IMAGE/config" &&
@@ -187,7 +187,7 @@ etcd_image_runs() {
 
 # If ldd fails, the release must fail too: an image without its libraries would not start.
 failure_aborts_release() {
-    local broken=$ETCD_WORK/broken
+    local broken=$WORK/broken
     install -D /dev/stdin "$broken/ldd" <<<$'#!/bin/sh\ntouch "$0.ran"; exit 1' &&
         ! PATH=$broken:$PATH "$PACKAGING/release.sh" --maintainer "$MAINTAINER" --binary "$BINARY" --fast "$broken/release" &&
         [[ -e $broken/ldd.ran && ! -e $broken/release ]]
@@ -222,7 +222,7 @@ passes_lintian() {
 
 # Any output of systemd-analyze counts as a failure, even if it exits successfully.
 unit_is_valid() {
-    local unit=$ETCD_WORK/kvorum.service output
+    local unit=$WORK/kvorum.service output
     sed "s|/usr/bin/|$UNPACKED&|" "$UNPACKED/usr/lib/systemd/system/kvorum.service" >"$unit"
     output=$(systemd-analyze verify --man=no "$unit" 2>&1) || return
     [[ -z $output ]] || {
@@ -238,17 +238,17 @@ man_pages_render() {
     local page
     for page in kvorum kvorum-serve kvorum-member-add; do
         MANROFFSEQ='' MANWIDTH=80 man --warnings --encoding=UTF-8 --local-file "$UNPACKED/usr/share/man/man1/$page.1.gz" \
-            >"$ETCD_WORK/page" 2>"$ETCD_WORK/warnings" && grep -q SYNOPSIS "$ETCD_WORK/page" || return
-        cat "$ETCD_WORK/warnings"
-        [[ ! -s $ETCD_WORK/warnings ]] || return
+            >"$WORK/page" 2>"$WORK/warnings" && grep -q SYNOPSIS "$WORK/page" || return
+        cat "$WORK/warnings"
+        [[ ! -s $WORK/warnings ]] || return
     done
 }
 
 # Uses the packaged configuration, overriding only the data directory and addresses.
 node_runs() {
     local http=127.0.0.1:$BASE_PORT kvorum=$UNPACKED/usr/bin/kvorum
-    "$kvorum" serve --config "$UNPACKED/usr/share/kvorum/kvorum.toml" --data-dir "$ETCD_WORK/data" --http-addr "$http" \
-        --join "$http" --grpc-addr "127.0.0.1:$((BASE_PORT + 1))" >"$ETCD_WORK/package-1.log" 2>&1 </dev/null &
+    "$kvorum" serve --config "$UNPACKED/usr/share/kvorum/kvorum.toml" --data-dir "$WORK/data" --http-addr "$http" \
+        --join "$http" --grpc-addr "127.0.0.1:$((BASE_PORT + 1))" >"$WORK/package-1.log" 2>&1 </dev/null &
     PIDS+=($!)
     until_true 'the node is alive' http_ok GET "$http/health" &&
         "$kvorum" put --endpoints "$http" greeting hello &&
@@ -258,7 +258,7 @@ node_runs() {
 # in_overlay SCRIPT: runs a script as root in a throwaway overlay of this system, in its own PID namespace. The
 # packages are available there as /kvorum.deb and /kvorum.rpm, and this checkout as /source.
 in_overlay() {
-    mkdir -p "$ETCD_WORK/copy"
+    mkdir -p "$WORK/copy"
     # shellcheck disable=SC2016  # expanded by the inner shell
     unshare --mount --pid --fork --kill-child sh -ec '
         mount -t tmpfs none "$1"
@@ -272,7 +272,7 @@ in_overlay() {
         mount --bind -o ro "$4" "$1/root/source"
         # Otherwise every package operation would reindex all man pages.
         rm -f "$1/root/var/lib/man-db/auto-update"
-        TMPDIR=/tmp exec chroot "$1/root" sh -exc "$3"' sh "$ETCD_WORK/copy" "$RELEASE" "$1" "$ROOT"
+        TMPDIR=/tmp exec chroot "$1/root" sh -exc "$3"' sh "$WORK/copy" "$RELEASE" "$1" "$ROOT"
 }
 
 # Purges etcd first, because other tests may have installed it.
@@ -408,10 +408,10 @@ deployment_works() {
 
 # Invalid files must fail validation, or the schema checks prove nothing.
 schemas_reject_invalid_files() {
-    sed 's/replicas:/replica:/' "$PACKAGING/kubernetes/kvorum.yaml" >"$ETCD_WORK/manifest.yaml"
-    sed 's/volumes:/volume:/' "$PACKAGING/docker/compose.yaml" >"$ETCD_WORK/compose.yaml"
-    ! "$TOOLS/python" -m kubernetes_validate --strict "$ETCD_WORK/manifest.yaml" &&
-        ! "$TOOLS/python" -m check_jsonschema --builtin-schema vendor.compose-spec "$ETCD_WORK/compose.yaml"
+    sed 's/replicas:/replica:/' "$PACKAGING/kubernetes/kvorum.yaml" >"$WORK/manifest.yaml"
+    sed 's/volumes:/volume:/' "$PACKAGING/docker/compose.yaml" >"$WORK/compose.yaml"
+    ! "$TOOLS/python" -m kubernetes_validate --strict "$WORK/manifest.yaml" &&
+        ! "$TOOLS/python" -m check_jsonschema --builtin-schema vendor.compose-spec "$WORK/compose.yaml"
 }
 
 command -v dpkg-deb >/dev/null || die "these tests require Debian or Ubuntu"

@@ -16,7 +16,7 @@ BASE_PORT=${UPGRADE_BASE_PORT:-27720}
 source "$(dirname "${BASH_SOURCE[0]}")/../tests/etcd/lib.sh"
 
 (($# == 2)) || [[ $# == 3 && $3 == --keep ]] || die "usage: upgrade.sh OLD NEW [--keep]"
-(($# == 2)) || ETCD_KEEP_WORK=1
+(($# == 2)) || KEEP_WORK=1
 
 NAME=node
 NODES=(0 1 2)
@@ -25,12 +25,12 @@ CLIENTS=4
 # The number of writes that each client makes between two steps.
 WRITES_PER_STEP=10
 # Revision, key, value and time of each acknowledged write.
-ACKNOWLEDGED=$ETCD_WORK/acknowledged
-STOP=$ETCD_WORK/stop
+ACKNOWLEDGED=$WORK/acknowledged
+STOP=$WORK/stop
 
 # unpack NAME FILE: copies or extracts a release's server binary, and prints its path.
 unpack() {
-    local dir=$ETCD_WORK/$1
+    local dir=$WORK/$1
     if [[ $2 == *.deb ]]; then
         dpkg-deb --extract "$2" "$dir" && mv "$dir/usr/bin/kvorum" "$dir/kvorum" || return
     else
@@ -82,12 +82,12 @@ write_loop() {
             --if-revision "$revision" counter "$value") || status=$?
         # The compare-and-swap may lose to another client.
         if ((status == 0)); then acknowledge counter "$value" "$response"; elif ((status != 4)); then return 1; fi
-    done >>"$ACKNOWLEDGED-$client" 2>>"$ETCD_WORK/client-$client.log"
+    done >>"$ACKNOWLEDGED-$client" 2>>"$WORK/client-$client.log"
 }
 
 # start_watch NAME COMMAND...
 start_watch() {
-    "${@:2}" >"$ETCD_WORK/watch-$1" 2>"$ETCD_WORK/watch-$1.log" </dev/null &
+    "${@:2}" >"$WORK/watch-$1" 2>"$WORK/watch-$1.log" </dev/null &
     PIDS+=($!)
 }
 
@@ -191,10 +191,10 @@ level_rises() { until_true "all nodes use feature level $NEW_LEVEL" have_level "
 old_release_fails_to_start() {
     local status=0
     stop 0 || return
-    timeout "$DEADLINE" "$OLD" serve --id 1 --data-dir "$ETCD_WORK/$NAME-0" --http-addr "$(http 0)" \
-        >"$ETCD_WORK/downgrade.log" 2>&1 </dev/null || status=$?
-    cat "$ETCD_WORK/downgrade.log"
-    ((status == 1)) && grep -q "uses feature level $NEW_LEVEL" "$ETCD_WORK/downgrade.log" && start 0 "$NEW"
+    timeout "$DEADLINE" "$OLD" serve --id 1 --data-dir "$WORK/$NAME-0" --http-addr "$(http 0)" \
+        >"$WORK/downgrade.log" 2>&1 </dev/null || status=$?
+    cat "$WORK/downgrade.log"
+    ((status == 1)) && grep -q "uses feature level $NEW_LEVEL" "$WORK/downgrade.log" && start 0 "$NEW"
 }
 
 # ---- final checks
@@ -202,7 +202,7 @@ old_release_fails_to_start() {
 stop_clients() {
     touch "$STOP"
     wait_groups || {
-        tail "$ETCD_WORK"/client-*.log
+        tail "$WORK"/client-*.log
         return 1
     }
     sort --numeric-sort "$ACKNOWLEDGED"-* >"$ACKNOWLEDGED"
@@ -210,19 +210,19 @@ stop_clients() {
 
 # A duplicated put would change the key's version, and a duplicated increment the counter's value.
 writes_applied_once() {
-    "$NEW" scan --endpoints "$(all_from 0)" -o json >"$ETCD_WORK/state" &&
+    "$NEW" scan --endpoints "$(all_from 0)" -o json >"$WORK/state" &&
         diff <(grep --invert-match $'\tcounter\t' "$ACKNOWLEDGED" | cut -f 1-3 | sed 's/$/\t1/') \
             <(jq -r '.items[] | select(.key != "counter") | [.mod_revision, .key, .value, .version] | @tsv' \
-                "$ETCD_WORK/state" | sort --numeric-sort) &&
+                "$WORK/state" | sort --numeric-sort) &&
         diff <(grep --count $'\tcounter\t' "$ACKNOWLEDGED") \
-            <(jq -r '.items[] | select(.key == "counter").value' "$ETCD_WORK/state")
+            <(jq -r '.items[] | select(.key == "counter").value' "$WORK/state")
 }
 
 # watch_events WATCH: prints the revision, key and value of each event.
 watch_events() {
     local events='.events[] | [.mod_revision, .key, .value]'
     [[ $1 != etcd ]] || events='.Events[].kv | [.mod_revision, (.key, .value | @base64d)]'
-    jq -r "$events | @tsv" "$ETCD_WORK/watch-$1"
+    jq -r "$events | @tsv" "$WORK/watch-$1"
 }
 
 has_delivered() { [[ $(watch_events "$1" | tail -n 1 | cut -f 1) == "$2" ]]; }

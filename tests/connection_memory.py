@@ -11,7 +11,7 @@ Each row has two checks, each on a new node with default settings. ROW selects t
   the others never read. The node stays within its memory throughout.
 
 The node takes its defaults from a replaced /proc/meminfo. That needs a mount namespace, and the script is skipped
-without one. ETCD_RESULTS may name a file that receives one line per check: result, seconds, name.
+without one. PART_RESULTS may name a file that receives one line per check: result, seconds, name.
 """
 
 import argparse, asyncio, fnmatch, http.client, json, os, re, resource, signal, socket, ssl, struct  # noqa: E401
@@ -549,7 +549,7 @@ def run(binary, name, check, protocol, has_tls):
         finally:
             node.close()
     seconds = round(time.monotonic() - started)
-    with open(os.environ.get("ETCD_RESULTS") or os.devnull, "a") as results:
+    with open(os.environ.get("PART_RESULTS") or os.devnull, "a") as results:
         print(result, seconds, name, sep="\t", file=results)
     print(f"{result:6} {seconds:4}s  {name}: {details}", flush=True)
     return result == "ok"

@@ -8,7 +8,7 @@ is killed after each run, so that it replays the entry. It must serve again, and
 The output has the figures of "Cost of one log entry" in docs/design/reliability.md.
 
 The disk is a tmpfs, and the node takes its defaults from a replaced /proc/meminfo. Both need a mount namespace, and the
-script is skipped without one. ETCD_RESULTS may name a file that receives one line per case: result, seconds, name.
+script is skipped without one. PART_RESULTS may name a file that receives one line per case: result, seconds, name.
 """
 
 import base64, http.client, itertools, json, os, shutil, signal, socket, subprocess, sys, tempfile  # noqa: E401
@@ -459,7 +459,7 @@ def run(binary, name):
         finally:
             node.close()
     seconds = round(time.monotonic() - started)
-    with open(os.environ.get("ETCD_RESULTS") or os.devnull, "a") as results:
+    with open(os.environ.get("PART_RESULTS") or os.devnull, "a") as results:
         print(result, seconds, name, sep="\t", file=results)
     print(f"{result:6} {seconds:4}s  {name}: {details}", flush=True)
     return result == "ok"

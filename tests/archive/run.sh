@@ -47,16 +47,16 @@ install_moto() {
 
 # moto keeps objects in memory, so it must keep running. Outages are simulated by stopping the proxy in front of it.
 start_server() {
-    "$PYTHON" -m moto.server -H 127.0.0.1 -p "$S3_PORT" >"$ETCD_WORK/server.log" 2>&1 </dev/null &
+    "$PYTHON" -m moto.server -H 127.0.0.1 -p "$S3_PORT" >"$WORK/server.log" 2>&1 </dev/null &
     PIDS+=($!)
     until_true 'the bucket is created' http_ok PUT "127.0.0.1:$S3_PORT/backups" '' || {
-        tail -n 20 "$ETCD_WORK/server.log"
+        tail -n 20 "$WORK/server.log"
         return 1
     }
 }
 
 start_proxy() {
-    "$PYTHON" "$ROOT/tests/archive/proxy.py" "$PROXY_PORT" "$S3_PORT" >>"$ETCD_WORK/proxy.log" 2>&1 </dev/null &
+    "$PYTHON" "$ROOT/tests/archive/proxy.py" "$PROXY_PORT" "$S3_PORT" >>"$WORK/proxy.log" 2>&1 </dev/null &
     PROXY_PID=$!
     PIDS+=("$PROXY_PID")
 }
@@ -79,8 +79,8 @@ change() {
 # save_state WORD: exports all keys under that label, and records their revision.
 declare -A REVISIONS=()
 save_state() {
-    "$BINARY" export --endpoints "$ENDPOINTS" --out "$ETCD_WORK/$1.jsonl" --json >"$ETCD_WORK/$1.json" &&
-        REVISIONS[$1]=$(jq .revision "$ETCD_WORK/$1.json")
+    "$BINARY" export --endpoints "$ENDPOINTS" --out "$WORK/$1.jsonl" --json >"$WORK/$1.json" &&
+        REVISIONS[$1]=$(jq .revision "$WORK/$1.json")
 }
 
 # Prints the total number of failed archiving attempts on all nodes.
@@ -116,13 +116,13 @@ is_archived() {
 restore_matches() {
     local word=$1 http=127.0.0.1:$((RESTORED_PORT + 10)) status=0
     shift
-    "$BINARY" restore --from "$ARCHIVE" "${KEY_OPTIONS[@]}" --data-dir "$ETCD_WORK/restored-0" "$@" || return
+    "$BINARY" restore --from "$ARCHIVE" "${KEY_OPTIONS[@]}" --data-dir "$WORK/restored-0" "$@" || return
     serve_kvorum restored "$BINARY" "$RESTORED_PORT" 0
     { until_true 'the restored node is ready' http_ok GET "$http/ready" &&
-        "$BINARY" export --endpoints "$http" --out "$ETCD_WORK/restored.jsonl" &&
-        cmp "$ETCD_WORK/$word.jsonl" "$ETCD_WORK/restored.jsonl"; } || status=1
+        "$BINARY" export --endpoints "$http" --out "$WORK/restored.jsonl" &&
+        cmp "$WORK/$word.jsonl" "$WORK/restored.jsonl"; } || status=1
     kill_kvorum restored 0
-    rm -rf "$ETCD_WORK/restored-0"
+    rm -rf "$WORK/restored-0"
     return "$status"
 }
 
@@ -160,9 +160,9 @@ point_in_time_recovery() {
 }
 
 encrypted_archive() {
-    ENDPOINTS=127.0.0.1:$((ENCRYPTED_PORT + 10)) ARCHIVE=s3://backups/encrypted KEY_OPTIONS=(--key-file "$ETCD_WORK/key")
-    head -c 32 /dev/urandom | sha256sum | cut -c 1-64 >"$ETCD_WORK/key"
-    start_kvorum encrypted "$BINARY" "$ENCRYPTED_PORT" 1 --archive-url "$ARCHIVE" --archive-key-file "$ETCD_WORK/key" \
+    ENDPOINTS=127.0.0.1:$((ENCRYPTED_PORT + 10)) ARCHIVE=s3://backups/encrypted KEY_OPTIONS=(--key-file "$WORK/key")
+    head -c 32 /dev/urandom | sha256sum | cut -c 1-64 >"$WORK/key"
+    start_kvorum encrypted "$BINARY" "$ENCRYPTED_PORT" 1 --archive-url "$ARCHIVE" --archive-key-file "$WORK/key" \
         --archive-interval 1s || return
     until_true 'the node accepts writes' change secret && save_state secret &&
         until_true 'the archive has caught up' is_archived secret && restore_matches secret || return

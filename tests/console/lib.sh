@@ -24,6 +24,6 @@ install_browser() {
 # in_browser ARGUMENT...: runs Node.js with the environment that scripts need to start Kvorum nodes and a browser.
 in_browser() {
     # shellcheck disable=SC2153  # set by the caller
-    cd "$PACKAGES" && CONSOLE_BINARY=$BINARY CONSOLE_WORK=$ETCD_WORK CONSOLE_BASE_PORT=$BASE_PORT \
-        CONSOLE_BROWSER=$(command -v chromium) XDG_CONFIG_HOME=$ETCD_WORK/config exec node "$@"
+    cd "$PACKAGES" && CONSOLE_BINARY=$BINARY CONSOLE_WORK=$WORK CONSOLE_BASE_PORT=$BASE_PORT \
+        CONSOLE_BROWSER=$(command -v chromium) XDG_CONFIG_HOME=$WORK/config exec node "$@"
 }

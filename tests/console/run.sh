@@ -6,7 +6,7 @@
 # NAME selects a suite, such as `keys`; by default, all run. Nodes use the six loopback ports above CONSOLE_BASE_PORT.
 # CONSOLE_FILES=1 serves console/ from the repository instead of from BINARY.
 # CONSOLE_DELAY_MS=400 delays each request by up to that long, to find tests that do not wait.
-# ETCD_KEEP_WORK=1 keeps a screenshot of each failed page.
+# KEEP_WORK=1 keeps a screenshot of each failed page.
 set -euo pipefail
 
 BASE_PORT=${CONSOLE_BASE_PORT:-27800}
@@ -49,5 +49,5 @@ for name in "${chosen[@]}"; do
     part "${PARTS[$name]}" run_interruptible in_browser --test --test-reporter=spec "$CONSOLE_TESTS/$name.test.mjs" || failed=1
 done
 # The metrics are informational only.
-[[ ! -f $ETCD_WORK/metrics ]] || cat "$ETCD_WORK/metrics" >&2
+[[ ! -f $WORK/metrics ]] || cat "$WORK/metrics" >&2
 ((failed == 0))

@@ -22,17 +22,17 @@ install_browser
 install_system_packages fonts-inter fonts-noto-cjk pngquant
 for port in 1 2 3; do require_free_port $((BASE_PORT + port)); done
 # Use a more typical UI font than Debian's default.
-cat >"$ETCD_WORK/fonts.conf" <<END
+cat >"$WORK/fonts.conf" <<END
 <fontconfig>
   <include>/etc/fonts/fonts.conf</include>
   <alias binding="strong"><family>sans-serif</family><prefer><family>Inter</family></prefer></alias>
   <alias binding="strong"><family>system-ui</family><prefer><family>Inter</family></prefer></alias>
 </fontconfig>
 END
-export FONTCONFIG_FILE=$ETCD_WORK/fonts.conf
+export FONTCONFIG_FILE=$WORK/fonts.conf
 run_interruptible in_browser "$CONSOLE_TESTS/screenshots.mjs"
 mkdir -p "$SCREENSHOTS"
-for screenshot in "$ETCD_WORK"/png/*.png; do
+for screenshot in "$WORK"/png/*.png; do
     # A small palette is enough for text and lines.
     pngquant --speed 1 --strip --force --output "$SCREENSHOTS/$(basename "$screenshot")" 128 "$screenshot"
 done

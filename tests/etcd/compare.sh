@@ -11,7 +11,7 @@
 # With --by-flags, both clusters are started with identical etcd flags: mTLS for clients and peers, with the
 # client certificate's common name as the user name.
 #
-# ETCD_BASE_PORT is the first of 60 ports. ETCD_RESULTS may name a file that receives one line per section.
+# ETCD_BASE_PORT is the first of 60 ports. PART_RESULTS may name a file that receives one line per section.
 # LONG=1 adds the slow tests. TEST_GROUPS selects tests, as in etcdctl.sh.
 set -euo pipefail
 
@@ -30,7 +30,7 @@ install_debian_etcd
 # transcribe NAME BASE [VARIABLE=VALUE...]: writes the cluster's transcript to NAME.txt.
 transcribe() {
     env ETCDCTL="$(etcd_path "$VERSION" etcdctl)" RESTORE_PORT=$(($2 + 20)) "${@:3}" \
-        "$ETCD_TESTS/etcdctl.sh" "$(endpoints "$2" 3)" "$ETCD_WORK/$1.txt" >"$ETCD_WORK/$1.out" 2>&1
+        "$ETCD_TESTS/etcdctl.sh" "$(endpoints "$2" 3)" "$WORK/$1.txt" >"$WORK/$1.out" 2>&1
 }
 
 # expected: rewrites etcd's transcript into the one expected from Kvorum. Each line of the rules file holds
@@ -64,7 +64,7 @@ section() {
 
 same_section() {
     diff -u --label etcd --label here \
-        <(section "$1" <"$ETCD_WORK/etcd.expected") <(section "$1" <"$ETCD_WORK/here.txt")
+        <(section "$1" <"$WORK/etcd.expected") <(section "$1" <"$WORK/here.txt")
 }
 
 # Many commands authenticate, and the passwords protect nothing, so use the cheapest hash.
@@ -76,7 +76,7 @@ if [[ $BY_FLAGS == --by-flags ]]; then
     flags+=(--client-cert-auth --peer-client-cert-auth "${COMMIT_IMMEDIATELY[@]}")
     start_by_flags etcd "$(etcd_path "$VERSION" etcd)" "$BASE_PORT" 3 "${flags[@]}"
     start_by_flags here "$(as_etcd "$BINARY")" $((BASE_PORT + 30)) 3 "${flags[@]}"
-    settings=(TLS="$ETCD_WORK/tls" TEST_GROUPS="${TEST_GROUPS:-$BY_FLAGS_GROUPS}")
+    settings=(TLS="$WORK/tls" TEST_GROUPS="${TEST_GROUPS:-$BY_FLAGS_GROUPS}")
 else
     start_etcd etcd "$VERSION" "$BASE_PORT" 3 "${flags[@]}"
     start_cluster here "$BINARY" $((BASE_PORT + 30)) 3 "${flags[@]}"
@@ -91,12 +91,12 @@ spawn_group transcribe here $((BASE_PORT + 30)) "${settings[@]}"
 status=0
 wait_groups || status=$?
 if ((status != 0)); then
-    tail -n 20 "$ETCD_WORK/etcd.out" "$ETCD_WORK/here.out" >&2
+    tail -n 20 "$WORK/etcd.out" "$WORK/here.out" >&2
     show_logs here
 fi
 
-expected <"$ETCD_WORK/etcd.txt" >"$ETCD_WORK/etcd.expected"
-mapfile -t sections < <(sed -n 's/^== //p' "$ETCD_WORK/etcd.txt")
+expected <"$WORK/etcd.txt" >"$WORK/etcd.expected"
+mapfile -t sections < <(sed -n 's/^== //p' "$WORK/etcd.txt")
 failed=0
 for name in "${sections[@]}"; do
     part "etcdctl $VERSION${BY_FLAGS:+ with identical flags}: $name" same_section "$name" || failed=1

@@ -18,24 +18,24 @@ has_key() { [[ $(ctl "$1" get key --print-value-only) == value ]]; }
 
 # start NODE STATE
 start() {
-    "$PROGRAM" --name "n$1" --data-dir "$ETCD_WORK/node-$1" --{listen,advertise}-client-urls="http://127.0.0.1:237$1" \
+    "$PROGRAM" --name "n$1" --data-dir "$WORK/node-$1" --{listen,advertise}-client-urls="http://127.0.0.1:237$1" \
         --listen-peer-urls "http://127.0.0.1:238$1" --initial-advertise-peer-urls "${PEERS[$1]}" \
         --discovery-srv cluster.test --discovery-srv-name blue --initial-cluster-state "$2" \
-        >>"$ETCD_WORK/node-$1.log" 2>&1 </dev/null &
+        >>"$WORK/node-$1.log" 2>&1 </dev/null &
     KVORUM_NODES[node-$1]=$!
     PIDS+=($!)
 }
 
 serve_dns() {
     dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --local=/test/ --host-record=n{0,1,2}.cluster.test,127.0.0.1 \
-        "$@" 2>>"$ETCD_WORK/dns.log" &
+        "$@" 2>>"$WORK/dns.log" &
     PIDS+=($!)
     until_true 'the name server responds' getent hosts n0.cluster.test
 }
 
 ip link set lo up
-echo 'nameserver 127.0.0.1' >"$ETCD_WORK/resolv.conf"
-mount --bind "$ETCD_WORK/resolv.conf" /etc/resolv.conf
+echo 'nameserver 127.0.0.1' >"$WORK/resolv.conf"
+mount --bind "$WORK/resolv.conf" /etc/resolv.conf
 serve_dns --srv-host=_etcd-server-blue._tcp.cluster.test,{n0.cluster.test\,2380,n1.cluster.test\,2381,n2.cluster.test\,2382}
 
 say '-- bootstrap, with a member that restarts before the others are up'
@@ -47,10 +47,10 @@ until_true 'the cluster serves' ctl 0 put key value
 
 for node in 1 2; do
     say "-- replace the member at ${PEERS[node]}"
-    until_true 'the member has published itself' grep -q 'published local member' "$ETCD_WORK/node-$node.log"
+    until_true 'the member has published itself' grep -q 'published local member' "$WORK/node-$node.log"
     id=$(ctl $node member list | awk -F ', ' -v name=n$node '$3 == name { print $1 }')
     kill_kvorum node $node
-    rm -r "$ETCD_WORK/node-$node"
+    rm -r "$WORK/node-$node"
     until_true 'the member is removed' ctl 0 member remove "$id"
     until_true 'the member is added' ctl 0 member add n$node --peer-urls "${PEERS[node]}"
     start $node existing
@@ -63,6 +63,6 @@ serve_dns
 for node in 0 1 2; do start $node new; done
 for node in 0 1 2; do until_true 'the member serves again' has_key $node; done
 kill_kvorum node 0
-rm -r "$ETCD_WORK/node-0"
+rm -r "$WORK/node-0"
 start 0 new
-until_true 'an empty member fails' grep -q 'error querying DNS SRV records' "$ETCD_WORK/node-0.log"
+until_true 'an empty member fails' grep -q 'error querying DNS SRV records' "$WORK/node-0.log"

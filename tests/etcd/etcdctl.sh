@@ -27,7 +27,7 @@ source "$ETCD_TESTS/etcdctl_users.sh"
 ENDPOINTS=${1:?usage: etcdctl.sh ENDPOINTS TRANSCRIPT}
 TRANSCRIPT=${2:?usage: etcdctl.sh ENDPOINTS TRANSCRIPT}
 ETCDCTL=${ETCDCTL:-etcdctl}
-DEADLINE=${ETCD_DEADLINE_SECONDS:-30}
+DEADLINE=${DEADLINE_SECONDS:-30}
 FIRST_ENDPOINT=${ENDPOINTS%%,*}
 BASE=0
 TEST_GROUPS=${TEST_GROUPS:-key_values transactions watches leases locks compactions clusters mirrors snapshots
@@ -53,7 +53,7 @@ ctl() {
 
 # Filters standard input, masking values that may differ between equivalent clusters.
 normalise() {
-    BASE=$BASE WORK=$ETCD_WORK perl -pe '
+    BASE=$BASE WORK=$WORK perl -pe '
         BEGIN {
             $base = $ENV{BASE};
             $revision = sub { my $at = shift; $at <= 1 ? $at : "R" . ($at >= $base ? "+" : "") . ($at - $base) };
@@ -131,8 +131,8 @@ record() {
 t() {
     local code=0
     write "$ $(printf '%q ' "$@" | normalise | sed 's/ $//')"
-    ctl "$@" >"$ETCD_WORK/out" 2>"$ETCD_WORK/err" </dev/null || code=$?
-    record "$code" "$ETCD_WORK/out" "$ETCD_WORK/err"
+    ctl "$@" >"$WORK/out" 2>"$WORK/err" </dev/null || code=$?
+    record "$code" "$WORK/out" "$WORK/err"
 }
 
 # t_in INPUT ARGUMENTS...: like t, but with a standard input, which is also recorded.
@@ -141,8 +141,8 @@ t_in() {
     shift
     write "$ $(printf '%q ' "$@" | sed 's/ $//') <<"
     printf '%s\n' "$input" | normalise | sed -n '1,20s/^/< /p' >>"$TRANSCRIPT"
-    printf '%s\n' "$input" | ctl "$@" >"$ETCD_WORK/out" 2>"$ETCD_WORK/err" || code=$?
-    record "$code" "$ETCD_WORK/out" "$ETCD_WORK/err"
+    printf '%s\n' "$input" | ctl "$@" >"$WORK/out" 2>"$WORK/err" || code=$?
+    record "$code" "$WORK/out" "$WORK/err"
 }
 
 # at ENDPOINTS COMMAND...: runs one of these functions against other endpoints.
@@ -178,16 +178,16 @@ declare -A BACKGROUND=()
 background() {
     local name=$1
     shift
-    : >"$ETCD_WORK/$name.out"
+    : >"$WORK/$name.out"
     # Bypass ctl, so that $! is the PID of etcdctl itself and can be killed.
     "$ETCDCTL" --endpoints "$ENDPOINTS" --command-timeout 10s "${CERT_FLAGS[@]}" "$@" \
-        >"$ETCD_WORK/$name.out" 2>"$ETCD_WORK/$name.err" <"${INPUT:-/dev/null}" &
+        >"$WORK/$name.out" 2>"$WORK/$name.err" <"${INPUT:-/dev/null}" &
     BACKGROUND[$name]=$!
     PIDS+=($!)
 }
 
 has_lines() {
-    (($(wc -l <"$ETCD_WORK/$1.out") >= $2))
+    (($(wc -l <"$WORK/$1.out") >= $2))
 }
 
 has_keys() {
@@ -202,8 +202,8 @@ has_exited() {
 filter_output() {
     local name=$1
     shift
-    "$@" <"$ETCD_WORK/$name.out" >"$ETCD_WORK/kept" || true
-    cp "$ETCD_WORK/kept" "$ETCD_WORK/$name.out"
+    "$@" <"$WORK/$name.out" >"$WORK/kept" || true
+    cp "$WORK/kept" "$WORK/$name.out"
 }
 
 # finish NAME: stops a background command if it is still running, and records its output.
@@ -214,8 +214,8 @@ finish() {
     forget "$pid"
     unset "BACKGROUND[$name]"
     write "$ background: $name"
-    normalise <"$ETCD_WORK/$name.out" >>"$TRANSCRIPT"
-    normalise <"$ETCD_WORK/$name.err" | sed 's/^/! /' >>"$TRANSCRIPT"
+    normalise <"$WORK/$name.out" >>"$TRANSCRIPT"
+    normalise <"$WORK/$name.err" | sed 's/^/! /' >>"$TRANSCRIPT"
 }
 
 # ---- sections ----
@@ -379,9 +379,9 @@ watches() {
 
     section 'watch: several in one stream'
     # The input stays open until this script closes it or ends.
-    mkfifo "$ETCD_WORK/interactive.in"
-    INPUT=$ETCD_WORK/interactive.in background interactive watch -i
-    exec {input}<>"$ETCD_WORK/interactive.in"
+    mkfifo "$WORK/interactive.in"
+    INPUT=$WORK/interactive.in background interactive watch -i
+    exec {input}<>"$WORK/interactive.in"
     printf 'watch i/1\nwatch i/2 --rev %s\nwatch i/ --prefix --prev-kv --rev %s\nprogress\nnonsense\n' \
         $((BASE + 1)) $((BASE + 1)) >&"$input"
     quiet put i/2 two
@@ -406,7 +406,7 @@ watches() {
 }
 
 has_line() {
-    grep -qF -- "$2" "$ETCD_WORK/$1.out"
+    grep -qF -- "$2" "$WORK/$1.out"
 }
 
 sees_a_put() {
@@ -415,7 +415,7 @@ sees_a_put() {
 }
 
 has_lines_of_events() {
-    (($(grep -vc '^progress notify' "$ETCD_WORK/$1.out") >= $2))
+    (($(grep -vc '^progress notify' "$WORK/$1.out") >= $2))
 }
 
 # reports_progress NAME INPUT: repeats the progress request, because later etcd releases drop it while a
@@ -479,12 +479,12 @@ locks() {
     t lock lock/failing -- sh -c 'exit 3'
     # The command also exits when etcdctl does, in case etcdctl is killed.
     background first lock lock/shared -- sh -c \
-        "echo first; until [ -e '$ETCD_WORK/release' ] || ! kill -0 \$PPID; do sleep 0.05; done; echo first ends"
+        "echo first; until [ -e '$WORK/release' ] || ! kill -0 \$PPID; do sleep 0.05; done; echo first ends"
     await 'lock: the first client holds the lock' has_lines first 1
     background second lock lock/shared -- sh -c 'echo second'
     await 'lock: the second client is waiting' has_keys lock/shared 2
     has_lines second 1 && write 'both hold the lock'
-    touch "$ETCD_WORK/release"
+    touch "$WORK/release"
     await 'lock: the first client has exited' has_exited first
     await 'lock: the second client has exited' has_exited second
     finish first
@@ -565,10 +565,10 @@ clusters() {
 
     section 'membership changes'
     # A learner that never starts does not affect the other members.
-    ctl member add late --learner --peer-urls http://127.0.0.1:9 >"$ETCD_WORK/out" 2>"$ETCD_WORK/err" || true
+    ctl member add late --learner --peer-urls http://127.0.0.1:9 >"$WORK/out" 2>"$WORK/err" || true
     write '$ member add late --learner'
-    sed -n 1p "$ETCD_WORK/out" | normalise >>"$TRANSCRIPT"
-    normalise <"$ETCD_WORK/err" | sed 's/^/! /' >>"$TRANSCRIPT"
+    sed -n 1p "$WORK/out" | normalise >>"$TRANSCRIPT"
+    normalise <"$WORK/err" | sed 's/^/! /' >>"$TRANSCRIPT"
     id=$(ctl member list | sed -n '/, true$/s/,.*//p')
     write "learners: $(wc -w <<<"$id")"
     if [[ -n $id ]]; then
@@ -622,7 +622,7 @@ is_leader() {
 }
 
 snapshots() {
-    local file=$ETCD_WORK/snapshot.db
+    local file=$WORK/snapshot.db
     section 'snapshot'
     quiet put snap/1 one
     quiet put snap/1 two
@@ -631,24 +631,24 @@ snapshots() {
     at "$FIRST_ENDPOINT" t snapshot save "$file"
     t snapshot status "$file" -w json
     t snapshot save "$file.none"
-    t snapshot status "$ETCD_WORK/no-such-file"
+    t snapshot status "$WORK/no-such-file"
     # After a restore into a real etcd, every key must be present with its revisions.
     [[ -n ${RESTORE_ETCD-} ]] || return 0
-    ctl snapshot restore "$file" --data-dir "$ETCD_WORK/restored" --name r \
+    ctl snapshot restore "$file" --data-dir "$WORK/restored" --name r \
         --initial-cluster "r=http://127.0.0.1:$((RESTORE_PORT + 1))" \
-        --initial-advertise-peer-urls "http://127.0.0.1:$((RESTORE_PORT + 1))" >"$ETCD_WORK/out" 2>&1 ||
-        write 'restore failed:' "$(normalise <"$ETCD_WORK/out")"
-    "$RESTORE_ETCD" --name r --data-dir "$ETCD_WORK/restored" --logger zap --log-level warn \
+        --initial-advertise-peer-urls "http://127.0.0.1:$((RESTORE_PORT + 1))" >"$WORK/out" 2>&1 ||
+        write 'restore failed:' "$(normalise <"$WORK/out")"
+    "$RESTORE_ETCD" --name r --data-dir "$WORK/restored" --logger zap --log-level warn \
         --listen-client-urls "http://127.0.0.1:$RESTORE_PORT" \
         --advertise-client-urls "http://127.0.0.1:$RESTORE_PORT" \
         --listen-peer-urls "http://127.0.0.1:$((RESTORE_PORT + 1))" \
-        >"$ETCD_WORK/restored.log" 2>&1 </dev/null &
+        >"$WORK/restored.log" 2>&1 </dev/null &
     PIDS+=($!)
     await 'snapshot: etcd serves the restored data' restored_serves
-    if diff <(every_key "$ENDPOINTS") <(every_key "127.0.0.1:$RESTORE_PORT") >"$ETCD_WORK/differences" 2>&1; then
+    if diff <(every_key "$ENDPOINTS") <(every_key "127.0.0.1:$RESTORE_PORT") >"$WORK/differences" 2>&1; then
         write 'etcd has every key with its revisions after the restore'
     else
-        write 'etcd has different data after the restore:' "$(head -n 20 "$ETCD_WORK/differences")"
+        write 'etcd has different data after the restore:' "$(head -n 20 "$WORK/differences")"
     fi
 }
 

@@ -114,7 +114,7 @@ authentication() {
     t_in $'value("other") = "one"\n\nput mine/2 then\n\nput other else\n' "${ann[@]}" txn
     t "${ann[@]}" watch secret
     # The client logs from two tasks, in either order.
-    write "snapshot save: $(at "$FIRST_ENDPOINT" ctl "${ann[@]}" snapshot save "$ETCD_WORK/denied.db" 2>&1 | grep '^Error')"
+    write "snapshot save: $(at "$FIRST_ENDPOINT" ctl "${ann[@]}" snapshot save "$WORK/denied.db" 2>&1 | grep '^Error')"
     t "${ann[@]}" member list -w json
     t "${ann[@]}" member promote 1234567890abcdef
     t "${ann[@]}" user get ann

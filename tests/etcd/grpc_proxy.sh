@@ -33,20 +33,20 @@ expect_output() {
 
 # background FILE PORT ARGUMENTS...: starts a long-running etcdctl command with its output in FILE.
 background() {
-    "$ETCDCTL" --endpoints "127.0.0.1:$2" --dial-timeout 20s "${@:3}" >"$ETCD_WORK/$1" 2>&1 </dev/null &
+    "$ETCDCTL" --endpoints "127.0.0.1:$2" --dial-timeout 20s "${@:3}" >"$WORK/$1" 2>&1 </dev/null &
     PIDS+=($!)
 }
 
 output_contains() {
-    grep -qs "$1" "$ETCD_WORK/$2"
+    grep -qs "$1" "$WORK/$2"
 }
 
 # start_proxy PORT [FLAG...]
 start_proxy() {
     require_free_port "$1"
     "$(etcd_path 3.5 etcd)" grpc-proxy start --endpoints "$(endpoints "$BASE_PORT" 3)" \
-        --listen-addr "127.0.0.1:$1" --advertise-client-url "127.0.0.1:$1" --data-dir "$ETCD_WORK/proxy-$1" \
-        "${@:2}" >"$ETCD_WORK/proxy-$1.log" 2>&1 &
+        --listen-addr "127.0.0.1:$1" --advertise-client-url "127.0.0.1:$1" --data-dir "$WORK/proxy-$1" \
+        "${@:2}" >"$WORK/proxy-$1.log" 2>&1 &
     PIDS+=($!)
     until_true 'the proxy is serving' at "$1" get nothing
 }
@@ -69,7 +69,7 @@ keys() {
 watches_coalesced() {
     at "$BASE_PORT" put news early >/dev/null && output_contains early first &&
         output_contains early second && output_contains early third &&
-        curl --silent --output "$ETCD_WORK/metrics" "127.0.0.1:$PROXY/proxy/metrics" &&
+        curl --silent --output "$WORK/metrics" "127.0.0.1:$PROXY/proxy/metrics" &&
         output_contains '^etcd_grpc_proxy_events_coalescing_total [1-9]' metrics
 }
 
@@ -85,7 +85,7 @@ watches() {
 
 # has_events FILE COUNT: succeeds if a watcher of backlog/ has received at least COUNT events.
 has_events() {
-    output_contains '^backlog/' "$1" && (($(grep -c '^backlog/' "$ETCD_WORK/$1") >= $2))
+    output_contains '^backlog/' "$1" && (($(grep -c '^backlog/' "$WORK/$1") >= $2))
 }
 
 # The proxy merges a watcher into a newer one as soon as a response header says that it has caught up, so
@@ -109,7 +109,7 @@ backlogs() {
     for size in "${sizes[@]}"; do
         background "backlog-$size" "$PROXY" watch --prefix backlog/ --rev $((newest - size + 1))
         until_true "a backlog of $size events arrives in full" has_events "backlog-$size" "$size" || {
-            say "$(grep -c '^backlog/' "$ETCD_WORK/backlog-$size") events arrived"
+            say "$(grep -c '^backlog/' "$WORK/backlog-$size") events arrived"
             failed=1
         }
     done

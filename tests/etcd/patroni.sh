@@ -13,7 +13,7 @@ set -euo pipefail
 
 BASE_PORT=${ETCD_BASE_PORT:-27000}
 # A killed primary keeps the leader key for at least another 20 s, Patroni's minimum TTL.
-export ETCD_DEADLINE_SECONDS=${ETCD_DEADLINE_SECONDS:-90}
+export DEADLINE_SECONDS=${DEADLINE_SECONDS:-90}
 
 # shellcheck source=tests/etcd/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -47,7 +47,7 @@ configure() {
     local endpoints verified=''
     endpoints=$(endpoints "$BASE_PORT" 3)
     [[ $SCHEME == http ]] || verified=", cacert: '$TLS_CA'"
-    cat >"$ETCD_WORK/$1.yml" <<EOF
+    cat >"$WORK/$1.yml" <<EOF
 scope: suite
 name: $1
 restapi: {listen: 127.0.0.1:$((BASE_PORT + 30 + $2)), connect_address: 127.0.0.1:$((BASE_PORT + 30 + $2))}
@@ -62,14 +62,14 @@ bootstrap:
 postgresql:
   listen: 127.0.0.1:$((BASE_PORT + 20 + $2))
   connect_address: 127.0.0.1:$((BASE_PORT + 20 + $2))
-  data_dir: $ETCD_WORK/$1
+  data_dir: $WORK/$1
   bin_dir: $POSTGRES
-  pgpass: $ETCD_WORK/$1.pgpass
+  pgpass: $WORK/$1.pgpass
   authentication:
     superuser: {username: postgres, password: secret}
     replication: {username: replicator, password: secret}
   pg_hba: [host all all 127.0.0.1/32 md5, host replication replicator 127.0.0.1/32 md5]
-  parameters: {unix_socket_directories: '$ETCD_WORK', fsync: 'off'}
+  parameters: {unix_socket_directories: '$WORK', fsync: 'off'}
 EOF
 }
 
@@ -79,7 +79,7 @@ FLAGS=(--bcrypt-cost 4)
 declare -A NUMBERS=([first]=0 [second]=1) SERVERS=()
 
 start_server() {
-    spawn_group as_nobody "$PYTHON" -m patroni "$ETCD_WORK/$1.yml" >>"$ETCD_WORK/patroni-$1.log" 2>&1
+    spawn_group as_nobody "$PYTHON" -m patroni "$WORK/$1.yml" >>"$WORK/patroni-$1.log" 2>&1
     SERVERS[$1]=${PROCESS_GROUPS[-1]}
 }
 
@@ -87,7 +87,7 @@ start_server() {
 # group, can't send its remaining WAL.
 kill_server() {
     local remaining=() group postmaster
-    read -r postmaster <"$ETCD_WORK/$1/postmaster.pid"
+    read -r postmaster <"$WORK/$1/postmaster.pid"
     kill -9 -- "-${SERVERS[$1]}" "$postmaster" || return
     wait "${SERVERS[$1]}" 2>/dev/null || true
     for group in "${PROCESS_GROUPS[@]}"; do [[ $group == "${SERVERS[$1]}" ]] || remaining+=("$group"); done
@@ -159,7 +159,7 @@ survive_kills() {
 # Patroni rejects a switchover while it has no recent WAL position for the candidate, so the caller retries.
 try_switchover() {
     is_primary second && return
-    "$PYTHON" -c 'from patroni.ctl import ctl; ctl()' -c "$ETCD_WORK/first.yml" switchover suite --primary first --candidate second --force &&
+    "$PYTHON" -c 'from patroni.ctl import ctl; ctl()' -c "$WORK/first.yml" switchover suite --primary first --candidate second --force &&
         until_true 'the second server is the primary' is_primary second
 }
 

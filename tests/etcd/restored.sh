@@ -15,7 +15,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 BINARY=${1:?usage: restored.sh BINARY}
 PROGRAM=$(as_etcd "$BINARY")
-EARLY=$ETCD_WORK/early.db LATE=$ETCD_WORK/late.db
+EARLY=$WORK/early.db LATE=$WORK/late.db
 
 fail() {
     say "FAILED: $*"
@@ -24,7 +24,7 @@ fail() {
 }
 
 peer() { printf 'http://127.0.0.1:%s\n' $((BASE + 10 + $1)); }
-data() { printf '%s\n' "$ETCD_WORK/node-$1"; }
+data() { printf '%s\n' "$WORK/node-$1"; }
 ALL=n0=$(peer 0),n1=$(peer 1),n2=$(peer 2)
 
 # control NODE ARGUMENT...
@@ -121,10 +121,10 @@ stop_all
 
 say '-- one member, restored without options, is killed at each import step and then adds a member'
 rm -rf "$(data 0)"
-"$OLD_TOOL" snapshot restore "$LATE" --data-dir "$(data 0)" --wal-dir "$ETCD_WORK/wal"
+"$OLD_TOOL" snapshot restore "$LATE" --data-dir "$(data 0)" --wal-dir "$WORK/wal"
 FILES=$(checksums "$(data 0)/member")
 expect_rejected 0 'pass it here too'
-STALE=(--wal-dir "$ETCD_WORK/wal" --initial-cluster "gone=$(peer 2)" --initial-cluster-state existing)
+STALE=(--wal-dir "$WORK/wal" --initial-cluster "gone=$(peer 2)" --initial-cluster-state existing)
 for step in TAKEOVER IDENTITY state/gen-000001 state/CURRENT log/CURRENT; do
     start 0 "${STALE[@]}"
     # Busy-wait, because a step is shorter than a polling interval.
@@ -152,12 +152,12 @@ for node in 0 1; do
     if etcdctl --endpoints "127.0.0.1:$((BASE + node))" --command-timeout 1s get key --consistency s; then
         fail "node $node served a read from an empty store"
     fi
-    if etcdctl --endpoints "127.0.0.1:$((BASE + node))" --command-timeout 10s snapshot save "$ETCD_WORK/early.db" &&
-        [[ $(etcdctl snapshot status "$ETCD_WORK/early.db" -w json | jq .revision) -le 1 ]]; then
+    if etcdctl --endpoints "127.0.0.1:$((BASE + node))" --command-timeout 10s snapshot save "$WORK/early.db" &&
+        [[ $(etcdctl snapshot status "$WORK/early.db" -w json | jq .revision) -le 1 ]]; then
         fail "node $node served an empty snapshot"
     fi
 done
-if grep '"cluster_id": "' "$ETCD_WORK"/node-?/member/kvorum/IDENTITY; then fail 'a cluster was bootstrapped'; fi
+if grep '"cluster_id": "' "$WORK"/node-?/member/kvorum/IDENTITY; then fail 'a cluster was bootstrapped'; fi
 stop_all
 if timeout "$DEADLINE" "$BINARY" serve --data-dir "$(data 1)" --http-addr "127.0.0.1:$BASE" 2>"$(data 1).log"; then
     fail 'serve accepted a restored etcd data directory'
@@ -194,7 +194,7 @@ for node in "${ORDER[@]}"; do
     start "$node" --initial-cluster "$ALL"
     if ((node == ORDER[0])); then
         expect_log "$node" 'which this node will not join'
-        until_true 'the old leader is rejected' grep -q 'cannot join a running cluster' "$ETCD_WORK"/node-?.log ||
+        until_true 'the old leader is rejected' grep -q 'cannot join a running cluster' "$WORK"/node-?.log ||
             fail 'no rejection was logged'
     fi
 done

@@ -15,7 +15,7 @@
 # OTHER_ETCDS may list directories, separated by colons, that each hold etcd, etcdctl and etcdutl of a further release.
 # The comparisons, the migrations and the takeovers then run with those too.
 #
-# ETCD_RESULTS may name a file that receives one line per part: result, seconds, name.
+# PART_RESULTS may name a file that receives one line per part: result, seconds, name.
 # ETCD_BASE_PORT is the first of 440 ports. The default is below the ephemeral port range, so that outgoing
 # connections can't take one of them.
 set -euo pipefail

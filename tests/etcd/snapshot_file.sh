@@ -32,8 +32,8 @@ fi
 BIN_DIR=''
 ORIGINAL_PATH=$PATH
 # The data directory and log of the etcd that is started under the name `one`.
-DATA=$ETCD_WORK/one-0
-LOG=$ETCD_WORK/one-0.log
+DATA=$WORK/one-0
+LOG=$WORK/one-0.log
 part=''
 
 # ---- reporting ----
@@ -89,9 +89,9 @@ expect() {
 # expect_same_keys FILE [REVISION]: checks that etcd returns the keys that the file contains.
 expect_same_keys() {
     local file=$1 revision=${2:-0}
-    ctl get '' --from-key --rev "$revision" -w protobuf >"$ETCD_WORK/response" || fail "etcd cannot list revision $revision"
+    ctl get '' --from-key --rev "$revision" -w protobuf >"$WORK/response" || fail "etcd cannot list revision $revision"
     # shellcheck disable=SC2086  # no second argument when there is no revision
-    "$SAMPLE" compare "$file" "$ETCD_WORK/response" ${2:-} >&2 || fail "etcd and $file disagree"
+    "$SAMPLE" compare "$file" "$WORK/response" ${2:-} >&2 || fail "etcd and $file disagree"
 }
 
 # expect_description FILE TEXT: checks that `sample describe` prints the text for the file.
@@ -104,9 +104,9 @@ expect_description() {
 # check_saved_snapshot NAME: has etcd save a snapshot, and checks that we read the same keys from it as etcd
 # returns.
 check_saved_snapshot() {
-    ctl snapshot save "$ETCD_WORK/$1" >>"$LOG" 2>&1 || fail 'etcd cannot save a snapshot'
-    expect_description "$ETCD_WORK/$1" 'checksum true'
-    expect_same_keys "$ETCD_WORK/$1"
+    ctl snapshot save "$WORK/$1" >>"$LOG" 2>&1 || fail 'etcd cannot save a snapshot'
+    expect_description "$WORK/$1" 'checksum true'
+    expect_same_keys "$WORK/$1"
 }
 
 status_is() {
@@ -122,8 +122,8 @@ expect_same_hash() {
     local hash
     hash=$(ctl endpoint hashkv -w json | jq -r '.[0].HashKV.hash')
     [[ $hash =~ ^[1-9][0-9]*$ ]] || fail "invalid KV hash: $hash"
-    [[ -s $ETCD_WORK/$1.hash ]] || printf '%s\n' "$hash" >"$ETCD_WORK/$1.hash"
-    expect "$(<"$ETCD_WORK/$1.hash")" "$hash" 'KV hash'
+    [[ -s $WORK/$1.hash ]] || printf '%s\n' "$hash" >"$WORK/$1.hash"
+    expect "$(<"$WORK/$1.hash")" "$hash" 'KV hash'
 }
 
 revision_after() {
@@ -134,12 +134,12 @@ revision_after() {
 
 small_file() {
     begin "$VERSION restores a small file"
-    status_is "$ETCD_WORK/small.db" 9
-    restore "$ETCD_WORK/small.db"
+    status_is "$WORK/small.db" 9
+    restore "$WORK/small.db"
     start
-    expect_same_keys "$ETCD_WORK/small.db"
+    expect_same_keys "$WORK/small.db"
     local revision
-    for revision in 3 4 5 6 7 8; do expect_same_keys "$ETCD_WORK/small.db" "$revision"; done
+    for revision in 3 4 5 6 7 8; do expect_same_keys "$WORK/small.db" "$revision"; done
     local output
     output=$(ctl get '' --from-key --rev 2 2>&1) || true
     [[ $output == *'has been compacted'* ]] || fail "revision 2 is not compacted: $output"
@@ -162,18 +162,18 @@ small_file() {
     check_saved_snapshot small-saved.db
     stop
     start
-    expect_same_keys "$ETCD_WORK/small-saved.db"
+    expect_same_keys "$WORK/small-saved.db"
     stop
 }
 
 large_file() {
     begin "$VERSION restores a large file"
     local revision=$((3 + 2 * LARGE_KEYS)) step=$((LARGE_KEYS / 20)) from
-    status_is "$ETCD_WORK/large.db" "$revision"
-    restore "$ETCD_WORK/large.db"
+    status_is "$WORK/large.db" "$revision"
+    restore "$WORK/large.db"
     start
-    expect_same_keys "$ETCD_WORK/large.db"
-    expect_same_keys "$ETCD_WORK/large.db" $((revision - LARGE_KEYS / 3))
+    expect_same_keys "$WORK/large.db"
+    expect_same_keys "$WORK/large.db" $((revision - LARGE_KEYS / 3))
     expect_same_hash large
     expect $((LARGE_KEYS / 10)) "$(ctl lease list | grep -c '^[0-9a-f]\{16\}$')" 'the number of leases'
 
@@ -205,7 +205,7 @@ own_file() {
     ctl compact 50 >/dev/null
     ctl del key/ --prefix >/dev/null
     check_saved_snapshot own-compacted.db
-    expect_description "$ETCD_WORK/own-compacted.db" 'compact_revision: Some(50)'
+    expect_description "$WORK/own-compacted.db" 'compact_revision: Some(50)'
     # The latest revision is a tombstone, which compaction removes.
     ctl compact "$(revision_after get none)" --physical >/dev/null
     check_saved_snapshot own-emptied.db
@@ -214,8 +214,8 @@ own_file() {
     expect_description "$DATA/member/snap/db" 'checksum false'
 }
 
-"$SAMPLE" write "$ETCD_WORK/small.db" >&2
-"$SAMPLE" write "$ETCD_WORK/large.db" "$LARGE_KEYS" >&2
+"$SAMPLE" write "$WORK/small.db" >&2
+"$SAMPLE" write "$WORK/large.db" "$LARGE_KEYS" >&2
 for BIN_DIR in "$@"; do
     PATH=$BIN_DIR:$ORIGINAL_PATH
     VERSION="etcd $(etcd --version | sed -n 's/^etcd Version: //p')"

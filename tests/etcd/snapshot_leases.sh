@@ -39,11 +39,11 @@ start_kvorum kvorum "$BINARY" "$KVORUM" 1
 live=$(ctl "$KVORUM" lease grant "$TTL" | cut -d ' ' -f 2)
 ctl "$KVORUM" put live v --lease "$live"
 until_true 'the lease has aged' has_aged
-ctl "$KVORUM" snapshot save "$ETCD_WORK/kvorum.db"
+ctl "$KVORUM" snapshot save "$WORK/kvorum.db"
 
 restore=$(etcd_path "$VERSION" "$([[ $VERSION == 3.4 ]] && echo etcdctl || echo etcdutl)")
 peers=http://127.0.0.1:$((ETCD + 10))
-"$restore" snapshot restore "$ETCD_WORK/kvorum.db" --name n0 --data-dir "$ETCD_WORK/etcd-0" \
+"$restore" snapshot restore "$WORK/kvorum.db" --name n0 --data-dir "$WORK/etcd-0" \
     --initial-cluster "n0=$peers" --initial-advertise-peer-urls "$peers"
 for start in first second; do
     stop_all

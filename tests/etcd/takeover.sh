@@ -28,7 +28,7 @@ fail() {
     exit 1
 }
 
-data() { printf '%s\n' "$ETCD_WORK/node-$1"; }
+data() { printf '%s\n' "$WORK/node-$1"; }
 url() { printf '%s\n' "$SCHEME://127.0.0.1:$((BASE + $1))"; }
 peer() { url $((10 + $1)); }
 ctl() { etcdctl --endpoints "$(url "$1")" --dial-timeout 2s --command-timeout 5s "${@:2}"; }
@@ -98,7 +98,7 @@ expect_waiting() {
 # new_etcd COUNT [FLAG...]: starts a cluster that has a compacted history.
 new_etcd() {
     stop_all 2>/dev/null
-    rm -rf "$ETCD_WORK"/node-*
+    rm -rf "$WORK"/node-*
     mapfile -t NODES < <(seq 0 $(($1 - 1)))
     FLAGS=("${@:2}")
     start "$ETCD" "${NODES[@]}"
@@ -128,13 +128,13 @@ rolling() {
     lease=$(ctl 0 lease grant 60 | cut -d ' ' -f 2)
     ctl 0 put leased value --lease "$lease"
     # It requires a leader, so an etcd that has lost its quorum would cancel it.
-    etcdctl --endpoints "$(url 2)" watch --prefix watched/ --rev 3 >"$ETCD_WORK/events" &
+    etcdctl --endpoints "$(url 2)" watch --prefix watched/ --rev 3 >"$WORK/events" &
     PIDS+=($!)
-    etcdctl --endpoints "$all" lease keep-alive "$lease" >"$ETCD_WORK/renewals" &
+    etcdctl --endpoints "$all" lease keep-alive "$lease" >"$WORK/renewals" &
     PIDS+=($!)
     write 0 watched/first
-    await 'the watch works' test -s "$ETCD_WORK/events"
-    await 'the lease is renewed' test -s "$ETCD_WORK/renewals"
+    await 'the watch works' test -s "$WORK/events"
+    await 'the lease is renewed' test -s "$WORK/renewals"
     stop TERM 2
     files=$(checksums "$(data 2)/member")
     start "$KVORUM" 2
@@ -144,15 +144,15 @@ rolling() {
     done
     write 0 watched/before
     stop TERM 0 1
-    renewals=$(wc -l <"$ETCD_WORK/renewals")
+    renewals=$(wc -l <"$WORK/renewals")
     start "$KVORUM" 0 1
     expect_data 0 1 2
     [[ $(checksums "$(data 2)/member/kvorum/member.imported") == "$files" ]] || fail "etcd's files have changed"
     stop TERM 0
     write 1 watched/after
-    await 'the watch reports the write to Kvorum' grep after "$ETCD_WORK/events"
-    grep watched/ "$ETCD_WORK/events" | uniq | diff - <(printf 'watched/%s\n' first before after)
-    await 'the lease is renewed again' awk "NR > $renewals && /TTL\(60\)/ { found = 1 } END { exit !found }" "$ETCD_WORK/renewals"
+    await 'the watch reports the write to Kvorum' grep after "$WORK/events"
+    grep watched/ "$WORK/events" | uniq | diff - <(printf 'watched/%s\n' first before after)
+    await 'the lease is renewed again' awk "NR > $renewals && /TTL\(60\)/ { found = 1 } END { exit !found }" "$WORK/renewals"
     if undo_lock_out 0; then fail 'the lock-out can be undone after Kvorum has served'; fi
     start "$ETCD" 0
     expect_log 0 'not a directory'
@@ -173,7 +173,7 @@ interleaved() {
     stop TERM 0 1 2
 
     start "$KVORUM" 0 1 2
-    await 'a member imports again' grep -l "imported etcd's database" "$ETCD_WORK"/node-?.log
+    await 'a member imports again' grep -l "imported etcd's database" "$WORK"/node-?.log
     local source others=()
     for node in 0 1 2; do
         if grep -q "imported etcd's database" "$(data "$node").log"; then source=$node; else others+=("$node"); fi
@@ -250,7 +250,7 @@ restore() {
     mapfile -t arguments < <(flags "$1" | grep -A 1 -xE -- '--(name|data-dir|initial-cluster|initial-advertise-peer-urls)' |
         grep -vx -- --)
     rm -r "$(data "$1")"
-    "$(etcd_path "$VERSION" etcdutl)" snapshot restore "$ETCD_WORK/saved.db" "${arguments[@]}" 2>/dev/null
+    "$(etcd_path "$VERSION" etcdutl)" snapshot restore "$WORK/saved.db" "${arguments[@]}" 2>/dev/null
 }
 
 # The advice keeps all writes if a member is empty, has started alone, or has not run etcd since a restore.
@@ -275,7 +275,7 @@ unusable_member() {
     go_on_without 2 0 1
 
     new_etcd 3
-    ctl 0 snapshot save "$ETCD_WORK/saved.db"
+    ctl 0 snapshot save "$WORK/saved.db"
     stop TERM 0 1 2
     for node in 0 1 2; do restore "$node"; done
     start "$ETCD" 0 1
@@ -290,7 +290,7 @@ unusable_member() {
 self_signed() {
     local SCHEME=https certificate
     local -x ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true ETCDCTL_INSECURE_TRANSPORT=false
-    new_etcd 1 --auto-tls --peer-auto-tls --wal-dir "$ETCD_WORK/node-wal"
+    new_etcd 1 --auto-tls --peer-auto-tls --wal-dir "$WORK/node-wal"
     stop TERM 0
     certificate=$(<"$(data 0)/fixtures/client/cert.pem")
     block_lock_out 0
@@ -335,7 +335,7 @@ refusals() {
     local learner key
     new_etcd 1
     check
-    (cd "$ETCD_WORK" && FLAGS=(--data-dir node-0) && check) | grep 'make --data-dir absolute'
+    (cd "$WORK" && FLAGS=(--data-dir node-0) && check) | grep 'make --data-dir absolute'
     expect_refusal 'run `etcd` directly' ETCD_DAEMON_USER=etcd
     learner=$(ctl 0 member add n1 --learner --peer-urls "$(peer 1)" | awk 'NR == 1 { print $2 }')
     write 0 with-learner
@@ -348,8 +348,8 @@ refusals() {
     ctl 0 put last value
     stop TERM 0
     check
-    ln -s "$(data 0)/member/wal" "$ETCD_WORK/node-wal"
-    FLAGS=(--wal-dir "$ETCD_WORK/node-wal")
+    ln -s "$(data 0)/member/wal" "$WORK/node-wal"
+    FLAGS=(--wal-dir "$WORK/node-wal")
     check_refuses '--wal-dir leads into' || fail "$(check)"
     FLAGS=()
 
@@ -470,15 +470,15 @@ crashes() {
     new_etcd 3
     stop TERM 0 1 2
     expected=$EXPECTED
-    mkdir "$ETCD_WORK/original"
-    cp -a --sparse=always "$ETCD_WORK"/node-? "$ETCD_WORK/original"
+    mkdir "$WORK/original"
+    cp -a --sparse=always "$WORK"/node-? "$WORK/original"
     for step in 'rename member/kvorum/'{TAKEOVER,IDENTITY,import-requested}.new 'rename member/kvorum/state/CURRENT.new' \
         'rename proxy.new' 'rename member/kvorum/membership.json.new' 'unlink member/kvorum/TAKEOVER' \
         'rename member/'{wal,snap,snap.new} 'unlink proxy'; do
         for next in true try_etcd; do
             say "a crash at $step, then $next"
-            rm -rf "$ETCD_WORK"/node-?
-            cp -a "$ETCD_WORK"/original/* "$ETCD_WORK"
+            rm -rf "$WORK"/node-?
+            cp -a "$WORK"/original/* "$WORK"
             EXPECTED=$expected
             # shellcheck disable=SC2086  # several arguments
             crash_at $step
@@ -498,9 +498,9 @@ five_with_tls() {
     new_etcd 5 --peer-client-cert-auth --snapshot-count 5
     expect_difference
     usable=("${FLAGS[@]}")
-    openssl x509 -req -in "$ETCD_WORK/tls/all-request.pem" -CA "$TLS_CA" -CAkey "${TLS_CA%.pem}-key.pem" -days 2 \
-        -extfile <(printf '%s\n' subjectAltName=IP:127.0.0.1 basicConstraints=CA:TRUE) -out "$ETCD_WORK/tls/as-ca.pem"
-    FLAGS+=(--peer-cert-file "$ETCD_WORK/tls/as-ca.pem")
+    openssl x509 -req -in "$WORK/tls/all-request.pem" -CA "$TLS_CA" -CAkey "${TLS_CA%.pem}-key.pem" -days 2 \
+        -extfile <(printf '%s\n' subjectAltName=IP:127.0.0.1 basicConstraints=CA:TRUE) -out "$WORK/tls/as-ca.pem"
+    FLAGS+=(--peer-cert-file "$WORK/tls/as-ca.pem")
     expect_refusal 'CA:TRUE'
     FLAGS=("${usable[@]}")
     stop TERM 0 1

@@ -25,7 +25,7 @@ EXAMPLES=$ROOT/examples
 GO_RELEASE=trixie
 NODES=3 ENDPOINTS=$(endpoints $((BASE_PORT + 10)) 3)
 # The watchdogs take 20 seconds.
-DEADLINE=${ETCD_DEADLINE_SECONDS:-90}
+DEADLINE=${DEADLINE_SECONDS:-90}
 
 # ---- the languages
 
@@ -44,7 +44,7 @@ install_tsx() {
 # install_go DIR: extracts Go, and the sources of etcd's client and its dependencies. Like unpack_debian_etcd, it does
 # not modify the system's package lists or installed packages.
 install_go() (
-    local keys=/usr/share/keyrings/debian-archive-keyring.gpg apt=$ETCD_WORK/apt mirror release packages package
+    local keys=/usr/share/keyrings/debian-archive-keyring.gpg apt=$WORK/apt mirror release packages package
     [[ -f $keys ]] && grep -qsx ID=debian /etc/os-release || return
     release=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
     mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' "Release: $release" 'Component: main' | sed -n 1p)
@@ -63,15 +63,15 @@ install_go() (
 
 # The copy sits next to the packages, so that nothing is installed in the working tree.
 compile_typescript() {
-    cp -R "$EXAMPLES/typescript" "$ETCD_WORK" && rm -rf "$ETCD_WORK/typescript/node_modules" &&
-        ln -s "$TSX/node_modules" "$ETCD_WORK/typescript" && (cd "$ETCD_WORK/typescript" && node_modules/.bin/tsc)
+    cp -R "$EXAMPLES/typescript" "$WORK" && rm -rf "$WORK/typescript/node_modules" &&
+        ln -s "$TSX/node_modules" "$WORK/typescript" && (cd "$WORK/typescript" && node_modules/.bin/tsc)
 }
 
 # Debian ships sources for GOPATH mode, not modules.
 compile_go() (
     export GO111MODULE=off GOFLAGS='' CGO_ENABLED=0 GOROOT=$GO/usr/lib/go GOCACHE=$GO/build
-    export GOPATH=$ETCD_WORK/go:$GO/usr/share/gocode GOBIN=$ETCD_WORK/go/bin
-    mkdir -p "$ETCD_WORK/go/src" && cp -R "$EXAMPLES/go" "$ETCD_WORK/go/src/kvorum-examples" &&
+    export GOPATH=$WORK/go:$GO/usr/share/gocode GOBIN=$WORK/go/bin
+    mkdir -p "$WORK/go/src" && cp -R "$EXAMPLES/go" "$WORK/go/src/kvorum-examples" &&
         "$GOROOT/bin/go" install kvorum-examples/... && ! "$GOROOT/bin/gofmt" -l "$EXAMPLES/go" | grep .
 )
 
@@ -90,16 +90,16 @@ start() {
     for node in "${TARGETS[@]}"; do
         http+=,127.0.0.1:$((BASE_PORT + 10 + node)) grpc+=,127.0.0.1:$((BASE_PORT + node))
     done
-    : >"$ETCD_WORK/$language-$label.out"
+    : >"$WORK/$language-$label.out"
     (
         export KVORUM_ENDPOINTS=${http#,} ETCD_ENDPOINTS=${grpc#,}
         case $language in
             python) exec "$HTTPX/bin/python" -B "$EXAMPLES/python/$program.py" "$@" ;;
-            typescript) cd "$ETCD_WORK/typescript" && exec node --import tsx "$program.ts" "$@" ;;
-            go) exec "$ETCD_WORK/go/bin/$program" "$@" ;;
+            typescript) cd "$WORK/typescript" && exec node --import tsx "$program.ts" "$@" ;;
+            go) exec "$WORK/go/bin/$program" "$@" ;;
             rust) exec "$RUST_EXAMPLES/$program" "$@" ;;
         esac
-    ) >>"$ETCD_WORK/$language-$label.out" 2>"$ETCD_WORK/example-$language-$label.log" </dev/null &
+    ) >>"$WORK/$language-$label.out" 2>"$WORK/example-$language-$label.log" </dev/null &
     PROGRAMS[$language-$label]=$!
     PIDS+=($!)
 }
@@ -133,7 +133,7 @@ start_service() {
 }
 
 last_line_is() {
-    [[ $(tail -n 1 "$ETCD_WORK/$1-$2.out") =~ ^$3$ ]]
+    [[ $(tail -n 1 "$WORK/$1-$2.out") =~ ^$3$ ]]
 }
 
 # prints LANGUAGE LABEL PATTERN: waits until the program's last line matches the regular expression.
@@ -143,12 +143,12 @@ prints() {
 
 # shows LANGUAGE LABEL JSON: waits until the program has printed this configuration.
 shows() {
-    until_true "$1-$2 shows $3" grep -qxF "config: $3" "$ETCD_WORK/$1-$2.out"
+    until_true "$1-$2 shows $3" grep -qxF "config: $3" "$WORK/$1-$2.out"
 }
 
 # has_lines LANGUAGE LABEL COUNT
 has_lines() {
-    (($(wc -l <"$ETCD_WORK/$1-$2.out") == $3))
+    (($(wc -l <"$WORK/$1-$2.out") == $3))
 }
 
 leads() {
@@ -156,7 +156,7 @@ leads() {
 }
 
 token() {
-    awk '/ leads with token / { token = $NF } END { print token }' "$ETCD_WORK/$1-$2.out"
+    awk '/ leads with token / { token = $NF } END { print token }' "$WORK/$1-$2.out"
 }
 
 # succeeds LANGUAGE NEW OLD
@@ -330,6 +330,6 @@ if ! part 'the cluster starts' start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES
     ! part 'one SIGINT stops a Go candidate that cannot reach the cluster' go_exits_without_cluster; then
     show_logs nodes
     show_logs example
-    tail -n 5 "$ETCD_WORK"/*.out >&2
+    tail -n 5 "$WORK"/*.out >&2
     exit 1
 fi

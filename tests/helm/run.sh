@@ -21,9 +21,9 @@ CHART=$ROOT/packaging/helm/kvorum
 
 # install_tools DIR: keeps only the four programs, which do not depend on their location.
 install_tools() {
-    micromamba create --yes --quiet --root-prefix "$ETCD_WORK/mamba" --prefix "$ETCD_WORK/conda" --channel conda-forge \
+    micromamba create --yes --quiet --root-prefix "$WORK/mamba" --prefix "$WORK/conda" --channel conda-forge \
         "kubernetes-helm=$HELM_VERSION" kubernetes-{server,client}="$KUBERNETES_VERSION" &&
-        cp "$ETCD_WORK"/conda/bin/{helm,kubectl,kube-apiserver,kube-controller-manager} "$1"
+        cp "$WORK"/conda/bin/{helm,kubectl,kube-apiserver,kube-controller-manager} "$1"
 }
 
 passes_lint() {
@@ -34,7 +34,7 @@ passes_lint() {
 schema_rejects_invalid_values() {
     local value
     for value in replicas=2 replica=3 storage.size=large backup.url=/backups podSecurityContext.runAsNonRoot=false; do
-        ! helm template "$CHART" --set "$value" 2>"$ETCD_WORK/error" && grep schema "$ETCD_WORK/error" || return
+        ! helm template "$CHART" --set "$value" 2>"$WORK/error" && grep schema "$WORK/error" || return
     done
 }
 
@@ -50,17 +50,17 @@ delay_outlasts_dns_cache() {
 }
 
 ids_can_be_unset() {
-    helm template "$CHART" --set=podSecurityContext.{runAsUser,runAsGroup,fsGroup}=null >"$ETCD_WORK/rendered" &&
-        grep 'runAsNonRoot: true' "$ETCD_WORK/rendered" &&
-        ! grep -E '(runAsUser|runAsGroup|fsGroup):' "$ETCD_WORK/rendered"
+    helm template "$CHART" --set=podSecurityContext.{runAsUser,runAsGroup,fsGroup}=null >"$WORK/rendered" &&
+        grep 'runAsNonRoot: true' "$WORK/rendered" &&
+        ! grep -E '(runAsUser|runAsGroup|fsGroup):' "$WORK/rendered"
 }
 
 # Unquoted, YAML reads these valid names as a boolean and a number.
 names_are_quoted() {
     helm template on "$CHART" --namespace 2026 --values "$ROOT/tests/helm/all-options.yaml" \
-        --set-string={existingSecret,storage.className,{backup,monitoring}.credentialsSecret}=2026 >"$ETCD_WORK/rendered" &&
-        helm template on "$CHART" >>"$ETCD_WORK/rendered" &&
-        ! grep -E '[:-] (on|2026)([,}]|$)' "$ETCD_WORK/rendered"
+        --set-string={existingSecret,storage.className,{backup,monitoring}.credentialsSecret}=2026 >"$WORK/rendered" &&
+        helm template on "$CHART" >>"$WORK/rendered" &&
+        ! grep -E '[:-] (on|2026)([,}]|$)' "$WORK/rendered"
 }
 
 manifest_is_current() {
@@ -76,7 +76,7 @@ if [[ -z ${HELM_TOOLS-} ]]; then
 fi
 install_system_packages iproute2 mount openssl python3 util-linux
 # Keep Helm and kubectl away from the caller's clusters.
-export PATH=$HELM_TOOLS:$PATH KUBECONFIG=$ETCD_WORK/kubeconfig
+export PATH=$HELM_TOOLS:$PATH KUBECONFIG=$WORK/kubeconfig
 
 failed=0
 part 'chart passes helm lint' passes_lint || failed=1
@@ -89,7 +89,7 @@ part 'plain manifest is current' manifest_is_current || failed=1
 # Every process, address and mount of the scenario vanishes with these namespaces.
 isolated=(unshare --mount --net --pid --fork --kill-child --mount-proc)
 if "${isolated[@]}" true 2>/dev/null; then
-    HOME=$ETCD_WORK run_interruptible "${isolated[@]}" python3 -B "$ROOT/tests/helm/scenario.py" "$BINARY" "$ETCD_WORK" ||
+    HOME=$WORK run_interruptible "${isolated[@]}" python3 -B "$ROOT/tests/helm/scenario.py" "$BINARY" "$WORK" ||
         { show_logs pod && failed=1; }
 else
     skip "the chart's installation" 'it requires permission to create namespaces'

@@ -23,7 +23,7 @@ from kubelet import API, GATEWAY, TOKEN, Kubelet, api, secret, spawn
 ROOT = Path(__file__).resolve().parents[2]
 BINARY = os.path.abspath(sys.argv[1])
 GUIDE = (ROOT / "docs/getting-started/kubernetes.md").read_text()
-DEADLINE = int(os.environ.get("ETCD_DEADLINE_SECONDS", 120))
+DEADLINE = int(os.environ.get("DEADLINE_SECONDS", 120))
 CHART = "kvorum.tgz"
 # The CLI's options for the cluster that is being tested.
 login = {}
@@ -375,7 +375,7 @@ def monitoring():
 def report(result, started, name):
     """Prints a part's result as `report` in tests/etcd/lib.sh does."""
     seconds = round(time.monotonic() - started)
-    with open(os.environ.get("ETCD_RESULTS") or os.devnull, "a") as results:
+    with open(os.environ.get("PART_RESULTS") or os.devnull, "a") as results:
         print(result, seconds, name, sep="\t", file=results)
     print(f"{result:6} {seconds:4}s  {name}", file=sys.stderr)
 

@@ -26,15 +26,15 @@ KUBERNETES_VERSION=1.34.3
 SECRETS=260 SECRET_BYTES=400000
 NODES=3 API_PORT=$((BASE_PORT + 20))
 SECRETS_PATH=/api/v1/namespaces/default/secrets
-DEADLINE=${ETCD_DEADLINE_SECONDS:-120}
+DEADLINE=${DEADLINE_SECONDS:-120}
 
 # ---- kube-apiserver
 
 # install_apiserver DIR: keeps only the one program, which does not depend on its location.
 install_apiserver() {
-    micromamba create --yes --quiet --root-prefix "$ETCD_WORK/mamba" --prefix "$ETCD_WORK/conda" \
+    micromamba create --yes --quiet --root-prefix "$WORK/mamba" --prefix "$WORK/conda" \
         --channel conda-forge "kubernetes-server=$KUBERNETES_VERSION" &&
-        cp "$ETCD_WORK/conda/bin/kube-apiserver" "$1" && "$1/kube-apiserver" --version
+        cp "$WORK/conda/bin/kube-apiserver" "$1" && "$1/kube-apiserver" --version
 }
 
 # kube PATH [CURL_ARGUMENT...]: sends a request, and fails unless it succeeds.
@@ -53,9 +53,9 @@ start_apiserver() {
     servers=$(endpoints "$BASE_PORT" "$NODES")
     "$KUBE_APISERVER" --etcd-servers "http://${servers//,/,http://}" --bind-address 127.0.0.1 --secure-port "$API_PORT" \
         --advertise-address 192.0.2.1 --endpoint-reconciler-type none --service-cluster-ip-range 10.0.0.0/24 \
-        --cert-dir "$ETCD_WORK/kube" --token-auth-file "$ETCD_WORK/tokens" \
-        --service-account-issuer https://kubernetes.test --service-account-key-file "$ETCD_WORK/key.pem" \
-        --service-account-signing-key-file "$ETCD_WORK/key.pem" >>"$ETCD_WORK/kube-apiserver.log" 2>&1 </dev/null &
+        --cert-dir "$WORK/kube" --token-auth-file "$WORK/tokens" \
+        --service-account-issuer https://kubernetes.test --service-account-key-file "$WORK/key.pem" \
+        --service-account-signing-key-file "$WORK/key.pem" >>"$WORK/kube-apiserver.log" 2>&1 </dev/null &
     APISERVER_PID=$!
     PIDS+=($!)
     until_true 'kube-apiserver is ready' is_ready
@@ -67,20 +67,20 @@ create_secret() {
     data=$(head -c "$SECRET_BYTES" /dev/urandom | base64 -w 0)
     printf '{"metadata":{"name":"release-%s"},"data":{"release":"%s"}}' "$1" "$data" |
         kube "$SECRETS_PATH" --data-binary @- --output /dev/null || return
-    printf 'release-%s %s\n' "$1" "$(sha256sum <<<"$data")" >>"$ETCD_WORK/expected"
+    printf 'release-%s %s\n' "$1" "$(sha256sum <<<"$data")" >>"$WORK/expected"
 }
 
 # lists_every_secret [QUERY]: compares a list with the secrets that were created.
 lists_every_secret() {
     local name data
-    kube "$SECRETS_PATH${1-}" | jq -r '.items[] | "\(.metadata.name) \(.data.release)"' >"$ETCD_WORK/listed" || return
-    while read -r name data; do printf '%s %s\n' "$name" "$(sha256sum <<<"$data")"; done <"$ETCD_WORK/listed" |
-        sort | cmp - <(sort "$ETCD_WORK/expected")
+    kube "$SECRETS_PATH${1-}" | jq -r '.items[] | "\(.metadata.name) \(.data.release)"' >"$WORK/listed" || return
+    while read -r name data; do printf '%s %s\n' "$name" "$(sha256sum <<<"$data")"; done <"$WORK/listed" |
+        sort | cmp - <(sort "$WORK/expected")
 }
 
 # has_events TYPE COUNT: succeeds if the watch has delivered exactly that many events of that type.
 has_events() {
-    (($(grep -c "^{\"type\":\"$1\"" "$ETCD_WORK/events") == $2))
+    (($(grep -c "^{\"type\":\"$1\"" "$WORK/events") == $2))
 }
 
 # ---- the parts
@@ -106,8 +106,8 @@ current_revision() {
 
 # watch_secrets REVISION: starts a watch. It fails if the watch cache has missed events since then.
 watch_secrets() {
-    rm -f "$ETCD_WORK/events"
-    spawn_group kube "$SECRETS_PATH?watch=1&resourceVersion=$1" --no-buffer --max-time 900 >"$ETCD_WORK/events"
+    rm -f "$WORK/events"
+    spawn_group kube "$SECRETS_PATH?watch=1&resourceVersion=$1" --no-buffer --max-time 900 >"$WORK/events"
 }
 
 survives_failover() {
@@ -126,7 +126,7 @@ sees_large_delete() {
     revision=$(current_revision) || return
     deleted=$(etcdctl --endpoints "$(endpoints "$BASE_PORT" "$NODES")" del --prefix /registry/secrets/) || return
     ((deleted == SECRETS + 1)) || { say "$deleted keys were deleted" && return 1; }
-    : >"$ETCD_WORK/expected"
+    : >"$WORK/expected"
     # kube-apiserver ends an open watch that can't take the burst at once, so replay the events from its cache.
     until_true 'the watch cache is empty' lists_every_secret '?resourceVersion=0' && watch_secrets "$revision" &&
         until_true 'the watch has delivered every deletion' has_events DELETED "$deleted" && lists_every_secret
@@ -141,8 +141,8 @@ fi
 install_debian_etcd
 install_system_packages openssl
 require_free_port "$API_PORT"
-printf '%s\n' tests,admin,1,system:masters >"$ETCD_WORK/tokens"
-openssl genrsa -out "$ETCD_WORK/key.pem" 2048 2>/dev/null
+printf '%s\n' tests,admin,1,system:masters >"$WORK/tokens"
+openssl genrsa -out "$WORK/key.pem" 2048 2>/dev/null
 start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES"
 
 if ! part 'kube-apiserver stores over 100 MB of secrets' stores_secrets ||

@@ -70,15 +70,15 @@ targets() {
 }
 
 start_prometheus() {
-    cat >"$ETCD_WORK/prometheus.yml" <<END
+    cat >"$WORK/prometheus.yml" <<END
 global: { scrape_interval: 1s, evaluation_interval: 1s }
 rule_files: [$ALERTS]
 scrape_configs:
   - { job_name: kvorum, static_configs: [{ targets: $(targets $((BASE_PORT + 10))) }] }
   - { job_name: etcd, static_configs: [{ targets: $(targets "$BASE_PORT") }] }
 END
-    prometheus --config.file="$ETCD_WORK/prometheus.yml" --storage.tsdb.path="$ETCD_WORK/prometheus" \
-        --web.listen-address="$PROMETHEUS" --log.level=warn >"$ETCD_WORK/prometheus.log" 2>&1 </dev/null &
+    prometheus --config.file="$WORK/prometheus.yml" --storage.tsdb.path="$WORK/prometheus" \
+        --web.listen-address="$PROMETHEUS" --log.level=warn >"$WORK/prometheus.log" 2>&1 </dev/null &
     PIDS+=($!)
 }
 
@@ -129,9 +129,9 @@ rules_are_valid() {
 
 # The etcd port keeps etcd's metric names, some of which fail promtool's lint (exit code 3).
 exposition_is_valid() {
-    scrape "$HTTP" "$ETCD_WORK/kvorum.txt" && scrape "$ETCD" "$ETCD_WORK/etcd.txt" || return
-    promtool check metrics <"$ETCD_WORK/kvorum.txt" || return
-    promtool check metrics <"$ETCD_WORK/etcd.txt" || (($? == 3))
+    scrape "$HTTP" "$WORK/kvorum.txt" && scrape "$ETCD" "$WORK/etcd.txt" || return
+    promtool check metrics <"$WORK/kvorum.txt" || return
+    promtool check metrics <"$WORK/etcd.txt" || (($? == 3))
 }
 
 # names_exist FILE NAME...: succeeds if the scraped text contains each metric.
@@ -151,7 +151,7 @@ all_names_exist() {
     local names
     names=$(grep -ohE '\b(kvorum|process)_[a-z0-9_]+' "$ALERTS" "$DASHBOARD" | grep -v '^kvorum_tls_' | sort -u)
     # shellcheck disable=SC2086  # one word each
-    names_exist "$ETCD_WORK/kvorum.txt" $names && names_exist "$ETCD_WORK/etcd.txt" "${ETCD_NAMES[@]}"
+    names_exist "$WORK/kvorum.txt" $names && names_exist "$WORK/etcd.txt" "${ETCD_NAMES[@]}"
 }
 
 # Every metric that a node serves is listed in docs/reference/metrics.md.
@@ -161,7 +161,7 @@ all_metrics_are_documented() {
         grep -qE "\`${name}[\`{]" "$ROOT/docs/reference/metrics.md" && continue
         say "docs/reference/metrics.md does not list $name"
         undocumented=1
-    done < <(sed -n 's/^# TYPE \([^ ]*\) .*/\1/p' "$ETCD_WORK/kvorum.txt")
+    done < <(sed -n 's/^# TYPE \([^ ]*\) .*/\1/p' "$WORK/kvorum.txt")
     return "$undocumented"
 }
 
@@ -209,7 +209,7 @@ install_prometheus
 part 'alert rules pass their tests' rules_are_valid || failed=1
 require_free_port "${PROMETHEUS##*:}"
 # Configure an archive, because the backup metrics exist only with one.
-start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES" --extensive-metrics --archive-url "$ETCD_WORK/archive"
+start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES" --extensive-metrics --archive-url "$WORK/archive"
 generate_traffic
 part 'metrics on both ports are valid' exposition_is_valid || failed=1
 part 'every metric used by alerts and dashboards exists' all_names_exist || failed=1

@@ -19,7 +19,7 @@ BINARY=${1:?usage: run.sh BINARY}
 
 OPENAPI_TESTS=$ROOT/tests/openapi
 HTTP=127.0.0.1:$((BASE_PORT + 10))
-DESCRIPTION=$ETCD_WORK/openapi.json
+DESCRIPTION=$WORK/openapi.json
 
 # Both files pin transitive dependencies too. Changing one triggers a reinstall.
 VENV=$CACHE_DIR/openapi-python-$(sha256sum "$OPENAPI_TESTS/requirements.txt" | cut -c 1-16)
@@ -62,30 +62,30 @@ is_valid() {
 
 # The generator only warns when it omits an operation or a schema. Its default hooks would format the code.
 generate_python() {
-    printf '%s\n' 'post_hooks: []' >"$ETCD_WORK/generator.yaml"
-    "$PYTHON" -m openapi_python_client generate --path "$DESCRIPTION" --config "$ETCD_WORK/generator.yaml" \
-        --meta none --output-path "$ETCD_WORK/kvorum_client" --fail-on-warning
+    printf '%s\n' 'post_hooks: []' >"$WORK/generator.yaml"
+    "$PYTHON" -m openapi_python_client generate --path "$DESCRIPTION" --config "$WORK/generator.yaml" \
+        --meta none --output-path "$WORK/kvorum_client" --fail-on-warning
 }
 
 # python_client MODE: see round_trips.py.
 python_client() {
-    PYTHONPATH=$ETCD_WORK "$PYTHON" "$OPENAPI_TESTS/round_trips.py" "http://$HTTP" "$1"
+    PYTHONPATH=$WORK "$PYTHON" "$OPENAPI_TESTS/round_trips.py" "http://$HTTP" "$1"
 }
 
 generate_typescript() (
-    mkdir "$ETCD_WORK/typescript" && cd "$ETCD_WORK/typescript" && ln -s "$PACKAGES/node_modules" . &&
+    mkdir "$WORK/typescript" && cd "$WORK/typescript" && ln -s "$PACKAGES/node_modules" . &&
         cp "$OPENAPI_TESTS/round_trips.mts" . &&
         node_modules/.bin/openapi-typescript "$DESCRIPTION" --output kvorum.d.mts &&
         node_modules/.bin/tsc --strict --module nodenext --target es2022 --types node round_trips.mts
 )
 
 typescript_client() {
-    node "$ETCD_WORK/typescript/round_trips.mjs" "http://$HTTP"
+    node "$WORK/typescript/round_trips.mjs" "http://$HTTP"
 }
 
 # Schemathesis writes its caches to the current directory.
 responses_conform() {
-    cd "$ETCD_WORK" && exec "$PYTHON" -m schemathesis.cli --config-file "$OPENAPI_TESTS/schemathesis.toml" \
+    cd "$WORK" && exec "$PYTHON" -m schemathesis.cli --config-file "$OPENAPI_TESTS/schemathesis.toml" \
         run "$DESCRIPTION" --url "http://$HTTP"
 }
 

@@ -13,7 +13,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
 # shellcheck source=tests/platforms/machines.sh
 source "$ROOT/tests/platforms/machines.sh"
 
-BINARY=${1-} PLATFORM=${2-} LAB=$ETCD_WORK/lab
+BINARY=${1-} PLATFORM=${2-} LAB=$WORK/lab
 [[ -x $BINARY && $PLATFORM =~ ^(docker|systemd|kubelet)$ ]] || die 'usage: run.sh BINARY docker|systemd|kubelet'
 
 # Raise the number after changing what is installed.
@@ -25,7 +25,7 @@ skip_platform() {
 
 # bootstrap SUITE TARGET [OPTION...]: creates a Debian system, with this one's settings for downloads.
 bootstrap() (
-    cd "$ETCD_WORK" && apt-get download -qq -o APT::Sandbox::User=root mmdebstrap &&
+    cd "$WORK" && apt-get download -qq -o APT::Sandbox::User=root mmdebstrap &&
         dpkg-deb --extract mmdebstrap_*.deb mmdebstrap &&
         apt-config dump | sed -nE '/^Acquire::(Check-|https?::Proxy)/p' >apt.conf &&
         PATH=$PWD/mmdebstrap/usr/bin:$PATH unshare --mount mmdebstrap --quiet --variant=minbase \
@@ -48,15 +48,15 @@ install_base_image() {
 }
 
 install_kubernetes() {
-    micromamba create --yes --quiet --root-prefix "$ETCD_WORK/mamba" --prefix "$ETCD_WORK/conda" --channel conda-forge \
+    micromamba create --yes --quiet --root-prefix "$WORK/mamba" --prefix "$WORK/conda" --channel conda-forge \
         kubernetes-{server,node,client}=1.34.3 kubernetes-helm=4.2.0 coredns=1.8.4 \
         minio-server=2025.01.20.14.49.07 &&
-        cp "$ETCD_WORK"/conda/bin/{kube*,helm,coredns,minio} "$1"
+        cp "$WORK"/conda/bin/{kube*,helm,coredns,minio} "$1"
 }
 
 umask 022
 grep -qsx ID=debian /etc/os-release || skip_platform 'they require Debian'
-unshare "${NAMESPACES[@]}" mount -t overlay overlay -o lowerdir=/etc:/usr "$ETCD_WORK" 2>/dev/null ||
+unshare "${NAMESPACES[@]}" mount -t overlay overlay -o lowerdir=/etc:/usr "$WORK" 2>/dev/null ||
     skip_platform 'they require permission to create namespaces and mount overlays'
 for dir in $(cgroups lab); do [[ -w ${dir%/*}/cgroup.procs ]] || skip_platform "they cannot create a cgroup in ${dir%/*}"; done
 if [[ $PLATFORM == kubelet ]]; then
@@ -86,5 +86,5 @@ trap 'status=$?; set +e; trap "" INT TERM; power_off "lab$$"; (exit $status); cl
 power_on "lab$$"
 failed=0
 run_interruptible on "lab$$" bash "/lab/tests/$PLATFORM.sh" || failed=1
-cat "$LAB/results" >>"${ETCD_RESULTS:-/dev/null}"
+cat "$LAB/results" >>"${PART_RESULTS:-/dev/null}"
 ((failed == 0))

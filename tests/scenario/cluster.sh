@@ -6,13 +6,13 @@
 #
 # The script stops at the first failure and prints the end of the failing node's log. It uses no fixed
 # sleeps: every wait polls a condition and has a deadline. It kills only processes that it started.
-# SCENARIO_RESULTS may name a file that receives one line per part: result, seconds, name.
+# PART_RESULTS may name a file that receives one line per part: result, seconds, name.
 set -euo pipefail
 
 BINARY=${1:?usage: cluster.sh BINARY}
 BASE_PORT=${SCENARIO_BASE_PORT:-27900}
-RESULTS=${SCENARIO_RESULTS:-/dev/null}
-DEADLINE=${SCENARIO_DEADLINE_SECONDS:-30}
+RESULTS=${PART_RESULTS:-/dev/null}
+DEADLINE=${DEADLINE_SECONDS:-30}
 
 PARTS=(
     '1 three nodes start uninitialised'

@@ -27,5 +27,5 @@ once "$VENV" install_requirements
 PROGRAM=soak.py
 if [[ ${1-} == --plot ]]; then PROGRAM=report.py && shift; fi
 # The driver cleans up by itself. -E ignores PYTHONOPTIMIZE, which would disable its assertions.
-rm -rf "$ETCD_WORK"
+rm -rf "$WORK"
 TMPDIR=$ORIGINAL_TMPDIR exec "$VENV/bin/python" -B -E "$ROOT/tests/soak/$PROGRAM" "$@"
