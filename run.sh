@@ -17,7 +17,7 @@ build_untested() {
   Arch     sudo pacman -S base-devel clang
   others   a C++20 compiler, libclang, make and pkg-config"
     require_cargo
-    (cd "$ROOT" && cargo build "${SERVER[@]}")
+    (cd "$ROOT" && cargo_within_memory build "${SERVER[@]}")
 }
 
 build_with_progress() {
@@ -45,6 +45,7 @@ install_etcdctl() {
         say 'warning: failed to install etcdctl (package etcd-client); only one example in the README needs it'
 }
 
+report_memory
 if command -v apt-get >/dev/null && command -v dpkg-query >/dev/null; then
     # shellcheck disable=SC2119  # the default packages are enough
     install_system_packages

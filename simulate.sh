@@ -25,7 +25,7 @@ cd "$ROOT/testing/simulation"
 claim_target_dir "$CARGO_TARGET_DIR" "$PWD"
 
 optimized() {
-    cargo "$1" --release --locked "${@:2}"
+    cargo_within_memory "$1" --release --locked "${@:2}"
 }
 
 cargo=optimized program=$CARGO_TARGET_DIR/release/kvorum-simulation

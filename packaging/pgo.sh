@@ -7,6 +7,8 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../scripts/lib.sh"
 
+export RELEASE_BUILD=1
+
 # build_stage NAME FLAGS: builds with a TOML list of further flags. --target keeps them away from build scripts.
 build_stage() (
     CARGO_TARGET_DIR=$PGO/$1 build "${SERVER[@]}" --target "$HOST" --config "target.$HOST.rustflags=[$2]"
@@ -30,6 +32,7 @@ record_profile() {
 
 [[ $# == 0 || -f $1 ]] || die "$1 is not a file; usage: packaging/pgo.sh [PROFILE]"
 [[ ! -v RUSTFLAGS && ! -v CARGO_ENCODED_RUSTFLAGS ]] || die "unset RUSTFLAGS, which overrides the profile flags"
+report_memory
 install_system_packages jq
 require_cargo
 HOST=$(rustc --print host-tuple) PGO=$CARGO_TARGET_DIR/pgo

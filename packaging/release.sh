@@ -29,7 +29,7 @@ can_build_arm64() {
 }
 
 build_arm64() (
-    export BUILD_FOR=aarch64
+    export BUILD_FOR=aarch64 RELEASE_BUILD=1
     # jemalloc rejects a page size larger than the one it was built for, and some arm64 kernels use 64 KiB.
     export JEMALLOC_SYS_WITH_LG_PAGE=16
     unset JEMALLOC_OVERRIDE

@@ -35,6 +35,9 @@ die() {
     exit 1
 }
 
+# shellcheck source=scripts/memory.sh
+source "$ROOT/scripts/memory.sh"
+
 # skip TEST REASON: reports a test that this machine cannot run, for the summary of test.sh.
 skip() {
     say "skipped $1: $2"
@@ -183,9 +186,9 @@ build() {
     ((${#selection[@]} > 0)) || selection=("${SERVER[@]}")
     use_libraries
     if [[ -f $ROCKSDB_LIB_DIR/librocksdb.a ]]; then
-        say "building Kvorum: 5 to 20 minutes on two cores, seconds if nothing has changed"
+        say "building Kvorum: 3 to 20 minutes on two cores, seconds if nothing has changed"
     else
-        say "building RocksDB (first time only) and Kvorum: 10 to 30 minutes on two cores"
+        say "building RocksDB (first time only) and Kvorum: 5 to 30 minutes on two cores"
     fi
     # Use a separate process group, which is killed when this script exits.
     set -m
@@ -194,7 +197,7 @@ build() {
     set +m
     # shellcheck disable=SC2064  # expand the group ID now
     trap "kill -- -$rocksdb_pid 2>/dev/null || true" EXIT
-    (cd "$ROOT" && cargo build "${selection[@]}" --lib) || return
+    (cd "$ROOT" && cargo_within_memory build "${selection[@]}" --lib) || return
     # Return instead of exiting, because the caller may have more to do.
     wait "$rocksdb_pid" || {
         trap - EXIT
@@ -202,7 +205,7 @@ build() {
         return 1
     }
     trap - EXIT
-    (cd "$ROOT" && cargo build "${selection[@]}")
+    (cd "$ROOT" && cargo_within_memory build "${selection[@]}")
 }
 
 # build_progress LOG CRATES SECONDS: prints how far a build of CRATES crates has come, from Cargo's JSON messages.
@@ -229,8 +232,10 @@ unoptimized() {
             settings+=(--config "profile.release.package.$package.$setting")
         done
     done
+    # The state of incremental compilation would not fit beside the server's unit tests.
+    if saves_memory; then settings+=(--config profile.release.package.kvorum.incremental=false); fi
     CARGO_BUILD_BUILD_DIR=$CARGO_TARGET_DIR CARGO_TARGET_DIR=$CARGO_TARGET_DIR/quick \
-        cargo "$1" --release --locked "${settings[@]}" "${@:2}"
+        cargo_within_memory "$1" --release --locked "${settings[@]}" "${@:2}"
 }
 
 # quick COMMAND [ARGUMENT...]: runs Cargo for tests, lints and documentation, with Kvorum's own packages unoptimized.

@@ -37,8 +37,6 @@ COLD=(
 # The number of unity files for the remaining sources. This count and order are known to work: two sources in the
 # same unit must not define the same name differently.
 UNITS=4
-# The compiler's memory use per unit, in KiB.
-UNIT_MEMORY_KIB=$((1 << 20))
 
 # The crate's flags for Linux. The CPU baseline matches .cargo/config.toml.
 FLAGS=(
@@ -74,19 +72,6 @@ library_dir() {
     printf '%s\n' "$CACHE_DIR/rocksdb-${version#*+}-${fingerprint:0:12}"
 }
 
-# Prints the number of parallel compile jobs that the cores and memory allow.
-max_jobs() {
-    local memory limit jobs cores
-    memory=$(awk '/^MemAvailable/ { print $2 }' /proc/meminfo)
-    # A container's memory limit may be lower than the host's memory.
-    limit=$(cat /sys/fs/cgroup/memory.max 2>/dev/null) || limit=max
-    if [[ $limit != max ]] && ((limit / 1024 < memory)); then memory=$((limit / 1024)); fi
-    jobs=$((memory / UNIT_MEMORY_KIB))
-    cores=$(nproc)
-    if ((jobs > cores)); then jobs=$cores; fi
-    printf '%d\n' $((jobs > 0 ? jobs : 1))
-}
-
 compile() {
     local out_dir=$1 metadata rocksdb cold
     metadata=$(cd "$ROOT" && cargo metadata --format-version 1 --locked --quiet)
@@ -106,7 +91,7 @@ compile() {
     (
         cd "$out_dir"
         { printf -- '-O2 %s\n' unit[0-9]*.cc && printf -- '-O0 unit.cold.cc\n'; } |
-            xargs -L 1 -P "$(max_jobs)" clang++ "${FLAGS[@]}" -c
+            explain_kills xargs -L 1 -P "$(build_jobs)" clang++ "${FLAGS[@]}" -c
         # The linker keeps the first copy of a duplicated inline function, so list the optimized objects first.
         "${BINUTILS}ld" -r -o unit.o unit[0-9]*.o unit.cold.o
         "${BINUTILS}objcopy" --redefine-sym "$OLD_SYMBOL" unit.o

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests the helpers on which the verdict of every other test depends: scripts/steps.sh, and the sharing of a target
-# directory between checkouts in scripts/lib.sh. Also tests the progress report and the fallback of run.sh.
+# directory between checkouts in scripts/lib.sh. Also tests scripts/memory.sh, and the progress report and the fallback
+# of run.sh.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
@@ -73,11 +74,57 @@ expect_progress() {
 expect_progress 290 2 30 ' 0:30  compiled 2 of 10 crates'
 expect_progress 0 295 600 '10:00  compiled 295 of 300 crates'
 
+# expect_limit MIB CGROUPS [FILE LIMIT]...: checks the limit on a machine with 8 GiB, and these files in /sys/fs/cgroup.
+expect_limit() {
+    local expected=$1 found
+    rm -rf machine && mkdir -p machine/proc/self
+    printf 'MemTotal:  8388608 kB\nMemAvailable:  1024 kB\n' >machine/proc/meminfo
+    printf '%b\n' "$2" >machine/proc/self/cgroup
+    while shift 2 && (($#)); do install -D /dev/stdin "machine/sys/fs/cgroup/$1" <<<"$2"; done
+    found=$(memory_limit_mib machine)
+    [[ $found == "$expected" ]] || die "expected a limit of $expected MiB, found $found"
+}
+expect_limit 8192 '0::/' memory.max max
+expect_limit 3072 '0::/' memory.max $((3 << 30))
+expect_limit 2048 '0::/a/b' a/memory.max $((2 << 30)) a/b/memory.max $((3 << 30))
+expect_limit 8192 '0::/a' a/memory.max $((16 << 30)) b/memory.max $((1 << 30))
+expect_limit 3072 '5:cpu:/b\n4:memory:/a\n0::/' memory/a/memory.limit_in_bytes $((3 << 30))
+expect_limit 3072 '4:memory:/outside/the/container' memory/memory.limit_in_bytes $((3 << 30))
+
+# expect_build MIB PATTERN BODY: runs BODY on 8 cores with a Cargo that only prints, and matches its output.
+expect_build() {
+    local said
+    said=$(
+        unset CARGO_BUILD_JOBS
+        nproc() { echo 8; }
+        cargo() { echo "$CARGO_BUILD_JOBS jobs: $*"; }
+        BUILD_MEMORY_MIB=$1 UNOPTIMIZED=(kvorum-bin)
+        eval "$3" 2>&1 || echo "exit $?"
+    )
+    # shellcheck disable=SC2053  # it is a pattern
+    [[ $said == $2 ]] || die "with $1 MiB, '$3' printed '$said', expected '$2'"
+}
+expect_build 3584 '1 jobs: build --config *kvorum.codegen-units=16' 'cargo_within_memory build'
+expect_build 3584 '1 jobs: test --config *kvorum.codegen-units=16 --release*' 'unoptimized test'
+expect_build 3584 '1 jobs: build' 'RELEASE_BUILD=1 cargo_within_memory build'
+expect_build 8192 '4 jobs: build' 'cargo_within_memory build'
+expect_build 65536 '8 jobs: build' 'cargo_within_memory build'
+expect_build 2048 'warning: this build needs 3584 MiB*' report_memory
+expect_build 4096 'warning: this build needs 5120 MiB*' 'RELEASE_BUILD=1 report_memory'
+expect_build 8192 '' report_memory
+
+# A real Cargo whose compiler is killed gets an explanation, and another failure does not.
+printf '#!/bin/sh\ncase "$*" in *main.rs*) kill -KILL $$ ;; esac\nexec "$@"\n' >killed.sh
+chmod +x killed.sh
+expect_build 8192 '*error: the compiler was killed*BUILD_MEMORY_MIB=3584*exit 101' \
+    'RUSTC_WRAPPER=$work/killed.sh explain_kills command cargo check --offline --manifest-path first/Cargo.toml --target-dir killed'
+expect_build 8192 'exit 1' 'explain_kills false'
+
 # Without apt, run.sh needs only Cargo and the utilities that macOS has too.
 mkdir bin
-ln -s "$(command -v dirname)" "$(command -v uname)" bin
+link_programs bin dirname getconf grep mktemp rm tee uname
 printf '#!/bin/sh\necho "cargo $* ${ROCKSDB_LIB_DIR-}" >&2\n' >bin/cargo
 chmod +x bin/cargo
-built=$(env -i HOME="$work" PATH="$work/bin" "$BASH" "$ROOT/run.sh" build 2>said)
+built=$(env -i BUILD_MEMORY_MIB=8192 HOME="$work" PATH="$work/bin" "$BASH" "$ROOT/run.sh" build 2>said)
 [[ $built == "$work/.cache/kvorum/target/release/kvorum" && $(<said) == *untested*"cargo build ${SERVER[*]} " ]] ||
     die "the fallback printed $built: $(<said)"
