@@ -11,13 +11,13 @@
 #   In the short suite:
 #     unit        the unit tests of the libraries
 #     binary      the unit tests of crates/bin
-#     core        the cluster tests in tests/cluster/core.txt, which cover each feature and invariant
+#     smoke       the cluster tests in tests/cluster/smoke.txt, which cover each feature and invariant
 #     cluster     an end-to-end scenario on three nodes, driven by curl; and the generated references
 #     mutants     checks that the unit tests catch each planted bug
 #
 #   In `ci`:
 #     checks      formatting, source structure, dependencies, security advisories, Clippy and rustdoc
-#     nodes       all of tests/cluster: real nodes that are killed, paused and partitioned
+#     integration all cluster tests, in tests/cluster: real nodes that are killed, paused and partitioned
 #     tools       the unit tests of the test tools, and a build of the examples
 #     doctests    the examples in the API documentation
 #     simulate    the deterministic simulation, with fixed seeds
@@ -41,7 +41,7 @@
 #     docker      the manual's commands under Docker, while a client writes; skipped unless run as root on Debian
 #     systemd     the same for the Debian package, on three machines with systemd
 #     kubelet     the same for the Helm chart, on a kubeadm cluster; also needs micromamba and cgroup v1
-#     fuzz        a compile check of the fuzz targets
+#     fuzz-build  checks that the fuzz targets compile; testing/fuzz/fuzz.sh runs them
 #
 # Each step prints a line when it starts and when it finishes. Its output is shown if it fails or if VERBOSE is set.
 # It times out after STEP_TIMEOUT seconds (default 1200), or three times that for builds and the longest suites.
@@ -240,16 +240,16 @@ other_tests() {
     [[ -s $PROGRAMS/$1 ]] && ((!failed))
 }
 
-core() {
-    TESTED_BINARY=$BINARY bare step 'core cluster tests' run_core_tests
+smoke() {
+    TESTED_BINARY=$BINARY bare step 'smoke tests' run_smoke_tests
 }
 
-# run_core_tests [ARGUMENT...]: fails if a listed test does not exist, which the test harness would not notice.
-run_core_tests() {
+# run_smoke_tests [ARGUMENT...]: fails if a listed test does not exist, which the test harness would not notice.
+run_smoke_tests() {
     local names unknown
-    mapfile -t names < <(grep '^[a-z]' tests/cluster/core.txt)
+    mapfile -t names < <(grep '^[a-z]' tests/cluster/smoke.txt)
     if unknown=$(printf '%s\n' "${names[@]}" | grep -vxFf <(run_tests cluster test --list | sed 's/: test$//')); then
-        say "tests/cluster/core.txt names tests that do not exist: $unknown"
+        say "tests/cluster/smoke.txt names tests that do not exist: $unknown"
         return 1
     fi
     run_tests cluster test --exact "${names[@]}" "$@"
@@ -284,7 +284,7 @@ catch_mutants() {
 
 short() {
     build_server_and_tests || return 0
-    lane core
+    lane smoke
     lane unit binary mutants
 }
 
@@ -346,8 +346,8 @@ check_advisories() {
     fi
 }
 
-nodes() {
-    bare step 'core cluster tests exist' run_core_tests --list
+integration() {
+    bare step 'smoke tests exist' run_smoke_tests --list
     TESTED_BINARY=$BINARY bare long_step 'cluster tests' run_tests cluster test
 }
 
@@ -386,7 +386,7 @@ ci() {
     ! has_failed || return 0
     lane simulator simulate
     build_server_and_tests || return 0
-    lane nodes
+    lane integration
     lane test_tools compare tools
     lane unit binary mutants doctests
 }
@@ -394,10 +394,10 @@ ci() {
 # ---- the extended suite ----
 
 # A separate workspace. Nothing is linked, so libFuzzer's C++ need not be compiled.
-fuzz() {
+fuzz-build() {
     claim_target_dir "$CACHE_DIR/fuzz" "$ROOT/testing/fuzz"
     CARGO_TARGET_DIR=$CACHE_DIR/fuzz CUSTOM_LIBFUZZER_PATH=/unused/libfuzzer.a \
-        long_step 'fuzz targets' cargo check --locked --quiet --manifest-path testing/fuzz/Cargo.toml
+        long_step 'fuzz targets compile' cargo check --locked --quiet --manifest-path testing/fuzz/Cargo.toml
 }
 
 # The fixed seed catches regressions, and the random seed looks for new bugs.
@@ -518,7 +518,7 @@ more() {
     lane simulator
     lane server_and_torture library_tests binary_tests test_tools && await_lanes
     ! has_failed || return 0
-    lane lower_priority fuzz
+    lane lower_priority fuzz-build
     lane torture console openapi examples limits size docker systemd
     lane etcd monitoring archive kubernetes helm packages kubelet random
 }
@@ -569,14 +569,14 @@ PART=${1:-short}
 ARGUMENTS=("${@:2}")
 # The builds that each part depends on.
 case $PART in
-    short | ci | more | of | checks | fuzz) builds=() ;;
+    short | ci | more | of | checks | fuzz-build) builds=() ;;
     unit | mutants | doctests) builds=(library_tests) ;;
     tools) builds=(test_tools) ;;
     simulate) builds=(simulator) ;;
     random) builds=(server library_tests binary_tests test_tools simulator) ;;
     cluster | limits | size | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
     docker | systemd | kubelet) builds=(server) ;;
-    binary | core | nodes) builds=(server binary_tests) ;;
+    binary | smoke | integration) builds=(server binary_tests) ;;
     compare | etcd | examples) builds=(server test_tools) ;;
     torture) builds=(server_and_torture test_tools) ;;
     -h | --help | help) usage && exit ;;
