@@ -10,9 +10,8 @@ set -euo pipefail
 
 BASE_PORT=${PACKAGES_BASE_PORT:-27700}
 
-# Helpers to await and stop nodes.
-# shellcheck source=tests/etcd/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../tests/etcd/lib.sh"
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../tests/lib/lib.sh"
 
 BINARY=${1:?usage: check.sh BINARY}
 [[ -x $BINARY ]] || die "not an executable: $BINARY"
@@ -149,9 +148,8 @@ unpack_image() {
 # start_in_image COMMAND...
 start_in_image() {
     # Keep a shell as the parent: a process that changes its user would outlive unshare.
-    unshare --mount --pid --fork --kill-child --mount-proc="$IMAGE/root/proc" sh -c '"$@"; exit' sh \
-        "$@" >"$IMAGE-1.log" 2>&1 </dev/null &
-    PIDS+=($!)
+    start_node "${IMAGE##*/}" 1 unshare --mount --pid --fork --kill-child --mount-proc="$IMAGE/root/proc" \
+        sh -c '"$@"; exit' sh "$@"
 }
 
 # Runs the image as a container engine would: with its root filesystem, user, environment and command.
@@ -247,9 +245,8 @@ man_pages_render() {
 # Uses the packaged configuration, overriding only the data directory and addresses.
 node_runs() {
     local http=127.0.0.1:$BASE_PORT kvorum=$UNPACKED/usr/bin/kvorum
-    "$kvorum" serve --config "$UNPACKED/usr/share/kvorum/kvorum.toml" --data-dir "$WORK/data" --http-addr "$http" \
-        --join "$http" --grpc-addr "127.0.0.1:$((BASE_PORT + 1))" >"$WORK/package-1.log" 2>&1 </dev/null &
-    PIDS+=($!)
+    start_node package 1 "$kvorum" serve --config "$UNPACKED/usr/share/kvorum/kvorum.toml" --data-dir "$WORK/data" \
+        --http-addr "$http" --join "$http" --grpc-addr "127.0.0.1:$((BASE_PORT + 1))"
     until_true 'the node is alive' http_ok GET "$http/health" &&
         "$kvorum" put --endpoints "$http" greeting hello &&
         [[ $("$kvorum" get --endpoints "$http" greeting) == hello ]]

@@ -11,9 +11,8 @@ set -euo pipefail
 
 BASE_PORT=${UPGRADE_BASE_PORT:-27720}
 
-# Helpers to start, await and stop nodes.
-# shellcheck source=tests/etcd/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../tests/etcd/lib.sh"
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../tests/lib/lib.sh"
 
 (($# == 2)) || [[ $# == 3 && $3 == --keep ]] || die "usage: upgrade.sh OLD NEW [--keep]"
 (($# == 2)) || KEEP_WORK=1
@@ -132,17 +131,8 @@ has_caught_up() {
         jq --exit-status --argjson id $(($1 + 1)) '.members[] | select(.id == $id) | .lag == 0' >/dev/null
 }
 
-# stop NODE: shuts a node down gracefully, as a service manager would.
-stop() {
-    local pid=${KVORUM_NODES[$NAME-$1]} status=0
-    kill -TERM "$pid"
-    wait "$pid" || status=$?
-    forget "$pid"
-    ((status == 0)) || say "node $(($1 + 1)) exited with $status"
-    return "$status"
-}
-
-start() {
+# rejoin NODE SERVER
+rejoin() {
     serve_kvorum "$NAME" "$2" "$BASE_PORT" "$1"
     until_true "node $(($1 + 1)) is ready" http_ok GET "$(http "$1")/ready" &&
         until_true "node $(($1 + 1)) has caught up" has_caught_up "$1" && await_progress
@@ -151,7 +141,8 @@ start() {
 # replace NODE SERVER: restarts a node with another binary. Meanwhile the others keep writing and purge their logs,
 # so most nodes have to catch up by snapshot, some from the other release.
 replace() {
-    stop "$1" && await_progress && "$NEW" raft-snapshot --endpoints "$(http $(($1 + 1))),$(http $(($1 + 2)))" && start "$1" "$2"
+    stop_node "$NAME" "$1" && await_progress &&
+        "$NEW" raft-snapshot --endpoints "$(http $(($1 + 1))),$(http $(($1 + 2)))" && rejoin "$1" "$2"
 }
 
 # replace_all SERVER NODE...: followers first, the leader last.
@@ -190,11 +181,11 @@ level_rises() { until_true "all nodes use feature level $NEW_LEVEL" have_level "
 # The old release must report why it can't start, and leave the data directory usable by the new one.
 old_release_fails_to_start() {
     local status=0
-    stop 0 || return
+    stop_node "$NAME" 0 || return
     timeout "$DEADLINE" "$OLD" serve --id 1 --data-dir "$WORK/$NAME-0" --http-addr "$(http 0)" \
         >"$WORK/downgrade.log" 2>&1 </dev/null || status=$?
     cat "$WORK/downgrade.log"
-    ((status == 1)) && grep -q "uses feature level $NEW_LEVEL" "$WORK/downgrade.log" && start 0 "$NEW"
+    ((status == 1)) && grep -q "uses feature level $NEW_LEVEL" "$WORK/downgrade.log" && rejoin 0 "$NEW"
 }
 
 # ---- final checks
@@ -250,7 +241,7 @@ longest_write_gap() {
         awk 'NR > 1 && $1 - last > max { max = $1 - last } { last = $1 } END { printf "%.2f\n", max / 1e6 }'
 }
 
-install_debian_etcd
+install_system_packages etcd-client jq
 OLD=$(unpack old "$1")
 NEW=$(unpack new "$2")
 UPGRADED=()

@@ -9,9 +9,8 @@ set -euo pipefail
 
 BASE_PORT=${ARCHIVE_BASE_PORT:-27600}
 
-# Helpers to start, await and stop nodes.
-# shellcheck source=tests/etcd/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib/lib.sh"
 
 BINARY=${1:?usage: run.sh BINARY}
 [[ -x $BINARY ]] || die "no executable at $BINARY"
@@ -121,7 +120,7 @@ restore_matches() {
     { until_true 'the restored node is ready' http_ok GET "$http/ready" &&
         "$BINARY" export --endpoints "$http" --out "$WORK/restored.jsonl" &&
         cmp "$WORK/$word.jsonl" "$WORK/restored.jsonl"; } || status=1
-    kill_kvorum restored 0
+    kill_node restored 0
     rm -rf "$WORK/restored-0"
     return "$status"
 }
@@ -149,7 +148,7 @@ survives_outage() {
 }
 
 survives_failover() {
-    kill_kvorum nodes $(($(leader) - 1))
+    kill_node nodes $(($(leader) - 1))
     until_true 'a new leader accepts writes' change late && save_state late &&
         until_true 'the archive has caught up' is_archived late &&
         archive_status '.bases == 1 and (.windows | length) == 1'

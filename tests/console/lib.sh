@@ -1,9 +1,8 @@
 # shellcheck shell=bash
 # Shared by run.sh and screenshots.sh: installs and runs the browser and Puppeteer. Sourced, never executed.
 
-# Shares step reporting and process cleanup with the etcd test scripts.
-# shellcheck source=tests/etcd/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib/lib.sh"
 
 CONSOLE_TESTS=$ROOT/tests/console
 

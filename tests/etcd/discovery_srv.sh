@@ -18,12 +18,10 @@ has_key() { [[ $(ctl "$1" get key --print-value-only) == value ]]; }
 
 # start NODE STATE
 start() {
-    "$PROGRAM" --name "n$1" --data-dir "$WORK/node-$1" --{listen,advertise}-client-urls="http://127.0.0.1:237$1" \
+    start_node node "$1" "$PROGRAM" --name "n$1" --data-dir "$WORK/node-$1" \
+        --{listen,advertise}-client-urls="http://127.0.0.1:237$1" \
         --listen-peer-urls "http://127.0.0.1:238$1" --initial-advertise-peer-urls "${PEERS[$1]}" \
-        --discovery-srv cluster.test --discovery-srv-name blue --initial-cluster-state "$2" \
-        >>"$WORK/node-$1.log" 2>&1 </dev/null &
-    KVORUM_NODES[node-$1]=$!
-    PIDS+=($!)
+        --discovery-srv cluster.test --discovery-srv-name blue --initial-cluster-state "$2"
 }
 
 serve_dns() {
@@ -41,7 +39,7 @@ serve_dns --srv-host=_etcd-server-blue._tcp.cluster.test,{n0.cluster.test\,2380,
 say '-- bootstrap, with a member that restarts before the others are up'
 start 0 new
 until_true 'the member listens' curl -s 127.0.0.1:2380/version
-kill_kvorum node 0
+kill_node node 0
 for node in 0 1 2; do start $node new; done
 until_true 'the cluster serves' ctl 0 put key value
 
@@ -49,7 +47,7 @@ for node in 1 2; do
     say "-- replace the member at ${PEERS[node]}"
     until_true 'the member has published itself' grep -q 'published local member' "$WORK/node-$node.log"
     id=$(ctl $node member list | awk -F ', ' -v name=n$node '$3 == name { print $1 }')
-    kill_kvorum node $node
+    kill_node node $node
     rm -r "$WORK/node-$node"
     until_true 'the member is removed' ctl 0 member remove "$id"
     until_true 'the member is added' ctl 0 member add n$node --peer-urls "${PEERS[node]}"
@@ -62,7 +60,7 @@ stop_all
 serve_dns
 for node in 0 1 2; do start $node new; done
 for node in 0 1 2; do until_true 'the member serves again' has_key $node; done
-kill_kvorum node 0
+kill_node node 0
 rm -r "$WORK/node-0"
 start 0 new
 until_true 'an empty member fails' grep -q 'error querying DNS SRV records' "$WORK/node-0.log"

@@ -194,8 +194,8 @@ has_keys() {
     (($(ctl get "$1" --prefix --keys-only --print-value-only=false | grep -c .) >= $2))
 }
 
-has_exited() {
-    ! kill -0 "${BACKGROUND[$1]}" 2>/dev/null
+has_finished() {
+    has_exited "${BACKGROUND[$1]}"
 }
 
 # keep NAME FILTER...: filters a background command's output in place.
@@ -391,7 +391,7 @@ watches() {
     await 'watch: interactive' has_lines_of_events interactive 22
     await 'watch: interactive, progress' reports_progress interactive "$input"
     exec {input}>&-
-    await 'watch: interactive, the end of the input' has_exited interactive
+    await 'watch: interactive, the end of the input' has_finished interactive
     # The timing and number of progress notifications are nondeterministic.
     filter_output interactive sed '/^progress notify/d'
     filter_output interactive sort
@@ -485,8 +485,8 @@ locks() {
     await 'lock: the second client is waiting' has_keys lock/shared 2
     has_lines second 1 && write 'both hold the lock'
     touch "$WORK/release"
-    await 'lock: the first client has exited' has_exited first
-    await 'lock: the second client has exited' has_exited second
+    await 'lock: the first client has exited' has_finished first
+    await 'lock: the second client has exited' has_finished second
     finish first
     finish second
     t get lock/ --prefix
@@ -504,8 +504,8 @@ locks() {
     await 'elect: the observer sees the new leader' has_lines listener 4
     kill -TERM "${BACKGROUND[follower]}"
     await 'elect: no candidates remain' has_no_keys vote/
-    await 'elect: the first client has exited' has_exited leader
-    await 'elect: the second client has exited' has_exited follower
+    await 'elect: the first client has exited' has_finished leader
+    await 'elect: the second client has exited' has_finished follower
     for name in leader follower listener; do finish "$name"; done
 }
 

@@ -98,7 +98,7 @@ backlogs() {
         "127.0.0.1:$BASE_PORT/v3/kv/put?[1-$total]" >/dev/null 2>&1
     # After a restart the events come from disk, in several responses.
     if [[ $BINARY != etcd-* ]]; then
-        for node in 0 1 2; do kill_kvorum proxied "$node"; done
+        for node in 0 1 2; do kill_node proxied "$node"; done
         for node in 0 1 2; do serve_kvorum proxied "$BINARY" "$BASE_PORT" "$node" --bcrypt-cost 4; done
         until_true 'the nodes are serving again' serves "$BASE_PORT" 3
         until_true 'the proxy is serving again' at "$PROXY" get nothing

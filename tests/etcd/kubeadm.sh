@@ -52,9 +52,7 @@ start() {
     local command
     mapfile -t command < <(manifest "$1" | sed -n '/^ *- command:/,/^ *image:/s/^    - //p')
     [[ ${command[0]} == etcd ]] || fail "the manifest of control plane $1 does not start etcd"
-    "$ETCD" "${command[@]:1}" >>"$WORK/kubeadm-$1.log" 2>&1 </dev/null &
-    KVORUM_NODES[kubeadm-$1]=$!
-    PIDS+=($!)
+    start_node kubeadm "$1" "$ETCD" "${command[@]:1}"
 }
 
 # probe_succeeds NUMBER KIND: runs a probe as kubelet would. A probe that the manifest does not define succeeds.
@@ -236,7 +234,7 @@ members
 # Without a quorum a member is not ready, but kubelet must not restart it. Test control planes 2 and 3,
 # because their probes differ.
 for survivor in 2 3; do
-    for number in 1 $((5 - survivor)); do kill_kvorum kubeadm "$number"; done
+    for number in 1 $((5 - survivor)); do kill_node kubeadm "$number"; done
     until_true "control plane $survivor is not ready without a quorum" probe_fails "$survivor" startup ||
         fail 'the probe still succeeds'
     # etcd 3.5 has no probe that succeeds without a quorum.

@@ -148,7 +148,7 @@ survive_kills() {
     [[ $BINARY != etcd-* ]] || return 0
     for node in 0 1 2; do
         killed=$(date +%s)
-        kill_kvorum patroni "$node"
+        kill_node patroni "$node"
         until_true 'the primary reaches Kvorum without that node' seen_since first $((killed + 1)) || return
         serve_kvorum patroni "$BINARY" "$BASE_PORT" "$node" "${FLAGS[@]}"
         until_true 'the killed node is serving again' serves $((BASE_PORT + node)) 1 || return

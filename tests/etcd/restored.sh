@@ -48,11 +48,9 @@ restore() {
 start() {
     local clients=http://127.0.0.1:$((BASE + $1))
     : >"$(data "$1").log"
-    "$PROGRAM" --name "n$1" --data-dir "$(data "$1")" --listen-client-urls "$clients" --advertise-client-urls "$clients" \
-        --listen-peer-urls "$(peer "$1")" --initial-advertise-peer-urls "$(peer "$1")" "${@:2}" \
-        >>"$(data "$1").log" 2>&1 </dev/null &
-    KVORUM_NODES[node-$1]=$!
-    PIDS+=($!)
+    start_node node "$1" "$PROGRAM" --name "n$1" --data-dir "$(data "$1")" \
+        --listen-client-urls "$clients" --advertise-client-urls "$clients" \
+        --listen-peer-urls "$(peer "$1")" --initial-advertise-peer-urls "$(peer "$1")" "${@:2}"
 }
 
 # expect_log NODE TEXT: waits for the text to appear in the node's log since its last start.
@@ -79,7 +77,7 @@ expect_rejected() {
     before=$(checksums "$(data "$1")")
     start "$1" "${@:3}"
     expect_log "$1" "$2"
-    pid=${KVORUM_NODES[node-$1]}
+    pid=${NODE_PIDS[node-$1]}
     wait "$pid" || code=$?
     forget "$pid"
     [[ $code == 1 && $(checksums "$(data "$1")") == "$before" ]] ||
@@ -130,7 +128,7 @@ for step in TAKEOVER IDENTITY state/gen-000001 state/CURRENT log/CURRENT; do
     # Busy-wait, because a step is shorter than a polling interval.
     end=$((SECONDS + DEADLINE))
     until [[ -e $(data 0)/member/kvorum/$step || -e $(data 0)/member/kvorum/member.imported ]]; do ((SECONDS < end)) || fail "$step was not created"; done
-    kill_kvorum node 0
+    kill_node node 0
 done
 start 0 "${STALE[@]}"
 expect_state "$LATE_STATE" 0
@@ -189,7 +187,7 @@ say '-- members restored one by one do not rejoin the running cluster'
 # The bootstrap node, which has the lowest ID, goes last: its peer key alone would lock out the old leader.
 mapfile -t ORDER < <(ctl 0 member list -w json | jq -r '.members | sort_by(-.ID)[].name[1:]')
 for node in "${ORDER[@]}"; do
-    kill_kvorum node "$node"
+    kill_node node "$node"
     restore "$TOOL" "$EARLY" "$node"
     start "$node" --initial-cluster "$ALL"
     if ((node == ORDER[0])); then

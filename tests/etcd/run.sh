@@ -140,7 +140,7 @@ watch_guarantees() {
 
 # restart_node BASE NODE: kills and restarts one node while the others keep serving.
 restart_node() {
-    kill_kvorum watched "$2"
+    kill_node watched "$2"
     until_true 'the other nodes are serving' serves $(($1 + ($2 + 1) % 3)) 1 || return
     serve_kvorum watched "$BINARY" "$1" "$2"
     until_true 'the killed node is serving again' serves $(($1 + $2)) 1

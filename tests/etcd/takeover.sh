@@ -34,7 +34,7 @@ peer() { url $((10 + $1)); }
 ctl() { etcdctl --endpoints "$(url "$1")" --dial-timeout 2s --command-timeout 5s "${@:2}"; }
 await() { until_true "$@" >/dev/null 2>&1 || fail "timed out waiting until $1"; }
 expect_log() { await "node $1 logs: $2" grep -qF -- "$2" "$(data "$1").log"; }
-has_exited() { ! kill -0 "${KVORUM_NODES[node-$1]}" 2>/dev/null; }
+node_has_exited() { has_exited "${NODE_PIDS[node-$1]}"; }
 
 flags() {
     local node members=''
@@ -50,9 +50,7 @@ start() {
     for node in "${@:2}"; do
         mapfile -t arguments < <(flags "$node")
         : >"$(data "$node").log"
-        "${WRAPPER[@]}" "$1" "${arguments[@]}" >>"$(data "$node").log" 2>&1 </dev/null &
-        KVORUM_NODES[node-$node]=$!
-        PIDS+=($!)
+        start_node node "$node" "${WRAPPER[@]}" "$1" "${arguments[@]}"
     done
 }
 
@@ -60,7 +58,7 @@ start() {
 stop() {
     local node pid
     for node in "${@:2}"; do
-        pid=${KVORUM_NODES[node-$node]}
+        pid=${NODE_PIDS[node-$node]}
         kill "-$1" "$pid" || true
         wait "$pid" || true
         forget "$pid"
@@ -322,7 +320,7 @@ expect_refusal() {
     files=$(checksums "$(data 0)/member")
     start "$KVORUM" 0
     expect_log 0 "$1"
-    await 'Kvorum exits' has_exited 0
+    await 'Kvorum exits' node_has_exited 0
     stop KILL 0
     [[ $(checksums "$(data 0)/member") == "$files" && ! -e $(data 0)/member/kvorum ]] || fail 'the directory has changed'
     WRAPPER=()
@@ -433,8 +431,8 @@ different_data() {
     await 'the check finds Kvorum' check_reports 'no longer runs etcd'
 }
 
-any_exited() { has_exited 0 || has_exited 1 || has_exited 2; }
-has_exited_or_started() { has_exited "$1" || grep -qi 'restarting.* member' "$(data "$1").log"; }
+any_exited() { node_has_exited 0 || node_has_exited 1 || node_has_exited 2; }
+has_exited_or_started() { node_has_exited "$1" || grep -qi 'restarting.* member' "$(data "$1").log"; }
 
 # crash_at SYSCALL FILE: runs Kvorum until a member is about to make that call, and kills all.
 crash_at() {
@@ -453,7 +451,7 @@ try_etcd() {
     start "$ETCD" 0 1 2
     for node in 0 1 2; do
         await "etcd starts or refuses on node $node" has_exited_or_started "$node"
-        has_exited "$node" || running+=("$node")
+        node_has_exited "$node" || running+=("$node")
     done
     if ((${#running[@]} >= 2)); then
         expect_data "${running[@]}"

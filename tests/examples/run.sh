@@ -13,9 +13,8 @@ set -euo pipefail
 
 BASE_PORT=${EXAMPLES_BASE_PORT:-27550}
 
-# Helpers to start, await and stop nodes.
-# shellcheck source=tests/etcd/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib/lib.sh"
 
 BINARY=${1:?usage: run.sh BINARY}
 [[ -x $BINARY ]] || die "no executable at $BINARY"
@@ -102,10 +101,6 @@ start() {
     ) >>"$WORK/$language-$label.out" 2>"$WORK/example-$language-$label.log" </dev/null &
     PROGRAMS[$language-$label]=$!
     PIDS+=($!)
-}
-
-has_exited() {
-    ! kill -0 "$1" 2>/dev/null
 }
 
 # stop LANGUAGE LABEL SIGNAL: a program must exit successfully, unless the signal is KILL.
@@ -220,7 +215,7 @@ follows_changes() {
 }
 
 survives_failover() {
-    kill_kvorum nodes "$LEADER"
+    kill_node nodes "$LEADER"
     put app/mode blue && each shows config '{"mode":"blue"}' && outlast_leases &&
         each has_lines first 1 && each has_lines second 0 &&
         each is_registered killed && each has_lines killed 1
@@ -278,7 +273,7 @@ leaves_frozen_node() {
         put app/mode amber && each shows frozen '{"mode":"amber"}' || return
     serve_kvorum nodes "$BINARY" "$BASE_PORT" "$LEADER"
     until_true 'the former leader has rejoined' http_ok GET "127.0.0.1:$((BASE_PORT + 10 + LEADER))/v1/kv/app/mode" || return
-    kill -STOP "${KVORUM_NODES[nodes-$FOLLOWER]}"
+    kill -STOP "${NODE_PIDS[nodes-$FOLLOWER]}"
     # The compaction also makes it impossible to resume, so the programs must list the keys again.
     put app/mode white && put app/port 443 && until_true 'the history is compacted' compact &&
         each shows frozen '{"mode":"white","port":"443"}' &&
@@ -290,7 +285,7 @@ go_exits_without_cluster() {
     [[ ${LANGUAGES[*]} == *go* ]] || return 0
     TARGETS=("$SURVIVOR")
     enqueue go leading 1 && leads go leading && enqueue go waiting 2 || return
-    kill_kvorum nodes "$SURVIVOR"
+    kill_node nodes "$SURVIVOR"
     stop go waiting INT && stop go leading INT
 }
 

@@ -8,42 +8,35 @@
 # Run once for each release that changes an on-disk format. Never modify the fixtures of a published release.
 set -euo pipefail
 
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib/lib.sh"
+
 binary=$(realpath "$1")
 fixtures_dir=$(dirname "$(realpath "$0")")
 version=$("$binary" --version | awk '{print $2}')
-work=$(mktemp -d)
-node=''
-finish() {
-    if [[ -n $node ]]; then kill "$node" 2>/dev/null && wait "$node" || true; fi
-    rm -rf "$work"
-}
-trap finish EXIT
 addr=127.0.0.1:${PORT:-24471}
 export KVORUM_ENDPOINTS=$addr
 
 # start OPTION...: RocksDB records the host name in its files, so run under a neutral one.
 start() {
     # shellcheck disable=SC2016  # expanded by the inner shell
-    unshare --uts sh -c 'hostname kvorum; exec "$0" "$@"' "$binary" serve --id 1 --data-dir "$work/data" \
-        --http-addr "$addr" --archive-interval 1s "$@" 2>>"$work/log" &
-    node=$!
+    start_node node 1 unshare --uts sh -c 'hostname kvorum; exec "$0" "$@"' "$binary" serve --id 1 \
+        --data-dir "$WORK/data" --http-addr "$addr" --archive-interval 1s "$@"
 }
 # stop_when_archived RESTORE-OPTION...
 stop_when_archived() {
     until kv restore --dry-run --to-revision "$revision" "$@" >/dev/null 2>&1; do
-        ((SECONDS < 120)) || { cat "$work/log"; exit 1; }
+        ((SECONDS < 120)) || { show_logs node; exit 1; }
         sleep 0.2
     done
-    kill -INT "$node"
-    wait "$node" || true
-    node=''
+    stop_node node 1
 }
 kv() { "$binary" "$@"; }
-start --archive-url "$work/archive"
-timeout 30 bash -c "until '$binary' init >/dev/null 2>&1; do sleep 0.2; done" || { cat "$work/log"; exit 1; }
+start --archive-url "$WORK/archive"
+timeout 30 bash -c "until '$binary' init >/dev/null 2>&1; do sleep 0.2; done" || { show_logs node; exit 1; }
 
 # The base backup comes first, so that a restore replays every command.
-timeout 30 bash -c "until ls '$work'/archive/*/base/* >/dev/null 2>&1; do sleep 0.2; done"
+timeout 30 bash -c "until ls '$WORK'/archive/*/base/* >/dev/null 2>&1; do sleep 0.2; done"
 
 # A key with more versions than fit in one history entry, deleted keys, and non-ASCII and binary data.
 for value in $(seq 1 20); do kv put versions "$value"; done
@@ -51,12 +44,12 @@ kv put gone before
 kv del gone
 kv put gone again
 kv del gone
-head -c 300 /dev/zero | tr '\0' '\377' >"$work/binary"
-kv put "key with a space / und Umlauten: ä" --file "$work/binary"
+head -c 300 /dev/zero | tr '\0' '\377' >"$WORK/binary"
+kv put "key with a space / und Umlauten: ä" --file "$WORK/binary"
 # Large values, which are stored separately from their records. The second overwrites the first.
 for value in a b; do
-    head -c 2000 /dev/zero | tr '\0' "$value" >"$work/large"
-    kv put large --file "$work/large"
+    head -c 2000 /dev/zero | tr '\0' "$value" >"$WORK/large"
+    kv put large --file "$WORK/large"
 done
 kv put compacted 1
 kv put compacted 2
@@ -78,7 +71,7 @@ kv auth disable --user root:fixture
 kv raft-snapshot
 for value in $(seq 21 40); do kv put versions "$value"; done
 kv txn --then put a 1 --then put b 2 --then del large
-kv put large --file "$work/large"
+kv put large --file "$WORK/large"
 
 # Prints the command after a `$`, followed by its output.
 record() {
@@ -97,14 +90,14 @@ record() {
     record quota list
 } >"$fixtures_dir/$version.txt"
 revision=$(kv get large -o json | sed 's/.*"mod_revision":\([0-9]*\).*/\1/')
-kv backup create "$work/backup" --token-file "$work/data/operator-token"
-stop_when_archived --from "$work/archive"
+kv backup create "$WORK/backup" --token-file "$WORK/data/operator-token"
+stop_when_archived --from "$WORK/archive"
 # A key for this fixture only.
-printf '%064d\n' 1 >"$work/archive.key"
-start --archive-url "$work/encrypted" --archive-key-file "$work/archive.key"
-stop_when_archived --from "$work/encrypted" --key-file "$work/archive.key"
-rm -f "$work/data/operator-token"
+printf '%064d\n' 1 >"$WORK/archive.key"
+start --archive-url "$WORK/encrypted" --archive-key-file "$WORK/archive.key"
+stop_when_archived --from "$WORK/encrypted" --key-file "$WORK/archive.key"
+rm -f "$WORK/data/operator-token"
 # Exclude RocksDB's info logs, which contain the host name.
-tar --exclude=LOG --exclude="LOG.old.*" --sort=name --owner=0 --group=0 --numeric-owner -C "$work" -cf - \
+tar --exclude=LOG --exclude="LOG.old.*" --sort=name --owner=0 --group=0 --numeric-owner -C "$WORK" -cf - \
     data backup archive encrypted archive.key | gzip -9n >"$fixtures_dir/$version.tar.gz"
 ls -l "$fixtures_dir/$version".*

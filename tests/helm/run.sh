@@ -8,9 +8,8 @@
 # installs them from conda-forge; if that is not possible, the test is skipped.
 set -euo pipefail
 
-# Helpers to install programs and report parts.
-# shellcheck source=tests/etcd/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib/lib.sh"
 
 BINARY=${1:?usage: run.sh BINARY}
 [[ -x $BINARY ]] || die "no executable at $BINARY"

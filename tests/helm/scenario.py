@@ -373,7 +373,7 @@ def monitoring():
 
 
 def report(result, started, name):
-    """Prints a part's result as `report` in tests/etcd/lib.sh does."""
+    """Prints a part's result as `report` in tests/lib/lib.sh does."""
     seconds = round(time.monotonic() - started)
     with open(os.environ.get("PART_RESULTS") or os.devnull, "a") as results:
         print(result, seconds, name, sep="\t", file=results)

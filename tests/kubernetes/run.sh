@@ -13,9 +13,8 @@ set -euo pipefail
 
 BASE_PORT=${KUBERNETES_BASE_PORT:-27950}
 
-# Helpers to start, await and stop nodes.
-# shellcheck source=tests/etcd/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib/lib.sh"
 
 BINARY=${1:?usage: run.sh BINARY}
 [[ -x $BINARY ]] || die "no executable at $BINARY"
@@ -114,7 +113,7 @@ survives_failover() {
     local revision leader
     revision=$(current_revision) && watch_secrets "$revision" || return
     leader=$("$BINARY" status --endpoints "$(endpoints $((BASE_PORT + 10)) "$NODES")" --json | jq -e .leader_id) || return
-    kill_kvorum nodes $((leader - 1))
+    kill_node nodes $((leader - 1))
     until_true 'kube-apiserver is ready again' is_ready && create_secret late &&
         until_true 'the watch has delivered the new secret' has_events ADDED 1 && lists_every_secret || return
     serve_kvorum nodes "$BINARY" "$BASE_PORT" $((leader - 1))
@@ -138,8 +137,7 @@ if [[ -z ${KUBE_APISERVER-} ]]; then
         skip_all 'kube-apiserver' 'micromamba is missing or could not install it; install micromamba, or set KUBE_APISERVER'
     fi
 fi
-install_debian_etcd
-install_system_packages openssl
+install_system_packages etcd-client jq openssl
 require_free_port "$API_PORT"
 printf '%s\n' tests,admin,1,system:masters >"$WORK/tokens"
 openssl genrsa -out "$WORK/key.pem" 2048 2>/dev/null

@@ -9,9 +9,8 @@ set -euo pipefail
 
 BASE_PORT=${MONITORING_BASE_PORT:-27500}
 
-# Helpers to start, await and stop nodes.
-# shellcheck source=tests/etcd/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib/lib.sh"
 
 BINARY=${1:?usage: run.sh BINARY}
 [[ -x $BINARY ]] || die "not an executable: $BINARY"

@@ -10,9 +10,8 @@ set -euo pipefail
 
 BASE_PORT=${OPENAPI_BASE_PORT:-27850}
 
-# Helpers to start, await and stop nodes.
-# shellcheck source=tests/etcd/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib/lib.sh"
 
 BINARY=${1:?usage: run.sh BINARY}
 [[ -x $BINARY ]] || die "no executable at $BINARY"
@@ -34,7 +33,7 @@ install_requirements() {
         "$1/bin/python" -m pip install --quiet --no-deps --requirement "$OPENAPI_TESTS/requirements.txt"
 }
 
-install_packages() {
+unpack_packages() {
     cp "$OPENAPI_TESTS"/package*.json "$1" && (cd "$1" && npm ci --ignore-scripts --no-audit --no-fund --silent)
 }
 
@@ -96,7 +95,7 @@ authenticates() {
 install_python
 command -v npm >/dev/null || install_system_packages nodejs npm
 once "$VENV" install_requirements
-once "$PACKAGES" install_packages
+once "$PACKAGES" unpack_packages
 start_kvorum node "$BINARY" "$BASE_PORT" 1
 if ! fetch_description; then
     show_logs node

@@ -7,7 +7,7 @@
 # those, the test is skipped. PLATFORMS_RELEASE names a directory from packaging/release.sh to test instead.
 set -euo pipefail
 
-# Helpers to install programs and stop processes.
+# The cluster under kubelet starts with etcd.
 # shellcheck source=tests/etcd/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
 # shellcheck source=tests/platforms/machines.sh

@@ -6,9 +6,8 @@
 set -euo pipefail
 
 ORIGINAL_TMPDIR=${TMPDIR:-/tmp}
-# Helpers to install into the cache.
-# shellcheck source=tests/etcd/lib.sh
-source "$(dirname "${BASH_SOURCE[0]}")/../etcd/lib.sh"
+# shellcheck source=tests/lib/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../lib/lib.sh"
 
 # Changing a version triggers a reinstall.
 REQUIREMENTS=(
