@@ -202,7 +202,7 @@ fits_libraries() {
     local symbols limit newest failed=0
     symbols=$(objdump -T "$BINARY" | grep -F '*UND*') || return
     for limit; do
-        newest=$({ echo "$limit" && grep -oP "\b${limit%_*}_[0-9.]+" <<<"$symbols"; } | sort --version-sort | tail -n 1)
+        newest=$(grep -oP "\b${limit%_*}_[0-9.]+" <<<"$limit $symbols" | sort --version-sort | tail -n 1)
         [[ $newest != "$limit" ]] || continue
         say "the limit is $limit, but the server needs:"
         grep -wF "$newest" <<<"$symbols"
@@ -412,66 +412,59 @@ schemas_reject_invalid_files() {
 }
 
 command -v dpkg-deb >/dev/null || die "these tests require Debian or Ubuntu"
-failed=0
 install_system_packages adduser dpkg-dev iproute2 jq lintian man-db mount systemd util-linux
 install_python
 once "${TOOLS%/bin}" install_checkers
 if once "${ACTIONLINT%/*}" install_actionlint; then
-    part 'workflows pass actionlint' workflows_are_valid || failed=1
+    part 'workflows pass actionlint' workflows_are_valid
 else
     skip 'actionlint' 'micromamba is missing or could not install it'
 fi
-part 'Dockerfile passes hadolint' dockerfile_is_valid || failed=1
-part 'Compose file matches its schema' compose_file_is_valid || failed=1
-part 'Kubernetes manifests match their schemas' manifests_are_valid || failed=1
-part 'manifests name no public image' image_names_are_reserved || failed=1
-part 'schemas reject invalid files' schemas_reject_invalid_files || failed=1
+part 'Dockerfile passes hadolint' dockerfile_is_valid
+part 'Compose file matches its schema' compose_file_is_valid
+part 'Kubernetes manifests match their schemas' manifests_are_valid
+part 'manifests name no public image' image_names_are_reserved
+part 'schemas reject invalid files' schemas_reject_invalid_files
 # Releases are built on Debian 12. A newer glibc links the same code to newer symbols.
 if dpkg --compare-versions "$(getconf GNU_LIBC_VERSION | cut -d ' ' -f 2)" le 2.36; then
-    part 'server needs no newer libraries than RHEL 9 has' fits_libraries "${RHEL_9[@]}" || failed=1
+    part 'server needs no newer libraries than RHEL 9 has' fits_libraries "${RHEL_9[@]}"
 else
     skip 'the check for RHEL 9' 'it requires a server built on Debian 12'
 fi
-part 'server links zstd statically, and does not export it' hides_zstd || failed=1
-part 'release builds' build_release || exit 1
+part 'server links zstd statically, and does not export it' hides_zstd
+part 'release builds' build_release
+part_passed || exit 1
 # This takes as long as everything else together, so run it in the background.
 spawn_group part 'Debian package passes lintian' passes_lintian
-part 'release is complete' release_is_complete || failed=1
-part 'chart archive is complete' chart_is_complete || failed=1
-part 'failed step aborts the release' failure_aborts_release || failed=1
-part 'SBOMs list the components' sboms_are_complete || failed=1
-part 'licenses cover every component' licenses_are_complete || failed=1
-part 'every artifact has the licenses' artifacts_have_licenses || failed=1
-part 'systemd unit is valid and hardened' unit_is_valid || failed=1
-part 'man pages render' man_pages_render || failed=1
-part 'RPM has the files of the Debian package' rpm_matches_debian_package || failed=1
+part 'release is complete' release_is_complete
+part 'chart archive is complete' chart_is_complete
+part 'failed step aborts the release' failure_aborts_release
+part 'SBOMs list the components' sboms_are_complete
+part 'licenses cover every component' licenses_are_complete
+part 'every artifact has the licenses' artifacts_have_licenses
+part 'systemd unit is valid and hardened' unit_is_valid
+part 'man pages render' man_pages_render
+part 'RPM has the files of the Debian package' rpm_matches_debian_package
 require_free_port "$BASE_PORT"
 require_free_port $((BASE_PORT + 1))
-part 'packaged node runs' node_runs || {
-    show_logs package
-    failed=1
-}
+part 'packaged node runs' node_runs
+part_passed || show_logs package
 if in_overlay true 2>/dev/null; then
-    part 'Compose file bootstraps a secured cluster' deployment_works compose || failed=1
-    part 'Kubernetes manifests bootstrap a secured cluster' deployment_works kubernetes || failed=1
-    part 'data survives package removal' data_survives_removal || failed=1
-    part 'existing etcd binary is not replaced' existing_etcd_is_kept || failed=1
-    part 'data survives RPM upgrade and removal' rpm_keeps_data || failed=1
-    part 'RPM does not replace an existing etcd binary' rpm_keeps_existing_etcd || failed=1
+    part 'Compose file bootstraps a secured cluster' deployment_works compose
+    part 'Kubernetes manifests bootstrap a secured cluster' deployment_works kubernetes
+    part 'data survives package removal' data_survives_removal
+    part 'existing etcd binary is not replaced' existing_etcd_is_kept
+    part 'data survives RPM upgrade and removal' rpm_keeps_data
+    part 'RPM does not replace an existing etcd binary' rpm_keeps_existing_etcd
     require_free_port $((BASE_PORT + 2))
     require_free_port $((BASE_PORT + 3))
-    part 'image runs' image_runs || {
-        show_logs image
-        failed=1
-    }
+    part 'image runs' image_runs
+    part_passed || show_logs image
     require_free_port $((BASE_PORT + 4))
     require_free_port $((BASE_PORT + 5))
-    part "etcd image runs with etcd's paths" etcd_image_runs || {
-        show_logs etcd-image
-        failed=1
-    }
+    part "etcd image runs with etcd's paths" etcd_image_runs
+    part_passed || show_logs etcd-image
 else
     skip 'the deployment, image and installation tests' 'they require permission to mount'
 fi
-wait_groups || failed=1
-((failed == 0))
+wait_groups

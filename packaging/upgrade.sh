@@ -246,25 +246,23 @@ OLD=$(unpack old "$1")
 NEW=$(unpack new "$2")
 UPGRADED=()
 
-all_parts() {
-    part 'cluster starts on the old release' start_kvorum "$NAME" "$OLD" "$BASE_PORT" 3 &&
-        part 'clients write and watch' start_clients &&
-        part 'all nodes but one upgrade, and take over leadership' upgrade_all_but_one &&
-        part 'upgraded nodes roll back' replace_all "$OLD" "${UPGRADED[@]}" &&
-        part 'all nodes upgrade, the leader last' replace_all "$NEW" "${NODES[@]}" || return
-    if ((NEW_LEVEL > OLD_LEVEL)); then
-        part "feature level rises from $OLD_LEVEL to $NEW_LEVEL" level_rises &&
-            part 'old release no longer starts' old_release_fails_to_start || return
-    else
-        say "both releases have feature level $NEW_LEVEL"
-    fi
-    part 'clients know the outcome of every write' stop_clients &&
-        part 'every write is applied exactly once' writes_applied_once &&
-        part 'watches deliver every write once, in order' watches_are_complete &&
-        part 'all nodes have the same state' until_true 'the state hashes match' states_match
-}
-
-all_parts || {
+PARTS_DEPEND=1
+part 'cluster starts on the old release' start_kvorum "$NAME" "$OLD" "$BASE_PORT" 3
+part 'clients write and watch' start_clients
+part 'all nodes but one upgrade, and take over leadership' upgrade_all_but_one
+part 'upgraded nodes roll back' replace_all "$OLD" "${UPGRADED[@]}"
+part 'all nodes upgrade, the leader last' replace_all "$NEW" "${NODES[@]}"
+if ((NEW_LEVEL > OLD_LEVEL)); then
+    part "feature level rises from $OLD_LEVEL to $NEW_LEVEL" level_rises
+    part 'old release no longer starts' old_release_fails_to_start
+elif all_parts_passed; then
+    say "both releases have feature level $NEW_LEVEL"
+fi
+part 'clients know the outcome of every write' stop_clients
+part 'every write is applied exactly once' writes_applied_once
+part 'watches deliver every write once, in order' watches_are_complete
+part 'all nodes have the same state' until_true 'the state hashes match' states_match
+all_parts_passed || {
     show_logs "$NAME"
     exit 1
 }

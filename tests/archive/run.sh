@@ -166,23 +166,22 @@ encrypted_archive() {
     until_true 'the node accepts writes' change secret && save_state secret &&
         until_true 'the archive has caught up' is_archived secret && restore_matches secret || return
     KEY_OPTIONS=()
-    ! restore_matches secret
+    not restore_matches secret
 }
 
-failed=0
 install_system_packages jq
 install_python
 once "$CACHE_DIR/moto-$MOTO_VERSION" install_moto
 for port in 20 21 30 40; do require_free_port $((BASE_PORT + port)); done
 start_server
-part 'the cluster serves while S3 is unavailable' serves_without_s3 || {
+part 'the cluster serves while S3 is unavailable' serves_without_s3
+part_passed || {
     show_logs nodes
     exit 1
 }
-part 'archiving starts once S3 is available' archiving_starts_late || failed=1
-part 'an S3 outage loses no data' survives_outage || failed=1
-part 'archiving continues after a leader failover' survives_failover || failed=1
-part 'point-in-time recovery' point_in_time_recovery || failed=1
-part 'an encrypted archive is restored only with its key' encrypted_archive || failed=1
-((failed == 0)) || show_logs nodes
-((failed == 0))
+part 'archiving starts once S3 is available' archiving_starts_late
+part 'an S3 outage loses no data' survives_outage
+part 'archiving continues after a leader failover' survives_failover
+part 'point-in-time recovery' point_in_time_recovery
+part 'an encrypted archive is restored only with its key' encrypted_archive
+all_parts_passed || show_logs nodes

@@ -42,12 +42,10 @@ chosen=("$@")
 ((${#chosen[@]} > 0)) || chosen=("${ORDER[@]}")
 for name in "${chosen[@]}"; do [[ -v PARTS[$name] ]] || die "unknown suite $name; expected one of: ${ORDER[*]}"; done
 
-failed=0
 install_browser
 for port in 1 2 3 4 5 6; do require_free_port $((BASE_PORT + port)); done
 for name in "${chosen[@]}"; do
-    part "${PARTS[$name]}" run_interruptible in_browser --test --test-reporter=spec "$CONSOLE_TESTS/$name.test.mjs" || failed=1
+    part "${PARTS[$name]}" run_interruptible in_browser --test --test-reporter=spec "$CONSOLE_TESTS/$name.test.mjs"
 done
 # The metrics are informational only.
 [[ ! -f $WORK/metrics ]] || cat "$WORK/metrics" >&2
-((failed == 0))

@@ -304,6 +304,7 @@ install_python
 command -v npm >/dev/null || install_system_packages nodejs npm
 once "$HTTPX" install_httpx
 once "$TSX" install_tsx
+PARTS_DEPEND=1
 part 'the TypeScript examples compile' compile_typescript
 if once "$GO" install_go; then
     part 'the Go examples compile' compile_go
@@ -313,18 +314,18 @@ else
 fi
 if [[ -n ${RUST_EXAMPLES-} ]]; then LANGUAGES+=(rust); else skip 'Rust' 'RUST_EXAMPLES is not set'; fi
 
-if ! part 'the cluster starts' start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES" ||
-    ! part "the examples start: ${LANGUAGES[*]}" programs_start ||
-    ! part 'the configuration follows a transaction' follows_changes ||
-    ! part 'watches, elections and registrations survive a leader failover' survives_failover ||
-    ! part 'a killed holder is replaced, and a killed service disappears' replaces_dead_programs ||
-    ! part 'a service registers again after losing its lease' recovers_lost_lease ||
-    ! part 'SIGTERM revokes the leases' revokes_on_exit ||
-    ! part 'candidates in different languages exclude each other' share_election ||
-    ! part 'the configuration leaves a frozen node, and reloads after a compaction' leaves_frozen_node ||
-    ! part 'one SIGINT stops a Go candidate that cannot reach the cluster' go_exits_without_cluster; then
+part 'the cluster starts' start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES"
+part "the examples start: ${LANGUAGES[*]}" programs_start
+part 'the configuration follows a transaction' follows_changes
+part 'watches, elections and registrations survive a leader failover' survives_failover
+part 'a killed holder is replaced, and a killed service disappears' replaces_dead_programs
+part 'a service registers again after losing its lease' recovers_lost_lease
+part 'SIGTERM revokes the leases' revokes_on_exit
+part 'candidates in different languages exclude each other' share_election
+part 'the configuration leaves a frozen node, and reloads after a compaction' leaves_frozen_node
+part 'one SIGINT stops a Go candidate that cannot reach the cluster' go_exits_without_cluster
+if ! all_parts_passed; then
     show_logs nodes
     show_logs example
-    tail -n 5 "$WORK"/*.out >&2
-    exit 1
+    find "$WORK" -maxdepth 1 -name '*.out' -exec tail -n 5 {} + >&2
 fi

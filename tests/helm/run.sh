@@ -77,20 +77,18 @@ install_system_packages iproute2 mount openssl python3 util-linux
 # Keep Helm and kubectl away from the caller's clusters.
 export PATH=$HELM_TOOLS:$PATH KUBECONFIG=$WORK/kubeconfig
 
-failed=0
-part 'chart passes helm lint' passes_lint || failed=1
-part 'values schema rejects invalid values' schema_rejects_invalid_values || failed=1
-part 'chart has the version of the server' versions_match || failed=1
-part 'readiness delay outlasts the DNS cache' delay_outlasts_dns_cache || failed=1
-part 'user and group IDs can be unset' ids_can_be_unset || failed=1
-part 'names are quoted' names_are_quoted || failed=1
-part 'plain manifest is current' manifest_is_current || failed=1
+part 'chart passes helm lint' passes_lint
+part 'values schema rejects invalid values' schema_rejects_invalid_values
+part 'chart has the version of the server' versions_match
+part 'readiness delay outlasts the DNS cache' delay_outlasts_dns_cache
+part 'user and group IDs can be unset' ids_can_be_unset
+part 'names are quoted' names_are_quoted
+part 'plain manifest is current' manifest_is_current
 # Every process, address and mount of the scenario vanishes with these namespaces.
 isolated=(unshare --mount --net --pid --fork --kill-child --mount-proc)
 if "${isolated[@]}" true 2>/dev/null; then
     HOME=$WORK run_interruptible "${isolated[@]}" python3 -B "$ROOT/tests/helm/scenario.py" "$BINARY" "$WORK" ||
-        { show_logs pod && failed=1; }
+        { show_logs pod && exit 1; }
 else
     skip "the chart's installation" 'it requires permission to create namespaces'
 fi
-((failed == 0))

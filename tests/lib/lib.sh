@@ -67,7 +67,7 @@ stop_all() {
     (
         sleep 30
         for pid in "${PROCESS_GROUPS[@]}"; do kill -KILL -- "-$pid" || true; done
-    ) >/dev/null 2>&1 &
+    ) >/dev/null 2>&1 8>&- &
     watchdog=$!
     for pid in "${PROCESS_GROUPS[@]}"; do wait "$pid" 2>/dev/null || true; done
     # Use SIGKILL: just after the fork, the subshell still has this script's traps and would run clean_up.
@@ -118,7 +118,13 @@ run_interruptible() {
 
 clean_up() {
     local status=$?
-    trap - EXIT INT TERM
+    trap - EXIT INT TERM ERR
+    # The script has exited inside a part, whose log still receives the output.
+    if [[ -n ${CURRENT_PART-} ]]; then
+        if [[ -e /dev/fd/8 ]]; then exec >&8 2>&8; fi
+        end_part FAILED
+    fi
+    ((status != 0)) || all_parts_passed || status=1
     stop_all
     rm -rf "${CLEANUP_DIRS[@]}"
     if [[ -z ${KEEP_WORK-} ]]; then rm -rf "$WORK"; else say "work directory kept at $WORK"; fi
@@ -261,24 +267,91 @@ http_ok() {
     curl "${CURL_FLAGS[@]}" "${arguments[@]}" "$SCHEME://$2"
 }
 
-# ---- reporting ----
+# ---- parts ----
 
-# Prints a part's result. If PART_RESULTS is set, also appends result, seconds and name to that file.
+# A script whose parts build on each other sets this. After a failure, the other parts then fail without running.
+PARTS_DEPEND=''
+
+# The name of the part that is running.
+CURRENT_PART=''
+
+# part NAME COMMAND...: runs a command as a named part of a test, and shows its output only if it fails. The part runs
+# in this shell, so it can leave variables and processes to later parts.
+#
+# The first command that fails ends the part, with the exceptions of `set -e`: a condition, a command after `!`, and
+# one before `&&` or `||`. Write `not COMMAND` to expect a failure, and end a list with `|| return` unless it is the
+# last command of its function.
+#
+# The script continues after a failed part, and fails when it exits. Bash would ignore all failures inside a part that
+# is itself a condition, so that is an error; use `part_passed` instead.
+part() {
+    # After an error of expansion, Bash abandons a part and continues with the next line. clean_up reports that part.
+    [[ -z $CURRENT_PART ]] || exit 1
+
+    local - detects_failures=''
+    set +e -E
+    trap 'detects_failures=1' ERR
+    false
+    trap - ERR
+    [[ -n $detects_failures ]] || die "the part '$1' runs inside a condition, where its failures would be ignored"
+    if [[ -n $PARTS_DEPEND ]] && ! all_parts_passed; then
+        report FAILED 0 "$1 (not reached)"
+        return
+    fi
+
+    PART_LOG=$(mktemp "$WORK/part.XXXXXX")
+    CURRENT_PART=$1 PART_STARTED=$SECONDS
+    # Each function returns at its first failure, which is then a failure in its caller.
+    trap 'PART_STATUS=$?; [[ ${FUNCNAME[0]-} == part ]] || { trace_failure; return "$PART_STATUS"; }' ERR
+    # Descriptor 8 keeps the script's standard error for clean_up.
+    "${@:2}" 8>&2 >"$PART_LOG" 2>&1
+    local status=$?
+    trap - ERR
+    if ((status == 0)); then end_part ok; else end_part FAILED; fi
+}
+
+# Prints the line that has failed. It is read from the file, because BASH_COMMAND has only the innermost command.
+trace_failure() {
+    local file=${BASH_SOURCE[1]} line=${BASH_LINENO[0]}
+    [[ $file == "${BASH_SOURCE[0]}" ]] ||
+        say "${file##*/}:$line: failed in ${FUNCNAME[1]}: $(sed -n "${line}s/^ *//p" "$file" 2>/dev/null)"
+}
+
+# end_part RESULT
+end_part() {
+    if [[ $1 == FAILED ]]; then
+        say "---- $CURRENT_PART"
+        tail -n 120 "$PART_LOG" >&2
+    fi
+    report "$1" $((SECONDS - PART_STARTED)) "$CURRENT_PART"
+    CURRENT_PART=''
+}
+
+# report RESULT SECONDS NAME: prints and records a part's result.
 report() {
+    LAST_RESULT=$1
+    # A part may run in the background, so a variable would not do.
+    [[ $1 == ok ]] || touch "$WORK/a-part-failed"
     printf '%s\t%s\t%s\n' "$1" "$2" "$3" >>"${PART_RESULTS:-/dev/null}"
     say "$(printf '%-6s %4ss  %s' "$1" "$2" "$3")"
 }
 
-# part NAME COMMAND...: runs a command as a named test part. Its output is shown only on failure.
-part() {
-    local name=$1 started=$SECONDS result=ok log
-    shift
-    log=$(mktemp "$WORK/part.XXXXXX")
-    "$@" >"$log" 2>&1 || result=FAILED
-    if [[ $result == FAILED ]]; then
-        say "---- $name"
-        tail -n 120 "$log" >&2
-    fi
-    report "$result" $((SECONDS - started)) "$name"
-    [[ $result == ok ]]
+# Succeeds if the last part in the foreground has passed.
+part_passed() {
+    [[ $LAST_RESULT == ok ]]
+}
+
+all_parts_passed() {
+    [[ ! -e $WORK/a-part-failed ]]
+}
+
+# not COMMAND...: fails if the command succeeds. Unlike `!`, that ends a part.
+not() {
+    ! "$@"
+}
+
+# fail_part MESSAGE...: prints the cause of a failure, and fails.
+fail_part() {
+    say "FAILED: $*"
+    return 1
 }

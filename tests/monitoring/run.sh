@@ -202,21 +202,19 @@ alerts_are_quiet() {
         jq '[.data.groups[].rules[] | select(.health != "ok")] | length') == 0 ]]
 }
 
-failed=0
 install_system_packages jq
 install_prometheus
-part 'alert rules pass their tests' rules_are_valid || failed=1
+part 'alert rules pass their tests' rules_are_valid
 require_free_port "${PROMETHEUS##*:}"
 # Configure an archive, because the backup metrics exist only with one.
 start_kvorum nodes "$BINARY" "$BASE_PORT" "$NODES" --extensive-metrics --archive-url "$WORK/archive"
 generate_traffic
-part 'metrics on both ports are valid' exposition_is_valid || failed=1
-part 'every metric used by alerts and dashboards exists' all_names_exist || failed=1
-part 'every metric is documented' all_metrics_are_documented || failed=1
+part 'metrics on both ports are valid' exposition_is_valid
+part 'every metric used by alerts and dashboards exists' all_names_exist
+part 'every metric is documented' all_metrics_are_documented
 start_prometheus
-part 'Prometheus scrapes every node' all_nodes_are_scraped || failed=1
-part 'every node reports as a voter' until_true 'all nodes are voters' has_result "sum(kvorum_raft_is_voter) == $NODES" || failed=1
+part 'Prometheus scrapes every node' all_nodes_are_scraped
+part 'every node reports as a voter' until_true 'all nodes are voters' has_result "sum(kvorum_raft_is_voter) == $NODES"
 generate_traffic
-part 'every dashboard panel has data' dashboard_has_data || failed=1
-part 'no alert fires on a healthy cluster' alerts_are_quiet || failed=1
-((failed == 0))
+part 'every dashboard panel has data' dashboard_has_data
+part 'no alert fires on a healthy cluster' alerts_are_quiet

@@ -102,22 +102,19 @@ if ! fetch_description; then
     exit 1
 fi
 
-failed=0 generated=0
-part 'the description is valid' is_valid || failed=1
-if part 'a Python client is generated without warnings' generate_python; then generated=1; else failed=1; fi
-if ((generated)); then
-    part 'the synchronous Python client works' python_client sync || failed=1
-    part 'the asynchronous Python client works' python_client async || failed=1
+generated=0
+part 'the description is valid' is_valid
+part 'a Python client is generated without warnings' generate_python
+if part_passed; then
+    generated=1
+    part 'the synchronous Python client works' python_client sync
+    part 'the asynchronous Python client works' python_client async
 fi
-if part 'a TypeScript client is generated and compiles' generate_typescript; then
-    part 'the TypeScript client works' typescript_client || failed=1
-else
-    failed=1
-fi
-part 'Schemathesis finds no response that contradicts the description' run_interruptible responses_conform || failed=1
+part 'a TypeScript client is generated and compiles' generate_typescript
+if part_passed; then part 'the TypeScript client works' typescript_client; fi
+part 'Schemathesis finds no response that contradicts the description' run_interruptible responses_conform
 # Last, because all later requests would need credentials.
 if ((generated)); then
-    part 'the Python client authenticates with a password and with a token' authenticates || failed=1
+    part 'the Python client authenticates with a password and with a token' authenticates
 fi
-((failed == 0)) || show_logs node
-((failed == 0))
+all_parts_passed || show_logs node

@@ -4,7 +4,7 @@
 # shellcheck source=tests/platforms/lib.sh
 source "$(dirname "$0")/lib.sh" || exit
 
-show_logs() {
+show_platform_logs() {
     tail -n 5 /var/log/dockerd.log
     docker ps --all --quiet | xargs -rtn 1 docker logs --tail 15
 }
@@ -13,64 +13,84 @@ is_healthy() {
     [[ $(docker inspect --format '{{.State.Health.Status}}' "$1") == healthy ]]
 }
 
-part 'Docker loads the release images'
-start_docker --log-level warn
-# The builds use the prebuilt server and the release's licenses, and pull nothing.
-docker tag debian:bookworm-slim "$(awk '/ AS build$/ { print $2 }' packaging/docker/Dockerfile)"
-cp /lab/bin/kvorum prebuilt
-install /dev/stdin run.sh <<<$'#!/bin/sh\necho prebuilt'
-tar -xzOf /lab/release/kvorum-*-linux-"$(uname -m)".tar.gz --wildcards '*/THIRD-PARTY-LICENSES' >licenses
-install -D /dev/stdin scripts/licenses.sh <<<$'#!/bin/sh\ncat licenses'
-sed -i '/^# syntax=/d' packaging/docker/Dockerfile
-# Without CAP_SYS_RESOURCE, a container cannot exceed this process's limit.
-(($(ulimit -Hn) >= 65536)) || sed -i "s/nofile: 65536/nofile: $(ulimit -Hn)/" packaging/docker/compose.yaml
+# ---- the parts
 
-part 'one node stops cleanly and keeps its data'
-follow install 'docker run -d'
-retry is_healthy kv
-docker exec kv cat /usr/share/doc/kvorum/THIRD-PARTY-LICENSES | cmp - licenses
-retry kvorum put greeting hello
-docker stop kv
-[[ $(docker wait kv) == 0 ]]
-docker start kv
-retry kvorum get greeting
-docker rm --force kv
+load_images() {
+    start_docker --log-level warn
+    # The builds use the prebuilt server and the release's licenses, and pull nothing.
+    docker tag debian:bookworm-slim "$(awk '/ AS build$/ { print $2 }' packaging/docker/Dockerfile)"
+    cp /lab/bin/kvorum prebuilt
+    install /dev/stdin run.sh <<<$'#!/bin/sh\necho prebuilt'
+    tar -xzOf /lab/release/kvorum-*-linux-"$(uname -m)".tar.gz --wildcards '*/THIRD-PARTY-LICENSES' >licenses
+    install -D /dev/stdin scripts/licenses.sh <<<$'#!/bin/sh\ncat licenses'
+    sed -i '/^# syntax=/d' packaging/docker/Dockerfile
+    # Without CAP_SYS_RESOURCE, a container cannot exceed this process's limit.
+    (($(ulimit -Hn) >= 65536)) || sed -i "s/nofile: 65536/nofile: $(ulimit -Hn)/" packaging/docker/compose.yaml
+}
 
-part 'kvorum local runs in a container'
-for image in kvorum "kvorum:$VERSION"; do
-    docker run -d --name local --read-only "$image" local
-    retry docker exec local kvorum put greeting hello
-    docker rm --force local
-done
+one_node() {
+    follow install 'docker run -d'
+    retry is_healthy kv
+    docker exec kv cat /usr/share/doc/kvorum/THIRD-PARTY-LICENSES | cmp - licenses
+    retry kvorum put greeting hello
+    docker stop kv
+    [[ $(docker wait kv) == 0 ]]
+    docker start kv
+    retry kvorum get greeting
+    docker rm --force kv
+}
 
-part "etcd images run with etcd's command line"
-docker build -f packaging/docker/Dockerfile -t kvorum-etcd --target etcd .
-for image in kvorum-etcd "kvorum-etcd:$VERSION"; do
-    docker run -d --name etcd --health-cmd 'etcdctl endpoint health' --health-interval 1s "$image" \
-        /usr/local/bin/etcd --data-dir /etcd-data --{listen,advertise}-client-urls=http://0.0.0.0:2379
-    retry is_healthy etcd
-    docker exec etcd etcdctl put greeting hello
-    docker rm --force etcd
-done
+local_cluster() {
+    for image in kvorum "kvorum:$VERSION"; do
+        docker run -d --name local --read-only "$image" local
+        retry docker exec local kvorum put greeting hello
+        docker rm --force local
+    done
+}
 
-part 'Compose bootstraps a secured cluster'
-follow install 'kvorum login' 's|--rm setup|& >setup.log 2>\&1; read_password setup.log|'
-keep_writing "$(echo localhost:2100{1,2,3})" ca.crt &
-check_writes
+etcd_images() {
+    docker build -f packaging/docker/Dockerfile -t kvorum-etcd --target etcd .
+    for image in kvorum-etcd "kvorum-etcd:$VERSION"; do
+        docker run -d --name etcd --health-cmd 'etcdctl endpoint health' --health-interval 1s "$image" \
+            /usr/local/bin/etcd --data-dir /etcd-data --{listen,advertise}-client-urls=http://0.0.0.0:2379
+        retry is_healthy etcd
+        docker exec etcd etcdctl put greeting hello
+        docker rm --force etcd
+    done
+}
 
-part 'upgrade loses no write'
-echo 'LABEL release=next' >>Dockerfile
-for node in kvorum-{1,2,3}; do
-    follow install 'compose build' "s/kvorum-1/$node/"
+bootstrap() {
+    follow install 'kvorum login' 's|--rm setup|& >setup.log 2>\&1; read_password setup.log|'
+    keep_writing "$(echo localhost:2100{1,2,3})" ca.crt &
     check_writes
-done
-(($(docker ps --quiet --filter label=release=next | wc -l) == 3))
+}
 
-part 'lost volume loses no write'
-follow install 'volume rm'
-check_writes
+upgrade() {
+    echo 'LABEL release=next' >>Dockerfile
+    for node in kvorum-{1,2,3}; do
+        follow install 'compose build' "s/kvorum-1/$node/"
+        check_writes
+    done
+    (($(docker ps --quiet --filter label=release=next | wc -l) == 3))
+}
 
-part 'backup file is restored'
-back_up admin backup create kv.backup
-follow install 'kvorum restore' '/compose stop/a expect_backup'
-check_restore
+lose_volume() {
+    follow install 'volume rm'
+    check_writes
+}
+
+restore_backup() {
+    back_up admin backup create kv.backup
+    follow install 'kvorum restore' '/compose stop/a expect_backup'
+    check_restore
+}
+
+part 'Docker loads the release images' load_images
+part 'one node stops cleanly and keeps its data' one_node
+part 'kvorum local runs in a container' local_cluster
+part "etcd images run with etcd's command line" etcd_images
+part 'Compose bootstraps a secured cluster' bootstrap
+part 'upgrade loses no write' upgrade
+part 'lost volume loses no write' lose_volume
+part 'backup file is restored' restore_backup
+all_parts_passed || show_platform_logs >&2

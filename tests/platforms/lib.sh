@@ -1,37 +1,17 @@
 # shellcheck shell=bash disable=SC2034
 # Shared helpers for the scenarios, which run on the workstation machine. Each part of a scenario builds on the
-# previous ones, so the first command that fails ends it. Source this file; don't run it.
-set -Eeuo pipefail
+# previous ones. Source this file; don't run it.
+set -euo pipefail
 [[ ${container-} == lab ]] || { echo 'use tests/platforms/run.sh, which isolates this script' >&2 && exit 2; }
 
+# shellcheck source=tests/lib/lib.sh
+source /lab/library/tests/lib/lib.sh
 # shellcheck source=tests/platforms/machines.sh
 source /lab/tests/machines.sh
 
-PLATFORM=$(basename "$0" .sh) PART='' VERSION=$(kvorum --version | cut -d ' ' -f 2)
+PLATFORM=$(basename "$0" .sh) VERSION=$(kvorum --version | cut -d ' ' -f 2)
+PART_RESULTS=/lab/results PARTS_DEPEND=1
 cd /lab/source
-
-# ---- reporting, as in tests/etcd/lib.sh
-
-report() {
-    printf '%s\t%s\t%s\n' "$1" $((SECONDS - STARTED)) "$PART" >>/lab/results
-    printf '%-6s %4ss  %s\n' "$1" $((SECONDS - STARTED)) "$PART" >&3
-}
-
-# part NAME: starts the next part. Its output is shown only on failure, followed by the scenario's `show_logs`.
-part() {
-    [[ -z $PART ]] || report ok
-    PART=$1 STARTED=$SECONDS
-    exec >"/lab/$PART.log" 2>&1
-}
-
-report_failure() {
-    { echo "---- $PART" && tail -n 20 "/lab/$PART.log" && show_logs; } >&3 2>&3 || true
-    report FAILED
-}
-
-exec 3>&2
-trap 'echo "${BASH_SOURCE[0]##*/}:$LINENO: failed: $BASH_COMMAND" >&2' ERR
-trap 'if (($?)); then report_failure; else report ok; fi' EXIT
 
 # ---- the manual
 

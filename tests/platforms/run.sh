@@ -69,7 +69,8 @@ install_system_packages dpkg-dev
 once "$DOWNLOADS/machine" install_machine
 [[ $PLATFORM == systemd ]] || once "$DOWNLOADS/base-image" install_base_image
 
-mkdir -p "$LAB"/{bin,source}
+mkdir -p "$LAB"/{bin,library,source}
+(cd "$ROOT" && cp --parents scripts/lib.sh tests/lib/lib.sh "$LAB/library")
 cp -R "$ROOT"/{LICENSE,docs,packaging} "$LAB/source"
 cp -R "$ROOT/tests/platforms" "$LAB/tests"
 if [[ -n ${PLATFORMS_RELEASE-} ]]; then
