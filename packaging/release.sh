@@ -6,7 +6,7 @@
 #   --maintainer    the contact address for the packages
 #   --binary        a native server binary built from this checkout; skips compilation
 #   --arm64-binary  an arm64 server binary built from this checkout
-#   --fast          compress less, for tests
+#   --fast          compress less, and omit the source packages; for tests, not for publication
 #
 # Without --binary, it builds the server with pgo.sh, and also an arm64 one if a cross compiler is installed.
 set -euo pipefail
@@ -226,7 +226,7 @@ make_image() {
     local TARGET=$1 tag=$2:$VERSION name=kvorum-$VERSION-$3-$ARCH user packages layer config
     rm -rf "$WORK"/{root,image}
     user=$(instruction USER)
-    packages=$(fill_image "$WORK/root")
+    packages=$(fill_image "$WORK/root" | tee --append "$WORK/image-packages")
     reproducible_tar "$WORK/root" . >"$WORK/layer.tar"
     if [[ -n $user ]]; then
         install -d -m 700 "$WORK/root/var/lib/kvorum"
@@ -253,6 +253,14 @@ make_image() {
         dpkg-query --show --showformat \
             "library|\${Package}|\${Version}||pkg:deb/$(. /etc/os-release && echo "$ID")/\${Package}@\${Version}\n" $packages
     } | bill_of_materials container >"$OUT/$name.cdx.json"
+}
+
+# Creates an archive of the source of all Debian packages in the images, some of which are under the GPL.
+make_image_sources() {
+    local name=kvorum-$VERSION-image-sources-$ARCH packages
+    mapfile -t packages <"$WORK/image-packages"
+    "$ROOT/packaging/sources.sh" "$WORK/$name" "${packages[@]}"
+    reproducible_tar "$WORK" "$name" | compress >"$OUT/$name.tgz"
 }
 
 MAINTAINER='' BINARY='' ARM64_BINARY='' FAST='' DEST_DIR=''
@@ -302,6 +310,7 @@ make_archive "$ARCH" "$BINARY"
 make_chart
 make_image kvorum kvorum image
 make_image etcd kvorum-etcd etcd-image
+[[ -n $FAST ]] || make_image_sources
 "$ROOT/packaging/deb.sh" --binary "$BINARY" --maintainer "$MAINTAINER" --output "$OUT/" $FAST >/dev/null
 "$ROOT/packaging/rpm.sh" $FAST "$OUT"/*.deb >/dev/null
 (cd "$OUT" && sha256sum kvorum* >SHA256SUMS)
