@@ -10,12 +10,16 @@ Each process runs in its own memory cgroup, and the script is skipped if it cann
 else in /var/tmp. PART_RESULTS may name a file that receives one line per step: result, seconds, name.
 """
 
-import base64, hashlib, http.client, json, os, random, shutil, signal, socket, subprocess, sys  # noqa: E401
-import tempfile, time, traceback  # noqa: E401
+import base64, hashlib, json, os, random, shutil, signal, subprocess, sys, tempfile, time, traceback  # noqa: E401
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+
+sys.dont_write_bytecode = True
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
+from lib import results  # noqa: E402
+from lib.node import Node  # noqa: E402
 
 KIB, MIB, MB, GB = 1 << 10, 1 << 20, 10**6, 10**9
 MEMORY_RATIO, MIN_MEMORY = 15, 256 * MIB
@@ -46,16 +50,8 @@ def parallel_sum(function, items, threads):
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def report(variable, *fields):
-    """Appends a line to the file that test.sh names in an environment variable."""
-    with open(os.environ.get(variable) or os.devnull, "a") as file:
-        print(*fields, sep="\t", file=file)
-
-
 def skip(reason):
-    print(f"skipped the large store: {reason}")
-    report("SKIPPED_TESTS", f"the large store: {reason}")
-    sys.exit(77)
+    results.skip_all("the large store", reason)
 
 
 def io_usage(pid):
@@ -116,70 +112,27 @@ class Cgroup:
             self.process.wait()
 
 
-class Node:
-    """A server on a free loopback port, with the default log retention."""
+class LimitedNode(Node):
+    """A node in a memory cgroup, with the default log retention."""
 
     def __init__(self, node_id, binary, work, cgroup, timeout):
-        self.id, self.binary, self.cgroup, self.timeout = node_id, binary, cgroup, timeout
-        self.data, self.log, self.address = work / f"node{node_id}", work / f"node{node_id}.log", None
+        super().__init__(binary, work / f"node{node_id}", work / f"node{node_id}.log", node_id, timeout=timeout)
+        self.cgroup = cgroup
+        self.options = {"max-txn-ops": BATCH_KEYS, "request-timeout": "2m", "snapshot-rate-bytes-per-second": 0}
 
-    def start(self, *flags):
-        if not self.address:
-            with socket.create_server(("127.0.0.1", 0)) as listener:
-                self.address = f"127.0.0.1:{listener.getsockname()[1]}"
-        options = {"id": self.id, "data-dir": self.data, "http-addr": self.address, "max-txn-ops": BATCH_KEYS,
-                   "request-timeout": "2m", "snapshot-rate-bytes-per-second": 0}
-        command = [self.binary, "serve", *(f"--{name}={value}" for name, value in options.items()), *flags]
-        with self.log.open("ab") as log:
-            self.cgroup.spawn(command, stdout=log, stderr=log)
-        self.until("it listens", lambda: self.answers("/health"))
-
-    def kill(self):
-        self.cgroup.kill()
+    def launch(self, command, **streams):
+        return self.cgroup.spawn(command, **streams)
 
     def delete(self):
         self.kill()
         shutil.rmtree(self.data, ignore_errors=True)
 
-    def until(self, description, condition):
-        """Waits for a condition while the node runs. The timeout only ends a run that hangs."""
-        deadline = time.monotonic() + self.timeout
-        while not condition():
-            exit_code = self.cgroup.process.poll()
-            assert exit_code is None, f"node {self.id} has exited with {exit_code}"
-            assert time.monotonic() < deadline, f"node {self.id}: timed out waiting until {description}"
-            time.sleep(0.05)
-
-    def connect(self):
-        return closing(http.client.HTTPConnection(self.address, timeout=self.timeout))
-
-    def call(self, method, path, body=None, connection=None):
-        """Returns the body of a successful response."""
-        with ExitStack() as stack:
-            connection = connection or stack.enter_context(self.connect())
-            connection.request(method, path, body)
-            response = connection.getresponse()
-            content = response.read()
-        if response.status >= 300:
-            raise http.client.HTTPException(f"node {self.id}: {method} {path}: {response.status} {content[:300]}")
-        return content
-
-    def answers(self, path):
-        with suppress(OSError, http.client.HTTPException):
-            return bool(self.call("GET", path))
-        return False
-
-    def status(self):
-        return json.loads(self.call("GET", "/v1/status"))
-
     def metric(self, name):
-        """Returns the sum of a metric's series."""
-        samples = (line.split() for line in self.call("GET", "/metrics/prometheus").decode().splitlines() if line)
-        return sum(float(sample[-1]) for sample in samples if sample[0].split("{")[0] == f"kvorum_{name}")
+        return sum(self.series(name))
 
     def usage(self):
         """Returns the CPU seconds and the reads of the current process, if any."""
-        if not (process := self.cgroup.process) or process.poll() is not None:
+        if not (process := self.process) or process.poll() is not None:
             return Counter()
         user, system = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[11:13]
         return io_usage(process.pid) + Counter(cpu=(int(user) + int(system)) / os.sysconf("SC_CLK_TCK"))
@@ -199,7 +152,7 @@ class Benchmark:
 
     def __init__(self, binary, size, work, cgroups):
         self.binary, self.size, self.work, self.tool_cgroup = binary, size, work, cgroups[0]
-        self.leader, self.member = (Node(n, binary, work, cgroups[n], 300 + 120 * size / GB) for n in (1, 2))
+        self.leader, self.member = (LimitedNode(n, binary, work, cgroups[n], 300 + 120 * size / GB) for n in (1, 2))
         self.backup_file, self.random = work / "store.backup", random.Random(0)
         self.keys, self.state_bytes, self.batches = 0, 0, []
         self.cost, self.failures = Counter(), []
@@ -231,7 +184,7 @@ class Benchmark:
     def write_batch(self, first):
         records = [record(number) for number in range(first, first + BATCH_KEYS)]
         puts = b",".join(b'{"put":{"key":"%b","value_base64":"%b"}}' % pair for pair in records)
-        self.leader.call("POST", "/v1/txn", b'{"then":[%b]}' % puts)
+        self.leader.fetch("POST", "/v1/txn", b'{"then":[%b]}' % puts)
         size = sum(len(key) + len(value) // 4 * 3 for key, value in records)
         self.batches.append((self.leader.status()["applied_index"], size))
         return size
@@ -244,7 +197,7 @@ class Benchmark:
 
     def load(self):
         self.leader.start()
-        self.leader.call("POST", "/init", b"[]")
+        self.leader.fetch("POST", "/init", b"[]")
         self.leader.until("it is ready", lambda: self.leader.answers("/ready"))
         with self.measure():
             written = self.write(self.size)
@@ -268,13 +221,13 @@ class Benchmark:
         """Puts a version of each key, or gets and checks it, with concurrent clients."""
         def run_client(first):
             mismatches = 0
-            with self.leader.connect() as connection:
+            with closing(self.leader.connect()) as connection:
                 for number in numbers[first::CLIENTS]:
                     key, encoded = record(number, version)
                     path, value = f"/v1/kv/{key.decode()}", base64.b64decode(encoded)
                     if method == "PUT":
-                        self.leader.call(method, path, value, connection)
-                    elif self.leader.call(method, path, None, connection) != value:
+                        self.leader.fetch(method, path, value, connection)
+                    elif self.leader.fetch(method, path, None, connection) != value:
                         mismatches += 1
             return mismatches
 
@@ -398,7 +351,7 @@ class Benchmark:
         result, cost = "FAILED" if self.failures else "ok", self.cost
         print(f"| {name} | {result} | {cost['wall']:.1f} | {cost['cpu']:.1f} | {cost['read'] / MB:,.0f} "
               f"| {cost['disk'] / MB:,.0f} | {details} |", flush=True)
-        report("PART_RESULTS", result, round(time.monotonic() - started), name)
+        results.record(result, started, name)
         return [f"FAILED {name}: {failure}" for failure in self.failures]
 
     def run(self):

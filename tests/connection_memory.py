@@ -20,7 +20,9 @@ from pathlib import Path
 
 sys.dont_write_bytecode = True
 import worst_cases  # noqa: E402
-from worst_cases import KIB, MIB, b64, noise, until  # noqa: E402
+from lib.node import free_ports  # noqa: E402
+from lib.results import record  # noqa: E402
+from worst_cases import KIB, MIB, SmallNode, b64, enter_mount_namespace, noise  # noqa: E402
 
 # What the limits assume for an idle connection and an idle stream. See crates/config/src/host.rs.
 MEMORY_PER_CONNECTION, MEMORY_PER_STREAM = 256 * KIB, 64 * KIB
@@ -43,28 +45,17 @@ class Refused(Exception):
 FAILURES = (Refused, OSError, EOFError)
 
 
-class Node(worst_cases.Node):
+class NodeWithClients(SmallNode):
     """A single voter with default settings, an HTTP port and an etcd port."""
 
     def __init__(self, binary, work, has_tls, frees_at_once):
         super().__init__(binary, work)
-        with socket.create_server(("127.0.0.1", self.port)), socket.create_server(("127.0.0.1", 0)) as listener:
-            self.etcd_port = listener.getsockname()[1]
+        self.etcd_port = next(port for port in free_ports(2) if port != self.port)
         self.certs, self.contexts, self.clients = work / "certs" if has_tls else None, {}, []
-        self.frees_at_once = frees_at_once
-
-    def spawn(self):
-        options = {"id": 1, "data-dir": self.disk / "data", "http-addr": f"127.0.0.1:{self.port}",
-                   "grpc-addr": f"127.0.0.1:{self.etcd_port}"}
-        if self.certs:
-            command = [self.binary, "cert", "--node=node=127.0.0.1", f"--out={self.certs}"]
-            subprocess.run(command, check=True, capture_output=True)
-            options |= {"cert-file": self.certs / "node.crt", "key-file": self.certs / "node.key"}
-        # The allocator returns freed memory at once, so that the RSS shows what is in use.
-        env = {"MALLOC_CONF": "dirty_decay_ms:0,muzzy_decay_ms:0"} if self.frees_at_once else {}
-        with self.log.open("ab") as log:
-            command = [self.binary, "serve", *(f"--{name}={value}" for name, value in options.items())]
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, env=env)
+        self.options = {"grpc-addr": f"127.0.0.1:{self.etcd_port}"}
+        if frees_at_once:
+            # The allocator returns freed memory at once, so that the RSS shows what is in use.
+            self.environment = {"MALLOC_CONF": "dirty_decay_ms:0,muzzy_decay_ms:0"}
 
     def tls(self, protocol):
         if self.certs and protocol not in self.contexts:
@@ -78,9 +69,11 @@ class Node(worst_cases.Node):
         return http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=60)
 
     def prepare(self):
-        self.start()
-        self.call("POST", "/init", [])
-        until("the node serves", lambda: self.try_call("GET", "/v1/kv/absent")[0] == 404)
+        if self.certs:
+            command = [self.binary, "cert", "--node=node=127.0.0.1", f"--out={self.certs}"]
+            subprocess.run(command, check=True, capture_output=True)
+            self.options |= {"cert-file": self.certs / "node.crt", "key-file": self.certs / "node.key"}
+        self.bootstrap()
         self.fill((f"listed/{number}", noise(LISTED_VALUE_BYTES), 0) for number in range(200))
         self.fill([(WATCHED, "first", 0)])
 
@@ -538,7 +531,7 @@ async def check_and_disconnect(check, node, protocol):
 def run(binary, name, check, protocol, has_tls):
     started, result = time.monotonic(), "FAILED"
     with tempfile.TemporaryDirectory() as work:
-        node = Node(binary, Path(work), has_tls, frees_at_once=check is idle)
+        node = NodeWithClients(binary, Path(work), has_tls, frees_at_once=check is idle)
         try:
             node.prepare()
             details, result = asyncio.run(check_and_disconnect(check, node, protocol)), "ok"
@@ -548,10 +541,7 @@ def run(binary, name, check, protocol, has_tls):
             details = f"{traceback.format_exc()}{node.log.read_text()[-2000:]}"
         finally:
             node.close()
-    seconds = round(time.monotonic() - started)
-    with open(os.environ.get("PART_RESULTS") or os.devnull, "a") as results:
-        print(result, seconds, name, sep="\t", file=results)
-    print(f"{result:6} {seconds:4}s  {name}: {details}", flush=True)
+    print(f"{record(result, started, name)}: {details}", flush=True)
     return result == "ok"
 
 
@@ -568,15 +558,7 @@ def main():
     if not checks:
         parser.error(f"the rows are {', '.join(PROTOCOLS)}, each also with _tls")
 
-    if not os.environ.get("HAS_OWN_MOUNTS"):
-        unshare = ["unshare", "--mount", *(["--map-root-user"] if os.geteuid() else [])]
-        if subprocess.run([*unshare, "true"]).returncode:
-            report = "the memory of connections: this user cannot create a mount namespace"
-            print("skipped", report)
-            with open(os.environ.get("SKIPPED_TESTS") or os.devnull, "a") as skipped:
-                print(report, file=skipped)
-            sys.exit(77)
-        os.execvpe("unshare", [*unshare, sys.executable, *sys.argv], {**os.environ, "HAS_OWN_MOUNTS": "1"})
+    enter_mount_namespace("the memory of connections")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
     results = []

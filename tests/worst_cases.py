@@ -11,10 +11,13 @@ The disk is a tmpfs, and the node takes its defaults from a replaced /proc/memin
 script is skipped without one. PART_RESULTS may name a file that receives one line per case: result, seconds, name.
 """
 
-import base64, http.client, itertools, json, os, shutil, signal, socket, subprocess, sys, tempfile  # noqa: E401
-import threading, time, traceback  # noqa: E401
+import base64, itertools, os, shutil, signal, subprocess, sys, tempfile, threading, time, traceback  # noqa: E401
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+
+sys.dont_write_bytecode = True
+from lib.node import Node  # noqa: E402
+from lib.results import record, skip_all  # noqa: E402
 
 KIB, MIB = 1 << 10, 1 << 20
 NODE_MEMORY, ENTRY_MEMORY = 256 * MIB, 128 * MIB
@@ -44,60 +47,35 @@ def key(number, length=0):
     return f"k/{number:07}" + noise(max(0, length - 9))
 
 
-class Node:
+class SmallNode(Node):
     """A single voter on a disk of its own."""
 
     def __init__(self, binary, work):
-        self.binary, self.disk, self.log, self.process = binary, work / "disk", work / "log", None
+        super().__init__(binary, work / "disk/data", work / "log")
+        self.disk = work / "disk"
         self.disk.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK}", "kvorum-test", self.disk], check=True)
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            self.port = listener.getsockname()[1]
+        self.options = {"disk-reserve-bytes": RESERVE, "max-key-bytes": MAX_KEY_BYTES, "max-txn-ops": MAX_OPS,
+                        "request-timeout": "2m"}
 
-    def spawn(self):
-        options = {"id": 1, "data-dir": self.disk / "data", "http-addr": f"127.0.0.1:{self.port}",
-                   "disk-reserve-bytes": RESERVE, "max-key-bytes": MAX_KEY_BYTES, "max-txn-ops": MAX_OPS,
-                   "request-timeout": "2m"}
-        with self.log.open("ab") as log:
-            command = [self.binary, "serve", *(f"--{name}={value}" for name, value in options.items())]
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, env={})
+    def await_service(self):
+        self.until("it serves", lambda: self.try_call("GET", "/v1/kv/absent")[0] == 404)
 
-    def start(self):
-        self.spawn()
-        until("the node listens", lambda: self.try_call("GET", "/health")[0] == 200)
-
-    def restart(self, stop=signal.SIGKILL):
-        self.memory()
-        self.process.send_signal(stop)
-        self.process.wait()
+    def bootstrap(self):
         self.start()
-        until("the node serves", lambda: self.try_call("GET", "/v1/kv/absent")[0] == 404)
+        self.call("POST", "/init", [])
+        self.await_service()
+
+    def restart(self, how=signal.SIGKILL):
+        self.memory()
+        self.stop(how)
+        self.start()
+        self.await_service()
         self.memory()
 
     def close(self):
-        if self.process:
-            self.process.kill()
-            self.process.wait()
+        self.kill()
         subprocess.run(["umount", "--lazy", self.disk], check=True)
-
-    def connect(self):
-        return http.client.HTTPConnection("127.0.0.1", self.port, timeout=240)
-
-    def try_call(self, method, path, body=None, connection=None):
-        """Returns the status, which is 0 without a response, and the body."""
-        assert self.process.poll() is None, f"the node has exited with {self.process.returncode}"
-        try:
-            connection = connection or self.connect()
-            connection.request(method, path, None if body is None else json.dumps(body))
-            response = connection.getresponse()
-            return response.status, response.read().decode(errors="replace")
-        except (OSError, http.client.HTTPException) as error:
-            return 0, str(error)
-
-    def call(self, method, path, body=None, connection=None):
-        status, text = self.try_call(method, path, body, connection)
-        assert 200 <= status < 300, f"{method} {path}: {status} {text[:300]}"
-        return json.loads(text)
 
     def write(self, method, path, body=None):
         """Returns whether a write was executed, as opposed to rejected for lack of space."""
@@ -132,7 +110,7 @@ class Node:
         return bool(self.call("GET", f"/v1/kv?prefix={prefix}&keys_only=true&limit=1")["items"])
 
     def revision(self):
-        return self.call("GET", "/v1/status")["revision"]
+        return self.status()["revision"]
 
     def free(self):
         return shutil.disk_usage(self.disk).free
@@ -155,8 +133,7 @@ class Node:
 
     def memory(self):
         """Checks the peak of the node's memory. Returns that and its current memory, without its executable."""
-        lines = Path(f"/proc/{self.process.pid}/status").read_text().splitlines()
-        fields = {line.split(":")[0]: int(line.split()[1]) * KIB for line in lines if line.endswith("kB")}
+        fields = self.process_status()
         peak = fields["VmHWM"] - fields["RssFile"]
         assert peak <= NODE_MEMORY, f"the node has used {peak // MIB} MiB"
         return peak, fields["RssAnon"]
@@ -427,9 +404,9 @@ def disk_fills_during_apply(node):
     node.fill((key(number), noise(1023), 0) for number in range(500_000))
     # Otherwise the node would find space to free.
     node.call("POST", "/v3/maintenance/defragment", {})
-    index = node.call("GET", "/v1/status")["last_log_index"]
+    index = node.status()["last_log_index"]
     threading.Thread(target=node.try_call, args=("POST", "/v1/txn", {"then": [{"delete": {"prefix": "k/"}}]})).start()
-    until("the deletion is in the log", lambda: node.call("GET", "/v1/status")["last_log_index"] > index)
+    until("the deletion is in the log", lambda: node.status()["last_log_index"] > index)
     node.process.send_signal(signal.SIGSTOP)
     node.leave_free(64 * MIB)
     node.process.send_signal(signal.SIGCONT)
@@ -448,33 +425,29 @@ CASES[disk_fills_during_apply.__name__] = disk_fills_during_apply
 def run(binary, name):
     started, result = time.monotonic(), "ok"
     with tempfile.TemporaryDirectory() as work:
-        node = Node(binary, Path(work))
+        node = SmallNode(binary, Path(work))
         try:
-            node.start()
-            node.call("POST", "/init", [])
-            until("the node serves", lambda: node.try_call("GET", "/v1/kv/absent")[0] == 404)
+            node.bootstrap()
             details = CASES[name](node)
         except Exception:
             result, details = "FAILED", f"{traceback.format_exc()}{node.log.read_text()[-2000:]}"
         finally:
             node.close()
-    seconds = round(time.monotonic() - started)
-    with open(os.environ.get("PART_RESULTS") or os.devnull, "a") as results:
-        print(result, seconds, name, sep="\t", file=results)
-    print(f"{result:6} {seconds:4}s  {name}: {details}", flush=True)
+    print(f"{record(result, started, name)}: {details}", flush=True)
     return result == "ok"
 
 
-def main(binary, *names):
+def enter_mount_namespace(test):
+    """Restarts the script in a mount namespace of its own, unless it has one."""
     if not os.environ.get("HAS_OWN_MOUNTS"):
         unshare = ["unshare", "--mount", *(["--map-root-user"] if os.geteuid() else [])]
         if subprocess.run([*unshare, "true"]).returncode:
-            report = "the worst cases: this user cannot create a mount namespace"
-            print("skipped", report)
-            with open(os.environ.get("SKIPPED_TESTS") or os.devnull, "a") as skipped:
-                print(report, file=skipped)
-            sys.exit(77)
+            skip_all(test, "this user cannot create a mount namespace")
         os.execvpe("unshare", [*unshare, sys.executable, *sys.argv], {**os.environ, "HAS_OWN_MOUNTS": "1"})
+
+
+def main(binary, *names):
+    enter_mount_namespace("the worst cases")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with tempfile.NamedTemporaryFile("w") as meminfo:
         print(f"MemTotal: {NODE_MEMORY // KIB} kB", file=meminfo, flush=True)

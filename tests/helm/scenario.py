@@ -20,6 +20,9 @@ from pathlib import Path
 
 from kubelet import API, GATEWAY, TOKEN, Kubelet, api, secret, spawn
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from lib.results import record  # noqa: E402
+
 ROOT = Path(__file__).resolve().parents[2]
 BINARY = os.path.abspath(sys.argv[1])
 GUIDE = (ROOT / "docs/getting-started/kubernetes.md").read_text()
@@ -372,14 +375,6 @@ def monitoring():
     assert all(it["annotations"]["runbook_url"].startswith("https://docs.example.com/") for it in group["rules"])
 
 
-def report(result, started, name):
-    """Prints a part's result as `report` in tests/lib/lib.sh does."""
-    seconds = round(time.monotonic() - started)
-    with open(os.environ.get("PART_RESULTS") or os.devnull, "a") as results:
-        print(result, seconds, name, sep="\t", file=results)
-    print(f"{result:6} {seconds:4}s  {name}", file=sys.stderr)
-
-
 # The first process of a PID namespace ignores signals for which it has no handler.
 signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
 # The pods' user must be able to read their root directories.
@@ -399,4 +394,4 @@ for part in (install, read_backup, restart, refuse, repair, bad_image, lose_volu
         part()
         result = "ok"
     finally:
-        report(result, started, part.__doc__)
+        print(record(result, started, part.__doc__), file=sys.stderr)

@@ -1,12 +1,15 @@
 """Drives the soak test: three nodes, an open-loop load, faults, checks and samples. Start it with run.sh."""
 
-import argparse, asyncio, collections, contextlib, csv, itertools, json, os, random, re  # noqa: E401
-import shutil, signal, socket, subprocess, sys, tempfile, time, traceback, types, urllib.request, zlib  # noqa: E401
+import argparse, asyncio, collections, contextlib, csv, http.client, itertools, os, random  # noqa: E401
+import shutil, signal, socket, subprocess, sys, tempfile, time, traceback, types, zlib  # noqa: E401
 from pathlib import Path
 
 os.environ.update(GRPC_ENABLE_FORK_SUPPORT="0", GRPC_VERBOSITY="NONE", no_proxy="*")
 import grpc
 from report import report
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from lib.node import Node
 
 PROTOS = Path(__file__).resolve().parents[2] / "crates/etcd-proto/proto"
 sys.path += [str(PROTOS / name) for name in ("etcdserverpb", "mvccpb", "authpb", "")]
@@ -21,6 +24,7 @@ CHANNEL = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_
            ("grpc.max_reconnect_backoff_ms", 1000), ("grpc.enable_retries", 0)]
 ABSENT = (0, None)  # A key's state is its mod revision and the checksum of its value.
 TIMEOUT, DEADLINE, SAMPLE_SECONDS = 10, 300, 10
+HTTP_ERRORS = (OSError, http.client.HTTPException)
 
 
 def state(kv):
@@ -38,7 +42,7 @@ async def until(description, attempt):
         try:
             if result := await attempt():
                 return result
-        except (OSError, grpc.RpcError) as caught:
+        except (*HTTP_ERRORS, grpc.RpcError) as caught:
             error = caught
         await asyncio.sleep(0.2)
     raise AssertionError(f"timed out waiting until {description}; last error: {error}")
@@ -53,44 +57,42 @@ def disk_bytes(path):
     return subprocess.run(["du", "-sB1", path], capture_output=True, text=True).stdout.partition("\t")[0]
 
 
-class Node:
-    def __init__(self, id, name, addresses):
-        self.id, self.dir, self.log, self.process = id, WORK / name, ARGS.out / f"{name}.log", None
-        self.http, self.grpc = next(addresses), next(addresses)
+class Member(Node):
+    """A node with a gRPC channel, whose requests do not block the event loop."""
+
+    def __init__(self, id, name, ports):
+        super().__init__(ARGS.binary, WORK / name, ARGS.out / f"{name}.log", id, next(ports), DEADLINE)
+        self.grpc = f"127.0.0.1:{next(ports)}"
         self.channel = grpc.aio.insecure_channel(self.grpc, CHANNEL)
-        self.kv, self.options = rpc.KVStub(self.channel), []
+        self.kv, self.options, self.environment = rpc.KVStub(self.channel), {"grpc-addr": self.grpc}, os.environ
 
-    def start(self):
-        with self.log.open("a") as log:
-            command = [ARGS.binary, "serve", "--id", str(self.id), "--data-dir", self.dir, "--http-addr", self.http]
-            self.process = subprocess.Popen([*command, "--grpc-addr", self.grpc, *self.options], stdout=log, stderr=log)
-        CHILDREN.append(self.process)
+    def launch(self, command, **streams):
+        CHILDREN.append(super().launch(command, **streams))
+        return CHILDREN[-1]
 
-    async def stop(self, how):
-        assert self.process.poll() is None, f"node {self.id} exited by itself"
-        process, self.process = self.process, None
-        process.send_signal(how)
-        code = await asyncio.to_thread(process.wait, DEADLINE)
-        assert code == (0 if how == signal.SIGTERM else -how), f"node {self.id} exited with {code} after {how.name}"
+    def connect(self):
+        return http.client.HTTPConnection(self.address, timeout=TIMEOUT)
 
-    async def call(self, path, body=None):
-        data, headers = None if body is None else json.dumps(body).encode(), {"Content-Type": "application/json"}
-        request = urllib.request.Request(f"http://{self.http}{path}", data, {**headers, "Accept": "text/plain"})
-        return await asyncio.to_thread(lambda: urllib.request.urlopen(request, timeout=TIMEOUT).read().decode() or "ok")
+    async def send(self, path, body=None):
+        """Posts a body, or else gets the path. Returns a true value, or raises one of `HTTP_ERRORS`."""
+        return await asyncio.to_thread(self.fetch, "GET" if body is None else "POST", path, body) or True
+
+    async def backup_status(self):
+        return await asyncio.to_thread(self.call, "GET", "/v1/backup/status")
 
     async def metric(self, name):
-        return float(re.search(rf"^kvorum_{name} (\S+)", await self.call("/metrics"), re.M)[1])
+        value, = await asyncio.to_thread(self.series, name)
+        return value
 
     async def revision(self):
         return (await self.kv.Range(pb.RangeRequest(key=ALL), timeout=TIMEOUT)).header.revision
 
     def sample(self):
-        values = {"pid": "", "rss_bytes": "", "fds": "", "threads": "", "disk_bytes": disk_bytes(self.dir)}
+        values = {"pid": "", "rss_bytes": "", "fds": "", "threads": "", "disk_bytes": disk_bytes(self.data)}
         with contextlib.suppress(AttributeError, KeyError, OSError):  # The node may be down.
-            proc = Path(f"/proc/{self.process.pid}")
-            status = dict(re.findall(r"^(\w+):\s+(\d+)", (proc / "status").read_text(), re.M))
-            rss, fds = int(status["VmRSS"]) * 1024, len(os.listdir(proc / "fd"))
-            values.update(pid=status["Pid"], rss_bytes=rss, fds=fds, threads=status["Threads"])
+            status = self.process_status()
+            fds = len(os.listdir(f"/proc/{status['Pid']}/fd"))
+            values.update(pid=status["Pid"], rss_bytes=status["VmRSS"], fds=fds, threads=status["Threads"])
         return {f"node{self.id}_{name}": value for name, value in values.items()}
 
 
@@ -115,9 +117,9 @@ class Slot:
 class Soak:
     def __init__(self):
         # These ports are below the ephemeral range, so no outgoing connection takes one during a restart.
-        addresses = (f"127.0.0.1:{port}" for port in random.sample(range(10000, 20000), 1000) if is_free(port))
-        self.nodes = [Node(id, f"node{id}", addresses) for id in (1, 2, 3)]
-        self.restored, self.scale = Node(1, "restored", addresses), min(1, ARGS.minutes / 30)
+        ports = (port for port in random.sample(range(10000, 20000), 1000) if is_free(port))
+        self.nodes = [Member(id, f"node{id}", ports) for id in (1, 2, 3)]
+        self.restored, self.scale = Member(1, "restored", ports), min(1, ARGS.minutes / 30)
         self.slots = {name: [Slot(name) for _ in range(n * ARGS.rate)] for name, (_, n) in RESOURCES.items()}
         self.latencies, self.history, self.watchers = {"write": [], "read": []}, {}, []
         self.fault, self.lease, self.compact_at = ("", ""), 0, 0
@@ -239,7 +241,7 @@ class Soak:
 
     async def healthy(self):
         for node in self.nodes:
-            await until(f"node {node.id} is ready", lambda: node.call("/ready"))
+            await until(f"node {node.id} is ready", lambda: node.send("/ready"))
             await until(f"node {node.id} is a voter", lambda: node.metric("raft_is_voter"))
             # An automatic repair would hide a divergence from the final comparison.
             for name in ("hash_mismatch", "last_repair_timestamp_seconds", "alarms"):
@@ -257,20 +259,20 @@ class Soak:
             self.fault = (f"{kind} {node.id}", f"{time.monotonic() - self.start:.1f}")
             print(f"{self.fault[1]:>7} s: {self.fault[0]}", flush=True)
             if kind == "transfer" or hits_leader:
-                await until(f"node {node.id} leads", lambda: one.call("/v1/leader/transfer", {"to": node.id}))
+                await until(f"node {node.id} leads", lambda: one.send("/v1/leader/transfer", {"to": node.id}))
             if kind == "pause":
                 node.process.send_signal(signal.SIGSTOP)
                 await asyncio.sleep(seconds)
                 node.process.send_signal(signal.SIGCONT)
             elif kind != "transfer":
-                await node.stop(signal.SIGTERM if kind == "term" else signal.SIGKILL)
+                await asyncio.to_thread(node.stop, signal.SIGTERM if kind == "term" else signal.SIGKILL)
                 await asyncio.sleep(seconds)
                 if kind == "wipe":
-                    await asyncio.to_thread(shutil.rmtree, node.dir)
+                    await asyncio.to_thread(shutil.rmtree, node.data)
                     for other in self.nodes:  # Early in a run, the log is still complete.
                         if other is not node and not await other.metric("raft_purged_index"):
-                            await until("a snapshot is built", lambda: other.call("/v1/snapshot", {}))
-                node.start()
+                            await until("a snapshot is built", lambda: other.send("/v1/snapshot", {}))
+                node.spawn()
             await self.healthy()
             COUNTS["snapshots installed"] += int(kind == "wipe" and await node.metric("snapshots_installed_total"))
 
@@ -283,10 +285,11 @@ class Soak:
                 row[f"{kind}_p99_ms"] = round(sorted(values)[len(values) * 99 // 100] * 1000, 1) if values else ""
                 values.clear()
             for node in self.nodes:
-                assert not node.process or node.process.poll() is None, f"node {node.id} exited by itself"
+                process = node.process  # Another thread may be stopping the node.
+                assert not process or process.poll() is None or not node.process, f"node {node.id} exited by itself"
                 row |= await asyncio.to_thread(node.sample)
             row |= {"leader": "", "archive_bytes": await asyncio.to_thread(disk_bytes, WORK / "archive")}
-            with contextlib.suppress(OSError):  # Node 1 may be paused.
+            with contextlib.suppress(*HTTP_ERRORS):  # Node 1 may be paused.
                 row["leader"] = int(await asyncio.wait_for(self.nodes[0].metric("raft_leader_id"), 1))
             with (ARGS.out / "samples.csv").open("a") as file:
                 csv.writer(file, lineterminator="\n").writerows([row, row.values()] if nth == 1 else [row.values()])
@@ -296,7 +299,7 @@ class Soak:
             return not (await rpc.LeaseStub(one.channel).LeaseLeases(pb.LeaseLeasesRequest(), timeout=TIMEOUT)).leases
 
         async def is_delivered():
-            ends = [window["to"]["revision"] for window in json.loads(await one.call("/v1/backup/status"))["windows"]]
+            ends = [window["to"]["revision"] for window in (await one.backup_status())["windows"]]
             return min(max(ends, default=0), *(watcher.revision for watcher in self.watchers)) >= revision
         one, slots = self.nodes[0], [slot for slots in self.slots.values() for slot in slots]
         assert COUNTS["writes"] > ARGS.rate * ARGS.minutes * 30, "fewer than half of the writes succeeded"
@@ -313,22 +316,22 @@ class Soak:
         for watcher in self.watchers:
             expected = {key: value for key, value in store.items() if key.startswith(watcher.prefix)}
             assert watcher.cache == expected, f"the cache of the watcher of {watcher.prefix} differs from the store"
-        COUNTS["base backups"] = json.loads(await one.call("/v1/backup/status"))["bases"]
-        command = [ARGS.binary, "restore", "--from", WORK / "archive", "--data-dir", self.restored.dir]
+        COUNTS["base backups"] = (await one.backup_status())["bases"]
+        command = [ARGS.binary, "restore", "--from", WORK / "archive", "--data-dir", self.restored.data]
         CHILDREN.append(restore := subprocess.Popen(command, stdout=subprocess.DEVNULL))
         assert await asyncio.to_thread(restore.wait, 4 * DEADLINE) == 0, "the restore from the archive failed"
-        self.restored.start()
-        await until("the restored node is ready", lambda: self.restored.call("/ready"))
+        self.restored.spawn()
+        await until("the restored node is ready", lambda: self.restored.send("/ready"))
         assert await self.scan(self.restored, ALL) == store, "the restored keys differ from the store"
         await self.healthy()
 
     async def run(self):
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
         for node in self.nodes:
-            node.options = ["--join", ",".join(node.http for node in self.nodes), "--archive-url", WORK / "archive"]
+            node.options |= {"join": ",".join(node.address for node in self.nodes), "archive-url": WORK / "archive"}
             # The cache fills during the warm-up, so any later growth of the RSS is a leak.
-            node.options += ["--block-cache-bytes", "32MiB"]
-            node.start()
+            node.options["block-cache-bytes"] = "32MiB"
+            node.spawn()
         await self.healthy()
         watched = [(ALL, node) for node in self.nodes] + [(prefix, None) for prefix in PREFIXES]
         revision, self.start = await self.nodes[0].revision(), time.monotonic()
