@@ -4,6 +4,9 @@
 #   ./test.sh                 the short suite, with fixed seeds and no lints
 #   ./test.sh ci              what .ci/run runs: the static checks, the short suite and the parts below
 #   ./test.sh more            what is random or slow, or depends on third-party programs
+#   ./test.sh release BINARY [PART...]
+#                             what a release needs: `ci`, `more` and the long parts, one at a time, with BINARY as the
+#                             server. It writes the test record, and runs only the parts that have not passed yet.
 #   ./test.sh of FILE [NAME]  the tests of FILE's module or package; with NAME, the package's tests whose path
 #                             contains NAME
 #   ./test.sh PART            one part:
@@ -41,12 +44,21 @@
 #     docker      the manual's commands under Docker, while a client writes; skipped unless run as root on Debian
 #     systemd     the same for the Debian package, on three machines with systemd
 #     kubelet     the same for the Helm chart, on a kubeadm cluster; also needs micromamba and cgroup v1
-#     fuzz-build  checks that the fuzz targets compile; testing/fuzz/fuzz.sh runs them
+#     fuzz-build  checks that the fuzz targets compile
+#
+#   Only in `release`:
+#     seeds       1,000 random seeds of the simulation
+#     faults      four more torture runs of two minutes, with random seeds
+#     fuzz        each fuzz target for three minutes
+#     soak        30 minutes of load and faults, to find leaks
+#     other-etcds `compare` with a random seed and the releases in OTHER_ETCDS; skipped without those
+#     benchmark   the README's benchmark, beside the last etcd in OTHER_ETCDS; skipped like `other-etcds`
 #
 # Each step prints a line when it starts and when it finishes. Its output is shown if it fails or if VERBOSE is set.
 # It times out after STEP_TIMEOUT seconds (default 1200), or three times that for builds and the longest suites.
 # TEST_SEED (default 1) seeds the unit tests and the comparison with etcd. OTHER_ETCDS adds releases of etcd to
-# `compare` and `etcd`: directories with etcd, etcdctl and etcdutl, separated by colons.
+# `compare` and `etcd`: directories with etcd, etcdctl and etcdutl, separated by colons. RANDOM_SEED replaces the random
+# seeds, and RELEASE_BINARY the server that a part would build.
 #
 # The short suite sees only the programs that a fresh machine has after this script has installed its packages.
 # EXTRA_PROGRAMS names any others that your Cargo configuration needs, such as "sccache mold".
@@ -72,7 +84,7 @@ use_seed() {
     export TEST_SEED=$1 PROPTEST_RNG_SEED=$1
 }
 use_seed "${TEST_SEED:-1}"
-RANDOM_SEED=$((1000 + RANDOM * RANDOM))
+RANDOM_SEED=${RANDOM_SEED:-$((1000 + RANDOM * RANDOM))}
 
 # Holds a list of test executables for each build: `libraries`, `binary` and `tools`. A line has the package directory,
 # the target's kind and name, and the path.
@@ -110,12 +122,19 @@ bare() {
 # ---- builds ----
 
 server() {
-    bare long_step 'build the server' build_and_keep SERVER kvorum
+    use_release_binary || bare long_step 'build the server' build_and_keep SERVER kvorum
 }
 
 server_and_torture() {
     long_step 'build the server and the torture harness' \
-        build_and_keep FAULTS kvorum{,-torture} libkvorum_torture_preload.so
+        build_and_keep FAULTS kvorum{,-torture} libkvorum_torture_preload.so || return
+    use_release_binary || true
+}
+
+# Makes RELEASE_BINARY the server under test, and fails if that is not set.
+use_release_binary() {
+    [[ -n ${RELEASE_BINARY-} ]] || return
+    install -D "$RELEASE_BINARY" "$BINARY" || die "RELEASE_BINARY is not a file: $RELEASE_BINARY"
 }
 
 # build_and_keep SELECTION FILE...
@@ -360,6 +379,7 @@ doctests() {
     step 'doctests' quick test --workspace --exclude kvorum --doc --quiet
     step 'self-test of the advisory check' tests/advisories.sh
     step 'self-test of the test scripts' tests/scripts.sh
+    step 'self-test of the release tests' tests/qualify.sh
 }
 
 simulate() {
@@ -402,16 +422,20 @@ fuzz-build() {
 
 # The fixed seed catches regressions, and the random seed looks for new bugs.
 torture() {
-    local seed
-    for seed in 1 "$RANDOM_SEED"; do
-        step "torture: seed $seed" run_torture run --duration 120 --seed "$seed" \
-            --preload "${BINARY%/*}/libkvorum_torture_preload.so"
-    done
+    torture_with_seeds 1 "$RANDOM_SEED"
     # Thrifty replication needs three voters that acknowledge within 4 ms. This seed leaves a follower without readers.
     TMPDIR=${SCRATCH%/*} step 'torture: low latency' run_torture run --duration 60 --seed 102005 --nodes 3 \
         --clients 3 --pause 1 --tls false --restores 0
     step 'torture: bit flips' run_torture bitrot --corrupt 1 --seed 5000 --runs 30 --duration 100
     step 'torture: HTML report' run_tests kvorum_torture lib --ignored report::
+}
+
+torture_with_seeds() {
+    local seed
+    for seed in "$@"; do
+        step "torture: seed $seed" run_torture run --duration 120 --seed "$seed" \
+            --preload "${BINARY%/*}/libkvorum_torture_preload.so"
+    done
 }
 
 run_torture() {
@@ -500,18 +524,22 @@ install_for() {
     local required=()
     if [[ $* =~ etcd|compare|kubernetes ]]; then required+=(etcd-server openssl perl); fi
     if [[ $* == *helm* ]]; then required+=(iproute2 openssl util-linux); fi
-    if [[ $* == *etcd* ]]; then required+=(libprotobuf-dev protobuf-compiler strace); fi
+    if [[ $* =~ etcd|benchmark ]]; then required+=(libprotobuf-dev protobuf-compiler strace); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db rpm systemd util-linux); fi
     if [[ $* == *packages* ]]; then required+=(tzdata); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
     if [[ $* =~ etcd|console|openapi|examples ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
     if [[ $* == *torture* ]] && ! command -v node >/dev/null; then required+=(nodejs); fi
-    if [[ $* =~ checks|compare|etcd|monitoring|archive|openapi|examples|packages ]] &&
+    if [[ $* =~ checks|compare|etcd|monitoring|archive|openapi|examples|packages|soak ]] &&
         ! python3 -c 'import ensurepip, pip, venv' 2>/dev/null; then
         required+=(python3 python3-pip python3-venv)
     fi
     install_system_packages "${required[@]}"
 }
+
+# The parts of `more`, in two lanes that take about as long.
+MORE_FIRST=(torture console openapi examples limits size docker systemd)
+MORE_SECOND=(etcd monitoring archive kubernetes helm packages kubelet random)
 
 more() {
     install_for torture console etcd monitoring archive helm packages
@@ -519,8 +547,82 @@ more() {
     lane server_and_torture library_tests binary_tests test_tools && await_lanes
     ! has_failed || return 0
     lane lower_priority fuzz-build
-    lane torture console openapi examples limits size docker systemd
-    lane etcd monitoring archive kubernetes helm packages kubelet random
+    lane "${MORE_FIRST[@]}"
+    lane "${MORE_SECOND[@]}"
+}
+
+# ---- the release ----
+
+RELEASE_PARTS=(ci "${MORE_FIRST[@]}" "${MORE_SECOND[@]}" fuzz-build seeds faults fuzz soak other-etcds benchmark)
+CARGO_FUZZ_VERSION=0.13.2
+
+release() {
+    ((${#ARGUMENTS[@]} > 0)) || die 'usage: ./test.sh release BINARY [PART...]'
+    rm -rf "${TEMP_DIRS[@]}"
+    exec "$ROOT/scripts/qualify.py" "${ARGUMENTS[0]}" "${RELEASE_PARTS[*]}" "${ARGUMENTS[@]:1}"
+}
+
+seeds() {
+    long_step "simulation: 1,000 seeds from $RANDOM_SEED" ./simulate.sh --seeds 1000 --from "$RANDOM_SEED"
+}
+
+faults() {
+    torture_with_seeds $((RANDOM_SEED + 1)) $((RANDOM_SEED + 2)) $((RANDOM_SEED + 3)) $((RANDOM_SEED + 4))
+}
+
+# A target runs on one core, so each core gets a lane.
+fuzz() {
+    local cores core
+    cores=$(nproc)
+    claim_target_dir "$CACHE_DIR/fuzz" "$ROOT/testing/fuzz"
+    local -x CARGO_TARGET_DIR=$CACHE_DIR/fuzz PATH=$CACHE_DIR/cargo-fuzz/bin:$PATH
+    lane fuzzers && await_lane
+    ! has_failed || return 0
+    for ((core = 0; core < cores; core++)); do lane fuzz_share; done
+}
+
+fuzzers() {
+    long_step 'install cargo-fuzz' \
+        cargo install --locked --quiet --root "$CACHE_DIR/cargo-fuzz" "cargo-fuzz@$CARGO_FUZZ_VERSION" &&
+        long_step 'build the fuzz targets' testing/fuzz/fuzz.sh --seconds 1 --seed 1
+}
+
+# Runs the share of the targets that falls to `core`.
+fuzz_share() {
+    local target index=0
+    for target in $(cargo fuzz list --fuzz-dir testing/fuzz); do
+        ((index++ % cores == core)) || continue
+        step "fuzz: $target" testing/fuzz/fuzz.sh --seconds 180 --seed "$RANDOM_SEED" "$target"
+    done
+}
+
+soak() {
+    local results=$ROOT/target/soak/latest
+    rm -rf "$results"
+    long_step "soak: seed $RANDOM_SEED" tests/soak/run.sh "$BINARY" --minutes 30 --seed "$RANDOM_SEED" --out "$results"
+}
+
+other-etcds() {
+    step 'further releases of etcd' print_other_etcds && [[ -n ${OTHER_ETCDS-} ]] || return 0
+    etcd_suite --compare --seed "$RANDOM_SEED"
+}
+
+benchmark() {
+    VERBOSE=1 long_step 'benchmark' run_benchmark
+}
+
+run_benchmark() {
+    local last=${OTHER_ETCDS-}
+    last=${last##*:}
+    OTHER_ETCDS=$last print_other_etcds && benches/etcd-client/run.py "$BINARY" "$last/etcd"
+}
+
+# Prints the version of each release in OTHER_ETCDS, for the test record. Skips its step if there is none.
+print_other_etcds() {
+    local dirs dir
+    IFS=: read -ra dirs <<<"${OTHER_ETCDS-}"
+    ((${#dirs[@]} > 0)) || skip_all "$PART" 'OTHER_ETCDS names no release of etcd'
+    for dir in "${dirs[@]}"; do "$dir/etcd" --version || return; done
 }
 
 # ---- tests for one file ----
@@ -569,23 +671,26 @@ PART=${1:-short}
 ARGUMENTS=("${@:2}")
 # The builds that each part depends on.
 case $PART in
-    short | ci | more | of | checks | fuzz-build) builds=() ;;
+    short | ci | more | release | of | checks | fuzz-build | fuzz) builds=() ;;
     unit | mutants | doctests) builds=(library_tests) ;;
     tools) builds=(test_tools) ;;
-    simulate) builds=(simulator) ;;
+    simulate | seeds) builds=(simulator) ;;
     random) builds=(server library_tests binary_tests test_tools simulator) ;;
     cluster | limits | size | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
-    docker | systemd | kubelet) builds=(server) ;;
+    docker | systemd | kubelet | soak | benchmark) builds=(server) ;;
     binary | smoke | integration) builds=(server binary_tests) ;;
     compare | etcd | examples) builds=(server test_tools) ;;
+    other-etcds) if [[ -n ${OTHER_ETCDS-} ]]; then builds=(server test_tools); else builds=(); fi ;;
     torture) builds=(server_and_torture test_tools) ;;
+    faults) builds=(server_and_torture) ;;
     -h | --help | help) usage && exit ;;
     *) die "unknown part $PART; ./test.sh --help lists the parts" ;;
 esac
-[[ $PART =~ ^(of|etcd|size)$ ]] || ((${#ARGUMENTS[@]} == 0)) || die "$PART takes no arguments; see ./test.sh --help"
+[[ $PART =~ ^(of|etcd|size|release)$ ]] || ((${#ARGUMENTS[@]} == 0)) || die "$PART takes no arguments; see ./test.sh --help"
 
 report_memory
 install_system_packages "${PACKAGES[@]}"
+[[ $PART != release ]] || release
 require_cargo
 # shellcheck disable=SC2086  # a list of names
 link_programs "$STEPS_WORK/path" "${TOOLCHAIN[@]}" "${BASE_UTILITIES[@]}" "${INSTALLED_PROGRAMS[@]}" ${EXTRA_PROGRAMS-}
@@ -596,7 +701,7 @@ if [[ $PART == of ]]; then bare tests_of "${ARGUMENTS[@]}"; exit; fi
 cd "$ROOT"
 
 case $PART in
-    short | ci | more) "$PART" ;;
+    short | ci | more | fuzz) "$PART" ;;
     *)
         install_for "$PART"
         lane "${builds[@]}" && await_lane

@@ -33,12 +33,14 @@ record_profile() {
 [[ $# == 0 || -f $1 ]] || die "$1 is not a file; usage: packaging/pgo.sh [PROFILE]"
 [[ ! -v RUSTFLAGS && ! -v CARGO_ENCODED_RUSTFLAGS ]] || die "unset RUSTFLAGS, which overrides the profile flags"
 report_memory
-install_system_packages jq
+install_system_packages binutils jq python3
 require_cargo
 HOST=$(rustc --print host-tuple) PGO=$CARGO_TARGET_DIR/pgo
 mkdir -p "$PGO"
+printf 'kvorum-sources=%s' "$("$ROOT/scripts/qualify.py" --sources)" >"$PGO/sources"
 if (($#)); then cp "$1" "$PGO/input.profdata"; else record_profile; fi
 build_stage optimized "'-Cprofile-use=$PGO/input.profdata'"
-install "$PGO/optimized/$HOST/release/kvorum" "$PGO/kvorum"
+# `./test.sh release` checks by this section that it tests a binary of the checkout's sources.
+objcopy --add-section ".kvorum.sources=$PGO/sources" "$PGO/optimized/$HOST/release/kvorum" "$PGO/kvorum"
 mv "$PGO/input.profdata" "$PGO/kvorum.profdata"
 printf '%s\n' "$PGO/kvorum"

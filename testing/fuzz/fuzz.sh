@@ -4,19 +4,21 @@ set -euo pipefail
 
 usage() {
     cat <<'TEXT'
-Usage: testing/fuzz/fuzz.sh [--seconds N] [TARGET...]
+Usage: testing/fuzz/fuzz.sh [--seconds N] [--seed N] [TARGET...]
 
 Builds and runs each fuzz target, or only those named, on one core for N seconds
-[default: 60]. The corpus is kept in testing/fuzz/corpus and reused by the next run. Failing
-inputs are saved in testing/fuzz/artifacts; the script runs the remaining targets, then fails.
+[default: 60], with a random seed unless one is given. The corpus is kept in testing/fuzz/corpus
+and reused by the next run. Failing inputs are saved in testing/fuzz/artifacts; the script runs
+the remaining targets, then fails.
 TEXT
 }
 
-SECONDS_EACH=60 TARGETS=()
+SECONDS_EACH=60 SEED=0 TARGETS=()
 while (($#)); do
     case $1 in
         -h | --help) usage; exit 0 ;;
         --seconds) SECONDS_EACH=${2:?--seconds needs a number}; shift 2 ;;
+        --seed) SEED=${2:?--seed needs a number}; shift 2 ;;
         -*) usage >&2; exit 2 ;;
         *) TARGETS+=("$1"); shift ;;
     esac
@@ -41,7 +43,7 @@ for target in "${TARGETS[@]}"; do
     mkdir -p "corpus/$target"
     corpus_dirs=("corpus/$target")
     [[ ! -d seeds/$target ]] || corpus_dirs+=("seeds/$target")
-    options=(-max_total_time="$SECONDS_EACH" -max_len=4096 -timeout=10 -rss_limit_mb=2048 -print_final_stats=1)
+    options=(-max_total_time="$SECONDS_EACH" -seed="$SEED" -max_len=4096 -timeout=10 -rss_limit_mb=2048 -print_final_stats=1)
     # Targets with the same input format share a dictionary, named after the first word of the target name.
     [[ ! -f dictionaries/${target%%_*} ]] || options+=(-dict="dictionaries/${target%%_*}")
     echo "---- $target" >&2
