@@ -143,6 +143,12 @@ fn explain_parse_error(words: &[OsString], error: clap::Error) -> clap::Error {
     let is_similar = !suggested.is_empty() && (suggested.starts_with(&flag) || flag.starts_with(&suggested));
     let is_etcds = error.kind() == ErrorKind::UnknownArgument
         && flag.strip_prefix("--").is_some_and(|name| name != "version" && etcd_flags::is_flag(name));
+    if is_etcds && words.get(1).is_some_and(|first| first.to_string_lossy().starts_with(&flag)) {
+        let hint = "`kvorum etcd` takes etcd's flags, and `kvorum serve` Kvorum's own";
+        let message = format!("`{flag}` needs a command before it\nhint: {hint}\n");
+        return clap::Error::raw(ErrorKind::UnknownArgument, message);
+    }
+
     let is_member =
         |action: &str| error.use_stderr() && words.windows(2).any(|pair| pair == ["member", action]);
 
@@ -157,9 +163,6 @@ fn explain_parse_error(words: &[OsString], error: clap::Error) -> clap::Error {
         }
         _ if words.get(1).is_some_and(|it| it == "serve") && is_etcds && !is_similar => {
             (&*flag, "`kvorum etcd` takes etcd's flags; `kvorum serve --help` lists its own")
-        }
-        _ if is_etcds && words.get(1).is_some_and(|it| it.to_string_lossy().starts_with(&flag)) => {
-            (&*flag, "put `kvorum etcd` before etcd's flags, or use `kvorum serve` with Kvorum's own")
         }
         _ => return error,
     };
@@ -562,7 +565,7 @@ mod tests {
         for (line, hint) in [
             ("serve --listen-client-urls http://a:1", "`kvorum etcd`"),
             ("serve --data-dir d --initial-cluster=a", "`kvorum etcd`"),
-            ("--data-dir x --name a", "put `kvorum etcd` before"),
+            ("--data-dir x --name a", "before it\nhint: `kvorum etcd`"),
             ("--json get a --name b", "unexpected argument '--name'"),
             ("start", "`kvorum serve`"),
             ("member add four --endpoints a:1 --peer-urls=http://a:1", "`kvorum member add ID"),
