@@ -203,6 +203,11 @@ simulator() {
     long_step 'build the simulation' ./simulate.sh build
 }
 
+# The simulation compiles the server's source too, and two such compiler processes need twice the memory.
+build_simulator_first_if_memory_is_short() {
+    if ((BUILD_MEMORY_MIB < 2 * FULL_BUILD_MIB)); then lane simulator && await_lane; fi
+}
+
 # run_program DIR PROGRAM [ARGUMENT...]: runs a test executable in its package directory, as Cargo does.
 run_program() {
     local code=0
@@ -404,6 +409,7 @@ ci() {
     install_for checks compare
     lane checks && await_lane
     ! has_failed || return 0
+    build_simulator_first_if_memory_is_short
     lane simulator simulate
     build_server_and_tests || return 0
     lane integration
@@ -543,6 +549,7 @@ MORE_SECOND=(etcd monitoring archive kubernetes helm packages kubelet random)
 
 more() {
     install_for torture console etcd monitoring archive helm packages
+    build_simulator_first_if_memory_is_short
     lane simulator
     lane server_and_torture library_tests binary_tests test_tools && await_lanes
     ! has_failed || return 0

@@ -80,7 +80,7 @@ explain_kills() (
     # Cargo, xargs and the compiler drivers each have their own words for it.
     if ((code == 137)) || { ((code != 0)) && grep -qE 'SIGKILL|signal 9|Killed' "$errors"; }; then
         if ! saves_memory && [[ -z ${RELEASE_BUILD-} ]]; then
-            remedy+=", or set BUILD_MEMORY_MIB=$SMALL_BUILD_MIB for a build that needs less"
+            remedy+=", or export BUILD_MEMORY_MIB=$SMALL_BUILD_MIB in every shell that runs these scripts"
         fi
         say "error: the compiler was killed, most likely because memory ran out. This build needs" \
             "$(needed_memory_mib) MiB that other programs do not use, of $BUILD_MEMORY_MIB MiB in all." \
@@ -90,8 +90,8 @@ explain_kills() (
     exit "$code"
 )
 
-# cargo_within_memory COMMAND [ARGUMENT...]: runs Cargo. All scripts compile through this function, because different
-# settings would make them rebuild each other's work.
+# cargo_within_memory COMMAND [ARGUMENT...]: runs Cargo. All scripts compile the server through this function, because
+# different settings would make them rebuild each other's work.
 cargo_within_memory() {
     local command=("$1")
     if saves_memory; then command+=(--config profile.release.package.kvorum.codegen-units=16); fi
