@@ -65,14 +65,25 @@ build_release() {
 }
 
 release_is_complete() {
-    local files=("$RELEASE"/kvorum*)
-    (cd "$RELEASE" && sha256sum --check SHA256SUMS) && ((${#files[@]} == $(wc -l <"$RELEASE/SHA256SUMS"))) &&
-        tar -xzf "$RELEASE"/*.tar.gz -C "$WORK" && "$WORK"/kvorum-*-linux-*/kvorum --version &&
-        [[ $(dpkg-deb --field "$PACKAGE" Maintainer) == "$MAINTAINER" ]] &&
-        diff -r "$ROOT/docs/monitoring" "$UNPACKED/usr/share/kvorum/monitoring" &&
-        [[ -f $UNPACKED$(grep -m 1 -oP 'runbook_url: file://\K[^#]+' "$ROOT/docs/monitoring/alerts.yml") ]] &&
-        { [[ $ARCH == aarch64 ]] || grep '^arm64 is skipped' "$WORK/release.log"; } &&
-        ! "$PACKAGING/release.sh" --binary "$BINARY" "$WORK/without-a-maintainer"
+    local files=("$RELEASE"/kvorum*) maintainer runbook
+    (cd "$RELEASE" && sha256sum --check SHA256SUMS) || fail_part 'a file does not match SHA256SUMS'
+    ((${#files[@]} == $(wc -l <"$RELEASE/SHA256SUMS"))) || fail_part "SHA256SUMS does not list each of ${files[*]##*/}"
+
+    tar -xzf "$RELEASE"/*.tar.gz -C "$WORK" || fail_part 'the tarball cannot be extracted'
+    "$WORK/kvorum-$VERSION-linux-$ARCH/kvorum" --version || fail_part 'the server in the tarball does not run'
+
+    maintainer=$(dpkg-deb --field "$PACKAGE" Maintainer)
+    [[ $maintainer == "$MAINTAINER" ]] || fail_part "the package's maintainer is '$maintainer', not '$MAINTAINER'"
+    diff -r "$ROOT/docs/monitoring" "$UNPACKED/usr/share/kvorum/monitoring" ||
+        fail_part "the package's monitoring files differ from docs/monitoring"
+    runbook=$(grep -m 1 -oP 'runbook_url: file://\K[^#]+' "$ROOT/docs/monitoring/alerts.yml") ||
+        fail_part 'the alerts name no runbook file'
+    [[ -f $UNPACKED$runbook ]] || fail_part "the package lacks $runbook, which the alerts name as their runbook"
+
+    [[ $ARCH == aarch64 ]] || grep '^arm64 is skipped' "$WORK/release.log" ||
+        fail_part 'release.sh does not say that it skips arm64'
+    not "$PACKAGING/release.sh" --binary "$BINARY" "$WORK/without-a-maintainer" ||
+        fail_part 'release.sh builds a release without a maintainer'
 }
 
 # A link to the alert rules would dangle outside the checkout, which fails the comparison.
