@@ -384,6 +384,7 @@ doctests() {
     step 'doctests' quick test --workspace --exclude kvorum --doc --quiet
     step 'self-test of the advisory check' tests/advisories.sh
     step 'self-test of the test scripts' tests/scripts.sh
+    step 'self-test of the script library' tests/lib/self-test.sh
     step 'self-test of the release tests' tests/qualify.sh
 }
 

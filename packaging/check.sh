@@ -86,6 +86,15 @@ release_is_complete() {
         fail_part 'release.sh builds a release without a maintainer'
 }
 
+# A fast release omits the source packages, which take hundreds of megabytes. So this gets one that rarely changes.
+sources_are_downloaded() {
+    "$PACKAGING/sources.sh" "$WORK/sources" dash
+    grep -x "Version: $(dpkg-query --show --showformat '${source:Version}' dash)" "$WORK"/sources/dash_*.dsc
+    ls "$WORK"/sources/dash_*.orig.tar.*
+    not "$PACKAGING/sources.sh" "$WORK/no-sources" dash not-installed
+    [[ ! -e $WORK/no-sources ]]
+}
+
 # A link to the alert rules would dangle outside the checkout, which fails the comparison.
 chart_is_complete() {
     mkdir "$WORK/chart" && tar -xzf "$RELEASE/kvorum-$VERSION-chart.tgz" -C "$WORK/chart" &&
@@ -448,6 +457,7 @@ part_passed || exit 1
 # This takes as long as everything else together, so run it in the background.
 spawn_group part 'Debian package passes lintian' passes_lintian
 part 'release is complete' release_is_complete
+part 'source packages are downloaded' sources_are_downloaded
 part 'chart archive is complete' chart_is_complete
 part 'failed step aborts the release' failure_aborts_release
 part 'SBOMs list the components' sboms_are_complete
