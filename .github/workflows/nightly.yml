@@ -80,6 +80,7 @@ jobs:
       - shell: bash
         run: |
           source scripts/lib.sh
+          # shellcheck disable=SC2119  # only the build dependencies
           install_system_packages
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install --profile minimal "$version"
