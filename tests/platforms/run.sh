@@ -70,7 +70,7 @@ once "$DOWNLOADS/machine" install_machine
 [[ $PLATFORM == systemd ]] || once "$DOWNLOADS/base-image" install_base_image
 
 mkdir -p "$LAB"/{bin,library,source}
-(cd "$ROOT" && cp --parents scripts/lib.sh tests/lib/lib.sh "$LAB/library")
+(cd "$ROOT" && cp -R --parents scripts tests/lib "$LAB/library")
 cp -R "$ROOT"/{LICENSE,docs,packaging} "$LAB/source"
 cp -R "$ROOT/tests/platforms" "$LAB/tests"
 if [[ -n ${PLATFORMS_RELEASE-} ]]; then
