@@ -55,7 +55,7 @@ SETTLE_SECONDS = 30
 # The ordinary day begins with the store of a small Kubernetes cluster, at 100 times its speed: 16 MiB of objects, five
 # writes per second, and a compaction every five minutes that keeps the history since the previous one.
 OBJECTS, OBJECT_BYTES = 2000, 8192
-CHURN = f"--clients 48 --mode put --keys {OBJECTS} --value {OBJECT_BYTES} --rate 500"
+CHURN = f"--clients 48 --mode churn --keys {OBJECTS} --value {OBJECT_BYTES} --rate 525"
 CHURN_SECONDS, COMPACTION_SECONDS = 180, 3
 # Name and arguments of the light loads that follow.
 LIGHT_LOADS = [

@@ -34,6 +34,8 @@ enum Mode {
     Page,
     /// puts while --watchers streams watch the whole prefix; latency is that of the events
     Watch,
+    /// puts and a few gets, while each endpoint has a watch with previous values (as under Kubernetes)
+    Churn,
     /// renewals, each client with a lease and a stream of its own
     Renew,
     /// lock and unlock, a name for each client
@@ -216,7 +218,7 @@ async fn call(
             let l = g.lock_client().lock(format!("lock/{c}"), None).await?;
             g.lock_client().unlock(l.key().to_vec()).await?;
         }
-        Mode::Put | Mode::Get | Mode::Sget | Mode::Mix => {}
+        Mode::Put | Mode::Get | Mode::Sget | Mode::Mix | Mode::Churn => {}
     }
     Ok(())
 }
@@ -305,6 +307,18 @@ async fn main() -> Result<()> {
             });
         }
     }
+    if a.mode == Mode::Churn {
+        for client in shared.iter_mut().take(a.endpoints.len()) {
+            let mut stream =
+                client.watch("bench/", Some(WatchOptions::new().with_prefix().with_prev_key())).await?;
+            tokio::spawn(async move {
+                while stream.message().await.is_ok_and(|response| response.is_some_and(|it| !it.canceled())) {
+                }
+                eprintln!("a watch has ended before the run");
+                std::process::exit(1);
+            });
+        }
+    }
     let start = Instant::now();
     let (from, to) =
         (start + Duration::from_secs_f64(a.warmup), start + Duration::from_secs_f64(a.warmup + a.secs));
@@ -372,7 +386,8 @@ async fn main() -> Result<()> {
                             let Conn::Grpc(g) = &conn else { panic!("this mode needs gRPC") };
                             call(g, &a, v, c, start, epoch, &mut own, &mut rng).await
                         }
-                        Mode::Put => conn.put(k, v).await,
+                        Mode::Churn if rng.random_bool(0.05) => conn.get(k, false).await,
+                        Mode::Put | Mode::Churn => conn.put(k, v).await,
                         Mode::Get => conn.get(k, false).await,
                         Mode::Sget => conn.get(k, true).await,
                         Mode::Mix => {
