@@ -153,6 +153,14 @@ def judge(code, output):
     return "Passed" if steps[3] == "0" else PARTLY_SKIPPED, text
 
 
+def hides_earlier_result(row, result, counts):
+    """Returns whether a run tested too little to replace a row: nothing at all, or less than a run that failed."""
+    if result == "Skipped":
+        return row.result not in ("Skipped", "Not run")
+    new_skips = [count for count in counts.split("; ") if count.startswith("skipped: ") and count not in row.counts]
+    return row.result == "Failed" and result == PARTLY_SKIPPED and bool(new_skips)
+
+
 def main(binary, all_parts, *selected):
     parts, binary = all_parts.split(), pathlib.Path(binary).resolve()
     if unknown := set(selected) - set(parts):
@@ -170,7 +178,7 @@ def main(binary, all_parts, *selected):
             continue
         print(f"start    {row.part}; the output is in {LOGS / row.part}.log", flush=True)
         result, counts = judge(*run_part(row, binary))
-        if result == "Skipped" and row.result not in ("Skipped", "Not run"):
+        if hides_earlier_result(row, result, counts):
             print(f"skipped  {row.part}, so its earlier result stands: {counts}", flush=True)
             continue
 
