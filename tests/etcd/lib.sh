@@ -37,11 +37,16 @@ declare -A OTHER_ETCD_DIRS=()
 OTHER_VERSIONS=()
 
 find_other_etcds() {
-    local dirs dir version
+    local dirs dir release version
     IFS=: read -ra dirs <<<"${OTHER_ETCDS-}"
     for dir in "${dirs[@]}"; do
         [[ -x $dir/etcd && -x $dir/etcdctl && -x $dir/etcdutl ]] || die "OTHER_ETCDS: $dir lacks etcd, etcdctl or etcdutl"
-        version=$("$dir/etcd" --version | sed -En 's/^etcd Version: ([0-9]+\.[0-9]+).*/\1/p')
+        release=$("$dir/etcd" --version | sed -En 's/^etcd Version: ([0-9]+\.[0-9]+\.[0-9]+).*/\1/p')
+        version=${release%.*}
+        # Kvorum follows the permission checks of 3.6.14, so a comparison with an earlier release of 3.6 would fail.
+        if [[ $version == 3.6 ]] && ((${release##*.} < 14)); then
+            die "OTHER_ETCDS: etcd $release in $dir checks permissions differently; use 3.6.14 or later"
+        fi
         OTHER_ETCD_DIRS[$version]=$(absolute "$dir")
         # Another build of 3.4 or 3.5 replaces the one that is installed here.
         [[ $version == 3.[45] ]] || OTHER_VERSIONS+=("$version")

@@ -76,7 +76,7 @@ pub const CHANGES: [Change; 8] = [
     Change {
         since: (3, 6),
         reason: "every request except a login requires a user, and every operation of a transaction requires its \
-                 permission, at any depth; releases before 3.5.28 skipped these checks, a security bug",
+                 permission, at any depth; releases before 3.5.33 skipped some of these checks",
         explains: |at| {
             let was_unchecked = match &at.call.step {
                 Step::Compact { .. }
@@ -86,7 +86,6 @@ pub const CHANGES: [Change; 8] = [
                 | Step::TimeToLive { .. }
                 | Step::Leases => true,
                 Step::Txn(txn) => txn.has_op(&|op| matches!(op, Op::Txn(_) | Op::Put(_))),
-                // Permission on the first key used to be enough.
                 Step::Watch(keys) => &keys.end[..] == b"\0",
                 Step::Range(_) | Step::Put(_) | Step::Delete(_) | Step::Users(_) | Step::Roles(_) => false,
             };
