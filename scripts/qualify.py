@@ -144,7 +144,10 @@ def judge(code, output):
             counts.append(f"{total:,} {unit}")
     counts += [f"etcd {version}" for version in sorted(set(re.findall(r"^etcd Version: (\S+)$", output, re.MULTILINE)))]
     counts += [f"{kind.lower()}: {name}" for kind, name in re.findall(r"^(FAILED|SKIPPED)  (.*)", summary, re.MULTILINE)]
-    text = "; ".join(counts).replace("|", "/").replace("`", "'").replace(f"{ROOT}/", "")
+
+    # The text is committed, as a cell of a table.
+    text = "; ".join(counts).replace("|", "/").replace("`", "'")
+    text = re.sub(rf"(?<!\S){re.escape(str(pathlib.Path.home()))}/", "~/", text.replace(f"{ROOT}/", ""))
 
     if code != 0:
         return "Failed", text

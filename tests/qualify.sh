@@ -46,12 +46,12 @@ expect_record() {
 
 # It goes on after a failure and a skip. An interruption keeps the results so far, and is no failure.
 echo 'false' >outcomes/torture
-echo 'skip_all size "no | cgroup"' >outcomes/size
+echo 'skip_all size "no | cgroup for $ROOT/a or $HOME/b"' >outcomes/size
 echo 'kill -TERM $driver; sleep 600' >outcomes/soak
 expect_run 143 'ci torture size soak'
 expect_record '^\*\*Of 4 parts, 1 passed, 1 failed, 1 were skipped and 1 have yet to run'
 expect_record '^\| `torture` \| Failed \| 1 \| [0-9]+ \| .*failed: a step \| `[0-9a-f]{12}` '
-expect_record '^\| `size` \| Skipped \| 0 \| .*skipped: size: no / cgroup \|'
+expect_record '^\| `size` \| Skipped \| 0 \| .*skipped: size: no / cgroup for a or ~/b \|'
 expect_record '^\| `soak` \| Not run \| 0 \|'
 first_settings=$(<torture.settings)
 [[ $first_settings == [0-9]*/server && $(<ci.settings) != *server ]] || die "wrong settings: $(cat ./*.settings)"
