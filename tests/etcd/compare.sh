@@ -65,6 +65,8 @@ section() {
 same_section() {
     diff -u --label etcd --label here \
         <(section "$1" <"$WORK/etcd.expected") <(section "$1" <"$WORK/here.txt")
+    # Transcripts are also equal if a step has failed on both sides.
+    if section "$1" <"$WORK/here.txt" | grep -A 5 '^failed: '; then return 1; fi
 }
 
 # Many commands authenticate, and the passwords protect nothing, so use the cheapest hash.

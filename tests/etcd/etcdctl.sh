@@ -8,7 +8,8 @@
 # normalised: IDs, terms, ports, sizes, times, and revisions, which are made relative to the start of each
 # section. Compatible servers therefore produce identical transcripts.
 #
-# A failed command does not stop the script: it is recorded in the transcript.
+# A failed command does not stop the script: it is recorded in the transcript. A line that starts with `failed:` is
+# wrong on any server.
 #
 # ETCDCTL is the program to run (default: etcdctl).
 # RESTORE_ETCD, if set, is an etcd to start from the restored snapshot, on RESTORE_PORT and the next port.
@@ -161,7 +162,7 @@ quiet() {
 # await MESSAGE COMMAND...: waits for a condition. A timeout is recorded rather than fatal, so that one
 # difference does not hide the others.
 await() {
-    until_true "$@" || write "timed out after ${DEADLINE}s waiting until: $1"
+    until_true "$@" || write "failed: timed out after ${DEADLINE}s waiting until: $1"
 }
 
 # new_lease TTL: grants a lease and prints its ID.
@@ -483,7 +484,7 @@ locks() {
     await 'lock: the first client holds the lock' has_lines first 1
     background second lock lock/shared -- sh -c 'echo second'
     await 'lock: the second client is waiting' has_keys lock/shared 2
-    has_lines second 1 && write 'both hold the lock'
+    has_lines second 1 && write 'failed: both hold the lock'
     touch "$WORK/release"
     await 'lock: the first client has exited' has_finished first
     await 'lock: the second client has exited' has_finished second
@@ -634,10 +635,13 @@ snapshots() {
     t snapshot status "$WORK/no-such-file"
     # After a restore into a real etcd, every key must be present with its revisions.
     [[ -n ${RESTORE_ETCD-} ]] || return 0
-    ctl snapshot restore "$file" --data-dir "$WORK/restored" --name r \
+    # Since 3.6, only etcdutl restores a snapshot. 3.4 has no etcdutl.
+    local tool=${RESTORE_ETCD%/*}/etcdutl
+    [[ -x $tool ]] || tool=$ETCDCTL
+    "$tool" snapshot restore "$file" --data-dir "$WORK/restored" --name r \
         --initial-cluster "r=http://127.0.0.1:$((RESTORE_PORT + 1))" \
         --initial-advertise-peer-urls "http://127.0.0.1:$((RESTORE_PORT + 1))" >"$WORK/out" 2>&1 ||
-        write 'restore failed:' "$(normalise <"$WORK/out")"
+        write 'failed: the restore:' "$(normalise <"$WORK/out")"
     "$RESTORE_ETCD" --name r --data-dir "$WORK/restored" --logger zap --log-level warn \
         --listen-client-urls "http://127.0.0.1:$RESTORE_PORT" \
         --advertise-client-urls "http://127.0.0.1:$RESTORE_PORT" \
@@ -648,7 +652,7 @@ snapshots() {
     if diff <(every_key "$ENDPOINTS") <(every_key "127.0.0.1:$RESTORE_PORT") >"$WORK/differences" 2>&1; then
         write 'etcd has every key with its revisions after the restore'
     else
-        write 'etcd has different data after the restore:' "$(head -n 20 "$WORK/differences")"
+        write 'failed: etcd has different data after the restore:' "$(head -n 20 "$WORK/differences")"
     fi
 }
 
