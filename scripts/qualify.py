@@ -157,11 +157,12 @@ def judge(code, output):
 
 
 def hides_earlier_result(row, result, counts):
-    """Returns whether a run tested too little to replace a row: nothing at all, or less than a run that failed."""
+    """Returns whether a run tested too little to replace a row: it skipped everything, or a test that had failed."""
     if result == "Skipped":
         return row.result not in ("Skipped", "Not run")
-    new_skips = [count for count in counts.split("; ") if count.startswith("skipped: ") and count not in row.counts]
-    return row.result == "Failed" and result == PARTLY_SKIPPED and bool(new_skips)
+    skipped_tests = re.findall(r"; skipped: ([^:]+): ", counts)
+    failed_tests = re.findall(r"; failed: ([^;]+)", row.counts)
+    return result == PARTLY_SKIPPED and any(skipped in failed for skipped in skipped_tests for failed in failed_tests)
 
 
 def main(binary, all_parts, *selected):

@@ -62,7 +62,7 @@ expect_run 1 'torture size soak'
 echo 'skip_all torture "no root"' >outcomes/torture
 expect_run 1 'torture size'
 expect_record '^\| `torture` \| Failed \| 2 \|'
-echo 'skip disks "no root"' >outcomes/torture
+echo 'skip "a step" "no root"' >outcomes/torture
 expect_run 1 'torture size'
 expect_record '^\| `torture` \| Failed \| 2 \|'
 echo 'echo "seed 7: 1200 operations, 0 unknown"; echo "seed 8: 34 operations, 0 unknown"' >outcomes/torture
@@ -71,8 +71,8 @@ expect_record '^\| `torture` \| Passed \| 2 \| [0-9]+ \| 1 passed, 0 failed, 0 s
 [[ $(<torture.settings) == "$first_settings" ]] || die "the seed changed from $first_settings to $(<torture.settings)"
 [[ $(sed -n '1p;$p' "$record" | xargs) == 'Before. After.' ]] || die "the text around the table changed: $(<"$record")"
 
-# A part that is named runs again. It can pass with a test that its failed run skipped too, as the totals show.
-echo 'skip disks "no root"; false' >outcomes/soak
+# A part that is named runs again. It can pass if it skips a test that has not failed, as the totals show.
+echo 'false' >outcomes/soak
 expect_run 1 'soak' soak
 echo 'skip disks "no root"' >outcomes/soak
 expect_run 0 'soak' soak
