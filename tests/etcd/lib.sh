@@ -43,7 +43,7 @@ find_other_etcds() {
         [[ -x $dir/etcd && -x $dir/etcdctl && -x $dir/etcdutl ]] || die "OTHER_ETCDS: $dir lacks etcd, etcdctl or etcdutl"
         release=$("$dir/etcd" --version | sed -En 's/^etcd Version: ([0-9]+\.[0-9]+\.[0-9]+).*/\1/p')
         version=${release%.*}
-        # Kvorum follows the permission checks of 3.6.14, so a comparison with an earlier release of 3.6 would fail.
+        # Kvorum follows the permission checks of 3.6.14, so a comparison with an earlier release of 3.6 can fail.
         if [[ $version == 3.6 ]] && ((${release##*.} < 14)); then
             die "OTHER_ETCDS: etcd $release in $dir checks permissions differently; use 3.6.14 or later"
         fi
