@@ -7,7 +7,7 @@
 # - Turn off the cron jobs first (`disasterRecovery`, `defrag`). Scaling needs `etcdctl member`.
 
 # Name your copy of Kvorum's `etcd` image. A digest would override the tag.
-image: {registry: registry.example.com, repository: kvorum/etcd, tag: 0.1.0, digest: ""}
+image: {registry: registry.example.com, repository: kvorum/etcd, tag: 0.2.0, digest: ""}
 # The chart otherwise rejects images that are not Bitnami's.
 global: {security: {allowInsecureImages: true}}
 command: [etcd]

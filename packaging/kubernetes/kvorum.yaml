@@ -141,7 +141,7 @@ spec:
       containers:
         - name: kvorum
           args: [serve, --config, /etc/kvorum/kvorum.toml]
-          image: registry.example.com/kvorum:0.1.0
+          image: registry.example.com/kvorum:0.2.0
           envFrom:
             - configMapRef: {name: kvorum-join}
           # These override the configuration file, which was generated for the first pod.

@@ -13,7 +13,7 @@ metadata:
 spec:
   containers:
     - name: etcd
-      image: registry.example.com/kvorum/etcd:0.1.0
+      image: registry.example.com/kvorum/etcd:0.2.0
       imagePullPolicy: IfNotPresent
       command:
         - etcd

@@ -28,7 +28,7 @@ spec:
     - --snapshot-count=10000
     - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
     - --watch-progress-notify-interval=5s
-    image: registry.example.com/kvorum/etcd:0.1.0
+    image: registry.example.com/kvorum/etcd:0.2.0
     livenessProbe:
       httpGet:
         host: 127.0.0.1

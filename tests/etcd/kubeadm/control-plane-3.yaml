@@ -28,7 +28,7 @@ spec:
     - --peer-trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
     - --snapshot-count=10000
     - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
-    image: registry.example.com/kvorum/etcd:0.1.0
+    image: registry.example.com/kvorum/etcd:0.2.0
     livenessProbe:
       httpGet:
         host: 127.0.0.1
