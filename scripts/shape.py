@@ -28,7 +28,7 @@ def code_of_files():
     listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True)
     for name in listed.stdout.splitlines():
         comment = COMMENT.get(Path(name).suffix)
-        if comment and not re.search(r"((^|/)(tests|generated|findings)|/testing)(/|\.rs$)", name):
+        if comment and not re.search(r"((^|/)(tests|generated|testing/upstream)|/testing)(/|\.rs$)", name):
             text = re.split(r"^#\[cfg\(.*test.*\n(?:pub\S* )?mod \w+ \{", (ROOT / name).read_text(), flags=re.M)[0]
             yield name, [line for line in text.splitlines() if line.strip() and not line.strip().startswith(comment)]
 

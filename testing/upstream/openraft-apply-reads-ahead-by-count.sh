@@ -10,7 +10,7 @@
 # For users: a follower that applies more slowly than it appends holds a thousand entries in memory, which is a
 # gigabyte if each has a megabyte. Return them from `entries_stream` without their payloads, and load those in `apply`.
 set -euo pipefail
-# shellcheck source=findings/openraft/run.sh
+# shellcheck source=testing/upstream/openraft/run.sh
 source "$(dirname "$0")/openraft/run.sh"
 
 seen=$(

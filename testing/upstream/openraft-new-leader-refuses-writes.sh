@@ -9,7 +9,7 @@
 # For users: a write sent as soon as a new leader is known may be too early. Retry it after a short backoff
 # instead of waiting for another leader change.
 set -euo pipefail
-# shellcheck source=findings/openraft/run.sh
+# shellcheck source=testing/upstream/openraft/run.sh
 source "$(dirname "$0")/openraft/run.sh"
 
 seen=$(

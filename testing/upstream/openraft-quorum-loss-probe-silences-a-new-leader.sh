@@ -12,7 +12,7 @@
 # For users: the silence is meant to let followers campaign, so they may depose each new leader in turn. Choose an
 # `election_timeout_max` well above two fsyncs, or leave the option unset.
 set -euo pipefail
-# shellcheck source=findings/openraft/run.sh
+# shellcheck source=testing/upstream/openraft/run.sh
 source "$(dirname "$0")/openraft/run.sh"
 
 seen=$(

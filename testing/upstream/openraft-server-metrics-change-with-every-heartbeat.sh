@@ -10,7 +10,7 @@
 # For users: a task that awaits this channel to learn of a new leader or a shutdown is woken by every message from the
 # leader, which shows in the CPU time of an idle follower. Copy the fields that matter into a channel of your own.
 set -euo pipefail
-# shellcheck source=findings/openraft/run.sh
+# shellcheck source=testing/upstream/openraft/run.sh
 source "$(dirname "$0")/openraft/run.sh"
 
 seen=$(
