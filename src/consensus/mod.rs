@@ -335,6 +335,8 @@ impl Consensus {
     {
         let mut status = self.raft_status.clone();
         let mut last_failure: Option<String> = None;
+        // A new leader briefly rejects writes, and no status change marks the end of that
+        // (`testing/upstream/openraft-new-leader-refuses-writes.sh`).
         let mut backoff = MIN_RETRY_BACKOFF;
         loop {
             // Fail fast, so that the client can try another node.

@@ -61,6 +61,8 @@ pub(super) fn watch_raft_status(
                 counters.leader_changes.increment();
             }
 
+            // A follower's metrics change with every heartbeat, which must not wake the receivers
+            // (`testing/upstream/openraft-server-metrics-change-with-every-heartbeat.sh`).
             sender.send_if_modified(|status| {
                 let changed = *status != now;
                 *status = now;

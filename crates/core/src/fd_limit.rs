@@ -74,6 +74,7 @@ impl FdBudget {
     pub fn new(limit: usize, threads: usize) -> Self {
         // The databases reopen closed files on demand, which for an SST file reads its whole index and filter. So a
         // generous limit keeps the files of a large store open: 8,192 hold at most 128 GiB of large values.
+        // See `testing/upstream/rocksdb-opening-a-table-reads-every-partition.sh`.
         let state = (limit / 8).clamp(512, 8_192).min(limit / 4);
         let log = (limit / 8).min(256);
         let reserved = RESERVED_FDS + extra_thread_fds(threads);

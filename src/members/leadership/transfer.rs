@@ -2,6 +2,7 @@
 //!
 //! Openraft stops serving immediately and has the target campaign, so the target must be able to win the
 //! election. If no other node takes over, this one campaigns again, provided that the vote guard allows it.
+//! That needs Openraft 0.10.2 (`testing/upstream/openraft-failed-transfer-is-never-abandoned.sh`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -525,6 +525,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
 
     /// Returns the entries to apply, *with empty proposals*, which `load_proposals` fills in. Openraft
     /// holds all of them in memory, and reads 1,024 more ahead whatever their size (I10).
+    /// See `testing/upstream/openraft-apply-reads-ahead-by-count.sh`.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,

@@ -131,6 +131,7 @@ fn check_reaches(dir: &Path, end: Option<End>, flushed: Flushed, synced: u64) ->
 }
 
 /// Records the WAL file that RocksDB has just created in opening `dir`, so that [`verify_wal`] can require it.
+/// RocksDB's own number is only a lower bound (`testing/upstream/rocksdb-oldest-wal-number-names-no-wal.sh`).
 ///
 /// # Errors
 /// [`StorageError`] on I/O errors.

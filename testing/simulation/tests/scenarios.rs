@@ -288,6 +288,7 @@ fn killed_leader_is_replaced_in_one_term_on_a_long_link() {
 }
 
 /// Without an open connection between the followers, the election alone would take 450 ms longer.
+/// `testing/upstream/openraft-new-leader-bisects-the-log.sh` shows the bisection in an earlier Openraft.
 #[test]
 fn new_leader_does_not_bisect_a_long_log() {
     for (entries, value_bytes) in [(3_000, 0), (500, 10_000)] {

@@ -47,6 +47,7 @@ const UNCACHE_OPTION: &str = "uncache_aggressiveness=300";
 const PREPOPULATE_OPTION: &str = "block_based_table_factory={prepopulate_block_cache=kFlushAndCompaction}";
 /// Leaves the files of the last level alone for 30 days. Otherwise RocksDB rewrites each file that was moved there, only to
 /// clear its sequence numbers, as soon as any view is released. `defragment.rs` removes the garbage that a view has kept.
+/// See `testing/upstream/rocksdb-released-snapshot-rewrites-moved-files.sh`.
 const NO_BOTTOMMOST_REWRITE_OPTION: &str = "bottommost_file_compaction_delay=2592000";
 /// RocksDB's `format_version`. Raising it needs a new feature level.
 const TABLE_FORMAT_VERSION: i32 = 7;
