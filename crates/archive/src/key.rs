@@ -5,11 +5,11 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use ring::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 
 use crate::position::StoredObject;
-use crate::segment::hex;
 
 /// Key length in bytes.
 const KEY_BYTES: usize = 32;
@@ -80,7 +80,7 @@ impl Key {
     /// Returns 16 hexadecimal digits that identify the key and reveal nothing about it.
     pub fn fingerprint(&self) -> String {
         let (_, key_check) = self.derive(FINGERPRINT_SALT);
-        hex(key_check.split_at(8).0)
+        HEXLOWER.encode(key_check.split_at(8).0)
     }
 
     /// Returns whether the object with this name may be unencrypted.
@@ -125,15 +125,7 @@ impl KeyType for KeyCheckLen {
 
 /// Parses 64 hexadecimal digits.
 fn parse_hex_key(digits: &str) -> Option<[u8; KEY_BYTES]> {
-    // `from_str_radix` would also accept a sign.
-    if digits.len() != 2 * KEY_BYTES || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    let mut bytes = [0; KEY_BYTES];
-    for (at, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok()?;
-    }
-    Some(bytes)
+    HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?.try_into().ok()
 }
 
 #[cfg(test)]

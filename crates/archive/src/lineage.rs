@@ -8,11 +8,11 @@
 
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER;
 use ring::rand::{SystemRandom, generate};
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::segment::hex;
 use crate::target::{cluster_id_of, is_archive};
 
 /// Upper bound on the size of a predecessor marker.
@@ -65,7 +65,7 @@ impl Archive {
     #[must_use]
     pub fn new_timeline(&self) -> Self {
         let suffix = generate::<[u8; 4]>(&SystemRandom::new());
-        let suffix = hex(&suffix.expect("the OS random number generator works").expose());
+        let suffix = HEXLOWER.encode(&suffix.expect("the OS random number generator works").expose());
         let name = format!("{}-{suffix}", cluster_id_of(self.cluster_id()));
         Self::new(Arc::clone(&self.objects), &name)
     }

@@ -3,10 +3,10 @@
 //! A segment's preamble holds its header and the checksums of the header and the entries, so reading the
 //! first bytes of an object yields everything but the entries. The compressed entries follow.
 
-use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use lz4_flex::frame::{FrameDecoder, FrameEncoder, FrameInfo};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
@@ -85,7 +85,7 @@ impl Segment {
     /// Returns the hexadecimal SHA-256 that the next segment records. It covers the header and the entries,
     /// and is independent of compression and encryption.
     pub fn checksum(&self) -> String {
-        hex(&sha256(&self.preamble()))
+        HEXLOWER.encode(&sha256(&self.preamble()))
     }
 
     /// Returns the encoded segment and its checksum.
@@ -107,7 +107,7 @@ impl Segment {
         segment.extend_from_slice(&checksum);
         segment.extend_from_slice(&(frame.len() as u64).to_le_bytes());
         segment.extend_from_slice(&frame);
-        Ok((segment, hex(&checksum)))
+        Ok((segment, HEXLOWER.encode(&checksum)))
     }
 
     /// Decodes a segment and verifies all its checksums. Also returns the value of [`Segment::checksum`].
@@ -184,7 +184,14 @@ impl Preamble {
             serde_json::from_slice(header).map_err(|_| ContentError::corrupt("its header is malformed"))?;
         validate_header(&header)?;
         let bytes = START_BYTES + length + END_BYTES;
-        Ok(Some(Self { header, checksum: hex(&checksum), bytes, entry_bytes, entries_checksum, frame_bytes }))
+        Ok(Some(Self {
+            header,
+            checksum: HEXLOWER.encode(&checksum),
+            bytes,
+            entry_bytes,
+            entries_checksum,
+            frame_bytes,
+        }))
     }
 }
 
@@ -222,14 +229,6 @@ fn sha256(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let mut checksum = [0; CHECKSUM_BYTES];
     checksum.copy_from_slice(digest(&SHA256, bytes).as_ref());
     checksum
-}
-
-/// Formats bytes as hexadecimal.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER;
 use object_store::aws::AmazonS3Builder;
 use object_store::path::Path as ObjectPath;
 use reqwest::Url;
@@ -12,7 +13,6 @@ use crate::archive::Archive;
 use crate::error::ArchiveError;
 use crate::key::Key;
 use crate::object_io::Objects;
-use crate::segment::hex;
 use crate::{directory, s3};
 
 /// Number of hexadecimal digits in a cluster ID.
@@ -121,7 +121,7 @@ impl Target {
     pub async fn probe(&self) -> Result<(), ArchiveError> {
         let content = generate::<[u8; 16]>(&SystemRandom::new());
         let content = content.expect("the OS random number generator works").expose();
-        let name = format!("probe-{}", hex(&content));
+        let name = format!("probe-{}", HEXLOWER.encode(&content));
         // If the write fails, there is nothing to delete.
         self.objects.replace(&name, self.objects.encrypt(&name, content.to_vec())).await?;
         let checked = self.check_object(&name, &content).await;
