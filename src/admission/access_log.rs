@@ -21,6 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
 use jiff::Timestamp;
 use kvorum_core::auth::{Principal, Request, RequiredPermission};
 use kvorum_core::command::{Command, Write as WriteKind};
@@ -440,7 +441,7 @@ impl Serialize for KeyAccess {
 
         if let Some(digest) = self.digest {
             fields.serialize_entry("is_truncated", &true)?;
-            fields.serialize_entry("key_sha256", &digest.map(|byte| format!("{byte:02x}")).concat())?;
+            fields.serialize_entry("key_sha256", &HEXLOWER.encode(&digest))?;
         }
         fields.end()
     }

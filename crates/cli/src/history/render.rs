@@ -1,5 +1,6 @@
 //! Renders differences as text or JSON.
 
+use data_encoding::HEXLOWER;
 use kvorum_client::Item;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
@@ -14,8 +15,8 @@ use crate::output::{BAD, GOOD, Io, Object, WARNING, escape, human_size, is_text,
 const MAX_VALUE_CHARS: usize = 160;
 /// Bytes of context shown before the first difference in a long value.
 const CONTEXT_BYTES: usize = 40;
-/// Length of the displayed hash prefix, in bytes.
-const HASH_BYTES: usize = 8;
+/// Length of the displayed hash prefix, in hexadecimal digits.
+const HASH_DIGITS: usize = 16;
 
 /// Prints differences as they are found, and counts them.
 pub(super) struct Printer {
@@ -159,9 +160,8 @@ pub(super) fn render_value(value: &[u8], other: &[u8]) -> String {
     let text = match std::str::from_utf8(value) {
         Ok(text) if is_text(value) => text,
         Ok(_) | Err(_) => {
-            let mut hash = String::new();
-            hash.extend(Sha256::digest(value).iter().take(HASH_BYTES).map(|byte| format!("{byte:02x}")));
-            return format!("({}, sha256 {hash}…)", human_size(value.len() as u64));
+            let hash = HEXLOWER.encode(&Sha256::digest(value));
+            return format!("({}, sha256 {hash:.HASH_DIGITS$}…)", human_size(value.len() as u64));
         }
     };
     if text.len() <= MAX_VALUE_CHARS {

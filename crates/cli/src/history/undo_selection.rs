@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use kvorum_client::{Client, ErrorCode, Item};
 use sha2::{Digest as _, Sha256};
 
@@ -77,9 +78,8 @@ impl UndoSpec {
         let points = (self.past.origin(), self.past.revision(), self.until.as_ref().map(State::revision));
         let options = [self.keys.is_prefix, self.delete_created, self.include_leased, self.include_expired];
         let identity = serde_json::json!([cluster_id, self.keys.key.as_ref(), points, options]);
-        let mut name = String::new();
-        name.extend(Sha256::digest(identity.to_string()).iter().take(12).map(|byte| format!("{byte:02x}")));
-        name + ".plan"
+        let hash = HEXLOWER.encode(&Sha256::digest(identity.to_string()));
+        format!("{hash:.24}.plan")
     }
 
     /// Returns whether the key's lease in the past state has since expired.
