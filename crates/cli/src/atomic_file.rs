@@ -5,6 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use tempfile::{Builder, NamedTempFile, TempPath};
+
 /// Mode of files that hold secrets or all data: readable only by their owner.
 pub(crate) const PRIVATE: u32 = 0o600;
 
@@ -15,44 +17,20 @@ pub(crate) fn private() -> OpenOptions {
     options
 }
 
-/// A temporary file, removed on drop unless it has been renamed.
-pub(crate) struct TempFile {
-    pub(crate) path: PathBuf,
-    pub(crate) file: File,
-    is_renamed: bool,
+/// Wraps the `file` that is open at `path`, so that it is removed on drop unless it has been persisted.
+pub(crate) fn temporary(file: File, path: &Path) -> io::Result<NamedTempFile> {
+    Ok(NamedTempFile::from_parts(file, TempPath::try_from_path(path)?))
 }
 
-impl TempFile {
-    pub(crate) fn new(path: PathBuf, file: File) -> Self {
-        Self { path, file, is_renamed: false }
-    }
-
-    /// Renames it to its final path. The caller must have fsynced it.
-    pub(crate) fn rename(mut self, path: &Path) -> io::Result<()> {
-        fs::rename(&self.path, path)?;
-        self.is_renamed = true;
-        Ok(())
-    }
-}
-
-impl Drop for TempFile {
-    fn drop(&mut self) {
-        // After a rename, the temporary name may belong to another process.
-        if !self.is_renamed {
-            let _ = fs::remove_file(&self.path);
-        }
-    }
-}
-
-/// Atomically replaces a small file, through `PATH.new`.
+/// Atomically replaces a small file.
 pub(crate) fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
-    let new = suffixed(path, "new");
-    // A leftover file may have different permissions.
-    let _ = fs::remove_file(&new);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&new, path)
+    // Unlike `tempfile_in`, this keeps the temporary name out of error messages.
+    let create = |temp_path: &Path| private().create_new(true).mode(mode).open(temp_path);
+    let mut new = Builder::new().make_in(parent_dir(path), create)?;
+    new.as_file_mut().write_all(text.as_bytes())?;
+    new.as_file().sync_all()?;
+    new.persist(path)?;
+    Ok(())
 }
 
 /// Appends an extension to a path.

@@ -14,9 +14,10 @@ use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{Client, ErrorCode, Item, ListOptions, Range, Scan};
 use serde_json::json;
+use tempfile::NamedTempFile;
 
 use crate::args::{ClientArgs, bytes, help};
-use crate::atomic_file::{TempFile, parent_dir, private, remove_abandoned, sync_parent_dir};
+use crate::atomic_file::{parent_dir, private, remove_abandoned, sync_parent_dir, temporary};
 use crate::failure::{Exit, Failure};
 use crate::lock::is_lock_key;
 use crate::output::{Io, Object, escape, key_json};
@@ -189,7 +190,7 @@ async fn to_file(
 ) -> Result<ExportStats, Failure> {
     let write_error = |error: io::Error| Failure::cannot_write(path, error);
     let temp_file = create_temp_file(path).map_err(write_error)?;
-    let mut out = BufWriter::new(&temp_file.file);
+    let mut out = BufWriter::new(temp_file.as_file());
     let mut exported = ExportStats::default();
     io.stage_on_terminal("exporting");
     while let Some(page) = next_page(client, &mut scan, &mut exported).await? {
@@ -199,16 +200,14 @@ async fn to_file(
     io.clear_progress();
     exported.revision = scan.revision();
     let written = out.into_inner().map_err(io::IntoInnerError::into_error).map_err(write_error)?;
-    written
-        .sync_all()
-        .and_then(|()| temp_file.rename(path))
-        .and_then(|()| sync_parent_dir(path))
-        .map_err(write_error)?;
+    written.sync_all().map_err(write_error)?;
+    temp_file.persist(path).map_err(|failure| write_error(failure.error))?;
+    sync_parent_dir(path).map_err(write_error)?;
     Ok(exported)
 }
 
 /// Creates a uniquely named temporary file next to `path`, and removes those left by killed exports.
-fn create_temp_file(path: &Path) -> io::Result<TempFile> {
+fn create_temp_file(path: &Path) -> io::Result<NamedTempFile> {
     if let Some(prefix) = path.file_name().and_then(OsStr::to_str) {
         let prefix = format!("{prefix}.unfinished-");
         remove_abandoned(parent_dir(path), |name| name.starts_with(&prefix));
@@ -220,7 +219,7 @@ fn create_temp_file(path: &Path) -> io::Result<TempFile> {
             Ok(file) => {
                 // The lock only marks the file as in use, and some file systems do not support locks.
                 let _ = file.try_lock();
-                return Ok(TempFile::new(name.into(), file));
+                return temporary(file, Path::new(&name));
             }
             // PIDs are reused, and repeat across containers.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => name.push("-"),

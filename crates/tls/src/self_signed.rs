@@ -1,8 +1,7 @@
 //! Self-signed certificates that a node generates for itself. They provide encryption but no authentication.
 
-use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io::Write as _;
 use std::path::Path;
 
 use kvorum_certs::{CertAndKey, Subject, self_signed};
@@ -10,6 +9,7 @@ use kvorum_client_tls::{Usage, provider};
 use rustls::client::verify_server_name;
 use rustls::pki_types::ServerName;
 use rustls::server::ParsedCertificate;
+use tempfile::NamedTempFile;
 
 use crate::files::{CertificateKind, Error, Expiry, Files, ParsedFiles};
 
@@ -75,18 +75,12 @@ impl SelfSigned {
 /// Atomically replaces a file, making it readable only by the node's user.
 fn write(path: &Path, text: &str) -> Result<(), Error> {
     let failed = |error| Error::File { path: path.to_owned(), action: "written", error };
-    if let Some(dir) = path.parent() {
-        fs::create_dir_all(dir).map_err(failed)?;
-    }
-    let temp_path = path.with_extension("unfinished");
-    // Always create a new file: another process could have opened a leftover one before its permissions were
-    // restricted.
-    match fs::remove_file(&temp_path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),
-        Ok(()) | Err(_) => {}
-    }
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path);
-    let mut file = file.map_err(failed)?;
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
-    fs::rename(&temp_path, path).map_err(failed)
+    let dir = path.parent().unwrap_or(Path::new("."));
+    fs::create_dir_all(dir).map_err(failed)?;
+
+    // A temporary file is created with mode 0600.
+    let mut file = NamedTempFile::new_in(dir).map_err(failed)?;
+    file.write_all(text.as_bytes()).and_then(|()| file.as_file().sync_all()).map_err(failed)?;
+    file.persist(path).map_err(|failure| failed(failure.error))?;
+    Ok(())
 }

@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use kvorum_backup_format::{Decoder, FormatError, Header, Part};
 use kvorum_client::Error;
+use tempfile::NamedTempFile;
 
 use super::{BACKUP_ERROR, BackupFile, timestamp};
 use crate::args::{ClientArgs, ConsistencyArg, LONG_TIMEOUT};
 use crate::atomic_file::{
-    PRIVATE, TempFile, parent_dir, private, remove_abandoned, suffixed, sync_parent_dir,
+    PRIVATE, parent_dir, private, remove_abandoned, suffixed, sync_parent_dir, temporary,
 };
 use crate::failure::Failure;
 use crate::output::{Io, human_size};
@@ -88,7 +89,7 @@ async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<BackupFile, Failu
     // until the header is complete.
     let mut decoder = Decoder::default();
     let mut head = Vec::new();
-    let mut in_progress: Option<(BackupFile, TempFile)> = None;
+    let mut in_progress: Option<(BackupFile, NamedTempFile)> = None;
     while let Some(chunk) = backup.next().await.map_err(|error| Failure::from(error).hint(RETRY_HINT))? {
         let header = verify_chunk(&mut decoder, &chunk).map_err(|error| invalid_backup(&endpoint, &error))?;
         if let Some((stored, part)) = &mut in_progress {
@@ -115,16 +116,16 @@ async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<BackupFile, Failu
     decoder.finish().map_err(|error| invalid_backup(&endpoint, &error))?;
     let (stored, part) = in_progress.ok_or_else(|| invalid_backup(&endpoint, &FormatError::NotBackup))?;
     let path = &stored.path;
-    part.file.sync_all().map_err(|error| Failure::cannot_write(&part.path, error))?;
+    part.as_file().sync_all().map_err(|error| Failure::cannot_write(part.path(), error))?;
     // Another process may have created the file since.
     ensure_not_exists(path, *overwrite)?;
-    part.rename(path).map_err(|error| Failure::cannot_write(path, error))?;
+    part.persist(path).map_err(|failure| Failure::cannot_write(path, failure.error))?;
     sync_parent_dir(path).map_err(|error| Failure::cannot_write(parent_dir(path), error))?;
     Ok(stored)
 }
 
-fn write(part: &TempFile, chunk: &[u8]) -> Result<(), Failure> {
-    (&part.file).write_all(chunk).map_err(|error| Failure::cannot_write(&part.path, error))
+fn write(part: &NamedTempFile, chunk: &[u8]) -> Result<(), Failure> {
+    part.as_file().write_all(chunk).map_err(|error| Failure::cannot_write(part.path(), error))
 }
 
 /// Verifies a chunk, and returns the header if the chunk completes it.
@@ -190,7 +191,7 @@ fn ensure_not_exists(path: &Path, overwrite: bool) -> Result<(), Failure> {
 }
 
 /// Opens and truncates a file, holding an exclusive lock on it until it is dropped.
-fn open_exclusive(path: &Path) -> Result<TempFile, Failure> {
+fn open_exclusive(path: &Path) -> Result<NamedTempFile, Failure> {
     let failed = |error: io::Error| Failure::cannot_write(path, error);
     for _ in 0..MAX_OPEN_ATTEMPTS {
         let file = private().open(path).map_err(failed)?;
@@ -209,7 +210,7 @@ fn open_exclusive(path: &Path) -> Result<TempFile, Failure> {
         if named.is_ok_and(|named| (named.dev(), named.ino()) == (opened.dev(), opened.ino())) {
             file.set_permissions(Permissions::from_mode(PRIVATE)).map_err(failed)?;
             file.set_len(0).map_err(failed)?;
-            return Ok(TempFile::new(path.to_owned(), file));
+            return temporary(file, path).map_err(failed);
         }
     }
     Err(failed(io::Error::other("it is a symbolic link, or other processes keep replacing it")))

@@ -15,10 +15,11 @@ use std::path::{Path, PathBuf};
 
 use kvorum_client::Item;
 use rustix::process::geteuid;
+use tempfile::NamedTempFile;
 
 use super::compare::Difference;
 use super::undo_writer::TxnSize;
-use crate::atomic_file::{TempFile, private, remove_abandoned, suffixed, sync_parent_dir};
+use crate::atomic_file::{private, remove_abandoned, suffixed, sync_parent_dir, temporary};
 use crate::failure::Failure;
 use crate::output::{Environment, item_json};
 
@@ -51,12 +52,12 @@ fn is_private(directory: &Path) -> bool {
 }
 
 /// Creates a temporary file next to `path`, which is removed unless it is renamed.
-fn create_beside(path: &Path) -> io::Result<TempFile> {
+fn create_beside(path: &Path) -> io::Result<NamedTempFile> {
     let path = suffixed(path, &format!("{}.new", std::process::id()));
     let file = private().read(true).truncate(true).open(&path)?;
     // Stops other processes from removing the file as abandoned. Not every file system supports locks.
     let _ = file.try_lock();
-    Ok(TempFile::new(path, file))
+    temporary(file, &path)
 }
 
 /// A plan that is being previewed. Its file is unlinked, so Ctrl-C at the prompt leaves no values on disk.
@@ -76,7 +77,7 @@ impl Draft {
             is_private(&directory).then_some(())?;
             remove_abandoned(&directory, |name| Path::new(name).extension().is_some_and(|it| it == "new"));
             let path = directory.join(name);
-            let file = create_beside(&path).and_then(|unnamed| unnamed.file.try_clone()).ok()?;
+            let file = create_beside(&path).ok()?.into_file();
             Some((file, path))
         };
         let (storage, path): (Box<dyn Storage>, _) = match directories(environment).find_map(create) {
@@ -135,10 +136,9 @@ impl Draft {
             if let Some(path) = &path {
                 let mut named = create_beside(path)?;
                 storage.rewind()?;
-                io::copy(&mut storage, &mut named.file)?;
-                named.file.sync_all()?;
-                storage = Box::new(named.file.try_clone()?);
-                named.rename(path)?;
+                io::copy(&mut storage, named.as_file_mut())?;
+                named.as_file().sync_all()?;
+                storage = Box::new(named.persist(path)?);
                 sync_parent_dir(path)?;
             }
             Plan::read(storage, path.clone())

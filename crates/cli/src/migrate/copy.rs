@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 use kvorum_etcd_proto::etcdserverpb::SnapshotResponse;
 use kvorum_etcd_snapshot::{Event, KeyValue, ReadError, Reader, SnapshotInfo, WriteError, Writer};
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 use tokio::task::yield_now;
 use tonic::{Status, Streaming};
 
 use super::endpoint::{MIGRATION, Side};
-use crate::atomic_file::{TempFile, private, suffixed};
+use crate::atomic_file::{private, suffixed, temporary};
 use crate::failure::Failure;
 use crate::output::{Io, human_size, shell_quote};
 
@@ -70,26 +71,25 @@ pub(super) async fn save(old: &Side, path: &Path, io: &mut Io<'_>) -> Result<Sav
     let rewritten = create_temp_file(path, "new")?;
     let revision = without_leases(&download, &rewritten).await?;
     let bytes =
-        rewritten.file.metadata().map_err(|error| Failure::cannot_write(&rewritten.path, error))?.len();
-    let renamed = rewritten.file.sync_all().and_then(|()| rewritten.rename(path));
-    renamed.map_err(|error| Failure::cannot_write(path, error))?;
+        rewritten.as_file().metadata().map_err(|error| Failure::cannot_write(rewritten.path(), error))?.len();
+    rewritten.as_file().sync_all().map_err(|error| Failure::cannot_write(path, error))?;
+    rewritten.persist(path).map_err(|failure| Failure::cannot_write(path, failure.error))?;
     Ok(Saved { path: path.to_owned(), revision, bytes })
 }
 
-fn create_temp_file(target: &Path, extension: &str) -> Result<TempFile, Failure> {
+fn create_temp_file(target: &Path, extension: &str) -> Result<NamedTempFile, Failure> {
     let path = suffixed(target, extension);
     let file = private().read(true).truncate(true).open(&path);
-    let file = file.map_err(|error| Failure::cannot_write(&path, error))?;
-    Ok(TempFile::new(path, file))
+    file.and_then(|file| temporary(file, &path)).map_err(|error| Failure::cannot_write(&path, error))
 }
 
 /// Returns another handle to the same file.
-fn handle(temp_file: &TempFile) -> Result<File, Failure> {
-    temp_file.file.try_clone().map_err(|error| Failure::cannot_write(&temp_file.path, error))
+fn handle(temp_file: &NamedTempFile) -> Result<File, Failure> {
+    temp_file.as_file().try_clone().map_err(|error| Failure::cannot_write(temp_file.path(), error))
 }
 
 /// Downloads the snapshot. A stream cannot be resumed, so a broken one is started over, at the next node.
-async fn receive(old: &Side, download: &TempFile, io: &mut Io<'_>) -> Result<(), Failure> {
+async fn receive(old: &Side, download: &NamedTempFile, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut attempts = 1;
     loop {
         let chunks = old.snapshot().await.map_err(|status| old.failure(&status))?;
@@ -106,11 +106,11 @@ async fn receive(old: &Side, download: &TempFile, io: &mut Io<'_>) -> Result<(),
 /// Replaces the contents of `download` with `chunks`. Returns the status with which the stream broke, if it did.
 async fn write_chunks(
     mut chunks: Streaming<SnapshotResponse>,
-    download: &TempFile,
+    download: &NamedTempFile,
     io: &mut Io<'_>,
 ) -> Result<Option<Status>, Failure> {
-    let cannot_write = |error| Failure::cannot_write(&download.path, error);
-    let mut file = &download.file;
+    let cannot_write = |error| Failure::cannot_write(download.path(), error);
+    let mut file = download.as_file();
     file.set_len(0).and_then(|()| file.rewind()).map_err(cannot_write)?;
 
     let mut bytes = 0;
@@ -133,12 +133,12 @@ async fn write_chunks(
 }
 
 /// Rewrites a snapshot without leases, and returns its revision.
-async fn without_leases(download: &TempFile, rewritten: &TempFile) -> Result<i64, Failure> {
+async fn without_leases(download: &NamedTempFile, rewritten: &NamedTempFile) -> Result<i64, Failure> {
     let read_error = |error: ReadError| {
         let message = format!("the old cluster sent an invalid snapshot: {error}");
         Failure::failed(MIGRATION, message).hint("run the command again")
     };
-    let write_error = |error: WriteError| Failure::cannot_write(&rewritten.path, error);
+    let write_error = |error: WriteError| Failure::cannot_write(rewritten.path(), error);
 
     let reader = Reader::open(handle(download)?).map_err(read_error)?;
     if !reader.has_checksum() {
