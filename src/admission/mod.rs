@@ -32,7 +32,6 @@ pub(crate) mod point_reads;
 pub mod request_metrics;
 pub mod request_tracker;
 pub(crate) mod scan_limiter;
-pub mod semaphore;
 pub mod slow_client;
 pub mod slow_log;
 pub mod stages;

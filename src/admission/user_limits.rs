@@ -5,9 +5,9 @@ use std::sync::Arc;
 use kvorum_core::error::{Error, RETRY_AFTER};
 use kvorum_core::memory_budget::{FairShareBudget, FlowKey, MemoryBudget, PerFlow};
 use kvorum_core::overload_limit::LimitKind;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::admission::overload::OverloadReporter;
-use crate::admission::semaphore::{Permit, TrySemaphore};
 
 /// The per-user limits, and each user's current usage.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(crate) struct UserLimits {
 #[derive(Debug)]
 struct UserUsage {
     user: String,
-    requests: Arc<TrySemaphore>,
+    requests: Arc<Semaphore>,
     /// `None` if bytes are not limited.
     bytes: Option<Arc<MemoryBudget>>,
 }
@@ -54,8 +54,8 @@ impl UserLimits {
     /// [`Error::Overloaded`] if the user is at either limit.
     pub(crate) fn acquire(&self, name: &str, bytes: usize) -> Result<UserPermit, Error> {
         let usage = self.usage(name);
-        let permit =
-            usage.requests.try_acquire().map(|permit| UserPermit { _permit: permit, usage, bytes: 0 });
+        let permit = Arc::clone(&usage.requests).try_acquire_owned().ok();
+        let permit = permit.map(|permit| UserPermit { _permit: permit, usage, bytes: 0 });
         let permit = permit.and_then(|mut permit| permit.grow_to(bytes).then_some(permit));
         permit.ok_or_else(|| self.reject(name))
     }
@@ -74,8 +74,8 @@ impl UserLimits {
         self.users.get(flow_key, || {
             let create = || self.memory.share_of(flow_key).child(self.max_bytes);
             let bytes = (self.max_bytes > 0).then(|| self.budgets.get(flow_key, create));
-            let requests =
-                TrySemaphore::new(if self.max_requests == 0 { usize::MAX } else { self.max_requests });
+            let max_requests = if self.max_requests == 0 { usize::MAX } else { self.max_requests };
+            let requests = Arc::new(Semaphore::new(max_requests.min(Semaphore::MAX_PERMITS)));
             Arc::new(UserUsage { user: name.to_owned(), requests, bytes })
         })
     }
@@ -85,7 +85,7 @@ impl UserLimits {
 #[derive(Debug)]
 pub(crate) struct UserPermit {
     // Declared first so that it is released before `usage`, which may be removed once unreferenced.
-    _permit: Permit,
+    _permit: OwnedSemaphorePermit,
     usage: Arc<UserUsage>,
     bytes: usize,
 }

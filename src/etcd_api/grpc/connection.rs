@@ -12,12 +12,11 @@ use std::time::Duration;
 use kvorum_core::grpc_status::with_limit;
 use kvorum_core::memory_budget::MemoryBudget;
 use kvorum_core::overload_limit::LimitKind;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use super::stream_backlog::OwnPermit;
 use crate::admission::overload::OverloadReporter;
-use crate::admission::semaphore::{Permit, TrySemaphore};
 use crate::admission::slow_client::{ClientProgress, STALL_TIMEOUT, StallGuard};
 
 /// Maximum concurrent streams per connection. The connection window has space for one small unread frame on
@@ -36,7 +35,7 @@ pub(in crate::etcd_api) struct Connection(Arc<Shared>);
 struct Shared {
     close: Notify,
     drain: Notify,
-    long_running: Arc<TrySemaphore>,
+    long_running: Arc<Semaphore>,
     /// Its own permits for a backlogged stream of renewals, and for any other.
     renewal_backlog: Arc<OwnPermit>,
     other_backlog: Arc<OwnPermit>,
@@ -49,7 +48,7 @@ impl Default for Shared {
         Self {
             close: Notify::new(),
             drain: Notify::new(),
-            long_running: TrySemaphore::new(MAX_LONG_RUNNING),
+            long_running: Arc::new(Semaphore::new(MAX_LONG_RUNNING)),
             renewal_backlog: Arc::default(),
             other_backlog: Arc::default(),
             responses: ClientProgress::default(),
@@ -120,8 +119,8 @@ impl Connection {
     pub(in crate::etcd_api) fn acquire_long_running(
         &self,
         overload: &OverloadReporter,
-    ) -> Result<Permit, Status> {
-        self.0.long_running.try_acquire().ok_or_else(|| {
+    ) -> Result<OwnedSemaphorePermit, Status> {
+        Arc::clone(&self.0.long_running).try_acquire_owned().map_err(|_| {
             overload.record(LimitKind::Streams, None);
             let status = Status::resource_exhausted(format!(
                 "etcdserver: the connection already has {MAX_LONG_RUNNING} streams and blocked requests; \
@@ -207,8 +206,8 @@ mod tests {
         let mut long_running: Vec<_> =
             (0..MAX_LONG_RUNNING).map(|_| connection.acquire_long_running(&overload).unwrap()).collect();
         assert_eq!(connection.acquire_long_running(&overload).unwrap_err().code(), Code::ResourceExhausted);
-        Connection::default().acquire_long_running(&overload).unwrap();
+        drop(Connection::default().acquire_long_running(&overload).unwrap());
         long_running.pop();
-        connection.acquire_long_running(&overload).unwrap();
+        drop(connection.acquire_long_running(&overload).unwrap());
     }
 }

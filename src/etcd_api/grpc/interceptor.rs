@@ -22,7 +22,7 @@ use kvorum_core::memory_budget::{FlowKey, MemoryBudget, Reservation, ResponseRes
 use kvorum_core::overload_limit::LimitKind;
 use kvorum_etcd_proto::{Method, method, take_gzip};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::{Code, Status};
@@ -43,7 +43,6 @@ use crate::admission::connections::PreAuthPermit;
 use crate::admission::controller::{AdmissionController, Api};
 use crate::admission::request_metrics::RequestTimer;
 use crate::admission::request_tracker::{RequestSource, TrackedRequest};
-use crate::admission::semaphore::Permit;
 use crate::etcd_api::{Dispatch, MAX_STREAMED_BYTES, ResponseFuture};
 
 /// The method whose request can grow much larger when decoded.
@@ -71,7 +70,7 @@ struct InFlightRequest {
     timer: RequestTimer,
     name: &'static str,
     /// The permit of a stream on its connection.
-    connection_permit: Option<Permit>,
+    connection_permit: Option<OwnedSemaphorePermit>,
     /// Its permit on the node, unless it is unary and unauthenticated.
     permit: Option<Reservation>,
     /// Holds the permit instead, for a request that may block.

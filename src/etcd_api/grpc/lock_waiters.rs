@@ -9,14 +9,13 @@ use kvorum_core::grpc_status::{stopped, too_many_requests};
 use kvorum_core::memory_budget::{FlowKey, Reservation};
 use kvorum_core::overload_limit::LimitKind;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tonic::Status;
 
 use super::connection::Connection;
 use super::request_body::RequestBytes;
 use crate::admission::controller::AdmissionController;
 use crate::admission::request_tracker::TrackedRequest;
-use crate::admission::semaphore::Permit;
 
 /// The permits held by a request that may block.
 #[derive(Debug)]
@@ -24,7 +23,7 @@ pub(in crate::etcd_api) enum WaitState {
     /// Executing. An unauthenticated request has no permit.
     InFlight { _permit: Option<Reservation>, body: Option<RequestBytes> },
     /// Blocked. It also holds a per-connection permit, if its connection has a limit.
-    Blocked { _permit: Reservation, _connection_permit: Option<Permit> },
+    Blocked { _permit: Reservation, _connection_permit: Option<OwnedSemaphorePermit> },
 }
 
 /// The handle with which a request declares that it is blocked.

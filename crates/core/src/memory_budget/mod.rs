@@ -495,7 +495,7 @@ impl Drop for Reservation {
 
 /// Adds `amount` if the sum stays within `limit`.
 #[inline]
-pub fn try_add(counter: &AtomicUsize, amount: usize, limit: usize) -> bool {
+fn try_add(counter: &AtomicUsize, amount: usize, limit: usize) -> bool {
     let add = |before: usize| before.checked_add(amount).filter(|sum| *sum <= limit);
     counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).is_ok()
 }
