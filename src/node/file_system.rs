@@ -7,8 +7,6 @@ use std::fs;
 use std::path::Path;
 
 use kvorum_core::error::StorageError;
-use kvorum_mvcc::Store;
-use kvorum_mvcc::engine::EngineOptions;
 
 use super::StartError;
 use crate::store::data_dir::{DataDir, remove_dir};
@@ -16,17 +14,14 @@ use crate::store::recovery::marker;
 
 /// The scratch directory, in the data directory.
 const PROBE_DIR: &str = "checkpoint-probe";
-/// Size of the scratch database's cache, and of its write buffer.
-const PROBE_MEMORY_BYTES: usize = 1 << 20;
 
 /// Checks the file system of `data`. A node that has data only logs a warning, because its cluster may need it.
 ///
 /// # Errors
-/// [`StartError::NoSnapshots`] if `data` is new, and no checkpoint can be built in it.
+/// [`StartError::NoSnapshots`] if `data` is new, and no hard link can be created in it.
 pub(super) fn check(data: &DataDir) -> Result<(), StartError> {
     let dir = data.root().join(PROBE_DIR);
-    // A checkpoint takes several fsyncs, and one link shows that it would work.
-    let probed = remove_dir(&dir).and_then(|()| if can_link(&dir) { Ok(()) } else { build_checkpoint(&dir) });
+    let probed = remove_dir(&dir).and_then(|()| create_link(&dir));
     // The next start removes what is left.
     let _ = remove_dir(&dir);
     let Err(error) = probed else { return Ok(()) };
@@ -39,37 +34,23 @@ pub(super) fn check(data: &DataDir) -> Result<(), StartError> {
     tracing::warn!(
         code = "snapshots_unsupported",
         %error,
-        "no snapshot can be built, so the Raft log will grow without limit; move the data directory to a file system with hard links"
+        "no hard link can be created, so snapshots may fail and the Raft log grow without limit; move the data directory to a file system with hard links"
     );
     Ok(())
 }
 
-fn can_link(dir: &Path) -> bool {
+/// Creates `dir`, and in it a file with a hard link.
+fn create_link(dir: &Path) -> Result<(), StorageError> {
     let file = dir.join("file");
-    fs::create_dir(dir).is_ok()
-        && fs::write(&file, []).is_ok()
-        && fs::hard_link(&file, dir.join("link")).is_ok()
-}
-
-/// Builds a checkpoint of an empty store in `dir`. The node's own state may be too large to copy at every start.
-fn build_checkpoint(dir: &Path) -> Result<(), StorageError> {
-    let options = EngineOptions::new(PROBE_MEMORY_BYTES, PROBE_MEMORY_BYTES);
-    Store::open(&dir.join("state"), &options)?.checkpoint(&dir.join("checkpoint"))
+    fs::create_dir(dir)
+        .and_then(|()| fs::write(&file, []))
+        .and_then(|()| fs::hard_link(&file, dir.join("link")))
+        .map_err(|error| StorageError::file("creating a hard link in", dir, &error))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt as _;
-
     use super::*;
-
-    #[test]
-    fn checkpoint_of_an_empty_store_needs_a_link() {
-        let dir = tempfile::tempdir().unwrap();
-        build_checkpoint(dir.path()).unwrap();
-        let mut files = fs::read_dir(dir.path().join("checkpoint")).unwrap();
-        assert!(files.any(|file| file.unwrap().metadata().unwrap().nlink() > 1));
-    }
 
     #[test]
     fn failed_probe_stops_only_a_new_node() {

@@ -63,9 +63,9 @@ pub enum StartError {
         "{0}; free a few hundred megabytes on that disk, or enlarge it. If you cannot, and the other voters are a healthy quorum, start this node with an empty data directory; see docs/how-to/disaster-recovery.md, \"Full disk\""
     )]
     DiskFull(String),
-    /// The file system of a new data directory does not support checkpoints.
+    /// The file system of a new data directory does not support hard links.
     #[error(
-        "no snapshot can be built in the data directory, so the Raft log would grow without limit; use a file system with hard links, such as ext4 or XFS ({0})"
+        "no hard link can be created in the data directory, so snapshots could fail and the Raft log grow without limit; use a file system with hard links, such as ext4 or XFS ({0})"
     )]
     NoSnapshots(StorageError),
     /// An address cannot be bound.
