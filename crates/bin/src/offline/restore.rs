@@ -1,6 +1,5 @@
 //! `kvorum restore`: creates a new cluster's data directory from a backup, an etcd snapshot or an archive.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::builder::RangedU64ValueParser;
@@ -10,7 +9,6 @@ use kvorum::store::recovery::force_new_cluster::{
 };
 use kvorum::store::replay::Replayed;
 use kvorum_backup_format::Header;
-use kvorum_cli::history::undo_command;
 use kvorum_cli::time_spec::format_time;
 use kvorum_cli::{Format, OutputArgs, pluralize};
 use kvorum_core::NodeId;
@@ -80,12 +78,6 @@ pub(crate) struct RestoreArgs {
     dry_run: bool,
     #[command(flatten)]
     output: OutputArgs,
-    /// Rejected, with the equivalent `kvorum undo` command
-    #[arg(long, hide = true)]
-    prefix: Option<OsString>,
-    /// Accepted along with --prefix
-    #[arg(long, hide = true, requires = "prefix")]
-    yes: bool,
 }
 
 impl RestoreArgs {
@@ -95,30 +87,20 @@ impl RestoreArgs {
 
     /// Rejects a command line that lacks a source or a destination.
     pub(super) fn check(&self) -> Result<(), Failure> {
-        let SourceArgs { from, at, to_revision, .. } = &self.source;
-        let (message, hint) = match (&self.prefix, from, &self.data_dir) {
-            (Some(prefix), ..) => {
-                let since = to_revision.map(|revision| revision.to_string()).or(at.map(format_time));
-                let since =
-                    if since.is_none() && from.is_none() { Some("10m ago".to_owned()) } else { since };
-                let options = [("--since", since), ("--archive", from.clone())];
-                let words = options.into_iter().filter_map(|(name, value)| Some([name.to_owned(), value?]));
-                let line = undo_command(&prefix.to_string_lossy(), words.flatten());
-                ("`restore` creates a data directory; `undo` restores keys", format!("run `{line}`"))
-            }
-            (None, None, _) => (
+        let (message, hint) = match (&self.source.from, &self.data_dir) {
+            (None, _) => (
                 "--from is missing",
                 "`kvorum restore --from FILE-OR-TARGET --data-dir DIR` creates a new cluster from a \
                  backup or an archive; `kvorum undo` restores keys into the running one"
                     .to_owned(),
             ),
-            (None, Some(_), None) if !self.dry_run => (
+            (Some(_), None) if !self.dry_run => (
                 "--data-dir is missing",
                 "specify the new cluster's data directory with --data-dir DIR, or add --dry-run to verify \
                  only; `kvorum undo` restores keys into the running cluster"
                     .to_owned(),
             ),
-            (None, Some(_), _) => return Ok(()),
+            (Some(_), _) => return Ok(()),
         };
         Err(Failure::new("invalid_input", message).hint(hint))
     }

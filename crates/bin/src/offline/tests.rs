@@ -165,12 +165,6 @@ fn incomplete_command_line_is_rejected_with_hint() {
         let hint = check(args).unwrap_err().hint.unwrap();
         assert!(hint.contains("--data-dir") && hint.contains("kvorum undo"), "{hint}");
     }
-    for (args, line) in [
-        (&["--prefix", "a b", "--to-revision", "7", "--yes"][..], "`kvorum undo 'a b' --prefix --since 7`"),
-        (&["--prefix", "a", "--from", "kv.backup"], "`kvorum undo a --prefix --archive kv.backup`"),
-    ] {
-        assert!(check(args).unwrap_err().hint.unwrap().ends_with(line), "{line}");
-    }
     for args in [&["--from", "a", "--data-dir", "b"][..], &["--from", "a", "--dry-run"]] {
         check(args).unwrap();
     }

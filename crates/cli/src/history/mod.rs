@@ -29,7 +29,6 @@ pub use kvorum_client::{Author, History, Item, KeyVersion};
 pub use self::diff::DiffArgs;
 pub(crate) use self::diff::{HELP as DIFF_HELP, diff};
 pub(crate) use self::shell_hint::ReusableOptions;
-pub use self::shell_hint::undo_command;
 pub use self::undo::UndoArgs;
 pub(crate) use self::undo::{HELP as UNDO_HELP, undo};
 pub use self::versions::HistoryArgs;

@@ -129,7 +129,7 @@ pub(super) fn interval_options(since: i64, until: i64) -> Vec<String> {
 }
 
 /// Returns the `kvorum undo` command for `prefix` and `options`, quoted for a shell.
-pub fn undo_command(prefix: &str, options: impl Iterator<Item = String>) -> String {
+fn undo_command(prefix: &str, options: impl Iterator<Item = String>) -> String {
     let flag = (!implies_prefix(prefix.as_bytes())).then(|| "--prefix".to_owned());
     let mut words: Vec<_> = flag.into_iter().chain(options).map(|word| shell_quote(&word)).collect();
     if prefix.starts_with('-') {
