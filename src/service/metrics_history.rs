@@ -37,7 +37,6 @@ const PUBLISH_DELAY_MS: u64 = 2_000;
 
 /// The metrics of one step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
 pub struct StepMetrics {
     /// Reads per second.
     pub reads: f64,
@@ -93,7 +92,7 @@ struct Sample {
     metrics: StepMetrics,
 }
 
-/// The part of a peer status request that asks for samples. Releases without a metrics history ignore it.
+/// The part of a peer status request that asks for samples.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct PeerStatusRequest {
     samples_after: Option<u64>,

@@ -80,7 +80,6 @@ pub struct TestRestore {
 /// The state of one node's archiver, which writes the archive on the leader and reads it on other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(default)]
 pub struct ArchiverStatus {
     /// The target directory with symbolic links resolved; null for a bucket, and until it is opened.
     pub resolved_target: Option<String>,

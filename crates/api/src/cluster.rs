@@ -257,8 +257,6 @@ pub struct ClusterStatus {
     /// All voters and learners.
     pub members: Vec<MemberStatus>,
     /// The problems of the cluster, and how to fix them.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(required))]
     pub advice: Vec<Advice>,
     /// The configuration check across the members that responded.
     #[serde(flatten)]
@@ -268,7 +266,6 @@ pub struct ClusterStatus {
 /// The result of comparing the members that responded.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(default)]
 pub struct ConfigCheck {
     /// The cluster-wide settings whose values differ between members.
     pub mismatches: Vec<Mismatch>,

@@ -67,7 +67,6 @@ pub struct RepairMarker {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
     /// Number of repairs in the current series.
-    #[serde(default)]
     pub recent_repairs: u32,
 }
 

@@ -64,13 +64,11 @@ pub(super) struct ClusterRecord {
     /// All nodes ever added, ordered by ID, starting at 1.
     pub(super) nodes: Vec<Machine>,
     /// The names of those that were removed. Their names and IDs are not used again.
-    #[serde(default)]
     removed: Vec<String>,
-    /// The names of those that join as learners.
+    /// The names of those that join as learners. Absent from records written before `--standby` existed.
     #[serde(default)]
     pub(super) standby: Vec<String>,
     /// The most recently given backup options, used if no node's `kvorum.toml` remains.
-    #[serde(default)]
     pub(super) backup: Settings,
 }
 
