@@ -341,10 +341,6 @@ export function originOf({ addr, status }, other) {
 // Returns a member that reported its status, if any did.
 const responder = (members) => members.find(({ status }) => status);
 
-// Returns a member's client address as `HOST:PORT`. Older nodes do not report it.
-export const clientAddr = (member, members) =>
-  member.client_addr ?? originOf(member, responder(members)).split('//')[1];
-
 // Returns the origins of all reachable nodes, for per-node queries.
 export function liveOrigins() {
   const reachable = session.others.filter((other) => session.canFailOver && other.reachable);
@@ -359,7 +355,7 @@ export function quorumOf(members) {
 // Records the cluster's identity and the failover targets, and checks once whether they allow this origin.
 async function discoverNodes({ leader_id: leader, members }) {
   const reported = (field) => members.map(({ status }) => status?.[field]).find(Boolean);
-  const endpoints = members.map((member) => clientAddr(member, members));
+  const endpoints = members.map((member) => member.client_addr);
   updateSession('cluster', { cluster: { name: reported('cluster_name'), id: reported('cluster_id'), endpoints } });
 
   const { up, need } = quorumOf(members);

@@ -39,7 +39,7 @@ const nearestRestorable = (windows, ms) =>
 // Returns `[summary, server message, command]` for each problem.
 function findIssues(status, now) {
   const { lag_ms: lag, last_error: lastError, blocking_error: blockingError, last_test_restore: test } = status;
-  const { stopped, mismatches = [], windows } = status;
+  const { stopped, mismatches, windows } = status;
   const save = `kvorum backup create /backup ${TARGET}`;
   const issues = [];
 

@@ -1,6 +1,6 @@
 // Cluster screen: health, nodes and charts. Each problem comes with the command from docs/how-to/disaster-recovery.md.
 
-import { clientAddr, get, liveOrigins, nameOf, poll, quorumOf, session } from '../api.js';
+import { get, liveOrigins, nameOf, poll, quorumOf, session } from '../api.js';
 import { lineChart } from '../chart.js';
 import {
   TARGET, badge, button, code, count, duration, h, header, icon, latency, panel, s, shellQuote, size, table, time,
@@ -113,10 +113,10 @@ function parseMetric(text, name) {
 // Returns the options that direct a command to a node that still responds.
 function survivorOptions(members) {
   const survivor = members.find(({ status }) => status);
-  return `${session.cluster.name ? `${TARGET} ` : ''}--endpoints ${quote(clientAddr(survivor, members))}`;
+  return `${session.cluster.name ? `${TARGET} ` : ''}--endpoints ${quote(survivor.client_addr)}`;
 }
 
-function reportAdvice(report, { leader_id: leader, members, advice = [] }) {
+function reportAdvice(report, { leader_id: leader, members, advice }) {
   const survivor = () => survivorOptions(members);
   for (const { code: kind, severity, node_id: id, message, steps } of advice) {
     // Without a leader, the advice on the quorum covers these.
@@ -128,7 +128,7 @@ function reportAdvice(report, { leader_id: leader, members, advice = [] }) {
       id,
       message,
       name: member?.name ? `${id} (${member.name})` : id,
-      addr: member && clientAddr(member, members),
+      addr: member?.client_addr,
       reason: status[kind] ?? status.not_ready_reason,
       lag: count(member?.lag ?? 0),
       days: Math.max(0, status.cert_expires_in_days),
@@ -179,8 +179,8 @@ function findIssues(cluster, texts, now) {
   reportAdvice(report, cluster);
   reportSecurityWarnings(report, cluster.members);
   if (cluster.backup_stopped) report('bad', 'archive.stopped', { reason: cluster.backup_stopped }, BACKUP_STATUS);
-  for (const mismatch of cluster.mismatches ?? []) report('warn', 'config.mismatch', ...describeMismatch(mismatch));
-  for (const { node_id: id, message: reason } of cluster.backup_errors ?? []) {
+  for (const mismatch of cluster.mismatches) report('warn', 'config.mismatch', ...describeMismatch(mismatch));
+  for (const { node_id: id, message: reason } of cluster.backup_errors) {
     report('warn', 'archive.error', { id, reason }, BACKUP_STATUS);
   }
   reportBackupMetrics(report, texts, now);
@@ -408,7 +408,7 @@ export function show(route, { root, title, signal }) {
     const showsPriority = new Set(members.flatMap((member) => member.leader_priority ?? [])).size > 1;
     const rows = members.map((member) => ({
       key: member.id,
-      cells: cellsOf(member, clientAddr(member, members), isLost, showsPriority, issues),
+      cells: cellsOf(member, member.client_addr, isLost, showsPriority, issues),
     }));
     update(list, panel(t('node.all'), table(t('node.all'), columns, rows)));
   }
