@@ -1,7 +1,8 @@
 // Puppeteer helpers that drive the console as a user would.
 //
 // CONSOLE_BROWSER is the browser binary. Packages are resolved from the working directory. With CONSOLE_FILES=1,
-// `console/` is served from the repository instead of from the binary.
+// `console/` is served from the repository instead of from the binary. CONSOLE_FILES can also be the URL of another
+// node's console, such as one of another release.
 
 import assert from 'node:assert/strict';
 import { appendFileSync, existsSync, readFileSync } from 'node:fs';
@@ -36,16 +37,28 @@ export async function closeBrowser() {
   browser = null;
 }
 
-// Serves the repository's files, with the node's response headers.
+// The response header that marks a file from CONSOLE_FILES, and has that variable's value.
+export const SOURCE_HEADER = 'X-Console-Files';
+
+// Returns a file from CONSOLE_FILES, or null if it has no such file.
+async function readFile(name) {
+  const source = process.env.CONSOLE_FILES;
+  if (!source.startsWith('http')) return existsSync(join(FILES, name)) ? readFileSync(join(FILES, name)) : null;
+  const response = await fetch(source + name);
+  return response.ok ? Buffer.from(await response.arrayBuffer()) : null;
+}
+
+// Serves the files from CONSOLE_FILES, with the node's response headers.
 async function serveFiles(page) {
   const devtools = await page.createCDPSession();
   devtools.on('Fetch.requestPaused', async ({ requestId, request, responseHeaders = [] }) => {
-    const file = join(FILES, new URL(request.url).pathname.slice('/console/'.length) || 'index.html');
+    const file = new URL(request.url).pathname.slice('/console/'.length) || 'index.html';
+    const content = await readFile(file);
     const replaced = ['content-length', 'content-type'];
-    const command = responseHeaders.length === 0 || !existsSync(file) ? ['Fetch.continueRequest', { requestId }] : ['Fetch.fulfillRequest', {
-      requestId, responseCode: 200, body: readFileSync(file).toString('base64'),
+    const command = responseHeaders.length === 0 || !content ? ['Fetch.continueRequest', { requestId }] : ['Fetch.fulfillRequest', {
+      requestId, responseCode: 200, body: content.toString('base64'),
       responseHeaders: [...responseHeaders.filter(({ name }) => !replaced.includes(name.toLowerCase())),
-        { name: 'Content-Type', value: TYPES[extname(file)] }],
+        { name: 'Content-Type', value: TYPES[extname(file)] }, { name: SOURCE_HEADER, value: process.env.CONSOLE_FILES }],
     }];
     // The page may have closed.
     await devtools.send(...command).catch(() => {});
