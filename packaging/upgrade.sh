@@ -132,6 +132,7 @@ unpack "$2" "$NEW"
 PARTS_DEPEND=1
 part 'cluster starts on the old release, with authentication and an archive' start_cluster
 part 'clients watch' start_watches
+part 'every node records the author and time of a write' write_first_key
 part 'old CLI holds a lock, and the new one waits for it' start_lock
 part 'new CLI works with old nodes' cli_works "$NEW" 0
 console_part 'new console works with old nodes' "$NEW"
@@ -162,7 +163,6 @@ console_part 'old console works with new nodes' "$OLD"
 
 part 'lock passes to the waiter only when its holder releases it' lock_is_handed_over
 part 'every write is applied exactly once' writes_applied_once
-part 'watches deliver every event once, in order' watches_are_complete
 part 'every node keeps the times and authors from before the upgrade' history_is_kept
 part 'all nodes have the same state' until_true 'the state hashes match' states_match
 part 'archive has no gap' archive_is_continuous
@@ -171,6 +171,7 @@ for point in before mixed rolled-back after; do
 done
 part "old release still restores the point 'mixed'" restores_point "$OLD" mixed
 if_level_rises 'old release refuses to restore the finalized cluster' old_release_refuses_to_restore
+part 'watches deliver every event once, in order' watches_are_complete
 
 all_parts_passed || {
     show_logs "$NAME"

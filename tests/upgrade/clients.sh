@@ -155,7 +155,7 @@ longest_write_gap() {
 start_client() {
     "${@:2}" >"$WORK/$1" 2>"$WORK/client-$1.log" </dev/null &
     PIDS+=($!)
-    # shellcheck disable=SC2034  # for `stop_node client NAME`
+    # For `stop_node client NAME`.
     NODE_PIDS["client-$1"]=$!
 }
 
@@ -182,6 +182,8 @@ watches_are_complete() {
     local watch last
     last=$(last_acknowledged)
     for watch in old new etcd; do
+        cat "$WORK/client-watch-$watch.log"
+        not has_exited "${NODE_PIDS["client-watch-$watch"]}"
         until_true "the watch '$watch' has delivered revision $last" has_delivered "$watch" "$last"
         diff <(acknowledged) <(watch_events "$watch")
     done

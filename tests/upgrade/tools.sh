@@ -109,15 +109,24 @@ cli_backs_up() {
     prints "$3" "$1" backup verify "$3"
 }
 
-# The first round of commands ran on the old release. Each node has installed a snapshot since, which must not have
-# replaced the times with later ones.
-history_is_kept() {
-    local node before_ms
-    before_ms=$(date --date "${POINT_TIME["before"]}" +%s%3N)
+# history_on NODE: prints the versions of the first key. Each node has its own times.
+history_on() { as_app "$NEW" "$(http "$1")" history app/first -o json | jq .versions; }
+
+# A revision before a node's first sample never gets a time, so nothing else may be written until all have one.
+write_first_key() {
+    local node
+    put "$OLD" "$(all_from 0)" app/first hello
     for node in "${NODES[@]}"; do
-        has_history "$NEW" "$(http "$node")" app/config-1/color
-        returns "all(.versions[]; .time_ms <= $before_ms)" as_app "$NEW" "$(http "$node")" history app/config-1/color
+        until_true "node $((node + 1)) knows the author and the time" \
+            returns ".versions[0] | .author.name == \"app\" and .time_ms >= $STARTED_MS" \
+            as_app "$OLD" "$(http "$node")" history app/first
+        history_on "$node" >"$WORK/history-$node"
     done
+}
+
+history_is_kept() {
+    local node
+    for node in "${NODES[@]}"; do diff "$WORK/history-$node" <(history_on "$node"); done
 }
 
 # ---- the console
