@@ -38,6 +38,8 @@ const FILE: &str = "revision-times";
 const MAGIC: [u8; 8] = *b"KVMOMENT";
 const HEADER_BYTES: usize = MAGIC.len() + 8;
 const SAMPLE_BYTES: usize = 4 * 8 + 4;
+/// Size of a record in the earlier layout of format 1, which holds a [`Mark`].
+const MARK_BYTES: usize = 2 * 8 + 4;
 /// The file is rewritten once it would hold more samples than this.
 const MAX_SAMPLES_IN_FILE: usize = 2 * MAX_SAMPLES;
 
@@ -187,9 +189,13 @@ impl Samples {
         let Some((header, samples)) = file.split_at_checked(HEADER_BYTES) else { return Self::default() };
         let Some(cluster) = header.strip_prefix(&MAGIC).and_then(number) else { return Self::default() };
 
+        // Both layouts have the same header, so only the checksum of the first record tells them apart.
+        let is_current_layout = samples.get(..SAMPLE_BYTES).and_then(decode).is_some();
+        let record_bytes = if is_current_layout { SAMPLE_BYTES } else { MARK_BYTES };
+
         let mut entries: VecDeque<Sample> = VecDeque::new();
         let mut left = samples;
-        while let Some((sample, rest)) = left.split_at_checked(SAMPLE_BYTES)
+        while let Some((sample, rest)) = left.split_at_checked(record_bytes)
             && let Some(sample) = decode(sample)
             && entries.back().is_none_or(|last| state_of(last) <= state_of(&sample))
         {
@@ -201,8 +207,8 @@ impl Samples {
             left = rest;
         }
 
-        // Appending after a corrupt record would be useless, so rewrite the file.
-        let in_file = left.is_empty().then_some(samples.len() / SAMPLE_BYTES);
+        // Appending after a corrupt record or to the earlier layout would be useless, so rewrite the file.
+        let in_file = (is_current_layout && left.is_empty()).then_some(samples.len() / SAMPLE_BYTES);
         Self { cluster: Some(ClusterId(cluster)), entries, unsaved: 0, in_file }
     }
 
@@ -309,12 +315,14 @@ fn decode(record: &[u8]) -> Option<Sample> {
     if crc32c::crc32c(content).to_le_bytes() != *sum {
         return None;
     }
-    let ([time, revision, auth_version, current], []) = content.as_chunks::<8>() else { return None };
+
+    let ([time, revision, rest @ ..], []) = content.as_chunks::<8>() else { return None };
+    let mark = Mark { time_ms: u64::from_le_bytes(*time), revision: i64::from_le_bytes(*revision) };
+    let [auth_version, current] = rest else { return Some(mark.into()) };
     Some(Sample {
-        time_ms: u64::from_le_bytes(*time),
-        revision: i64::from_le_bytes(*revision),
         auth_version: u64::from_le_bytes(*auth_version),
         current_ms: u64::from_le_bytes(*current),
+        ..mark.into()
     })
 }
 
@@ -324,9 +332,11 @@ fn number(bytes: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use kvorum_test_support::assert_encoding;
     use tempfile::TempDir;
 
     use super::*;
+    use crate::store::data_dir::FORMAT;
 
     const CLUSTER: ClusterId = ClusterId(7);
 
@@ -464,6 +474,43 @@ mod tests {
         revision_times.save().unwrap();
         let again = RevisionTimes::open(dir.path());
         assert_eq!((again.revision_at(1_500), again.revision_at(4_500)), (Some(1), Some(4)));
+    }
+
+    #[test]
+    fn file_keeps_its_encoding() {
+        let (dir, revision_times) = empty();
+        for sample in
+            [sample(1_000, 5), Sample { time_ms: 3_000, revision: 9, auth_version: 4, current_ms: 2_500 }]
+        {
+            revision_times.record(CLUSTER, sample);
+            revision_times.save().unwrap();
+        }
+        assert_encoding("revision-times", FORMAT, [fs::read(dir.path().join(FILE)).unwrap()]);
+    }
+
+    #[test]
+    fn file_of_earlier_layout_keeps_its_times_when_it_is_extended() {
+        let mark = |second: u64| {
+            let content = [(second * 1_000).to_le_bytes(), second.to_le_bytes()].concat();
+            [content.as_slice(), &crc32c::crc32c(&content).to_le_bytes()].concat()
+        };
+        // Nine marks are as long as five samples, and a crash may have torn the last one.
+        for (count, torn) in [(0, 0), (1, 0), (1, 16), (2, 0), (9, 0), (9, 7)] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut file = [MAGIC, CLUSTER.0.to_le_bytes()].concat();
+            file.extend((1..=count).flat_map(mark));
+            file.extend(&mark(count + 1)[..torn]);
+            fs::write(dir.path().join(FILE), file).unwrap();
+
+            let revision_times = RevisionTimes::open(dir.path());
+            record(&revision_times, &[(20_000, 20)]);
+            revision_times.save().unwrap();
+
+            let seconds = (1..=count).chain([20]);
+            let expected: Vec<_> =
+                seconds.map(|it| Mark { time_ms: it * 1_000, revision: it as i64 }).collect();
+            assert_eq!(RevisionTimes::open(dir.path()).all(CLUSTER), expected, "{count} marks, {torn} bytes");
+        }
     }
 
     #[test]

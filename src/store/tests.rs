@@ -5,6 +5,7 @@
 
 mod crash;
 mod determinism;
+mod encodings;
 mod lifecycle;
 mod openraft_suite;
 mod power_loss;

@@ -1,10 +1,8 @@
-//! Tests that a node rejects invalid data directories and reads the format fixtures.
+//! Tests that a node rejects invalid data directories.
 
-use std::ffi::OsStr;
 use std::fs;
 use std::process::{Command, Output};
 
-use crate::cli::Cli;
 use crate::support::cluster::Builder;
 use crate::support::node::{binary, free_addr};
 
@@ -116,71 +114,4 @@ fn data_dir_of_newer_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("IDENTITY"), r#"{"format":99,"node_id":1}"#).unwrap();
     assert_rejected(&serve(1, dir.path()), 1, "format 99");
-}
-
-/// Starts a node on the part `source` of each release's fixture, and compares its responses with that release's. See
-/// `tests/format_fixtures/make.sh`.
-async fn assert_fixtures_are_readable_and_writable(source: &str) {
-    let fixtures = crate::support::repository().join("tests/format_fixtures");
-    let files = fs::read_dir(fixtures).unwrap().map(|entry| entry.unwrap().path());
-    let recorded: Vec<_> = files.filter(|path| path.extension() == Some(OsStr::new("txt"))).collect();
-    assert!(!recorded.is_empty());
-    for transcript_path in recorded {
-        let mut cluster = Builder::new().start(0).await;
-        cluster.prepare_node(1);
-        let (cli, data) = (Cli::new(&cluster), cluster.nodes[&1].data_dir());
-        let fixture = data.with_file_name("fixture");
-        fs::create_dir_all(&fixture).unwrap();
-        let mut extract = Command::new("tar");
-        extract.arg("-xzf").arg(transcript_path.with_extension("tar.gz")).arg("-C").arg(&fixture);
-        assert!(extract.status().unwrap().success());
-        if source == "data" {
-            fs::rename(fixture.join(source), &data).unwrap();
-        } else {
-            let paths = [fixture.join(source), data, fixture.join("archive.key")];
-            let [from, data, key] = paths.each_ref().map(|path| path.to_str().unwrap());
-            let key: &[_] = if source == "encrypted" { &["--key-file", key] } else { &[] };
-            cli.ok(&[&["restore", "--from", from, "--data-dir", data], key].concat()).await;
-        }
-        cluster.node(1).start().await;
-        cluster.leader().await;
-
-        let transcript = fs::read_to_string(&transcript_path).unwrap();
-        for transcript in transcript.strip_prefix("$ ").unwrap().split("\n$ ") {
-            let (command, expected) = transcript.split_once('\n').unwrap();
-            // A restore bumps the revision, which compacts the history.
-            if source != "data" && command.contains("--revision") {
-                continue;
-            }
-            let args: Vec<_> = command.split(' ').collect();
-            assert_eq!(
-                cli.ok(&args).await.trim_end(),
-                expected.trim_end(),
-                "{command}, {}",
-                transcript_path.display()
-            );
-        }
-        cluster.put(1, "versions", "next").await.ok();
-        assert_eq!(cluster.get(1, "versions", "linearizable").await.as_deref(), Some("next"));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_dirs_of_all_releases_are_readable_and_writable() {
-    assert_fixtures_are_readable_and_writable("data").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backups_of_all_releases_can_be_restored() {
-    assert_fixtures_are_readable_and_writable("backup").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn archives_of_all_releases_can_be_restored() {
-    assert_fixtures_are_readable_and_writable("archive").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn encrypted_archives_of_all_releases_can_be_restored() {
-    assert_fixtures_are_readable_and_writable("encrypted").await;
 }

@@ -44,6 +44,8 @@ mod fd_limit;
 #[cfg(test)]
 mod fencing;
 #[cfg(test)]
+mod format_fixtures;
+#[cfg(test)]
 mod full_disk;
 #[cfg(test)]
 mod http_api;

@@ -1,19 +1,21 @@
 #!/usr/bin/env bash
 # Creates a format fixture: a data directory, a backup, an archive and an encrypted archive that this release wrote from
-# the same data, and its responses to queries on that data. tests/cluster/data_dir.rs checks that later releases
-# respond the same from each of them.
+# the same data, and its responses to queries on that data. tests/cluster/format_fixtures.rs checks that later
+# releases respond the same from each of them.
 #
-#   tests/format_fixtures/make.sh KVORUM     creates tests/format_fixtures/VERSION.tar.gz and VERSION.txt
+#   tests/format_fixtures/make.sh KVORUM NAME     creates NAME.tar.gz, NAME.txt and NAME.times in tests/format_fixtures
 #
-# Run once for each release that changes an on-disk format. Never modify the fixtures of a published release.
+# Run it once for each change of an on-disk format, with a new name.
 set -euo pipefail
 
 # shellcheck source=tests/lib/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../lib/lib.sh"
 
+(($# == 2)) || die 'usage: make.sh KVORUM NAME'
 binary=$(realpath "$1")
 fixtures_dir=$(dirname "$(realpath "$0")")
-version=$("$binary" --version | awk '{print $2}')
+name=$2
+[[ ! -e $fixtures_dir/$name.tar.gz ]] || die "the fixture $name exists, and must never change; choose another name"
 addr=127.0.0.1:${PORT:-24471}
 export KVORUM_ENDPOINTS=$addr
 
@@ -69,6 +71,10 @@ kv put authored value --user root:fixture
 kv auth disable --user root:fixture
 # Later writes are only in the Raft log, so that both the snapshot and the log have content.
 kv raft-snapshot
+# A lease that expires, so that a replay depends on the ticks.
+kv lease grant 2s --id 78
+kv put expired value --lease 78
+until_true 'the lease has expired' not kv get expired
 for value in $(seq 21 40); do kv put versions "$value"; done
 kv txn --then put a 1 --then put b 2 --then del large
 kv put large --file "$WORK/large"
@@ -88,7 +94,7 @@ record() {
     record user list
     record lease list
     record quota list
-} >"$fixtures_dir/$version.txt"
+} >"$fixtures_dir/$name.txt"
 revision=$(kv get large -o json | sed 's/.*"mod_revision":\([0-9]*\).*/\1/')
 kv backup create "$WORK/backup" --token-file "$WORK/data/operator-token"
 stop_when_archived --from "$WORK/archive"
@@ -99,5 +105,7 @@ stop_when_archived --from "$WORK/encrypted" --key-file "$WORK/archive.key"
 rm -f "$WORK/data/operator-token"
 # Exclude RocksDB's info logs, which contain the host name.
 tar --exclude=LOG --exclude="LOG.old.*" --sort=name --owner=0 --group=0 --numeric-owner -C "$WORK" -cf - \
-    data backup archive encrypted archive.key | gzip -9n >"$fixtures_dir/$version.tar.gz"
-ls -l "$fixtures_dir/$version".*
+    data backup archive encrypted archive.key | gzip -9n >"$fixtures_dir/$name.tar.gz"
+cd "$fixtures_dir"
+./record-times.sh "$binary" "$name.tar.gz" >"$name.times"
+sha256sum "$name".{tar.gz,times,txt} | tee -a SHA256SUMS

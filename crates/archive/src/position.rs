@@ -18,7 +18,7 @@ pub struct Position {
 }
 
 /// A revision, and a time by which it had been reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct Mark {
     /// The time, in Unix milliseconds.
     pub time_ms: u64,
@@ -44,6 +44,14 @@ impl Sample {
     /// Returns its revision and time.
     pub fn mark(&self) -> Mark {
         Mark { time_ms: self.time_ms, revision: self.revision }
+    }
+}
+
+impl From<Mark> for Sample {
+    /// Converts what the earlier layout of format 1 stores instead of a sample. That layout has no times for users and
+    /// roles, and does not say whether its writer lagged, so the state counts as current only when it was seen.
+    fn from(Mark { time_ms, revision }: Mark) -> Self {
+        Self { time_ms, revision, auth_version: 0, current_ms: time_ms }
     }
 }
 

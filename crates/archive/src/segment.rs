@@ -3,6 +3,8 @@
 //! A segment's preamble holds its header and the checksums of the header and the entries, so reading the
 //! first bytes of an object yields everything but the entries. The compressed entries follow.
 
+mod earlier_layout;
+
 use std::io::{Read as _, Write as _};
 
 use bytes::Bytes;
@@ -11,6 +13,7 @@ use lz4_flex::frame::{FrameDecoder, FrameEncoder, FrameInfo};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+use self::earlier_layout::HeaderWithMarks;
 use crate::encryption::{ContentError, take_array, unsupported_format};
 use crate::position::{Position, Sample};
 
@@ -180,8 +183,7 @@ impl Preamble {
         if entry_bytes > MAX_ENTRY_BYTES {
             return Err(ContentError::corrupt("its entries exceed the maximum segment size"));
         }
-        let header =
-            serde_json::from_slice(header).map_err(|_| ContentError::corrupt("its header is malformed"))?;
+        let header = parse_header(header).ok_or_else(|| ContentError::corrupt("its header is malformed"))?;
         validate_header(&header)?;
         let bytes = START_BYTES + length + END_BYTES;
         Ok(Some(Self {
@@ -193,6 +195,13 @@ impl Preamble {
             frame_bytes,
         }))
     }
+}
+
+/// Parses a header in either layout of format 1.
+fn parse_header(json: &[u8]) -> Option<SegmentHeader> {
+    serde_json::from_slice(json)
+        .or_else(|_| serde_json::from_slice::<HeaderWithMarks>(json).map(Into::into))
+        .ok()
 }
 
 /// Validates a header.

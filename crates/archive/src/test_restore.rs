@@ -163,3 +163,27 @@ impl Archive {
 fn to_json(record: &TestRestoreRecord) -> Vec<u8> {
     serde_json::to_vec(record).expect("a record always serializes to JSON")
 }
+
+#[cfg(test)]
+mod tests {
+    use kvorum_test_support::assert_encoding;
+
+    use super::*;
+
+    #[test]
+    fn record_keeps_its_encoding() {
+        let record = TestRestoreRecord {
+            node_id: 3,
+            started_ms: 1_700_000_006_000,
+            finished_ms: Some(1_700_000_007_000),
+            base: Some(Position { index: 7, revision: 5, time_ms: 1_700_000_000_000 }),
+            end: Some(Position { index: 9, revision: 6, time_ms: 1_700_000_005_000 }),
+            keys: 40,
+            bytes: 8_000,
+            error: Some("failed".to_owned()),
+        };
+        let name = TestRestoreId { day: 19_675, attempt: 2 }.name();
+        // A record has no version of its own, so it counts as part of the archive's first format.
+        assert_encoding("test-restore-record", 1, [name.into_bytes(), to_json(&record)]);
+    }
+}

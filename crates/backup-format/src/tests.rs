@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use kvorum_test_support::assert_encoding;
 use tempfile::TempDir;
 
 use super::*;
@@ -82,6 +83,11 @@ fn large() -> Vec<(&'static str, Vec<u8>)> {
         ("OPTIONS", content(CHUNK_BYTES + 1)),
         ("MANIFEST-000005", content(2 * CHUNK_BYTES)),
     ]
+}
+
+#[test]
+fn backup_keeps_its_encoding() {
+    assert_encoding("backup", FORMAT, [small()]);
 }
 
 #[test]

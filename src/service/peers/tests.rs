@@ -36,8 +36,12 @@ use crate::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, Ty
 const FIXTURE: &str = include_str!("../../../tests/format_fixtures/0.1.0.peer");
 
 fn recorded(kind: &str) -> Vec<&'static str> {
+    recorded_in(FIXTURE, kind)
+}
+
+fn recorded_in(fixture: &'static str, kind: &str) -> Vec<&'static str> {
     let messages: Vec<_> =
-        FIXTURE.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')).collect();
+        fixture.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')).collect();
     assert!(!messages.is_empty(), "the fixture has no {kind}");
     messages
 }
@@ -204,6 +208,18 @@ fn commands_and_outcomes_keep_their_encoding() {
     assert_encoded("command", recorded("command").into_iter().map(command));
     let outcome = |text| Bytes::from(Outcome::decode(from_hex(text)).unwrap().encode());
     assert_encoded("outcome", recorded("outcome").into_iter().map(outcome));
+}
+
+/// Logs and archives keep the commands of the earlier layout of format 1, and states its outcomes.
+#[test]
+fn commands_and_outcomes_of_earlier_layout_are_decoded() {
+    let fixture = include_str!("../../../tests/format_fixtures/64d276aa.peer");
+    for text in recorded_in(fixture, "command") {
+        Proposal::from_bytes(from_hex(text)).decode().expect(text);
+    }
+    for text in recorded_in(fixture, "outcome") {
+        Outcome::decode(from_hex(text)).expect(text);
+    }
 }
 
 /// Returns whether `sent` has all of `recorded`. JSON messages may gain fields.

@@ -1,5 +1,6 @@
 //! Encryption round trips, and detection of corruption and tampering.
 
+use kvorum_test_support::assert_encoding;
 use proptest::prelude::*;
 
 use super::*;
@@ -28,6 +29,14 @@ fn decrypt(key: Option<&Key>, name: &str, stored: &[u8], chunk: usize) -> Result
 
 fn content(length: usize) -> Vec<u8> {
     (0..length).map(|at| (at * 7 / 3) as u8).collect()
+}
+
+/// The salt is random, so only the bytes before it and the length are fixed. The fixtures show that the rest decrypts.
+#[test]
+fn encrypted_object_keeps_its_encoding() {
+    let stored = encrypt(Some(&Key::repeating(1)), &content(2 * CHUNK_BYTES), 1_000);
+    let length = format!("{} bytes for two chunks of {CHUNK_BYTES}", stored.len());
+    assert_encoding("encrypted-object", FORMAT, [&stored[..MAGIC.len() + FORMAT_BYTES], length.as_bytes()]);
 }
 
 /// Generates short lengths, and lengths near chunk boundaries.

@@ -1,6 +1,9 @@
 //! Segment round trips, and rejection of corrupt segments.
 
+use kvorum_test_support::assert_encoding;
+
 use super::*;
+use crate::position::{Link, StoredObject};
 
 fn segment() -> Segment {
     let at = |index, revision, time_ms| Position { index, revision, time_ms };
@@ -35,6 +38,37 @@ fn segment_round_trips_with_same_checksum() {
 fn segment_checksum_is_stable() {
     let checksum = "c2c787ee500da33ee81a281197c1221cf2d3079c064195a6a9c6a72ac7ad5787";
     assert_eq!(segment().checksum(), checksum);
+}
+
+#[test]
+fn segment_keeps_its_encoding() {
+    let mut segment = segment();
+    segment.header.previous = "ab".repeat(CHECKSUM_BYTES);
+    let (stored, checksum) = segment.encode().unwrap();
+    let SegmentHeader { begin, end, previous, .. } = &segment.header;
+    let link = Some(Link::new(end, previous, &checksum));
+    let names = [link, None].map(|link| StoredObject { begin: *begin, bytes: 0, link }.name());
+
+    // The compressor may choose other bytes for the same entries, so its frame and that frame's length are left out.
+    let preamble = &stored[..segment.preamble().len() + CHECKSUM_BYTES];
+    assert_encoding("segment", FORMAT, [preamble]);
+    assert_encoding("archive-object-name", FORMAT, names);
+}
+
+#[test]
+fn marks_of_earlier_layout_become_samples_that_cover_a_quiet_end() {
+    let samples = |marks: &str| {
+        let json = format!(
+            r#"{{"node_id":1,"release":"0.1.0","begin":{{"index":2,"revision":5,"time_ms":1000}},
+                "end":{{"index":9,"revision":7,"time_ms":9000}},"state_hash":3,"marks":[{marks}],"previous":""}}"#
+        );
+        parse_header(json.as_bytes()).unwrap().samples
+    };
+    let sample = |time_ms, revision| Sample { time_ms, revision, auth_version: 0, current_ms: time_ms };
+    assert_eq!(samples(r#"{"time_ms":2000,"revision":7}"#), [sample(2_000, 7), sample(9_000, 7)]);
+    assert_eq!(samples(r#"{"time_ms":2000,"revision":6}"#), [sample(2_000, 6)]);
+    assert_eq!(samples(r#"{"time_ms":9500,"revision":7}"#), [sample(9_500, 7)]);
+    assert_eq!(samples(""), []);
 }
 
 #[test]

@@ -284,6 +284,8 @@ fn read_pair(input: &mut impl Read) -> io::Result<(u64, u64)> {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use kvorum_test_support::assert_encoding;
+
     use super::*;
 
     fn deleted(key: &'static str, create_revision: i64, lease: Option<i64>) -> Difference {
@@ -318,6 +320,16 @@ mod tests {
         assert_eq!((found.revision, rest(&mut found)), (22, expected.to_vec()));
         found.remove().unwrap();
         assert!(Plan::find(&environment, "p").unwrap().is_none());
+    }
+
+    #[test]
+    fn plan_keeps_its_encoding() {
+        let home = tempfile::tempdir().unwrap();
+        let environment = Environment { state_home: Some(home.path().into()), ..Environment::default() };
+        let mut draft = Draft::new(&environment, "p", 21).unwrap();
+        draft.add(&deleted("a", 9, Some(4))).unwrap();
+        let path = draft.save().unwrap().path.unwrap();
+        assert_encoding("undo-plan", MAGIC.trim_ascii().escape_ascii(), [fs::read(path).unwrap()]);
     }
 
     #[test]

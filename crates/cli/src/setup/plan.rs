@@ -301,3 +301,26 @@ pub(super) fn parse_name(name: &str) -> Result<String, String> {
     }
     Err(format!("{name:?} is not a valid name; use letters, digits, dots and dashes, as in kv1=HOST"))
 }
+
+#[cfg(test)]
+mod tests {
+    use kvorum_test_support::assert_encoding;
+
+    use super::*;
+
+    #[test]
+    fn record_keeps_its_encoding() {
+        let record = ClusterRecord {
+            name: "prod".to_owned(),
+            ports: Ports { http: 21_001, peer: 21_002, grpc: 2_379 },
+            root_hash: "hash".to_owned(),
+            sans: vec!["kv.example.com".to_owned()],
+            nodes: vec![Machine { name: "kv1".to_owned(), host: "10.0.0.1".to_owned() }],
+            removed: vec!["kv2".to_owned()],
+            standby: vec!["kv3".to_owned()],
+            backup: Settings::from([("archive_url".to_owned(), "s3://backups/prod".to_owned())]),
+        };
+        // The file has no version of its own, so later releases must also read what was recorded here.
+        assert_encoding("setup-record", 1, [json!(record).to_string()]);
+    }
+}

@@ -557,7 +557,8 @@ fn read_write(r: &mut Reader) -> Result<Write, DecodeError> {
             term: r.u64("term")?,
             clock: r.u64("lease clock")?,
             expired: r.list("leases", |r| r.i64("lease"))?,
-            renewed: r.list("leases", |r| r.i64("lease"))?,
+            // In the earlier layout of format 1, a tick ends here.
+            renewed: if r.remaining() == 0 { Vec::new() } else { r.list("leases", |r| r.i64("lease"))? },
         },
         WriteTag::LeaseExtend => Write::LeaseExtend { ids: r.list("leases", |r| r.i64("lease"))? },
         WriteTag::Alarm => Write::Alarm {

@@ -324,7 +324,10 @@ proptest! {
     fn truncated_command_is_rejected(command in commands(), cut in 1_usize..8) {
         let whole = command.encode().as_bytes().clone();
         let kept = whole.len().saturating_sub(cut);
-        prop_assert!(Proposal::from_bytes(whole.slice(..kept)).decode().is_err());
+        let decoded = Proposal::from_bytes(whole.slice(..kept)).decode();
+        // Without the count of its renewals, such a tick is the same one in the earlier layout.
+        let is_earlier_tick = cut == 4 && matches!(&command.write, Write::LeaseTick { renewed, .. } if renewed.is_empty());
+        prop_assert_eq!(decoded.ok(), is_earlier_tick.then_some(command));
     }
 }
 
@@ -342,6 +345,14 @@ fn command_starts_with_required_feature_level() {
     let newer = Proposal::from_bytes(vec![found, 0, 0, 0, 1].into());
     assert_eq!(newer.decode(), Err(DecodeError::Version { what: "command", found, known }));
     assert_eq!(newer.feature_level(), found);
+}
+
+#[test]
+fn tick_of_earlier_layout_expires_its_leases() {
+    let (term, clock, lease) = (3_u64.to_le_bytes(), 2_500_u64.to_le_bytes(), 7_i64.to_le_bytes());
+    let written = [[1, 0, 0, 0, 8].as_slice(), &term, &clock, &[1, 0, 0, 0], &lease].concat();
+    let tick = Write::LeaseTick { term: 3, clock: 2_500, expired: vec![7], renewed: Vec::new() };
+    assert_eq!(Proposal::from_bytes(written.into()).decode().map(|command| command.write), Ok(tick));
 }
 
 #[test]
