@@ -34,7 +34,7 @@ pub use txn::{Compare, DeleteOp, MAX_TXN_DEPTH, Op, PutOp, Relation, Target, Txn
 /// Every command starts with the level that it requires, and the cluster has a level that all its members
 /// support (`members/changes/feature_level.rs`). A command above the cluster's level is never proposed. A node that
 /// still finds an unsupported one in its log stops rather than diverge.
-pub const FEATURE_LEVEL: u8 = 1;
+pub const FEATURE_LEVEL: u8 = 2;
 /// Maximum target of a revision bump: half of the integer range that JSON clients represent exactly, leaving
 /// the other half for writes.
 pub const MAX_BUMPED_REVISION: i64 = 1 << 52;
