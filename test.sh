@@ -19,7 +19,8 @@
 #     mutants     checks that the unit tests catch each planted bug
 #
 #   In `ci`:
-#     checks      formatting, source structure, dependencies, security advisories, Clippy and rustdoc
+#     checks      formatting, source structure, dependencies, security advisories, Clippy and rustdoc; and for new
+#                 files, ShellCheck, Ruff, mypy, ESLint, tsc, and Clippy in the simulation and the fuzz targets
 #     integration all cluster tests, in tests/cluster: real nodes that are killed, paused and partitioned
 #     tools       the unit tests of the test tools, and a build of the examples
 #     doctests    the examples in the API documentation
@@ -35,6 +36,7 @@
 #     etcd        the whole etcd suite, with etcd's clients; further arguments go to tests/etcd/run.sh
 #     monitoring  Prometheus scrapes a cluster and evaluates the alerts and the dashboard
 #     archive     continuous backup to an S3 server, and restores from it
+#     upgrade     a rolling upgrade from the last release, which it builds from the history once, and a rollback
 #     kubernetes  kube-apiserver with over 100 MB of objects; skipped unless micromamba can install it
 #     helm        the Helm chart: install, upgrade and scale, without a kubelet; skipped like `kubernetes`
 #     openapi     clients generated from the OpenAPI description, and Schemathesis
@@ -95,6 +97,8 @@ SERVER_TARGETS=('kvorum_core lib' 'kvorum_mvcc lib' 'kvorum lib')
 # The release binary under test. It is a copy, so that a concurrent build can't replace it and a stale binary can't
 # mask a failed build.
 BINARY=$STEPS_WORK/bin/kvorum
+# The commit of the last release, 0.1.0, from which `upgrade` starts.
+LAST_RELEASE=f2d7b8e74b552835a5eaeb04e071efbcd951e91b
 
 # ---- the PATH of the short suite ----
 
@@ -129,6 +133,11 @@ server_and_torture() {
     long_step 'build the server and the torture harness' \
         build_and_keep FAULTS kvorum{,-torture} libkvorum_torture_preload.so || return
     use_release_binary || true
+}
+
+# It shares the target directory, so it must precede the builds of this checkout.
+last_release() {
+    long_step 'build the last release' scripts/build-commit.sh "$LAST_RELEASE"
 }
 
 # Makes RELEASE_BINARY the server under test, and fails if that is not set.
@@ -329,12 +338,15 @@ checks() {
     step 'format' check_format
     step 'structure: layers and conventions' check_tidy
     step 'structure: call cycles' scripts/shape.py
+    step 'format fixtures are unchanged' tests/format_fixtures/check.sh
     step 'dependencies: bans, licenses, sources' \
         scripts/cargo-deny.sh --locked check --hide-inclusion-graph bans licenses sources
     step 'dependencies: minimum Rust version' check_rust_version
     step 'dependencies: security advisories' check_advisories
+    step 'new files' with_parts scripts/lint.sh
     ! has_failed || return
     long_step 'Clippy' quick clippy --workspace --all-targets --keep-going --quiet -- -D warnings || return
+    long_step 'Clippy on new files' with_parts scripts/lint.sh clippy || return
     # RUSTDOCFLAGS affects only rustdoc, so no dependency is recompiled.
     RUSTDOCFLAGS='-D warnings' long_step 'rustdoc' \
         quick doc --workspace --no-deps --document-private-items --keep-going --quiet
@@ -383,6 +395,7 @@ doctests() {
     # The server has no examples, and would be compiled once more.
     step 'doctests' quick test --workspace --exclude kvorum --doc --quiet
     step 'self-test of the advisory check' tests/advisories.sh
+    step 'self-test of the checks for new files' tests/lint.sh
     step 'self-test of the test scripts' tests/scripts.sh
     step 'self-test of the script library' tests/lib/self-test.sh
     step 'self-test of the release tests' tests/qualify.sh
@@ -484,6 +497,12 @@ archive() {
     step 'archive' with_parts tests/archive/run.sh "$BINARY"
 }
 
+upgrade() {
+    local old
+    old=$(scripts/build-commit.sh "$LAST_RELEASE") || return
+    long_step 'upgrade' with_parts packaging/upgrade.sh "$old" "$BINARY"
+}
+
 kubernetes() {
     SHOW_WARNINGS=1 step 'kubernetes' with_parts tests/kubernetes/run.sh "$BINARY"
 }
@@ -534,10 +553,13 @@ install_for() {
     if [[ $* =~ etcd|benchmark ]]; then required+=(libprotobuf-dev protobuf-compiler strace); fi
     if [[ $* == *packages* ]]; then required+=(adduser dpkg-dev iproute2 lintian man-db rpm systemd util-linux); fi
     if [[ $* == *packages* ]]; then required+=(tzdata); fi
-    if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
-    if [[ $* =~ etcd|console|openapi|examples ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
+    if [[ $* =~ console|upgrade ]] && ! command -v chromium >/dev/null; then required+=(chromium); fi
+    if [[ $* =~ etcd|console|upgrade|openapi|examples ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
+    if [[ $* == *upgrade* ]] && ! command -v git >/dev/null; then required+=(git); fi
+    if [[ $* =~ checks|doctests ]] && ! command -v npm >/dev/null; then required+=(nodejs npm); fi
+    if [[ $* =~ checks|doctests ]] && ! command -v git >/dev/null; then required+=(git); fi
     if [[ $* == *torture* ]] && ! command -v node >/dev/null; then required+=(nodejs); fi
-    if [[ $* =~ checks|compare|etcd|monitoring|archive|openapi|examples|packages|soak ]] &&
+    if [[ $* =~ checks|doctests|compare|etcd|monitoring|archive|openapi|examples|packages|soak ]] &&
         ! python3 -c 'import ensurepip, pip, venv' 2>/dev/null; then
         required+=(python3 python3-pip python3-venv)
     fi
@@ -546,13 +568,13 @@ install_for() {
 
 # The parts of `more`, in two lanes that take about as long.
 MORE_FIRST=(torture console openapi examples limits size docker systemd)
-MORE_SECOND=(etcd monitoring archive kubernetes helm packages kubelet random)
+MORE_SECOND=(etcd monitoring archive upgrade kubernetes helm packages kubelet random)
 
 more() {
-    install_for torture console etcd monitoring archive helm packages
+    install_for torture console etcd monitoring archive upgrade helm packages
     build_simulator_first_if_memory_is_short
     lane simulator
-    lane server_and_torture library_tests binary_tests test_tools && await_lanes
+    lane last_release server_and_torture library_tests binary_tests test_tools && await_lanes
     ! has_failed || return 0
     lane lower_priority fuzz-build
     lane "${MORE_FIRST[@]}"
@@ -686,6 +708,7 @@ case $PART in
     random) builds=(server library_tests binary_tests test_tools simulator) ;;
     cluster | limits | size | monitoring | archive | kubernetes | helm | openapi | console | packages) builds=(server) ;;
     docker | systemd | kubelet | soak | benchmark) builds=(server) ;;
+    upgrade) builds=(last_release server) ;;
     binary | smoke | integration) builds=(server binary_tests) ;;
     compare | etcd | examples) builds=(server test_tools) ;;
     other-etcds) if [[ -n ${OTHER_ETCDS-} ]]; then builds=(server test_tools); else builds=(); fi ;;
