@@ -668,6 +668,21 @@ fn tour_excerpts_match_the_code() {
     }
 }
 
+/// `cargo install --git` ignores the repository's configuration, so the manual's command must repeat it.
+#[test]
+fn install_command_has_the_flags_of_the_cargo_config() {
+    let config = fs::read_to_string(root().join(".cargo/config.toml")).unwrap();
+    let strings_of = |name: &str| {
+        let line = config.lines().find(|line| line.starts_with(name)).unwrap();
+        line.split('"').skip(1).step_by(2).collect::<Vec<_>>().join(" ")
+    };
+    let variables =
+        format!("RUSTFLAGS='{}' CXXFLAGS={} \\\n", strings_of("rustflags"), strings_of("CXXFLAGS_x86_64"));
+
+    let manual = fs::read_to_string(root().join("docs/getting-started/install.md")).unwrap();
+    assert!(manual.contains(&variables), "the manual's `cargo install --git` must start with {variables}");
+}
+
 #[test]
 fn long_lines_exempts_unwrappable_markdown() {
     let long = "word ".repeat(21);
