@@ -54,6 +54,9 @@ const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 /// The stream that does not wait behind other backlogged ones.
 const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
+/// The login, which etcd's Go client repeats before it opens or reopens a stream.
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+
 /// The gRPC probe, which may use the spare permits.
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 
@@ -361,13 +364,15 @@ impl Interceptor {
         if kind.method.is_some() && (self.shared.is_taking_over)() {
             return Err(self.takeover_rejection(kind.is_streaming));
         }
-        self.check_leader(kind.is_streaming, headers)
+        self.check_leader(kind, headers)
     }
 
     /// Rejects a unary request that requires a leader while there is none. Streams survive an election, and
-    /// are ended by their services.
-    fn check_leader(&self, is_streaming: bool, headers: &HeaderMap) -> Result<(), Status> {
-        if !is_streaming && requires_leader(headers) && !(self.shared.has_leader)() {
+    /// are ended by their services. A login waits for the election too: it inherits the header from its stream, which
+    /// the client would give up on "no leader".
+    fn check_leader(&self, kind: RequestKind, headers: &HeaderMap) -> Result<(), Status> {
+        let survives_election = kind.is_streaming || kind.name() == AUTHENTICATE;
+        if !survives_election && requires_leader(headers) && !(self.shared.has_leader)() {
             Err(no_leader())
         } else {
             Ok(())
@@ -829,12 +834,19 @@ mod tests {
     #[test]
     fn require_leader_rejects_unary_request_without_leader() {
         let require_leader = headers("hasleader", "true");
-        let error = interceptor(false).check_leader(false, &require_leader).unwrap_err();
+        let txn = RequestKind::of(TXN);
+        let error = interceptor(false).check_leader(txn, &require_leader).unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::Unavailable, "etcdserver: no leader"));
-        interceptor(true).check_leader(false, &require_leader).unwrap();
-        interceptor(false).check_leader(true, &require_leader).unwrap();
-        interceptor(false).check_leader(false, &headers("hasleader", "false")).unwrap();
-        interceptor(false).check_leader(false, &HeaderMap::new()).unwrap();
+        interceptor(true).check_leader(txn, &require_leader).unwrap();
+        interceptor(false).check_leader(RequestKind::of(LEASE_KEEP_ALIVE), &require_leader).unwrap();
+        interceptor(false).check_leader(txn, &headers("hasleader", "false")).unwrap();
+        interceptor(false).check_leader(txn, &HeaderMap::new()).unwrap();
+    }
+
+    #[test]
+    fn login_that_requires_a_leader_waits_for_the_election() {
+        let login = RequestKind::of("/etcdserverpb.Auth/Authenticate");
+        interceptor(false).check_leader(login, &headers("hasleader", "true")).unwrap();
     }
 
     #[test]
