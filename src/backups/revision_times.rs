@@ -318,6 +318,7 @@ fn decode(record: &[u8]) -> Option<Sample> {
 
     let ([time, revision, rest @ ..], []) = content.as_chunks::<8>() else { return None };
     let mark = Mark { time_ms: u64::from_le_bytes(*time), revision: i64::from_le_bytes(*revision) };
+    // A record of the earlier layout ends here.
     let [auth_version, current] = rest else { return Some(mark.into()) };
     Some(Sample {
         auth_version: u64::from_le_bytes(*auth_version),

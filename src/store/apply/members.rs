@@ -76,6 +76,7 @@ pub(super) fn change(
     let mut members = Members { membership, by_member };
 
     let result = match change {
+        MemberChange::Remove { id, term: MemberChange::ANY_TERM } => members.remove_pending(*id),
         // The leader that has checked this change is deposed, so its checks may no longer hold.
         MemberChange::Remove { term, .. } | MemberChange::SetIntent { term, .. } if *term != entry_term => {
             Ok(())

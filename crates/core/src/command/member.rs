@@ -165,11 +165,17 @@ impl Encode for MemberChange {
 }
 
 impl MemberChange {
+    /// The term of a removal in the earlier layout of format 1, which has none and applies in any. No leader has it.
+    pub const ANY_TERM: u64 = 0;
+
     /// Decodes the output of [`Encode::encode_to`].
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("member change")? {
             1 => Ok(Self::Add { id: r.u64("member")?, attributes: MemberAttributes::decode_from(r)?.into() }),
-            2 => Ok(Self::Remove { id: r.u64("member")?, term: r.u64("term")? }),
+            2 => Ok(Self::Remove {
+                id: r.u64("member")?,
+                term: if r.remaining() == 0 { Self::ANY_TERM } else { r.u64("term")? },
+            }),
             3 => Ok(Self::UpdateAddress {
                 expected: r.option("move", AddressUpdate::decode_from)?,
                 next: r.option("move", AddressUpdate::decode_from)?,
