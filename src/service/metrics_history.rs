@@ -252,6 +252,20 @@ mod tests {
         Sample { step, node, ready: write_us.is_some(), metrics }
     }
 
+    /// Samples that do not decode would be dropped silently during an upgrade.
+    #[test]
+    fn samples_of_first_release_are_decoded() {
+        let recorded = include_str!("../../tests/format_fixtures/0.1.0-samples.peer");
+        let [request, response] = ["samples-request ", "samples-response "]
+            .map(|kind| recorded.lines().find_map(|line| line.strip_prefix(kind)).unwrap());
+        assert_eq!(serde_json::from_str::<PeerStatusRequest>(request).unwrap().samples_after, Some(6));
+
+        let metrics =
+            StepMetrics { reads: 1.5, writes: 2.5, write_us: Some([3, 4]), log_sync_us: Some([5, 6]) };
+        let expected = [Sample { step: 7, node: 2, ready: true, metrics }];
+        assert_eq!(serde_json::from_str::<Samples>(response).unwrap().samples, expected);
+    }
+
     #[test]
     fn step_sums_rates_and_takes_highest_latency() {
         let history = MetricsHistory::default();
