@@ -55,7 +55,7 @@ impl Site {
             ("sudo -u kvorum ", ""),
             ("sudo ", ""),
             (" -o kvorum", ""),
-            ("apt-get install ./kvorum_0.2.0_amd64.deb", "systemctl restart kvorum"),
+            ("apt-get install ./kvorum_0.2.0-1_amd64.deb", "systemctl restart kvorum"),
             ("10.0.0.", "127.0.0."),
             (":21001", &format!(":{http}")),
             (":21002", &format!(":{peer}")),
