@@ -140,7 +140,7 @@ fn member_is_pending_until_a_node_joins_at_its_address() {
 
 #[test]
 fn removal_of_earlier_layout_applies_without_a_term() {
-    let mut replica = Replica::new(&[1]);
+    let replica = Replica::new(&[1]);
     replica.apply(add(4, "d")).unwrap();
     let written = [[1, 0, 0, 0, 15, 2].as_slice(), &4_u64.to_le_bytes()].concat();
     replica.machine.batch(&[Proposal::from_bytes(written.into())]);
