@@ -116,6 +116,27 @@ impl NodeContext {
         self.state_machine.has_member(self.id()) && !self.data.needs_force_new_cluster()
     }
 
+    /// Returns whether other hosts need a credential although authentication is off (I19).
+    pub(crate) fn is_closed(&self) -> bool {
+        self.config.is_closed_by_default() && self.state_machine.auth_store().was_never_enabled()
+    }
+
+    /// Returns whether this node has no way to authenticate peers on other hosts, and therefore rejects them all.
+    pub(crate) fn rejects_remote_peers(&self) -> bool {
+        // A node whose state is unreadable only seems to have no users, and checks the peer key that it has cached.
+        let checks_peer_key = || self.state_machine.has_no_state() && self.transport.fallback_key().is_some();
+        !self.config.security.authenticates_peers() && self.is_closed() && !checks_peer_key()
+    }
+
+    /// Explains why this node [rejects peers on other hosts](Self::rejects_remote_peers), with the remedy.
+    pub(crate) fn remote_peer_refusal(&self) -> String {
+        format!(
+            "node {} accepts no peer on another host without a credential: create a secure cluster with `kvorum setup`, \
+             start all nodes with the same --cluster-secret-file, or start them with --insecure to let anyone in",
+            self.id()
+        )
+    }
+
     /// Returns whether an initial root password is configured and this node has not yet applied the command
     /// that enables authentication.
     pub(crate) fn awaits_root(&self) -> bool {
@@ -387,6 +408,12 @@ impl NodeContext {
 pub(crate) fn url(uses_tls: bool, addr: &str) -> String {
     let scheme = if uses_tls { "https" } else { "http" };
     format!("{scheme}://{addr}")
+}
+
+/// Returns whether `addr` resolves, and only to loopback addresses.
+pub(crate) async fn is_loopback(addr: &str) -> bool {
+    let resolved = tokio::net::lookup_host(addr).await;
+    resolved.is_ok_and(|mut all| all.all(|addr| addr.ip().to_canonical().is_loopback()))
 }
 
 /// Returns `addr` with its port replaced by `port`.

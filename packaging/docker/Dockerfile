@@ -44,6 +44,7 @@ USER 10001:10001
 VOLUME /var/lib/kvorum
 WORKDIR /var/lib/kvorum
 # A node also needs either a directory from `kvorum setup`, or KVORUM_ID, KVORUM_ADVERTISE_ADDR and KVORUM_JOIN.
+# It refuses clients from outside the container that have no credential, unless its user opts out.
 ENV KVORUM_DATA_DIR=/var/lib/kvorum KVORUM_HTTP_ADDR=0.0.0.0:21001 KVORUM_GRPC_ADDR=0.0.0.0:2379
 EXPOSE 21001
 # Check liveness only: restarting a node does not restore quorum.

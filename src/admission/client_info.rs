@@ -25,6 +25,11 @@ pub struct Client {
 }
 
 impl Client {
+    /// Returns whether it connects from beyond loopback, and its handshake has not authenticated it.
+    pub fn is_stranger(&self) -> bool {
+        !self.has_certificate && self.addr.is_some_and(|addr| !addr.ip().to_canonical().is_loopback())
+    }
+
     /// Returns the fair-share key to use until the user is known.
     pub fn flow_key(&self) -> FlowKey {
         self.addr.map(|addr| FlowKey::from_addr(addr.ip())).unwrap_or_default()

@@ -261,7 +261,7 @@ fn service_status(error: &Error) -> StatusCode {
         | Error::RewriteTooLarge { .. }
         | Error::ResponseTooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
         Error::NotFound(_) | Error::LeaseNotFound { .. } | Error::KeyNotFound => StatusCode::NOT_FOUND,
-        Error::Unauthorized(_) => StatusCode::UNAUTHORIZED,
+        Error::Unauthorized(_) | Error::RemoteAccessDenied(_) => StatusCode::UNAUTHORIZED,
         Error::ReadOnly { .. } | Error::PermissionDenied(_) => StatusCode::FORBIDDEN,
         Error::Auth(error) => auth_status(*error),
         Error::ConditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
@@ -382,6 +382,7 @@ fn service_details(error: &Error) -> Value {
         | Error::DuplicateKey
         | Error::NotFound(_)
         | Error::Unauthorized(_)
+        | Error::RemoteAccessDenied(_)
         | Error::ReadOnly { .. }
         | Error::Auth(_)
         | Error::IdempotencyMismatch
@@ -451,6 +452,7 @@ mod tests {
             ),
             (Error::NotFound(text()), 404, "not_found", nothing()),
             (Error::Unauthorized(text()), 401, "invalid_cluster_secret", nothing()),
+            (Error::RemoteAccessDenied(text()), 401, "remote_access_denied", nothing()),
             (Error::ReadOnly { node: 1 }, 403, "read_only", nothing()),
             (
                 Error::ConditionFailed { mod_revision: 1, revision: 2 },

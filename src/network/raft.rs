@@ -106,6 +106,10 @@ impl PeerRequest for HttpPeerRequest<'_> {
         Connection::from_request(self.request).is_for_peers()
     }
 
+    fn is_stranger(&self) -> bool {
+        Connection::from_request(self.request).is_stranger()
+    }
+
     fn knows_secret(&self) -> bool {
         Connection::from_request(self.request).has_cluster_secret
     }

@@ -11,6 +11,7 @@
 //! `shutdown_timeout` bounds the whole sequence, and hitting it loses no more than a crash would.
 
 mod bootstrap;
+mod closed_check;
 pub mod etcd_hashes;
 mod file_system;
 mod listeners;
@@ -89,10 +90,11 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let connections = Connections::new(fd_budget(config)?);
     let data = Arc::new(open_data_dir(config)?);
     tracing::debug!(data_dir = %config.data_dir.display(), "start: locked the data directory");
+    let runtime = build_runtime("kvorum-raft", config.raft.raft_workers)?;
+    runtime.block_on(closed_check::check(config, &data))?;
     file_system::check(&data)?;
     let tls = NodeTls::load(config, data.root())?;
     tls.warn_if_unprotected(config.security.requires_secret());
-    let runtime = build_runtime("kvorum-raft", config.raft.raft_workers)?;
     let is_repaired = runtime.block_on(repair::repair_if_pending(config, &data, &tls))?;
 
     // Bind before Raft starts, because the replica advertises these addresses. Nothing is served yet.

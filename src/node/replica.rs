@@ -86,6 +86,16 @@ pub enum StartError {
         /// The minimum that the node needs.
         required: usize,
     },
+    /// The node would reject its peer at this address.
+    #[error(
+        "this node would reject its peer at {0}, because other hosts need a credential: create a secure cluster with `kvorum setup`, give all nodes the same --cluster-secret-file, or add --insecure (KVORUM_INSECURE=true) to let anyone in, as releases before 0.2.0 did. Its data is unchanged; see docs/how-to/security.md, \"Closed by default\""
+    )]
+    ClosedToPeers(String),
+    /// The node has served anyone on this address, and would now reject clients on other hosts.
+    #[error(
+        "this node has served anyone on {0}, but clients on other hosts now need a credential: add --insecure (KVORUM_INSECURE=true) to keep serving them, and remove it after `kvorum auth enable`, or pass --insecure=false to turn them away. `kvorum setup` creates a secure cluster. Its data is unchanged; see docs/how-to/security.md, \"Closed by default\""
+    )]
+    ClosedToClients(String),
     /// A lower layer rejected the configuration.
     #[error("invalid configuration: {0}")]
     Config(String),
@@ -415,8 +425,9 @@ async fn open_log(
         }
         Some(_) | None => BTreeMap::from([(data.node_id(), member(addr))]),
     };
-    let adopted =
-        if data.needs_force_new_cluster() { Some(adopt_state(data, members, engine)?) } else { None };
+    let has_initial_root = config.security.initial_root_password_hash.is_some();
+    let adopt = || adopt_state(data, members, has_initial_root, engine);
+    let adopted = if data.needs_force_new_cluster() { Some(adopt()?) } else { None };
 
     if !RocksLogStore::exists(&data.log())? {
         data.reset_after_log_loss()?;

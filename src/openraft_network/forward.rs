@@ -474,6 +474,7 @@ impl ManageError {
             Error::Unknown { reason } => Self::Unknown(reason),
             other @ (Error::TooLarge { .. }
             | Error::Unauthorized(_)
+            | Error::RemoteAccessDenied(_)
             | Error::ReadOnly { .. }
             | Error::Auth(_)
             | Error::PermissionDenied(_)

@@ -22,6 +22,7 @@ mod cluster;
 mod memory;
 mod quotas;
 mod read_index;
+mod strangers;
 mod writes;
 
 use std::fmt;
@@ -52,6 +53,7 @@ const MAX_READ_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A client's identity and request settings. Clones act for the same client.
 #[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct Caller {
     pub(super) service: Arc<Service>,
     /// Its fair-share key.
@@ -68,6 +70,8 @@ pub struct Caller {
     uses_tls: bool,
     /// Its source address, if it came over a network connection.
     client_addr: Option<SocketAddr>,
+    /// See [`Client::is_stranger`](crate::admission::client_info::Client::is_stranger).
+    is_stranger: bool,
     /// Whether it is restricted to reads, regardless of its user's permissions.
     read_only: bool,
     /// The client's own timeout, if it sent one.

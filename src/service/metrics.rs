@@ -39,6 +39,8 @@ pub struct EtcdMetrics {
 pub enum MetricsVisibility {
     /// All metrics, except those of prefixes that this principal may not read.
     Authenticated(Principal),
+    /// All metrics, except those of prefixes.
+    WithoutPrefixes,
     /// Only metrics that reveal no member addresses, configuration or prefixes. Key and revision counts are included
     /// only with etcd's flags.
     Public,

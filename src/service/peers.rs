@@ -61,6 +61,9 @@ pub trait PeerRequest {
     /// Returns whether peer traffic is allowed on this connection.
     fn is_for_peers(&self) -> bool;
 
+    /// Returns whether the sender is on another host, and the connection's handshake has not authenticated it.
+    fn is_stranger(&self) -> bool;
+
     /// Returns whether the connection's handshake proved knowledge of the cluster secret.
     fn knows_secret(&self) -> bool;
 
@@ -92,14 +95,18 @@ impl Service {
     /// Handles a request to one of [`PATHS`]. Returns the content type and the body.
     ///
     /// # Errors
-    /// [`Error::Unauthorized`] or [`Error::Conflict`] if the sender is not admitted, [`Error::Invalid`] if
-    /// the request is malformed, [`Error::Unavailable`] if Raft has stopped.
+    /// [`Error::Unauthorized`], [`Error::RemoteAccessDenied`] or [`Error::Conflict`] if the sender is not admitted,
+    /// [`Error::Invalid`] if the request is malformed, [`Error::Unavailable`] if Raft has stopped.
     pub async fn serve_peer(
         &self,
         inbound: &Inbound,
         path: &str,
         mut rpc: impl PeerRequest,
     ) -> Result<(&'static str, PeerResponse), Error> {
+        if rpc.is_stranger() && self.node.rejects_remote_peers() {
+            return Err(Error::RemoteAccessDenied(self.node.remote_peer_refusal()));
+        }
+
         if path == HANDSHAKE_PATH {
             // The handshake does not require the sender to belong to this node's cluster.
             inbound.check_handshake(headers(&rpc)?)?;

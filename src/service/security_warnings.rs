@@ -152,7 +152,13 @@ impl Service {
         if nodes.is_empty() {
             nodes.push((self.node.id(), &self.node.addrs.advertise));
         }
-        addrs.security_warnings(&self.node.config, self.auth_enabled(), &nodes)
+        let mut warnings = addrs.security_warnings(&self.node.config, self.auth_enabled(), &nodes);
+
+        // A closed node lets no unauthenticated client or peer in.
+        if self.node.is_closed() {
+            warnings.retain(|warning| warning.code == "tls_disabled");
+        }
+        warnings
     }
 }
 
@@ -268,7 +274,12 @@ mod tests {
 
     #[test]
     fn status_lists_current_security_warnings() {
-        let node = Node::start_single_voter(NOWHERE, |_| {});
+        let closed = Node::start_single_voter(NOWHERE, |_| {});
+        closed.replica.service.report_security_warnings(listening_on("10.0.0.1:1"));
+        let codes = closed.replica.service.status().security_warnings.into_iter().map(|warning| warning.code);
+        assert_eq!(codes.collect::<Vec<_>>(), ["tls_disabled"]);
+
+        let node = Node::start_single_voter(NOWHERE, |config| config.security.insecure = Some(true));
         node.replica.service.report_security_warnings(listening_on("10.0.0.1:1"));
         let current = node.replica.service.status().security_warnings;
         let codes: Vec<_> = current.iter().map(|warning| warning.code.as_str()).collect();

@@ -40,6 +40,23 @@ one_node() {
     docker rm --force kv
 }
 
+# A published port delivers even this machine's clients from the bridge.
+closed_by_default() {
+    follow install 'docker run -d' 's/-e KVORUM_INSECURE=true//; s/-v kv:/-v closed:/'
+    retry is_healthy kv
+    retry docker exec kv kvorum put greeting hello
+
+    [[ $(curl --silent 127.0.0.1:21001/v1/kv/greeting) == *remote_access_denied* ]]
+    not kvorum del greeting
+    not kvorum backup create refused.backup
+    [[ $(docker exec kv kvorum get greeting) == hello ]]
+
+    for path in health ready version metrics/prometheus console/; do
+        retry curl --silent --fail "127.0.0.1:21001/$path"
+    done
+    docker rm --force kv
+}
+
 local_cluster() {
     for image in kvorum "kvorum:$VERSION"; do
         docker run -d --name local --read-only "$image" local
@@ -87,6 +104,7 @@ restore_backup() {
 
 part 'Docker loads the release images' load_images
 part 'one node stops cleanly and keeps its data' one_node
+part 'node refuses a client from the bridge by default' closed_by_default
 part 'kvorum local runs in a container' local_cluster
 part "etcd images run with etcd's command line" etcd_images
 part 'Compose bootstraps a secured cluster' bootstrap

@@ -73,6 +73,8 @@ error_codes! {
     WrongPort = "wrong_port" [400, 409],
     /// The cluster secret is missing or wrong.
     InvalidClusterSecret = "invalid_cluster_secret" [401],
+    /// The request comes from another host without a credential, and authentication has never been enabled.
+    RemoteAccessDenied = "remote_access_denied" [401],
     /// The request has no credentials.
     Unauthenticated = "unauthenticated" [401],
     /// The token is invalid or has expired. Log in again.
@@ -273,6 +275,7 @@ impl ErrorCode {
             | Self::TooManyOperations
             | Self::WrongPort
             | Self::InvalidClusterSecret
+            | Self::RemoteAccessDenied
             | Self::Unauthenticated
             | Self::InvalidToken
             | Self::OldAuthRevision

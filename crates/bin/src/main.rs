@@ -379,6 +379,8 @@ fn run(config: &Config, etcd_dir: Option<EtcdDir>) -> ExitCode {
                 let is_misconfigured = matches!(
                     error,
                     StartError::DataDir(DataDirError::OtherNode { .. } | DataDirError::NotEmpty { .. })
+                        | StartError::ClosedToPeers(_)
+                        | StartError::ClosedToClients(_)
                 );
                 exit_immediately(if is_misconfigured && config.etcd.is_none() { USAGE } else { FAILED })
             }

@@ -31,7 +31,7 @@ Addresses are peer addresses: port 21002 for nodes from `kvorum setup`, and the 
 );
 const LIST_HELP: &str = help!("  kvorum member list\n  kvorum member list -o json");
 const ADD_HELP: &str = help!(
-    "  kvorum serve --id 4 --http-addr 10.0.0.4:21001 --data-dir /var/lib/kvorum   (on the new machine)
+    "  kvorum serve --config kvorum.toml   (on the new machine, with the cluster secret)
   kvorum member add 4 10.0.0.4:21001 --promote
 
 The command returns when the learner has caught up, or with --promote when it is a voter.

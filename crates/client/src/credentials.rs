@@ -2,9 +2,9 @@
 //!
 //! A client may have user credentials (a name and password, or a token) and the cluster secret. The secret is
 //! sent with management requests, and never with key requests. For status, user and role requests it replaces
-//! a missing user, but only if the cluster requires authentication: it is the operator's way back in. For a
-//! user or role change it replaces any user if the node requires the secret, as it does before authentication
-//! is enabled.
+//! a missing user, but only if the cluster requires authentication: it is the operator's way back in. It
+//! replaces any user if the node requires the secret before authentication is enabled: for a user or role change,
+//! and for any of those requests from another host.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -60,7 +60,9 @@ impl Credentials {
         is_write: bool,
         error: &Error,
     ) -> Option<&HeaderValue> {
-        if scope == AuthScope::Admin && is_write && error.code() == ErrorCode::InvalidClusterSecret {
+        let needs_secret = error.code() == ErrorCode::RemoteAccessDenied
+            || (is_write && error.code() == ErrorCode::InvalidClusterSecret);
+        if scope == AuthScope::Admin && needs_secret {
             return self.secret.as_ref();
         }
         let (_, fallback) = self.for_scope(scope);

@@ -116,6 +116,7 @@ pub(crate) fn parse(body: &[u8], own_code: Option<&str>, is_write: bool) -> Opti
         None if own_code == Some(ErrorCode::InvalidClusterSecret) => {
             (401, ErrorCode::InvalidClusterSecret, text)
         }
+        None if own_code == Some(ErrorCode::RemoteAccessDenied) => (401, ErrorCode::RemoteAccessDenied, text),
         None if CLIENT_ERROR_CODES.contains(&code) => (400, ErrorCode::InvalidRequest, text),
         None if matches!(own_code, Some(ErrorCode::Overloaded | ErrorCode::Throttled)) => {
             (429, ErrorCode::Overloaded, text)

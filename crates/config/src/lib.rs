@@ -242,6 +242,12 @@ impl Config {
         Some(format!("{key:016x}"))
     }
 
+    /// Returns whether other hosts need a credential even before authentication has been enabled. With etcd's flags,
+    /// a listen URL beyond loopback is the operator's explicit choice.
+    pub fn is_closed_by_default(&self) -> bool {
+        self.etcd.is_none() && self.security.insecure != Some(true)
+    }
+
     /// Returns whether any of the node's peer listeners uses TLS.
     pub fn serves_peers_over_tls(&self) -> bool {
         self.security.tls.peers.is_enabled()

@@ -146,8 +146,13 @@ options! {
     #[arg(env = "KVORUM_CLUSTER_SECRET_OPTIONAL", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
     cluster_secret_optional: bool = Some(false);
 
-    /// Bcrypt hash of root's initial password. The node enables authentication with it in any cluster that
-    /// has not had it enabled since it was created, restored or recovered, and serves no unauthenticated client
+    /// Serve clients and peers on other hosts that have no credentials, until authentication is enabled. Anyone who
+    /// can reach the node then controls the cluster (default: only loopback needs no credentials)
+    #[arg(env = "KVORUM_INSECURE", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
+    insecure: bool = None;
+
+    /// Bcrypt hash of root's initial password. The node enables authentication with it in a cluster that has
+    /// never had it enabled, or that the node has restored or recovered, and serves no unauthenticated client
     /// until then. Requires a cluster secret
     #[arg(env = "KVORUM_INITIAL_ROOT_PASSWORD_HASH", value_name = "HASH", hide_env_values = true, help_heading = NODE)]
     initial_root_password_hash: Secret = None;

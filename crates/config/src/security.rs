@@ -17,6 +17,9 @@ pub struct SecurityConfig {
     pub cluster_secret: Option<Secret>,
     /// Whether peers without a secret are accepted too.
     pub cluster_secret_optional: bool,
+    /// Whether other hosts are served without credentials; `None` if the operator has not said. See
+    /// [`Config::is_closed_by_default`](crate::Config::is_closed_by_default).
+    pub insecure: Option<bool>,
     /// The bcrypt hash of the initial `root` password, if the cluster is to start with authentication
     /// enabled.
     pub initial_root_password_hash: Option<Secret>,
@@ -46,6 +49,7 @@ impl SecurityConfig {
         let security = Self {
             cluster_secret,
             cluster_secret_optional,
+            insecure: options.insecure,
             initial_root_password_hash: options
                 .initial_root_password_hash
                 .clone()

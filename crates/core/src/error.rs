@@ -232,6 +232,9 @@ pub enum Error {
     /// Credentials are missing or wrong.
     #[error("{0}")]
     Unauthorized(String),
+    /// The node is closed to other hosts that have no credential. Not executed.
+    #[error("{0}")]
+    RemoteAccessDenied(String),
     /// The console is read-only on this node. Not executed.
     #[error("the console of node {node} is read-only; start the node with `--console full` to allow writes")]
     ReadOnly {
@@ -521,6 +524,7 @@ impl Error {
             Self::TooLarge { .. } => ErrorCode::TooLarge,
             Self::NotFound(_) => ErrorCode::NotFound,
             Self::Unauthorized(_) => ErrorCode::InvalidClusterSecret,
+            Self::RemoteAccessDenied(_) => ErrorCode::RemoteAccessDenied,
             Self::ReadOnly { .. } => ErrorCode::ReadOnly,
             Self::Auth(error) => error.code(),
             Self::PermissionDenied(_) => AuthError::Denied.code(),

@@ -14,9 +14,10 @@ use crate::compression::CompressionFormat;
 use crate::cursor::{Database, Record, Root};
 use crate::page::{MAX_PAGE_SIZE, META_BYTES, MIN_PAGE_SIZE, Meta};
 use crate::record::{
-    ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, Alarm, Auth, CLUSTER_BUCKET, CLUSTER_VERSION,
-    CONSISTENT_INDEX, Event, FINISHED_COMPACTION, KEY_BUCKET, KeyValue, LEASE_BUCKET, Lease, MEMBERS_BUCKET,
-    META_BUCKET, Member, ROLES_BUCKET, Revision, SCHEDULED_COMPACTION, STORAGE_VERSION, TERM, USERS_BUCKET,
+    ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, AUTH_WAS_DISABLED, Alarm, Auth, CLUSTER_BUCKET,
+    CLUSTER_VERSION, CONSISTENT_INDEX, Event, FINISHED_COMPACTION, KEY_BUCKET, KeyValue, LEASE_BUCKET, Lease,
+    MEMBERS_BUCKET, META_BUCKET, Member, ROLES_BUCKET, Revision, SCHEDULED_COMPACTION, STORAGE_VERSION, TERM,
+    USERS_BUCKET,
 };
 use crate::writer::sha256_of;
 
@@ -203,15 +204,17 @@ impl Reader {
     /// `Corrupt`, `Undecodable` or `Io`.
     pub fn auth(&self) -> Result<Auth, ReadError> {
         let mut revision = 0;
+        let mut was_disabled = false;
         for record in self.decoded(AUTH_BUCKET, |record| Ok(record.clone())) {
             let record = record?;
             if record.key == AUTH_REVISION.as_bytes() {
                 revision = number(&record)?;
             }
+            was_disabled |= record.key == AUTH_WAS_DISABLED.as_bytes();
         }
         let users = self.decoded(USERS_BUCKET, |record| decode("user", record)).collect::<Result<_, _>>()?;
         let roles = self.decoded(ROLES_BUCKET, |record| decode("role", record)).collect::<Result<_, _>>()?;
-        Ok(Auth { enabled: self.info.auth_enabled, revision, users, roles })
+        Ok(Auth { enabled: self.info.auth_enabled, was_disabled, revision, users, roles })
     }
 
     /// Returns the active alarms.

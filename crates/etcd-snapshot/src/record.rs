@@ -36,6 +36,8 @@ pub(crate) const STORAGE_VERSION: &str = "storageVersion";
 pub(crate) const TERM: &str = "term";
 pub(crate) const CLUSTER_VERSION: &str = "clusterVersion";
 pub(crate) const AUTH_ENABLED: &str = "authEnabled";
+/// Kvorum's own record, which etcd ignores.
+pub(crate) const AUTH_WAS_DISABLED: &str = "kvorumAuthWasDisabled";
 pub(crate) const AUTH_REVISION: &str = "authRevision";
 
 /// Suffix of a tombstone's key.
@@ -160,6 +162,8 @@ impl Alarm {
 pub struct Auth {
     /// Whether authentication is enabled.
     pub enabled: bool,
+    /// Whether it is off because an operator has disabled it. Only Kvorum's snapshots say so.
+    pub was_disabled: bool,
     /// The auth revision, which counts changes from 1; 0 if there has been none.
     pub revision: u64,
     /// The users, in any order.
@@ -171,7 +175,7 @@ pub struct Auth {
 impl std::fmt::Debug for Auth {
     /// Omits password hashes.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { enabled, revision, users, roles } = self;
+        let Self { enabled, revision, users, roles, .. } = self;
         let names: Vec<_> = users.iter().map(|user| String::from_utf8_lossy(&user.name)).collect();
         write!(f, "Auth {{ enabled: {enabled}, revision: {revision}, users: {names:?}, roles: {roles:?} }}")
     }

@@ -178,6 +178,7 @@ fn users_roles_and_alarms_round_trip() {
     ];
     let auth = Auth {
         enabled: true,
+        was_disabled: false,
         revision: 9,
         users: vec![user("bob", "", &["r", "s"], true), user("root", "$2a$04$hash", &["root"], false)],
         roles: vec![Role { name: text("r"), permissions }, Role { name: text("s"), permissions: Vec::new() }],

@@ -18,10 +18,10 @@ use ring::digest::{Context, SHA256};
 use crate::chunks::{Chunk, Chunker};
 use crate::page::{BUCKET_FLAG, FREELIST, Header, Meta, PAGE_SIZE};
 use crate::record::{
-    ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, Alarm, Auth, BUCKETS, CLUSTER_BUCKET,
-    CLUSTER_VERSION, CONF_STATE, CONSISTENT_INDEX, ConfState, Event, FINISHED_COMPACTION, KEY_BUCKET,
-    LEASE_BUCKET, Lease, MEMBERS_BUCKET, META_BUCKET, Member, ROLES_BUCKET, Revision, SCHEDULED_COMPACTION,
-    TERM, USERS_BUCKET,
+    ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, AUTH_WAS_DISABLED, Alarm, Auth, BUCKETS,
+    CLUSTER_BUCKET, CLUSTER_VERSION, CONF_STATE, CONSISTENT_INDEX, ConfState, Event, FINISHED_COMPACTION,
+    KEY_BUCKET, LEASE_BUCKET, Lease, MEMBERS_BUCKET, META_BUCKET, Member, ROLES_BUCKET, Revision,
+    SCHEDULED_COMPACTION, TERM, USERS_BUCKET,
 };
 use crate::tree::{Pages, Tree};
 
@@ -402,10 +402,16 @@ fn bucket_records(bucket: &str, info: &SnapshotInfo, auth: &Auth, alarms: &[Alar
         }
         // An alarm is stored entirely in its key.
         ALARM_BUCKET => alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect(),
-        AUTH_BUCKET if auth.revision > 0 => vec![
-            (AUTH_ENABLED.into(), vec![u8::from(auth.enabled)]),
-            (AUTH_REVISION.into(), auth.revision.to_be_bytes().into()),
-        ],
+        AUTH_BUCKET if auth.revision > 0 => {
+            let mut records = vec![
+                (AUTH_ENABLED.into(), vec![u8::from(auth.enabled)]),
+                (AUTH_REVISION.into(), auth.revision.to_be_bytes().into()),
+            ];
+            if auth.was_disabled {
+                records.push((AUTH_WAS_DISABLED.into(), vec![1]));
+            }
+            records
+        }
         USERS_BUCKET => auth.users.iter().map(|user| (user.name.to_vec(), user.encode_to_vec())).collect(),
         ROLES_BUCKET => auth.roles.iter().map(|role| (role.name.to_vec(), role.encode_to_vec())).collect(),
         _ => Vec::new(),

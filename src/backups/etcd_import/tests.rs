@@ -348,6 +348,7 @@ fn users_are_imported_with_fresh_peer_key() {
     let role = |name: &'static str| etcd::Role { name: name.into(), permissions: vec![permission.clone()] };
     let auth = etcd::Auth {
         enabled: true,
+        was_disabled: false,
         revision: 7,
         users: vec![user("root", ROOT), user("bob", "r")],
         roles: vec![role("r"), role(MONITORING)],

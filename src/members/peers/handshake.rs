@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Peers;
 use crate::LogId;
+use crate::context::is_loopback;
 use crate::deadline::millis;
 use crate::openraft_network::transport::{ANY_NODE, HANDSHAKE_PATH, HANDSHAKE_TIMEOUT, PeerError, Purpose};
 use crate::openraft_network::{JoinError, Transport, peer_key};
@@ -315,6 +316,14 @@ impl Peers {
         cluster_id: ClusterId,
         log_end: Option<LogPosition>,
     ) -> Result<(), Error> {
+        // It would follow this node, but could never forward a request to it or get its vote.
+        if self.node.rejects_remote_peers() && !is_loopback(addr).await {
+            return Err(Error::Conflict {
+                code: ErrorCode::WrongNode,
+                message: self.node.remote_peer_refusal(),
+            });
+        }
+
         let id = peer.node_id;
         let cluster_id = cluster_id.to_string();
         let grant = JoinGrant { cluster_id, log_end, incarnation: peer.incarnation.clone() };

@@ -85,6 +85,11 @@ impl Connection {
         }
     }
 
+    /// See [`Client::is_stranger`].
+    pub(in crate::network) fn is_stranger(&self) -> bool {
+        self.client.is_stranger()
+    }
+
     /// Returns whether client requests are allowed on this connection.
     pub(in crate::network) fn is_for_clients(&self) -> bool {
         self.is_for_clients

@@ -3,8 +3,8 @@
 //!
 //! A new cluster has no users, and creating one takes a leader and four log entries. Until this node has
 //! applied them, it serves only clients that present the cluster secret, so it is never unsecured. The option
-//! has no effect once authentication has been enabled, even if it was disabled later, unless the
-//! cluster has since been restored or recovered.
+//! has no effect once authentication has been enabled, even if it was disabled later, unless this
+//! node has since restored or recovered the cluster.
 
 use std::sync::Weak;
 use std::time::Duration;

@@ -111,6 +111,7 @@ impl Service {
         let secrets = self.node.config.security.secrets().chain(operator_token);
         let signed = self.authenticator.jwt.as_ref();
         let Client { addr, uses_tls, is_read_only: read_only, .. } = credentials.client;
+        let is_stranger = credentials.client.is_stranger();
         let flow_key = credentials.client.flow_key().into();
         let presented = PresentedCredentials::new(credentials, secrets, signed);
         Caller {
@@ -122,6 +123,7 @@ impl Service {
             preauth: None,
             uses_tls,
             client_addr: addr,
+            is_stranger,
             read_only,
             client_timeout: None,
             is_exempt: false,
@@ -176,7 +178,7 @@ impl Caller {
         Self { tracked, ..self }
     }
 
-    /// Rejects an unauthenticated client if authentication is enabled, before anything is read or reserved
+    /// Rejects an unauthenticated client that needs credentials, before anything is read or reserved
     /// for it. From then on, the request is charged to its user.
     ///
     /// # Errors
@@ -185,6 +187,7 @@ impl Caller {
     pub async fn ensure_authenticated(&self) -> Result<(), Error> {
         let state_machine = &self.service.node.state_machine;
         self.await_root(self.deadline()).await?;
+        self.reject_stranger(self.deadline()).await?;
         if !state_machine.auth_store().is_enabled() {
             return Ok(());
         }

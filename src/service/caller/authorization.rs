@@ -50,6 +50,10 @@ impl Caller {
         request: Request<'_>,
     ) -> Result<Principal, Error> {
         self.await_root(deadline).await?;
+        if !matches!(request, Request::AuthStatus) {
+            self.reject_stranger(deadline).await?;
+        }
+
         loop {
             // Sample before authenticating, which is a no-op while authentication is disabled.
             let was_on = self.service.node.state_machine.auth_store().is_enabled();

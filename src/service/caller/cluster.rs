@@ -304,6 +304,12 @@ impl Caller {
         /// How long to wait for the leader if this node does not know the credentials. A node without a leader must
         /// serve its public metrics before the scraper gives up.
         const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+        // There are no users yet, so a scraper on another host has no credentials.
+        if self.is_shut_out() && !self.service.node.awaits_root() {
+            return MetricsVisibility::WithoutPrefixes;
+        }
+
         let caller = self.clone().with_timeout(CATCH_UP_TIMEOUT);
         let authorized = caller.authorize(Request::ClusterInfo).await;
         authorized.map_or(MetricsVisibility::Public, MetricsVisibility::Authenticated)

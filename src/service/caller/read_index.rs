@@ -38,7 +38,7 @@ impl Caller {
         match self.principal(&auth_store) {
             Ok(Principal::User { name, at }) => auth_store.is_login_valid(&name, at),
             Ok(Principal::Operator) => true,
-            Ok(Principal::Anonymous) | Err(_) => !auth_store.is_enabled(),
+            Ok(Principal::Anonymous) | Err(_) => !auth_store.is_enabled() && !self.is_shut_out(),
         }
     }
 }

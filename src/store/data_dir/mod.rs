@@ -10,6 +10,7 @@
 //! DATA/BALLAST.flush     optional: reserved space, released to flush a large write buffer
 //! DATA/secret            the cluster secret, if an operator has put it here
 //! DATA/operator-token    grants all permissions on this node until it restarts
+//! DATA/closed-by-default present unless the node may have clients that rely on being served without credentials
 //! DATA/membership.json   cached membership, for startup without a readable state
 //! DATA/peer-urls.json    cached peer URLs, likewise
 //! DATA/state-unverified  present while the state is an unverified copy from a peer

@@ -65,11 +65,14 @@ pub struct ReplacedCluster {
 /// Rewrites the state in `data` for a cluster whose voters are `members`, including this node, and removes
 /// the former log. Returns the log id after which the new log starts. Durable on return, and idempotent.
 ///
+/// An earlier `auth disable` stays in effect, unless the node `has_initial_root`, a password to enable authentication with.
+///
 /// # Errors
 /// [`DataDirError::RestoredStateMissing`] if there is no state, [`DataDirError::Storage`] if storage fails.
 pub fn adopt_state(
     data: &DataDir,
     members: BTreeMap<NodeId, Member>,
+    has_initial_root: bool,
     options: &EngineOptions,
 ) -> Result<LogId, DataDirError> {
     if generation::current(&data.state())?.is_none() {
@@ -93,8 +96,7 @@ pub fn adopt_state(
 
     // Otherwise the former cluster's unstarted members would be admitted to the new one.
     apply::clear_member_attributes(&mut session);
-    // Otherwise a node with `initial_root_password_hash` would start with authentication disabled.
-    if let Some(auth_store) = apply::load_auth_store(store)?.as_never_enabled() {
+    if has_initial_root && let Some(auth_store) = apply::load_auth_store(store)?.as_never_enabled() {
         apply::save_auth_store(&mut session, &auth_store).expect("it has the size of the stored one");
     }
 

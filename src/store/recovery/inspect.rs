@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kvorum_core::NodeId;
+use kvorum_core::auth::AuthStore;
 use kvorum_core::error::StorageError;
 use kvorum_core::memory_budget::MemoryBudget;
 use kvorum_mvcc::{EngineOptions, OLDEST_REVISION, Store};
@@ -317,9 +318,17 @@ pub(in crate::store) fn read_state(dir: &Path) -> Result<u64, StorageError> {
 
 /// Returns whether the state in `data` is readable enough to show that authentication is disabled.
 pub fn is_auth_disabled(data: &DataDir) -> bool {
-    let Ok(Some(number)) = generation::current(&data.state()) else { return false };
-    let store = Store::open_read_only(&generation::dir(&data.state(), number), &INSPECT_OPTIONS);
-    store.and_then(|store| load_auth_store(&store)).is_ok_and(|auth_store| !auth_store.is_enabled())
+    let has_state = generation::current(&data.state()).is_ok_and(|number| number.is_some());
+    has_state && stored_auth_store(data).is_ok_and(|auth_store| !auth_store.is_enabled())
+}
+
+/// Reads the users and roles in `data` without changing a file. A directory without a state has none.
+///
+/// # Errors
+/// [`StorageError`] if the state is corrupt or unreadable.
+pub fn stored_auth_store(data: &DataDir) -> Result<AuthStore, StorageError> {
+    let Some(number) = generation::current(&data.state())? else { return Ok(AuthStore::default()) };
+    load_auth_store(&Store::open_read_only(&generation::dir(&data.state(), number), &INSPECT_OPTIONS)?)
 }
 
 /// Reads the whole log in `data`, and returns its extent.

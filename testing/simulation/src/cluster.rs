@@ -410,6 +410,8 @@ fn fatal(scope: &Scope) -> FatalHook {
 
 fn config(plan: &Plan, root: &Path, id: NodeId) -> Config {
     let mut config = Config::with_defaults(id, root.join(id.to_string()));
+    // The simulated hosts have no real addresses to resolve.
+    config.security.insecure = Some(true);
     // The faults fill disks to fixed levels.
     config.storage.disk_reserve_bytes = Some(2 << 30);
     if let Some(priority) = plan.priorities.get(id as usize - 1) {

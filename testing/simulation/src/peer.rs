@@ -73,6 +73,10 @@ impl PeerRequest for SimulatedRequest<'_> {
         true
     }
 
+    fn is_stranger(&self) -> bool {
+        false
+    }
+
     fn knows_secret(&self) -> bool {
         self.has_secret
     }

@@ -324,6 +324,7 @@ fn recovered_node_leads_new_cluster_despite_interruptions() {
     let end = adopt_state(
         &data_dir,
         [(data_dir.node_id(), Member { addr: "elsewhere:1".to_owned() })].into(),
+        false,
         &ENGINE_OPTIONS,
     )
     .unwrap();

@@ -373,6 +373,7 @@ fn write_auth_snapshot(path: &Path) {
     let role = |name: &'static str| Role { name: name.into(), permissions: permissions.clone() };
     let auth = Auth {
         enabled: true,
+        was_disabled: false,
         revision: 5,
         users: vec![user("root", "hash", "root", false), user("bob", "", "r", true)],
         roles: vec![role("r"), role("kvorum:monitoring")],

@@ -207,7 +207,15 @@ mod tests {
         }
         writer.lease(&Lease { id: 7, ttl: 60, remaining_ttl: 0 }).unwrap();
         let user = User { name: "bob".into(), password: "hash".into(), roles: Vec::new(), options: None };
-        writer.auth(Auth { enabled: true, revision: 4, users: vec![user], roles: Vec::new() }).unwrap();
+        writer
+            .auth(Auth {
+                enabled: true,
+                was_disabled: false,
+                revision: 4,
+                users: vec![user],
+                roles: Vec::new(),
+            })
+            .unwrap();
         writer.finish().unwrap();
     }
 

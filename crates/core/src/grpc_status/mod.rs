@@ -25,7 +25,7 @@ pub fn from_error(error: &Error) -> Status {
         Error::StaleStamp => return kvorum_status(Code::Aborted, error),
         Error::TooLarge { .. } => return request_too_large(),
         Error::NotFound(_) => return kvorum_status(Code::NotFound, error),
-        Error::Unauthorized(_) | Error::ReadOnly { .. } => {
+        Error::Unauthorized(_) | Error::RemoteAccessDenied(_) | Error::ReadOnly { .. } => {
             return kvorum_status(Code::PermissionDenied, error);
         }
         Error::Auth(auth_error) => return from_auth_error(*auth_error, error),

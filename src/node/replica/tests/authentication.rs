@@ -369,6 +369,7 @@ fn peers_are_authenticated_by_required_secret_or_ca() {
 #[test]
 fn remote_user_management_needs_secret_while_auth_is_off() {
     let node = Node::start_single_voter(NOWHERE, |config| {
+        config.security.insecure = Some(true);
         config.security.bcrypt_cost = 4;
         config.security.cluster_secret = Some(SECRET.to_owned().into());
     });
@@ -408,8 +409,8 @@ fn remote_user_management_needs_secret_while_auth_is_off() {
         }
         put(&node, &caller, "k").unwrap();
     }
-    // Without a secret, any client may manage users, as in etcd.
-    let unsecured = single_voter();
+    // Without a secret, any client of an open node may manage users, as in etcd.
+    let unsecured = Node::start_single_voter(NOWHERE, |config| config.security.insecure = Some(true));
     unsecured.run(at(&unsecured, "10.0.0.1:1", None).add_user(ROOT.to_owned(), None)).unwrap();
 }
 

@@ -51,7 +51,10 @@ fn write(node: &Node, caller: &Caller, count: usize) -> Vec<JoinHandle<Result<Ou
 
 #[test]
 fn fair_share_sheds_only_the_greedy_client() {
-    let node = Node::start_single_voter(NOWHERE, |config| config.limits.max_inflight_requests = 300);
+    let node = Node::start_single_voter(NOWHERE, |config| {
+        config.security.insecure = Some(true);
+        config.limits.max_inflight_requests = 300;
+    });
     let waiting = || node.replica.service.etcd_metrics().pending_writes;
     let resume = pause_writes(&node);
     let greedy = write(&node, &from(&node, 1), 400);
@@ -89,7 +92,10 @@ fn rate_limit_applies_per_caller_and_request_class() {
         per_second: Some(1),
         bytes_per_second: None,
     };
-    let node = Node::start_single_voter(NOWHERE, |config| config.limits.rates = vec![writes]);
+    let node = Node::start_single_voter(NOWHERE, |config| {
+        config.security.insecure = Some(true);
+        config.limits.rates = vec![writes];
+    });
     let write = |caller: &Caller| node.run(caller.write(Command::put("k", "v")));
     for caller in [from(&node, 1), from(&node, 2)] {
         write(&caller).unwrap();

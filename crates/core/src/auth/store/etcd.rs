@@ -38,10 +38,11 @@ impl AuthStore {
             roles.push(etcd::Role { name, permissions: Vec::new() });
         }
 
-        if users.is_empty() && roles.is_empty() && !self.is_enabled() {
+        if users.is_empty() && roles.is_empty() && self.was_never_enabled() {
             return etcd::Auth::default();
         }
-        etcd::Auth { enabled: self.is_enabled(), revision: self.revision(), users, roles }
+        let was_disabled = !self.enabled && !self.was_never_enabled();
+        etcd::Auth { enabled: self.enabled, was_disabled, revision: self.revision(), users, roles }
     }
 
     /// Converts etcd's users and roles for a new cluster with the given `peer_key`. Also returns the number
@@ -93,8 +94,9 @@ impl AuthStore {
         }
 
         let enabled = auth.enabled;
+        let min_login_revision = if auth.was_disabled { revision } else { 0 };
         let all =
-            Self { enabled, revision, min_login_revision: 0, peer_key, users, roles, hash: OnceLock::new() };
+            Self { enabled, revision, min_login_revision, peer_key, users, roles, hash: OnceLock::new() };
         Ok((all, skipped))
     }
 }
@@ -174,6 +176,16 @@ mod tests {
     }
 
     #[test]
+    fn auth_disable_survives_etcd_format() {
+        let disabled = rules().with_change(&AuthChange::Disable).unwrap().unwrap();
+        let never_enabled = disabled.as_never_enabled().unwrap();
+        for before in [disabled, never_enabled] {
+            let (after, _) = AuthStore::from_etcd(before.to_etcd(), text("key")).unwrap();
+            assert_eq!((after.is_enabled(), after.was_never_enabled()), (false, before.was_never_enabled()));
+        }
+    }
+
+    #[test]
     fn etcd_without_users_imports_as_default_store() {
         for revision in [0, 1] {
             let auth = etcd::Auth { revision, ..etcd::Auth::default() };
@@ -200,6 +212,7 @@ mod tests {
         ];
         let auth = etcd::Auth {
             enabled: true,
+            was_disabled: false,
             revision: 0,
             users: vec![user],
             roles: vec![role("r", permissions), role(MONITORING, vec![valid])],
