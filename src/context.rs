@@ -12,12 +12,12 @@ use std::time::Duration;
 use kvorum_api::ErrorCode;
 use kvorum_config::{Config, Limits};
 use kvorum_core::NodeId;
-use kvorum_core::auth::Principal;
+use kvorum_core::auth::{AuthStore, Principal, ROOT};
 use kvorum_core::command::{Alarm, AlarmKind, Command, Rejection};
 use kvorum_core::error::Error;
 use kvorum_core::keyspace::KeyRange;
 use kvorum_core::memory_budget::FlowKey;
-use kvorum_mvcc::{ReadError, ScanBudget, Store};
+use kvorum_mvcc::{OLDEST_REVISION, ReadError, ScanBudget, Store};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 
@@ -51,6 +51,17 @@ impl Addrs {
     pub(crate) fn advertised_grpc(&self) -> Option<String> {
         self.grpc.map(|bound| with_port(&self.advertise, bound.port()))
     }
+}
+
+/// Returns whether the only changes to `auth_store`, if any, were to add `root` with a password and to grant it its
+/// role. Unlike a test of the users that remain, it never becomes true again, and so cannot lock a running cluster.
+fn has_only_created_root(auth_store: &AuthStore) -> bool {
+    let changes = match auth_store.user(ROOT) {
+        Err(_) => 0,
+        Ok(root) if !root.has_password() => return false,
+        Ok(root) => 1 + u64::from(root.is_root()),
+    };
+    auth_store.revision() <= AuthStore::default().revision() + changes
 }
 
 /// This node's components.
@@ -137,11 +148,30 @@ impl NodeContext {
         )
     }
 
-    /// Returns whether an initial root password is configured and this node has not yet applied the command
-    /// that enables authentication.
+    /// Returns Bitnami's root password, which only an empty cluster gets. `initial_root_password_hash` overrides it.
+    pub(crate) fn empty_cluster_password(&self) -> Option<&str> {
+        let password = self.config.etcd.as_ref()?.root_password.as_ref()?;
+        self.config.security.initial_root_password_hash.is_none().then(|| password.expose())
+    }
+
+    /// Returns whether an initial root password applies to this cluster and this node has not yet applied the
+    /// command that enables authentication.
     pub(crate) fn awaits_root(&self) -> bool {
-        self.config.security.initial_root_password_hash.is_some()
-            && self.state_machine.auth_store().was_never_enabled()
+        self.awaits_root_at(&self.state_machine.auth_store())
+    }
+
+    /// Like [`Self::awaits_root`], as of an `auth_store` that may have been replaced since.
+    pub(crate) fn awaits_root_at(&self, auth_store: &AuthStore) -> bool {
+        if !auth_store.was_never_enabled() {
+            return false;
+        }
+        if self.empty_cluster_password().is_none() {
+            return self.config.security.initial_root_password_hash.is_some();
+        }
+
+        // Keys that were written after authentication was enabled are no reason to serve by the older auth store.
+        let is_empty = self.revision() <= OLDEST_REVISION || self.state_machine.auth_store().is_enabled();
+        is_empty && has_only_created_root(auth_store)
     }
 
     /// Returns whether this node has any Raft log or state, as every member does. Restored state counts only

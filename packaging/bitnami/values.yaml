@@ -3,7 +3,7 @@
 #
 # - NEVER RUN `helm rollback` once a pod has logged `locked etcd out`, and never upgrade with --atomic or
 #   --rollback-on-failure. Bitnami's entry script DELETES A MEMBER'S DATA when etcd fails to start.
-# - A NEW INSTALLATION HAS NO AUTHENTICATION, whatever `auth.rbac` says: that script created the root user.
+# - The root password of `auth.rbac` applies only to a new installation. A takeover keeps etcd's users.
 # - Turn off the cron jobs first (`disasterRecovery`, `defrag`). Scaling needs `etcdctl member`.
 
 # Name your copy of Kvorum's `etcd` image. A digest would override the tag.

@@ -1,5 +1,7 @@
 //! Tests nodes started with etcd's flags: each with the same `--initial-cluster`, in any order.
 
+mod root_password;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt as _;
@@ -38,6 +40,8 @@ struct Member {
     listen_url: Option<String>,
     /// The client address.
     client_addr: String,
+    /// Additional environment variables.
+    variables: Vec<(&'static str, String)>,
     http: Http,
     process: Option<Child>,
 }
@@ -53,6 +57,7 @@ impl Member {
             peer_url,
             listen_url: None,
             client_addr: free_addr(),
+            variables: Vec::new(),
             http: Http::new(),
             process: None,
         }
@@ -91,6 +96,7 @@ impl Member {
         command.arg("--data-dir").arg(self.data()).args(flags);
         let log = File::options().create(true).append(true).open(self.log()).unwrap();
         command.env_clear().envs(node_environment()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command.envs(self.variables.clone());
         self.process = Some(command.kill_on_drop(true).spawn().unwrap());
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::TlsIdentity;
+use super::{Secret, TlsIdentity};
 use kvorum_core::NodeId;
 use kvorum_core::command::MemberAttributes;
 
@@ -58,6 +58,8 @@ pub struct EtcdNode {
     pub reuses_ports: bool,
     /// Whether the entry script of Bitnami's image runs the node. It deletes the data if etcd refuses to start.
     pub has_bitnami_script: bool,
+    /// Bitnami's `ETCD_ROOT_PASSWORD`, with which the node enables authentication if its cluster is empty.
+    pub root_password: Option<Secret>,
     /// Settings of client connections.
     pub client: EtcdClientSettings,
     /// Settings of peer connections.

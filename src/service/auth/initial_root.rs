@@ -5,6 +5,9 @@
 //! applied them, it serves only clients that present the cluster secret, so it is never unsecured. The option
 //! has no effect once authentication has been enabled, even if it was disabled later, unless this
 //! node has since restored or recovered the cluster.
+//!
+//! Bitnami's `ETCD_ROOT_PASSWORD` has the same effect, but only on an empty cluster, whose clients it cannot lock out.
+//! A member with an empty data directory learns whether its cluster is empty by catching up.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -29,6 +32,16 @@ pub(in crate::service) async fn run(service: Weak<Service>) {
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
+
+    if let Some(service) = service.upgrade()
+        && service.node.state_machine.auth_store().was_never_enabled()
+    {
+        tracing::warn!(
+            code = "config_warning",
+            detail = "ETCD_ROOT_PASSWORD has no effect: the cluster is not empty; run `etcdctl user add root` and `etcdctl auth enable`",
+            "configuration warning"
+        );
+    }
 }
 
 impl Service {
@@ -41,21 +54,34 @@ impl Service {
 
         // Catch up first, because another member may have completed the steps.
         self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
-        let Some(hash) = &self.node.config.security.initial_root_password_hash else { return Ok(()) };
         if !self.node.awaits_root() {
             return Ok(());
         }
 
         self.ensure_peer_key(self.node.request_timeout()).await?;
-        let step = next_step(&self.node.state_machine.auth_store_arc(), hash.expose());
+        let auth_store = self.node.state_machine.auth_store_arc();
+        let Some(hash) = self.initial_root_hash(&auth_store).await? else { return Ok(()) };
+        let step = next_step(&auth_store, &hash);
         let is_last = step == AuthChange::Enable;
         self.write(&Command::new(Write::Auth(step)), self.node.deadline()).await?;
         if is_last {
-            tracing::info!(
-                "authentication enabled; the root password is set from initial_root_password_hash"
-            );
+            tracing::info!("authentication enabled with the initial root password");
         }
         Ok(())
+    }
+
+    /// Returns the password hash that `root` is to have, if a password is configured.
+    async fn initial_root_hash(&self, auth_store: &AuthStore) -> Result<Option<String>, Error> {
+        let Some(password) = self.node.empty_cluster_password() else {
+            let hash = self.node.config.security.initial_root_password_hash.as_ref();
+            return Ok(hash.map(|hash| hash.expose().to_owned()));
+        };
+
+        // Each member's hash has its own salt, so the first one stays. Otherwise they would keep replacing it.
+        if let Ok(root) = auth_store.user(ROOT) {
+            return Ok(Some(root.hash.clone()));
+        }
+        self.authenticator.hash_password(password.to_owned(), None).await.map(Some)
     }
 }
 
@@ -76,7 +102,7 @@ fn next_step(auth_store: &AuthStore, hash: &str) -> AuthChange {
 mod tests {
     use std::sync::Arc;
 
-    use kvorum_config::Secret;
+    use kvorum_config::{EtcdNode, Secret};
     use kvorum_core::auth::AuthError;
 
     use super::*;
@@ -120,6 +146,27 @@ mod tests {
         node.run(root.change_auth(AuthChange::Disable)).unwrap();
         assert!(!service.node.awaits_root());
         put(&node.anonymous()).unwrap();
+    }
+
+    #[test]
+    fn empty_cluster_password_resumes_its_own_steps_and_no_others() {
+        let node = Node::start(NOWHERE, |config| {
+            let root_password = Some(Secret::from("first".to_owned()));
+            config.etcd = Some(EtcdNode { root_password, ..EtcdNode::default() });
+        });
+        let awaits_root = |auth_store: &AuthStore| node.replica.service.node.awaits_root_at(auth_store);
+        let changed =
+            |auth_store: &AuthStore, change: AuthChange| auth_store.with_change(&change).unwrap().unwrap();
+
+        let mut auth_store = AuthStore::default();
+        while !auth_store.is_enabled() {
+            assert!(awaits_root(&auth_store));
+            let with_role = changed(&auth_store, AuthChange::AddRole { name: "app".to_owned() });
+            let without_role = changed(&with_role, AuthChange::DeleteRole { name: "app".to_owned() });
+            assert!(!awaits_root(&with_role) && !awaits_root(&without_role));
+            auth_store = changed(&auth_store, next_step(&auth_store, "hash"));
+        }
+        assert!(!awaits_root(&auth_store) && !awaits_root(&changed(&auth_store, AuthChange::Disable)));
     }
 
     #[test]

@@ -271,9 +271,7 @@ impl Caller {
 
         // A cluster with an initial root password serves no other caller until it has enabled authentication.
         // Use the given auth store, not a newer one that may have been applied since.
-        if self.service.node.config.security.initial_root_password_hash.is_some()
-            && auth_store.was_never_enabled()
-        {
+        if self.service.node.awaits_root_at(auth_store) {
             return Err(no_leader());
         }
 

@@ -188,6 +188,11 @@ impl Caller {
     /// cluster cannot commit the write. Only [`Error::Unknown`] means that the write may still commit; after
     /// any other error it was not executed.
     pub async fn write(&self, mut command: Command) -> Result<Outcome, Error> {
+        // Even a caller with the cluster secret waits, or the cluster would no longer be empty, and would stay open.
+        if self.service.node.empty_cluster_password().is_some() && self.service.node.awaits_root() {
+            Box::pin(self.service.await_root(self.deadline())).await?;
+        }
+
         if let Some(idempotency) = &self.idempotency {
             command.idempotency.get_or_insert_with(|| Idempotency::clone(idempotency));
         }

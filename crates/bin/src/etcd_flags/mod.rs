@@ -8,7 +8,9 @@
 //! `flags.rs` has the flag table and value syntax, `config_file.rs` reads the configuration file using `yaml.rs`,
 //! and `settings.rs` interprets the values together, with `limits.rs` and `tls.rs`. `data_dir.rs` inspects etcd
 //! files in the data directory, which take precedence over the options. `srv.rs` looks up the members in DNS.
+//! `bitnami.rs` reads the variables of Bitnami's image.
 
+mod bitnami;
 mod config_file;
 mod data_dir;
 mod error;
@@ -31,6 +33,7 @@ use std::path::Path;
 
 use kvorum_config::{ETCD_VERSION, ServeArgs};
 
+use self::bitnami::Bitnami;
 pub(crate) use self::error::FlagError;
 use self::flags::{FLAGS, Flag, FlagSupport, Kind};
 pub(crate) use self::gateway::GatewayOptions;
@@ -38,8 +41,6 @@ pub(crate) use self::settings::Launch;
 
 /// A variable that many container images set for their own use, and that would otherwise map to `--version`.
 const VERSION_VARIABLE: &str = "ETCD_VERSION";
-/// A variable that the entry script of Bitnami's image sets.
-const BITNAMI_VARIABLE: &str = "ETCD_DAEMON_USER";
 
 /// The configured values, by flag name.
 type FlagValues = BTreeMap<&'static str, String>;
@@ -82,6 +83,8 @@ pub(crate) fn read(
         return Ok(Action::Print(format!("etcd Version: {ETCD_VERSION}\nKvorum Version: {version}\n")));
     }
 
+    let mut environment: Vec<_> = environment.into_iter().collect();
+    let bitnami = Bitnami::take_from(&mut environment);
     let environment: Vec<_> = environment
         .into_iter()
         .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
@@ -102,8 +105,7 @@ pub(crate) fn read(
     }
 
     let values = resolve(&values, &mut warnings)?;
-    let has_bitnami_script = environment.iter().any(|(name, _)| name == BITNAMI_VARIABLE);
-    let launch = Box::new(settings::launch(&values, own, has_bitnami_script, warnings)?);
+    let launch = Box::new(settings::launch(&values, own, &bitnami, warnings)?);
     Ok(if only_checks { Action::CheckTakeover(launch) } else { Action::Run(launch) })
 }
 

@@ -14,6 +14,7 @@ use kvorum_core::command::{MemberAttributes, member_id};
 use kvorum_etcd_snapshot::{EtcdDir, Member};
 use sha2::{Digest as _, Sha256};
 
+use super::bitnami::Bitnami;
 use super::data_dir::Inspection;
 use super::flags::{FLAGS, Flag, FlagSupport};
 use super::limits::{self, add_limits, add_retention, add_timing};
@@ -121,7 +122,7 @@ fn initial_cluster<'a>(values: &'a Values<'_>) -> Option<&'a str> {
 pub(super) fn launch(
     given: &FlagValues,
     own: &ServeArgs,
-    has_bitnami_script: bool,
+    bitnami: &Bitnami,
     mut notes: Vec<String>,
 ) -> Result<Launch, FlagError> {
     let values = Values(given);
@@ -138,6 +139,7 @@ pub(super) fn launch(
     let default_wal_dir = absolute(dir.join("member/wal")).ok();
     let wal_dir = values.path("wal-dir").filter(|path| absolute(path).ok() != default_wal_dir);
     let dir = data_dir::inspect(&dir, wal_dir.as_deref(), &mut notes)?;
+    let root_password = bitnami.root_password(&values, &dir, &mut notes)?;
 
     // Determine the members: from etcd's data if there is any, and otherwise from the flags or DNS.
     check_discovery(&values, &dir, &mut notes)?;
@@ -200,7 +202,8 @@ pub(super) fn launch(
             .duration("watch-progress-notify-interval")
             .map(|time| time.max(MIN_PROGRESS_INTERVAL)),
         reuses_ports: values.boolean("socket-reuse-port") == Some(true),
-        has_bitnami_script,
+        has_bitnami_script: bitnami.has_script(),
+        root_password,
         client: client_settings(&values),
         peer: EtcdPeerSettings {
             listed_urls: listed_peer_urls,
