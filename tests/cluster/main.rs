@@ -52,6 +52,8 @@ mod http_api;
 #[cfg(test)]
 mod idempotency;
 #[cfg(test)]
+mod import;
+#[cfg(test)]
 mod isolation;
 #[cfg(test)]
 mod large_data;

@@ -4,8 +4,10 @@
 //! a failed import reports up to where everything was definitely imported, and that it can be repeated.
 
 mod auth;
+mod auth_plan;
 mod json_lines;
 mod snapshot;
+mod temporary_user;
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -38,10 +40,14 @@ batch may still be applied, also when a hung node resumes.
 
 From an etcd snapshot (`etcdctl snapshot save`), the keys at its last revision are imported,
 with its users, roles and raised alarms. A user or role that already exists is left unchanged,
-and named. If etcd had authentication enabled, it is enabled here too. History is not imported.
+and named. History is not imported.
 A leased key gets a new lease with the same TTL, which no client renews. Keys of locks and
 elections, and those whose lease has ended, are skipped.
 All keys are held in memory during the import, but not their values.
+
+If etcd had authentication enabled, it is enabled here before the first key is written, so a
+rerun needs --user root. If that is impossible, as when the cluster has other users, the import
+is refused unless you pass --keys-only.
 
 Clients of that etcd remember its revisions, and would silently wait for them. So the cluster's
 revision is first bumped past the snapshot's, by --bump-revision, and watches from an earlier
@@ -70,6 +76,9 @@ pub struct ImportArgs {
     /// one that `etcdutl hashkv` has written to
     #[arg(long, requires = "etcd_snapshot", conflicts_with_all = ["file", "from_line"])]
     skip_hash_check: bool,
+    /// Import no users, roles or alarms from the etcd snapshot, even if its keys then lose their protection
+    #[arg(long, requires = "etcd_snapshot", conflicts_with_all = ["file", "from_line"])]
+    keys_only: bool,
     /// Skip the lines before this one
     #[arg(long, value_name = "N", default_value_t = 1, hide_default_value = true, value_parser = clap::value_parser!(u64).range(1..))]
     from_line: u64,
@@ -116,7 +125,7 @@ pub(crate) async fn import(args: ImportArgs, io: &mut Io<'_>) -> Result<(), Fail
     let client = args.client.client_with_timeout(LONG_TIMEOUT)?;
     if let Some(path) = &args.etcd_snapshot {
         let reader = snapshot::open(path, args.skip_hash_check, io)?;
-        return snapshot::import(&client, &reader, path, args.bump_revision, args.one_per_revision, io).await;
+        return snapshot::import(&client, &reader, path, &args, io).await;
     }
 
     let file = match args.file {

@@ -1,23 +1,23 @@
 //! Imports the users, roles, alarms and authentication setting of an etcd snapshot.
 //!
-//! They follow the keys, in an order in which each step is still permitted: roles, users, alarms, and finally
-//! enabling authentication. If the cluster has users or roles that the snapshot lacks, none are imported,
-//! because that would mix unrelated permissions. For the same reason, a user or role that exists in both is
-//! left unchanged. The summary names everything that was not imported (I16).
+//! The plan (`auth_plan.rs`) says whether users and roles precede or follow the keys. Alarms always come last,
+//! because they reject writes. A user or role that exists in both the cluster and the snapshot is left unchanged.
+//! Everything that was not imported is named (I14).
 
 use std::str;
 
 use bytes::Bytes;
 use kvorum_client::{Client, Error, ErrorCode, PermissionType, Range};
-use kvorum_etcd_snapshot::{Alarm, Auth, Permission, Reader, Role, User};
+use kvorum_etcd_snapshot::{Alarm, Auth, Permission, Role, User};
 use serde::Serialize;
 
+use super::auth_plan::{AuthPlan, unrelated_name};
+use super::temporary_user::{delete_leftovers, is_temporary};
+use crate::auth::ROOT;
 use crate::etcd_permissions::effective;
 use crate::failure::Failure;
 use crate::output::{Io, pluralize};
 use crate::role::MONITORING;
-
-const ROOT: &str = "root";
 
 /// A summary of what was imported.
 #[derive(Debug, Default, Serialize)]
@@ -42,33 +42,67 @@ impl AuthSummary {
     }
 }
 
-/// Imports the auth store and alarms of `reader`. Returns `None` if it has neither.
-pub(super) async fn import_auth(
-    client: &Client,
-    reader: &Reader,
-    io: &mut Io<'_>,
-) -> Result<Option<AuthSummary>, Failure> {
-    let read_error = |error| Failure::failed("input", format!("cannot read users and alarms: {error}"));
-    let auth = reader.auth().map_err(read_error)?;
-    let alarms = reader.alarms().map_err(read_error)?;
-    let has_auth = !auth.users.is_empty() || !auth.roles.is_empty();
-    if !has_auth && alarms.is_empty() {
-        return Ok(None);
+/// Imports the users and roles, and enables authentication. `client` must be an administrator's, so that it still
+/// works afterwards.
+pub(super) async fn protect(client: &Client, auth: &Auth, io: &mut Io<'_>) -> Result<AuthSummary, Failure> {
+    let mut summary = AuthSummary::default();
+    import_users_and_roles(client, auth, &mut summary, io).await?;
+    client.auth_enable().await?;
+    summary.auth_enabled = true;
+
+    // Until now, other clients could add users too.
+    if let Some(other) = unrelated_name(client, auth).await? {
+        let message =
+            format!("authentication is enabled, but the user or role {other:?} was added meanwhile");
+        return Err(Failure::failed("other_administrators", message)
+            .hint("delete it unless you trust it, and import again with --user root"));
     }
 
-    // A cluster that has other users or roles keeps its own, and its authentication setting too.
-    let mut summary = AuthSummary::default();
-    let mut enables_auth = auth.enabled;
-    if has_auth {
-        if let Some(other) = unrelated_name(client, &auth).await? {
-            skip_all(&auth, &other, &mut summary, io)?;
-            enables_auth = false;
-        } else {
-            import_users_and_roles(client, &auth, &mut summary, io).await?;
+    if !io.is_json() {
+        io.notice(
+            "enabled authentication before the first key; if the import stops, rerun it with --user root",
+        );
+    }
+    if client.status().await.is_ok_and(|node| !node.peers_authenticated) {
+        io.notice(
+            "warning: the nodes do not authenticate their peers; start them all with the same \
+             --cluster-secret-file, or with --peer-trusted-ca-file",
+        );
+    }
+    Ok(summary)
+}
+
+/// Imports what follows the keys, and adds it to `summary`. Returns `None` if there is nothing to summarize.
+pub(super) async fn finish(
+    client: &Client,
+    plan: &AuthPlan,
+    auth: &Auth,
+    alarms: &[Alarm],
+    mut summary: AuthSummary,
+    io: &mut Io<'_>,
+) -> Result<Option<AuthSummary>, Failure> {
+    match plan {
+        AuthPlan::KeysOnly { exposes_keys } => {
+            report_keys_only(auth, alarms, *exposes_keys, io);
+            return Ok(None);
+        }
+        AuthPlan::Nothing if alarms.is_empty() => return Ok(None),
+        AuthPlan::Nothing | AuthPlan::BeforeKeys => {}
+        AuthPlan::KeepOwn { other } => {
+            delete_leftovers(client).await?;
+            skip_all(auth, other, &mut summary, io)?;
+        }
+        AuthPlan::AfterKeys => {
+            delete_leftovers(client).await?;
+            import_users_and_roles(client, auth, &mut summary, io)
+                .await
+                .map_err(|failure| failure.with_context("all keys are imported"))?;
+            // With this plan, the cluster has authentication enabled if the snapshot has.
+            summary.auth_enabled = auth.enabled;
         }
     }
 
-    for alarm in &alarms {
+    for alarm in alarms {
         let kind = if alarm.kind == Alarm::CORRUPT { "CORRUPT" } else { "NOSPACE" };
         client.raise(kind, alarm.member_id).await?;
         io.notice(&format!(
@@ -77,22 +111,25 @@ pub(super) async fn import_auth(
         ));
     }
     summary.alarms = alarms.len();
-
-    // This comes last, because later requests would need a login.
-    if enables_auth {
-        client.auth_enable().await?;
-        summary.auth_enabled = true;
-    }
     Ok(Some(summary))
 }
 
-/// Returns a user or role of the cluster that is not in `auth`, if there is one.
-async fn unrelated_name(client: &Client, auth: &Auth) -> Result<Option<String>, Failure> {
-    let users = client.users().await?;
-    let roles = client.roles().await?;
-    let other_user = users.iter().find(|name| auth.users.iter().all(|user| user.name != name.as_bytes()));
-    let other_role = roles.iter().find(|name| auth.roles.iter().all(|role| role.name != name.as_bytes()));
-    Ok(other_user.or(other_role).cloned())
+/// Reports what `--keys-only` has left out.
+fn report_keys_only(auth: &Auth, alarms: &[Alarm], exposes_keys: bool, io: &mut Io<'_>) {
+    if !auth.users.is_empty() || !auth.roles.is_empty() || !alarms.is_empty() {
+        io.notice(&format!(
+            "skipped {}, {} and {}",
+            pluralize(auth.users.len() as u64, "user"),
+            pluralize(auth.roles.len() as u64, "role"),
+            pluralize(alarms.len() as u64, "alarm")
+        ));
+    }
+    if exposes_keys {
+        io.notice(
+            "warning: authentication is enabled in the snapshot but not here, so any client can read its keys; \
+             `kvorum auth enable` protects them",
+        );
+    }
 }
 
 /// Reports that nothing in `auth` is imported, because the cluster has the user or role `other`.
@@ -110,9 +147,6 @@ fn skip_all(auth: &Auth, other: &str, summary: &mut AuthSummary, io: &mut Io<'_>
         list(&summary.unchanged_users),
         list(&summary.unchanged_roles)
     ));
-    if auth.enabled {
-        io.notice("warning: authentication is enabled in the snapshot, but this import does not enable it");
-    }
     Ok(())
 }
 
@@ -145,6 +179,10 @@ async fn import_users_and_roles(
 
     for user in &auth.users {
         let name = parse_name("user", &user.name)?;
+        // A snapshot of Kvorum may have been saved during an import.
+        if is_temporary(&name) {
+            continue;
+        }
         match import_user(client, &name, user).await {
             Ok(()) => summary.users += 1,
             Err(error) if error.code() == ErrorCode::UserExists => {
@@ -164,7 +202,7 @@ async fn import_users_and_roles(
 /// Returns the failure for a user or role that may be half imported, which another import would not complete.
 fn interrupted(error: Error, what: &str, name: &str) -> Failure {
     Failure::from(error)
-        .with_context(&format!("all keys are imported, but the {what} {name} may be incomplete"))
+        .with_context(&format!("the {what} {name} may be incomplete"))
         .hint(format!("run `kvorum {what} delete {name}`, and then the whole import again"))
 }
 

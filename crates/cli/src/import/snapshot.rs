@@ -12,13 +12,15 @@ use std::fs::File;
 use std::path::Path;
 
 use kvorum_client::{Client, ListOptions, Range};
-use kvorum_etcd_snapshot::{Event, ReadError, Reader, Revision};
+use kvorum_etcd_snapshot::{Alarm, Auth, Event, ReadError, Reader, Revision};
 use serde_json::json;
 
-use super::{Record, Source, auth, run, summary};
+use super::auth::AuthSummary;
+use super::auth_plan::{self, AuthPlan};
+use super::temporary_user::TemporaryUser;
+use super::{ImportArgs, Record, Source, auth, run, summary};
 use crate::failure::Failure;
 use crate::lock::is_lock_key;
-use crate::one_per_revision::OnePerRevision;
 use crate::output::{Io, Object, pluralize};
 
 /// Default revision bump past the snapshot's: more than etcd can have written since the snapshot.
@@ -54,36 +56,89 @@ pub(super) fn open(path: &Path, skip_hash_check: bool, io: &mut Io<'_>) -> Resul
     Reader::open_unchecked(file()?).map_err(|error| Failure::cannot_read(path, error))
 }
 
+/// What an import reads from a snapshot before its first write.
+struct Contents<'a> {
+    reader: &'a Reader,
+    path: &'a Path,
+    revision: i64,
+    live: LiveKeys,
+    /// The TTL in seconds, by lease ID.
+    ttls: HashMap<i64, u64>,
+    auth: Auth,
+    alarms: Vec<Alarm>,
+}
+
+impl<'a> Contents<'a> {
+    fn read(reader: &'a Reader, path: &'a Path) -> Result<Self, ReadError> {
+        let ttls =
+            reader.leases().map(|lease| lease.map(|lease| (lease.id, lease.ttl.try_into().unwrap_or(0))));
+        Ok(Self {
+            reader,
+            path,
+            revision: reader.revision()?,
+            live: live_keys(reader)?,
+            ttls: ttls.collect::<Result<_, _>>()?,
+            auth: reader.auth()?,
+            alarms: reader.alarms()?,
+        })
+    }
+}
+
 /// Imports the snapshot that `reader` has opened at `path`.
 pub(super) async fn import(
     client: &Client,
     reader: &Reader,
     path: &Path,
-    bump: Option<i64>,
-    one_per_revision: OnePerRevision,
+    args: &ImportArgs,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    let read_error = |error: ReadError| Failure::cannot_read(path, error);
-    let revision = reader.revision().map_err(read_error)?;
-    let live = live_keys(reader).map_err(read_error)?;
-    let ttls = reader.leases().map(|lease| lease.map(|lease| (lease.id, lease.ttl.try_into().unwrap_or(0))));
-    let ttls = ttls.collect::<Result<_, _>>().map_err(read_error)?;
+    let contents = Contents::read(reader, path).map_err(|error| Failure::cannot_read(path, error))?;
+    let plan = auth_plan::decide(client, &contents.auth, args.keys_only).await?;
+    if plan != AuthPlan::BeforeKeys {
+        return Box::pin(load(client, contents, &plan, AuthSummary::default(), args, io)).await;
+    }
+
+    // Enable authentication first, so that no key is readable without it, wherever the import stops.
+    let no_keys = |failure: Failure| failure.with_context("no key was imported");
+    let user = TemporaryUser::add(client, &args.client).await.map_err(no_keys)?;
+    let outcome = match auth::protect(&user.client, &contents.auth, io).await {
+        Ok(protected) => {
+            let loaded = Box::pin(load(&user.client, contents, &plan, protected, args, io)).await;
+            loaded.map_err(|failure| {
+                failure.with_context("authentication is enabled, so a rerun needs --user root")
+            })
+        }
+        Err(failure) => Err(no_keys(failure)),
+    };
+    user.delete(io).await;
+    outcome
+}
+
+/// Imports the keys and what follows them, and prints the result. `auth_summary` has what preceded them.
+async fn load(
+    client: &Client,
+    contents: Contents<'_>,
+    plan: &AuthPlan,
+    auth_summary: AuthSummary,
+    args: &ImportArgs,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    let Contents { reader, path, revision, live, ttls, auth, alarms } = contents;
 
     // Bump the revision first, so that the imported keys get revisions above it.
-    let bumped = bump_revision(client, revision, bump).await?;
+    let bumped = bump_revision(client, revision, args.bump_revision).await?;
     if let Some(warning) = bumped.and_then(crate::long_revision_warning) {
         io.notice(&format!("warning: {warning}"));
     }
 
     let mut source =
         SnapshotSource { keys: reader.keys(), live, ttls, number: 0, expired: 0, locks: 0, path };
-    let mut imported = run(client, &mut source, 0, one_per_revision, io).await?;
+    let mut imported = run(client, &mut source, 0, args.one_per_revision, io).await?;
     imported.revision = imported.revision.or(bumped);
     let expired = source.expired;
     let locks = source.locks;
 
-    // Users and alarms follow the keys, because authentication or an alarm could reject the writes.
-    let auth_summary = auth::import_auth(client, reader, io).await?;
+    let auth_summary = auth::finish(client, plan, &auth, &alarms, auth_summary, io).await?;
 
     if io.is_json() {
         let done = json!({

@@ -387,13 +387,18 @@ fn write_auth_snapshot(path: &Path) {
 async fn etcd_auth_and_alarms_are_imported_unless_cluster_has_other_users() {
     let path = std::env::temp_dir().join(format!("kvorum-import-access-{}", std::process::id()));
     write_auth_snapshot(&path);
-    let node = |users: &'static str| {
+    let node = |users: &'static str, status: &'static str| {
         MockServer::start(move |request: &Request| {
-            let response = if request.target == "/v3/auth/user/list" { users } else { "{}" };
+            let response = match request.target.as_str() {
+                "/v3/auth/user/list" => users,
+                "/v3/auth/status" => status,
+                _ => "{}",
+            };
             revisions(request, 1).unwrap_or_else(|| Step::reply(200, response))
         })
     };
-    let (fresh, other) = (node("{}").await, node("{\"users\":[\"root\",\"eve\"]}").await);
+    let fresh = node("{}", "{}").await;
+    let other = node(r#"{"users":["root","eve"]}"#, r#"{"enabled":true}"#).await;
     let (exit, captured) = import(&fresh, "", &["--etcd-snapshot", path.to_str().unwrap()]).await;
     let (_, rejected) = import(&other, "", &["--etcd-snapshot", path.to_str().unwrap(), "--json"]).await;
     std::fs::remove_file(&path).unwrap();
@@ -403,25 +408,29 @@ async fn etcd_auth_and_alarms_are_imported_unless_cluster_has_other_users() {
     assert!(captured.out().ends_with(expected), "{}", captured.out());
     assert!(captured.err().contains("NOSPACE") && captured.err().contains("kvorum:monitoring"));
     assert!(captured.err().contains("skipped 2 invalid permissions of the role r"), "{}", captured.err());
-    let writes = |node: &MockServer| -> Vec<_> {
+    let writes = |node: &MockServer| -> Vec<(String, Value)> {
         let requests = node.requests().into_iter().filter(|request| request.target.starts_with("/v3/"));
         let parsed = requests.map(|request| {
             let body: Value = serde_json::from_slice(&request.body).unwrap();
             (request.target.trim_start_matches("/v3/").to_owned(), body)
         });
-        parsed.filter(|(path, _)| !path.ends_with("/list")).collect()
+        parsed.filter(|(path, _)| !path.ends_with("/list") && path != "auth/status").collect()
     };
+    let temporary = writes(&fresh)[0].1.clone();
     let perm = json!({ "permType": "WRITE", "key": "YQ==", "range_end": "Yg==" });
     let alarm = json!({ "action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "7" });
     let expected = [
+        ("auth/user/add", temporary.clone()),
+        ("auth/user/grant", json!({ "user": temporary["name"], "role": "root" })),
         ("auth/role/add", json!({ "name": "r" })),
         ("auth/role/grant", json!({ "name": "r", "perm": perm })),
         ("auth/user/add", json!({ "name": "bob", "options": { "no_password": true } })),
         ("auth/user/grant", json!({ "user": "bob", "role": "r" })),
         ("auth/user/add", json!({ "name": "root", "hashedPassword": "aGFzaA==" })),
         ("auth/user/grant", json!({ "user": "root", "role": "root" })),
-        ("maintenance/alarm", alarm.clone()),
         ("auth/enable", json!({})),
+        ("maintenance/alarm", alarm.clone()),
+        ("auth/user/delete", json!({ "name": temporary["name"] })),
     ];
     assert_eq!(writes(&fresh), expected.map(|(path, body)| (path.to_owned(), body)));
     assert_eq!(writes(&other), [("maintenance/alarm".to_owned(), alarm)]);
@@ -430,7 +439,6 @@ async fn etcd_auth_and_alarms_are_imported_unless_cluster_has_other_users() {
     let expected = json!({ "users": 0, "roles": 0, "alarms": 1, "auth_enabled": false,
                            "unchanged_users": ["bob", "root"], "unchanged_roles": ["kvorum:monitoring", "r"] });
     assert_eq!(shown["access"], expected);
-    assert!(rejected.err().contains("does not enable it"), "{}", rejected.err());
 }
 
 #[tokio::test]
@@ -440,6 +448,7 @@ async fn existing_users_and_roles_are_left_unchanged_and_named() {
     let node = MockServer::start(|request: &Request| {
         let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
         match (request.target.as_str(), body["name"].as_str()) {
+            ("/v3/auth/status", _) => Step::reply(200, r#"{"enabled":true}"#),
             ("/v3/auth/user/add", Some("root")) => Step::error(409, "user_exists"),
             ("/v3/auth/role/add", Some("r")) => Step::error(409, "role_exists"),
             _ => revisions(request, 1).unwrap_or_else(|| Step::reply(200, "{}")),
@@ -460,6 +469,26 @@ async fn existing_users_and_roles_are_left_unchanged_and_named() {
     let grants = node.requests().into_iter().filter(|request| request.target.ends_with("/grant"));
     let grants: Vec<Value> = grants.map(|request| serde_json::from_slice(&request.body).unwrap()).collect();
     assert_eq!(grants, [json!({ "user": "bob", "role": "r" })]);
+}
+
+#[tokio::test]
+async fn protected_snapshot_is_not_loaded_unless_authentication_gets_enabled() {
+    let saved = tempfile::NamedTempFile::new().unwrap();
+    write_auth_snapshot(saved.path());
+    for rejected in ["/v3/auth/user/add", "/v3/auth/role/add", "/v3/auth/enable"] {
+        let node = MockServer::start(move |request: &Request| {
+            if request.target == rejected {
+                return Step::error(401, "invalid_cluster_secret");
+            }
+            revisions(request, 1).unwrap_or_else(|| Step::reply(200, "{}"))
+        })
+        .await;
+        let (exit, captured) = import(&node, "", &["--etcd-snapshot", saved.path().to_str().unwrap()]).await;
+
+        // The bump is the first step of loading the keys.
+        assert!(node.requests().iter().all(|request| request.target != "/v1/bump-revision"), "{rejected}");
+        assert!(exit == Exit::Failed && captured.err().contains("no key was imported"), "{}", captured.err());
+    }
 }
 
 #[tokio::test]
