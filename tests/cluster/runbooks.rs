@@ -305,3 +305,52 @@ async fn runbooks_rotate_certificates_upgrade_and_reset_the_root_password() {
     site.follow("no-password").await;
     site.check(1, "after-upgrade").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn runbooks_replace_a_node_after_the_secret_was_rotated_only_on_the_machines() {
+    let mut site = Site::new().await;
+    let old = fs::read_to_string(site.operator.path("kvorum-setup/admin/secret")).unwrap();
+    let new = "0123456789abcdef".repeat(4);
+    for secrets in [format!("{old}{new}"), new] {
+        for machine in ["kv1", "kv2", "kv3"] {
+            fs::write(format!("{}/etc/secret", site.home(machine)), &secrets).unwrap();
+            site.execute(parse_transcript(&format!("$ # on {machine}\n$ sudo systemctl restart kvorum")))
+                .await;
+            site.wait_for("kvorum status --user root", "3 of 3 voters ready").await;
+        }
+    }
+    site.ok(LOGIN).await;
+    site.destroy("kv3").await;
+
+    // A busy node may miss the timeout, and `setup` then only warns. So each attempt gets its own copy.
+    let attempt = "rm -rf trial && cp -r kvorum-setup trial && \
+        kvorum setup --out trial --nodes kv4=10.0.0.4 --remove kv3";
+    eventually("setup refuses the retired secret", async || match site.run(attempt).await {
+        (false, output) if output.contains("rejects the cluster secret") => Ok(()),
+        (_, output) => Err(output),
+    })
+    .await;
+    site.ok("test ! -e trial/kv4").await;
+
+    site.ok("for dir in kvorum-setup/*/; do cp machine-kv1/etc/secret $dir; done").await;
+    site.follow("dead-node").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn runbooks_keep_the_old_member_if_its_replacement_has_another_secret() {
+    let mut site = Site::new().await;
+    site.destroy("kv3").await;
+    site.ok("kvorum setup --nodes kv4=10.0.0.4 --remove kv3").await;
+    site.ok("cp kvorum-setup/kv4/* machine-kv4/etc/").await;
+    fs::write(format!("{}/etc/secret", site.home("kv4")), "0123456789abcdef".repeat(4)).unwrap();
+    site.start("kv4");
+
+    let replace = "kvorum member replace 3 10.0.0.4:21002 --force";
+    eventually("the replacement is rejected", async || match site.run(replace).await {
+        (false, output) if output.contains("different cluster secret") => Ok(()),
+        (_, output) => Err(output),
+    })
+    .await;
+    let members = site.ok("kvorum member list").await;
+    assert!(members.matches("voter").count() == 3 && !members.contains("127.0.0.4"), "{members}");
+}

@@ -352,7 +352,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::Role(action) => role::role(*action, io).await,
         Command::Cert(args) => cert::cert(*args, io),
         Command::RaftSnapshot(args) => cluster::snapshot(*args, io).await,
-        Command::Setup(args) => setup::setup(*args, io),
+        Command::Setup(args) => setup::setup(*args, io).await,
         Command::Init(args) => cluster::init(*args, io).await,
         Command::Completions(args) => completions::completions(&args, &root(), io),
         Command::Man(args) => man::man(&args, root()),

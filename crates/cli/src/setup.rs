@@ -1,13 +1,15 @@
 //! `setup`: generates a directory for each node of a cluster that is secured from its first start.
 //!
-//! It only writes files and contacts no node. The `admin` directory holds the CA and a record of the cluster,
-//! so a later run can add nodes, renew certificates or change the backup options without touching anything
-//! else.
+//! It only writes files. The `admin` directory holds the CA and a record of the cluster, so a later run can add
+//! nodes, renew certificates or change the backup options without touching anything else. Only a later run that
+//! hands out the cluster secret contacts the nodes, to ask whether it is still valid.
 
 mod backup;
 mod config_text;
 mod inherit;
 mod plan;
+mod probe;
+mod secret;
 
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
@@ -27,6 +29,7 @@ use backup::{BackupArgs, is_backup_option};
 use config_text::{ConfigText, Settings};
 use inherit::{Inherited, Source};
 use plan::{ADMIN, ClusterRecord, Machine, Ports, parse_host, parse_machine};
+use probe::Verdict;
 
 /// Error code of setup failures.
 const ERROR_CODE: &str = "setup";
@@ -47,7 +50,10 @@ a cluster secret and authentication enabled. The root password is shown once and
 The admin directory can issue certificates and add nodes, so keep it safe and off the nodes.
 
 A node that is added later inherits the settings in the other nodes' kvorum.toml files, including
-those that you have added by hand."
+those that you have added by hand.
+
+A new node gets the cluster secret in admin/secret, so keep that file current when you rotate the
+secret. No node is added if a running node rejects it, or if another directory may have a newer one."
 );
 
 /// Arguments of `setup`.
@@ -91,7 +97,16 @@ pub struct SetupArgs {
     pub(crate) output: OutputArgs,
 }
 
-pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+pub(crate) async fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    Box::pin(generate(args, probe::ask, io)).await
+}
+
+/// Writes the directories. `ask` returns the running nodes' verdicts on a secret, like [`probe::ask`].
+async fn generate(
+    args: SetupArgs,
+    ask: impl AsyncFn(&[String], &Path, &str) -> Vec<Verdict>,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
     let out = args.out.as_path();
     let admin = args.out.join(ADMIN);
     let record = admin.join("cluster.json");
@@ -109,6 +124,8 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let renews = args.renew || has_new_sans;
     let dirs: Vec<_> = plan.members().map(|(_, node)| out.join(&node.name)).chain([admin.clone()]).collect();
     let sets_backup = args.backup.apply(&mut inherited, &dirs)?;
+    let secret_warning =
+        if password.is_none() { secret::check(&plan, existing_count, out, ask).await? } else { None };
 
     // Prepare the admin directory. Only the first run has a password, and creates the CA and the secret.
     create_private_dir(&admin)?;
@@ -131,7 +148,7 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut changes = Changes { removed, ..Changes::default() };
     for (id, node) in plan.members() {
         let dir = out.join(&node.name);
-        let is_new = id > existing_count || !dir.join("kvorum.toml").exists();
+        let is_new = needs_directory(id, existing_count, &dir);
         if is_new || renews {
             create_private_dir(&dir)?;
             issue_certificate(&mut store, &plan, node, args.days, &dir)?;
@@ -159,6 +176,7 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     if sets_backup || written.iter().any(|(_, is_new)| *is_new) {
         changes.warnings = inherited.warnings;
     }
+    changes.warnings.extend(secret_warning);
     if io.is_json() {
         let nodes = plan.members().map(|(id, node)| {
             json!({ "id": id, "name": node.name, "dir": out.join(&node.name), "endpoint": plan.endpoint(node) })
@@ -174,6 +192,11 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         io.notice(&format!("warning: {warning}"));
     }
     io.line(&next_steps(&plan, out, &written, &changes, password.as_deref()))
+}
+
+/// Returns whether a run writes all of `dir` for node `id`: the node is new, or its directory was moved away.
+fn needs_directory(id: usize, existing_count: usize, dir: &Path) -> bool {
+    id > existing_count || !dir.join("kvorum.toml").exists()
 }
 
 /// The changes that a run made to the nodes' settings.

@@ -8,15 +8,43 @@ use std::path::Path;
 use kvorum_certs::CertInfo;
 use serde_json::Value;
 
+use super::probe::Verdict;
+use crate::Command;
 use crate::failure::Exit;
 use crate::testing::{Captured, parse};
 
 const THREE: &str = "--nodes a=10.0.0.1,b=fd00::2,kv3.example.net";
 
+/// Runs `setup` while no node responds.
 async fn run(out: &Path, line: &str) -> (Exit, Captured) {
+    run_against(out, line, None).await
+}
+
+/// Runs `setup` with simulated nodes that have the secret file `on_machines`, so that no host is contacted.
+async fn run_against(out: &Path, line: &str, on_machines: Option<&str>) -> (Exit, Captured) {
+    let ask = async |endpoints: &[String], _: &Path, secret: &str| {
+        let verdict = match on_machines {
+            None => Verdict::Unknown,
+            Some(file) if file.lines().any(|known| known == secret) => Verdict::Accepted,
+            Some(_) => Verdict::Rejected,
+        };
+        vec![verdict; endpoints.len()]
+    };
     let args: Vec<_> = ["setup", "--out", out.to_str().unwrap()].into_iter().chain(line.split(' ')).collect();
+    let Command::Setup(args) = parse(&args).unwrap() else { panic!("{line}") };
+
     let mut captured = Captured::default();
-    let exit = crate::run_with(parse(&args).unwrap(), clap::Command::default, &mut captured.io()).await;
+    let exit = {
+        let mut io = captured.io();
+        io.format = args.output.format;
+        match super::generate(*args, ask, &mut io).await {
+            Ok(()) => Exit::Done,
+            Err(failure) => {
+                io.report(&failure);
+                failure.exit()
+            }
+        }
+    };
     (exit, captured)
 }
 
@@ -259,4 +287,60 @@ async fn standby_joins_as_learners_until_another_one_is_named() {
             "{line}"
         );
     }
+}
+
+#[tokio::test]
+async fn secret_that_may_be_retired_is_not_handed_out() {
+    let (old, both, new) = ("old\n", "old\nnew\n", "new\n");
+    // The file in admin, in the nodes' directories and on the running machines, and whether a node is added.
+    for (admin, dirs, machines, is_added) in [
+        (old, old, Some(new), false),
+        (old, new, Some(new), false),
+        (old, new, None, false),
+        (new, old, Some(new), true),
+        (new, old, None, false),
+        (old, both, Some(both), false),
+        (both, old, Some(both), true),
+        (both, both, Some(old), true),
+        (both, both, Some(new), false),
+        (new, new, Some(old), false),
+        (new, new, Some(new), true),
+        (new, new, None, true),
+        ("", "", None, false),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let out = dir.path();
+        run(out, "--nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3").await;
+        for (name, text) in [("admin", admin), ("a", dirs), ("b", dirs)] {
+            fs::write(out.join(name).join("secret"), text).unwrap();
+        }
+        let before = files(out);
+
+        let (exit, captured) = run_against(out, "--nodes d=10.0.0.4 --remove c", machines).await;
+        let case = format!("{admin:?} {dirs:?} {machines:?}: {}", captured.err());
+        assert_eq!(exit == Exit::Done, is_added, "{case}");
+        let is_certain = is_added && admin == dirs && machines.is_some();
+        assert_eq!(captured.err().contains("copy the current secret"), !is_certain, "{case}");
+        let after = files(out);
+        if is_added {
+            assert_eq!([&after["d/secret"], &after["a/secret"]], [admin, dirs], "{case}");
+        } else {
+            assert_eq!(after, before, "{case}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn renewal_neither_needs_nor_overwrites_the_secret() {
+    let dir = tempfile::tempdir().unwrap();
+    let out = dir.path();
+    run(out, "--nodes a=10.0.0.1").await;
+    fs::write(out.join("a/secret"), "new\n").unwrap();
+    let (exit, captured) = run_against(out, "--renew", Some("new")).await;
+    assert!(exit == Exit::Done && captured.err().contains("secret of a differs"), "{}", captured.err());
+
+    // Without its configuration, the directory would be written anew.
+    fs::remove_file(out.join("a/kvorum.toml")).unwrap();
+    assert_eq!(run(out, "--renew").await.0, Exit::Failed);
+    assert_eq!(files(out)["a/secret"], "new\n");
 }
