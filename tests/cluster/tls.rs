@@ -1,6 +1,8 @@
 //! Tests TLS and mTLS: bootstrap, certificate rotation, migration from plaintext, and rejection of untrusted
 //! certificates.
 
+mod revocation;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -437,7 +439,12 @@ async fn node_with_certificate_from_other_ca_is_rejected() {
 
 /// Starts three nodes, each with its own peer certificate valid for several days.
 async fn cluster_with_peer_certificates(certificates: &Certificates) -> TestCluster {
-    let mut cluster = certificates.cluster().start(0).await;
+    cluster_with_peer_certificates_from(certificates.cluster(), certificates).await
+}
+
+/// Like [`cluster_with_peer_certificates`], with the options of `builder`.
+async fn cluster_with_peer_certificates_from(builder: Builder, certificates: &Certificates) -> TestCluster {
+    let mut cluster = builder.start(0).await;
     for id in 1..=3 {
         let (file, options) = (certificates.issue_to_peer(id, 300_000), cluster.options_mut());
         (options.peer_cert_file, options.peer_key_file) = (Some(file.clone()), Some(file));

@@ -5,6 +5,7 @@
 //! dates, key usage, revocation and names apply in both cases, and the handshake proves possession of the
 //! key. Unlike Go, rustls does not check the validity dates of the CA itself.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -37,8 +38,8 @@ pub struct TrustStore {
     roots: RootCertStore,
     /// `None` if there are no CAs.
     chain_verifier: Option<Arc<WebPkiServerVerifier>>,
-    /// The serial numbers in all certificate revocation lists (CRLs).
-    revoked: Vec<Vec<u8>>,
+    /// The encoded issuer name and the serial numbers of each certificate revocation list (CRL).
+    revoked: Vec<(Vec<u8>, HashSet<Vec<u8>>)>,
     signature_verifier: AnyServer,
 }
 
@@ -75,7 +76,8 @@ impl TrustStore {
         for crl in crls {
             let crl = CertificateRevocationList::from_der(crl);
             let (_, crl) = crl.map_err(|_| CertRevocationListError::ParseError)?;
-            self.revoked.extend(crl.iter_revoked_certificates().map(|it| it.raw_serial().to_vec()));
+            let serials = crl.iter_revoked_certificates().map(|it| it.raw_serial().to_vec()).collect();
+            self.revoked.push((crl.issuer().as_raw().to_vec(), serials));
         }
         if let Some(roots) = self.roots() {
             let chain_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider());
@@ -122,6 +124,24 @@ impl TrustStore {
         })
     }
 
+    /// Returns whether `certificate` or one of its `intermediates` is in a CRL with its issuer's name, or in any CRL if
+    /// `certificate` is [pinned](Self::is_pinned). Verifies no signature.
+    pub fn is_listed_in_crl(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> bool {
+        let is_listed = |certificate: &CertificateDer<'_>, by_any_issuer: bool| {
+            let Ok(parsed) = parse(certificate) else { return false };
+            self.revoked.iter().any(|(issuer, serials)| {
+                (by_any_issuer || issuer.as_slice() == parsed.issuer().as_raw())
+                    && serials.contains(parsed.raw_serial())
+            })
+        };
+        let is_pinned = self.certificates.iter().any(|(known, _)| known == certificate);
+        is_listed(certificate, is_pinned) || intermediates.iter().any(|it| is_listed(it, false))
+    }
+
     /// Returns whether `certificate` is itself in the file, and so needs no chain. Does not check its names.
     ///
     /// # Errors
@@ -151,7 +171,7 @@ impl TrustStore {
             Err(CertificateError::NotValidYet.into())
         } else if now > parsed.validity().not_after.timestamp() {
             Err(CertificateError::Expired.into())
-        } else if self.revoked.iter().any(|serial| serial == parsed.raw_serial()) {
+        } else if self.revoked.iter().any(|(_, serials)| serials.contains(parsed.raw_serial())) {
             // Any CA's CRL applies, as in etcd, because this certificate may be self-signed.
             Err(CertificateError::Revoked.into())
         } else if usage_matches {

@@ -17,6 +17,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 
 use crate::handshake_error::HandshakeError;
 use crate::rejections::HandshakeFailures;
+use crate::revocable::RevocableStream;
 use crate::secret::ClusterSecret;
 use crate::socket::Socket;
 use crate::stream::Stream;
@@ -378,7 +379,9 @@ impl Acceptor {
         tls: Option<&Tls>,
         is_peer_config: bool,
     ) -> Accepted<S> {
-        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let chain = stream.get_ref().1.peer_certificates();
+        let registration = tls.zip(chain).and_then(|(tls, chain)| tls.register(chain, None));
+        let certificate = chain.and_then(<[_]>::first);
         let identifies_users = tls.is_some_and(|tls| tls.settings().identifies_users);
         let names = if identifies_users { certificate.map(verify::subject_names) } else { None };
         let accepts = |policy: &Option<Policy>| policy.as_ref().is_some_and(Policy::accepts_anonymous);
@@ -388,7 +391,7 @@ impl Acceptor {
             is_for_clients: !is_peer_config || accepts(&self.clients),
             is_for_peers: is_peer_config || accepts(&self.peers),
             knows_secret: false,
-            stream: Stream::Tls(Box::new(TlsStream::Server(stream))),
+            stream: Stream::Tls(Box::new(RevocableStream::new(TlsStream::Server(stream), registration))),
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::accept::Policy;
 use crate::handshake_error::{
     HandshakeError, SECRET_MISMATCH, describe_trusted_cas, explain_alert, tls_error,
 };
+use crate::revocable::RevocableStream;
 use crate::secret::ClusterSecret;
 use crate::stream::Stream;
 use crate::tls::Tls;
@@ -116,8 +117,7 @@ impl Connector {
         let mut has_plain_reply = false;
         for (config, name, tls) in offers {
             let stream = dial().await.map_err(unreachable)?;
-            let attempt =
-                timeout(HANDSHAKE_TIMEOUT, Box::pin(self.handshake(stream, config, name, tls.is_none())));
+            let attempt = timeout(HANDSHAKE_TIMEOUT, Box::pin(self.handshake(stream, config, name, tls)));
             match attempt.await {
                 Ok(Ok(stream)) => return stream.ok_or(ConnectError::SecretMismatch),
                 Ok(Err(error)) if is_plain_reply(&error) => has_plain_reply = true,
@@ -144,24 +144,27 @@ impl Connector {
     }
 
     /// Performs one handshake. Returns `None` if the peer had to authenticate with the cluster secret and
-    /// failed. With `without_files` that is always required, so that a peer cannot bypass it by selecting no
+    /// failed. Without `tls` that is always required, so that a peer cannot bypass it by selecting no
     /// ALPN protocol.
     async fn handshake(
         &self,
         stream: TcpStream,
         config: Arc<ClientConfig>,
         name: ServerName<'static>,
-        without_files: bool,
+        tls: Option<&Tls>,
     ) -> io::Result<Option<Stream<TcpStream>>> {
-        let mut stream = TlsConnector::from(config).connect(name, stream).await?;
+        let mut stream = TlsConnector::from(config).connect(name.clone(), stream).await?;
         let is_chosen = stream.get_ref().1.alpn_protocol() == Some(PEER_AND_SECRET_PROTOCOL);
         if let Some(secret) = &self.secret
-            && (secret.is_required() || without_files || is_chosen)
+            && (secret.is_required() || tls.is_none() || is_chosen)
             && !secret.authenticate_as_client(&mut stream).await?
         {
             return Ok(None);
         }
-        Ok(Some(Stream::Tls(Box::new(TlsStream::Client(stream)))))
+
+        let chain = stream.get_ref().1.peer_certificates();
+        let registration = tls.zip(chain).and_then(|(tls, chain)| tls.register(chain, Some(name)));
+        Ok(Some(Stream::Tls(Box::new(RevocableStream::new(TlsStream::Client(stream), registration)))))
     }
 }
 

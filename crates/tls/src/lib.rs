@@ -13,7 +13,7 @@
 //! - The first byte of a connection distinguishes TLS from plaintext, so one port serves both.
 //! - Files are polled by content every two seconds rather than watched. This detects swapped symlinks, and
 //!   files that are replaced one at a time take effect once they match again. A new configuration applies to
-//!   new handshakes; existing connections continue.
+//!   new handshakes; existing connections continue, unless it revokes the remote end's certificate.
 //! - Handshakes are work done for unauthenticated clients, so they time out after 10 seconds and the node
 //!   limits their number. Failures are logged at most once a minute per address.
 //! - Session resumption is disabled with mTLS and between peers, because it would bypass certificate
@@ -23,8 +23,11 @@ mod accept;
 mod connect;
 mod files;
 mod handshake_error;
+mod open_connections;
 mod peer_names;
 mod rejections;
+mod revocable;
+mod revocation;
 mod secret;
 mod self_signed;
 mod socket;
@@ -41,6 +44,7 @@ pub use kvorum_client_tls::{
 };
 pub use peer_names::PeerNameRules;
 pub use rejections::HandshakeFailures;
+pub use revocable::RevocableStream;
 pub use secret::ClusterSecret;
 pub use self_signed::SelfSigned;
 pub use socket::Socket;

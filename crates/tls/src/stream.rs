@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_rustls::TlsStream;
 
+use crate::revocable::RevocableStream;
 use crate::{PEER_AND_SECRET_PROTOCOL, SECRET_PROTOCOL};
 
 /// A plaintext or TLS stream over `S`.
@@ -15,7 +15,7 @@ pub enum Stream<S> {
     /// Plaintext.
     Plain(S),
     /// TLS, after the handshake.
-    Tls(Box<TlsStream<S>>),
+    Tls(Box<RevocableStream<S>>),
 }
 
 impl<S> Stream<S> {

@@ -19,6 +19,7 @@ use super::*;
 
 mod peer_names;
 mod pinned_certs;
+mod revocation;
 mod secret;
 
 /// Far longer than any handshake, so that a hang fails the test.
@@ -86,7 +87,8 @@ fn client(ca: &CertificateAuthority, own: Option<&CertAndKey>) -> ClientConfig {
     match own {
         None => builder.with_no_client_auth(),
         Some(own) => {
-            let chain = vec![CertificateDer::from_pem_slice(own.certificate.as_bytes()).unwrap()];
+            let chain =
+                CertificateDer::pem_slice_iter(own.certificate.as_bytes()).map(Result::unwrap).collect();
             let key = PrivateKeyDer::from_pem_slice(own.key.as_bytes()).unwrap();
             builder.with_client_auth_cert(chain, key).unwrap()
         }

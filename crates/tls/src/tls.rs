@@ -11,15 +11,18 @@ use kvorum_client_tls::{AnyServer, CertLint, TrustStore, Usage, provider};
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, ServerConfig, SupportedCipherSuite};
 
 use crate::files::{Contents, Error, Expiry, FileGroup, Files, ParsedFiles, trust_with_bundle};
+use crate::open_connections::{OpenConnections, Registration, RemoteCert};
 use crate::peer_names::PeerNameRules;
+use crate::revocation::RevocationCheck;
 use crate::self_signed::SelfSigned;
-use crate::verify::{AllowedNames, ClientVerifier, ServerVerifier, allows_server_usage};
+use crate::verify::{AllowedNames, ClientVerifier, ServerVerifier, allows_server_usage, common_name};
 
 /// A TLS version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,6 +109,7 @@ struct Configs {
     server: ServerConfig,
     client: ClientConfig,
     trusted: Arc<TrustStore>,
+    revocation: RevocationCheck,
     own: Arc<CertifiedKey>,
     expiries: Vec<Expiry>,
     /// Why remote ends will reject this node's certificate, if they will.
@@ -126,7 +130,7 @@ impl Configs {
         // Configure the side that accepts connections.
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder.with_protocol_versions(&versions).map_err(|_| Error::NoCipherSuite)?;
-        let builder = if settings.requires_client_cert {
+        let client_verifier: Arc<dyn ClientCertVerifier> = if settings.requires_client_cert {
             let chains = trusted.roots().map(|authorities| {
                 WebPkiClientVerifier::builder_with_provider(authorities, Arc::clone(&provider))
                     .with_crls(revoked)
@@ -134,16 +138,17 @@ impl Configs {
                     .allow_unknown_revocation_status()
                     .build()
             });
-            builder.with_client_cert_verifier(Arc::new(ClientVerifier {
+            Arc::new(ClientVerifier {
                 trusted: Arc::clone(&trusted),
                 chains: chains.transpose().map_err(|error| Error::unusable(blamed, &error))?,
                 names: settings.names.clone(),
                 requires_server_usage: settings.for_peers,
                 peer_rules: settings.peer_rules,
-            }))
+            })
         } else {
-            builder.with_no_client_auth()
+            WebPkiClientVerifier::no_client_auth()
         };
+        let builder = builder.with_client_cert_verifier(Arc::clone(&client_verifier));
         let mut server = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&own))));
         if settings.requires_client_cert {
             // A resumed session would skip verification of the client certificate.
@@ -171,11 +176,14 @@ impl Configs {
             .with_protocol_versions(&versions)
             .map_err(|_| Error::NoCipherSuite)?
             .dangerous()
-            .with_custom_certificate_verifier(verifier)
+            .with_custom_certificate_verifier(Arc::clone(&verifier))
             .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&own))));
         // Likewise, verify a dialed peer's certificate on every connection.
         client.resumption = Resumption::disabled();
-        Ok(Self { server, client, trusted, own, expiries, problem })
+
+        let revocation =
+            RevocationCheck { trusted: Arc::clone(&trusted), accepted: client_verifier, dialed: verifier };
+        Ok(Self { server, client, trusted, revocation, own, expiries, problem })
     }
 }
 
@@ -208,6 +216,7 @@ pub struct Tls {
     configs: ArcSwap<Configs>,
     reload_state: Mutex<ReloadState>,
     failed_reloads: AtomicU64,
+    connections: Arc<OpenConnections>,
 }
 
 impl Tls {
@@ -231,12 +240,18 @@ impl Tls {
         }
         let configs = ArcSwap::from_pointee(configs);
         let looked = Mutex::new(ReloadState { contents, pending: None, is_reported: false });
-        Ok(Arc::new(Self { settings, configs, reload_state: looked, failed_reloads: AtomicU64::new(0) }))
+        Ok(Arc::new(Self {
+            settings,
+            configs,
+            reload_state: looked,
+            failed_reloads: AtomicU64::new(0),
+            connections: Arc::default(),
+        }))
     }
 
     /// Polls the files, and applies changes once two consecutive polls see the same content. Each group of
-    /// files can be applied on its own, so that an invalid CRL does not block a new certificate. Open
-    /// connections are unaffected.
+    /// files can be applied on its own, so that an invalid CRL does not block a new certificate. Closes the
+    /// connections whose remote certificate is now revoked, and no others.
     pub fn reload(&self) -> ReloadOutcome {
         let mut state = self.reload_state();
         let (found, mut first_error) = self.read(&state.contents);
@@ -281,6 +296,9 @@ impl Tls {
         if let Some(configs) = rebuilt {
             self.configs.store(Arc::new(configs));
             tracing::info!(listener = label, days = self.days_left(), "loaded new certificate files");
+            for remote in self.connections.remotes() {
+                self.close_if_revoked(&remote);
+            }
         }
 
         let Some(first_error) = first_error else {
@@ -300,6 +318,38 @@ impl Tls {
             );
         }
         ReloadOutcome::Failed(first_error)
+    }
+
+    /// Registers a connection whose remote end has presented `chain`, so that a revocation closes it. `dialed` is the
+    /// name that this node dialed, if it did. Returns `None` if there is no CRL file.
+    pub(crate) fn register(
+        &self,
+        chain: &[CertificateDer<'static>],
+        dialed: Option<ServerName<'static>>,
+    ) -> Option<Registration> {
+        self.settings.files.crl.as_ref()?;
+        let registration = self.connections.register(RemoteCert { chain: chain.to_vec(), dialed });
+
+        // The handshake used the CRLs from when it began, and a reload since then has not seen this connection.
+        self.close_if_revoked(&registration.remote);
+        Some(registration)
+    }
+
+    fn close_if_revoked(&self, remote: &RemoteCert) {
+        if !self.configs.load().revocation.is_revoked(remote) {
+            return;
+        }
+        let connections = self.connections.close(remote);
+        if connections > 0 {
+            let subject = remote.chain.first().and_then(common_name).unwrap_or_default();
+            tracing::warn!(
+                code = "certificate_revoked",
+                listener = self.settings.label,
+                subject,
+                connections,
+                "closed the connections of a revoked certificate"
+            );
+        }
     }
 
     /// Builds new configurations. Fails if that would replace an acceptable certificate with one that remote

@@ -130,7 +130,9 @@ pub(in crate::fault) fn replace_certificate(builder: &mut PlanBuilder<'_>) {
     builder.plan.leader_first = builder.rng.chance(50);
     let revoked = builder.rng.millis(8_000, 10_000);
     let time = revoked + millis(6_000);
-    builder.start_probe(Duration::ZERO, Probe::CertificateRotation { time });
+    // The probe connects with the clients' old certificate, whose revocation closes its connections.
+    let open_for = revoked.saturating_sub(millis(1_000));
+    builder.start_probe(Duration::ZERO, Probe::CertificateRotation { open_for, time });
     builder.at(millis(2_000), Action::ReplaceCertificates(0));
     builder.at(revoked, Action::RevokeCertificates);
     builder.at(time, Action::AwaitProbes);

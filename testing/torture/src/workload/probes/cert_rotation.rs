@@ -18,15 +18,17 @@ use crate::workload::{Endpoint, Recorded};
 /// Interval between requests on a connection.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Uses an HTTP and a gRPC connection for `time` and checks that neither is lost. Afterwards the first node
-/// must present a new certificate and reject the clients' old one.
-pub(super) async fn probe_rotation(context: ProbeContext, time: Duration) -> ProbeResult {
-    let deadline = Instant::now() + time;
+/// Uses an HTTP and a gRPC connection for `open_for` and checks that neither is lost. After `time`, the first
+/// node must present a new certificate and reject the clients' old one.
+pub(super) async fn probe_rotation(context: ProbeContext, open_for: Duration, time: Duration) -> ProbeResult {
+    let start = Instant::now();
+    let deadline = start + open_for;
     let Some(node) = context.nodes.first() else { return ProbeResult::default() };
     let shared = &context.shared;
     let old = shared.dialer.certificate(&node.http).await;
     let (over_http, over_grpc) =
         join(over_http(shared, node, deadline), over_grpc(shared, node, deadline)).await;
+    sleep_until(start + time).await;
     let presented = shared.dialer.certificate(&node.http).await;
     let accepts_revoked = match shared.dialer.previous() {
         Some(old) => {

@@ -80,8 +80,10 @@ pub enum Probe {
         time: Duration,
     },
     /// Afterwards, the first node presents a new certificate and rejects the clients' old one, and existing
-    /// connections are still open.
+    /// connections stay open until that is revoked.
     CertificateRotation {
+        /// How long the connections must stay open.
+        open_for: Duration,
         /// Duration of the probe.
         time: Duration,
     },
@@ -128,7 +130,9 @@ impl Probe {
                 idle_connections::probe_idle_connections(context, connections, time).await
             }
             Self::Permissions { time } => probe_permissions(context, time).await,
-            Self::CertificateRotation { time } => cert_rotation::probe_rotation(context, time).await,
+            Self::CertificateRotation { open_for, time } => {
+                cert_rotation::probe_rotation(context, open_for, time).await
+            }
             Self::Burst { leases } => burst::burst(context, leases).await,
         }
     }
