@@ -2,6 +2,7 @@
 //! real etcd.
 
 mod cutover;
+mod passwords;
 mod proxy;
 
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests `kvorum migrate` with cutover: from etcd 3.4 to Kvorum, from a three-member etcd to Kvorum, and
-# from that Kvorum back to etcd. Keys must keep their revisions and leases.
+# from that Kvorum back to etcd. Keys must keep their revisions and leases, and users their passwords.
 #
 #   tests/etcd/migrate.sh BINARY [VERSION]
 #
@@ -77,6 +77,27 @@ finish_migration() {
     if ctl "$1" put late x; then fail 'the old cluster still accepts writes'; fi
 }
 
+# logs_in PORT USER PASSWORD: unlike etcdctl, this also sends an empty password.
+logs_in() {
+    curl -sf "127.0.0.1:$1/v3/auth/authenticate" -d "{\"name\": \"$2\", \"password\": \"$3\"}" >/dev/null
+}
+
+# check_passwords PORT USER:OLD:NEW...: checks that each user logs in with its new password, and with neither its old
+# nor the empty one. Authentication is enabled only meanwhile.
+check_passwords() {
+    local entry user old new
+    ctl "$1" user add root:root
+    ctl "$1" user grant-role root root
+    ctl "$1" auth enable
+    for entry in "${@:2}"; do
+        IFS=: read -r user old new <<<"$entry"
+        logs_in "$1" "$user" "$new" || fail "the current password of $user is rejected"
+        if logs_in "$1" "$user" "$old" || logs_in "$1" "$user" ''; then fail "$user logs in with a wrong password"; fi
+    done
+    ctl "$1" --user root:root auth disable
+    ctl "$1" user delete root
+}
+
 # migrate_from_etcd VERSION COUNT: migrates an etcd cluster of COUNT members to Kvorum under write load.
 migrate_from_etcd() {
     start_etcd old "$1" "$OLD" "$2"
@@ -88,6 +109,7 @@ migrate_from_etcd() {
     start_migration "$(endpoints "$OLD" "$2")" "$NEW" "$WORK/old.db"
     fill "$OLD" meanwhile
     ctl "$OLD" user add eve:eve
+    ctl "$OLD" user passwd bob --interactive=false <<<second
     # etcdctl cannot choose an ID.
     http_ok POST "127.0.0.1:$OLD/v3/lease/grant" '{"ID": -7, "TTL": 900}'
     ctl "$OLD" put negative v --lease=-7
@@ -101,6 +123,7 @@ migrate_from_etcd() {
     # A frozen etcd still serves reads.
     diff <(state "$OLD") <(state "$NEW") || fail 'the keys of the new cluster differ'
     diff <(ctl "$OLD" user list) <(ctl "$NEW" user list) || fail 'the users of the new cluster differ'
+    check_passwords "$NEW" bob:bob:second eve::eve
 }
 
 install_debian_etcd
@@ -118,6 +141,8 @@ state "$NEW" >"$WORK/expected"
 token=$WORK/new-0/operator-token
 KVORUM_TOKEN_FILE=$token start_migration "127.0.0.1:$NEW" "$BACK" "$WORK/new.db" --from-token-file "$token"
 ctl "$NEW" put last value
+ctl "$NEW" user add ann:ann
+ctl "$NEW" user passwd bob --interactive=false <<<third
 "$BINARY" user add watcher --no-password --endpoints "127.0.0.1:$((NEW + 10))" --token-file "$token"
 ctl "$NEW" user grant-role watcher kvorum:monitoring
 peers=http://127.0.0.1:$((BACK + 10))
@@ -128,5 +153,6 @@ finish_migration "$NEW" "$BACK"
 diff "$WORK/expected" <(state "$BACK" | grep -v "\"$(printf last | base64)\"") || fail 'the keys differ after migrating back to etcd'
 [[ $(ctl "$BACK" get last --print-value-only) == value ]] || fail 'the last change is missing'
 ctl "$BACK" user get watcher | grep 'Roles: kvorum:monitoring' || fail 'the new user or its role is missing'
+check_passwords "$BACK" bob:second:third eve::eve ann::ann
 ! grep -qF -f "$token" "$WORK/back-0.log" || fail 'the token was sent to etcd'
-say 'round trip preserved all keys, revisions, leases and users'
+say 'round trip preserved all keys, revisions, leases, users and passwords'

@@ -18,24 +18,24 @@ use crate::cli::Cli;
 use crate::support::cluster::TestCluster;
 
 /// A cluster, and a second one that was created from its snapshot.
-struct Migration {
-    old: TestCluster,
-    new: TestCluster,
-    from: String,
-    to: String,
+pub(super) struct Migration {
+    pub(super) old: TestCluster,
+    pub(super) new: TestCluster,
+    pub(super) from: String,
+    pub(super) to: String,
 }
 
 /// The result of `migrate --cutover`.
 #[derive(Debug)]
-struct Outcome {
-    code: Option<i32>,
-    stdout: String,
-    stderr: String,
+pub(super) struct Outcome {
+    pub(super) code: Option<i32>,
+    pub(super) stdout: String,
+    pub(super) stderr: String,
 }
 
 impl Outcome {
     #[track_caller]
-    fn summary(&self) -> Value {
+    pub(super) fn summary(&self) -> Value {
         assert_eq!(self.code, Some(0), "{self:?}");
         serde_json::from_str(&self.stdout).unwrap()
     }
@@ -43,7 +43,7 @@ impl Outcome {
 
 impl Migration {
     /// Runs the `commands` on a cluster, and then creates the second one.
-    async fn after(commands: &[&str]) -> Self {
+    pub(super) async fn after(commands: &[&str]) -> Self {
         let old = Box::pin(with_grpc().bootstrap(1)).await;
         let cli = Cli::new(&old);
         run(&cli, commands).await;
@@ -65,7 +65,11 @@ impl Migration {
     }
 
     /// Cuts over through a proxy that passes each call to the old cluster through `hook`.
-    async fn cut_over<F>(&self, options: &[&str], hook: impl Fn(Call) -> F + Send + Sync + 'static) -> Outcome
+    pub(super) async fn cut_over<F>(
+        &self,
+        options: &[&str],
+        hook: impl Fn(Call) -> F + Send + Sync + 'static,
+    ) -> Outcome
     where
         F: Future<Output = Call> + Send + 'static,
     {
@@ -85,20 +89,20 @@ impl Migration {
         kvs.iter().map(|kv| format!("{}:{}", String::from_utf8_lossy(&kv.key), kv.lease)).collect()
     }
 
-    async fn is_frozen(&self) -> bool {
+    pub(super) async fn is_frozen(&self) -> bool {
         !(200..300).contains(&self.old.put_once(1, "probe", "v").await.status)
     }
 }
 
 /// Runs commands whose arguments are separated by spaces.
-async fn run(cli: &Cli, commands: &[&str]) {
+pub(super) async fn run(cli: &Cli, commands: &[&str]) {
     for command in commands {
         cli.ok(&command.split(' ').collect::<Vec<_>>()).await;
     }
 }
 
 /// Returns whether the call has raised `alarm`.
-fn raises(call: &Call, alarm: pb::AlarmType) -> bool {
+pub(super) fn raises(call: &Call, alarm: pb::AlarmType) -> bool {
     if call.method != "Alarm" {
         return false;
     }
@@ -299,10 +303,12 @@ async fn cutover_syncs_roles_once_more_and_then_aborts() {
         migration.cut_over(&[], hook).await
     };
 
-    run(&cli, &["user add bob --no-password"]).await;
+    run(&cli, &["user add bob --new-password bob-password"]).await;
     let aborted = cut_over(2).await;
     assert_eq!(aborted.code, Some(4), "{aborted:?}");
-    for expected in ["first at role app", "accepts writes again", "`etcdctl user passwd`: bob"] {
+    for expected in
+        ["first at role app", "accepts writes again", "passwords of these users to the new cluster: bob"]
+    {
         assert!(aborted.stderr.contains(expected), "{aborted:?}");
     }
     assert!(!migration.is_frozen().await);
@@ -311,32 +317,6 @@ async fn cutover_syncs_roles_once_more_and_then_aborts() {
     assert_eq!(completed.code, Some(0), "{completed:?}");
     let role = Cli::new(&migration.new).ok(&["role", "get", "app"]).await;
     assert!(role.contains("key-0-of-1") && !role.contains("of-2"), "{role}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cutover_gives_each_new_user_a_random_password() {
-    let mut migration = Migration::after(&[]).await;
-    let commands =
-        ["user add ann --no-password", "user add bob --no-password", "user grant bob kvorum:monitoring"];
-    run(&Cli::new(&migration.old), &commands).await;
-    let passwords = Arc::new(Mutex::new(Vec::new()));
-    let sent = Arc::clone(&passwords);
-    let record = move |call: Call| {
-        if call.method == "UserAdd" {
-            sent.lock().unwrap().push(call.request::<pb::AuthUserAddRequest>().password);
-        }
-        async { call }
-    };
-    migration.to = proxy::start(&migration.to, record).await;
-    let outcome = migration.cut_over(&["--json"], async |call| call).await;
-
-    assert_eq!(outcome.summary()["users_without_password"], json!(["ann", "bob"]));
-    assert!(outcome.stdout.contains("Only the snapshot had passwords"), "{outcome:?}");
-    let passwords = passwords.lock().unwrap();
-    assert!(passwords.len() == 2 && passwords[0] != passwords[1], "{passwords:?}");
-    for password in passwords.iter() {
-        assert!(password.len() >= 32 && !format!("{outcome:?}").contains(password), "{password:?}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -398,8 +378,12 @@ async fn cutover_is_equal_if_the_first_response_to_each_request_is_lost() {
     let handover = ["put k-status 1", "put k-leader a", "del k-leader", "put k-leader b"];
     let leases = ["lease grant 10m --id 1", "put lock v --lease 1"];
     let roles = ["role add new", "role grant new read after", "role revoke kept before", "role delete gone"];
-    let users =
-        ["user add new --no-password", "user grant new new", "user revoke kept kept", "user delete gone"];
+    let users = [
+        "user add new --new-password new-password",
+        "user grant new new",
+        "user revoke kept kept",
+        "user delete gone",
+    ];
     run(&cli, &[&handover[..], &leases, &roles, &users].concat()).await;
     let keys = migration.old.scan(1, "k-", "linearizable").await;
 
@@ -418,7 +402,7 @@ async fn cutover_is_equal_if_the_first_response_to_each_request_is_lost() {
 
     assert_eq!(migration.new.scan(1, "k-", "linearizable").await, keys);
     assert_eq!(migration.leases_of_keys().await, ["k-leader:0", "k-status:0", "lock:1"]);
-    assert_eq!(summary["users_without_password"], json!(["new"]));
+    assert_eq!(summary["copied_passwords"], json!(["new"]));
     let new_cli = Cli::new(&migration.new);
     for command in
         [&["user", "list"][..], &["role", "list"], &["role", "get", "kept"], &["role", "get", "new"]]

@@ -21,7 +21,8 @@ use tonic::{Code, Status};
 /// Length of the prefix of a gRPC message: a compression flag, and the message's length.
 const PREFIX_BYTES: usize = 5;
 
-/// A unary request that the node has executed, and whose response has not been sent yet.
+/// A unary request that the node has executed, and whose response has not been sent yet. Or a `Snapshot` request
+/// that is about to be forwarded, unless the hook sets an error.
 pub(super) struct Call {
     /// The method without its service, such as `Range`.
     pub(super) method: String,
@@ -101,6 +102,17 @@ pub(super) async fn start_cutting(upstream: &str, cuts: usize, bytes: u64) -> St
 
 async fn forward(request: Request<Incoming>, mut upstream: SendRequest<Body>, hook: Hook) -> Response<Body> {
     let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
+    if method == "Snapshot" {
+        let call = Call {
+            method: method.clone(),
+            request: Bytes::new(),
+            headers: HeaderMap::new(),
+            response: Ok(Bytes::new()),
+        };
+        if let Err(status) = hook(call).await.response {
+            return status.into_http();
+        }
+    }
     if matches!(method.as_str(), "Watch" | "Snapshot" | "Unknown") {
         return upstream.send_request(request.map(Body::new)).await.unwrap().map(Body::new);
     }

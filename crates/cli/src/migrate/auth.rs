@@ -1,147 +1,81 @@
-//! Migrates the changes to users and roles since the snapshot, at the cutover.
+//! Migrates the changes to users, passwords and roles since the snapshot, at the cutover.
 //!
-//! The snapshot includes all of them, with their passwords. etcd's API does not expose passwords, so a user
-//! added since then gets a random one, and a changed password keeps its old value.
+//! Alarms do not block such changes. They are therefore copied before the freeze, and compared during it.
 //!
-//! Alarms do not block changes to users and roles. They are therefore copied before the freeze, and compared
-//! during it.
+//! A password change ends the user's logins, and the command knows only the hash of the new password. The
+//! password of its own user in the new cluster is therefore set by its very last request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::Bytes;
-use kvorum_etcd_proto::authpb::Permission;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use serde::Serialize;
 use tonic::{Code, Status};
 
-use super::endpoint::{MIGRATION, Side};
+use super::auth_steps::{AuthState, Step, User, apply_step, steps};
+use super::endpoint::{MIGRATION, Side, is_login_rejected};
+use super::passwords::{PasswordReader, Passwords, auth_revision};
 use crate::auth::ROOT;
-use crate::etcd_permissions::{Permissions, effective};
+use crate::credential_args::Credentials;
 use crate::failure::{Exit, Failure};
-use crate::role::MONITORING;
+use crate::output::Io;
 
-/// Number of random bytes in the password of a new user.
-const PASSWORD_BYTES: usize = 24;
-
-/// The users and roles of a cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct AuthState {
-    /// The roles of each user.
-    users: BTreeMap<String, BTreeSet<String>>,
-    roles: BTreeMap<String, Permissions>,
-    /// The roles from which permissions were left out, because no current release would grant them.
-    incomplete_roles: BTreeSet<String>,
-}
-
-impl AuthState {
-    /// Adds a role in the form in which etcd and Kvorum can both hold it, so that a copy compares equal.
-    fn add_role(&mut self, name: String, granted: Vec<Permission>) {
-        // The root role has all permissions, which some versions report as an explicit grant.
-        if name == ROOT {
-            self.roles.insert(name, Permissions::new());
-            return;
-        }
-
-        // Kvorum always has this role, does not list it, and grants it no keys.
-        if name == MONITORING {
-            if !granted.is_empty() {
-                self.incomplete_roles.insert(name);
-            }
-            return;
-        }
-
-        let listed = granted.into_iter().map(|Permission { perm_type, key, range_end }| {
-            kvorum_etcd_snapshot::Permission { kind: perm_type, key, range_end }
-        });
-        let (permissions, invalid) = effective(listed);
-        if invalid > 0 {
-            self.incomplete_roles.insert(name.clone());
-        }
-        self.roles.insert(name, permissions);
-    }
-}
-
-/// One change needed to make the new cluster match the old one.
-#[derive(Debug, PartialEq, Eq)]
-enum Step {
-    AddRole(String),
-    Grant { role: String, kind: i32, key: Bytes, range_end: Bytes },
-    Revoke { role: String, key: Bytes, range_end: Bytes },
-    AddUser(String),
-    GrantRole { user: String, role: String },
-    RevokeRole { user: String, role: String },
-    DeleteUser(String),
-    DeleteRole(String),
-}
-
-impl Step {
-    /// Returns the error with which etcd rejects the step if it has already taken effect, as in a retry after a lost
-    /// response. A grant can be repeated.
-    fn error_if_done(&self) -> Option<&'static str> {
-        match self {
-            Self::AddRole(_) => Some("etcdserver: role name already exists"),
-            Self::AddUser(_) => Some("etcdserver: user name already exists"),
-            Self::Revoke { .. } => Some("etcdserver: permission is not granted to the role"),
-            Self::RevokeRole { .. } => Some("etcdserver: role is not granted to the user"),
-            Self::DeleteUser(_) => Some("etcdserver: user name not found"),
-            Self::DeleteRole(_) => Some("etcdserver: role name not found"),
-            Self::Grant { .. } | Self::GrantRole { .. } => None,
-        }
-    }
-
-    /// Names the user or role that the step changes.
-    fn subject(&self) -> String {
-        match self {
-            Self::AddRole(role)
-            | Self::Grant { role, .. }
-            | Self::Revoke { role, .. }
-            | Self::DeleteRole(role) => {
-                format!("role {role}")
-            }
-            Self::AddUser(user)
-            | Self::GrantRole { user, .. }
-            | Self::RevokeRole { user, .. }
-            | Self::DeleteUser(user) => format!("user {user}"),
-        }
-    }
-}
-
-/// Copies users and roles, and records what the copy lacks. Its fields are part of the JSON summary.
+/// What was copied, and what the copy lacks. Its fields are part of the JSON summary.
 #[derive(Default, Clone, Serialize)]
-pub(super) struct AuthSync {
-    /// The number of users in the old cluster.
-    #[serde(skip)]
-    pub(super) users: usize,
-    /// The users that this run has added. Their passwords are random, and were not kept.
-    pub(super) users_without_password: BTreeSet<String>,
+pub(super) struct AuthReport {
+    /// The users whose password this run has set in the new cluster.
+    copied_passwords: BTreeSet<String>,
     /// The roles with permissions that were not copied.
     pub(super) incomplete_roles: BTreeSet<String>,
 }
 
-impl AuthSync {
-    /// Makes the new cluster's users and roles match the old one's.
-    ///
-    /// # Errors
-    /// A [`Failure`] if authentication is enabled in only one cluster, or a request fails.
-    pub(super) async fn sync(&mut self, old: &Side, new: &Side) -> Result<(), Failure> {
-        let steps = self.compare(old, new).await?;
-        self.apply(steps, new).await
+impl AuthReport {
+    /// Returns the line that names the users whose password this run has set, if there are any.
+    pub(super) fn copied_passwords_notice(&self) -> Option<String> {
+        let names = list(self.copied_passwords.iter())?;
+        Some(format!("Copied the passwords of these users to the new cluster: {names}"))
     }
+}
 
-    /// Checks that both clusters have the same users and roles. If not, syncs once more and checks again.
+/// Copies users, passwords and roles.
+#[derive(Default)]
+pub(super) struct AuthSync {
+    pub(super) report: AuthReport,
+    old_passwords: PasswordReader,
+    new_passwords: PasswordReader,
+    /// The passwords that are left for [`Self::finish`].
+    deferred: Passwords,
+}
+
+impl AuthSync {
+    /// Makes the new cluster's users, passwords and roles match the old one's.
     ///
     /// # Errors
-    /// Same as [`Self::sync`]. Also a [`Failure`] if they still differ.
-    pub(super) async fn verify(&mut self, old: &Side, new: &Side) -> Result<(), Failure> {
-        let steps = self.compare(old, new).await?;
+    /// A [`Failure`] if authentication is enabled in only one cluster, the new one cannot take a password, or a
+    /// request fails.
+    pub(super) async fn sync(&mut self, old: &Side, new: &Side, io: &mut Io<'_>) -> Result<(), Failure> {
+        let steps = self.compare(old, new, io).await?;
         if steps.is_empty() {
             return Ok(());
         }
         self.apply(steps, new).await?;
 
-        let steps = self.compare(old, new).await?;
+        // The steps have changed the auth revision. Download the snapshot now, and not during the freeze.
+        self.new_passwords.read(new, io).await.map(drop)
+    }
+
+    /// Checks that both clusters have the same users, passwords and roles. If not, syncs once more and checks
+    /// again.
+    ///
+    /// # Errors
+    /// Same as [`Self::sync`]. Also a [`Failure`] if they still differ.
+    pub(super) async fn verify(&mut self, old: &Side, new: &Side, io: &mut Io<'_>) -> Result<(), Failure> {
+        let steps = self.compare(old, new, io).await?;
+        if steps.is_empty() {
+            return Ok(());
+        }
+        self.apply(steps, new).await?;
+
+        let steps = self.compare(old, new, io).await?;
         let Some(first) = steps.first() else { return Ok(()) };
         let message = format!(
             "users and roles still differ after they were copied again, first at {}",
@@ -151,35 +85,62 @@ impl AuthSync {
             .hint("stop whatever changes them in either cluster, and run this again"))
     }
 
-    /// Returns the line that names the users that this run has added, if there are any.
-    pub(super) fn new_users_notice(&self) -> Option<String> {
-        if self.users_without_password.is_empty() {
-            return None;
+    /// Sets the passwords whose change may end the command's own login. No request to `new` may follow.
+    ///
+    /// # Errors
+    /// A [`Failure`] if a request fails.
+    pub(super) async fn finish(&mut self, new: &Side) -> Result<(), Failure> {
+        for (user, password) in self.deferred.clone() {
+            // If the response is lost, the retry logs in with the password that has just been replaced.
+            if let Err(status) = apply_step(new, Step::SetPassword { user: user.clone(), password }).await
+                && !is_login_rejected(&status)
+            {
+                return Err(new.failure(&status).with_context(&format!("while copying user {user}")));
+            }
+            self.deferred.remove(&user);
+            self.report.copied_passwords.insert(user);
         }
-        let names = self.users_without_password.iter().cloned().collect::<Vec<_>>().join(", ");
+        Ok(())
+    }
+
+    /// Returns the warning that names the users whose password [`Self::finish`] has not set, if there are any.
+    pub(super) fn outdated_passwords_warning(&self) -> Option<String> {
+        let names = list(self.deferred.keys())?;
         Some(format!(
-            "These users are new, and have a random password until you set one with `etcdctl user passwd`: {names}"
+            "warning: these users may still have an outdated password in the new cluster, until you set it \
+             with `etcdctl user passwd`: {names}"
         ))
     }
 
-    /// Returns the steps that would make the new cluster match the old one.
-    async fn compare(&mut self, old: &Side, new: &Side) -> Result<Vec<Step>, Failure> {
+    /// Returns the steps that would make the new cluster match the old one, except for the deferred ones.
+    async fn compare(&mut self, old: &Side, new: &Side, io: &mut Io<'_>) -> Result<Vec<Step>, Failure> {
         ensure_same_setting(old, new).await?;
-        let wanted = read(old).await.map_err(|status| old.failure(&status))?;
-        let found = read(new).await.map_err(|status| new.failure(&status))?;
+        // Reading can take long. The old cluster comes last, because it is the one that keeps changing.
+        let found = read(new, &mut self.new_passwords, io).await?;
+        let wanted = read(old, &mut self.old_passwords, io).await?;
+        self.report.copied_passwords.retain(|user| wanted.users.contains_key(user));
+        self.report.incomplete_roles.clone_from(&wanted.incomplete_roles);
 
-        self.users = wanted.users.len();
-        self.users_without_password.retain(|user| wanted.users.contains_key(user));
-        self.incomplete_roles.clone_from(&wanted.incomplete_roles);
-        Ok(steps(&wanted, &found))
+        let mut steps = steps(&wanted, &found);
+        ensure_hashes_accepted(new, &steps).await?;
+
+        self.deferred.clear();
+        steps.retain(|step| {
+            let Step::SetPassword { user, password } = step else { return true };
+            let is_deferred =
+                found.users.get(user).is_some_and(|found| may_be_logged_in_as(new, user, found));
+            if is_deferred {
+                self.deferred.insert(user.clone(), password.clone());
+            }
+            !is_deferred
+        });
+        Ok(steps)
     }
 
     async fn apply(&mut self, steps: Vec<Step>, new: &Side) -> Result<(), Failure> {
         for step in steps {
-            // Record it before the request, whose response may be lost.
-            if let Step::AddUser(name) = &step {
-                self.users_without_password.insert(name.clone());
-            }
+            let password_of =
+                if let Step::SetPassword { user, .. } = &step { Some(user.clone()) } else { None };
             let context = format!("while copying {}", step.subject());
             let error_if_done = step.error_if_done();
             if let Err(status) = apply_step(new, step).await
@@ -187,9 +148,49 @@ impl AuthSync {
             {
                 return Err(new.failure(&status).with_context(&context));
             }
+            self.report.copied_passwords.extend(password_of);
         }
         Ok(())
     }
+}
+
+/// Joins `names` with commas. Returns `None` if there are none.
+fn list<'a>(names: impl Iterator<Item = &'a String>) -> Option<String> {
+    let names: Vec<_> = names.map(String::as_str).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// Returns whether the command's login to `side` may depend on the password of its user `name`.
+fn may_be_logged_in_as(side: &Side, name: &str, user: &User) -> bool {
+    if user.password.hash.is_empty() {
+        return false;
+    }
+    match side.credentials() {
+        Credentials::Anonymous => false,
+        Credentials::User { name: own, .. } => own == name,
+        // A token does not name its user, who must have this role.
+        Credentials::Token(_) => user.roles.contains(ROOT),
+    }
+}
+
+/// Checks that the new cluster accepts the password hashes in `steps`. etcd 3.4 would ignore a hash, and let
+/// anyone log in with the empty password.
+async fn ensure_hashes_accepted(new: &Side, steps: &[Step]) -> Result<(), Failure> {
+    let users = steps
+        .iter()
+        .filter_map(|step| if let Step::SetPassword { user, .. } = step { Some(user) } else { None });
+    let Some(names) = list(users) else { return Ok(()) };
+
+    // etcd 3.5 introduced both `hashedPassword` and `AuthStatus`.
+    if auth_revision(new).await.map_err(|status| new.failure(&status))?.is_some() {
+        return Ok(());
+    }
+    let message = format!(
+        "the new cluster is etcd 3.4, to which the passwords of these users cannot be copied: {names}"
+    );
+    Err(Failure::new(Exit::ConditionFailed, MIGRATION, message).hint(
+        "upgrade it to etcd 3.5 or later; or start again from a new snapshot, and set no password until the cutover",
+    ))
 }
 
 /// Checks that authentication is enabled in both clusters or in neither. The migration does not change that
@@ -202,7 +203,7 @@ async fn ensure_same_setting(old: &Side, new: &Side) -> Result<(), Failure> {
         (true, false) => (
             "authentication is enabled in the old cluster, but not in the new one",
             "enable it there with `kvorum auth enable` or `etcdctl auth enable`, and run this again with --user \
-             root; or start again from a new snapshot, which has all passwords",
+             root; or start again from a new snapshot",
         ),
         (false, true) => (
             "authentication is enabled in the new cluster, but not in the old one",
@@ -228,14 +229,33 @@ async fn is_enabled(side: &Side) -> Result<bool, Status> {
     }
 }
 
-/// Reads the users and roles of a cluster. This takes many requests, and so is not atomic.
-async fn read(side: &Side) -> Result<AuthState, Status> {
-    let mut state = AuthState::default();
+/// Reads the users, passwords and roles of a cluster. This takes many requests, and so is not atomic.
+async fn read(side: &Side, passwords: &mut PasswordReader, io: &mut Io<'_>) -> Result<AuthState, Failure> {
+    let users = read_users(side).await.map_err(|status| side.failure(&status))?;
+    let mut state = read_roles(side).await.map_err(|status| side.failure(&status))?;
+    let mut passwords = passwords.read(side, io).await?;
+    for (name, roles) in users {
+        // The user may have been deleted after it was listed.
+        let Some(password) = passwords.remove(&name) else { continue };
+        state.users.insert(name, User { roles, password });
+    }
+    Ok(state)
+}
+
+/// Returns the roles of each user.
+async fn read_users(side: &Side) -> Result<BTreeMap<String, BTreeSet<String>>, Status> {
+    let mut users = BTreeMap::new();
     for name in side.user_list(pb::AuthUserListRequest {}).await?.users {
         let response = side.user_get(pb::AuthUserGetRequest { name: name.clone() }).await;
         let Some(user) = unless_deleted(response)? else { continue };
-        state.users.insert(name, user.roles.into_iter().collect());
+        users.insert(name, user.roles.into_iter().collect());
     }
+    Ok(users)
+}
+
+/// Returns a state with the roles of a cluster, and no users.
+async fn read_roles(side: &Side) -> Result<AuthState, Status> {
+    let mut state = AuthState::default();
     for name in side.role_list(pb::AuthRoleListRequest {}).await?.roles {
         let response = side.role_get(pb::AuthRoleGetRequest { role: name.clone() }).await;
         let Some(role) = unless_deleted(response)? else { continue };
@@ -250,145 +270,5 @@ fn unless_deleted<T>(response: Result<T, Status>) -> Result<Option<T>, Status> {
         Ok(found) => Ok(Some(found)),
         Err(status) if status.code() == Code::FailedPrecondition => Ok(None),
         Err(status) => Err(status),
-    }
-}
-
-/// Returns the steps that turn `found` into `wanted`.
-fn steps(wanted: &AuthState, found: &AuthState) -> Vec<Step> {
-    let mut steps = Vec::new();
-    // Roles come first, because users are granted them.
-    let no_permissions = Permissions::new();
-    for (role, permissions) in &wanted.roles {
-        let existing = found.roles.get(role).unwrap_or_else(|| {
-            steps.push(Step::AddRole(role.clone()));
-            &no_permissions
-        });
-
-        // A grant of another type can leave the old one in place in etcd, so revoke that first.
-        for (keys, _) in existing.iter().filter(|(keys, kind)| permissions.get(*keys) != Some(*kind)) {
-            let (key, range_end) = keys.clone();
-            steps.push(Step::Revoke { role: role.clone(), key, range_end });
-        }
-        for (keys, kind) in permissions.iter().filter(|(keys, kind)| existing.get(*keys) != Some(*kind)) {
-            let (key, range_end) = keys.clone();
-            steps.push(Step::Grant { role: role.clone(), kind: *kind, key, range_end });
-        }
-    }
-
-    let no_roles = BTreeSet::new();
-    for (user, roles) in &wanted.users {
-        let existing = found.users.get(user).unwrap_or_else(|| {
-            steps.push(Step::AddUser(user.clone()));
-            &no_roles
-        });
-        for role in roles.difference(existing).cloned() {
-            steps.push(Step::GrantRole { user: user.clone(), role });
-        }
-        for role in existing.difference(roles).cloned() {
-            steps.push(Step::RevokeRole { user: user.clone(), role });
-        }
-    }
-
-    let is_removed = |name: &&String| !wanted.users.contains_key(*name);
-    steps.extend(found.users.keys().filter(is_removed).cloned().map(Step::DeleteUser));
-    let is_removed = |name: &&String| !wanted.roles.contains_key(*name);
-    steps.extend(found.roles.keys().filter(is_removed).cloned().map(Step::DeleteRole));
-    steps
-}
-
-async fn apply_step(new: &Side, step: Step) -> Result<(), Status> {
-    match step {
-        Step::AddRole(name) => new.role_add(pb::AuthRoleAddRequest { name }).await.map(drop),
-        Step::Grant { role: name, kind: perm_type, key, range_end } => {
-            let perm = Some(Permission { perm_type, key, range_end });
-            new.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm }).await.map(drop)
-        }
-        Step::Revoke { role, key, range_end } => {
-            let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-            new.role_revoke_permission(request).await.map(drop)
-        }
-        Step::AddUser(name) => {
-            let password = random_password()?;
-            new.user_add(pb::AuthUserAddRequest { name, password, ..Default::default() }).await.map(drop)
-        }
-        Step::GrantRole { user, role } => {
-            // etcd needs the role first, and Kvorum rejects that. If it is still missing, the grant fails.
-            if role == MONITORING {
-                let _ = new.role_add(pb::AuthRoleAddRequest { name: role.clone() }).await;
-            }
-            new.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await.map(drop)
-        }
-        Step::RevokeRole { user: name, role } => {
-            new.user_revoke_role(pb::AuthUserRevokeRoleRequest { name, role }).await.map(drop)
-        }
-        Step::DeleteUser(name) => new.user_delete(pb::AuthUserDeleteRequest { name }).await.map(drop),
-        Step::DeleteRole(role) => new.role_delete(pb::AuthRoleDeleteRequest { role }).await.map(drop),
-    }
-}
-
-/// Returns a password that nobody knows. Unlike a user without a password, its user can get one later.
-fn random_password() -> Result<String, Status> {
-    let mut random = [0; PASSWORD_BYTES];
-    getrandom::fill(&mut random)
-        .map_err(|error| Status::internal(format!("cannot generate a password: {error}")))?;
-    Ok(URL_SAFE_NO_PAD.encode(random))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Builds users with their roles, and roles with their permission type on the key `k`.
-    fn access(users: &[(&str, &[&str])], roles: &[(&str, Option<i32>)]) -> AuthState {
-        let name = |name: &&str| (*name).to_owned();
-        let user = |(user, roles): &(&str, &[&str])| (name(user), roles.iter().map(name).collect());
-        let role = |(role, kind): &(&str, Option<i32>)| {
-            let permissions = kind.iter().map(|kind| (("k".into(), Bytes::new()), *kind)).collect();
-            (name(role), permissions)
-        };
-        AuthState {
-            users: users.iter().map(user).collect(),
-            roles: roles.iter().map(role).collect(),
-            ..AuthState::default()
-        }
-    }
-
-    #[test]
-    fn permissions_that_cannot_be_granted_are_left_out_and_reported() {
-        let permission = |key: &'static str, range_end: &'static str| Permission {
-            perm_type: 2,
-            key: key.into(),
-            range_end: range_end.into(),
-        };
-        let mut state = AuthState::default();
-        state.add_role("r".to_owned(), vec![permission("k", ""), permission("b", "a"), permission("", "")]);
-        state.add_role(ROOT.to_owned(), vec![permission("", "\0")]);
-        state.add_role(MONITORING.to_owned(), Vec::new());
-        assert_eq!(state.roles, access(&[], &[("r", Some(2)), (ROOT, None)]).roles);
-        assert_eq!(state.incomplete_roles, ["r".to_owned()].into());
-    }
-
-    #[test]
-    fn only_differences_are_migrated() {
-        let roles = [("r", Some(2)), ("s", None), ("t", None)];
-        let wanted = access(&[("a", &["r", "s"]), ("new", &["r"])], &roles);
-        let roles = [("q", None), ("r", Some(0)), ("s", Some(1))];
-        let found = access(&[("a", &["q"]), ("gone", &[])], &roles);
-        let (text, k) = (str::to_owned, || Bytes::from("k"));
-        let expected = [
-            Step::Revoke { role: text("r"), key: k(), range_end: Bytes::new() },
-            Step::Grant { role: text("r"), kind: 2, key: k(), range_end: Bytes::new() },
-            Step::Revoke { role: text("s"), key: k(), range_end: Bytes::new() },
-            Step::AddRole(text("t")),
-            Step::GrantRole { user: text("a"), role: text("r") },
-            Step::GrantRole { user: text("a"), role: text("s") },
-            Step::RevokeRole { user: text("a"), role: text("q") },
-            Step::AddUser(text("new")),
-            Step::GrantRole { user: text("new"), role: text("r") },
-            Step::DeleteUser(text("gone")),
-            Step::DeleteRole(text("q")),
-        ];
-        assert_eq!(steps(&wanted, &found), expected);
-        assert!(steps(&wanted, &wanted.clone()).is_empty());
     }
 }

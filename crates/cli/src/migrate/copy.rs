@@ -7,25 +7,19 @@
 //! ends; `FILE` appears only when complete.
 
 use std::fs::File;
-use std::io::{Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use kvorum_etcd_proto::etcdserverpb::SnapshotResponse;
-use kvorum_etcd_snapshot::{Event, KeyValue, ReadError, Reader, SnapshotInfo, WriteError, Writer};
+use kvorum_etcd_snapshot::{Event, KeyValue, ReadError, SnapshotInfo, WriteError, Writer};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::task::yield_now;
-use tonic::{Status, Streaming};
 
-use super::endpoint::{MIGRATION, Side};
+use super::download::{invalid_snapshot, open_snapshot, receive};
+use super::endpoint::{OLD_CLUSTER, Side};
 use crate::atomic_file::{private, suffixed, temporary};
 use crate::failure::Failure;
 use crate::output::{Io, human_size, shell_quote};
 
-/// Maximum number of times that the download is started.
-const MAX_DOWNLOAD_ATTEMPTS: u32 = 3;
-/// Bytes between progress updates.
-const PROGRESS_BYTES: u64 = 4 << 20;
 /// Number of changes between yield points, at which the command can be interrupted.
 const CHANGES_PER_YIELD: u64 = 10_000;
 
@@ -66,7 +60,7 @@ pub(super) async fn save(old: &Side, path: &Path, io: &mut Io<'_>) -> Result<Sav
     }
     io.stage("copying the old cluster");
     let download = create_temp_file(path, "part")?;
-    receive(old, &download, io).await?;
+    receive(old, download.as_file(), download.path(), io).await?;
     io.stage("removing leases from the snapshot");
     let rewritten = create_temp_file(path, "new")?;
     let revision = without_leases(&download, &rewritten).await?;
@@ -88,64 +82,12 @@ fn handle(temp_file: &NamedTempFile) -> Result<File, Failure> {
     temp_file.as_file().try_clone().map_err(|error| Failure::cannot_write(temp_file.path(), error))
 }
 
-/// Downloads the snapshot. A stream cannot be resumed, so a broken one is started over, at the next node.
-async fn receive(old: &Side, download: &NamedTempFile, io: &mut Io<'_>) -> Result<(), Failure> {
-    let mut attempts = 1;
-    loop {
-        let chunks = old.snapshot().await.map_err(|status| old.failure(&status))?;
-        let failovers = old.failovers();
-        let Some(status) = write_chunks(chunks, download, io).await? else { return Ok(()) };
-        if attempts == MAX_DOWNLOAD_ATTEMPTS {
-            return Err(old.failure(&status));
-        }
-        attempts += 1;
-        old.fail_over(failovers).await;
-    }
-}
-
-/// Replaces the contents of `download` with `chunks`. Returns the status with which the stream broke, if it did.
-async fn write_chunks(
-    mut chunks: Streaming<SnapshotResponse>,
-    download: &NamedTempFile,
-    io: &mut Io<'_>,
-) -> Result<Option<Status>, Failure> {
-    let cannot_write = |error| Failure::cannot_write(download.path(), error);
-    let mut file = download.as_file();
-    file.set_len(0).and_then(|()| file.rewind()).map_err(cannot_write)?;
-
-    let mut bytes = 0;
-    let mut last_step = 0;
-    loop {
-        let chunk = match chunks.message().await {
-            Ok(Some(chunk)) => chunk,
-            Ok(None) => return Ok(None),
-            Err(status) => return Ok(Some(status)),
-        };
-        file.write_all(&chunk.blob).map_err(cannot_write)?;
-
-        bytes += chunk.blob.len() as u64;
-        if bytes / PROGRESS_BYTES > last_step {
-            last_step = bytes / PROGRESS_BYTES;
-            let total = human_size(bytes + chunk.remaining_bytes);
-            io.detail(&format!("{} of {total}", human_size(bytes)));
-        }
-    }
-}
-
 /// Rewrites a snapshot without leases, and returns its revision.
 async fn without_leases(download: &NamedTempFile, rewritten: &NamedTempFile) -> Result<i64, Failure> {
-    let read_error = |error: ReadError| {
-        let message = format!("the old cluster sent an invalid snapshot: {error}");
-        Failure::failed(MIGRATION, message).hint("run the command again")
-    };
+    let read_error = |error: ReadError| invalid_snapshot(OLD_CLUSTER, &error);
     let write_error = |error: WriteError| Failure::cannot_write(rewritten.path(), error);
 
-    let reader = Reader::open(handle(download)?).map_err(read_error)?;
-    if !reader.has_checksum() {
-        let message = "the old cluster sent a truncated snapshot";
-        return Err(Failure::failed(MIGRATION, message).hint("run the command again"));
-    }
-
+    let reader = open_snapshot(OLD_CLUSTER, handle(download)?)?;
     let info = reader.info();
     let info = SnapshotInfo {
         // Early etcd versions record no term.
@@ -178,7 +120,7 @@ async fn without_leases(download: &NamedTempFile, rewritten: &NamedTempFile) -> 
 
 #[cfg(test)]
 mod tests {
-    use kvorum_etcd_snapshot::{Auth, Lease, Revision, User};
+    use kvorum_etcd_snapshot::{Auth, Lease, Reader, Revision, User};
 
     use super::*;
 

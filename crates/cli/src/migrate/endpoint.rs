@@ -35,6 +35,8 @@ use crate::failure::{Exit, Failure};
 
 /// Error code of migration-specific failures.
 pub(super) const MIGRATION: &str = "migration";
+/// The name of the source in messages.
+pub(super) const OLD_CLUSTER: &str = "the old cluster";
 /// Total time for which a request is retried.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a single attempt.
@@ -83,7 +85,12 @@ async fn is_kvorum(channel: Channel) -> Result<bool, Status> {
 fn is_auth_error(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
         || status.message().ends_with("user name is empty")
-        || status.message().starts_with("etcdserver: authentication failed")
+        || is_login_rejected(status)
+}
+
+/// Returns whether a request failed because the cluster rejected the user name or password.
+pub(super) fn is_login_rejected(status: &Status) -> bool {
+    status.message().starts_with("etcdserver: authentication failed")
         || status.message().starts_with("auth: authentication failed")
 }
 
@@ -110,7 +117,7 @@ pub(super) struct Login {
 /// The source or destination cluster of a migration.
 pub(super) struct Side {
     /// Name used in messages.
-    name: &'static str,
+    pub(super) name: &'static str,
     nodes: Vec<(String, Channel)>,
     /// Number of failovers so far, which selects the current node.
     current: AtomicUsize,
@@ -164,6 +171,11 @@ impl Side {
         Ok(Self { name, nodes, current, login, auth_token, stamp })
     }
 
+    /// Returns the credentials with which requests are sent.
+    pub(super) fn credentials(&self) -> &Credentials {
+        &self.login.credentials
+    }
+
     calls! {
         KvClient.range: RangeRequest, RangeResponse;
         LeaseClient.lease_leases: LeaseLeasesRequest, LeaseLeasesResponse;
@@ -181,6 +193,7 @@ impl Side {
         LeaseClient.lease_grant: LeaseGrantRequest, LeaseGrantResponse;
         MaintenanceClient.alarm: AlarmRequest, AlarmResponse;
         AuthClient.user_add: AuthUserAddRequest, AuthUserAddResponse;
+        AuthClient.user_change_password: AuthUserChangePasswordRequest, AuthUserChangePasswordResponse;
         AuthClient.user_delete: AuthUserDeleteRequest, AuthUserDeleteResponse;
         AuthClient.user_grant_role: AuthUserGrantRoleRequest, AuthUserGrantRoleResponse;
         AuthClient.user_revoke_role: AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse;

@@ -3,9 +3,9 @@
 //! Both sides are accessed through etcd's API, so the same code works in either direction. That API cannot
 //! write history, so the new cluster starts from a snapshot of the old one, which [`copy`] saves. It then
 //! replays the old cluster's changes, revision by revision ([`change_feed`], [`replay`]), until all keys are
-//! verified to be equal ([`verify`]). The cutover copies users and roles ([`auth`]), freezes writes to the old
-//! cluster ([`write_freeze`]), replays the last changes, and grants the leases ([`leases`]). Its [`summary`]
-//! names whatever is not as it was (I16).
+//! verified to be equal ([`verify`]). The cutover copies users, passwords and roles ([`auth`]), freezes
+//! writes to the old cluster ([`write_freeze`]), replays the last changes, and grants the leases ([`leases`]). Its
+//! [`summary`] names whatever is not as it was (I16).
 //!
 //! No key of the old cluster is ever written. If the command ends before the cutover is complete, the old
 //! cluster keeps serving, and the next run resumes from where the new one is.
@@ -14,12 +14,15 @@
 //! renewing them until the operator stops it, so the summary gives the order in which to switch clients.
 
 mod auth;
+mod auth_steps;
 mod change_feed;
 mod connect;
 mod copy;
+mod download;
 mod endpoint;
 mod leased_keys;
 mod leases;
+mod passwords;
 mod replay;
 mod summary;
 mod verify;
@@ -36,7 +39,7 @@ use tonic::Status;
 
 use self::auth::AuthSync;
 use self::change_feed::Feed;
-use self::endpoint::{Login, MIGRATION, RESTART_HINT, RETRY_TIMEOUT, Side};
+use self::endpoint::{Login, MIGRATION, OLD_CLUSTER, RESTART_HINT, RETRY_TIMEOUT, Side};
 use self::leases::{Lease, Verdict};
 use self::replay::Replay;
 use self::summary::{STILL_RENEWS, Summary, VerifiedLeases, switch_order};
@@ -54,6 +57,12 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CUTOVER_LAG: i64 = 100;
 /// Maximum number of leases that the message about differing leases names.
 const MAX_NAMED_LEASES: usize = 10;
+/// How to complete a cutover whose leases could not be verified.
+const REPAIR_LEASES: &str = "list each lease's keys with `etcdctl lease timetolive ID --keys` in the old cluster. \
+                             Attach them in the new one with `etcdctl put KEY --lease ID --ignore-value`, or \
+                             delete them if the lease has expired there";
+/// How to complete a cutover whose last password could not be set.
+const REPAIR_PASSWORD: &str = "set the outdated passwords in the new cluster with `etcdctl user passwd`";
 const NO_PANIC: &str = "the lock is never held across a panic";
 
 pub(crate) const HELP: &str = help!(
@@ -68,11 +77,11 @@ With --to, it replays the old cluster's changes there, compares all keys, and ke
 until Ctrl-C; the next run resumes from there. No other client may write to the new cluster.
 
 With --cutover, once both are equal, it freezes the old cluster with the alarms NOSPACE and
-CORRUPT, copies the last changes, users, roles and leases, and leaves the old cluster frozen.
-Revisions are preserved, so no client has to reload its keys; only leased keys get a new version
-and mod revision. If the cutover fails, the old cluster is unfrozen and continues as before. If
-only the final check of the leases fails, it stays frozen, and the command shows how to go on or
-back.
+CORRUPT, copies the last changes, users, passwords, roles and leases, and leaves the old cluster
+frozen. Revisions are preserved, so no client has to reload its keys; only leased keys get a new
+version and mod revision. If the cutover fails, the old cluster is unfrozen and continues as
+before. If it fails after the leases are granted, it stays frozen, and the command shows how to
+go on or back.
 
 The old cluster still renews leases, so a lock could have a holder in each cluster. Once the
 cutover has succeeded, in either direction:
@@ -142,7 +151,7 @@ impl MigrateArgs {
     fn interrupted(&self, phase: Phase) -> Result<(), Failure> {
         let resume_hint =
             Some("the new cluster keeps the replayed changes, and the next run resumes from there");
-        let ways_out = self.ways_out();
+        let ways_out = self.ways_out(REPAIR_LEASES);
         let (missing, hint) = match phase {
             Phase::Follow => return Ok(()),
             Phase::GrantLeases => ("all leases were granted", Some(RESTART_HINT)),
@@ -155,12 +164,9 @@ impl MigrateArgs {
         Err(if let Some(hint) = hint { failure.hint(hint) } else { failure })
     }
 
-    /// Returns the hint for a cutover that has granted all leases, but could not verify them.
-    fn ways_out(&self) -> String {
-        let go_on = "To go on, list each lease's keys with `etcdctl lease timetolive ID --keys` in the old \
-                     cluster. Attach them in the new one with `etcdctl put KEY --lease ID --ignore-value`, or \
-                     delete them if the lease has expired there";
-        let go_on = format!("{go_on}. {STILL_RENEWS} {}", switch_order(&self.to).join(" "));
+    /// Returns the hint for a cutover that has granted all leases, and lacks only `repair`.
+    fn ways_out(&self, repair: &str) -> String {
+        let go_on = format!("To go on, {repair}. {STILL_RENEWS} {}", switch_order(&self.to).join(" "));
         let go_back = "To go back instead, delete the new cluster and";
         if self.no_alarms {
             return format!(
@@ -184,8 +190,7 @@ impl MigrateArgs {
             is_for_kvorum: self.from_token_file.is_some(),
             hint,
         };
-        let old =
-            Side::new("the old cluster", &self.from, tls.tls().map_err(Failure::usage)?.as_ref(), login)?;
+        let old = Side::new(OLD_CLUSTER, &self.from, tls.tls().map_err(Failure::usage)?.as_ref(), login)?;
         if self.to.is_empty() {
             return Ok((Arc::new(old), None));
         }
@@ -237,9 +242,15 @@ pub(crate) async fn migrate(args: MigrateArgs, io: &mut Io<'_>) -> Result<(), Fa
     io.clear_progress();
     if result.is_err() {
         freeze.release(&old, io).await;
-        // The next run will find these users in both clusters, and cannot name them.
-        if let Some(notice) = auth.new_users_notice() {
+        // The next run will find these passwords in both clusters, and cannot name their users.
+        if let Some(notice) = auth.report.copied_passwords_notice() {
             io.notice(&notice);
+        }
+
+        // In any earlier phase, the next run sets them.
+        let is_last_run = matches!(*phase.lock().expect(NO_PANIC), Phase::VerifyLeases);
+        if is_last_run && let Some(warning) = auth.outdated_passwords_warning() {
+            io.notice(&warning);
         }
     }
     result
@@ -254,7 +265,7 @@ enum Phase {
     Follow,
     /// Granting leases in the new cluster, which a later run cannot resume.
     GrantLeases,
-    /// Verifying the leases. The old cluster stays frozen, whatever happens.
+    /// Verifying the leases, and setting the last password. The old cluster stays frozen, whatever happens.
     VerifyLeases,
 }
 
@@ -423,14 +434,14 @@ impl Run<'_> {
 
         // What is done now does not prolong the freeze, and what fails now does not begin one.
         io.stage("copying users and roles");
-        self.auth.sync(old, new).await?;
+        self.auth.sync(old, new, io).await?;
         self.catch_up(replay, feed, io).await?;
 
         io.stage("freezing the old cluster");
         let last = self.freeze_and_catch_up(replay, feed, io).await?;
         let leases =
             leases::read(old, replay.leased.by_lease()).await.map_err(|status| old.failure(&status))?;
-        self.auth.verify(old, new).await?;
+        self.auth.verify(old, new, io).await?;
 
         io.stage("granting leases");
         self.enter(Phase::GrantLeases);
@@ -443,8 +454,12 @@ impl Run<'_> {
         io.stage("verifying leases");
         self.enter(Phase::VerifyLeases);
         let verified = self.verify_leases(new, &leases, grant_began).await;
-        let verified = verified.map_err(|failure| failure.hint(self.args.ways_out()))?;
-        Ok(Summary::new(&last, &leases, verified, self.auth.clone()))
+
+        // The operator may go on although the leases differ, so the passwords are completed either way.
+        let finished = self.auth.finish(new).await;
+        let verified = verified.map_err(|failure| failure.hint(self.args.ways_out(REPAIR_LEASES)))?;
+        finished.map_err(|failure| failure.hint(self.args.ways_out(REPAIR_PASSWORD)))?;
+        Ok(Summary::new(&last, &leases, verified, self.auth.report.clone()))
     }
 
     /// Freezes the old cluster and replays its last changes. Returns its final revision and number of keys.

@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::MigrateArgs;
-use super::auth::AuthSync;
+use super::auth::AuthReport;
 use super::leases::Lease;
 use super::verify::KeyCount;
 use super::write_freeze::DISARM;
@@ -56,11 +56,11 @@ pub(super) struct Summary {
     /// The keys that were deleted because their lease had ended.
     expired_keys: Vec<String>,
     #[serde(flatten)]
-    auth: AuthSync,
+    auth: AuthReport,
 }
 
 impl Summary {
-    pub(super) fn new(last: &KeyCount, leases: &[Lease], verified: VerifiedLeases, auth: AuthSync) -> Self {
+    pub(super) fn new(last: &KeyCount, leases: &[Lease], verified: VerifiedLeases, auth: AuthReport) -> Self {
         let (ended, granted): (Vec<_>, Vec<_>) = leases.iter().partition(|lease| lease.has_ended());
         let expired_keys = ended.iter().flat_map(|lease| &lease.keys).map(|leased| escape(&leased.key));
         Self {
@@ -129,13 +129,7 @@ impl Summary {
             self.verified.first_revision_with_leases
         ));
 
-        if self.auth.users > 0 {
-            lines.push(
-                "Only the snapshot had passwords. Set those again that were added or changed since."
-                    .to_owned(),
-            );
-        }
-        lines.extend(self.auth.new_users_notice());
+        lines.extend(self.auth.copied_passwords_notice());
         if !self.auth.incomplete_roles.is_empty() {
             let roles = self.auth.incomplete_roles.iter().cloned().collect::<Vec<_>>().join(", ");
             lines
