@@ -231,7 +231,7 @@ fn request_kind(request: Request<'_>) -> &'static str {
         Write::LeaseGrant { .. } => "lease grant",
         Write::LeaseRevoke { .. } => "lease revoke",
         Write::LeaseRenew { .. } | Write::LeaseTick { .. } | Write::LeaseExtend { .. } => "lease renewal",
-        Write::Auth(_) | Write::Login { .. } => "auth",
+        Write::Auth(_) | Write::Login { .. } | Write::TokenActivity { .. } => "auth",
         Write::Alarm { .. }
         | Write::FeatureLevel { .. }
         | Write::Quota(_)

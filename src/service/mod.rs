@@ -119,7 +119,7 @@ impl Service {
         });
 
         // These tasks need the whole service, and hold it weakly so that they do not keep the node alive.
-        service.node.runtime.spawn(auth::login::track_freshness(Arc::downgrade(&service)));
+        service.node.runtime.spawn(auth::token_activity::run(Arc::downgrade(&service)));
         if service.node.awaits_root() || service.node.empty_cluster_password().is_some() {
             service.node.runtime.spawn(auth::initial_root::run(Arc::downgrade(&service)));
         }

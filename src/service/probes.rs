@@ -2,7 +2,7 @@
 //! hooks.
 
 use std::future::Future;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvorum_config::Limits;
 use kvorum_core::NodeId;
@@ -188,8 +188,11 @@ impl Service {
     /// Applies the latest logins, users and roles, for credentials that this node does not know. Their client is not
     /// authenticated, so the error names no cause.
     pub(super) async fn await_latest_logins(&self, deadline: Deadline) -> Result<(), Error> {
+        let started = Instant::now();
         let result =
             self.consensus.wait_on(Reader::ApiWorker, Consistency::Linearizable, deadline, None).await;
-        result.map_err(|error| if matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() })
+        result.map_err(|error| if matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() })?;
+        self.node.state_machine.tokens().mark_current(started);
+        Ok(())
     }
 }

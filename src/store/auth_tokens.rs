@@ -1,49 +1,117 @@
-//! Simple auth tokens of logged-in clients, held in memory on every node.
+//! Simple auth tokens of logged-in clients, with their idle timers on this node.
 //!
-//! A login goes through the Raft log, so its token is valid on all members at once. Tokens are nevertheless
-//! not part of the replicated state: each member expires those that have been idle by its own clock, and
-//! drops all of them on restart. Clients then log in again.
+//! Tokens are replicated state (`apply/logins.rs`), but a request only restarts the timer in this table. The node
+//! reports such uses in batches (`service/auth/token_activity.rs`), so a token expires on all nodes at about the same
+//! time, whichever of them its client uses. An expired token stays here until the leader has removed it from the state.
 //!
-//! A node that was down, paused or partitioned applies a login late, perhaps after its token has expired
-//! everywhere else. The idle timer therefore starts at the login. The wall clock dates it, but never earlier
-//! than the last time at which this node had every committed login, so that clock skew expires no new token.
+//! A node that was down, paused or partitioned applies a login or a report late, perhaps after its token has expired
+//! everywhere else. The idle timer therefore starts at the time in the command. The wall clock dates it, but never earlier
+//! than the last time at which this node had every committed entry, so that clock skew expires no token in use.
 //!
 //! The number after a token's dot is the log index that a node must have applied before it may reject the
 //! token as unknown.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use kvorum_core::command::TokenUse;
+use kvorum_core::error::StorageError;
+use kvorum_mvcc::Store;
 use parking_lot::RwLock;
+use tokio::sync::Notify;
 
-use super::apply::Login;
+use super::apply::{TokenChange, load_tokens};
 use crate::deadline::millis;
 
 /// Default idle timeout of a token.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
-/// Maximum number of tokens.
+/// Number of tokens beyond which the least recently used are evicted.
 const MAX_TOKENS: usize = 100_000;
-/// Number of least recently used tokens evicted at once, which amortizes the search for them.
+/// Number of them evicted at once, which amortizes the search for them.
 const EVICTION_BATCH: usize = MAX_TOKENS / 8;
+/// The value of `current_at` until this node has caught up for the first time.
+const NEVER: i64 = i64::MIN;
 
-/// Auth tokens, keyed by their SHA-256.
+/// One moment, by both of this node's clocks.
+#[derive(Debug, Clone, Copy)]
+pub struct Now {
+    /// By the monotonic clock.
+    pub instant: Instant,
+    /// By the wall clock, as a Unix time in milliseconds.
+    pub unix_ms: u64,
+}
+
+impl Now {
+    /// Reads the clocks.
+    #[expect(clippy::disallowed_methods, reason = "the idle timers are not part of the replicated state")]
+    pub fn read() -> Self {
+        let unix_ms = millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+        Self { instant: Instant::now(), unix_ms }
+    }
+}
+
+/// What this node knows of a token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Lookup {
+    /// It has not expired.
+    Live {
+        /// Its user.
+        name: String,
+        /// The auth revision at login.
+        at: u64,
+    },
+    /// Only the leader's log can tell whether it was used or ended on another node.
+    Undecided,
+    /// It has expired or was ended, unless its login has not been applied yet.
+    Unknown,
+}
+
+/// Keeps a token in use for as long as it exists.
+#[derive(Debug)]
+pub struct TokenHold {
+    _holders: Arc<()>,
+}
+
+/// Auth tokens, keyed by their SHA-256. Times are in milliseconds since the table was created, and negative if earlier.
 #[derive(Debug)]
 pub struct TokenTable {
-    tokens: RwLock<HashMap<Bytes, Entry>>,
+    tokens: RwLock<Tokens>,
     ttl_ms: AtomicU64,
     started: Instant,
-    /// The last time at which every committed login was applied, on the scale of `Entry::last_used`.
+    /// The last time at which every committed entry was applied.
     current_at: AtomicI64,
+    /// Notified when a report should not wait for its turn.
+    report_due: Arc<Notify>,
 }
+
+type Tokens = HashMap<Bytes, Entry>;
 
 #[derive(Debug)]
 struct Entry {
     name: String,
     at: u64,
-    /// Time of last use, in milliseconds since the table was created; negative for an earlier login.
+    /// See [`TokenChange::Used`].
+    is_stored: bool,
+    /// The last use on any node, as far as this one knows.
     last_used: AtomicI64,
+    /// The last use that all nodes know of.
+    reported: AtomicI64,
+    /// Has one more reference for each [`TokenHold`].
+    holders: Arc<()>,
+}
+
+impl Entry {
+    fn is_held(&self) -> bool {
+        Arc::strong_count(&self.holders) > 1
+    }
+
+    fn to_use(&self, token: &Bytes, now: i64) -> TokenUse {
+        let idle_ms = now.saturating_sub(self.last_used.load(Relaxed)).try_into().unwrap_or(0);
+        TokenUse { token: token.clone(), name: self.name.clone(), at: self.at, idle_ms }
+    }
 }
 
 impl Default for TokenTable {
@@ -52,7 +120,8 @@ impl Default for TokenTable {
             tokens: RwLock::default(),
             ttl_ms: AtomicU64::new(millis(DEFAULT_TTL)),
             started: Instant::now(),
-            current_at: AtomicI64::new(i64::MIN),
+            current_at: AtomicI64::new(NEVER),
+            report_due: Arc::default(),
         }
     }
 }
@@ -60,49 +129,131 @@ impl Default for TokenTable {
 impl TokenTable {
     /// Sets the idle timeout of tokens.
     pub fn set_ttl(&self, ttl: Duration) {
-        self.ttl_ms.store(millis(ttl), Ordering::Relaxed);
+        self.ttl_ms.store(millis(ttl), Relaxed);
     }
 
     /// Returns the idle timeout of tokens.
     pub fn ttl(&self) -> Duration {
-        Duration::from_millis(self.ttl_ms.load(Ordering::Relaxed))
+        Duration::from_millis(self.ttl_ms.load(Relaxed))
     }
 
-    /// Records that every login committed before `time` has been added.
+    /// Records that every entry committed before `time` has been applied.
     pub fn mark_current(&self, time: Instant) {
-        self.current_at.fetch_max(self.since_start(time), Ordering::Relaxed);
+        self.current_at.fetch_max(self.since_start(time), Relaxed);
     }
 
-    /// Adds the tokens of logins that are applied at `now`, which is `wall_time` by the wall clock.
-    pub fn add(&self, logins: Vec<Login>, now: Instant, wall_time: SystemTime) {
-        if logins.is_empty() {
-            return;
-        }
-        let now = self.since_start(now);
-        let unix_ms = millis(wall_time.duration_since(UNIX_EPOCH).unwrap_or_default());
-        let current_at = self.current_at.load(Ordering::Relaxed);
+    /// Replaces the stored tokens with those in `store`.
+    ///
+    /// # Errors
+    /// [`StorageError`] if they cannot be read.
+    pub(super) fn load(&self, store: &Store, now: Now) -> Result<(), StorageError> {
+        let stored = load_tokens(store, now.unix_ms)?;
         let mut tokens = self.tokens.write();
-        tokens.retain(|_, entry| self.is_alive(entry, now));
-        for Login { token, name, at, time_ms } in logins {
-            if tokens.len() >= MAX_TOKENS {
-                evict_lru(&mut tokens);
+
+        let remaining: HashSet<_> = stored.iter().map(|it| &it.token).collect();
+        tokens.retain(|token, entry| !entry.is_stored || remaining.contains(token));
+        for token in stored {
+            record_use(&mut tokens, token, self.since_start(now.instant), true);
+        }
+        Ok(())
+    }
+
+    /// Makes the `changes` of commands that are applied `now`.
+    pub(super) fn apply(&self, changes: Vec<TokenChange>, now: Now) {
+        let applied_at = self.since_start(now.instant);
+        let mut tokens = self.tokens.write();
+        for change in changes {
+            match change {
+                TokenChange::Removed(token) => drop(tokens.remove(&token)),
+                TokenChange::Used { token, time_ms, is_stored } => {
+                    let by_wall_clock =
+                        applied_at.saturating_sub_unsigned(now.unix_ms.saturating_sub(time_ms));
+                    record_use(
+                        &mut tokens,
+                        token,
+                        by_wall_clock.max(self.current_at.load(Relaxed)),
+                        is_stored,
+                    );
+                }
             }
-            let logged_in = now.saturating_sub_unsigned(unix_ms.saturating_sub(time_ms)).max(current_at);
-            // The token is a slice of a whole replication message, which must not stay in memory with it.
-            tokens.insert(
-                Bytes::copy_from_slice(&token),
-                Entry { name, at, last_used: AtomicI64::new(logged_in) },
-            );
+        }
+
+        // The leader removes only stored tokens.
+        tokens.retain(|_, entry| entry.is_stored || self.is_alive(entry, applied_at));
+        if tokens.len() > MAX_TOKENS {
+            let excess = last_evicted_use(&tokens);
+            tokens.retain(|_, entry| entry.is_stored || Some(entry.last_used.load(Relaxed)) > excess);
+            self.report_due.notify_one();
         }
     }
 
-    /// Returns a token's user and the auth revision at login, and resets its idle timer.
-    pub fn find(&self, token: &[u8], now: Instant) -> Option<(String, u64)> {
+    /// Looks up a token, and restarts its idle timer if it has not expired.
+    pub fn find(&self, token: &[u8], now: Instant) -> Lookup {
         let now = self.since_start(now);
         let tokens = self.tokens.read();
-        let entry = tokens.get(token).filter(|entry| self.is_alive(entry, now))?;
-        entry.last_used.fetch_max(now, Ordering::Relaxed);
-        Some((entry.name.clone(), entry.at))
+        let Some(entry) = tokens.get(token) else { return Lookup::Unknown };
+        if !self.is_alive(entry, now) {
+            return if entry.is_stored { Lookup::Undecided } else { Lookup::Unknown };
+        }
+
+        entry.last_used.fetch_max(now, Relaxed);
+        // The other nodes must hear of this use before the token expires there.
+        if now >= entry.reported.load(Relaxed).saturating_add_unsigned(self.ttl_ms.load(Relaxed) / 2) {
+            self.report_due.notify_one();
+        }
+
+        // The token may have been ended while this node was down.
+        if self.current_at.load(Relaxed) == NEVER {
+            return Lookup::Undecided;
+        }
+        Lookup::Live { name: entry.name.clone(), at: entry.at }
+    }
+
+    /// Keeps `token` in use until the result is dropped.
+    pub fn hold(&self, token: &[u8]) -> Option<TokenHold> {
+        self.tokens.read().get(token).map(|entry| TokenHold { _holders: Arc::clone(&entry.holders) })
+    }
+
+    /// Restarts the idle timers of the tokens that are [held](Self::hold).
+    pub fn use_held(&self, now: Instant) {
+        for entry in self.tokens.read().values().filter(|entry| entry.is_held()) {
+            entry.last_used.fetch_max(self.since_start(now), Relaxed);
+        }
+    }
+
+    /// Waits until a token is used that is about to expire on other nodes, or there are too many tokens.
+    pub fn report_due(&self) -> impl Future<Output = ()> + Send + use<> {
+        Arc::clone(&self.report_due).notified_owned()
+    }
+
+    /// Returns the live tokens whose last use the other nodes do not know, with their idle times at `now`.
+    pub fn unreported(&self, now: Instant) -> Vec<TokenUse> {
+        let now = self.since_start(now);
+        let is_new = |entry: &Entry| entry.last_used.load(Relaxed) > entry.reported.load(Relaxed);
+        let tokens = self.tokens.read();
+        let unreported = tokens.iter().filter(|(_, entry)| is_new(entry) && self.is_alive(entry, now));
+        unreported.map(|(token, entry)| entry.to_use(token, now)).collect()
+    }
+
+    /// Records that the tokens that were [unreported](Self::unreported) at `then` have been committed.
+    pub fn mark_reported(&self, used: &[TokenUse], then: Instant) {
+        let tokens = self.tokens.read();
+        for TokenUse { token, idle_ms, .. } in used {
+            if let Some(entry) = tokens.get(token) {
+                entry.reported.fetch_max(self.since_start(then).saturating_sub_unsigned(*idle_ms), Relaxed);
+            }
+        }
+    }
+
+    /// Returns the stored tokens that had expired at `then`, and the least recently used if there are too many.
+    pub fn expired(&self, then: Instant) -> Vec<TokenUse> {
+        let then = self.since_start(then);
+        let tokens = self.tokens.read();
+        let excess = last_evicted_use(&tokens);
+        let is_due =
+            |entry: &Entry| !self.is_alive(entry, then) || Some(entry.last_used.load(Relaxed)) <= excess;
+        let expired = tokens.iter().filter(|(_, entry)| entry.is_stored && is_due(entry));
+        expired.map(|(token, entry)| entry.to_use(token, then)).collect()
     }
 
     /// Returns the number of tokens.
@@ -116,10 +267,8 @@ impl TokenTable {
     }
 
     fn is_alive(&self, entry: &Entry, now: i64) -> bool {
-        now < entry
-            .last_used
-            .load(Ordering::Relaxed)
-            .saturating_add_unsigned(self.ttl_ms.load(Ordering::Relaxed))
+        entry.is_held()
+            || now < entry.last_used.load(Relaxed).saturating_add_unsigned(self.ttl_ms.load(Relaxed))
     }
 
     fn since_start(&self, now: Instant) -> i64 {
@@ -127,88 +276,31 @@ impl TokenTable {
     }
 }
 
-fn evict_lru(tokens: &mut HashMap<Bytes, Entry>) {
-    let used = |(token, entry): (&Bytes, &Entry)| (entry.last_used.load(Ordering::Relaxed), token.clone());
-    let mut by_use: Vec<_> = tokens.iter().map(used).collect();
-    if by_use.len() > EVICTION_BATCH {
-        by_use.select_nth_unstable(EVICTION_BATCH);
-    }
-    for (_, token) in by_use.into_iter().take(EVICTION_BATCH) {
-        tokens.remove(&token);
-    }
+/// Adds or renews a token, whose idle time was measured at `reported_at`.
+fn record_use(tokens: &mut Tokens, token: TokenUse, reported_at: i64, is_stored: bool) {
+    let TokenUse { token, name, at, idle_ms } = token;
+    let used_at = reported_at.saturating_sub_unsigned(idle_ms);
+
+    // The token is a slice of a whole replication message, which must not stay in memory with it.
+    let entry = tokens.entry(Bytes::copy_from_slice(&token)).or_insert_with(|| Entry {
+        name,
+        at,
+        is_stored,
+        last_used: used_at.into(),
+        reported: used_at.into(),
+        holders: Arc::default(),
+    });
+    entry.is_stored = is_stored;
+    entry.last_used.fetch_max(used_at, Relaxed);
+    entry.reported.fetch_max(used_at, Relaxed);
+}
+
+/// Returns the time up to which the last use of a token gets it evicted, or `None` if there are not too many.
+fn last_evicted_use(tokens: &Tokens) -> Option<i64> {
+    let excess = tokens.len().checked_sub(MAX_TOKENS + 1)?;
+    let mut uses: Vec<_> = tokens.values().map(|entry| entry.last_used.load(Relaxed)).collect();
+    Some(*uses.select_nth_unstable(excess + EVICTION_BATCH - 1).1)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn login(token: &'static str) -> Login {
-        Login { token: token.into(), name: "bob".to_owned(), at: 3, time_ms: 0 }
-    }
-
-    #[test]
-    fn token_does_not_keep_its_message_in_memory() {
-        let (table, message) = (TokenTable::default(), Bytes::from(vec![7; 1_000]));
-        table.add(vec![Login { token: message.slice(..32), ..login("") }], table.started, UNIX_EPOCH);
-        assert!(table.find(&[7; 32], table.started).is_some());
-        assert!(message.is_unique());
-    }
-
-    #[test]
-    fn token_expires_only_when_idle() {
-        let table = TokenTable::default();
-        table.set_ttl(Duration::from_secs(10));
-        let at = |seconds| table.started + Duration::from_secs(seconds);
-        table.add(vec![login("one"), login("two")], at(0), UNIX_EPOCH);
-        assert_eq!(table.find(b"one", at(9)), Some(("bob".to_owned(), 3)));
-        assert_eq!((table.find(b"two", at(10)), table.find(b"other", at(0))), (None, None));
-        assert!(table.find(b"one", at(18)).is_some());
-        assert!(table.find(b"one", at(28)).is_none());
-        table.add(vec![login("three")], at(28), UNIX_EPOCH);
-        assert_eq!(table.len(), 1, "expired tokens are removed");
-    }
-
-    #[test]
-    fn idle_timer_of_late_login_starts_at_login() {
-        let table = TokenTable::default();
-        table.set_ttl(Duration::from_secs(10));
-        let at = |seconds| table.started + Duration::from_secs(seconds);
-        let add =
-            |token, now, age| table.add(vec![login(token)], at(now), UNIX_EPOCH + Duration::from_secs(age));
-        add("before the start", 0, 10);
-        assert_eq!(table.find(b"before the start", at(0)), None);
-        table.mark_current(at(1));
-        add("expired", 30, 10);
-        add("late", 30, 6);
-        add("late and unused", 30, 6);
-        assert!(table.find(b"expired", at(30)).is_none() && table.find(b"late", at(33)).is_some());
-        assert_eq!(table.find(b"late and unused", at(34)), None);
-    }
-
-    #[test]
-    fn clock_skew_does_not_expire_new_token() {
-        let table = TokenTable::default();
-        table.set_ttl(Duration::from_secs(10));
-        let at = |seconds| table.started + Duration::from_secs(seconds);
-        table.mark_current(at(20));
-        table.add(vec![login("new")], at(21), UNIX_EPOCH + Duration::from_secs(3_600));
-        assert!(table.find(b"new", at(29)).is_some());
-    }
-
-    #[test]
-    fn least_recently_used_tokens_are_evicted() {
-        let table = TokenTable::default();
-        let many = (0..MAX_TOKENS).map(|number| Login { token: number.to_string().into(), ..login("") });
-        table.add(many.collect(), table.started, UNIX_EPOCH);
-        let later = table.started + Duration::from_secs(1);
-        for number in EVICTION_BATCH..MAX_TOKENS {
-            table.find(number.to_string().as_bytes(), later).unwrap();
-        }
-        table.add(vec![login("new")], later, UNIX_EPOCH);
-        assert!(table.find(b"new", later).is_some() && table.len() == MAX_TOKENS - EVICTION_BATCH + 1);
-        for number in 0..MAX_TOKENS {
-            let is_present = table.find(number.to_string().as_bytes(), later).is_some();
-            assert_eq!(is_present, number >= EVICTION_BATCH, "{number}");
-        }
-    }
-}
+mod tests;

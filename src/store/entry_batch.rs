@@ -85,7 +85,7 @@ pub(super) fn compacts(commands: &[Decoded]) -> bool {
 impl<'a> EntryBatch<'a> {
     /// Starts an empty batch on `store`, which is at `applied`. Commands are authorized against `auth_store`.
     pub(super) fn new(store: &'a Store, applied: Applied, auth_store: Arc<AuthStore>) -> Self {
-        let auth = AuthBatch { auth_store, logins: Vec::new() };
+        let auth = AuthBatch { auth_store, tokens: Vec::new() };
         Self { session: store.begin(), auth, applied, has_membership: false }
     }
 

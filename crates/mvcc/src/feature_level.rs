@@ -31,11 +31,14 @@ impl Store {
 }
 
 impl WriteSession<'_> {
+    /// Returns the cluster's feature level, including a change in this session.
+    pub fn feature_level(&self) -> u8 {
+        self.meta.feature_level.unwrap_or_else(|| self.shared.feature_level.load(Ordering::Acquire))
+    }
+
     /// Raises the feature level to `level` if it is lower, without taking a revision.
     pub fn raise_feature_level(&mut self, level: u8) {
-        let current =
-            self.meta.feature_level.unwrap_or_else(|| self.shared.feature_level.load(Ordering::Acquire));
-        if current < level {
+        if self.feature_level() < level {
             self.meta.feature_level = Some(level);
             self.batch.put(self.families.meta, FEATURE_LEVEL_KEY, &[level]);
         }

@@ -64,6 +64,8 @@ pub(super) const ALARMS_KEY: &[u8] = b"alarms";
 pub(super) const STAGED_KEY: &[u8] = b"staged";
 /// Prefix of the quotas' metadata keys, followed by the quota's own prefix.
 pub(super) const QUOTA_KEY_PREFIX: &[u8] = b"quota/";
+/// Prefix of the metadata keys of the caller's [tokens](crate::tokens), followed by the token.
+pub(super) const TOKEN_KEY_PREFIX: &[u8] = b"token/";
 
 /// Returns the metadata key of the caller's blob `name`. The prefix keeps these apart from the store's own
 /// keys.

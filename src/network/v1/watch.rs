@@ -250,6 +250,7 @@ async fn create_session(ctx: &HttpRequestContext, request: WatchRequest) -> Resu
         WatchCallError::Rejected(_) => Error::overloaded(ctx.caller().node_id(), LimitKind::Streams),
         WatchCallError::Failed(error) => error,
     })?;
+    session.keep_token_alive();
     Ok(session)
 }
 

@@ -2,9 +2,8 @@
 //! authentication is enabled.
 
 use std::net::SocketAddr;
-use std::sync::Weak;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvorum_api::ErrorCode;
 use kvorum_core::auth::{AuthChange, AuthError, PEER_KEY_PREFIX, Principal};
@@ -23,38 +22,6 @@ use crate::service::probes::no_leader;
 const TOKEN_SECRET_LEN: usize = 22;
 /// Maximum login attempts if the user is modified concurrently.
 const MAX_LOGIN_ATTEMPTS: usize = 3;
-/// Backoff after a failed read index request.
-const RETRY_BACKOFF: Duration = Duration::from_secs(1);
-
-/// Tells the token table, ten times per token TTL, when this node last had every committed login. Exits when
-/// the node shuts down.
-pub(in crate::service) async fn track_freshness(weak: Weak<Service>) {
-    let Some(mut auth_store) = weak.upgrade().map(|service| service.node.state_machine.watch_auth_store())
-    else {
-        return;
-    };
-
-    while let Some(service) = weak.upgrade() {
-        let state_machine = service.node.state_machine.clone();
-        let is_enabled = state_machine.auth_store().is_enabled();
-        let started = Instant::now();
-        let mut interval = state_machine.tokens().ttl() / 10;
-        if is_enabled {
-            match service.consensus.wait_for(Consistency::Linearizable, service.node.deadline()).await {
-                Ok(()) => state_machine.tokens().mark_current(started),
-                Err(_) => interval = interval.min(RETRY_BACKOFF),
-            }
-        }
-
-        // Do not keep the node alive while waiting.
-        drop((service, state_machine));
-        if is_enabled {
-            tokio::time::sleep(interval).await;
-        } else if auth_store.changed().await.is_err() {
-            return;
-        }
-    }
-}
 
 impl Service {
     /// Verifies a user name and password, and returns a token that is valid on all members. `from` is the

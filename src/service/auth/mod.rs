@@ -7,3 +7,4 @@ pub(super) mod initial_root;
 pub(super) mod jwt;
 pub(super) mod login;
 pub(super) mod passwords;
+pub(super) mod token_activity;

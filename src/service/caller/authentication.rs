@@ -23,6 +23,7 @@ use crate::deadline::Deadline;
 use crate::service::Service;
 use crate::service::auth::credentials::{Credentials, fingerprint, split_token};
 use crate::service::auth::jwt::JwtProvider;
+use crate::store::auth_tokens::{Lookup, TokenHold};
 
 use super::Caller;
 
@@ -229,8 +230,10 @@ impl Caller {
         match (&presented.token, &presented.login) {
             (Some(Token::Simple { fingerprint, from: _ }), _) => {
                 let found = self.service.node.state_machine.tokens().find(fingerprint, StdInstant::now());
-                let found = found.filter(|(name, at)| auth_store.is_login_valid(name, *at));
-                let (name, at) = found.ok_or(AuthError::InvalidToken)?;
+                let Lookup::Live { name, at } = found else { return Err(AuthError::InvalidToken) };
+                if !auth_store.is_login_valid(&name, at) {
+                    return Err(AuthError::InvalidToken);
+                }
                 Ok(Principal::User { name, at })
             }
             (Some(Token::Jwt { text, claims, verifier }), _) => {
@@ -277,6 +280,12 @@ impl Caller {
     /// Returns whether it presented the cluster secret or this node's operator token.
     pub(super) fn has_secret(&self) -> bool {
         self.presented.as_ref().is_some_and(|presented| presented.is_secret)
+    }
+
+    /// Keeps its simple token, if it presented one, from expiring until the result is dropped.
+    pub(super) fn hold_token(&self) -> Option<TokenHold> {
+        let Token::Simple { fingerprint, .. } = self.presented.as_ref()?.token.as_ref()? else { return None };
+        self.service.node.state_machine.tokens().hold(fingerprint)
     }
 
     /// Returns a caller for work that outlives the request, such as a stream. It survives the idle expiry of
@@ -363,7 +372,11 @@ impl Caller {
             Token::Simple { fingerprint, from } => {
                 // Read the index before the lookup, since a login may be applied in between.
                 let is_applied = state_machine.applied_index().load(Ordering::Acquire) >= *from;
-                (state_machine.tokens().find(fingerprint, StdInstant::now()).is_some(), is_applied)
+                match state_machine.tokens().find(fingerprint, StdInstant::now()) {
+                    Lookup::Live { .. } => (true, is_applied),
+                    Lookup::Unknown => (false, is_applied),
+                    Lookup::Undecided => return None,
+                }
             }
             Token::Jwt { text, claims, verifier } => {
                 let claims = claims.get_or_init(|| verifier.verify(text)).as_ref();

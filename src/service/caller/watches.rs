@@ -14,6 +14,7 @@ use kvorum_core::overload_limit::LimitKind;
 use tokio::sync::watch;
 
 use super::Caller;
+use crate::store::auth_tokens::TokenHold;
 use crate::watch::{ALL_WATCHERS, CancelReason, CreateWatchError, WatchMessage, WatchRequest, WatchSession};
 
 /// Why a watcher could not be created.
@@ -38,6 +39,7 @@ pub struct Watches {
     auth_changes: watch::Receiver<u64>,
     /// Revoked watchers whose cancellation has not been delivered yet.
     forbidden: HashMap<i64, AuthError>,
+    token_hold: Option<TokenHold>,
 }
 
 impl Caller {
@@ -50,6 +52,7 @@ impl Caller {
             principal: None,
             auth_changes: service.node.state_machine.watch_auth_store(),
             forbidden: HashMap::new(),
+            token_hold: None,
         }
     }
 }
@@ -59,6 +62,12 @@ impl Watches {
     #[must_use]
     pub fn with_message_bytes(self, bytes: usize) -> Self {
         Self { session: self.session.with_message_bytes(bytes), ..self }
+    }
+
+    /// Keeps the caller's token, which must have been verified, in use while this stream is open. It is for clients that
+    /// resume with the same token, whereas etcd's log in again.
+    pub fn keep_token_alive(&mut self) {
+        self.token_hold = self.caller.hold_token();
     }
 
     /// Creates a watcher; see [`WatchSession::create`]. Checks the caller's credentials each time, so

@@ -13,6 +13,7 @@ use kvorum_mvcc::{Dump, Store, WriteSession};
 
 use super::corrupt;
 use super::idempotency::expire_stamps;
+use super::logins::TokenChange;
 
 /// Metadata key of the auth store.
 const AUTH_STORE_KEY: &str = "access";
@@ -22,21 +23,8 @@ const AUTH_STORE_KEY: &str = "access";
 pub struct AuthBatch {
     /// The auth store after the last command.
     pub auth_store: Arc<AuthStore>,
-    /// Logins applied in this batch.
-    pub logins: Vec<Login>,
-}
-
-/// A replicated login.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Login {
-    /// The SHA-256 of the token.
-    pub token: Bytes,
-    /// The user.
-    pub name: String,
-    /// The auth revision at which the password was verified.
-    pub at: u64,
-    /// The Unix time of the login in milliseconds, by another node's clock.
-    pub time_ms: u64,
+    /// The changes to tokens in this batch, in order.
+    pub tokens: Vec<TokenChange>,
 }
 
 /// Reads the auth store from `store`.

@@ -3,35 +3,35 @@
 //! Nothing here depends on a clock, a random number, the environment or hash map order (I3): the same state
 //! and command produce the same bytes on every replica. Time enters only through the command.
 //!
-//! `leases.rs`, `members.rs`, `quotas.rs` and `auth.rs` apply changes to leases, member attributes, quotas,
-//! and users and roles. `idempotency.rs` ensures that a command with an idempotency key executes once.
+//! `leases.rs`, `members.rs`, `quotas.rs`, `auth.rs` and `logins.rs` apply changes to leases, member attributes, quotas,
+//! users and roles, and tokens. `idempotency.rs` ensures that a command with an idempotency key executes once.
 
 mod auth;
 mod idempotency;
 mod leases;
+mod logins;
 mod members;
 mod quotas;
 
 use bytes::Bytes;
-use kvorum_core::auth::{AuthError, Principal, Request};
+use kvorum_core::auth::{Principal, Request};
 use kvorum_core::codec::DecodeError;
 use kvorum_core::command::{
     Alarm, AlarmKind, Command, Condition, Effect, MAX_BUMPED_REVISION, Op, Outcome, OutcomeResult, Proposal,
-    Rejection, Txn, Write,
+    Rejection, TokenUse, Txn, Write,
 };
 use kvorum_core::error::StorageError;
 use kvorum_core::mutants::Mutant;
 use kvorum_mvcc::{Author, DeleteLimit, Extent, ReadError, ResponseBudget, TxnLimits, WriteSession};
 
 use self::auth::apply_auth_change;
-pub use self::auth::{
-    AuthBatch, Login, auth_store_in_dump, load_auth_store, save_auth_store, with_auth_hash,
-};
+pub use self::auth::{AuthBatch, auth_store_in_dump, load_auth_store, save_auth_store, with_auth_hash};
 use self::idempotency::execute_idempotent;
 pub use self::idempotency::{EXPIRED_PER_COMMAND, MAX_CACHED_BYTES, idempotency_records};
 pub(super) use self::idempotency::{has_cached_outcome, idempotency_clock};
 pub use self::leases::{KEYS_PER_REVOKE_STEP, MAX_LEASES_EXPIRED, granted};
 use self::leases::{extend, grant, renew, revoke, tick};
+pub use self::logins::{TokenChange, load_tokens};
 pub use self::members::{
     AttributesByMember, published, stored_address_update, stored_attributes, stored_intents,
 };
@@ -258,7 +258,14 @@ fn execute(
             Ok(()) => OutcomeResult::Nothing,
             Err(denial) => OutcomeResult::Rejected(Rejection::Auth(denial)),
         },
-        Write::Login { name, token, at, time_ms } => record_login(auth, name, token, *at, *time_ms),
+        Write::Login { name, token, at, time_ms } => {
+            let token = TokenUse { token: token.clone(), name: name.clone(), at: *at, idle_ms: 0 };
+            logins::log_in(session, auth, token, *time_ms)
+        }
+        Write::TokenActivity { time_ms, used, expired } => {
+            logins::record_activity(session, auth, *time_ms, used, expired);
+            OutcomeResult::Nothing
+        }
         Write::ExpireIdempotency => {
             let now_ms = command.idempotency.as_ref().map_or(0, |it| it.proposed_at_ms);
             idempotency::expire(session, now_ms)?
@@ -322,19 +329,6 @@ fn run_txn(
         Ok(applied) => OutcomeResult::Txn(applied),
         Err(rejection) => OutcomeResult::Rejected(rejection),
     })
-}
-
-/// Adds a login to the batch, if the password that was verified at the auth revision `at` is still valid.
-fn record_login(auth: &mut AuthBatch, name: &str, token: &Bytes, at: u64, time_ms: u64) -> OutcomeResult {
-    if !auth.auth_store.is_enabled() {
-        return OutcomeResult::Rejected(Rejection::Auth(AuthError::NotEnabled));
-    }
-    if !auth.auth_store.is_login_valid(name, at) {
-        return OutcomeResult::Rejected(Rejection::Auth(AuthError::WrongPassword));
-    }
-
-    auth.logins.push(Login { token: token.clone(), name: name.to_owned(), at, time_ms });
-    OutcomeResult::Nothing
 }
 
 /// Returns the rejection if a single-key write's condition fails or its lease does not exist.

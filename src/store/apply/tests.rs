@@ -77,7 +77,7 @@ impl Machine {
     /// Applies the proposals as one batch.
     fn batch(&self, proposals: &[Proposal]) -> Vec<Outcome> {
         let auth_store = Arc::new(load_auth_store(self.mvcc()).unwrap());
-        let mut auth = AuthBatch { auth_store, logins: Vec::new() };
+        let mut auth = AuthBatch { auth_store, tokens: Vec::new() };
         let mut session = self.mvcc().begin();
         let apply = |proposal| apply_with(&mut session, &mut auth, proposal).unwrap();
         let outcomes = proposals.iter().map(apply).collect();

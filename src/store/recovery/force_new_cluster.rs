@@ -96,6 +96,11 @@ pub fn adopt_state(
 
     // Otherwise the former cluster's unstarted members would be admitted to the new one.
     apply::clear_member_attributes(&mut session);
+    // The former cluster may have ended any of its tokens after this state.
+    for (token, _) in store.tokens()? {
+        session.delete_token(&token);
+    }
+
     if has_initial_root && let Some(auth_store) = apply::load_auth_store(store)?.as_never_enabled() {
         apply::save_auth_store(&mut session, &auth_store).expect("it has the size of the stored one");
     }

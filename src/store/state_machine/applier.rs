@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
@@ -23,7 +23,8 @@ use super::apply_timer::ApplyTimer;
 use crate::raft_types::proposal_bytes;
 use crate::store::LogReader;
 use crate::store::applied_state::Applied;
-use crate::store::apply::{Decoded, Login, MAX_RESPONSE_BYTES};
+use crate::store::apply::{Decoded, MAX_RESPONSE_BYTES, TokenChange};
+use crate::store::auth_tokens::Now;
 use crate::store::entry_batch::{EntryBatch, compacts, decode_commands, point_keys};
 use crate::store::recent_bytes::RecentBytes;
 use crate::store::slow_warning::SlowWarning;
@@ -56,8 +57,6 @@ pub(super) struct Applier {
     log: OnceLock<LogReader>,
     /// The last entry that is durable in this node's own log.
     pub(super) durable_log: watch::Receiver<Option<LogId>>,
-    /// The last log index at startup.
-    replayed_to: u64,
     /// The node's memory budget, to which write responses are charged.
     inflight: Arc<MemoryBudget>,
     slow: Mutex<SlowWarning>,
@@ -75,13 +74,11 @@ impl Applier {
         inflight: Arc<MemoryBudget>,
         applied: u64,
     ) -> Self {
-        let replayed_to = durable_log.borrow().map_or(0, |end| end.index);
         let slow = Mutex::new(SlowWarning::above(SLOW_APPLY));
         let has_applied = AtomicBool::new(applied == 0);
         Self {
             log: OnceLock::new(),
             durable_log,
-            replayed_to,
             inflight,
             slow,
             timer: ApplyTimer::default(),
@@ -300,11 +297,6 @@ impl StateMachineStore {
 
         let outcomes = self.execute_commands(&mut pending.batch, entry, commands, responder.is_some())?;
 
-        // Tokens do not survive a restart, so skip the logins that are being reapplied.
-        if entry.log_id.index <= applier.replayed_to {
-            pending.batch.auth.logins.clear();
-        }
-
         pending.entries += 1;
         if !cfg!(feature = "simulation") {
             applier.record_progress(entry);
@@ -355,7 +347,7 @@ impl StateMachineStore {
 
         // Publish the applied index after the changes, so that its waiters see them.
         let op_counts = committed.op_counts;
-        self.publish_changes(committed, auth.logins, revision);
+        self.publish_changes(committed, auth.tokens, revision);
         self.shared.progress.publish(applied);
         self.record_batch_metrics(entries, op_counts, started);
 
@@ -390,11 +382,12 @@ impl StateMachineStore {
     }
 
     /// Passes the changes of a batch that ends at `revision` to the lease table, the token table and the watchers.
-    fn publish_changes(&self, committed: Committed, logins: Vec<Login>, revision: i64) {
+    fn publish_changes(&self, committed: Committed, tokens: Vec<TokenChange>, revision: i64) {
         let Committed { leases, revisions, .. } = committed;
         self.shared.leases.apply(&leases);
-        #[expect(clippy::disallowed_methods, reason = "tokens are not part of the replicated state")]
-        self.shared.tokens.add(logins, Instant::now(), SystemTime::now());
+        if !tokens.is_empty() {
+            self.shared.tokens.apply(tokens, Now::read());
+        }
         match revisions {
             Some(revisions) => self.shared.recent.push(revisions),
             // A watcher created meanwhile reads these events from the store.

@@ -13,7 +13,7 @@ use super::{
     StateMachineStore,
 };
 use crate::store::applied_state::Applied;
-use crate::store::auth_tokens::TokenTable;
+use crate::store::auth_tokens::{Now, TokenTable};
 use crate::store::data_dir::{DataDir, Marker};
 use crate::store::event_cache::{EVENT_CACHE_BYTES, RecentEvents};
 use crate::store::generation::{self, Generation};
@@ -90,6 +90,8 @@ impl StateMachineStore {
         // Load the parts of the state that are also kept in memory.
         let leases = LeaseTable::default();
         leases.load(generation.mvcc())?;
+        let tokens = TokenTable::default();
+        tokens.load(generation.mvcc(), Now::read())?;
         let auth_store = ArcSwap::from_pointee(apply::load_auth_store(generation.mvcc())?);
         let recent = RecentEvents::new(generation.mvcc().revision(), EVENT_CACHE_BYTES);
 
@@ -105,7 +107,7 @@ impl StateMachineStore {
             },
             leases,
             auth_store: CurrentAuthStore { current: auth_store, changes: watch::Sender::new(0) },
-            tokens: TokenTable::default(),
+            tokens,
             snapshots,
             applier: Applier::new(durable_log, inflight, index),
             recent,

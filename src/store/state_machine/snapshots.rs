@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use super::{Shared, StateMachineStore};
 use crate::store::applied_state::Applied;
+use crate::store::auth_tokens::Now;
 use crate::store::partial_snapshot::PartialSnapshot;
 use crate::store::snapshot::{self, SnapshotDir, StateCopy};
 use crate::store::{apply, generation};
@@ -256,6 +257,7 @@ impl StateMachineStore {
 
         // Load these before publishing the applied index, so that its waiters see them.
         leases.load(generation.mvcc())?;
+        self.tokens().load(generation.mvcc(), Now::read())?;
         auth_store.publish(Arc::new(apply::load_auth_store(generation.mvcc())?));
         let revision = generation.mvcc().revision();
         state.generation.store(Arc::new(generation));

@@ -140,6 +140,7 @@ impl Proposal {
             | WriteTag::BumpRevision
             | WriteTag::Auth
             | WriteTag::Login
+            | WriteTag::TokenActivity
             | WriteTag::Quota
             | WriteTag::Member
             | WriteTag::ExpireIdempotency => None,

@@ -21,12 +21,14 @@ mod entry;
 mod member;
 mod outcome;
 mod quota;
+mod token;
 mod txn;
 
 pub use alarm::{Alarm, AlarmKind};
 pub use member::{AddressUpdate, MemberAttributes, MemberChange, dial_addr, member_id, url_addr};
 pub use outcome::{OpOutcome, Outcome, OutcomeResult, Outcomes, Rejection, TxnOutcome};
 pub use quota::QuotaChange;
+pub use token::TokenUse;
 pub use txn::{Compare, DeleteOp, MAX_TXN_DEPTH, Op, PutOp, Relation, Target, Txn};
 
 /// The highest feature level that this release supports.
@@ -40,6 +42,8 @@ pub const FEATURE_LEVEL: u8 = 2;
 pub const MAX_BUMPED_REVISION: i64 = 1 << 52;
 /// The feature level of a cluster that has never raised it.
 pub const FIRST_FEATURE_LEVEL: u8 = 1;
+/// The feature level from which logins are replicated state.
+pub const STORED_LOGINS_LEVEL: u8 = 2;
 
 /// Precedes a command's space limit, in the place of the write's tag.
 const SPACE_LIMIT_TAG: u8 = 0x80;
@@ -159,6 +163,15 @@ pub enum Write {
         /// Unix time of the login in milliseconds, by the clock of the node that served it.
         time_ms: u64,
     },
+    /// Restarts the idle timers of auth tokens on all members, and removes expired tokens.
+    TokenActivity {
+        /// Unix time of the report in milliseconds, by the clock of the node that made it.
+        time_ms: u64,
+        /// The tokens that the node has seen since its last report.
+        used: Vec<TokenUse>,
+        /// The tokens that the leader has found expired.
+        expired: Vec<TokenUse>,
+    },
     /// Changes the storage quota of a key prefix.
     Quota(QuotaChange),
     /// Changes a member's attributes or address.
@@ -190,6 +203,7 @@ enum WriteTag {
     Member = 15,
     ExpireIdempotency = 16,
     LeaseExtend = 17,
+    TokenActivity = 18,
 }
 
 impl WriteTag {
@@ -291,11 +305,17 @@ impl Write {
             | Self::LeaseExtend { .. }
             | Self::FeatureLevel { .. }
             | Self::Login { .. }
+            | Self::TokenActivity { .. }
             | Self::Quota(QuotaChange::Count { .. })
             | Self::ExpireIdempotency
             | Self::Member(_) => (Internal, Effect::None, Administration),
         };
-        WriteTraits { subject, effect, class, level: FIRST_FEATURE_LEVEL }
+        let level = if matches!(self, Self::TokenActivity { .. }) {
+            STORED_LOGINS_LEVEL
+        } else {
+            FIRST_FEATURE_LEVEL
+        };
+        WriteTraits { subject, effect, class, level }
     }
 
     /// Returns whether the write may add data, and so needs disk space.
@@ -320,6 +340,7 @@ impl Write {
             | Self::BumpRevision { .. }
             | Self::Auth(_)
             | Self::Login { .. }
+            | Self::TokenActivity { .. }
             | Self::Quota(_)
             | Self::Member(_)
             | Self::ExpireIdempotency => false,
@@ -440,6 +461,9 @@ impl Encode for Write {
             Self::Auth(change) => out.field(&WriteTag::Auth).field(change),
             Self::Login { name, token, at, time_ms } => {
                 out.field(&WriteTag::Login).field(name).field(token).field(at).field(time_ms)
+            }
+            Self::TokenActivity { time_ms, used, expired } => {
+                out.field(&WriteTag::TokenActivity).field(time_ms).list(used).list(expired)
             }
             Self::Quota(change) => out.field(&WriteTag::Quota).field(change),
             Self::Member(change) => out.field(&WriteTag::Member).field(change),
@@ -574,6 +598,11 @@ fn read_write(r: &mut Reader) -> Result<Write, DecodeError> {
             token: r.bytes("token")?,
             at: r.u64("auth revision")?,
             time_ms: r.u64("login time")?,
+        },
+        WriteTag::TokenActivity => Write::TokenActivity {
+            time_ms: r.u64("report time")?,
+            used: r.list("tokens", TokenUse::decode_from)?,
+            expired: r.list("tokens", TokenUse::decode_from)?,
         },
         WriteTag::Quota => Write::Quota(QuotaChange::decode_from(r)?),
         WriteTag::Member => Write::Member(MemberChange::decode_from(r)?),

@@ -132,6 +132,14 @@ fn member_changes() -> impl Strategy<Value = MemberChange> {
     ]
 }
 
+fn token_uses() -> impl Strategy<Value = Vec<TokenUse>> {
+    let token = (bytes(), ".{0,9}", any::<(u64, u64)>());
+    proptest::collection::vec(
+        token.prop_map(|(token, name, (at, idle_ms))| TokenUse { token, name, at, idle_ms }),
+        0..3,
+    )
+}
+
 fn commands() -> impl Strategy<Value = Command> {
     let condition = proptest::option::of(prop_oneof![
         any::<i64>().prop_map(Condition::ModRevision),
@@ -156,6 +164,8 @@ fn commands() -> impl Strategy<Value = Command> {
         1 => any::<i64>().prop_map(|revision| Write::BumpRevision { revision }),
         1 => ".{0,9}".prop_map(|name| Write::Auth(AuthChange::DeleteUser { name })),
         1 => (".{0,9}", bytes(), any::<(u64, u64)>()).prop_map(|(name, token, (at, time_ms))| Write::Login { name, token, at, time_ms }),
+        1 => (any::<u64>(), token_uses(), token_uses())
+            .prop_map(|(time_ms, used, expired)| Write::TokenActivity { time_ms, used, expired }),
         1 => quota_changes().prop_map(Write::Quota),
         1 => member_changes().prop_map(Write::Member),
     ];

@@ -1,6 +1,6 @@
 //! Tests that apply authorizes each command before anything else.
 
-use kvorum_core::auth::{AuthChange, Permission, PermissionType, Principal};
+use kvorum_core::auth::{AuthChange, AuthError, Permission, PermissionType, Principal};
 use kvorum_core::keyspace::KeyRange;
 use kvorum_mvcc::{ScanBudget, VersionsQuery};
 
@@ -153,7 +153,7 @@ fn lease_revoke_requires_write_permission_on_all_keys() {
 fn login_is_rejected_if_user_changed() {
     let machine = with_auth();
     let auth_store = Arc::new(load_auth_store(machine.mvcc()).unwrap());
-    let mut auth = AuthBatch { auth_store, logins: Vec::new() };
+    let mut auth = AuthBatch { auth_store, tokens: Vec::new() };
     let mut session = machine.mvcc().begin();
     let mut run = |command: &Command| apply_with(&mut session, &mut auth, &command.encode()).unwrap().result;
     let login =
@@ -164,7 +164,8 @@ fn login_is_rejected_if_user_changed() {
     assert_eq!(run(&login("nobody", AUTH_REVISION)), rejected(AuthError::WrongPassword));
     run(&change(AuthChange::Disable));
     assert_eq!(run(&login("bob", AUTH_REVISION + 2)), rejected(AuthError::NotEnabled));
-    assert_eq!(auth.logins, [Login { token: "t".into(), name: text("bob"), at: AUTH_REVISION, time_ms: 5 }]);
+    let token = TokenUse { token: "t".into(), name: text("bob"), at: AUTH_REVISION, idle_ms: 0 };
+    assert_eq!(auth.tokens, [TokenChange::Used { token, time_ms: 5, is_stored: false }]);
 }
 
 #[test]

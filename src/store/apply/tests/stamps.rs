@@ -28,7 +28,7 @@ impl Log {
     fn entry(&mut self, commands: &[Command]) -> Vec<OutcomeResult> {
         self.applied += 1;
         let auth_store = Arc::new(load_auth_store(self.machine.mvcc()).unwrap());
-        let mut auth = AuthBatch { auth_store, logins: Vec::new() };
+        let mut auth = AuthBatch { auth_store, tokens: Vec::new() };
         let mut session = self.machine.mvcc().begin();
         let apply = |command: &Command| {
             let proposal = &command.encode().proposed_at(self.now);
