@@ -481,7 +481,7 @@ impl LogEntry {
     /// Records the principal.
     pub(crate) fn record_principal(&mut self, principal: Option<&Principal>) {
         match principal {
-            Some(Principal::User { name, at: _ }) if self.user.as_ref() != Some(name) => {
+            Some(Principal::User { name, .. }) if self.user.as_ref() != Some(name) => {
                 self.user = Some(name.clone());
             }
             Some(Principal::Operator) => self.is_operator = true,

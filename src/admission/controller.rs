@@ -116,7 +116,7 @@ pub(crate) struct Requester<'a> {
 impl fmt::Display for Requester<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.principal, self.from) {
-            (Principal::User { name, at: _ }, _) => write!(f, "user {name:?}"),
+            (Principal::User { name, .. }, _) => write!(f, "user {name:?}"),
             (Principal::Operator | Principal::Anonymous, Some(from)) => write!(f, "client {from}"),
             (Principal::Operator | Principal::Anonymous, None) => f.write_str("this caller"),
         }

@@ -138,7 +138,7 @@ impl Limit {
             return None;
         }
         match requester.principal {
-            Principal::User { name, at: _ } if self.config.user == *name => self.buckets.first(),
+            Principal::User { name, .. } if self.config.user == *name => self.buckets.first(),
             Principal::User { .. } | Principal::Anonymous if self.config.user == EACH_USER => {
                 requester.flow_key.bucket(&self.buckets)
             }
@@ -158,7 +158,7 @@ mod tests {
     }
 
     fn user(name: &str) -> Principal {
-        Principal::User { name: name.to_owned(), at: 1 }
+        Principal::user(name, 1)
     }
 
     fn requester(principal: &Principal, last: u8) -> Requester<'_> {

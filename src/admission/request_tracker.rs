@@ -245,7 +245,7 @@ impl TrackedRequest {
 
     /// Ensures that the request holds a per-user permit covering at least `bytes`.
     fn reserve(&self, state: &mut State, principal: Option<&Principal>, bytes: usize) -> Result<(), Error> {
-        if let (Some(user_limits), Some(Principal::User { name, at: _ })) =
+        if let (Some(user_limits), Some(Principal::User { name, .. })) =
             (&self.tracker.user_limits, principal)
             && state.needs_permit
             && !state.is_finished

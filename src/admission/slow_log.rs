@@ -231,7 +231,7 @@ fn request_kind(request: Request<'_>) -> &'static str {
         Write::LeaseGrant { .. } => "lease grant",
         Write::LeaseRevoke { .. } => "lease revoke",
         Write::LeaseRenew { .. } | Write::LeaseTick { .. } | Write::LeaseExtend { .. } => "lease renewal",
-        Write::Auth(_) | Write::Login { .. } | Write::TokenActivity { .. } => "auth",
+        Write::Auth(_) | Write::Login { .. } | Write::TokenActivity { .. } | Write::Logout { .. } => "auth",
         Write::Alarm { .. }
         | Write::FeatureLevel { .. }
         | Write::Quota(_)
@@ -252,7 +252,7 @@ mod tests {
         let log = SlowRequests::new(&LoggingConfig { slow_request: Duration::from_secs(60), ..defaults });
         let begin = |is_authorized: bool, seconds| {
             let mut timer = log.time(Request::ReadKey(b"k"), None);
-            timer.principal = is_authorized.then(|| Principal::User { name: "bob".to_owned(), at: 1 });
+            timer.principal = is_authorized.then(|| Principal::user("bob", 1));
             timer.stages.rewind(Duration::from_secs(seconds));
             timer
         };

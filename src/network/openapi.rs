@@ -15,8 +15,8 @@ use utoipa::OpenApi;
 use super::error::HttpError;
 use super::http::request::HttpRequestContext;
 use super::v1::{
-    alarms, auth, backup, batch, changes, compaction, history, kv, leases, quotas, stamps, stats, txn, usage,
-    watch,
+    alarms, auth, backup, batch, changes, compaction, credentials, history, kv, leases, quotas, stamps,
+    stats, txn, usage, watch,
 };
 use super::{api, console, management, status};
 
@@ -38,7 +38,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
         management::remove_member, management::switchover, management::finalize_upgrade,
         management::transfer_leader, management::build_snapshot, backup::backup,
         backup::archive_status,
-        auth::can, auth::rules, alarms::list, alarms::disarm,
+        auth::can, auth::rules, credentials::log_out, alarms::list, alarms::disarm,
         quotas::list, quotas::get, quotas::set, quotas::remove, quotas::set_lease_limit,
         status::health, status::ready, status::version, status::status, status::metrics, stats::load,
         status::metrics_text,
@@ -53,7 +53,7 @@ const SWAGGER_UI_PATH: &str = "/docs/";
         (name = "leases", description = "keys that expire unless they are kept alive"),
         (name = "history", description = "earlier versions of keys, and the times of revisions"),
         (name = "base", description = "the base API: UTF-8 keys and values in JSON; reads are local by default"),
-        (name = "auth", description = "the permissions of users"),
+        (name = "auth", description = "the permissions and credentials of users"),
         (name = "management", description = "membership, compaction, backups, alarms and quotas; changes need the cluster secret or the root role"),
         (name = "status", description = "node health, status and metrics"),
         (name = "docs", description = "API documentation"),

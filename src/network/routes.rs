@@ -20,8 +20,8 @@ use super::error::HttpError;
 use super::http::metrics::{CLIENT_CLOSED, HttpMetrics, status_label};
 use super::http::request::{HttpRequestContext, PublicRequest};
 use super::v1::{
-    alarms, auth, backup, batch, changes, compaction, history, kv, leases, quotas, stamps, stats, txn, usage,
-    watch,
+    alarms, auth, backup, batch, changes, compaction, credentials, history, kv, leases, quotas, stamps,
+    stats, txn, usage, watch,
 };
 use super::{api, console, management, openapi, status};
 use crate::admission::request_metrics::RequestTimer;
@@ -115,6 +115,7 @@ impl RouteTable {
         table.on(Method::GET, "/v1/backup/status", backup::archive_status);
         table.on(Method::GET, "/v1/auth/can", auth::can);
         table.on(Method::GET, "/v1/auth/policy", auth::rules);
+        table.on(Method::POST, "/v1/auth/logout", credentials::log_out);
         table.on(Method::GET, "/v1/alarms", alarms::list);
         table.on(Method::DELETE, "/v1/alarms", alarms::disarm);
         table.on(Method::GET, "/v1/quotas", quotas::list);

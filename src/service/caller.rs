@@ -19,6 +19,7 @@ mod authentication;
 mod authorization;
 mod backups;
 mod cluster;
+mod logout;
 mod memory;
 mod quotas;
 mod read_index;

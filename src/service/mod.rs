@@ -49,6 +49,7 @@ use crate::openraft_network::Inbound;
 use crate::watch::{WatchHub, WatchOptions};
 pub use auth::credentials::Credentials;
 pub use auth::jwt::JwtProvider;
+pub use auth::login::TokenSharing;
 pub use caller::history::{KeyHistory, RevisionTime};
 pub use caller::large_reads::TailPages;
 pub use caller::leases::{LeaseGranted, LeaseList, LeaseStatus, MAX_LEASE_TTL};

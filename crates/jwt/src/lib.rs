@@ -29,6 +29,11 @@ pub struct Claims {
 }
 
 impl Claims {
+    /// Returns the expiry time, in seconds since the Unix epoch.
+    pub fn expires_at(&self) -> u64 {
+        self.exp
+    }
+
     /// Returns whether the token has expired.
     pub fn is_expired(&self) -> bool {
         self.exp < jsonwebtoken::get_current_timestamp()

@@ -49,7 +49,7 @@ async fn large_bodies_wait_for_memory_up_to_a_limit() {
 fn rejection_names_caller_limit_and_retry_delay() {
     let rates = vec!["user=ci,class=writes,per_second=2".parse().unwrap()];
     let admission = open(&Limits { max_inflight_requests: 256, rates, ..Limits::default() });
-    let ci = Principal::User { name: "ci".to_owned(), at: 1 };
+    let ci = Principal::user("ci", 1);
     let user = Requester { principal: &ci, from: None, flow_key: FlowKey::user("ci"), is_exempt: false };
     let from = [10, 0, 0, 1].into();
     let client = Requester {

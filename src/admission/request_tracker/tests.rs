@@ -14,7 +14,7 @@ const GRPC: RequestSource = RequestSource { name: "grpc", is_streaming: false };
 const STREAM: RequestSource = RequestSource { name: "grpc", is_streaming: true };
 
 fn user(name: &str) -> Principal {
-    Principal::User { name: name.to_owned(), at: 1 }
+    Principal::user(name, 1)
 }
 
 fn open(options: &TrackerOptions<'_>) -> RequestTracker {

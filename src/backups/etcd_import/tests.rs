@@ -363,7 +363,7 @@ fn users_are_imported_with_fresh_peer_key() {
     assert_eq!((summary.warnings().len(), store.alarms().len()), (2, 0));
     let auth_store = load_auth_store(&store).unwrap();
     assert!(auth_store.is_enabled() && auth_store.user("bob").unwrap().has_password());
-    let bob = Principal::User { name: "bob".to_owned(), at: auth_store.revision() };
+    let bob = Principal::user("bob", auth_store.revision());
     assert_eq!(auth_store.authorize_read(&bob, &KeyRange::One("a".into())), None);
     assert!(auth_store.authorize_read(&bob, &KeyRange::One("b".into())).is_some());
     let key = auth_store.peer_key().unwrap().to_owned();

@@ -16,7 +16,7 @@ use super::Context;
 use super::context::{Reply, Services, with_reservation};
 use crate::admission::connections::PreAuthPermit;
 use crate::etcd_api::grpc::request_context::RequestContext;
-use crate::service::{listed_name_bytes, listed_permission_bytes};
+use crate::service::{TokenSharing, listed_name_bytes, listed_permission_bytes};
 
 async fn change_access<T>(context: &Context, request: &Request<T>, change: AuthChange) -> Result<(), Status> {
     Ok(context.idempotent_caller(request)?.change_auth(change).await?)
@@ -76,15 +76,19 @@ impl Auth for Services {
         &self,
         request: Request<pb::AuthenticateRequest>,
     ) -> Reply<pb::AuthenticateResponse> {
-        if let Some(tracked) = &RequestContext::from_extensions(request.extensions()).tracked {
+        let context = RequestContext::from_extensions(request.extensions());
+        if let Some(tracked) = &context.tracked {
             tracked.record_login(&request.get_ref().name);
         }
-        let from = RequestContext::from_extensions(request.extensions()).client.addr;
-        let preauth_permit = RequestContext::from_extensions(request.extensions()).preauth_permit().cloned();
+        let from = context.client.addr;
+        let preauth_permit = context.preauth_permit().cloned();
+        // Only the HTTP server, which has no such connection, serves logouts.
+        let sharing = if context.connection.is_some() { TokenSharing::Shared } else { TokenSharing::Own };
+
         let pb::AuthenticateRequest { name, password } = request.into_inner();
         let token = PreAuthPermit::log_in(
             preauth_permit.as_deref(),
-            self.context.service().log_in(&name, &password, from),
+            self.context.service().log_in(&name, &password, from, sharing),
         )
         .await?;
         Ok(Response::new(pb::AuthenticateResponse { header: Some(self.context.current_header()), token }))

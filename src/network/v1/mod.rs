@@ -6,6 +6,7 @@ pub(super) mod backup;
 pub(super) mod batch;
 pub(super) mod changes;
 pub(super) mod compaction;
+pub(super) mod credentials;
 pub(super) mod cursor;
 pub(super) mod history;
 pub(super) mod kv;

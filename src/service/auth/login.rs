@@ -12,6 +12,7 @@ use kvorum_core::error::Error;
 use kvorum_jwt::SignError;
 
 use super::credentials::fingerprint;
+use super::passwords::IssuedToken;
 use crate::backups::revision_times::unix_ms;
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
@@ -22,6 +23,17 @@ use crate::service::probes::no_leader;
 const TOKEN_SECRET_LEN: usize = 22;
 /// Maximum login attempts if the user is modified concurrently.
 const MAX_LOGIN_ATTEMPTS: usize = 3;
+/// Number of simultaneous logins that get a token of their own from one password check.
+const OWN_TOKENS_PER_CHECK: usize = 16;
+
+/// Whether a login may get the same token as an identical one that is verified with it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenSharing {
+    /// It may, because the client never logs out, as those of etcd.
+    Shared,
+    /// It must not, or one client's logout would end the other's login.
+    Own,
+}
 
 impl Service {
     /// Verifies a user name and password, and returns a token that is valid on all members. `from` is the
@@ -36,14 +48,13 @@ impl Service {
         name: &str,
         password: &str,
         from: Option<SocketAddr>,
+        sharing: TokenSharing,
     ) -> Result<String, Error> {
         self.await_root(self.node.deadline()).await?;
 
         // If the user is modified while the password is verified, the login starts again.
         let mut attempts = 0;
         loop {
-            attempts += 1;
-
             // The read index makes users that were created through other nodes visible here.
             let caught_up = self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await;
             // The client is not authenticated yet, and the detailed reasons name members.
@@ -59,7 +70,12 @@ impl Service {
             }
 
             // Bypass the password cache: the cost of bcrypt also limits how fast a client can create tokens.
-            let (at, token) = self.authenticator.verify_password(name, password, from).await?;
+            let (at, tokens) = self.authenticator.verify_password(name, password, from).await?;
+            let needs_own = sharing == TokenSharing::Own && self.authenticator.jwt.is_none();
+            if needs_own && tokens.own.fetch_add(1, Ordering::Relaxed) >= OWN_TOKENS_PER_CHECK {
+                continue;
+            }
+            attempts += 1;
 
             // A JWT is valid on all members without a log entry.
             if let Some(signed) = &self.authenticator.jwt {
@@ -77,6 +93,8 @@ impl Service {
             // Start the deadline before waiting for an identical login, so that their timeouts do not add up
             // on failure.
             let deadline = self.node.deadline();
+            let own = IssuedToken::default();
+            let token = if needs_own { &own } else { &tokens.shared };
             let random = random_secret().map_err(|error| self.node.internal(error))?;
             let secret = token.secret.get_or_init(|| random);
             match token.full.get_or_try_init(|| self.replicate_login(name, secret, at, deadline)).await {

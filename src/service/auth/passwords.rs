@@ -1,6 +1,7 @@
 //! Password authentication against this node's auth store.
 
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 
 use kvorum_core::auth::AuthError;
@@ -29,10 +30,19 @@ pub(in crate::service) struct PasswordAuthenticator {
     pub(in crate::service) operator_token: OnceLock<String>,
 }
 
-/// The token shared by identical logins that were verified together. Each distinct token thus costs one
-/// bcrypt check, which limits how many a client can create.
+/// The tokens of identical logins that were verified together. Tokens thus cost bcrypt checks, which limits how many a
+/// client can create.
 #[derive(Default)]
-pub(in crate::service) struct SharedToken {
+pub(in crate::service) struct CheckTokens {
+    /// The one for all logins that can share theirs.
+    pub(in crate::service) shared: IssuedToken,
+    /// The number of logins that have asked for their own.
+    pub(in crate::service) own: AtomicUsize,
+}
+
+/// A token that is being issued.
+#[derive(Default)]
+pub(in crate::service) struct IssuedToken {
     /// The secret part. It survives a client that disconnects while the login is being replicated.
     pub(in crate::service) secret: OnceLock<String>,
     /// The full token, once the login is replicated.
@@ -101,7 +111,7 @@ impl PasswordAuthenticator {
     }
 
     /// Verifies a user name and password, waiting without a timeout in the fair queue of the address `from`.
-    /// Returns the auth revision at which they were verified, and the shared slot for a token.
+    /// Returns the auth revision at which they were verified, and the tokens of that check.
     ///
     /// # Errors
     /// [`AuthError::WrongPassword`] or [`AuthError::NoPassword`] if verification fails,
@@ -111,7 +121,7 @@ impl PasswordAuthenticator {
         name: &str,
         password: &str,
         from: Option<SocketAddr>,
-    ) -> Result<(u64, Arc<SharedToken>), Error> {
+    ) -> Result<(u64, Arc<CheckTokens>), Error> {
         // An unknown user gets an empty hash, which never verifies.
         let (at, hash) = {
             let auth_store = self.node.state_machine.auth_store();
@@ -129,14 +139,14 @@ impl PasswordAuthenticator {
             password_matches(&password, &hash, bcrypt_pool.cost).then(|| {
                 // Cache it here too, for a client that has disconnected meanwhile and will retry.
                 bcrypt_pool.cache_success(job_key, at);
-                Arc::<SharedToken>::default()
+                Arc::<CheckTokens>::default()
             })
         };
 
         let result = self.bcrypt_pool.run(job_key, work).await.ok_or_else(|| self.overloaded())?;
-        let token = Option::clone(&result).ok_or(AuthError::WrongPassword)?;
+        let tokens = Option::clone(&result).ok_or(AuthError::WrongPassword)?;
         self.bcrypt_pool.cache_success(job_key, at);
-        Ok((at, token))
+        Ok((at, tokens))
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant as StdInstant};
 
 use bytes::Bytes;
-use kvorum_core::auth::{AuthError, AuthStore, Principal};
+use kvorum_core::auth::{AuthError, AuthStore, Principal, Proof, TokenId};
 use kvorum_core::error::Error;
 use kvorum_jwt::Claims;
 use parking_lot::Mutex;
@@ -46,7 +46,7 @@ pub(super) struct PresentedCredentials {
 }
 
 /// An auth token.
-enum Token {
+pub(super) enum Token {
     /// A simple token, replicated to all members.
     Simple {
         /// Its SHA-256 hash, under which it is stored.
@@ -101,7 +101,7 @@ impl PresentedCredentials {
     /// Returns the certificate's user: the first of its names that is an existing user.
     fn certificate_user(&self, auth_store: &AuthStore) -> Result<Principal, AuthError> {
         let name = self.names.iter().find(|name| auth_store.user(name).is_ok()).ok_or(AuthError::Denied)?;
-        Ok(Principal::User { name: name.clone(), at: auth_store.revision() })
+        Ok(Principal::User { name: name.clone(), at: auth_store.revision(), proof: Proof::Certificate })
     }
 }
 
@@ -146,7 +146,7 @@ impl Authenticator for Service {
         let credentials = authorization.map(Credentials::from_authorization).unwrap_or_default();
         if let Some((name, password)) = credentials.login {
             let at = self.authenticator.verify_cached(&name, &password, client.addr)?;
-            return Some(Principal::User { name, at });
+            return Some(Principal::user(name, at));
         }
         // Any credentials are anonymous to a node that is still waiting for its users.
         let principal = self.caller(Credentials { client: client.clone(), ..credentials }).known_principal();
@@ -231,10 +231,11 @@ impl Caller {
             (Some(Token::Simple { fingerprint, from: _ }), _) => {
                 let found = self.service.node.state_machine.tokens().find(fingerprint, StdInstant::now());
                 let Lookup::Live { name, at } = found else { return Err(AuthError::InvalidToken) };
-                if !auth_store.is_login_valid(&name, at) {
+                let proof = Proof::Token(TokenId::of(fingerprint));
+                if !auth_store.accepts(&name, at, proof) {
                     return Err(AuthError::InvalidToken);
                 }
-                Ok(Principal::User { name, at })
+                Ok(Principal::User { name, at, proof })
             }
             (Some(Token::Jwt { text, claims, verifier }), _) => {
                 let claims = claims.get_or_init(|| verifier.verify(text)).as_ref();
@@ -243,11 +244,11 @@ impl Caller {
                 if claims.revision != auth_store.revision() {
                     return Err(AuthError::OldRevision);
                 }
-                Ok(Principal::User { name: claims.username.clone(), at: claims.revision })
+                Ok(Principal::user(&claims.username, claims.revision))
             }
             (None, Some((name, _))) => {
                 let at = (*presented.verified.get().ok_or(AuthError::WrongPassword)?)?;
-                Ok(Principal::User { name: name.clone(), at })
+                Ok(Principal::user(name, at))
             }
             (None, None) if presented.is_borrowed => Ok(Principal::Anonymous),
             (None, None) => presented.certificate_user(auth_store),
@@ -264,7 +265,7 @@ impl Caller {
     fn cached_login(&self) -> Option<Principal> {
         let (name, password) = self.presented.as_ref()?.login.as_ref()?;
         let at = self.service.authenticator.verify_cached(name, &password.lock(), self.client_addr)?;
-        Some(Principal::User { name: name.clone(), at })
+        Some(Principal::user(name, at))
     }
 
     /// Returns whether it presented any credentials, valid or not.
@@ -282,9 +283,14 @@ impl Caller {
         self.presented.as_ref().is_some_and(|presented| presented.is_secret)
     }
 
+    /// Returns the token that it presented, valid or not, unless that is the cluster secret.
+    pub(super) fn token(&self) -> Option<&Token> {
+        self.presented.as_ref().filter(|presented| !presented.is_secret)?.token.as_ref()
+    }
+
     /// Keeps its simple token, if it presented one, from expiring until the result is dropped.
     pub(super) fn hold_token(&self) -> Option<TokenHold> {
-        let Token::Simple { fingerprint, .. } = self.presented.as_ref()?.token.as_ref()? else { return None };
+        let Token::Simple { fingerprint, .. } = self.token()? else { return None };
         self.service.node.state_machine.tokens().hold(fingerprint)
     }
 

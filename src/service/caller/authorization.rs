@@ -234,8 +234,7 @@ impl Caller {
         match auth_store.authorize(&principal, request, &mut attached()) {
             Ok(None) => Ok(principal),
             Ok(Some(error)) => {
-                let denial = if let (AuthError::Denied, Principal::User { name, at: _ }) = (error, &principal)
-                {
+                let denial = if let (AuthError::Denied, Principal::User { name, .. }) = (error, &principal) {
                     auth_store.explain_denial(name, request, &mut attached())
                 } else {
                     None

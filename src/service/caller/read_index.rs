@@ -36,7 +36,7 @@ impl Caller {
     fn may_see_cause(&self) -> bool {
         let auth_store = self.service.node.state_machine.auth_store();
         match self.principal(&auth_store) {
-            Ok(Principal::User { name, at }) => auth_store.is_login_valid(&name, at),
+            Ok(Principal::User { name, at, proof }) => auth_store.accepts(&name, at, proof),
             Ok(Principal::Operator) => true,
             Ok(Principal::Anonymous) | Err(_) => !auth_store.is_enabled() && !self.is_shut_out(),
         }

@@ -63,7 +63,7 @@ impl Caller {
         // Read it first, so that the caller is authorized against this version or a later one.
         let auth_store = self.service.node.state_machine.auth_store_arc();
         let only_user = match self.authorize(Request::ClusterInfo).await? {
-            Principal::User { name, at: _ } if !auth_store.user(&name)?.roles.contains(ROOT) => Some(name),
+            Principal::User { name, .. } if !auth_store.user(&name)?.roles.contains(ROOT) => Some(name),
             Principal::User { .. } | Principal::Operator | Principal::Anonymous => None,
         };
         Ok(VisibleAuthStore { auth_store, only_user })
@@ -147,7 +147,7 @@ impl Caller {
         let command = Command::new(Write::Auth(change));
 
         let by = match self.authorize_latest(Request::Write(&command)).await? {
-            Principal::User { name, at: _ } => format!("user {name:?}"),
+            Principal::User { name, .. } => format!("user {name:?}"),
             Principal::Operator => "an operator".to_owned(),
             Principal::Anonymous => "anonymous".to_owned(),
         };

@@ -200,7 +200,7 @@ impl Caller {
 
         // The command carries its principal, so that apply can authorize it again at its position in the log.
         let principal = self.authorize_latest(Request::Write(&command)).await?;
-        let command = command.with_principal(principal.clone());
+        let command = command.with_principal(principal.clone().for_level(self.service.node.feature_level()));
 
         // Start timing only now, because password verification is deliberately slow.
         let mut timer = self.service.stats.slow.time(Request::Write(&command), self.client_addr);
@@ -299,7 +299,8 @@ impl Caller {
     /// Catches up with the leader, and commits `command` for the principal that the caller's credentials then identify.
     async fn retry_authenticated(&self, command: &Command, timer: &StageTimer) -> Result<Outcome, Error> {
         self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
-        let command = command.clone().with_principal(self.authorize_latest(Request::Write(command)).await?);
+        let principal = self.authorize_latest(Request::Write(command)).await?;
+        let command = command.clone().with_principal(principal.for_level(self.service.node.feature_level()));
         self.service.timed_write(self.flow_key(), &command, self.deadline(), timer).await
     }
 

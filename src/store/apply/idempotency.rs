@@ -240,7 +240,7 @@ pub(super) fn scoped_key(principal: &Principal, key: &[u8]) -> Bytes {
     // Operators and anonymous clients share their keys: an operator token is valid on one node only, so with
     // authentication disabled, one client may be either.
     let user = match principal {
-        Principal::User { name, at: _ } => name.as_str(),
+        Principal::User { name, .. } => name.as_str(),
         Principal::Anonymous | Principal::Operator => "",
     };
     let mut scoped = Vec::with_capacity(size_of::<u32>() + user.len() + key.len());

@@ -35,7 +35,7 @@ pub(super) fn grant(
         return Ok(OutcomeResult::Rejected(Rejection::LeaseExists { id }));
     }
     let owner = match principal {
-        Principal::User { name, at: _ } if auth_store.user(name).is_ok_and(|user| !user.is_root()) => {
+        Principal::User { name, .. } if auth_store.user(name).is_ok_and(|user| !user.is_root()) => {
             XxHash3_64::oneshot(name.as_bytes())
         }
         Principal::User { .. } | Principal::Operator | Principal::Anonymous => 0,

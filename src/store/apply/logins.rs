@@ -3,14 +3,16 @@
 //! Apply only records the times that commands carry. Each node decides by its own clock whether a token has expired
 //! (`store/auth_tokens.rs`), until the leader proposes its removal.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use kvorum_core::auth::AuthError;
+use kvorum_core::auth::{AuthError, Proof, TokenId};
 use kvorum_core::codec::{Writer as _, read_versioned};
 use kvorum_core::command::{OutcomeResult, Rejection, STORED_LOGINS_LEVEL, TokenUse};
 use kvorum_core::error::StorageError;
 use kvorum_mvcc::{Store, WriteSession};
 
-use super::{AuthBatch, corrupt};
+use super::{AuthBatch, corrupt, save_auth_store};
 
 const TOKEN_VERSION: u8 = 1;
 
@@ -40,7 +42,7 @@ pub(super) fn log_in(
     if !auth.auth_store.is_enabled() {
         return OutcomeResult::Rejected(Rejection::Auth(AuthError::NotEnabled));
     }
-    if !auth.auth_store.is_login_valid(&token.name, token.at) {
+    if !auth.auth_store.accepts(&token.name, token.at, Proof::Token(TokenId::of(&token.token))) {
         return OutcomeResult::Rejected(Rejection::Auth(AuthError::WrongPassword));
     }
 
@@ -58,13 +60,31 @@ pub(super) fn record_activity(
 ) {
     for token in used {
         // A token may have been withdrawn since the node reported it.
-        if auth.auth_store.is_login_valid(&token.name, token.at) {
+        if auth.auth_store.accepts(&token.name, token.at, Proof::Token(TokenId::of(&token.token))) {
             record_use(session, auth, token.clone(), time_ms);
         }
     }
     for TokenUse { token, .. } in expired {
         remove(session, auth, token);
     }
+}
+
+/// Removes the token of user `name`, and withdraws what it has authorized.
+pub(super) fn log_out(
+    session: &mut WriteSession<'_>,
+    auth: &mut AuthBatch,
+    name: &str,
+    token: &Bytes,
+) -> OutcomeResult {
+    if let Some(changed) = auth.auth_store.with_ended_token(name, TokenId::of(token)) {
+        if let Err(error) = save_auth_store(session, &changed) {
+            return OutcomeResult::Rejected(Rejection::Auth(error));
+        }
+        auth.auth_store = Arc::new(changed);
+    }
+
+    remove(session, auth, token);
+    OutcomeResult::Nothing
 }
 
 fn record_use(session: &mut WriteSession<'_>, auth: &mut AuthBatch, token: TokenUse, time_ms: u64) {

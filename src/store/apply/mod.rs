@@ -185,7 +185,7 @@ fn author(command: &Command) -> Option<Author<&str>> {
     const MAX_AUTHOR_BYTES: usize = 255;
     match &command.principal {
         _ if matches!(command.write, Write::LeaseTick { .. }) => Some(Author::LeaseExpiry),
-        Principal::User { name, at: _ } => {
+        Principal::User { name, .. } => {
             let end = (0..=MAX_AUTHOR_BYTES).rev().find(|end| name.is_char_boundary(*end));
             Some(Author::User(&name[..end.unwrap_or_default()]))
         }
@@ -266,6 +266,7 @@ fn execute(
             logins::record_activity(session, auth, *time_ms, used, expired);
             OutcomeResult::Nothing
         }
+        Write::Logout { name, token } => logins::log_out(session, auth, name, token),
         Write::ExpireIdempotency => {
             let now_ms = command.idempotency.as_ref().map_or(0, |it| it.proposed_at_ms);
             idempotency::expire(session, now_ms)?

@@ -369,13 +369,14 @@ impl StateMachineStore {
         session: WriteSession<'_>,
         auth_store: Arc<AuthStore>,
     ) -> Result<Committed, StorageError> {
-        // Publish the auth store before any later change becomes readable.
-        let must_flush = auth_store.is_enabled();
-        let auth_changed = self.shared.auth_store.publish(auth_store);
-        let committed = session.commit()?;
+        // A node that crashes must not restart with an older policy and serve by it. A logout does not change the hash,
+        // and needs no flush, because a restarted node accepts no token until it has caught up.
+        let must_flush = auth_store.is_enabled() && auth_store.hash() != self.auth_store().hash();
 
-        // A node that crashes must not restart with an older auth store and serve by it.
-        if auth_changed && must_flush {
+        // Publish the auth store before any later change becomes readable.
+        self.shared.auth_store.publish(auth_store);
+        let committed = session.commit()?;
+        if must_flush {
             self.shared.state.generation.load().mvcc().flush()?;
         }
         Ok(committed)

@@ -149,14 +149,12 @@ struct CurrentAuthStore {
 }
 
 impl CurrentAuthStore {
-    /// Publishes `auth_store`, and returns whether it differs from the current one.
-    fn publish(&self, auth_store: Arc<AuthStore>) -> bool {
-        let is_new = !Arc::ptr_eq(&auth_store, &self.current.load());
-        if is_new {
+    /// Publishes `auth_store` if it differs from the current one.
+    fn publish(&self, auth_store: Arc<AuthStore>) {
+        if !Arc::ptr_eq(&auth_store, &self.current.load()) {
             self.current.store(auth_store);
             self.changes.send_modify(|changes| *changes += 1);
         }
-        is_new
     }
 }
 

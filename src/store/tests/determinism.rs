@@ -50,7 +50,7 @@ fn commands() -> impl Strategy<Value = Command> {
     let principal = prop_oneof![
         6 => Just(Principal::Operator),
         1 => Just(Principal::Anonymous),
-        3 => ("root|bob", 0..9_u64).prop_map(|(name, at)| Principal::User { name, at }),
+        3 => ("root|bob", 0..9_u64).prop_map(|(name, at)| Principal::user(name, at)),
     ];
     let space_limit = proptest::option::weighted(0.3, 0..3_000_u64);
     (write, condition, idempotency, principal, space_limit).prop_map(

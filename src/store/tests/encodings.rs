@@ -99,8 +99,7 @@ fn auth_writes() -> Vec<Write> {
 
 /// Returns commands that leave authors, a lease with an owner, idempotency keys and an alarm.
 fn authenticated_commands() -> Vec<Command> {
-    let by_bob =
-        |write| Command::new(write).with_principal(Principal::User { name: "bob".to_owned(), at: 8 });
+    let by_bob = |write| Command::new(write).with_principal(Principal::user("bob", 8));
     let by_operator = |write| Command::new(write).with_principal(Principal::Operator);
     let idempotency = |key: &'static str, stamp| {
         Some(Idempotency { key: key.into(), proposed_at_ms: 5_000, expires_at_ms: 9_000, stamp })

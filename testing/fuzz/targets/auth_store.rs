@@ -43,7 +43,7 @@ fn check(rules: &AuthStore) {
     let ranges: Vec<_> =
         rules.roles().flat_map(|(_, role)| &role.permissions).map(|grant| &grant.keys).collect();
     for (name, user) in rules.users().filter(|_| rules.is_enabled()) {
-        let author = Principal::User { name: name.clone(), at: rules.revision() };
+        let author = Principal::user(name, rules.revision());
         if !rules.is_login_valid(name, rules.revision()) {
             continue;
         }

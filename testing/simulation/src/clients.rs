@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum::service::{Caller, Consistency, Credentials, Service};
+use kvorum::service::{Caller, Consistency, Credentials, Service, TokenSharing};
 use kvorum::watch::{CancelReason, WatchEvent, WatchMessage, WatchRequest};
 use kvorum_core::NodeId;
 use kvorum_core::auth::{AuthChange, AuthError, Permission, PermissionType};
@@ -87,8 +87,9 @@ impl DirectClient {
         }
         let name = self.user.name();
         if self.token.is_none() && rng.chance(30) {
-            let logging_in =
-                move |service: Arc<Service>| async move { service.log_in(name, name, None).await };
+            let logging_in = move |service: Arc<Service>| async move {
+                service.log_in(name, name, None, TokenSharing::Shared).await
+            };
             let delivery = self.spawn_on_node(node, rng, logging_in).await;
             trace::record(|| {
                 format!("{name} logs in at {node}: {}", matches!(delivery, Delivery::Response(Ok(_))))

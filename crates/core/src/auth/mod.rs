@@ -10,15 +10,15 @@
 
 mod change;
 mod error;
+mod principal;
 mod required_permissions;
 mod store;
 
 pub use change::AuthChange;
 pub use error::{AuthError, Denial};
+pub use principal::{Principal, Proof, TokenId};
 pub use required_permissions::{Request, RequiredPermission};
 pub use store::{AuthStore, Permission, PermissionType, Role, User};
-
-use serde::{Deserialize, Serialize};
 
 /// Name of the user that must exist to enable authentication, and of the superuser role.
 pub const ROOT: &str = "root";
@@ -33,33 +33,3 @@ pub const MONITORING: &str = "kvorum:monitoring";
 
 /// Prefix of the peer key, which all members share.
 pub const PEER_KEY_PREFIX: &str = "members-";
-
-/// The identity under which a request is authorized.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Principal {
-    /// Anonymous: authentication was disabled, or the request named no user.
-    #[default]
-    Anonymous,
-    /// A holder of the cluster secret, which gives access to all data anyway.
-    Operator,
-    /// An authenticated user.
-    User {
-        /// User name.
-        name: String,
-        /// Auth revision at which the user authenticated. If the user was recreated or the password changed
-        /// after it, this principal is no longer valid.
-        at: u64,
-    },
-}
-
-impl Principal {
-    /// Returns the same principal with its auth revision set to zero.
-    #[must_use]
-    pub fn without_auth_revision(self) -> Self {
-        match self {
-            Self::User { name, at: _ } => Self::User { name, at: 0 },
-            Self::Anonymous | Self::Operator => self,
-        }
-    }
-}

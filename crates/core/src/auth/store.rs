@@ -9,18 +9,18 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::{AuthChange, AuthError, Denial, MONITORING, Principal, ROOT, Request, RequiredPermission};
-use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
+use super::{
+    AuthChange, AuthError, Denial, MONITORING, Principal, ROOT, Request, RequiredPermission, TokenId,
+};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::keyspace::{KeyRange, KeySet};
 
+mod encoding;
 mod etcd;
+mod logins;
 
-const FORMAT_VERSION: u8 = 1;
 /// Revision of an auth store that has never changed, as in etcd.
 const FIRST_REVISION: u64 = 1;
-/// Maximum encoded size of the auth store, which is held in memory and rewritten on every change. Not
-/// configurable, because all replicas must reject the same changes.
-const MAX_BYTES: usize = 8 << 20;
 
 /// Returns the first key at or after the given one that is attached to the lease.
 type LeaseKeyLookup<'a, E> = dyn FnMut(i64, &Bytes) -> Result<Option<Bytes>, E> + 'a;
@@ -108,11 +108,18 @@ pub struct User {
     pub roles: BTreeSet<String>,
     /// Auth revision at which the user was created or the password last changed.
     pub since: u64,
+    /// The tokens that the latest logouts have ended, oldest first.
+    ended_tokens: Vec<TokenId>,
     /// Union of the permissions of all the user's roles, computed on first use.
     merged: OnceLock<MergedPermissions>,
 }
 
 impl User {
+    /// Creates a user who has existed since the auth revision `since`.
+    fn new(hash: String, no_password: bool, roles: BTreeSet<String>, since: u64) -> Self {
+        Self { hash, no_password, roles, since, ended_tokens: Vec::new(), merged: OnceLock::new() }
+    }
+
     /// Returns whether the user has the `root` role.
     pub fn is_root(&self) -> bool {
         self.roles.contains(ROOT)
@@ -224,9 +231,10 @@ impl AuthStore {
         Some(self.peer_key.as_str()).filter(|key| !key.is_empty())
     }
 
-    /// Returns a hash of the store, equal on all replicas; zero if the store has never changed.
+    /// Returns a hash of the store, equal on all replicas; zero if the store has never changed. Like the auth
+    /// revision, it is not affected by logouts.
     pub fn hash(&self) -> u64 {
-        let hashed = || XxHash3_64::oneshot(&self.encode().unwrap_or_default());
+        let hashed = || XxHash3_64::oneshot(&self.encode_policy());
         if self.revision == FIRST_REVISION { 0 } else { *self.hash.get_or_init(hashed) }
     }
 
@@ -261,11 +269,6 @@ impl AuthStore {
         self.roles.get(name).map(|role| &**role).ok_or(AuthError::RoleNotFound)
     }
 
-    /// Returns whether a login of user `name` at auth revision `at` is still valid.
-    pub fn is_login_valid(&self, name: &str, at: u64) -> bool {
-        at >= self.min_login_revision && self.users.get(name).is_some_and(|user| user.since <= at)
-    }
-
     /// Authorizes `request` for `principal`. Returns the reason for denying it, or `None` if it is allowed.
     ///
     /// # Errors
@@ -283,8 +286,8 @@ impl AuthStore {
         let user = match principal {
             Principal::Operator => return Ok(None),
             Principal::Anonymous => None,
-            Principal::User { name, at } => {
-                if !self.is_login_valid(name, *at) {
+            Principal::User { name, at, proof } => {
+                if !self.accepts(name, *at, *proof) {
                     return Ok(Some(AuthError::InvalidToken));
                 }
                 self.users.get(name).map(|user| (name, &**user))
@@ -474,13 +477,7 @@ impl AuthStore {
             return Err(AuthError::UserExists);
         }
 
-        let user = User {
-            hash: hash.to_owned(),
-            no_password,
-            roles: BTreeSet::new(),
-            since: self.revision,
-            merged: OnceLock::new(),
-        };
+        let user = User::new(hash.to_owned(), no_password, BTreeSet::new(), self.revision);
         self.users.insert(name.to_owned(), Arc::new(user));
         Ok(())
     }
@@ -495,8 +492,7 @@ impl AuthStore {
     fn set_password(&mut self, name: &str, hash: &str) -> Result<(), AuthError> {
         let revision = self.revision;
         self.change_user(name, |user| {
-            hash.clone_into(&mut user.hash);
-            user.since = revision;
+            *user = User::new(hash.to_owned(), user.no_password, std::mem::take(&mut user.roles), revision);
         })
     }
 
@@ -605,57 +601,6 @@ impl AuthStore {
             change(user);
             user.merged = OnceLock::new();
         }
-    }
-
-    /// Encodes the store for storage.
-    ///
-    /// # Errors
-    /// [`AuthError::TooMany`] if the encoding exceeds the size limit.
-    pub fn encode(&self) -> Result<Vec<u8>, AuthError> {
-        let mut out = vec![FORMAT_VERSION];
-        out.field(&self.enabled).field(&self.revision).field(&self.min_login_revision).field(&self.peer_key);
-        out.length(self.users.len());
-        for (name, user) in &self.users {
-            out.field(name).field(&user.hash).field(&user.no_password).field(&user.since).list(&user.roles);
-        }
-        out.length(self.roles.len());
-        for (name, role) in &self.roles {
-            out.field(name).list(&role.permissions);
-        }
-        if out.len() > MAX_BYTES { Err(AuthError::TooMany) } else { Ok(out) }
-    }
-
-    /// Decodes the output of [`Self::encode`].
-    ///
-    /// # Errors
-    /// [`DecodeError`] if the input is malformed or has an unknown version.
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        read_versioned(bytes, "users and roles", FORMAT_VERSION, |r| {
-            let enabled = r.bool("auth enabled flag")?;
-            let revision = r.u64("auth revision")?;
-            let min_login_revision = r.u64("minimum login revision")?;
-            let peer_key = r.string("peer key")?;
-
-            let mut users = BTreeMap::new();
-            for _ in 0..r.u32("users")? {
-                let name = r.string("user")?;
-                let hash = r.string("password hash")?;
-                let no_password = r.bool("no password")?;
-                let since = r.u64("user revision")?;
-                let roles = r.list("roles", |r| r.string("role"))?.into_iter().collect();
-                let user = User { hash, no_password, roles, since, merged: OnceLock::new() };
-                users.insert(name, Arc::new(user));
-            }
-
-            let mut roles = BTreeMap::new();
-            for _ in 0..r.u32("roles")? {
-                roles.insert(
-                    r.string("role")?,
-                    Arc::new(Role { permissions: r.list("permissions", Permission::decode_from)? }),
-                );
-            }
-            Ok(Self { enabled, revision, min_login_revision, peer_key, users, roles, hash: OnceLock::new() })
-        })
     }
 }
 

@@ -141,6 +141,7 @@ impl Proposal {
             | WriteTag::Auth
             | WriteTag::Login
             | WriteTag::TokenActivity
+            | WriteTag::Logout
             | WriteTag::Quota
             | WriteTag::Member
             | WriteTag::ExpireIdempotency => None,

@@ -172,6 +172,14 @@ pub enum Write {
         /// The tokens that the leader has found expired.
         expired: Vec<TokenUse>,
     },
+    /// Ends an auth token that a node has verified, and everything that was authorized with it.
+    Logout {
+        /// The token's user.
+        name: String,
+        /// SHA-256 of the token.
+        #[serde(with = "json_bytes")]
+        token: Bytes,
+    },
     /// Changes the storage quota of a key prefix.
     Quota(QuotaChange),
     /// Changes a member's attributes or address.
@@ -204,6 +212,7 @@ enum WriteTag {
     ExpireIdempotency = 16,
     LeaseExtend = 17,
     TokenActivity = 18,
+    Logout = 19,
 }
 
 impl WriteTag {
@@ -306,11 +315,12 @@ impl Write {
             | Self::FeatureLevel { .. }
             | Self::Login { .. }
             | Self::TokenActivity { .. }
+            | Self::Logout { .. }
             | Self::Quota(QuotaChange::Count { .. })
             | Self::ExpireIdempotency
             | Self::Member(_) => (Internal, Effect::None, Administration),
         };
-        let level = if matches!(self, Self::TokenActivity { .. }) {
+        let level = if matches!(self, Self::TokenActivity { .. } | Self::Logout { .. }) {
             STORED_LOGINS_LEVEL
         } else {
             FIRST_FEATURE_LEVEL
@@ -341,6 +351,7 @@ impl Write {
             | Self::Auth(_)
             | Self::Login { .. }
             | Self::TokenActivity { .. }
+            | Self::Logout { .. }
             | Self::Quota(_)
             | Self::Member(_)
             | Self::ExpireIdempotency => false,
@@ -429,7 +440,7 @@ impl Command {
     /// Encodes the command for the log.
     pub fn encode(&self) -> Proposal {
         let mut out = Vec::with_capacity(self.write.size_hint());
-        out.tag(self.write.traits().level).field(&self.principal);
+        out.tag(self.write.traits().level.max(self.principal.feature_level())).field(&self.principal);
         out.field(&self.condition).field(&self.idempotency);
         if let Some(limit) = &self.space_limit {
             out.tag(SPACE_LIMIT_TAG).field(limit);
@@ -465,33 +476,11 @@ impl Encode for Write {
             Self::TokenActivity { time_ms, used, expired } => {
                 out.field(&WriteTag::TokenActivity).field(time_ms).list(used).list(expired)
             }
+            Self::Logout { name, token } => out.field(&WriteTag::Logout).field(name).field(token),
             Self::Quota(change) => out.field(&WriteTag::Quota).field(change),
             Self::Member(change) => out.field(&WriteTag::Member).field(change),
             Self::ExpireIdempotency => out.field(&WriteTag::ExpireIdempotency),
         };
-    }
-}
-
-impl Encode for Principal {
-    fn encode_to(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Anonymous => out.tag(0),
-            Self::Operator => out.tag(1),
-            // The revision comes first, so that it can be skipped where only the name matters.
-            Self::User { name, at } => out.tag(2).field(at).field(name),
-        };
-    }
-}
-
-fn read_principal(r: &mut Reader) -> Result<Principal, DecodeError> {
-    match r.u8("principal")? {
-        0 => Ok(Principal::Anonymous),
-        1 => Ok(Principal::Operator),
-        2 => {
-            let at = r.u64("auth revision")?;
-            Ok(Principal::User { name: r.string("user")?, at })
-        }
-        tag => Err(DecodeError::UnknownTag { field: "principal", tag }),
     }
 }
 
@@ -550,7 +539,7 @@ struct CommandHeader {
 /// Reads the feature level and the principal.
 fn read_level_and_principal(r: &mut Reader) -> Result<Principal, DecodeError> {
     r.u8("feature level")?;
-    read_principal(r)
+    Principal::decode_from(r)
 }
 
 /// Reads everything that precedes the write.
@@ -604,6 +593,7 @@ fn read_write(r: &mut Reader) -> Result<Write, DecodeError> {
             used: r.list("tokens", TokenUse::decode_from)?,
             expired: r.list("tokens", TokenUse::decode_from)?,
         },
+        WriteTag::Logout => Write::Logout { name: r.string("user")?, token: r.bytes("token")? },
         WriteTag::Quota => Write::Quota(QuotaChange::decode_from(r)?),
         WriteTag::Member => Write::Member(MemberChange::decode_from(r)?),
         WriteTag::ExpireIdempotency => Write::ExpireIdempotency,
@@ -645,9 +635,9 @@ impl Proposal {
     pub fn fingerprint(&self) -> u64 {
         let RequestParts { principal, condition, write } = self.request_parts();
 
-        let mut header = vec![self.feature_level()];
-        // The auth revision may change between two attempts of the same write.
-        header.field(&principal.without_auth_revision());
+        // The login may change between two attempts of the same write, and with it the feature level.
+        let mut header = vec![FIRST_FEATURE_LEVEL];
+        header.field(&principal.without_login());
         header.extend_from_slice(&condition);
         XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(&header), &write)
     }

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::auth::AuthError;
+use crate::auth::{Proof, TokenId};
 use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, Record, RevisionBounds, Sort, SortBy};
 use crate::memory_budget::MemoryBudget;
 
@@ -140,6 +141,11 @@ fn token_uses() -> impl Strategy<Value = Vec<TokenUse>> {
     )
 }
 
+fn proofs() -> impl Strategy<Value = Proof> {
+    let token = any::<[u8; 8]>().prop_map(|digest| Proof::Token(TokenId::of(&digest)));
+    prop_oneof![Just(Proof::Password), token, Just(Proof::Certificate)]
+}
+
 fn commands() -> impl Strategy<Value = Command> {
     let condition = proptest::option::of(prop_oneof![
         any::<i64>().prop_map(Condition::ModRevision),
@@ -166,6 +172,7 @@ fn commands() -> impl Strategy<Value = Command> {
         1 => (".{0,9}", bytes(), any::<(u64, u64)>()).prop_map(|(name, token, (at, time_ms))| Write::Login { name, token, at, time_ms }),
         1 => (any::<u64>(), token_uses(), token_uses())
             .prop_map(|(time_ms, used, expired)| Write::TokenActivity { time_ms, used, expired }),
+        1 => (".{0,9}", bytes()).prop_map(|(name, token)| Write::Logout { name, token }),
         1 => quota_changes().prop_map(Write::Quota),
         1 => member_changes().prop_map(Write::Member),
     ];
@@ -180,7 +187,7 @@ fn commands() -> impl Strategy<Value = Command> {
     let principal = prop_oneof![
         4 => Just(Principal::Anonymous),
         1 => Just(Principal::Operator),
-        2 => (".{0,9}", any::<u64>()).prop_map(|(name, at)| Principal::User { name, at }),
+        2 => (".{0,9}", any::<u64>(), proofs()).prop_map(|(name, at, proof)| Principal::User { name, at, proof }),
     ];
     (write, condition, idempotency, principal).prop_map(|(write, condition, idempotency, principal)| {
         Command { condition, idempotency, principal, ..Command::new(write) }
@@ -309,6 +316,13 @@ proptest! {
     }
 
     #[test]
+    fn principal_for_first_level_does_not_raise_the_level(command in commands()) {
+        let put = Command::put("k", "v").with_principal(command.principal.for_level(FIRST_FEATURE_LEVEL)).encode();
+        prop_assert_eq!(put.feature_level(), FIRST_FEATURE_LEVEL);
+        prop_assert!(put.as_bytes()[1] <= 2, "0.1.0 knows no other kind of principal");
+    }
+
+    #[test]
     fn proposed_at_changes_only_idempotency_times(command in commands(), now in any::<u64>()) {
         let mut expected = command.clone();
         if let Some(idempotency) = &mut expected.idempotency {
@@ -347,7 +361,7 @@ fn command_starts_with_required_feature_level() {
     let written = [[1, 0, 0, 0, 1].as_slice(), b"\x01\0\0\0k", &[0; 8], b"\x01\0\0\0v"].concat();
     assert_eq!(proposal.as_bytes(), &written);
     assert_eq!(proposal.feature_level(), 1);
-    let user = Principal::User { name: "bob".to_owned(), at: 7 };
+    let user = Principal::user("bob", 7);
     let named = Command::put("k", "v").with_principal(user).encode();
     let origin = [[1, 2, 7, 0, 0, 0, 0, 0, 0, 0].as_slice(), b"\x03\0\0\0bob"].concat();
     assert_eq!(named.as_bytes(), &[&origin, &written[2..]].concat());
@@ -430,11 +444,18 @@ fn fingerprint_depends_on_command_but_not_idempotency_key() {
     for other in [Command::put("k", "w"), Command::delete("k"), put().only_if(Condition::Exists)] {
         assert_ne!(with("a", 1, other), with("a", 1, put()));
     }
-    let by = |name: &str, at| put().with_principal(Principal::User { name: name.to_owned(), at });
+    let by = |name: &str, at| put().with_principal(Principal::user(name, at));
     assert_eq!(
         with("a", 1, by("bob", 7)),
         with("b", 2, by("bob", 8)),
         "the auth revision may change between attempts"
+    );
+    let with_token =
+        Principal::User { name: "bob".to_owned(), at: 7, proof: Proof::Token(TokenId::of(&[1; 32])) };
+    assert_eq!(
+        with("a", 1, by("bob", 7)),
+        with("a", 1, put().with_principal(with_token)),
+        "and so may the token"
     );
     assert_ne!(with("a", 1, by("bob", 7)), with("a", 1, by("eve", 7)));
     assert_ne!(with("a", 1, by("bob", 7)), with("a", 1, put()));

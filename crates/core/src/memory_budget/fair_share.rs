@@ -47,7 +47,7 @@ impl FlowKey {
     #[inline]
     #[must_use]
     pub fn or_user(self, principal: &Principal) -> Self {
-        if let Principal::User { name, at: _ } = principal { Self::user(name) } else { self }
+        if let Principal::User { name, .. } = principal { Self::user(name) } else { self }
     }
 
     /// Returns the key for all clients at `addr`. IPv6 addresses are keyed by their /64 prefix, within which

@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::admission::client_info::Client;
-use crate::service::{Caller, Credentials, WatchCallError};
+use crate::service::{Caller, Credentials, TokenSharing, WatchCallError};
 use crate::watch::WatchRequest;
 
 const SECRET: &str = "5f1d8c0b7a3e49d2b6c4e8f09a7d3b15";
@@ -76,7 +76,7 @@ fn auth_error<T: std::fmt::Debug>(result: Result<T, Error>) -> AuthError {
 }
 
 pub(super) fn log_in(node: &Node, name: &str, password: &str) -> Result<String, Error> {
-    node.run(node.replica.service.log_in(name, password, None))
+    node.run(node.replica.service.log_in(name, password, None, TokenSharing::Shared))
 }
 
 fn put(node: &Node, caller: &Caller, key: &'static str) -> Result<(), Error> {
@@ -265,7 +265,7 @@ fn with_slow_user() -> Node {
 
 fn begin_login(node: &Node, name: &'static str, password: String) -> JoinHandle<Result<String, Error>> {
     let service = Arc::clone(&node.replica.service);
-    node.runtime.spawn(async move { service.log_in(name, &password, None).await })
+    node.runtime.spawn(async move { service.log_in(name, &password, None, TokenSharing::Shared).await })
 }
 
 #[test]
@@ -294,6 +294,21 @@ fn concurrent_logins_share_one_token() {
     assert!(tokens.len() < 100, "{}", tokens.len());
     assert_eq!(node.replica.state_machine.tokens().len(), tokens.len());
     assert!(!tokens.contains(&log_in(&node, "slow", "slow").unwrap()));
+}
+
+#[test]
+fn concurrent_logins_that_may_log_out_get_their_own_tokens() {
+    let node = with_slow_user();
+    let log_in = |_| {
+        let service = Arc::clone(&node.replica.service);
+        node.runtime.spawn(async move { service.log_in("slow", "slow", None, TokenSharing::Own).await })
+    };
+    let logins: Vec<_> = (0..40).map(log_in).collect();
+    let tokens: Vec<_> = logins.into_iter().map(|login| node.run(login).unwrap().unwrap()).collect();
+
+    assert!(node.run(with_token(&node, &tokens[0]).log_out()).unwrap().is_ended);
+    let valid = tokens.iter().filter(|token| node.run(with_token(&node, token).may_view_status()).is_ok());
+    assert_eq!(valid.count(), 39);
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn grant_role(user: &str, role: &str) -> Command {
 
 /// Returns a principal authenticated at the final auth revision of [`with_auth`].
 fn by(name: &str) -> Principal {
-    Principal::User { name: text(name), at: AUTH_REVISION }
+    Principal::user(name, AUTH_REVISION)
 }
 
 const AUTH_REVISION: u64 = 8;

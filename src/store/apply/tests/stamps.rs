@@ -252,7 +252,7 @@ fn retry_as_another_principal_is_stale_after_auth_is_enabled_or_disabled() {
     let name = || "root".to_owned();
     log.run(&change(AuthChange::AddUser { name: name(), hash: "hash".to_owned(), no_password: false }));
     log.run(&change(AuthChange::GrantRole { user: name(), role: name() }));
-    let root = Principal::User { name: name(), at: 3 };
+    let root = Principal::user(name(), 3);
     for (key, before, toggle, after) in [
         ("a", Principal::Anonymous, AuthChange::Enable, root.clone()),
         ("b", root, AuthChange::Disable, Principal::Anonymous),

@@ -83,13 +83,12 @@ impl AuthStore {
         for user in auth.users {
             // Drop unknown roles, or the user would silently gain one that is created later.
             let is_role = |role: &String| role == ROOT || role == MONITORING || roles.contains_key(role);
-            let known = User {
-                hash: text("password hash", &user.password)?,
-                no_password: user.options.is_some_and(|options| options.no_password),
-                roles: user.roles.into_iter().filter(is_role).collect(),
-                since: revision,
-                merged: OnceLock::new(),
-            };
+            let known = User::new(
+                text("password hash", &user.password)?,
+                user.options.is_some_and(|options| options.no_password),
+                user.roles.into_iter().filter(is_role).collect(),
+                revision,
+            );
             users.insert(text("user name", &user.name)?, Arc::new(known));
         }
 

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use kvorum_test_support::check_decoder;
 use proptest::prelude::*;
 
+use super::encoding::MAX_BYTES;
 use super::*;
 use crate::command::{Command, Write};
 
@@ -83,7 +84,7 @@ impl Fixture {
     }
 
     fn principal(&self, name: &str) -> Principal {
-        Principal::User { name: text(name), at: self.0.revision() }
+        Principal::user(name, self.0.revision())
     }
 
     fn authorize(&self, principal: &Principal, request: Request<'_>) -> Option<AuthError> {
@@ -414,7 +415,7 @@ proptest! {
             let read = AuthStore::decode(stored.clone().into()).unwrap();
             prop_assert_eq!(read.encode().unwrap(), stored);
             if rules.is_enabled() {
-                let root = Principal::User { name: text("root"), at: rules.revision() };
+                let root = Principal::user("root", rules.revision());
                 let mut none = |_, _: &Bytes| Ok::<_, Infallible>(None);
                 prop_assert_eq!(rules.authorize(&root, Request::ListAuth, &mut none), Ok(None));
             }
