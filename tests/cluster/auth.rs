@@ -9,6 +9,7 @@ mod etcd_errors;
 mod floods;
 mod leases;
 mod logins;
+mod logout;
 mod members;
 mod ranges;
 mod restored;
@@ -150,6 +151,20 @@ async fn enable_auth(cluster: &TestCluster) -> Callers {
         cluster.http.post(cluster.addr(1), &format!("/v3/auth/{path}"), &body).await.ok();
     }
     Callers::log_in_all(cluster).await
+}
+
+/// Starts three nodes with the test users, and waits for the feature level of logouts and password rotations.
+async fn upgraded_auth_cluster() -> TestCluster {
+    let cluster = fast_auth_cluster().bootstrap(3).await;
+    for id in cluster.ids() {
+        super::support::eventually("the feature level is raised", async || {
+            let level = cluster.status(id).await.feature_level;
+            if level >= 2 { Ok(()) } else { Err(format!("node {id} has level {level}")) }
+        })
+        .await;
+    }
+    enable_auth(&cluster).await;
+    cluster
 }
 
 fn fast_auth_cluster() -> Builder {

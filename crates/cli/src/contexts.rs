@@ -147,8 +147,8 @@ pub(crate) struct TokenCheck {
 }
 
 impl TokenCheck {
-    /// Sends the token of `client` to all its endpoints. Each node expires idle tokens on its own, so this
-    /// also keeps the token alive on nodes that are only needed for failover.
+    /// Sends the token of `client` to all its endpoints. Until an upgrade from 0.1.0 is finalized, each node
+    /// expires idle tokens on its own, so this also keeps the token alive on nodes that are only needed for failover.
     pub(crate) async fn run(client: &Client, waits_for_all: bool) -> Self {
         let client = client.with_timeout(TOKEN_CHECK_TIMEOUT);
         let check = async |(index, endpoint)| (index, async { client.only(endpoint)?.status().await }.await);

@@ -27,7 +27,8 @@ mod kv;
 mod lease;
 mod local;
 mod lock;
-mod login_logout;
+mod login;
+mod logout;
 mod ls;
 mod man;
 mod migrate;
@@ -68,7 +69,8 @@ use kv::{DelArgs, GetArgs, PutArgs};
 use lease::LeaseAction;
 use local::LocalArgs;
 use lock::{ElectArgs, LockArgs};
-use login_logout::{LogInArgs, LogOutArgs};
+use login::LogInArgs;
+use logout::LogOutArgs;
 use man::ManArgs;
 use migrate::MigrateArgs;
 use output::{Io, Streams};
@@ -89,10 +91,10 @@ pub enum Command {
     #[command(after_help = local::HELP)]
     Local(Box<LocalArgs>),
     /// Log in to a cluster and save its connection settings for later commands
-    #[command(after_help = login_logout::LOGIN_HELP)]
+    #[command(after_help = login::HELP)]
     Login(Box<LogInArgs>),
-    /// Delete the saved login to a cluster
-    #[command(after_help = login_logout::LOGOUT_HELP)]
+    /// End the saved login to a cluster
+    #[command(after_help = logout::HELP)]
     Logout(LogOutArgs),
     /// Set a key
     #[command(after_help = kv::PUT_HELP, visible_alias = "set")]
@@ -318,8 +320,8 @@ async fn run_with(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
 async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>) -> Result<(), Failure> {
     match command {
         Command::Local(args) => local::run(*args, io).await,
-        Command::Login(args) => login_logout::login(*args, io).await,
-        Command::Logout(args) => login_logout::logout(args, io),
+        Command::Login(args) => login::login(*args, io).await,
+        Command::Logout(args) => logout::logout(args, io).await,
         Command::Put(args) => kv::put(*args, io).await,
         Command::Get(args) => kv::get(*args, io).await,
         Command::Del(args) => kv::del(*args, io).await,

@@ -15,7 +15,7 @@ use crate::credentials::AuthScope;
 use crate::error::protocol_error;
 use crate::item::Base64;
 use crate::request::{ApiRequest, Effect};
-use crate::{Client, Error, Range};
+use crate::{Client, Error, ErrorCode, Logout, Range};
 
 /// The smallest possible key. As a range end, it means no upper bound.
 const MIN_KEY: &[u8] = &[0];
@@ -178,8 +178,8 @@ impl Client {
         Ok(AuthStatus { enabled, revision })
     }
 
-    /// Authenticates `user` and returns a token for [`crate::Builder::token`]. Requires a quorum. A node
-    /// drops the token when it restarts, or when the token has been idle for `auth_token_ttl`.
+    /// Authenticates `user` and returns a token for [`crate::Builder::token`]. Requires a quorum. The
+    /// token expires once it has been unused for `auth_token_ttl`.
     ///
     /// # Errors
     /// `Unauthenticated` if the password is wrong; `Api` with code `auth_disabled` if authentication is
@@ -192,6 +192,23 @@ impl Client {
         let body = json!({ "name": user, "password": password });
         let response = self.execute(&auth_request("authenticate", Effect::Read, &body)).await?;
         Ok(response.json::<LoginBody>()?.token)
+    }
+
+    /// Ends the login of this client's token on all nodes, including its watches. Requires a quorum. A token
+    /// that is already invalid counts as ended. A JWT cannot be ended, so the result says when it expires.
+    ///
+    /// # Errors
+    /// After any error, the token may still be valid. `Api` with code `upgrade_incomplete` or `unknown_route`
+    /// if the cluster has not been upgraded from 0.1.0.
+    pub async fn log_out(&self) -> Result<Logout, Error> {
+        // As with a read, any attempt can be repeated: after one that has executed, the token is rejected.
+        match self.execute(&ApiRequest::new(Method::POST, "/v1/auth/logout", Effect::Read)).await {
+            Ok(response) => response.json(),
+            Err(error) if matches!(error.code(), ErrorCode::InvalidToken | ErrorCode::OldAuthRevision) => {
+                Ok(Logout { is_ended: true, expires_at: None })
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Enables authentication. Requires a user `root` with the role `root`.

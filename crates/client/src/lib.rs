@@ -49,10 +49,11 @@ pub use kvorum_api::{
     BackupStatus as ArchiveStatus, BatchResponse, CanResponse as PermissionCheck, ClusterStatus as Members,
     CompactResponse as Compacted, CompareOperator as Relation, ConfigCheck, CountResponse as Count,
     DeleteResponse as Deleted, DisarmResponse as Disarmed, DiskUsage, ErrorCode, LeaseTtlResponse as Lease,
-    LeasesResponse as Leases, LogPosition as LogId, MemberBackupError as BackupError, MemberRole,
-    MemberStatus as Member, Mismatch, NodeRole, PutResponse as Written, RaisedAlarm as Alarm,
-    RevokeResponse as Revoked, SecurityWarning, SettingValue, Severity, SnapshotInfo as Snapshot,
-    SortTarget as SortBy, Status as NodeStatus, TestRestore, VersionResponse as VersionInfo,
+    LeasesResponse as Leases, LogPosition as LogId, LogoutResponse as Logout,
+    MemberBackupError as BackupError, MemberRole, MemberStatus as Member, Mismatch, NodeRole,
+    PutResponse as Written, RaisedAlarm as Alarm, RevokeResponse as Revoked, SecurityWarning, SettingValue,
+    Severity, SnapshotInfo as Snapshot, SortTarget as SortBy, Status as NodeStatus, TestRestore,
+    VersionResponse as VersionInfo,
 };
 pub use kvorum_client_tls::{Tls, TlsFault};
 pub use lease::LeaseStatus;

@@ -403,8 +403,8 @@ impl RetryState {
     }
 }
 
-/// Returns whether a node rejected the token. Nodes expire tokens independently, so others may still accept
-/// it.
+/// Returns whether a node rejected the token. Until an upgrade from 0.1.0 is finalized, nodes expire tokens
+/// independently, so others may still accept it.
 fn is_invalid_token(error: &Error) -> bool {
     matches!(error, Error::Unauthenticated { code: ErrorCode::InvalidToken, .. })
 }

@@ -40,6 +40,9 @@ async fn cluster<const N: usize>() -> [Node; N] {
                 }
                 return Step::reply(200, json!({ "token": format!("t.{logins}") }).to_string());
             }
+            if request.target == "/v1/auth/logout" {
+                return Step::reply(200, r#"{"is_ended":true}"#);
+            }
             let body = json!({ "node_id": 1, "version": "0", "addr": "a:1", "role": "leader", "term": 1,
                                "revision": 5, "leases": [] });
             match request.header("authorization") {
@@ -119,6 +122,14 @@ async fn login_saves_options_in_private_file_without_password() {
     let text = std::fs::read_to_string(home.file()).unwrap();
     assert!(!text.contains("sesame") && text.contains("/cli/Cargo.toml\""), "{text}");
     assert_eq!(std::fs::metadata(home.file()).unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+#[tokio::test]
+async fn login_does_not_end_token_that_it_replaces() {
+    let [node] = cluster().await;
+    let home = Home::logged_in(node.addr()).await;
+    home.ok("login prod --user bob:p", &[]).await;
+    assert!(node.server.requests().iter().all(|request| request.target != "/v1/auth/logout"));
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! `login` and `logout`: save a cluster under a name, so that later commands need no connection options.
+//! `login`: saves a cluster under a name, so that later commands need no connection options.
 
 use std::path::{Path, PathBuf};
 
@@ -6,13 +6,13 @@ use clap::Args;
 use kvorum_client::{Builder, DEFAULT_TIMEOUT, Error};
 use serde_json::json;
 
-use crate::args::{ClientArgs, ConnectionArgs, OutputArgs, help, with_port};
+use crate::args::{ClientArgs, ConnectionArgs, help, with_port};
 use crate::contexts::{Context, Contexts, TokenCheck};
 use crate::credential_args::{Credentials, no_password};
 use crate::failure::Failure;
 use crate::output::{Environment, Io, or_dash, shell_quote};
 
-pub(crate) const LOGIN_HELP: &str = help!(
+pub(crate) const HELP: &str = help!(
     "  kvorum login prod --endpoints kv1,kv2,kv3 --cacert ca.crt --user root
   kvorum login prod                log in again, or switch back to prod
   kvorum get k --context staging   run one command on another saved cluster
@@ -23,15 +23,9 @@ precedence, and a saved login is only ever sent to its saved endpoints.
 
 The endpoints, the paths of certificates and of --cluster-secret-file, and a token are
 saved in ~/.config/kvorum/clusters.json, which only you can read. The password is not
-saved. A token expires on a node when that node restarts, or when it has been idle for
-auth_token_ttl. Once it has expired on all nodes, the next command prompts for the password."
-);
-pub(crate) const LOGOUT_HELP: &str = help!(
-    "  kvorum logout
-  kvorum logout staging --forget
-
-Deletes the token from this machine. A copy of it stays valid until it expires, or until
-`kvorum user passwd` invalidates all of the user's tokens."
+saved. The token survives restarts and failovers, and expires once it has been unused for
+auth_token_ttl. The next command then prompts for the password. A new login does not end
+the token that it replaces, so commands that are still running keep working."
 );
 
 /// Arguments of `login`.
@@ -44,19 +38,6 @@ pub struct LogInArgs {
     list: bool,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
-}
-
-/// Arguments of `logout`.
-#[derive(Debug, Args)]
-pub struct LogOutArgs {
-    /// The saved cluster [default: the cluster of the last login]
-    #[arg(env = "KVORUM_CONTEXT")]
-    name: Option<String>,
-    /// Also forget its endpoints and certificates
-    #[arg(long)]
-    forget: bool,
-    #[command(flatten)]
-    pub(crate) output: OutputArgs,
 }
 
 pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -176,6 +157,8 @@ async fn get_token(
             return Ok(());
         }
     }
+
+    // The replaced token is not ended, because a running `kvorum lock` may still use it.
     context.token = None;
     let client = anonymous.build()?;
 
@@ -222,31 +205,6 @@ fn list(contexts: &Contexts, io: &mut Io<'_>) -> Result<(), Failure> {
         vec![format!("{name}{mark}"), or_dash(logged_in_user(it)), it.endpoints.join(",")]
     });
     io.rows(&["NAME", "USER", "ENDPOINTS"], rows)
-}
-
-pub(crate) fn logout(args: LogOutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let contexts = Contexts::read(&io.environment)?;
-    let name =
-        args.name.filter(|name| !name.is_empty()).or_else(|| contexts.current.clone()).ok_or_else(|| {
-            Failure::usage("there is no current cluster to log out of")
-                .hint("`kvorum login --list` shows the saved clusters")
-        })?;
-    contexts.named(&name)?;
-    Contexts::update(&io.environment, |contexts| {
-        if args.forget {
-            contexts.clusters.remove(&name);
-            // Do not fall back to another cluster: the next write would go somewhere the user did not intend.
-            contexts.current.take_if(|current| *current == name);
-        } else if let Some(context) = contexts.clusters.get_mut(&name) {
-            (context.token, context.cluster_secret_file) = (None, None);
-        }
-    })?;
-    let text = if args.forget {
-        format!("removed the saved cluster {name}")
-    } else {
-        format!("logged out of {name}")
-    };
-    io.done(&text, &json!({ "name": name, "forgotten": args.forget }))
 }
 
 #[cfg(test)]
