@@ -13,6 +13,9 @@ const FAILBACK_INTERVAL = 10_000;
 const LOGIN_TIMEOUT = 90_000;
 // The interval at which to check for a quorum while there is none.
 const QUORUM_INTERVAL = 3_000;
+// How long to wait for a node that can check the token, before asking for the password. An election or a restarted
+// node's catch-up usually takes less.
+const TOKEN_CHECK_TIMEOUT = 10_000;
 // Reads that a node can serve locally without a quorum.
 const LOCAL_READS = /^\/v1\/(kv|txn|history|changes|usage|leases|auth)\b/;
 // The cluster caches these errors under the idempotency key, so they also apply to a lost attempt.
@@ -64,8 +67,12 @@ export function updateSession(event, fields) {
 
 const isPassword = (token) => token.startsWith('Basic ');
 
+// The token that a logout must end. It stays valid while a password stands in for it during an outage.
+let issuedToken = session.token;
+
 // Sets or clears the login. A password is never stored.
 export function setLogin(user = '', token = '') {
+  if (!isPassword(token)) issuedToken = token;
   saveSetting('user', user, TAB_STORAGE);
   saveSetting('token', isPassword(token) ? '' : token, TAB_STORAGE);
   updateSession('session', { user, token, declined: false });
@@ -90,6 +97,25 @@ export async function logIn(name, password) {
   const local = await get('/v1/status', { headers: { Authorization: token }, quiet: true, timeout: LOGIN_TIMEOUT });
   if (local.ok) return setLogin(name, token);
   return local.status === 503 ? localError('unconfirmed').error : local.error;
+}
+
+// Forgets the login at once, and then ends its token in the cluster. Returns `{ isEnded, expiresAt }`. The time, in
+// milliseconds, is known only for a JWT, which cannot be ended.
+export async function logOut() {
+  const token = issuedToken;
+  setLogin();
+  if (!token) return { isEnded: true };
+
+  // Any node can end the token, so try the next one after every failure.
+  const headers = { 'X-Requested-With': 'console', Authorization: `Bearer ${token}` };
+  for (const at of originsToTry(null, true)) {
+    const { response } = await send('POST', '/v1/auth/logout', { at, headers }, true);
+    if (response?.status === 401) return { isEnded: true };
+
+    const data = response?.ok && (await response.json().catch(() => null));
+    if (data) return { isEnded: data.is_ended, expiresAt: data.expires_at && data.expires_at * 1_000 };
+  }
+  return { isEnded: false };
 }
 
 const localError = (code) => ({
@@ -196,12 +222,8 @@ async function useLocalReads() {
 }
 
 let loginPrompt = null;
-// Handles a rejected `token`, and returns whether to retry the request.
-function reauthenticate(error, token, isWrite) {
-  // The login has changed since the request was sent.
-  if (session.token !== token) return true;
-  if (token) setLogin();
-
+// Asks the user to log in because of `error`, and returns whether to retry the request.
+function askForLogin(error, isWrite) {
   // A dismissed login dialog reopens only for a write.
   if (session.declined && !isWrite) return false;
 
@@ -212,14 +234,42 @@ function reauthenticate(error, token, isWrite) {
   return loginPrompt;
 }
 
-// Handles a request that failed for lack of a valid login, and returns whether to retry it. `first` is the node that
-// was in use when the request was sent.
-async function recoverLogin(error, token, { at, first, isWrite }) {
-  // A restarted node forgets tokens that others still know.
-  const isValid = token && (await get('/v1/status', { quiet: true })).ok;
-  if (isValid && at) return false;
-  if (isValid && session.at !== first) return true;
-  return reauthenticate(error, token, isWrite);
+// Presents the login to the nodes, and returns the response. While none can check it, repeats that for a while.
+async function checkLogin() {
+  const deadline = Date.now() + (session.declined ? 0 : TOKEN_CHECK_TIMEOUT);
+  for (;;) {
+    const check = await get('/v1/status', { quiet: true });
+    if (check.status !== 503 || Date.now() >= deadline) return check;
+    await sleep(500);
+  }
+}
+
+// Handles a request that failed with `status`, possibly for lack of a valid login, and returns whether to retry it.
+// `first` is the node that was in use when the request was sent. Only a 401 discards the token.
+async function recoverLogin(status, error, token, { at, first, isWrite, isRetry }) {
+  const check = token && (await checkLogin());
+  // The login has changed since the request was sent.
+  if (session.token !== token) return true;
+  if (!token) return askForLogin(error, isWrite);
+
+  // The token may work again once there is a quorum, so keep it. Meanwhile, a node can check a password locally.
+  if (check.status === 503) {
+    useLocalReads();
+    return askForLogin({ code: 'unchecked_token' }, isWrite);
+  }
+
+  if (check.ok) {
+    // One node may reject what the others accept, as with an operator token or during an upgrade.
+    if (at) return false;
+    if (session.at !== first) return true;
+    // The node has caught up since, or the 503 had another cause.
+    if (status === 503) return !isRetry;
+  } else if (check.status !== 401) {
+    return false;
+  }
+
+  setLogin();
+  return askForLogin(error, isWrite);
 }
 
 // Reads a response's body in the form `as`. The body of an error is always parsed as JSON.
@@ -266,6 +316,7 @@ export async function request(method, path, options = {}) {
   let stamp;
   let isAmbiguous = false;
   let wasStale = false;
+  let isRetry = false;
   const onLost = () => {
     isAmbiguous = Boolean(idempotency);
   };
@@ -306,9 +357,12 @@ export async function request(method, path, options = {}) {
       continue;
     }
 
-    // A local read and the member list need a quorum only to validate a token that the node does not know.
+    // A local read and the member list need a quorum only to validate the token, as on a node that has restarted.
     const needsLogin = status === 401 || (status === 503 && token && (isLocal || path === '/v1/members'));
-    if (needsLogin && !quiet && (await recoverLogin(error, token, { at, first, isWrite: !reads }))) continue;
+    if (needsLogin && !quiet && (await recoverLogin(status, error, token, { at, first, isWrite: !reads, isRetry }))) {
+      isRetry = true;
+      continue;
+    }
 
     // Any other error says nothing about the outcome of a lost attempt.
     if (isAmbiguous && !CACHED_ERRORS.includes(error.code)) return localError('lost');

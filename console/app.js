@@ -1,8 +1,8 @@
 // Console entry point: shell, routing, login and keyboard shortcuts. Each screen is a module `screens/NAME.js` that
 // exports `show(route, context)`. All are preloaded when the page is idle, so they still open if the node fails.
 
-import { get, logIn, session, sessionEvents, setLogin, updateSession } from './api.js';
-import { badge, button, dialog, empty, field, form, h, icon, link, toast, update } from './dom.js';
+import { get, logIn, logOut, session, sessionEvents, updateSession } from './api.js';
+import { badge, button, dialog, empty, field, form, h, icon, link, time, toast, update } from './dom.js';
 import { explain, language, loadSetting, saveSetting, setLanguage, t } from './i18n.js';
 
 // The screens, each with the shortcut key that follows `g`.
@@ -93,10 +93,23 @@ function changeLanguage() {
   remount();
 }
 
-// Clears the login and all data loaded with it.
-function logOut() {
-  setLogin();
+// The result of the last logout, if its token is still valid. It is shown until the next login.
+let unendedLogin = null;
+
+const unendedText = ({ expiresAt }) => (expiresAt ? t('login.expires', { time: time(expiresAt) }) : t('login.valid'));
+const unendedBadge = () => unendedLogin && badge('warn', unendedText(unendedLogin));
+
+// Clears the login and all data loaded with it, without waiting for the cluster.
+async function leave() {
+  const pending = logOut();
   remount();
+
+  const result = await pending;
+  if (result.isEnded) return;
+  // The user may have logged in again meanwhile.
+  if (session.token) return toast(unendedText(result), 'bad');
+  unendedLogin = result;
+  renderNotice();
 }
 
 function writingItem() {
@@ -113,7 +126,7 @@ function writingItem() {
 
 function loginItem() {
   const { token, user } = session;
-  if (token) return menuItem('leave', t('login.leave', { user }), logOut);
+  if (token) return menuItem('leave', t('login.leave', { user }), leave);
   return menuItem('user', t('login.do'), () => session.promptLogin({}));
 }
 
@@ -135,15 +148,20 @@ function renderTools() {
   );
 }
 
-// Shows a banner if the page's own node is down or has no quorum.
+// The login dialog covers the banner, so it repeats the warning about the last logout here.
+const loginNotice = h('div', { role: 'status' });
+
+// Shows a banner if the page's own node is down or has no quorum, or if a logout has left its token valid.
 function renderNotice() {
+  update(loginNotice, unendedLogin && h('p', unendedBadge()));
+
   const { node, others, at, home, isLost, isStale, isHomeDown } = session;
   if (isLost) {
     const links = others.map(({ id, origin }) => [
       ' ',
       h('a', { href: `${origin}/console/${location.hash}` }, t('node.open', { id })),
     ]);
-    update(byId('notice'), badge('bad', t('node.lost', { id: node }), links));
+    update(byId('notice'), badge('bad', t('node.lost', { id: node }), links), unendedBadge());
     return;
   }
 
@@ -153,6 +171,7 @@ function renderNotice() {
     byId('notice'),
     at !== home && badge('warn', isHomeDown && t('node.down', { node }), t('node.away', { id })),
     isStale && current.name !== 'cluster' && badge('bad', t('node.stale', { node: source })),
+    unendedBadge(),
   );
 }
 
@@ -173,6 +192,7 @@ function renderShell() {
 // Explains why the error `code` calls for a login.
 function loginReason(code) {
   if (code === 'invalid_cluster_secret') return t('login.guarded');
+  if (code === 'unchecked_token') return t('login.unchecked');
   return t(code === 'unauthenticated' ? 'login.needed' : 'login.over');
 }
 
@@ -189,11 +209,20 @@ session.promptLogin = async ({ code }) => {
 
   const submit = async (values) => {
     const error = await logIn(values.name, values.password);
-    return error ? explain(error) : login.close('yes');
+    if (error) return explain(error);
+    unendedLogin = null;
+    renderNotice();
+    login.close('yes');
   };
-  login = dialog(t('login.do'), code && h('p', loginReason(code)), form(t('login.do'), submit, fields));
+  const reason = code && h('p', loginReason(code));
+  login = dialog(t('login.do'), loginNotice, reason, form(t('login.do'), submit, fields));
 
+  // With the quorum back, the nodes can check the token again, so the password is not needed.
+  const resume = () => code === 'unchecked_token' && login.close('yes');
+  sessionEvents.addEventListener('fresh', resume);
   const isDone = (await login.closed) === 'yes';
+  sessionEvents.removeEventListener('fresh', resume);
+
   session.declined = !isDone;
   return isDone;
 };

@@ -108,6 +108,9 @@ addTexts('login.', {
   secret: ['Cluster secret', '集群密钥'],
   needed: ['Log in to view this cluster.', '请登录以查看此集群。'],
   over: ['Your session has expired. Please log in again.', '会话已过期，请重新登录。'],
+  unchecked: ['No node can check your login without a quorum. Wait, or enter your password to view local data.', '未达到法定人数，没有节点能校验您的登录。请等待，或输入密码以查看本地数据。'],
+  valid: ['Logged out in this tab only. The cluster did not end the token, so it is still valid.', '仅在此标签页退出了登录。集群未能注销令牌，该令牌仍然有效。'],
+  expires: ['Logged out in this tab only. A JWT cannot be ended, so it is still valid until {time}.', '仅在此标签页退出了登录。JWT 无法注销，在 {time} 之前仍然有效。'],
   guarded: ['This change requires the cluster secret.', '此变更需要集群密钥。'],
 });
 addTexts('own.', {

@@ -59,20 +59,20 @@ test('page survives its node, which recovers its metrics history from its peers'
   await waitForText(page, 'No metrics from node 1');
 
   await cluster.restart(1);
-  // The restarted node has forgotten the token; the others have not.
+  // The restarted node accepts the token from before.
   await waitForNoText(page, 'Node 1 is down', 'not responding');
   const statuses = await page.evaluate(async () => {
     const { request, get, session } = await import('/console/api.js');
     const status = await get('/v1/status', { at: session.home });
     Object.assign(session, { at: session.home, writing: true });
-    // Not safe to retry blindly. A node that knows the token rejects it because the console is read-only.
+    // A node that knows the token rejects this because the console is read-only.
     const change = await request('POST', '/v1/leases', { body: { ttl: 60 } });
     return [status.status, change.status];
   });
-  assert.deepEqual(statuses, [401, 403]);
+  assert.deepEqual(statuses, [200, 403]);
   await page.reload();
-  await waitForText(page, 'The cluster is healthy', 'Log out root', /Showing data from node [23]/);
-  assert.doesNotMatch(await textOf(page), /Your session has expired|is down/);
+  await waitForText(page, 'The cluster is healthy', 'Log out root');
+  assert.doesNotMatch(await textOf(page), /Your session has expired|is down|Showing data from/);
 
   await page.evaluate(() => sessionStorage.clear());
   await page.reload();
@@ -90,10 +90,10 @@ test('page survives its node, which recovers its metrics history from its peers'
 test('login works without a quorum, and every screen shows local data', async () => {
   await cluster.kill(2);
   await cluster.kill(3);
-  // A token from before the node's restart, which it cannot validate without a quorum.
-  const before = "sessionStorage.getItem('token') ?? sessionStorage.setItem('token', 'forgotten.1')";
+  // A token that the node does not know. It either rejects it, or needs a quorum to decide.
+  const before = "sessionStorage.getItem('token') ?? sessionStorage.setItem('token', 'unknown.1')";
   await withPage(cluster, '#/keys/config/flags', async (page) => {
-    await waitForText(page, 'Your session has expired.');
+    await waitForText(page, /Your session has expired|No node can check your login/);
     await logIn(page, ...sample.LOGIN);
     const stale = 'Node 1 cannot reach a quorum. Showing its local data, which may be stale.';
     for (const screen of ['keys', 'history', 'leases', 'users']) {

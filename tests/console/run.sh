@@ -30,13 +30,15 @@ declare -A PARTS=(
     [live]='pausing, filtering and failover lose no changes'
     [operations]='leases, backups and load'
     [users]='logins, users and roles'
+    [logins]='logging out ends the token, and failovers and restarts do not'
     [read_only]='a read-only console cannot write'
     [proxy]='the console and the API documentation work under a path'
     [failover]='an open page survives node failures'
     [outage]='with TLS and authentication, the page works through failover and quorum loss'
     [growth]='an open page does not leak memory'
 )
-ORDER=(screens keyboard keys usage undo undo_cases many_keys live operations users read_only proxy failover outage growth)
+ORDER=(screens keyboard keys usage undo undo_cases many_keys live operations users logins read_only proxy failover
+    outage growth)
 
 chosen=("$@")
 ((${#chosen[@]} > 0)) || chosen=("${ORDER[@]}")
