@@ -358,7 +358,9 @@ export async function request(method, path, options = {}) {
     }
 
     // A local read and the member list need a quorum only to validate the token, as on a node that has restarted.
-    const needsLogin = status === 401 || (status === 503 && token && (isLocal || path === '/v1/members'));
+    const isUnchecked = status === 503 && token && (isLocal || path === '/v1/members');
+    // A node that is closed to other hosts has no logins, and its message has the remedy.
+    const needsLogin = isUnchecked || (status === 401 && error.code !== 'remote_access_denied');
     if (needsLogin && !quiet && (await recoverLogin(status, error, token, { at, first, isWrite: !reads, isRetry }))) {
       isRetry = true;
       continue;

@@ -7,7 +7,9 @@ import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { after, test } from 'node:test';
 
-import { closeBrowser, logIn, press, textOf, waitForNoText, waitForPreload, waitForText, withPage } from './browser.mjs';
+import {
+  SCREEN_NAMES, closeBrowser, logIn, press, textOf, waitForNoText, waitForPreload, waitForText, withPage,
+} from './browser.mjs';
 import { Cluster, WORK, sleep, waitFor } from './cluster.mjs';
 
 const PASSWORD = 'blue-anchor';
@@ -165,3 +167,24 @@ test('login is kept while no node can check it, and resumes without the password
   await waitForText(page, 'The cluster is healthy', 'Log out root');
   assert.equal(await storedToken(page), token);
 }));
+
+test('node that is closed to other hosts shows its message instead of a login form', async () => {
+  // The tests have only loopback, so the page receives the refusal from a stub.
+  function before() {
+    const { fetch: real } = window;
+    const error = { code: 'remote_access_denied', message: 'run kvorum setup, or start the node with --insecure' };
+    window.fetch = async (url, options) => (url.includes('/v1/') ? Response.json({ error }, { status: 401 }) : real(url, options));
+  }
+
+  const cluster = await Cluster.start('closed', { size: 1 });
+  try {
+    for (const screen of SCREEN_NAMES) {
+      await withPage(cluster, `#/${screen}`, async (page) => {
+        await waitForText(page, 'Run kvorum setup, or start the node with --insecure');
+        assert.equal(await page.$('dialog'), null, screen);
+      }, { before });
+    }
+  } finally {
+    await cluster.stop();
+  }
+});
