@@ -3,9 +3,11 @@
 //! The run logs in once, before the first operation, and sends the token with every request, as a busy client
 //! would.
 
+use std::ffi::{OsStr, OsString};
 use std::fmt;
 
 use http::HeaderValue;
+use kvorum_client::PasswordFile;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use serde::Deserialize;
 use serde_json::json;
@@ -38,6 +40,14 @@ pub struct LoginOptions {
         hide_env_values = true
     )]
     password: Option<String>,
+    /// A file containing the user's password.
+    #[arg(
+        id = "login_password_file",
+        long = "password-file",
+        value_name = "FILE",
+        env = "KVORUM_PASSWORD_FILE"
+    )]
+    password_file: Option<OsString>,
     /// Token from an earlier login, used if no user is given.
     #[arg(skip)]
     pub token: Option<String>,
@@ -59,15 +69,41 @@ impl LoginOptions {
     pub(crate) fn login(&self) -> Result<Option<Login>, InvalidOptions> {
         // An empty environment variable is the way to unset it for a single command.
         let Some(user) = self.user.as_deref().filter(|user| !user.is_empty()) else { return Ok(None) };
-        let (name, password) = match (user.split_once(':'), self.password.as_deref()) {
-            (Some((name, password)), _) => (name, password),
-            (None, Some(password)) => (user, password),
+        let (name, password) = match user.split_once(':') {
+            Some((name, password)) => (name, password.to_owned()),
+            None => (user, self.read_password()?),
+        };
+        Ok(Some(Login { name: name.to_owned(), password }))
+    }
+
+    /// Returns the password, or reads it from its file. If both are given, a flag overrides a variable.
+    fn read_password(&self) -> Result<String, InvalidOptions> {
+        let is_exported = |name: &str, value: &OsStr| std::env::var_os(name).is_some_and(|it| it == value);
+        let password = self.password.as_deref().filter(|password| !password.is_empty());
+        let file = self.password_file.as_deref().filter(|file| !file.is_empty());
+
+        let file = match (password, file) {
             (None, None) => {
-                let message = "--user needs a password: write NAME:PASSWORD, or add --password";
+                let message =
+                    "--user needs a password: write NAME:PASSWORD, or add --password or --password-file";
                 return Err(InvalidOptions(message.to_owned()));
             }
+            (Some(password), None) => return Ok(password.to_owned()),
+            (None, Some(file)) => file,
+            (Some(password), Some(file)) => {
+                let is_password_exported = is_exported("KVORUM_PASSWORD", OsStr::new(password));
+                let is_file_exported = is_exported("KVORUM_PASSWORD_FILE", file);
+                if is_password_exported == is_file_exported {
+                    return Err(InvalidOptions("both a password and a password file were given".to_owned()));
+                }
+                if is_file_exported {
+                    return Ok(password.to_owned());
+                }
+                file
+            }
         };
-        Ok(Some(Login { name: name.to_owned(), password: password.to_owned() }))
+        let file = PasswordFile::open(file).map_err(|error| InvalidOptions(error.to_string()))?;
+        Ok(file.password())
     }
 }
 
@@ -153,6 +189,17 @@ mod tests {
         let mut plan = Plan::new(args(&[])).unwrap();
         plan.args.login.token = Some("t.1".to_owned());
         assert_eq!(log_in(&plan).await.unwrap().unwrap(), "t.1");
+    }
+
+    #[test]
+    fn password_is_read_from_file() {
+        let path = std::env::temp_dir().join(format!("kvorum-bench-password-{}", std::process::id()));
+        std::fs::write(&path, "a:b\n").unwrap();
+        let words = ["--user", "bob", "--password-file", path.to_str().unwrap(), "--password", "p"];
+        let (from_file, both) = (args(&words[..4]).login.login(), args(&words).login.login());
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(from_file.unwrap().unwrap().password, "a:b");
+        assert!(both.is_err());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 use clap::Args;
 use clap::builder::{OsStringValueParser, StringValueParser, TypedValueParser};
 use clap::parser::ValueSource;
-use kvorum_client::Builder;
+use kvorum_client::{Builder, PasswordFile};
 
 use crate::args::{read_document, read_secret};
 use crate::failure::{Exit, Failure};
@@ -79,6 +79,14 @@ pub(crate) struct LoginArgs {
         value_parser = WithSource(StringValueParser::new())
     )]
     password: Option<Sourced<String>>,
+    /// A file containing the user's password, which is read again if the password is rejected
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "KVORUM_PASSWORD_FILE",
+        value_parser = WithSource(OsStringValueParser::new())
+    )]
+    password_file: Option<Sourced<OsString>>,
     /// A file with a token to use instead of a user, such as operator-token in a node's data directory
     #[arg(
         long,
@@ -90,6 +98,9 @@ pub(crate) struct LoginArgs {
     /// The password entered at the prompt.
     #[arg(skip)]
     typed: OnceLock<String>,
+    /// The password file, which all clients of a command share because a pipe can be read only once.
+    #[arg(skip)]
+    opened: OnceLock<PasswordFile>,
 }
 
 /// The authentication method that the options select.
@@ -97,7 +108,33 @@ pub(crate) struct LoginArgs {
 enum Login<'a> {
     Anonymous,
     Token(&'a Path),
-    User { name: &'a str, password: Option<&'a str> },
+    User { name: &'a str, password: Option<PasswordOption<'a>> },
+}
+
+/// A password as the options give it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PasswordOption<'a> {
+    Text(&'a str),
+    File(&'a Path),
+}
+
+/// A user's password.
+#[derive(Clone)]
+pub(crate) enum Password {
+    /// One that stays the same for the whole command.
+    Fixed(String),
+    /// One that may be rotated while the command runs.
+    File(PasswordFile),
+}
+
+impl Password {
+    /// Returns the password, or for a file the one that was read last.
+    pub(crate) fn text(&self) -> String {
+        match self {
+            Self::Fixed(password) => password.clone(),
+            Self::File(file) => file.password(),
+        }
+    }
 }
 
 /// A client's credentials. They are secret, so there is no `Debug` or `Display`.
@@ -108,7 +145,7 @@ pub(crate) enum Credentials {
     /// An auth token.
     Token(String),
     /// A user name and password.
-    User { name: String, password: String },
+    User { name: String, password: Password },
 }
 
 impl Credentials {
@@ -117,7 +154,10 @@ impl Credentials {
         match self {
             Self::Anonymous => builder,
             Self::Token(token) => builder.token(token),
-            Self::User { name, password } => builder.user(name, password),
+            Self::User { name, password: Password::Fixed(password) } => builder.user(name, password),
+            Self::User { name, password: Password::File(file) } => {
+                builder.user_with_password_file(name, file)
+            }
         }
     }
 }
@@ -143,16 +183,61 @@ impl LoginArgs {
         };
 
         // The password in `NAME:PASSWORD` wins, unless it comes from a variable and the other from a flag.
-        let password = self.password.as_ref().filter(|password| !password.value.is_empty());
-        Ok(match (user.value.split_once(':'), password) {
+        Ok(match (user.value.split_once(':'), self.password_option()?) {
             (Some((name, _)), Some(password)) if password.is_flag && !user.is_flag => {
-                Login::User { name, password: Some(&password.value) }
+                Login::User { name, password: Some(password.value) }
             }
-            (Some((name, password)), _) => Login::User { name, password: Some(password) },
+            (Some((name, password)), _) => {
+                Login::User { name, password: Some(PasswordOption::Text(password)) }
+            }
             (None, password) => {
-                Login::User { name: &user.value, password: password.map(|password| password.value.as_str()) }
+                Login::User { name: &user.value, password: password.map(|password| password.value) }
             }
         })
+    }
+
+    /// Returns the password or its file. If both are given, a flag overrides a variable.
+    fn password_option(&self) -> Result<Option<Sourced<PasswordOption<'_>>>, Failure> {
+        let text = self.password.as_ref().filter(|text| !text.value.is_empty());
+        let file = self.password_file.as_ref().filter(|file| !file.value.is_empty());
+        let text = text.map(|it| Sourced { value: PasswordOption::Text(&it.value), is_flag: it.is_flag });
+        let file =
+            file.map(|it| Sourced { value: PasswordOption::File(Path::new(&it.value)), is_flag: it.is_flag });
+
+        match (text, file) {
+            (Some(text), Some(file)) if text.is_flag == file.is_flag => {
+                let hint =
+                    "omit --password or --password-file, or unset KVORUM_PASSWORD or KVORUM_PASSWORD_FILE";
+                Err(Failure::usage("both a password and a password file were given").hint(hint))
+            }
+            (Some(text), Some(file)) => Ok(Some(if text.is_flag { text } else { file })),
+            (text, file) => Ok(text.or(file)),
+        }
+    }
+
+    /// Returns the password that `option` gives, and opens its file if that has not been done yet.
+    fn read_password(&self, option: PasswordOption<'_>) -> Result<Password, Failure> {
+        let path = match option {
+            PasswordOption::Text(password) => return Ok(Password::Fixed(password.to_owned())),
+            PasswordOption::File(path) => path,
+        };
+        if let Some(file) = self.opened.get() {
+            return Ok(Password::File(file.clone()));
+        }
+
+        let file = PasswordFile::open(path).map_err(|error| {
+            Failure::new(Exit::Usage, "password", error.to_string())
+                .hint("pass the correct file with --password-file, or unset KVORUM_PASSWORD_FILE")
+        })?;
+        Ok(Password::File(self.opened.get_or_init(|| file).clone()))
+    }
+
+    /// Returns the password for a saved user, if it is given as a file.
+    pub(crate) fn password_from_file(&self) -> Result<Option<Password>, Failure> {
+        match self.password_option()?.map(|password| password.value) {
+            Some(file @ PasswordOption::File(_)) => self.read_password(file).map(Some),
+            Some(PasswordOption::Text(_)) | None => Ok(None),
+        }
     }
 
     /// Prompts for the password if it is missing, has not been entered yet, and there is a terminal.
@@ -173,8 +258,8 @@ impl LoginArgs {
 
     /// Returns the password for a saved user: the one given, or else the one entered at `prompt`.
     pub(crate) fn password(&self, prompt: &str, io: &mut Io<'_>) -> Result<Option<String>, Failure> {
-        match self.password.as_ref().filter(|password| !password.value.is_empty()) {
-            Some(password) => Ok(Some(password.value.clone())),
+        match self.password_option()? {
+            Some(password) => Ok(Some(self.read_password(password.value)?.text())),
             None => io.terminal.prompt_hidden(prompt),
         }
     }
@@ -184,11 +269,10 @@ impl LoginArgs {
         self.user.as_ref().is_some_and(|user| !user.is_flag && !user.value.is_empty())
     }
 
-    /// Returns whether the password comes from an environment variable.
+    /// Returns whether the password or its file comes from an environment variable.
     pub(crate) fn is_password_exported(&self) -> bool {
         let is_inline = self.user.as_ref().is_some_and(|user| user.value.contains(':'));
-        !is_inline
-            && self.password.as_ref().is_some_and(|password| !password.is_flag && !password.value.is_empty())
+        !is_inline && matches!(self.password_option(), Ok(Some(Sourced { is_flag: false, .. })))
     }
 
     /// Returns the credentials that the options select.
@@ -200,9 +284,9 @@ impl LoginArgs {
                 read_secret(path, "the token", "token_file", hint).map(Credentials::Token)
             }
             Login::User { name, password } => {
-                let password = password.or(self.typed.get().map(String::as_str));
-                let password = password.ok_or_else(|| no_password(name))?;
-                Ok(Credentials::User { name: name.to_owned(), password: password.to_owned() })
+                let password = password.or(self.typed.get().map(String::as_str).map(PasswordOption::Text));
+                let password = self.read_password(password.ok_or_else(|| no_password(name))?)?;
+                Ok(Credentials::User { name: name.to_owned(), password })
             }
         }
     }
@@ -210,7 +294,8 @@ impl LoginArgs {
 
 /// Returns the error for a command that cannot prompt for the password of `user`.
 pub(crate) fn no_password(user: &str) -> Failure {
-    no_terminal(&format!("the password of {user}")).hint("pass it with KVORUM_PASSWORD or --password")
+    no_terminal(&format!("the password of {user}"))
+        .hint("pass it with --password-file, KVORUM_PASSWORD or --password")
 }
 
 fn no_terminal(what: &str) -> Failure {
@@ -242,8 +327,7 @@ impl NewPasswordArgs {
             (None, Some(path)) => {
                 let text = String::from_utf8(read_document(path, io)?);
                 let text = text.map_err(|_| invalid("the new password is not UTF-8"))?;
-                let line = text.strip_suffix('\n').unwrap_or(&text);
-                line.strip_suffix('\r').unwrap_or(line).to_owned()
+                PasswordFile::parse(&text).to_owned()
             }
             (None, None) => {
                 let missing = || {
@@ -268,96 +352,4 @@ impl NewPasswordArgs {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io::Cursor;
-
-    use kvorum_mock_server::{MockServer, Step};
-
-    use super::*;
-    use crate::testing::Captured;
-
-    fn given<T: From<&'static str>>(value: Option<(&'static str, bool)>) -> Option<Sourced<T>> {
-        value.map(|(value, is_flag)| Sourced { value: value.into(), is_flag })
-    }
-
-    #[test]
-    fn flags_override_variables_and_equal_sources_conflict() {
-        let (option, variable) = (true, false);
-        let bob = |password| Login::User { name: "bob", password };
-        let token = || Login::Token(Path::new("t"));
-        for (user, password, file, expected) in [
-            (None, None, None, Some(Login::Anonymous)),
-            (Some(("", variable)), None, Some(("", variable)), Some(Login::Anonymous)),
-            (Some(("bob", variable)), None, None, Some(bob(None))),
-            (Some(("bob", option)), Some(("p", variable)), None, Some(bob(Some("p")))),
-            (Some(("bob:a:b", option)), Some(("p", option)), None, Some(bob(Some("a:b")))),
-            (Some(("bob:a", variable)), Some(("p", option)), None, Some(bob(Some("p")))),
-            (Some(("bob", variable)), None, Some(("t", option)), Some(token())),
-            (Some(("bob", option)), None, Some(("t", variable)), Some(bob(None))),
-            (None, Some(("p", variable)), Some(("t", variable)), Some(token())),
-            (Some(("bob", option)), None, Some(("t", option)), None),
-            (Some(("bob", variable)), None, Some(("t", variable)), None),
-        ] {
-            let args = LoginArgs {
-                user: given(user),
-                password: given(password),
-                token_file: given(file),
-                typed: OnceLock::new(),
-            };
-            assert_eq!(args.login().ok(), expected, "{user:?} {password:?} {file:?}");
-            assert!(!format!("{args:?}").contains("bob"));
-        }
-    }
-
-    async fn sent_authorization(captured: &mut Captured, line: &[&str]) -> (Exit, Option<String>) {
-        let node = MockServer::steps([Step::reply(200, r#"{"revision":5,"leases":[]}"#)]).await;
-        let exit = captured.run(&node, line).await;
-        let requests = node.requests();
-        (exit, requests.first().and_then(|request| request.header("authorization").map(str::to_owned)))
-    }
-
-    #[tokio::test]
-    async fn missing_password_is_prompted_for() {
-        let mut captured = Captured { typed: vec!["p"], ..Captured::default() };
-        let sent = sent_authorization(&mut captured, &["lease", "list", "--user", "bob"]).await;
-        assert_eq!(sent, (Exit::Done, Some("Basic Ym9iOnA=".to_owned())));
-    }
-
-    #[tokio::test]
-    async fn password_is_never_read_from_stdin_without_terminal() {
-        let mut captured = Captured { input: Cursor::new(b"p\n".to_vec()), ..Captured::default() };
-        let sent = sent_authorization(&mut captured, &["lease", "list", "--user", "bob"]).await;
-        assert_eq!((sent, captured.input.position()), ((Exit::Usage, None), 0));
-        assert!(captured.err().contains("KVORUM_PASSWORD"), "{}", captured.err());
-    }
-
-    #[tokio::test]
-    async fn token_is_read_from_file() {
-        let path = std::env::temp_dir().join(format!("kvorum-token-{}", std::process::id()));
-        let line = ["lease", "list", "--token-file", path.to_str().unwrap()];
-        let missing = sent_authorization(&mut Captured::default(), &line).await;
-        std::fs::write(&path, "t.0\n").unwrap();
-        let sent = sent_authorization(&mut Captured::default(), &line).await;
-        std::fs::remove_file(&path).unwrap();
-        assert_eq!((missing, sent), ((Exit::Usage, None), (Exit::Done, Some("Bearer t.0".to_owned()))));
-    }
-
-    #[test]
-    fn new_password_comes_from_flag_file_or_double_prompt() {
-        let read = |password: Option<&str>, file: Option<&str>, typed: &[&'static str]| {
-            let args = NewPasswordArgs {
-                new_password: password.map(str::to_owned),
-                new_password_file: file.map(PathBuf::from),
-            };
-            let input = Cursor::new(b" from input \r\n".to_vec());
-            let mut captured = Captured { typed: typed.to_vec(), input, ..Captured::default() };
-            args.read("bob", &mut captured.io()).ok()
-        };
-        assert_eq!(read(Some("given"), None, &[]).as_deref(), Some("given"));
-        assert_eq!(read(None, Some("-"), &[]).as_deref(), Some(" from input "));
-        assert_eq!(read(None, None, &["typed", "typed"]).as_deref(), Some("typed"));
-        for typed in [&["one", "other"][..], &["", ""], &[]] {
-            assert_eq!(read(None, None, typed), None, "{typed:?}");
-        }
-    }
-}
+mod tests;

@@ -345,7 +345,7 @@ fn hint_for_code(code: &ErrorCode) -> Option<&'static str> {
 fn auth_hint(code: &ErrorCode) -> &'static str {
     match code {
         ErrorCode::WrongPassword => {
-            "check --user and --password; KVORUM_PASSWORD applies to whichever user is specified"
+            "check --user, and --password or --password-file; KVORUM_PASSWORD and KVORUM_PASSWORD_FILE apply to whichever user is specified"
         }
         ErrorCode::InvalidToken => {
             "check --token-file, or specify a user with --user; an operator-token is only valid on its \

@@ -173,7 +173,7 @@ async fn get_token(
     // Log in as the given user, or else as the one of the previous login.
     connection.login.prompt_for_password(io)?;
     let (user, password) = match (connection.login.credentials()?, context.user.take()) {
-        (Credentials::User { name, password }, _) => (name, password),
+        (Credentials::User { name, password }, _) => (name, password.text()),
         (Credentials::Anonymous, Some(user)) => {
             let password = connection.login.password(&format!("Password for {user}: "), io)?;
             let password = password.ok_or_else(|| no_password(&user))?;

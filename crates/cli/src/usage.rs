@@ -52,7 +52,7 @@ const TIMEOUTS: [(&[&str], &str, &str); 7] = [
 ];
 
 /// Long names of the common options that `-h` omits.
-const LONG_HELP_ONLY: [&str; 10] = [
+const LONG_HELP_ONLY: [&str; 11] = [
     "timeout",
     "cacert",
     "cert",
@@ -60,6 +60,7 @@ const LONG_HELP_ONLY: [&str; 10] = [
     "insecure-skip-tls-verify",
     "user",
     "password",
+    "password-file",
     "token-file",
     "cluster-secret",
     "cluster-secret-file",

@@ -11,6 +11,7 @@ use crate::Error;
 use crate::cluster_id_check::ClusterPin;
 use crate::credentials::Credentials;
 use crate::endpoint::{Endpoint, Scheme};
+use crate::password_file::{FileLogin, PasswordFile};
 use crate::ping::LastResponse;
 use crate::stamp::StampCache;
 
@@ -35,6 +36,8 @@ pub struct Client {
     pub(crate) cluster_pin: ClusterPin,
     pub(crate) stamps: StampCache,
     pub(crate) credentials: Credentials,
+    /// If set, it supplies the user's current password.
+    pub(crate) file_login: Option<Arc<FileLogin>>,
     pub(crate) timeout: Duration,
     pub(crate) unreachable_timeout: Duration,
     pub(crate) retries_writes: bool,
@@ -117,6 +120,7 @@ impl fmt::Debug for Client {
 pub struct Builder {
     endpoints: Vec<String>,
     user: Option<(String, String)>,
+    file_login: Option<Arc<FileLogin>>,
     token: Option<String>,
     secret: Option<String>,
     tls: Option<Tls>,
@@ -150,6 +154,18 @@ impl Builder {
     #[must_use]
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
         self.user = Some((name.into(), password.into()));
+        self.file_login = None;
+        self
+    }
+
+    /// Like [`Self::user`], with the password in a file. Whenever a node rejects the password, the client reads
+    /// the file again and retries if it has changed, so sessions and watches survive a password rotation. While
+    /// the file is missing or empty, a rejected request is retried until its timeout.
+    #[must_use]
+    pub fn user_with_password_file(mut self, name: impl Into<String>, file: PasswordFile) -> Self {
+        let name = name.into();
+        self.user = Some((name.clone(), file.password()));
+        self.file_login = Some(Arc::new(FileLogin { name, file }));
         self
     }
 
@@ -262,6 +278,7 @@ impl Builder {
             cluster_pin: ClusterPin::default(),
             stamps: StampCache::default(),
             credentials,
+            file_login: self.file_login,
             timeout,
             unreachable_timeout: self.unreachable_timeout.unwrap_or(Duration::MAX),
             retries_writes: self.retries_writes.unwrap_or(true),

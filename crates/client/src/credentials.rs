@@ -53,6 +53,14 @@ impl Credentials {
         Ok(Self { user, secret: secret.map(|secret| bearer("cluster secret", secret)).transpose()? })
     }
 
+    /// Returns a copy with a different user and password.
+    ///
+    /// # Errors
+    /// `InvalidInput` if the name is invalid.
+    pub(crate) fn with_user(&self, name: &str, password: &str) -> Result<Self, Error> {
+        Ok(Self { user: Some(basic(name, password)?), secret: self.secret.clone() })
+    }
+
     /// Returns the credentials to retry with after a node rejected the first ones with `error`.
     pub(crate) fn fallback_after(
         &self,

@@ -19,7 +19,7 @@ use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 
 use crate::cluster_id_check::CLUSTER;
-use crate::credentials::AuthScope;
+use crate::credentials::{AuthScope, Credentials};
 use crate::endpoint::{Endpoint, Scheme};
 use crate::error::{ErrorBody, ErrorParts, find_cause, protocol_error};
 use crate::etcd_error;
@@ -80,7 +80,7 @@ impl Effect {
 
     /// Returns the minimum remaining time for another attempt. A write that cannot complete in time would
     /// only turn "not executed" into "unknown".
-    fn min_attempt_time(self) -> Duration {
+    pub(crate) fn min_attempt_time(self) -> Duration {
         if self.is_write() { MIN_ATTEMPT_TIMEOUT } else { Duration::ZERO }
     }
 }
@@ -604,13 +604,27 @@ impl Client {
         endpoint: &Endpoint,
         limit: Duration,
     ) -> Attempt<T> {
-        let (credentials, _) = self.credentials.for_scope(request.scope);
+        match &self.file_login {
+            // Boxed, so that the futures of all other clients do not grow.
+            Some(login) => Box::pin(self.attempt_with_file(login, request, endpoint, limit)).await,
+            None => self.attempt_with(&self.credentials, request, endpoint, limit).await,
+        }
+    }
+
+    pub(crate) async fn attempt_with<T: FromResponse>(
+        &self,
+        credentials: &Credentials,
+        request: &ApiRequest,
+        endpoint: &Endpoint,
+        limit: Duration,
+    ) -> Attempt<T> {
+        let (first, _) = credentials.for_scope(request.scope);
         let started = Instant::now();
-        let attempt = self.attempt_as(credentials, request, endpoint, limit).await;
+        let attempt = self.attempt_as(first, request, endpoint, limit).await;
 
         // If the node rejects these credentials, try the others in the time that is left.
         let Attempt::Final(error) = &attempt else { return attempt };
-        let Some(fallback) = self.credentials.fallback_after(request.scope, request.effect.is_write(), error)
+        let Some(fallback) = credentials.fallback_after(request.scope, request.effect.is_write(), error)
         else {
             return attempt;
         };

@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::{ErrorBody, protocol_error};
 use crate::item::KeyBody;
+use crate::password_file::is_password_rejected;
 use crate::request::{ApiRequest, INITIAL_BACKOFF, MAX_BACKOFF, StreamingReply, jittered};
 use crate::sse::{Message, Parser};
 use crate::{Client, Error, Item, Range};
@@ -279,7 +280,12 @@ impl WatchState {
                 Ok((!is_duplicate).then_some(WatchMessage::Progress { revision }))
             }
             "error" => {
-                self.disconnect(parse_stream_error(&message, &endpoint)?);
+                let cause = match parse_stream_error(&message, &endpoint) {
+                    // The password may have been rotated. Reconnecting reads the file again.
+                    Err(error) if self.client.file_login.is_some() && is_password_rejected(&error) => error,
+                    cause => cause?,
+                };
+                self.disconnect(cause);
                 Ok(None)
             }
             // Ignore event types that a later release may add.

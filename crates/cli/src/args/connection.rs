@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use super::{SecretArgs, parse_duration};
 use crate::contexts::{Context, Contexts, TokenCheck};
-use crate::credential_args::{Credentials, LoginArgs};
+use crate::credential_args::{Credentials, LoginArgs, Password};
 use crate::failure::Failure;
 use crate::local::found_secret;
 use crate::output::{Io, shell_quote};
@@ -167,6 +167,11 @@ impl ConnectionArgs {
             return Ok(Credentials::Anonymous);
         };
 
+        // A token ends with the password that it was issued for, so it would not survive a rotation.
+        if let Some(password) = self.login.password_from_file()? {
+            return Ok(Credentials::User { name: user, password });
+        }
+
         // Keep the token unless a node rejects it. Even then, one node that accepts it is enough for a command that
         // does not need all of them.
         let anonymous = self.anonymous_builder(context, kvorum_client::DEFAULT_TIMEOUT)?;
@@ -193,7 +198,7 @@ impl ConnectionArgs {
         let token = match anonymous.timeout(LOGIN_RENEWAL_TIMEOUT).build()?.log_in(&user, &password).await {
             // Login needs a quorum, and operators must not be locked out during an outage.
             Err(Error::Unavailable { .. } | Error::Timeout { .. }) => {
-                return Ok(Credentials::User { name: user, password });
+                return Ok(Credentials::User { name: user, password: Password::Fixed(password) });
             }
             token => token?,
         };

@@ -133,6 +133,20 @@ async fn login_does_not_end_token_that_it_replaces() {
 }
 
 #[tokio::test]
+async fn password_file_logs_in_and_replaces_saved_token() {
+    let [node] = cluster().await;
+    let home = Home(tempfile::tempdir().unwrap());
+    let file = home.0.path().join("password");
+    std::fs::write(&file, "p\n").unwrap();
+    let option = format!("--password-file {}", file.display());
+    home.ok(&format!("login prod --endpoints {} --user bob {option}", node.addr()), &[]).await;
+    assert_eq!(node.server.requests().last().unwrap().body, br#"{"name":"bob","password":"p"}"#);
+
+    home.ok(&format!("lease list {option}"), &[]).await;
+    assert_eq!(node.last_credentials().unwrap(), "Basic Ym9iOnA=");
+}
+
+#[tokio::test]
 async fn saved_credentials_never_reach_other_endpoints() {
     let ([own], [other]) = (cluster().await, cluster().await);
     let home = Home::logged_in(own.addr()).await;

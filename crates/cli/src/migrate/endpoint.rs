@@ -30,7 +30,7 @@ use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 use tower::ServiceExt as _;
 
 use super::connect::channel;
-use crate::credential_args::Credentials;
+use crate::credential_args::{Credentials, Password};
 use crate::failure::{Exit, Failure};
 
 /// Error code of migration-specific failures.
@@ -344,17 +344,24 @@ impl Side {
         if self.login.is_for_kvorum && !is_kvorum(channel.clone()).await? {
             return Ok(AuthToken::default());
         }
-        let request = match &self.login.credentials {
+        let (name, password) = match &self.login.credentials {
             Credentials::Anonymous => return Ok(AuthToken::default()),
             Credentials::Token(token) => return AuthToken::new(token),
-            Credentials::User { name, password } => {
-                pb::AuthenticateRequest { name: name.clone(), password: password.clone() }
-            }
+            Credentials::User { name, password } => (name, password),
         };
+
+        // If the file is being replaced, the last password may still be valid.
+        let read_error = match password {
+            Password::Fixed(_) => None,
+            Password::File(file) => file.reload().err().map(|error| error.to_string()),
+        };
+        let request = pb::AuthenticateRequest { name: name.clone(), password: password.text() };
         match AuthClient::new(channel).authenticate(request).await {
             Ok(response) => AuthToken::new(&response.get_ref().token),
             // Authentication is disabled.
             Err(status) if status.code() == Code::FailedPrecondition => Ok(AuthToken::default()),
+            // Retry until the file is back.
+            Err(status) if is_auth_error(&status) => Err(read_error.map_or(status, Status::unavailable)),
             Err(status) => Err(status),
         }
     }
@@ -520,7 +527,7 @@ mod tests {
 
     #[tokio::test]
     async fn credentials_for_kvorum_are_not_sent_to_another_server() {
-        let user = Credentials::User { name: "root".to_owned(), password: "p".to_owned() };
+        let user = Credentials::User { name: "root".to_owned(), password: Password::Fixed("p".to_owned()) };
         for (credentials, sent) in
             [(Credentials::Token("secret".to_owned()), "secret"), (user, "Authenticate")]
         {

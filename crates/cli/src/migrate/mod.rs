@@ -46,7 +46,7 @@ use self::summary::{STILL_RENEWS, Summary, VerifiedLeases, switch_order};
 use self::verify::{Comparison, KeyCount, check_count, count_keys};
 use self::write_freeze::{DISARM, WriteFreeze};
 use crate::args::{OutputArgs, help, read_secret};
-use crate::credential_args::{Credentials, LoginArgs, no_password};
+use crate::credential_args::{Credentials, LoginArgs, Password, no_password};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, pluralize};
 use crate::signals::StopSignals;
@@ -98,7 +98,8 @@ yourself.
 
 Each side gets only its own credentials: --from-user, --from-token-file and --from-cert are for
 the old cluster, and --user, --token-file and --cert for the new one. A user needs the root
-role. A token file, KVORUM_USER and KVORUM_PASSWORD are never sent to etcd."
+role. A token file, KVORUM_USER, KVORUM_PASSWORD and KVORUM_PASSWORD_FILE are never sent to
+etcd."
 );
 
 /// Arguments of `migrate`.
@@ -201,7 +202,7 @@ impl MigrateArgs {
         let is_for_kvorum = matches!(credentials, Credentials::Token(_))
             || self.login.is_user_exported()
             || self.login.is_password_exported();
-        let hint = "pass a user with the root role with --user, or Kvorum's cluster secret with --token-file; for etcd, unset KVORUM_PASSWORD";
+        let hint = "pass a user with the root role with --user, or Kvorum's cluster secret with --token-file; for etcd, unset KVORUM_PASSWORD and KVORUM_PASSWORD_FILE";
         let tls = self.tls.tls().map_err(Failure::usage)?;
         let login = Login { credentials, is_for_kvorum, hint };
         let new = Side::new("the new cluster", &self.to, tls.as_ref(), login)?;
@@ -223,7 +224,8 @@ impl MigrateArgs {
             ),
         };
         let missing = || no_password(name).hint("pass it with KVORUM_FROM_PASSWORD or --from-password");
-        Ok(Credentials::User { name: name.to_owned(), password: password.ok_or_else(missing)? })
+        let password = Password::Fixed(password.ok_or_else(missing)?);
+        Ok(Credentials::User { name: name.to_owned(), password })
     }
 }
 
