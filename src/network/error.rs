@@ -298,6 +298,7 @@ fn auth_status(error: AuthError) -> StatusCode {
         | AuthError::EmptyRoleName
         | AuthError::RootRequired
         | AuthError::BuiltIn
+        | AuthError::NoPasswordToKeep
         | AuthError::NoKeys => StatusCode::BAD_REQUEST,
         AuthError::UserNotFound
         | AuthError::RoleNotFound
@@ -305,6 +306,7 @@ fn auth_status(error: AuthError) -> StatusCode {
         | AuthError::PermissionNotGranted => StatusCode::NOT_FOUND,
         AuthError::NotEnabled
         | AuthError::UserExists
+        | AuthError::OldPasswordExists
         | AuthError::RoleExists
         | AuthError::NoRootUser
         | AuthError::NoRootRole => StatusCode::CONFLICT,

@@ -116,6 +116,8 @@ impl RouteTable {
         table.on(Method::GET, "/v1/auth/can", auth::can);
         table.on(Method::GET, "/v1/auth/policy", auth::rules);
         table.on(Method::POST, "/v1/auth/logout", credentials::log_out);
+        table.on(Method::POST, "/v1/auth/rotation", credentials::rotate_password);
+        table.on(Method::DELETE, "/v1/auth/rotation", credentials::drop_old_password);
         table.on(Method::GET, "/v1/alarms", alarms::list);
         table.on(Method::DELETE, "/v1/alarms", alarms::disarm);
         table.on(Method::GET, "/v1/quotas", quotas::list);

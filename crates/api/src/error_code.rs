@@ -128,6 +128,8 @@ error_codes! {
     AuthDisabled = "auth_disabled" [409],
     /// The user already exists.
     UserExists = "user_exists" [409],
+    /// The user still has an old password, which must be dropped before the next rotation.
+    OldPasswordExists = "old_password_exists" [409],
     /// The role already exists.
     RoleExists = "role_exists" [409],
     /// Authentication cannot be enabled without the user `root`.
@@ -294,6 +296,7 @@ impl ErrorCode {
             | Self::LeaseExists
             | Self::TooManyLeases
             | Self::UserExists
+            | Self::OldPasswordExists
             | Self::NoSigningKey
             | Self::AlreadyInitialized
             | Self::MembershipChangeInProgress

@@ -76,6 +76,9 @@ pub struct CanResponse {
     pub roles: Vec<String>,
     /// Whether the user has a password. Users without one authenticate by client certificate.
     pub has_password: bool,
+    /// Whether the password is being rotated, so that the previous one is valid too.
+    #[serde(default)]
+    pub has_old_password: bool,
 }
 
 /// The result of a logout.

@@ -26,12 +26,20 @@ pub struct Claims {
     pub revision: u64,
     /// The user name.
     pub username: String,
+    /// The auth revision at which the login counts as made, if that is an earlier one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    verified_at: Option<u64>,
 }
 
 impl Claims {
     /// Returns the expiry time, in seconds since the Unix epoch.
     pub fn expires_at(&self) -> u64 {
         self.exp
+    }
+
+    /// Returns the auth revision at which the login counts as made.
+    pub fn verified_at(&self) -> u64 {
+        self.verified_at.unwrap_or(self.revision)
     }
 
     /// Returns whether the token has expired.
@@ -90,15 +98,16 @@ impl Jwt {
         Self { algorithm, signer: keys.signer, verifier: keys.verifier, validation, ttl }
     }
 
-    /// Signs a token for `username` at the given auth revision.
+    /// Signs a token for `username` at the auth `revision`, for a login that counts as made at `verified_at`.
     ///
     /// # Errors
     /// [`SignError::VerifyOnly`] if only the public key is configured; [`SignError::Failed`] if signing
     /// fails.
-    pub fn sign(&self, username: &str, revision: u64) -> Result<String, SignError> {
+    pub fn sign(&self, username: &str, revision: u64, verified_at: u64) -> Result<String, SignError> {
         let signer = self.signer.as_ref().ok_or(SignError::VerifyOnly)?;
         let exp = jsonwebtoken::get_current_timestamp().saturating_add(self.ttl.as_secs());
-        let claims = Claims { exp, revision, username: username.to_owned() };
+        let verified_at = (verified_at != revision).then_some(verified_at);
+        let claims = Claims { exp, revision, username: username.to_owned(), verified_at };
         jsonwebtoken::encode(&Header::new(self.algorithm), &claims, signer)
             .map_err(|error| SignError::Failed(error.to_string()))
     }

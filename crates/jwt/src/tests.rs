@@ -67,7 +67,7 @@ fn token_round_trips_and_fails_with_other_keys() {
         ("HS512", "a secret".to_owned()),
     ] {
         let jwt = jwt(&dir.options(method, &key));
-        let token = jwt.sign("bob", 7).unwrap();
+        let token = jwt.sign("bob", 7, 7).unwrap();
         let claims = jwt.verify(&token).unwrap();
         assert_eq!(
             (claims.username.as_str(), claims.revision, claims.is_expired()),
@@ -75,6 +75,8 @@ fn token_round_trips_and_fails_with_other_keys() {
             "{method}"
         );
         assert!(looks_like_jwt(&token));
+        let earlier = jwt.verify(&jwt.sign("bob", 7, 5).unwrap()).unwrap();
+        assert_eq!((claims.verified_at(), earlier.verified_at(), earlier.revision), (7, 5, 7));
         for (other, other_token) in &tokens {
             assert_eq!(jwt.verify(other_token), None, "{method} accepted a token signed with {other}");
         }
@@ -101,10 +103,10 @@ fn public_key_verifies_but_cannot_sign() {
     let pair = pair(&PKCS_ECDSA_P256_SHA256);
     let private = dir.options("ES256", &pair.serialize_pem());
     let public = dir.file("public", &pair.public_key_pem());
-    let token = jwt(&format!("{private},pub-key={}", public.display())).sign("bob", 1).unwrap();
+    let token = jwt(&format!("{private},pub-key={}", public.display())).sign("bob", 1, 1).unwrap();
     let verifier = jwt(&format!("jwt,pub-key={},sign-method=ES256", public.display()));
     assert_eq!(verifier.verify(&token).unwrap().username, "bob");
-    let error_message = verifier.sign("bob", 1).unwrap_err().to_string();
+    let error_message = verifier.sign("bob", 1, 1).unwrap_err().to_string();
     assert!(
         error_message.starts_with("auth: token signing attempted with verify-only key"),
         "{error_message}"
@@ -115,7 +117,7 @@ fn public_key_verifies_but_cannot_sign() {
 fn sec1_key_signs_only_for_its_curve() {
     let dir = KeyDir::new();
     for (method, key) in CURVES {
-        let token = jwt(&dir.options(method, key)).sign("bob", 1).unwrap();
+        let token = jwt(&dir.options(method, key)).sign("bob", 1, 1).unwrap();
         let public = format!("jwt,pub-key={},sign-method={method}", dir.file(method, key).display());
         assert_eq!(jwt(&public).verify(&token).unwrap().username, "bob");
     }
@@ -135,7 +137,7 @@ fn truncated_public_key_is_rejected_at_startup() {
 fn token_expires_after_ttl() {
     let dir = KeyDir::new();
     let jwt = jwt(&format!("{},ttl=1s", dir.options("HS256", "a secret")));
-    let token = jwt.sign("bob", 1).unwrap();
+    let token = jwt.sign("bob", 1, 1).unwrap();
     let claims = jwt.verify(&token).unwrap();
     while !claims.is_expired() {
         std::thread::sleep(Duration::from_millis(20));

@@ -44,8 +44,7 @@ pub(in crate::network) async fn can(ctx: HttpRequestContext) -> Result<HttpRespo
     let query = ctx.query(&["user", "permission", "key", "prefix", CONSISTENCY])?;
     let consistency = query.consistency(Consistency::Linearizable)?;
     ctx.check_query_keys(&query, &["key", "prefix"])?;
-    let name = query.bytes("user").and_then(|name| std::str::from_utf8(name).ok());
-    let name = name.ok_or_else(|| HttpError::invalid("user must be a user name"))?;
+    let name = user_name(&query)?;
     let right = match query.bytes("permission").map(AsRef::as_ref) {
         Some(b"read") => PermissionType::Read,
         Some(b"write") => PermissionType::Write,
@@ -53,10 +52,15 @@ pub(in crate::network) async fn can(ctx: HttpRequestContext) -> Result<HttpRespo
     };
     let keys = keys(&query)?;
     let read = async || {
-        let (roles, has_password) = ctx.caller().roles_granting(name, right, &keys, consistency).await?;
-        Ok(streaming_body::to_json(&CanResponse { allowed: !roles.is_empty(), roles, has_password }))
+        Ok(streaming_body::to_json(&ctx.caller().roles_granting(name, right, &keys, consistency).await?))
     };
     streaming_body::respond_listing(&ctx, read).await
+}
+
+/// Returns the query's parameter `user`.
+pub(super) fn user_name(query: &Query) -> Result<&str, HttpError> {
+    let name = query.bytes("user").and_then(|name| std::str::from_utf8(name).ok());
+    name.ok_or_else(|| HttpError::invalid("user must be a user name"))
 }
 
 fn keys(query: &Query) -> Result<KeyRange, HttpError> {

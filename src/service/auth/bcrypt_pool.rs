@@ -33,7 +33,7 @@ const MAX_CACHE_ENTRIES: usize = 10_000;
 /// Maximum queue length. At the default cost, one thread drains it in about a minute.
 const MAX_WAITING: usize = 1_024;
 
-/// Keyed hash of a user name, a password and the stored hash that it is checked against.
+/// Keyed hash of a user name, a password and the stored hashes that it is checked against.
 pub(in crate::service) type Tag = [u8; 32];
 
 /// Type-erased result of a job.
@@ -122,12 +122,12 @@ impl BcryptPool {
         self.key.get()
     }
 
-    /// Returns the tag of a user name, password and stored hash, or `None` if the OS random number generator
+    /// Returns the tag of a user name, password and stored hashes, or `None` if the OS random number generator
     /// fails.
-    pub(in crate::service) fn tag(&self, name: &str, password: &str, hash: &str) -> Option<Tag> {
+    pub(in crate::service) fn tag(&self, parts: &[&str]) -> Option<Tag> {
         let key = self.key()?;
         let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
-        for part in [name, password, hash] {
+        for part in parts {
             mac.update(&(part.len() as u64).to_le_bytes());
             mac.update(part.as_bytes());
         }
@@ -336,7 +336,7 @@ mod tests {
             from: FlowKey::user(from),
             port: 0,
             name: FlowKey::user("bob"),
-            tag: pool.tag("bob", password, "hash"),
+            tag: pool.tag(&["bob", password, "hash"]),
         };
         pool.cache_success(job_key("a", "right"), 7);
         let tried = [job_key("a", "right"), job_key("a", "wrong"), job_key("b", "right")];

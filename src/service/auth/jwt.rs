@@ -38,18 +38,19 @@ impl JwtProvider {
         Ok(jwt.map(|jwt| Self(Arc::new(Inner { jwt, verified: Cache::new(CACHE_CAPACITY) }))))
     }
 
-    /// Issues a token for the user `name` at the auth revision `revision`.
+    /// Issues a token for the user `name` at the auth revision `revision`, for a password that was verified `at` that or
+    /// an earlier one.
     ///
     /// # Errors
     /// [`SignError`] if this node has only the public key.
-    pub(in crate::service) fn sign(&self, name: &str, revision: u64) -> Result<String, SignError> {
-        self.0.jwt.sign(name, revision)
+    pub(in crate::service) fn sign(&self, name: &str, revision: u64, at: u64) -> Result<String, SignError> {
+        self.0.jwt.sign(name, revision, at)
     }
 
     /// Issues a token in tests that act as another node with the same key.
     #[cfg(test)]
     pub(crate) fn sign_for_tests(&self, name: &str, revision: u64) -> String {
-        self.sign(name, revision).unwrap()
+        self.sign(name, revision, revision).unwrap()
     }
 
     /// Returns a token's claims, or `None` if it is invalid or expired.

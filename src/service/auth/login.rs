@@ -86,7 +86,7 @@ impl Service {
                     }
                     return Err(AuthError::WrongPassword.into());
                 }
-                return signed.sign(name, auth_store.revision()).map_err(|error| signing_error(&error));
+                return signed.sign(name, auth_store.revision(), at).map_err(|error| signing_error(&error));
             }
 
             // A simple token must be committed.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 
-use kvorum_core::auth::AuthError;
+use kvorum_core::auth::{AuthError, User};
 use kvorum_core::error::Error;
 use kvorum_core::overload_limit::LimitKind;
 use tokio::sync::OnceCell;
@@ -92,8 +92,10 @@ impl PasswordAuthenticator {
         self.overload.reject(LimitKind::PasswordChecks)
     }
 
-    fn job_key(&self, name: &str, password: &str, hash: &str, from: Option<SocketAddr>) -> JobKey {
-        JobKey::new(from, name, self.bcrypt_pool.tag(name, password, hash))
+    fn job_key(&self, name: &str, password: &str, user: Option<&User>, from: Option<SocketAddr>) -> JobKey {
+        let hash = user.map_or("", |user| &user.hash);
+        let old_hash = user.and_then(|user| user.old_password.as_ref()).map_or("", |old| &old.hash);
+        JobKey::new(from, name, self.bcrypt_pool.tag(&[name, password, hash, old_hash]))
     }
 
     /// Looks up a recent successful check of these credentials from the address `from`. Returns the auth
@@ -105,13 +107,17 @@ impl PasswordAuthenticator {
         from: Option<SocketAddr>,
     ) -> Option<u64> {
         let auth_store = self.node.state_machine.auth_store();
-        let hash = auth_store.user(name).map_or("", |user| &user.hash);
-        let at = self.bcrypt_pool.cached_revision(self.job_key(name, password, hash, from))?;
+        let at = self.bcrypt_pool.cached_revision(self.job_key(
+            name,
+            password,
+            auth_store.user(name).ok(),
+            from,
+        ))?;
         Some(at).filter(|at| auth_store.is_login_valid(name, *at))
     }
 
     /// Verifies a user name and password, waiting without a timeout in the fair queue of the address `from`.
-    /// Returns the auth revision at which they were verified, and the tokens of that check.
+    /// Returns the auth revision at which the login counts as made, and the tokens of that check.
     ///
     /// # Errors
     /// [`AuthError::WrongPassword`] or [`AuthError::NoPassword`] if verification fails,
@@ -122,29 +128,32 @@ impl PasswordAuthenticator {
         password: &str,
         from: Option<SocketAddr>,
     ) -> Result<(u64, Arc<CheckTokens>), Error> {
-        // An unknown user gets an empty hash, which never verifies.
-        let (at, hash) = {
-            let auth_store = self.node.state_machine.auth_store();
-            let user = auth_store.user(name).ok();
-            if user.is_some_and(|user| user.no_password) {
-                return Err(AuthError::NoPassword.into());
-            }
-            (auth_store.revision(), user.map(|user| user.hash.clone()).unwrap_or_default())
-        };
+        let auth_store = self.node.state_machine.auth_store_arc();
+        let user = auth_store.user(name).ok();
+        if user.is_some_and(|user| user.no_password) {
+            return Err(AuthError::NoPassword.into());
+        }
 
-        let job_key = self.job_key(name, password, &hash, from);
+        // An unknown user gets an empty hash, which never verifies.
+        let current = (user.map(|user| user.hash.clone()).unwrap_or_default(), auth_store.revision());
+        let old = user
+            .and_then(|user| user.old_password.as_ref())
+            .map(|old| (old.hash.clone(), old.login_revision()));
+        let job_key = self.job_key(name, password, user, from);
+        drop(auth_store);
+
         let password: Vec<u8> = password.bytes().take(MAX_PASSWORD_BYTES).collect();
         let bcrypt_pool = Arc::clone(&self.bcrypt_pool);
         let work = move || {
-            password_matches(&password, &hash, bcrypt_pool.cost).then(|| {
-                // Cache it here too, for a client that has disconnected meanwhile and will retry.
-                bcrypt_pool.cache_success(job_key, at);
-                Arc::<CheckTokens>::default()
-            })
+            let mut passwords = std::iter::once(current).chain(old);
+            let (_, at) = passwords.find(|(hash, _)| password_matches(&password, hash, bcrypt_pool.cost))?;
+            // Cache it here too, for a client that has disconnected meanwhile and will retry.
+            bcrypt_pool.cache_success(job_key, at);
+            Some((at, Arc::<CheckTokens>::default()))
         };
 
         let result = self.bcrypt_pool.run(job_key, work).await.ok_or_else(|| self.overloaded())?;
-        let tokens = Option::clone(&result).ok_or(AuthError::WrongPassword)?;
+        let (at, tokens) = Option::clone(&result).ok_or(AuthError::WrongPassword)?;
         self.bcrypt_pool.cache_success(job_key, at);
         Ok((at, tokens))
     }

@@ -244,7 +244,7 @@ impl Caller {
                 if claims.revision != auth_store.revision() {
                     return Err(AuthError::OldRevision);
                 }
-                Ok(Principal::user(&claims.username, claims.revision))
+                Ok(Principal::user(&claims.username, claims.verified_at()))
             }
             (None, Some((name, _))) => {
                 let at = (*presented.verified.get().ok_or(AuthError::WrongPassword)?)?;

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use kvorum_core::auth::{AuthChange, AuthStore, Permission, PermissionType, Principal, ROOT, Request};
+use kvorum_api::CanResponse;
+use kvorum_core::auth::{
+    AuthChange, AuthError, AuthStore, Permission, PermissionType, Principal, ROOT, Request,
+};
 use kvorum_core::command::{Command, Write};
 use kvorum_core::error::Error;
 use kvorum_core::keyspace::KeyRange;
@@ -120,8 +123,8 @@ impl Caller {
         Ok(auth_store)
     }
 
-    /// Returns the roles that give the user `name` `permission` on `keys` (empty if it has none), and whether
-    /// the user can log in with a password.
+    /// Returns the roles that give the user `name` `permission` on `keys` (empty if it has none), and which
+    /// passwords the user has.
     ///
     /// # Errors
     /// `AuthError::UserNotFound`, or any error of [`Self::auth_store`].
@@ -131,10 +134,17 @@ impl Caller {
         permission: PermissionType,
         keys: &KeyRange,
         consistency: Consistency,
-    ) -> Result<(Vec<String>, bool), Error> {
+    ) -> Result<CanResponse, Error> {
         self.catch_up_and_authorize(Request::User(name), consistency, self.deadline()).await?;
         let auth_store = self.service.node.state_machine.auth_store_arc();
-        Ok((auth_store.roles_granting(name, permission, keys)?, auth_store.user(name)?.has_password()))
+        let roles = auth_store.roles_granting(name, permission, keys)?;
+        let user = auth_store.user(name)?;
+        Ok(CanResponse {
+            allowed: !roles.is_empty(),
+            roles,
+            has_password: user.has_password(),
+            has_old_password: user.old_password.is_some(),
+        })
     }
 
     /// Changes users or roles, and logs the principal and source address for auditing.
@@ -203,5 +213,34 @@ impl Caller {
         self.authorize(Request::Passwords).await?;
         let hash = self.service.authenticator.hash_password(password, self.client_addr).await?;
         self.change_auth(AuthChange::SetPassword { name, hash }).await
+    }
+
+    /// Sets a user's password, and keeps the current one valid until it is dropped. Repeating it changes nothing.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for an empty password, or any error of [`Self::change_auth`].
+    pub async fn rotate_password(&self, name: String, password: String) -> Result<(), Error> {
+        self.authorize(Request::Passwords).await?;
+        if password.is_empty() {
+            return Err(Error::Invalid("the new password is empty".to_owned()));
+        }
+
+        let hash = self.service.authenticator.hash_password(password.clone(), self.client_addr).await?;
+        match self.change_auth(AuthChange::RotatePassword { name: name.clone(), hash }).await {
+            Err(Error::Auth(AuthError::OldPasswordExists))
+                if self.is_new_password(&name, &password).await =>
+            {
+                Ok(())
+            }
+            rotated => rotated,
+        }
+    }
+
+    /// Returns whether the user `name` is in a rotation to `password`.
+    async fn is_new_password(&self, name: &str, password: &str) -> bool {
+        let verified = self.service.authenticator.verify_password(name, password, self.client_addr).await;
+        let auth_store = self.service.node.state_machine.auth_store();
+        let old = auth_store.user(name).ok().and_then(|user| user.old_password.as_ref());
+        verified.is_ok_and(|(at, _)| old.is_some_and(|old| at > old.login_revision()))
     }
 }

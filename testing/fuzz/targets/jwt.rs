@@ -24,7 +24,7 @@ fuzz_target!(|text: &str| {
     assert!(PAIR.verify(text).is_none() || text == SIGNED.trim(), "a forged token was accepted");
     assert!(SECRET.verify(text).is_none(), "a forged token was accepted");
 
-    let token = SECRET.sign(text, 7).expect("a secret signs");
+    let token = SECRET.sign(text, 7, 7).expect("a secret signs");
     assert!(looks_like_jwt(&token));
     let claims = SECRET.verify(&token).expect("it is signed with this secret");
     assert_eq!((claims.username.as_str(), claims.revision), (text, 7));

@@ -87,7 +87,12 @@ async fn responses_with_omitted_fields_parse() {
     let permission = client.auth_can("bob", PermissionType::Read, &Range::prefix("a/")).await.unwrap();
     assert_eq!(
         permission,
-        PermissionCheck { allowed: true, roles: vec!["app".to_owned()], has_password: true }
+        PermissionCheck {
+            allowed: true,
+            roles: vec!["app".to_owned()],
+            has_password: true,
+            has_old_password: false
+        }
     );
     assert_eq!(node.requests()[6].target, "/v1/auth/can?user=bob&permission=read&prefix=a%2F");
 }

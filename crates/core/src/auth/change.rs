@@ -35,12 +35,24 @@ pub enum AuthChange {
         /// User name.
         name: String,
     },
-    /// Sets a user's password, invalidating tokens issued for the old one.
+    /// Sets a user's password, invalidating all earlier ones and the logins made with them.
     SetPassword {
         /// User name.
         name: String,
         /// The bcrypt hash of the new password.
         hash: String,
+    },
+    /// Sets a user's password, and keeps the current one valid as the old password.
+    RotatePassword {
+        /// User name.
+        name: String,
+        /// The bcrypt hash of the new password.
+        hash: String,
+    },
+    /// Invalidates a user's old password, if there is one, and the logins made with it.
+    DropOldPassword {
+        /// User name.
+        name: String,
     },
     /// Grants a role to a user.
     GrantRole {
@@ -99,6 +111,8 @@ impl Encode for AuthChange {
             Self::GrantKeys { role, grant } => out.tag(10).field(role).field(grant),
             Self::RevokeKeys { role, keys } => out.tag(11).field(role).field(keys),
             Self::SetPeerKey { key } => out.tag(12).field(key),
+            Self::RotatePassword { name, hash } => out.tag(13).field(name).field(hash),
+            Self::DropOldPassword { name } => out.tag(14).field(name),
         };
     }
 }
@@ -126,6 +140,8 @@ impl AuthChange {
             10 => Self::GrantKeys { role: r.string("role")?, grant: Permission::decode_from(r)? },
             11 => Self::RevokeKeys { role: r.string("role")?, keys: KeyRange::decode_from(r)? },
             12 => Self::SetPeerKey { key: r.string("peer key")? },
+            13 => Self::RotatePassword { name: r.string("user")?, hash: r.string("password hash")? },
+            14 => Self::DropOldPassword { name: r.string("user")? },
             tag => return Err(DecodeError::UnknownTag { field: "auth change", tag }),
         })
     }
@@ -141,6 +157,10 @@ impl fmt::Debug for AuthChange {
             Self::AddUser { name, .. } => write!(f, "add user {name:?}"),
             Self::DeleteUser { name } => write!(f, "delete user {name:?}"),
             Self::SetPassword { name, .. } => write!(f, "set the password of user {name:?}"),
+            Self::RotatePassword { name, .. } => {
+                write!(f, "set the password of user {name:?}, and keep the old one")
+            }
+            Self::DropOldPassword { name } => write!(f, "drop the old password of user {name:?}"),
             Self::GrantRole { user, role } => write!(f, "grant role {role:?} to user {user:?}"),
             Self::RevokeRole { user, role } => write!(f, "revoke role {role:?} from user {user:?}"),
             Self::AddRole { name } => write!(f, "add role {name:?}"),

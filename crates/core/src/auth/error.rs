@@ -105,10 +105,18 @@ pub enum AuthError {
     /// The auth store would exceed its size limit.
     #[error("auth store is full; remove some users, roles or permissions")]
     TooMany,
+    /// The user's previous rotation is not finished.
+    #[error(
+        "the user still has an old password; drop it first with `kvorum user passwd NAME --drop-old`, once no program uses it"
+    )]
+    OldPasswordExists,
+    /// A rotation was attempted for a user without a password.
+    #[error("this user has no password to keep")]
+    NoPasswordToKeep,
 }
 
 /// The tag of each error in stored responses. Tags must never change.
-const TAGS: [(u8, AuthError); 21] = [
+const TAGS: [(u8, AuthError); 23] = [
     (1, AuthError::Anonymous),
     (2, AuthError::InvalidToken),
     (3, AuthError::Denied),
@@ -130,6 +138,8 @@ const TAGS: [(u8, AuthError); 21] = [
     (19, AuthError::TooMany),
     (20, AuthError::OldRevision),
     (21, AuthError::BuiltIn),
+    (22, AuthError::OldPasswordExists),
+    (23, AuthError::NoPasswordToKeep),
 ];
 
 impl AuthError {
@@ -159,9 +169,12 @@ impl AuthError {
             Self::WrongPassword => ErrorCode::WrongPassword,
             Self::NoPassword => ErrorCode::NoPassword,
             Self::NotEnabled => ErrorCode::AuthDisabled,
-            Self::EmptyUserName | Self::EmptyRoleName | Self::BuiltIn | Self::RootRequired | Self::NoKeys => {
-                ErrorCode::InvalidRequest
-            }
+            Self::EmptyUserName
+            | Self::EmptyRoleName
+            | Self::BuiltIn
+            | Self::RootRequired
+            | Self::NoKeys
+            | Self::NoPasswordToKeep => ErrorCode::InvalidRequest,
             Self::UserExists => ErrorCode::UserExists,
             Self::UserNotFound => ErrorCode::UserNotFound,
             Self::RoleExists => ErrorCode::RoleExists,
@@ -171,6 +184,7 @@ impl AuthError {
             Self::NoRootUser => ErrorCode::NoRootUser,
             Self::NoRootRole => ErrorCode::NoRootRole,
             Self::TooMany => ErrorCode::AuthStoreFull,
+            Self::OldPasswordExists => ErrorCode::OldPasswordExists,
         }
     }
 }

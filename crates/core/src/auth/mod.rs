@@ -18,7 +18,7 @@ pub use change::AuthChange;
 pub use error::{AuthError, Denial};
 pub use principal::{Principal, Proof, TokenId};
 pub use required_permissions::{Request, RequiredPermission};
-pub use store::{AuthStore, Permission, PermissionType, Role, User};
+pub use store::{AuthStore, OldPassword, Permission, PermissionType, Role, User};
 
 /// Name of the user that must exist to enable authentication, and of the superuser role.
 pub const ROOT: &str = "root";

@@ -18,6 +18,9 @@ use crate::keyspace::{KeyRange, KeySet};
 mod encoding;
 mod etcd;
 mod logins;
+mod rotation;
+
+pub use rotation::OldPassword;
 
 /// Revision of an auth store that has never changed, as in etcd.
 const FIRST_REVISION: u64 = 1;
@@ -106,8 +109,12 @@ pub struct User {
     pub no_password: bool,
     /// Names of the user's roles.
     pub roles: BTreeSet<String>,
-    /// Auth revision at which the user was created or the password last changed.
+    /// Auth revision at which the user was created or the password was last set, other than by a rotation.
     pub since: u64,
+    /// The password that is still valid during a rotation.
+    pub old_password: Option<OldPassword>,
+    /// Auth revision from which the password is the oldest that is still valid.
+    password_since: u64,
     /// The tokens that the latest logouts have ended, oldest first.
     ended_tokens: Vec<TokenId>,
     /// Union of the permissions of all the user's roles, computed on first use.
@@ -117,7 +124,16 @@ pub struct User {
 impl User {
     /// Creates a user who has existed since the auth revision `since`.
     fn new(hash: String, no_password: bool, roles: BTreeSet<String>, since: u64) -> Self {
-        Self { hash, no_password, roles, since, ended_tokens: Vec::new(), merged: OnceLock::new() }
+        Self {
+            hash,
+            no_password,
+            roles,
+            since,
+            old_password: None,
+            password_since: since,
+            ended_tokens: Vec::new(),
+            merged: OnceLock::new(),
+        }
     }
 
     /// Returns whether the user has the `root` role.
@@ -428,6 +444,11 @@ impl AuthStore {
             AuthChange::AddUser { name, hash, no_password } => store.add_user(name, hash, *no_password)?,
             AuthChange::DeleteUser { name } => store.delete_user(name)?,
             AuthChange::SetPassword { name, hash } => store.set_password(name, hash)?,
+            AuthChange::RotatePassword { name, hash } => store.rotate_password(name, hash)?,
+            AuthChange::DropOldPassword { name } if self.user(name)?.old_password.is_none() => {
+                return Ok(None);
+            }
+            AuthChange::DropOldPassword { name } => store.drop_old_password(name)?,
             AuthChange::GrantRole { user, role } => {
                 let is_new = store.grant_role(user, role)?;
                 if !is_new {
@@ -467,6 +488,7 @@ impl AuthStore {
     fn disable(&mut self) {
         self.enabled = false;
         self.min_login_revision = self.revision;
+        self.redate_rotations();
     }
 
     fn add_user(&mut self, name: &str, hash: &str, no_password: bool) -> Result<(), AuthError> {
@@ -488,7 +510,7 @@ impl AuthStore {
         Ok(())
     }
 
-    /// Sets the password hash of a user, and invalidates the user's earlier logins.
+    /// Sets the password hash of a user, and invalidates the user's old password and earlier logins.
     fn set_password(&mut self, name: &str, hash: &str) -> Result<(), AuthError> {
         let revision = self.revision;
         self.change_user(name, |user| {

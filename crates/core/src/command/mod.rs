@@ -42,7 +42,7 @@ pub const FEATURE_LEVEL: u8 = 2;
 pub const MAX_BUMPED_REVISION: i64 = 1 << 52;
 /// The feature level of a cluster that has never raised it.
 pub const FIRST_FEATURE_LEVEL: u8 = 1;
-/// The feature level from which logins are replicated state.
+/// The feature level from which logins are replicated state, and can be withdrawn selectively.
 pub const STORED_LOGINS_LEVEL: u8 = 2;
 
 /// Precedes a command's space limit, in the place of the write's tag.
@@ -320,7 +320,12 @@ impl Write {
             | Self::ExpireIdempotency
             | Self::Member(_) => (Internal, Effect::None, Administration),
         };
-        let level = if matches!(self, Self::TokenActivity { .. } | Self::Logout { .. }) {
+        let level = if matches!(
+            self,
+            Self::TokenActivity { .. }
+                | Self::Logout { .. }
+                | Self::Auth(AuthChange::RotatePassword { .. } | AuthChange::DropOldPassword { .. })
+        ) {
             STORED_LOGINS_LEVEL
         } else {
             FIRST_FEATURE_LEVEL

@@ -173,6 +173,8 @@ fn commands() -> impl Strategy<Value = Command> {
         1 => (any::<u64>(), token_uses(), token_uses())
             .prop_map(|(time_ms, used, expired)| Write::TokenActivity { time_ms, used, expired }),
         1 => (".{0,9}", bytes()).prop_map(|(name, token)| Write::Logout { name, token }),
+        1 => (".{0,9}", ".{0,9}").prop_map(|(name, hash)| Write::Auth(AuthChange::RotatePassword { name, hash })),
+        1 => ".{0,9}".prop_map(|name| Write::Auth(AuthChange::DropOldPassword { name })),
         1 => quota_changes().prop_map(Write::Quota),
         1 => member_changes().prop_map(Write::Member),
     ];
@@ -307,8 +309,9 @@ proptest! {
     fn write_kinds_keep_their_feature_level(command in commands()) {
         let proposal = Command { space_limit: None, ..Command::new(command.write) }.encode();
         // The tag follows the level, the principal and two absent options.
-        let level = match proposal.as_bytes()[4] {
-            1..=17 => 1,
+        let level = match proposal.as_bytes()[4..] {
+            [12, 13..=255, ..] => 2,
+            [1..=17, ..] => 1,
             // A release at a lower level would reject a new kind of write that newer members apply.
             _ => 2,
         };

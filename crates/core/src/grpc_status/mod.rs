@@ -109,6 +109,8 @@ fn from_auth_error(auth_error: AuthError, error: &Error) -> Status {
         AuthError::RootRequired | AuthError::BuiltIn | AuthError::NoKeys => {
             (Code::InvalidArgument, "etcdserver: invalid auth management")
         }
+        AuthError::OldPasswordExists => return kvorum_status(Code::FailedPrecondition, error),
+        AuthError::NoPasswordToKeep => return kvorum_status(Code::InvalidArgument, error),
         AuthError::TooMany => return kvorum_status(Code::ResourceExhausted, error),
     };
     Status::new(code, message)

@@ -8,9 +8,9 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::{AuthStore, Permission, Role, User};
+use super::{AuthStore, OldPassword, Permission, Role, User};
 use crate::auth::{AuthError, TokenId};
-use crate::codec::{DecodeError, Reader, Writer as _, read_versioned};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 
 const FIRST_VERSION: u8 = 1;
 const LATEST_VERSION: u8 = 2;
@@ -40,7 +40,10 @@ impl AuthStore {
 
     /// Encodes the store with the ended tokens of the users in `logged_out`.
     fn encode_with(&self, logged_out: &[(&String, &User)]) -> Vec<u8> {
-        let version = if logged_out.is_empty() { FIRST_VERSION } else { LATEST_VERSION };
+        let has_rotated = |user: &User| user.old_password.is_some() || user.password_since != user.since;
+        let rotated: Vec<_> = self.users().filter(|(_, user)| has_rotated(user)).collect();
+        let version =
+            if rotated.is_empty() && logged_out.is_empty() { FIRST_VERSION } else { LATEST_VERSION };
 
         let mut out = vec![version];
         out.field(&self.enabled).field(&self.revision).field(&self.min_login_revision).field(&self.peer_key);
@@ -56,6 +59,10 @@ impl AuthStore {
             return out;
         }
 
+        out.length(rotated.len());
+        for (name, user) in rotated {
+            out.field(name).field(&user.password_since).field(&user.old_password);
+        }
         out.length(logged_out.len());
         for (name, user) in logged_out {
             out.field(*name).list(&user.ended_tokens);
@@ -77,12 +84,19 @@ impl AuthStore {
             let mut users = read_users(r)?;
             let roles = read_roles(r)?;
             if version == LATEST_VERSION {
+                read_rotations(r, &mut users)?;
                 read_ended_tokens(r, &mut users)?;
             }
 
             let users = users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect();
             Ok(Self { enabled, revision, min_login_revision, peer_key, users, roles, hash: OnceLock::new() })
         })
+    }
+}
+
+impl Encode for OldPassword {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.hash).field(&self.replaced_at);
     }
 }
 
@@ -106,6 +120,18 @@ fn read_roles(r: &mut Reader) -> Result<BTreeMap<String, Arc<Role>>, DecodeError
         roles.insert(name, Arc::new(Role { permissions: r.list("permissions", Permission::decode_from)? }));
     }
     Ok(roles)
+}
+
+fn read_rotations(r: &mut Reader, users: &mut BTreeMap<String, User>) -> Result<(), DecodeError> {
+    for _ in 0..r.u32("users with a rotation")? {
+        let name = r.string("user")?;
+        let since = r.u64("password revision")?;
+        let old = r.option("old password", |r| {
+            Ok(OldPassword { hash: r.string("password hash")?, replaced_at: r.u64("rotation revision")? })
+        })?;
+        users.entry(name).and_modify(|user| (user.password_since, user.old_password) = (since, old));
+    }
+    Ok(())
 }
 
 fn read_ended_tokens(r: &mut Reader, users: &mut BTreeMap<String, User>) -> Result<(), DecodeError> {

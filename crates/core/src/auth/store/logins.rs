@@ -40,8 +40,9 @@ impl AuthStore {
 impl User {
     fn accepts(&self, at: u64, proof: Proof) -> bool {
         match proof {
-            Proof::Certificate | Proof::Password => at >= self.since,
-            Proof::Token(id) => at >= self.since && !self.ended_tokens.contains(&id),
+            Proof::Certificate => at >= self.since,
+            Proof::Password => at >= self.password_since,
+            Proof::Token(id) => at >= self.password_since && !self.ended_tokens.contains(&id),
         }
     }
 }
