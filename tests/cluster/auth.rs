@@ -13,6 +13,7 @@ mod logout;
 mod members;
 mod ranges;
 mod restored;
+mod rotation;
 mod routes;
 mod unauthenticated;
 

@@ -8,7 +8,7 @@ use crate::args::{ClientArgs, Format, help};
 use crate::auth::ROOT;
 use crate::credential_args::NewPasswordArgs;
 use crate::failure::Failure;
-use crate::output::Io;
+use crate::output::{Io, Object, shell_quote};
 use crate::role::{describe_keys, describe_permission, permission_json, print_names};
 
 pub(crate) const HELP: &str = help!(
@@ -33,7 +33,16 @@ const GET_HELP: &str = help!("  kvorum user get bob\n  kvorum user get bob --det
 const DELETE_HELP: &str = help!("  kvorum user delete bob");
 const PASSWD_HELP: &str = help!(
     "  kvorum user passwd bob
-  kvorum user passwd bob --new-password-file ./password"
+  kvorum user passwd bob --new-password-file ./password
+  kvorum user passwd billing --keep-old --new-password-file ./password
+  kvorum user passwd billing --drop-old
+
+By default, all previous passwords stop working, and the user's logins and watches end.
+
+To rotate the password of a running program, set the new one with --keep-old, so that both
+are valid. Give it to the program, for example in its --password-file. Then run --drop-old,
+which ends only the logins made with the old password. Any change of users also invalidates
+all JWTs."
 );
 const GRANT_HELP: &str = help!(
     "  kvorum user grant bob billing
@@ -63,7 +72,7 @@ pub enum UserAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Show a user's roles
+    /// Show a user's roles, and whether an old password is still valid
     #[command(after_help = GET_HELP)]
     Get {
         /// The user
@@ -87,6 +96,12 @@ pub enum UserAction {
     Passwd {
         /// The user
         name: String,
+        /// Keep the old password valid until --drop-old
+        #[arg(long)]
+        keep_old: bool,
+        /// Drop the password that --keep-old has kept, and set no new one
+        #[arg(long, conflicts_with_all = ["keep_old", "new_password", "new_password_file"])]
+        drop_old: bool,
         #[command(flatten)]
         new_password: NewPasswordArgs,
         #[command(flatten)]
@@ -158,26 +173,23 @@ async fn execute(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
             let users = client.client()?.users().await?;
             print_names("users", &users, io)
         }
-        UserAction::Get { name, detail, client } => {
-            let cluster = client.client()?;
-            let roles = cluster.user_roles(&name).await?;
-            if detail {
-                return print_detail(&cluster, &name, &roles, io).await;
-            }
-            if io.is_json() {
-                return io.json(&json!({ "user": name, "roles": roles }));
-            }
-            print_names("roles", &roles, io)
-        }
+        UserAction::Get { name, detail, client } => get(&client.client()?, &name, detail, io).await,
         UserAction::Delete { name, client } => {
             client.client()?.user_delete(&name).await?;
             io.done(&format!("deleted user {name}"), &json!({ "deleted": name }))
         }
-        UserAction::Passwd { name, new_password, client } => {
+        UserAction::Passwd { name, drop_old: true, client, .. } => {
+            client.client()?.user_drop_old_password(&name).await?;
+            let json = json!({ "user": name, "has_old_password": false });
+            io.done(&format!("only the current password of {name} is valid now"), &json)
+        }
+        UserAction::Passwd { name, keep_old, drop_old: false, new_password, client } => {
             let cluster = client.client()?;
             let password = new_password.read(&name, io)?;
-            set_password(&cluster, &name, &password).await?;
-            io.done(&format!("changed the password of {name}"), &json!({ "user": name }))
+            set_password(&cluster, &name, &password, keep_old).await?;
+            let suffix = if keep_old { format!("; {}", old_password_note(&name)) } else { String::new() };
+            let json = json!({ "user": name, "has_old_password": keep_old });
+            io.done(&format!("changed the password of {name}{suffix}"), &json)
         }
         UserAction::Grant { name, role, client } => {
             client.client()?.user_grant(&name, &role).await?;
@@ -193,8 +205,12 @@ async fn execute(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
 }
 
 /// Changes a user's password, and fails if the user cannot log in with one.
-async fn set_password(cluster: &Client, name: &str, password: &str) -> Result<(), Failure> {
-    cluster.user_set_password(name, password).await?;
+async fn set_password(cluster: &Client, name: &str, password: &str, keep_old: bool) -> Result<(), Failure> {
+    if keep_old {
+        cluster.user_rotate_password(name, password).await?;
+    } else {
+        cluster.user_set_password(name, password).await?;
+    }
 
     // As in etcd, a user that was added without a password stays without one.
     let user = cluster.auth_can(name, PermissionType::Read, &Range::All).await;
@@ -206,10 +222,38 @@ async fn set_password(cluster: &Client, name: &str, password: &str) -> Result<()
     Ok(())
 }
 
-/// Prints a user's roles with their permissions.
+fn old_password_note(name: &str) -> String {
+    format!(
+        "two passwords are valid; drop the old one with `kvorum user passwd {} --drop-old`",
+        shell_quote(name)
+    )
+}
+
+/// Prints a user's roles, followed by a note while the user has two passwords.
+async fn get(cluster: &Client, name: &str, detail: bool, io: &mut Io<'_>) -> Result<(), Failure> {
+    let roles = cluster.user_roles(name).await?;
+    // etcd's API has no field for it, but a permission check reports it.
+    let has_old_password = cluster.auth_can(name, PermissionType::Read, &Range::All).await?.has_old_password;
+
+    let user = Object::new(json!({ "user": name, "roles": roles, "has_old_password": has_old_password }));
+    if detail {
+        print_detail(cluster, user, &roles, io).await?;
+    } else if io.is_json() {
+        io.json(&user)?;
+    } else {
+        print_names("roles", &roles, io)?;
+    }
+
+    if has_old_password && !io.is_json() {
+        io.line(&old_password_note(name))?;
+    }
+    Ok(())
+}
+
+/// Prints a user's roles with their permissions. In JSON, it adds them to the fields of `user`.
 async fn print_detail(
     cluster: &Client,
-    name: &str,
+    user: Object,
     roles: &[String],
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
@@ -233,7 +277,7 @@ async fn print_detail(
             let permissions: Vec<_> = permissions
                 .map(|(role, permission)| permission_json(permission).with("role", role))
                 .collect();
-            io.json(&json!({ "user": name, "roles": roles, "permissions": permissions }))
+            io.json(&user.with("permissions", permissions))
         }
         Format::Text => {
             for (role, permissions) in &detail {

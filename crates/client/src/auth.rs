@@ -20,6 +20,8 @@ use crate::{Client, Error, ErrorCode, Logout, Range};
 /// The smallest possible key. As a range end, it means no upper bound.
 const MIN_KEY: &[u8] = &[0];
 
+const ROTATION_PATH: &str = "/v1/auth/rotation";
+
 /// The type of access that a permission allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
@@ -300,7 +302,7 @@ impl Client {
         self.change("user/delete", &json!({ "name": user })).await
     }
 
-    /// Changes a user's password.
+    /// Changes a user's password. All previous passwords, and the logins made with them, stop working.
     ///
     /// # Errors
     /// `Api` with code `user_not_found`. `OutcomeUnknown` if the response is lost. The request is not
@@ -309,6 +311,29 @@ impl Client {
         check_name("user", user)?;
         let body = json!({ "name": user, "password": password });
         self.execute(&auth_request("user/changepw", Effect::Write, &body)).await.map(drop)
+    }
+
+    /// Changes a user's password, and keeps the old one valid until [`Self::user_drop_old_password`].
+    ///
+    /// # Errors
+    /// `Api` with code `user_not_found`, or `old_password_exists` during a rotation to another password.
+    /// `OutcomeUnknown` if the response is lost; repeating the call is then safe.
+    pub async fn user_rotate_password(&self, user: &str, password: &str) -> Result<(), Error> {
+        check_name("user", user)?;
+        let body = json!({ "user": user, "password": password });
+        let request = ApiRequest::new(Method::POST, ROTATION_PATH, Effect::Write).json(&body);
+        self.execute(&request.with_scope(AuthScope::Admin)).await.map(drop)
+    }
+
+    /// Drops a user's old password, and ends the logins made with it. Does nothing if there is none, which
+    /// [`Self::auth_can`] reports.
+    ///
+    /// # Errors
+    /// `Api` with code `user_not_found`.
+    pub async fn user_drop_old_password(&self, user: &str) -> Result<(), Error> {
+        check_name("user", user)?;
+        let request = ApiRequest::keyed(Method::DELETE, ROTATION_PATH).parameter("user", Some(user));
+        self.execute(&request.with_scope(AuthScope::Admin)).await.map(drop)
     }
 
     /// Grants a role to a user. Does nothing if the user already has it.

@@ -68,6 +68,41 @@ async fn passwd_fails_for_passwordless_user() {
 }
 
 #[tokio::test]
+async fn passwd_keeps_and_drops_old_password() {
+    let line = ["user", "passwd", "bob", "--keep-old"];
+    let (exit, captured, sent) = run(vec![Step::reply(200, "{}")], typed(&["q", "q"]), &line).await;
+    assert_eq!((exit, sent[0].as_str()), (Exit::Done, r#"/v1/auth/rotation {"password":"q","user":"bob"}"#));
+    assert!(captured.out().contains("`kvorum user passwd bob --drop-old`"), "{}", captured.out());
+
+    // There is no terminal, so a prompt would fail.
+    let line = ["user", "passwd", "bob", "--drop-old"];
+    let (exit, _, sent) = run(vec![Step::reply(200, "{}")], Captured::default(), &line).await;
+    assert_eq!((exit, sent), (Exit::Done, vec!["/v1/auth/rotation?user=bob ".to_owned()]));
+}
+
+#[tokio::test]
+async fn get_shows_old_password_in_every_format() {
+    for (options, expected) in [
+        (&[][..], "two passwords are valid"),
+        (&["--detail"], "two passwords are valid"),
+        (&["-o", "table"], "two passwords are valid"),
+        (&["--json"], r#""has_old_password":true"#),
+        (&["--json", "--detail"], r#""has_old_password":true"#),
+    ] {
+        let steps = vec![
+            Step::reply(200, r#"{"roles":["root"]}"#),
+            Step::reply(
+                200,
+                r#"{"allowed":true,"roles":["root"],"has_password":true,"has_old_password":true}"#,
+            ),
+        ];
+        let line = [&["user", "get", "bob"][..], options].concat();
+        let (_, captured, _) = run(steps, Captured::default(), &line).await;
+        assert!(captured.out().contains(expected), "{options:?}: {}", captured.out());
+    }
+}
+
+#[tokio::test]
 async fn invalid_new_password_or_name_sends_no_request() {
     for lines in [&[][..], &["p", "q"], &["", ""]] {
         let (exit, captured, sent) =
@@ -84,6 +119,7 @@ async fn get_shows_roles_and_with_detail_permissions() {
     let steps = || {
         vec![
             Step::reply(200, r#"{"roles":["app","root"]}"#),
+            Step::reply(200, r#"{"allowed":true,"roles":["root"],"has_password":true}"#),
             Step::reply(
                 200,
                 r#"{"perm":[{"key":"YQ=="},{"permType":"WRITE","key":"YS8=","range_end":"YTA="}]}"#,
@@ -94,7 +130,7 @@ async fn get_shows_roles_and_with_detail_permissions() {
     assert_eq!(captured.out(), "app\nroot\n");
     let (_, captured, sent) = run(steps(), Captured::default(), &["user", "get", "bob", "--detail"]).await;
     assert_eq!(captured.out(), "app\n  read key a\n  write prefix a/\nroot\n  readwrite all keys\n");
-    assert_eq!(sent[1..], [r#"/v3/auth/role/get {"role":"app"}"#]);
+    assert_eq!(sent[2..], [r#"/v3/auth/role/get {"role":"app"}"#]);
     let line = ["user", "get", "bob", "--detail", "--json"];
     let (_, captured, _) = run(steps(), Captured::default(), &line).await;
     let output: Value = serde_json::from_str(captured.out()).unwrap();
@@ -103,7 +139,10 @@ async fn get_shows_roles_and_with_detail_permissions() {
         { "role": "app", "permission": "write", "prefix": "a/" },
         { "role": "root", "permission": "readwrite", "prefix": "" },
     ]);
-    assert_eq!(output, json!({ "user": "bob", "roles": ["app", "root"], "permissions": permissions }));
+    assert_eq!(
+        output,
+        json!({ "user": "bob", "roles": ["app", "root"], "has_old_password": false, "permissions": permissions })
+    );
 }
 
 #[tokio::test]

@@ -55,6 +55,22 @@ async fn auth_requests_match_etcd_api() {
 }
 
 #[tokio::test]
+async fn only_the_end_of_a_rotation_is_retried() {
+    let node = MockServer::steps([Step::Close, Step::Close, Step::reply(200, "{}")]).await;
+    let rotated = client(&node).user_rotate_password("a b", "new").await;
+    assert!(matches!(rotated, Err(Error::OutcomeUnknown { .. })), "{rotated:?}");
+    client(&node).user_drop_old_password("a b").await.unwrap();
+
+    let requests = node.requests();
+    assert_eq!(sent(&node)[0], ("/v1/auth/rotation".to_owned(), json!({ "user": "a b", "password": "new" })));
+    assert_eq!(
+        (requests[2].method.as_str(), requests[2].target.as_str()),
+        ("DELETE", "/v1/auth/rotation?user=a%20b")
+    );
+    assert_eq!(Some(requests[1].header("idempotency-key").unwrap()), requests[2].header("idempotency-key"));
+}
+
+#[tokio::test]
 async fn responses_with_omitted_fields_parse() {
     let permissions = json!({ "perm": [
         { "key": "YQ==" },
