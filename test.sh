@@ -103,11 +103,11 @@ LAST_RELEASE=f2d7b8e74b552835a5eaeb04e071efbcd951e91b
 # ---- the PATH of the short suite ----
 
 # The packages that every part installs, in addition to the build dependencies.
-PACKAGES=(e2fsprogs etcd-client jq mount python3)
+PACKAGES=(e2fsprogs etcd-client iproute2 jq mount python3)
 # The programs of those packages and of the build dependencies.
 INSTALLED_PROGRAMS=(
     ar as c++ cc clang clang++ curl g++ gcc ld make objcopy pkg-config ranlib
-    e2fsck etcdctl jq mkfs.ext4 mount python3 umount
+    e2fsck etcdctl ip jq mkfs.ext4 mount python3 umount
 )
 TOOLCHAIN=(cargo rustc rustdoc rustup)
 # Utilities that every Debian or Ubuntu system has, even a minimal container.

@@ -67,6 +67,7 @@ missing_commands() {
             e2fsprogs) command=mkfs.ext4 ;;
             etcd-client) command=etcdctl ;;
             etcd-server) command=etcd ;;
+            iproute2) command=ip ;;
             nodejs) command=node ;;
             protobuf-compiler) command=protoc ;;
             libprotobuf-dev | python3-pip | python3-venv) continue ;;

@@ -64,7 +64,7 @@ jobs:
       - shell: bash
         run: |
           source scripts/lib.sh
-          install_system_packages e2fsprogs etcd-client jq mount python3
+          install_system_packages e2fsprogs etcd-client iproute2 jq mount python3
           scripts/rocksdb.sh
           use_libraries
           cargo test --workspace --locked --no-fail-fast

@@ -11,6 +11,7 @@ mod leases;
 mod logins;
 mod logout;
 mod members;
+mod other_hosts;
 mod ranges;
 mod restored;
 mod rotation;

@@ -21,7 +21,7 @@ use super::{BCRYPT_COST, REQUEST_TIMEOUT, eventually};
 
 /// Limits concurrent clusters, regardless of the number of test threads. More would starve each other on a
 /// small machine.
-static CLUSTER_PERMITS: Semaphore = Semaphore::const_new(4);
+pub(super) static CLUSTER_PERMITS: Semaphore = Semaphore::const_new(4);
 
 /// Builder for a [`TestCluster`].
 #[derive(Debug, Clone)]
@@ -426,7 +426,7 @@ impl TestCluster {
 
 /// Repeats `request` while it gets 429 or 503, which guarantee that it had no effect. A write whose outcome is
 /// unknown gets 504, and is never repeated.
-async fn until_executed(request: impl AsyncFn() -> TestResponse) -> TestResponse {
+pub(crate) async fn until_executed(request: impl AsyncFn() -> TestResponse) -> TestResponse {
     eventually("the request is executed", async || {
         let response = request().await;
         if matches!(response.status, 429 | 503) { Err(response.text()) } else { Ok(response) }

@@ -9,6 +9,7 @@ pub(crate) mod disk;
 pub(crate) mod http;
 pub(crate) mod links;
 pub(crate) mod load;
+pub(crate) mod namespace;
 pub(crate) mod node;
 
 use std::time::{Duration, Instant};

@@ -14,17 +14,22 @@ use crate::support::cluster::TestCluster;
 use crate::support::http::Http;
 use crate::support::node::{Mode, binary};
 
-/// Starts a second cluster and imports a snapshot of `cluster` into it.
-async fn restore_into_new_cluster(cluster: &TestCluster) -> TestCluster {
+/// Returns a snapshot of node 1 in etcd's format.
+pub(super) async fn etcd_snapshot(cluster: &TestCluster) -> Vec<u8> {
     let chunks = cluster.http.post(cluster.addr(1), "/v3/maintenance/snapshot", &json!({})).await.ok().text();
     let mut snapshot = Vec::new();
     for chunk in chunks.lines() {
         let chunk: Value = serde_json::from_str(chunk).unwrap();
         snapshot.extend(STANDARD.decode(chunk["result"]["blob"].as_str().unwrap()).unwrap());
     }
+    snapshot
+}
+
+/// Starts a second cluster and imports a snapshot of `cluster` into it.
+async fn restore_into_new_cluster(cluster: &TestCluster) -> TestCluster {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("etcd.db");
-    std::fs::write(&file, snapshot).unwrap();
+    std::fs::write(&file, etcd_snapshot(cluster).await).unwrap();
     let other = fast_auth_cluster().second_cluster().bootstrap(1).await;
     let mut import = Command::new(binary());
     import.args(["import", "--endpoints", other.addr(1), "--etcd-snapshot"]).arg(&file);

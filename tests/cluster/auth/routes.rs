@@ -11,7 +11,7 @@ use super::{
 use crate::support::cluster::TestCluster;
 
 /// Routes that need no authentication. They reveal nothing about keys.
-const PUBLIC_ROUTES: [&str; 9] = [
+pub(super) const PUBLIC_ROUTES: [&str; 9] = [
     "GET /health",
     "GET /ready",
     "GET /version",
@@ -112,16 +112,16 @@ fn body(route_name: &str) -> Value {
 }
 
 /// A request to one route.
-struct Route {
+pub(super) struct Route {
     /// The route as it appears in the lists above.
-    name: String,
-    method: String,
-    target: String,
-    body: String,
+    pub(super) name: String,
+    pub(super) method: String,
+    pub(super) target: String,
+    pub(super) body: String,
 }
 
 /// Returns every route in the server's `OpenAPI` document.
-async fn routes(cluster: &TestCluster) -> Vec<Route> {
+pub(super) async fn routes(cluster: &TestCluster) -> Vec<Route> {
     let document = cluster.http.get(cluster.addr(1), "/openapi.json").await.ok().json();
     let mut routes = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
