@@ -5,18 +5,22 @@
 
 mod all_apis;
 mod certificates;
+mod ended_tokens;
 mod etcd_errors;
 mod floods;
 mod leases;
 mod logins;
 mod logout;
 mod members;
+mod old_password;
 mod other_hosts;
 mod ranges;
 mod restored;
 mod rotation;
 mod routes;
+mod tokens;
 mod unauthenticated;
+mod watch;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -54,7 +54,7 @@ async fn is_watched(cluster: &TestCluster) -> bool {
 }
 
 /// Returns whether any file under `dir` contains `text`.
-fn dir_contains(dir: &Path, text: &str) -> bool {
+pub(crate) fn dir_contains(dir: &Path, text: &str) -> bool {
     fs::read_dir(dir).unwrap().any(|entry| {
         let path = entry.unwrap().path();
         if path.is_dir() {

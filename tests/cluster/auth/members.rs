@@ -14,7 +14,7 @@ use crate::support::http::Http;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_and_revocations_take_effect_on_all_members_immediately() {
-    let mut cluster = fast_auth_cluster().bootstrap(3).await;
+    let cluster = fast_auth_cluster().bootstrap(3).await;
     let callers = enable_auth(&cluster).await.with_long_timeout();
     let as_bob = [("authorization", callers.bob.as_str())];
     for round in 0..20 {
@@ -34,20 +34,6 @@ async fn tokens_and_revocations_take_effect_on_all_members_immediately() {
         for (method, body) in [("PUT", "v"), ("GET", "")] {
             let response = callers.http.call(method, cluster.addr(id), "/v1/kv/b%2F1", &as_bob, body).await;
             response.error(403, "permission_denied");
-        }
-    }
-    // A restarted node forgets its tokens, but the other nodes keep them.
-    let leader = cluster.leader().await;
-    let restarted = cluster.other_than(leader);
-    cluster.node(restarted).kill();
-    cluster.node(restarted).start().await;
-    cluster.converge().await;
-    for id in cluster.ids() {
-        let response = callers.http.call("GET", cluster.addr(id), "/v1/status", &as_bob, "").await;
-        if id == restarted {
-            response.error(401, "invalid_token");
-        } else {
-            response.ok();
         }
     }
 }
