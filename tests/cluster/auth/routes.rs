@@ -23,8 +23,11 @@ pub(super) const PUBLIC_ROUTES: [&str; 9] = [
     "GET /console/{file}",
 ];
 
+/// The route that ends the token that it is called with.
+const LOGOUT: &str = "POST /v1/auth/logout";
+
 /// Routes open to any authenticated user.
-const AUTHENTICATED_ROUTES: [&str; 16] = [
+const AUTHENTICATED_ROUTES: [&str; 17] = [
     "GET /openapi.json",
     "GET /docs",
     "GET /docs/{file}",
@@ -41,6 +44,7 @@ const AUTHENTICATED_ROUTES: [&str; 16] = [
     "GET /v1/leases/{id}",
     "POST /v1/leases",
     "POST /v1/batch",
+    LOGOUT,
 ];
 
 /// Routes that need only key permissions.
@@ -65,7 +69,7 @@ const KEY_ROUTES: [&str; 17] = [
 ];
 
 /// Routes that need the `root` role.
-const ROOT_ROUTES: [&str; 20] = [
+const ROOT_ROUTES: [&str; 22] = [
     "POST /init",
     "POST /add-learner",
     "POST /change-membership",
@@ -84,6 +88,8 @@ const ROOT_ROUTES: [&str; 20] = [
     "PUT /v1/lease-limit",
     "POST /v1/compact",
     "POST /v1/bump-revision",
+    "POST /v1/auth/rotation",
+    "DELETE /v1/auth/rotation",
     // Or the monitoring role, with read permission on all keys.
     "GET /v1/slow-requests",
     // When asking about another user.
@@ -107,6 +113,8 @@ fn body(route_name: &str) -> Value {
         "PATCH /v1/members/{id}" => json!({"addr": "127.0.0.1:9"}),
         "POST /v1/members/switchover" => json!({"voters": [99]}),
         "POST /v1/leader/transfer" => json!({"to": 99}),
+        // A user that does not exist, so that the callers keep their passwords.
+        "POST /v1/auth/rotation" => json!({"user": "other", "password": "new"}),
         _ => Value::Null,
     }
 }
@@ -129,6 +137,8 @@ pub(super) async fn routes(cluster: &TestCluster) -> Vec<Route> {
             let name = format!("{method} {path}");
             let target = if name == "GET /v1/auth/can" {
                 "/v1/auth/can?user=root&permission=read&key=a".to_owned()
+            } else if name == "DELETE /v1/auth/rotation" {
+                format!("{path}?user=other")
             } else {
                 let target = path.replace("{key}", "a").replace("{prefix}", "a");
                 target.replace("{id}", "7").replace("{file}", "")
@@ -171,6 +181,12 @@ fn credentials(callers: &Callers) -> Vec<(Privilege, Option<String>)> {
     ]
 }
 
+/// Returns whether one of the [`credentials`] is a user's valid token.
+fn is_user_token(privilege: Privilege, authorization: Option<&str>) -> bool {
+    let token = authorization.and_then(|authorization| authorization.strip_prefix("Bearer "));
+    privilege != Privilege::Unauthenticated && token.is_some_and(|token| token != SECRET)
+}
+
 /// Returns the status that the lists predict for this privilege level, or `None` if the request is allowed.
 fn expected_denial(route_name: &str, privilege: Privilege) -> Option<u16> {
     match privilege {
@@ -192,6 +208,11 @@ async fn check(
     state: &str,
 ) {
     let Route { name, method, target, body } = route;
+    // The other checks still need the token, so this case has its own test.
+    if name == LOGOUT && is_user_token(*privilege, authorization.as_deref()) {
+        return;
+    }
+
     let expected = expected_denial(name, *privilege);
     // Only an accepted stream may stay silent.
     let client = if expected.is_none() { callers.clone() } else { callers.with_long_timeout() };
@@ -254,5 +275,22 @@ async fn routes_return_401_without_credentials_and_403_without_permission() {
         set_alarm(&cluster, "ACTIVATE", alarm).await;
         check_allowed(&cluster, &callers, alarm).await;
         set_alarm(&cluster, "DEACTIVATE", alarm).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn logout_route_ends_token_of_any_user_and_rejects_other_credentials() {
+    let cluster = fast_auth_cluster().bootstrap(1).await;
+    let callers = enable_auth(&cluster).await.with_long_timeout();
+    for (privilege, authorization) in credentials(&callers) {
+        let headers: Vec<_> = authorization.iter().map(|value| ("authorization", value.as_str())).collect();
+        let logout = callers.http.call("POST", cluster.addr(1), "/v1/auth/logout", &headers, "").await;
+        let next = callers.http.call("GET", cluster.addr(1), "/v1/status", &headers, "").await;
+        let expected = match privilege {
+            Privilege::Unauthenticated => (401, 401),
+            _ if is_user_token(privilege, authorization.as_deref()) => (200, 401),
+            Privilege::User | Privilege::AllKeys | Privilege::Root => (400, 200),
+        };
+        assert_eq!((logout.status, next.status), expected, "{authorization:?}: {}", logout.text());
     }
 }
