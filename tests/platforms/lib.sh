@@ -60,7 +60,7 @@ keep_writing() {
     done >/dev/null 2>&1
 }
 
-# admin ARGUMENT...: runs the CLI against the cluster. Restarts invalidate the token of a login.
+# admin ARGUMENT...: runs the CLI against the cluster.
 admin() {
     kvorum "$@" --user "root:$PASSWORD"
 }
