@@ -108,14 +108,16 @@ export async function logOut() {
 
   // Any node can end the token, so try the next one after every failure.
   const headers = { 'X-Requested-With': 'console', Authorization: `Bearer ${token}` };
+  const statuses = new Set();
   for (const at of originsToTry(null, true)) {
     const { response } = await send('POST', '/v1/auth/logout', { at, headers }, true);
-    if (response?.status === 401) return { isEnded: true };
-
+    statuses.add(response?.status);
     const data = response?.ok && (await response.json().catch(() => null));
     if (data) return { isEnded: data.is_ended, expiresAt: data.expires_at && data.expires_at * 1_000 };
   }
-  return { isEnded: false };
+
+  // Until an upgrade is finalized, a restarted node rejects a token that the others accept and cannot end.
+  return { isEnded: statuses.has(401) && !statuses.has(409) && !statuses.has(404) };
 }
 
 const localError = (code) => ({

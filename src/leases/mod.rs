@@ -96,7 +96,7 @@ impl Leases {
         principal: Principal,
         caller: FlowKey,
     ) -> Result<LeaseRenewed, Error> {
-        let principal = self.renewer(principal);
+        let principal = principal.for_level(self.node.feature_level());
         if let Some(renewed) =
             self.renew_by_read_index(&[id], &principal).await.and_then(|mut renewed| renewed.pop())
         {
@@ -114,17 +114,12 @@ impl Leases {
         principal: Principal,
         caller: FlowKey,
     ) -> Vec<Result<LeaseRenewed, Error>> {
-        let principal = self.renewer(principal);
+        let principal = principal.for_level(self.node.feature_level());
         if let Some(renewed) = self.renew_by_read_index(ids, &principal).await {
             return renewed.into_iter().map(Ok).collect();
         }
         self.expedite_if_late(ids);
         self.renewals.renew_all(ids, principal, caller).await
-    }
-
-    /// Returns `principal` as its renewals name it. All tokens of a user share one command.
-    fn renewer(&self, principal: Principal) -> Principal {
-        principal.without_token().for_level(self.node.feature_level())
     }
 
     /// Skips the batching interval if the first of `ids` has less than a third of its TTL left. Its client is

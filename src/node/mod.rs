@@ -296,6 +296,9 @@ impl Node {
             tokio::time::Instant::now() + service.node.config.serving.shutdown_timeout / 4 * 3;
         let was_leader = service.is_leader();
 
+        // The other nodes must not expire a token that was last used here. A failure only loses those uses.
+        let _ = tokio::time::timeout(FINISH_TIMEOUT, service.report_token_uses()).await;
+
         // Transfer while this node still responds: the successor may need its vote.
         if tokio::time::timeout(RESIGN_TIMEOUT, service.members.resign()).await.is_err() {
             tracing::info!("leadership transfer timed out; stopping anyway");

@@ -235,6 +235,11 @@ impl TokenTable {
         unreported.map(|(token, entry)| entry.to_use(token, now)).collect()
     }
 
+    /// Returns whether `token` exists only in memory, because it predates the feature level that stores tokens.
+    pub fn is_unstored(&self, token: &[u8]) -> bool {
+        self.tokens.read().get(token).is_some_and(|entry| !entry.is_stored)
+    }
+
     /// Records that the tokens that were [unreported](Self::unreported) at `then` have been committed.
     pub fn mark_reported(&self, used: &[TokenUse], then: Instant) {
         let tokens = self.tokens.read();

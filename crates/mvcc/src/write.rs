@@ -15,6 +15,7 @@ pub(super) mod lookahead;
 mod overlay;
 mod quotas;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -116,6 +117,8 @@ pub(super) struct MetaDelta {
     pub(super) alarms: Option<Alarms>,
     /// The feature level, if a command raised it.
     pub(super) feature_level: Option<u8>,
+    /// The entries of the tokens that were set or removed.
+    pub(super) tokens: BTreeMap<Bytes, Option<Bytes>>,
 }
 
 pub(super) struct Families<'a> {
@@ -157,6 +160,7 @@ impl<'a> WriteSession<'a> {
                 live_values: LiveValueBytes(shared.live_value_bytes.load(Ordering::Relaxed)),
                 alarms: None,
                 feature_level: None,
+                tokens: BTreeMap::new(),
             },
             committed: Committed::default(),
             hints,

@@ -28,7 +28,7 @@ pub(in crate::service) async fn run(weak: Weak<Service>) {
     else {
         return;
     };
-    let mut leading_since: Option<Instant> = None;
+    let mut reign = Reign::default();
 
     while let Some(service) = weak.upgrade() {
         if !service.node.state_machine.auth_store().is_enabled() {
@@ -40,12 +40,19 @@ pub(in crate::service) async fn run(weak: Weak<Service>) {
             continue;
         }
 
-        // During an outage, the other nodes could not report. They get one interval for that before any token expires.
         let interval = service.node.state_machine.tokens().ttl() / REPORTS_PER_TTL;
-        let may_expire = leading_since.is_some_and(|since| since.elapsed() >= interval);
-        let has_reported = service.report_tokens(may_expire).await.is_ok();
-        let is_leading = has_reported && service.is_leader();
-        leading_since = is_leading.then(|| leading_since.unwrap_or_else(Instant::now));
+        let started = Instant::now();
+        let has_reported =
+            service.report_token_uses().await.is_ok() && service.catch_up_on_tokens().await.is_ok();
+
+        // A use on another node is known only after that node's next report, and none can report during an outage.
+        let grace = interval + MIN_INTERVAL;
+        if reign.extend(has_reported && service.is_leader(), Instant::now(), 2 * grace) >= grace
+            && let Some(cutoff) = started.checked_sub(grace)
+            && let Err(error) = service.remove_expired_tokens(cutoff).await
+        {
+            tracing::debug!(%error, "failed to remove expired tokens; retrying");
+        }
 
         let may_report_early = service.node.feature_level() >= STORED_LOGINS_LEVEL;
         let report_due = service.node.state_machine.tokens().report_due();
@@ -62,33 +69,62 @@ pub(in crate::service) async fn run(weak: Weak<Service>) {
     }
 }
 
-impl Service {
-    /// Commits the uses of tokens since the last report. If this node `may_expire` tokens, it also removes those.
-    async fn report_tokens(&self, may_expire: bool) -> Result<(), Error> {
-        let tokens = self.node.state_machine.tokens();
-        let started = Instant::now();
-        tokens.use_held(started);
+/// The first and the last of the consecutive rounds in which this node has led a quorum.
+#[derive(Default)]
+struct Reign(Option<(Instant, Instant)>);
 
-        // A node that is behind would revive tokens that others have removed, and remove those that others have used.
-        self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
-        tokens.mark_current(started);
+impl Reign {
+    /// Records a round at `now`, and returns for how long the node has led without a break. A gap of more than `max_gap`
+    /// is a break too, because a stalled leader notices no failure.
+    fn extend(&mut self, is_leading: bool, now: Instant, max_gap: Duration) -> Duration {
+        let unbroken = self.0.filter(|(_, last)| is_leading && now.duration_since(*last) <= max_gap);
+        let first = unbroken.map_or(now, |(first, _)| first);
+        self.0 = is_leading.then_some((first, now));
+        now.duration_since(first)
+    }
+}
+
+impl Service {
+    /// Commits the uses of tokens on this node since its last report.
+    pub(crate) async fn report_token_uses(&self) -> Result<(), Error> {
+        let tokens = self.node.state_machine.tokens();
+        let Now { instant, unix_ms: time_ms } = Now::read();
+        tokens.use_held(instant);
         if self.node.feature_level() < STORED_LOGINS_LEVEL {
             return Ok(());
         }
 
-        let Now { instant, unix_ms: time_ms } = Now::read();
-        for used in batches(tokens.unreported(instant)) {
+        let (unstored, stored) =
+            tokens.unreported(instant).into_iter().partition(|it| tokens.is_unstored(&it.token));
+        for used in batches(stored) {
             let report = Write::TokenActivity { time_ms, used: used.clone(), expired: Vec::new() };
             self.consensus.commit_internal(report).await?;
             tokens.mark_reported(&used, instant);
         }
 
-        // Later uses on other nodes may still be unknown, so only the time before the read index counts.
-        if may_expire && self.is_leader() {
-            for expired in batches(tokens.expired(started)) {
-                let removal = Write::TokenActivity { time_ms, used: Vec::new(), expired };
-                self.consensus.commit_internal(removal).await?;
-            }
+        // A report creates no token, so one from before the upgrade was finalized repeats its login.
+        for used in unstored {
+            let TokenUse { token, name, at, idle_ms } = used.clone();
+            let login = Write::Login { name, token, at, time_ms: time_ms.saturating_sub(idle_ms) };
+            self.consensus.commit_internal(login).await?;
+            tokens.mark_reported(&[used], instant);
+        }
+        Ok(())
+    }
+
+    /// Applies what the other nodes have reported so far.
+    async fn catch_up_on_tokens(&self) -> Result<(), Error> {
+        let started = Instant::now();
+        self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
+        self.node.state_machine.tokens().mark_current(started);
+        Ok(())
+    }
+
+    /// Commits the removal of the stored tokens that had expired at `cutoff`.
+    async fn remove_expired_tokens(&self, cutoff: Instant) -> Result<(), Error> {
+        for expired in batches(self.node.state_machine.tokens().expired(cutoff)) {
+            let removal = Write::TokenActivity { time_ms: Now::read().unix_ms, used: Vec::new(), expired };
+            self.consensus.commit_internal(removal).await?;
         }
         Ok(())
     }
@@ -111,4 +147,19 @@ fn batches(tokens: Vec<TokenUse>) -> Vec<Vec<TokenUse>> {
         batches.push(batch);
     }
     batches
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reign_starts_again_after_a_failure_or_a_stall() {
+        let (start, mut reign) = (Instant::now(), Reign::default());
+        let rounds = [(0, true), (2, true), (4, false), (6, true), (8, true), (60, true), (62, true)];
+        let lengths = rounds.map(|(second, is_leading)| {
+            reign.extend(is_leading, start + Duration::from_secs(second), Duration::from_secs(5)).as_secs()
+        });
+        assert_eq!(lengths, [0, 2, 0, 0, 2, 0, 2]);
+    }
 }

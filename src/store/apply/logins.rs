@@ -46,7 +46,7 @@ pub(super) fn log_in(
         return OutcomeResult::Rejected(Rejection::Auth(AuthError::WrongPassword));
     }
 
-    record_use(session, auth, token, time_ms);
+    record_use(session, auth, token, time_ms, 0);
     OutcomeResult::Nothing
 }
 
@@ -57,16 +57,19 @@ pub(super) fn record_activity(
     time_ms: u64,
     used: &[TokenUse],
     expired: &[TokenUse],
-) {
+) -> Result<OutcomeResult, StorageError> {
     for token in used {
-        // A token may have been withdrawn since the node reported it.
-        if auth.auth_store.accepts(&token.name, token.at, Proof::Token(TokenId::of(&token.token))) {
-            record_use(session, auth, token.clone(), time_ms);
+        // The node that reports may be behind, or have stalled since. It must not bring back a token that is gone.
+        let Some(entry) = session.token(&token.token)? else { continue };
+        if auth.auth_store.is_login_valid(&token.name, token.at) {
+            let (_, _, known_use_ms) = decode_entry(entry)?;
+            record_use(session, auth, token.clone(), time_ms, known_use_ms);
         }
     }
     for TokenUse { token, .. } in expired {
         remove(session, auth, token);
     }
+    Ok(OutcomeResult::Nothing)
 }
 
 /// Removes the token of user `name`, and withdraws what it has authorized.
@@ -87,18 +90,27 @@ pub(super) fn log_out(
     OutcomeResult::Nothing
 }
 
-fn record_use(session: &mut WriteSession<'_>, auth: &mut AuthBatch, token: TokenUse, time_ms: u64) {
+/// Records a use that was reported at `time_ms`. A node whose clock is behind does not move the stored time back from
+/// `known_use_ms`.
+fn record_use(
+    session: &mut WriteSession<'_>,
+    auth: &mut AuthBatch,
+    token: TokenUse,
+    time_ms: u64,
+    known_use_ms: u64,
+) {
     let is_stored = session.feature_level() >= STORED_LOGINS_LEVEL;
     if is_stored {
+        let used_ms = time_ms.saturating_sub(token.idle_ms).max(known_use_ms);
         let mut entry = vec![TOKEN_VERSION];
-        entry.field(&token.name).field(&token.at).field(&time_ms.saturating_sub(token.idle_ms));
-        session.put_token(&token.token, &entry);
+        entry.field(&token.name).field(&token.at).field(&used_ms);
+        session.put_token(token.token.clone(), entry.into());
     }
     auth.tokens.push(TokenChange::Used { token, time_ms, is_stored });
 }
 
 fn remove(session: &mut WriteSession<'_>, auth: &mut AuthBatch, token: &Bytes) {
-    session.delete_token(token);
+    session.delete_token(token.clone());
     auth.tokens.push(TokenChange::Removed(token.clone()));
 }
 
@@ -108,12 +120,16 @@ fn remove(session: &mut WriteSession<'_>, auth: &mut AuthBatch, token: &Bytes) {
 /// [`StorageError`] if they cannot be read or decoded.
 pub fn load_tokens(store: &Store, now_ms: u64) -> Result<Vec<TokenUse>, StorageError> {
     let decode = |(token, entry)| {
-        read_versioned(entry, "token", TOKEN_VERSION, |r| {
-            let name = r.string("user")?;
-            let at = r.u64("auth revision")?;
-            Ok(TokenUse { token, name, at, idle_ms: now_ms.saturating_sub(r.u64("time of last use")?) })
-        })
+        let (name, at, used_ms) = decode_entry(entry)?;
+        Ok(TokenUse { token, name, at, idle_ms: now_ms.saturating_sub(used_ms) })
     };
-    let tokens: Result<_, _> = store.tokens()?.into_iter().map(decode).collect();
-    tokens.map_err(|source| corrupt("a token", source))
+    store.tokens()?.into_iter().map(decode).collect()
+}
+
+/// Returns a stored token's user, the auth revision of its login, and the Unix time of its last use.
+fn decode_entry(entry: Bytes) -> Result<(String, u64, u64), StorageError> {
+    let fields = read_versioned(entry, "token", TOKEN_VERSION, |r| {
+        Ok((r.string("user")?, r.u64("auth revision")?, r.u64("time of last use")?))
+    });
+    fields.map_err(|source| corrupt("a token", source))
 }

@@ -263,8 +263,7 @@ fn execute(
             logins::log_in(session, auth, token, *time_ms)
         }
         Write::TokenActivity { time_ms, used, expired } => {
-            logins::record_activity(session, auth, *time_ms, used, expired);
-            OutcomeResult::Nothing
+            logins::record_activity(session, auth, *time_ms, used, expired)?
         }
         Write::Logout { name, token } => logins::log_out(session, auth, name, token),
         Write::ExpireIdempotency => {

@@ -98,7 +98,7 @@ pub fn adopt_state(
     apply::clear_member_attributes(&mut session);
     // The former cluster may have ended any of its tokens after this state.
     for (token, _) in store.tokens()? {
-        session.delete_token(&token);
+        session.delete_token(token);
     }
 
     if has_initial_root && let Some(auth_store) = apply::load_auth_store(store)?.as_never_enabled() {

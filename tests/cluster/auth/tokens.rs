@@ -202,6 +202,33 @@ async fn token_in_use_on_leader_stays_valid_on_all_nodes_even_after_its_crash() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn token_of_a_watch_survives_a_stall_of_all_nodes() {
+    let builder = fast_auth_cluster().without_election_timeouts();
+    let ttl = Some(Seconds(TTL.as_secs()));
+    let mut cluster = cluster_with_users(builder.options(|options| options.auth_token_ttl = ttl)).await;
+    let leader = cluster.leader().await;
+    let holder = cluster.other_than(leader);
+    let used = Instant::now();
+    let token = bearer(&cluster).await;
+    if !are_accepted(&cluster, &[holder], &[&token], used).await {
+        return;
+    }
+    let _watch = Watch::open(cluster.addr(holder), "/v1/watch", &token).await;
+    sleep(TTL / 2).await;
+
+    cluster.nodes.values_mut().for_each(|node| node.pause());
+    sleep(2 * TTL).await;
+    // The leader has a quorum before the holder can report.
+    cluster.nodes.values_mut().filter(|node| node.id != holder).for_each(|node| node.resume());
+    let resumed = Instant::now();
+    sleep(Duration::from_millis(200)).await;
+    cluster.node(holder).resume();
+
+    sleep(TTL / 2).await;
+    are_accepted(&cluster, &cluster.ids(), &[&token], resumed + TTL / 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_use_adds_no_log_entry() {
     let cluster = cluster_with_users(fast_auth_cluster().without_election_timeouts()).await;
     let token = bearer(&cluster).await;

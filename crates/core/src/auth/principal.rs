@@ -76,15 +76,6 @@ impl Principal {
         }
     }
 
-    /// Returns the same principal without anything that differs between two tokens for the same password.
-    #[must_use]
-    pub fn without_token(self) -> Self {
-        match self {
-            Self::User { name, at, proof: Proof::Token(_) } => Self::user(name, at),
-            Self::User { .. } | Self::Anonymous | Self::Operator => self,
-        }
-    }
-
     /// Returns the feature level that a command with this principal requires.
     pub fn feature_level(&self) -> u8 {
         match self {

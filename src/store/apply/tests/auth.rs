@@ -169,6 +169,42 @@ fn login_is_rejected_if_user_changed() {
 }
 
 #[test]
+fn report_neither_brings_back_a_token_nor_makes_it_older() {
+    let token = |token: &'static str| TokenUse {
+        token: token.into(),
+        name: text("bob"),
+        at: AUTH_REVISION,
+        idle_ms: 0,
+    };
+    let login = |token: &'static str| Write::Login {
+        name: text("bob"),
+        token: token.into(),
+        at: AUTH_REVISION,
+        time_ms: 50,
+    };
+    let all = ["ended", "expired", "live", "unknown"];
+    let writes = [
+        Write::FeatureLevel { term: TERM, level: 2 },
+        login("ended"),
+        login("expired"),
+        login("live"),
+        Write::Logout { name: text("bob"), token: "ended".into() },
+        Write::TokenActivity { time_ms: 60, used: Vec::new(), expired: vec![token("expired")] },
+        Write::TokenActivity { time_ms: 90, used: all.map(token).into(), expired: Vec::new() },
+        Write::TokenActivity { time_ms: 10, used: all.map(token).into(), expired: Vec::new() },
+    ];
+
+    let proposals = writes.map(|write| Command::new(write).encode());
+    for batch_size in [1, proposals.len()] {
+        let machine = with_auth();
+        for batch in proposals.chunks(batch_size) {
+            machine.batch(batch);
+        }
+        assert_eq!(load_tokens(machine.mvcc(), 100).unwrap(), [TokenUse { idle_ms: 10, ..token("live") }]);
+    }
+}
+
+#[test]
 fn each_revision_of_a_batch_records_its_own_author() {
     let machine = with_auth();
     let attach = |lease| Write::Put { key: "b".into(), value: "v".into(), lease };
