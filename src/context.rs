@@ -136,7 +136,10 @@ impl NodeContext {
     pub(crate) fn rejects_remote_peers(&self) -> bool {
         // A node whose state is unreadable only seems to have no users, and checks the peer key that it has cached.
         let checks_peer_key = || self.state_machine.has_no_state() && self.transport.fallback_key().is_some();
-        !self.config.security.authenticates_peers() && self.is_closed() && !checks_peer_key()
+        !self.config.security.authenticates_peers()
+            && self.is_closed()
+            && !checks_peer_key()
+            && !self.data.was_auth_enabled()
     }
 
     /// Explains why this node [rejects peers on other hosts](Self::rejects_remote_peers), with the remedy.

@@ -1,4 +1,5 @@
-//! Keeps the cached membership (`store/data_dir/membership_cache.rs`) and the peer key on disk up to date.
+//! Keeps the cached membership (`store/data_dir/membership_cache.rs`) on disk up to date, and what a node
+//! without its state must know of authentication.
 
 use std::sync::{Arc, Weak};
 
@@ -60,5 +61,19 @@ pub(super) async fn persist_peer_key(node: Weak<NodeContext>, mut auth_changes: 
         if auth_changes.changed().await.is_err() {
             return;
         }
+    }
+}
+
+/// Records that authentication has been enabled once it is, then exits. Also exits when the node is dropped.
+pub(super) async fn persist_auth_history(node: Weak<NodeContext>, mut auth_changes: watch::Receiver<u64>) {
+    while node.upgrade().is_some_and(|node| node.state_machine.auth_store().was_never_enabled()) {
+        if auth_changes.changed().await.is_err() {
+            return;
+        }
+    }
+
+    let Some(data) = node.upgrade().map(|node| Arc::clone(&node.data)) else { return };
+    if let Ok(Err(error)) = tasks::spawn_blocking(move || data.record_auth_enabled()).await {
+        tracing::warn!(code = "metadata_write_failed", %error, "failed to record that authentication was enabled");
     }
 }

@@ -133,6 +133,8 @@ impl Integrity {
                 node.state_machine.watch_auth_store(),
             ));
         }
+        let auth_changes = node.state_machine.watch_auth_store();
+        node.runtime.spawn(membership_cache::persist_auth_history(Arc::downgrade(node), auth_changes));
         node.runtime.spawn(scrub::run(Arc::downgrade(node), node.config.storage.scrub_interval));
         integrity
     }

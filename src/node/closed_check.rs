@@ -9,7 +9,7 @@ use super::StartError;
 use crate::context::is_loopback;
 use crate::store::data_dir::membership_cache::CachedMembership;
 use crate::store::data_dir::{DataDir, Marker};
-use crate::store::recovery::inspect::stored_auth_store;
+use crate::store::recovery::inspect::{stored_auth_store, stored_membership};
 
 /// Marks a data directory whose node has no clients that rely on being served without credentials by default.
 const MARKER: &str = "closed-by-default";
@@ -20,10 +20,11 @@ const MARKER: &str = "closed-by-default";
 /// [`StartError::ClosedToPeers`] or [`StartError::ClosedToClients`] if it may not.
 pub(super) async fn check(config: &Config, data: &DataDir) -> Result<(), StartError> {
     let marker = Marker::load(data, MARKER);
-    let has_cluster = data.cluster_state().is_some();
+    // A recovery resets the cluster, but keeps its clients.
+    let has_cluster = data.cluster_state().is_some() || CachedMembership::load(data).is_some();
     let may_have_open_clients = has_cluster && !marker.is_set();
 
-    if config.is_closed_by_default() {
+    if config.is_closed_by_default() && !data.was_auth_enabled() {
         let mut objection = remote_peer(config, data).await.map(StartError::ClosedToPeers);
         if objection.is_none() && may_have_open_clients && config.security.insecure.is_none() {
             objection = exposed_client_addr(config).await.map(StartError::ClosedToClients);
@@ -31,10 +32,10 @@ pub(super) async fn check(config: &Config, data: &DataDir) -> Result<(), StartEr
 
         if let Some(objection) = objection {
             match stored_auth_store(data) {
-                Ok(auth_store) if auth_store.was_never_enabled() => return Err(objection),
-                Ok(_) => {}
-                // An unreadable state must not keep the node from repairing it. The next start decides.
-                Err(_) => return Ok(()),
+                Ok(auth_store) if !auth_store.was_never_enabled() => {}
+                // A corrupt state must not keep the node from repairing it. The next start decides.
+                Err(error) if error.is_corruption() => return Ok(()),
+                Ok(_) | Err(_) => return Err(objection),
             }
         }
     }
@@ -55,7 +56,8 @@ async fn remote_peer(config: &Config, data: &DataDir) -> Option<String> {
 
     // A member ignores `--join`.
     let peers: Vec<_> = if data.cluster_state().is_some() {
-        let mut members = CachedMembership::load(data)?.addrs;
+        // Without `auto_repair`, nothing caches the membership.
+        let mut members = CachedMembership::load(data).or_else(|| stored_membership(data).ok())?.addrs;
         members.remove(&config.id);
         members.into_values().collect()
     } else {

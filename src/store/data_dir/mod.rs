@@ -10,6 +10,7 @@
 //! DATA/BALLAST.flush     optional: reserved space, released to flush a large write buffer
 //! DATA/secret            the cluster secret, if an operator has put it here
 //! DATA/operator-token    grants all permissions on this node until it restarts
+//! DATA/auth-was-enabled  present once the node has seen authentication enabled
 //! DATA/closed-by-default present unless the node may have clients that rely on being served without credentials
 //! DATA/membership.json   cached membership, for startup without a readable state
 //! DATA/peer-urls.json    cached peer URLs, likewise
@@ -39,6 +40,7 @@
 //! `atomic_write.rs` the crash-safe creation of files and directories.
 
 mod atomic_write;
+mod auth_history;
 mod cluster_state;
 mod etcd_files;
 mod fence;

@@ -331,6 +331,16 @@ pub fn stored_auth_store(data: &DataDir) -> Result<AuthStore, StorageError> {
     load_auth_store(&Store::open_read_only(&generation::dir(&data.state(), number), &INSPECT_OPTIONS)?)
 }
 
+/// Reads the applied membership in `data` without changing a file. A directory without a state has no members.
+///
+/// # Errors
+/// [`StorageError`] if the state is corrupt or unreadable.
+pub fn stored_membership(data: &DataDir) -> Result<CachedMembership, StorageError> {
+    let Some(number) = generation::current(&data.state())? else { return Ok(CachedMembership::default()) };
+    let store = Store::open_read_only(&generation::dir(&data.state(), number), &INSPECT_OPTIONS)?;
+    Ok(CachedMembership::from_membership(&Applied::load(&store)?.membership))
+}
+
 /// Reads the whole log in `data`, and returns its extent.
 ///
 /// # Errors

@@ -402,6 +402,8 @@ async fn node_with_remote_peers_exits_without_insecure_while_the_others_serve() 
     cluster.node(3).terminate().await;
     cluster.node(3).options_mut().insecure = None;
     assert_refuses_to_start(&mut cluster, 3).await;
+    fs::remove_file(cluster.nodes[&3].data_dir().join("membership.json")).unwrap();
+    assert_refuses_to_start(&mut cluster, 3).await;
     cluster.converge().await;
     cluster.put(1, "k", "v").await.ok();
     cluster.node(3).options_mut().insecure = Some(true);
@@ -414,6 +416,42 @@ async fn node_with_remote_peers_exits_without_insecure_while_the_others_serve() 
     cluster.node(4).options_mut().insecure = None;
     cluster.node(4).options_mut().join = Some(join);
     assert_refuses_to_start(&mut cluster, 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_loses_its_state_after_auth_disable_is_refilled_without_a_flag() {
+    if !enter_namespace().await {
+        return;
+    }
+    let mut cluster = Builder::new().options(|options| options.insecure = Some(true)).start(0).await;
+    (1..=3).for_each(|id| prepare_remote(&mut cluster, id));
+    start(&mut cluster).await;
+    let addr = cluster.addr(1).to_owned();
+    for (path, body) in [
+        ("/v3/auth/user/add", json!({"name": "root", "password": "root"})),
+        ("/v3/auth/user/grant", json!({"user": "root", "role": "root"})),
+        ("/v3/auth/enable", json!({})),
+    ] {
+        cluster.http.post(&addr, path, &body).await.ok();
+    }
+    let root = format!("Basic {}", base64("root:root"));
+    cluster
+        .http
+        .call("POST", &addr, "/v3/auth/disable", &[("authorization", root.as_str())], "{}")
+        .await
+        .ok();
+    cluster.put(1, "k", "v").await.ok();
+    cluster.converge().await;
+
+    // This is what a repair leaves of a corrupt log.
+    cluster.node(3).terminate().await;
+    for name in ["log", "state", "snapshots"] {
+        fs::remove_dir_all(cluster.nodes[&3].data_dir().join(name)).unwrap();
+    }
+    cluster.node(3).options_mut().insecure = None;
+    cluster.node(3).start().await;
+    cluster.converge().await;
+    assert_eq!(cluster.get(3, "k", "linearizable").await.as_deref(), Some("v"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
