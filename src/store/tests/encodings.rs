@@ -2,8 +2,8 @@
 //!
 //! The samples are fixed. Add a new field or command to a new sample, which is recorded under its own kind or version.
 
-use kvorum_core::auth::{Permission, PermissionType, Principal};
-use kvorum_core::command::{AddressUpdate, MemberAttributes, MemberChange, QuotaChange};
+use kvorum_core::auth::{Permission, PermissionType, Principal, Proof, TokenId};
+use kvorum_core::command::{AddressUpdate, MemberAttributes, MemberChange, QuotaChange, TokenUse};
 use kvorum_mvcc::FORMAT_VERSION;
 use kvorum_test_support::assert_encoding;
 
@@ -155,6 +155,51 @@ async fn state_at_first_feature_level_keeps_its_encoding() {
         let keys_and_values = entries.into_iter().flat_map(<[Vec<u8>; 2]>::from);
         assert_encoding(&format!("state/{family}"), FORMAT_VERSION, keys_and_values);
     }
+}
+
+/// Returns commands of feature level 2 that leave a token, an ended one, and a finished and an unfinished rotation.
+fn login_commands() -> Vec<Command> {
+    let token = |byte| Bytes::from(vec![byte; 32]);
+    let name = || "bob".to_owned();
+    let login = |byte| Write::Login { name: name(), token: token(byte), at: 8, time_ms: 1_700_000_000_000 };
+    let used = |byte| vec![TokenUse { token: token(byte), name: name(), at: 8, idle_ms: 500 }];
+    let rotate = |name: &str| {
+        Write::Auth(AuthChange::RotatePassword { name: name.to_owned(), hash: "new".to_owned() })
+    };
+    let by_root = |proof, write| {
+        Command::new(write).with_principal(Principal::User { name: "root".to_owned(), at: 8, proof })
+    };
+
+    let tokens = [
+        Write::FeatureLevel { term: TERM, level: 2 },
+        login(b'a'),
+        login(b'b'),
+        login(b'c'),
+        Write::TokenActivity { time_ms: 1_700_000_009_000, used: used(b'a'), expired: used(b'b') },
+        Write::Logout { name: name(), token: token(b'c') },
+    ];
+    let rotations = [
+        by_root(Proof::Token(TokenId::of(&token(b'r'))), rotate("bob")),
+        by_root(Proof::Certificate, rotate("root")),
+        by_root(Proof::Certificate, Write::Auth(AuthChange::DropOldPassword { name: "root".to_owned() })),
+    ];
+    tokens.into_iter().map(Command::new).chain(rotations).collect()
+}
+
+#[tokio::test]
+async fn logins_keep_their_encoding() {
+    let encoded = |command: Command| command.encode();
+    let logins: Vec<_> = login_commands().into_iter().map(encoded).collect();
+    let proposals = auth_writes().into_iter().map(Command::new).map(encoded).chain(logins.clone());
+    let payloads = [Payload::Membership(membership(0))].into_iter().chain(proposals.map(Payload::Normal));
+    let node = Node::new();
+    apply(&node.store, (0..).zip(payloads).map(|(index, payload)| Entry { log_id: log_id(index), payload }))
+        .await;
+
+    let tokens = node.store.mvcc().tokens().unwrap();
+    assert_encoding("login-command", 2, logins.iter().map(Proposal::as_bytes));
+    assert_encoding("token", 1, tokens.into_iter().flat_map(<[Bytes; 2]>::from));
+    assert_encoding("auth-store", 2, [node.store.auth_store().encode().unwrap()]);
 }
 
 #[test]
