@@ -226,10 +226,11 @@ impl TokenTable {
         Arc::clone(&self.report_due).notified_owned()
     }
 
-    /// Returns the live tokens whose last use the other nodes do not know, with their idle times at `now`.
+    /// Returns the live tokens whose last use the replicated state lacks, with their idle times at `now`.
     pub fn unreported(&self, now: Instant) -> Vec<TokenUse> {
         let now = self.since_start(now);
-        let is_new = |entry: &Entry| entry.last_used.load(Relaxed) > entry.reported.load(Relaxed);
+        let is_new =
+            |entry: &Entry| !entry.is_stored || entry.last_used.load(Relaxed) > entry.reported.load(Relaxed);
         let tokens = self.tokens.read();
         let unreported = tokens.iter().filter(|(_, entry)| is_new(entry) && self.is_alive(entry, now));
         unreported.map(|(token, entry)| entry.to_use(token, now)).collect()

@@ -162,13 +162,7 @@ async fn enable_auth(cluster: &TestCluster) -> Callers {
 /// Starts three nodes with the test users, and waits for the feature level of logouts and password rotations.
 async fn upgraded_auth_cluster() -> TestCluster {
     let cluster = fast_auth_cluster().bootstrap(3).await;
-    for id in cluster.ids() {
-        super::support::eventually("the feature level is raised", async || {
-            let level = cluster.status(id).await.feature_level;
-            if level >= 2 { Ok(()) } else { Err(format!("node {id} has level {level}")) }
-        })
-        .await;
-    }
+    tokens::await_stored_tokens(&cluster).await;
     enable_auth(&cluster).await;
     cluster
 }

@@ -42,6 +42,7 @@ pub(in crate::service) async fn run(weak: Weak<Service>) {
 
         let interval = service.node.state_machine.tokens().ttl() / REPORTS_PER_TTL;
         let started = Instant::now();
+        let stores_tokens = service.node.feature_level() >= STORED_LOGINS_LEVEL;
         let has_reported =
             service.report_token_uses().await.is_ok() && service.catch_up_on_tokens().await.is_ok();
 
@@ -54,16 +55,16 @@ pub(in crate::service) async fn run(weak: Weak<Service>) {
             tracing::debug!(%error, "failed to remove expired tokens; retrying");
         }
 
-        let may_report_early = service.node.feature_level() >= STORED_LOGINS_LEVEL;
         let report_due = service.node.state_machine.tokens().report_due();
         drop(service);
 
+        // The tokens in memory are stored as soon as the feature level allows it.
         let pause = interval.min(MIN_INTERVAL);
         tokio::time::sleep(pause).await;
-        if has_reported {
+        if has_reported && stores_tokens {
             tokio::select! {
                 () = tokio::time::sleep(interval.saturating_sub(pause)) => {}
-                () = report_due, if may_report_early => {}
+                () = report_due => {}
             }
         }
     }
@@ -103,11 +104,12 @@ impl Service {
         }
 
         // A report creates no token, so one from before the upgrade was finalized repeats its login.
-        for used in unstored {
-            let TokenUse { token, name, at, idle_ms } = used.clone();
-            let login = Write::Login { name, token, at, time_ms: time_ms.saturating_sub(idle_ms) };
-            self.consensus.commit_internal(login).await?;
-            tokens.mark_reported(&[used], instant);
+        for TokenUse { token, name, at, idle_ms } in unstored {
+            // Another node may have done so meanwhile.
+            if tokens.is_unstored(&token) && self.node.state_machine.auth_store().is_login_valid(&name, at) {
+                let login = Write::Login { name, token, at, time_ms: time_ms.saturating_sub(idle_ms) };
+                self.consensus.commit_internal(login).await?;
+            }
         }
         Ok(())
     }

@@ -112,6 +112,7 @@ pub(super) async fn check_ranges(cluster: &TestCluster, callers: &Callers, conte
 #[tokio::test(flavor = "multi_thread")]
 async fn range_permissions_hold_under_alarms_and_after_restart() {
     let mut cluster = fast_auth_cluster().bootstrap(1).await;
+    super::tokens::await_stored_tokens(&cluster).await;
     let callers = enable_auth(&cluster).await;
     for alarm in ALARMS {
         set_alarm(&cluster, "ACTIVATE", alarm).await;
@@ -123,9 +124,7 @@ async fn range_permissions_hold_under_alarms_and_after_restart() {
     while cluster.http.get(cluster.addr(1), "/ready").await.status != 200 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let read = json!({"key": base64("b/1")});
-    let old = callers.with_long_timeout().etcd(&cluster, Some(&callers.bob), "/v3/kv/range", &read).await;
-    assert_eq!(classify_response(old), AuthOutcome::BadToken);
+    check_ranges(&cluster, &callers, "with the tokens from before a restart").await;
     check_ranges(&cluster, &Callers::log_in_all(&cluster).await, "after a restart").await;
 }
 

@@ -30,14 +30,19 @@ pub(super) async fn cluster_with_users(builder: Builder) -> TestCluster {
         options.raft_log_bytes_to_keep = Some(ByteSize(0));
     });
     let cluster = builder.bootstrap(3).await;
+    await_stored_tokens(&cluster).await;
+    enable_auth(&cluster).await;
+    cluster.converge().await;
+    cluster
+}
+
+/// Waits for the feature level at which tokens are stored.
+pub(super) async fn await_stored_tokens(cluster: &TestCluster) {
     eventually("the cluster is at feature level 2", async || {
         let level = cluster.converge().await.feature_level;
         if level >= 2 { Ok(()) } else { Err(format!("it is at {level}")) }
     })
     .await;
-    enable_auth(&cluster).await;
-    cluster.converge().await;
-    cluster
 }
 
 async fn cluster_with_ttl(ttl: Duration) -> TestCluster {
@@ -117,6 +122,28 @@ async fn token_survives_rolling_restart_and_restart_of_all_nodes() {
     for id in cluster.ids() {
         cluster.node(id).terminate().await;
     }
+    start_all(&mut cluster).await;
+    assert_valid(&cluster, &token, true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn token_from_before_finalization_is_stored_afterwards() {
+    let builder = fast_auth_cluster().options(|options| options.auto_finalize = Some(false));
+    let mut cluster = builder.without_election_timeouts().bootstrap(1).await;
+    enable_auth(&cluster).await;
+    let token = bearer(&cluster).await;
+    send("POST", cluster.addr(1), "/v1/auth/logout", &token).await.error(409, "upgrade_incomplete");
+
+    // There is one entry for the level, and one for each token: this one, and the four of `enable_auth`.
+    let before = cluster.converge().await.last_log_index;
+    cluster.http.post(cluster.addr(1), "/v1/upgrade/finalize", &serde_json::json!({})).await.ok();
+    eventually("the tokens are stored", async || {
+        let entries = cluster.converge().await.last_log_index.unwrap() - before.unwrap();
+        if entries == 6 { Ok(()) } else { Err(format!("there are {entries} new entries")) }
+    })
+    .await;
+
+    kill_all(&mut cluster);
     start_all(&mut cluster).await;
     assert_valid(&cluster, &token, true).await;
 }
