@@ -610,16 +610,19 @@ const OFFLINE_COMMANDS: [&str; 12] = [
 ];
 
 /// Advice that a node without the HTTP API never gives, by file and fragment, with the reason.
-const HTTP_ONLY_ADVICE: [(&str, &str, &str); 10] = [
+const HTTP_ONLY_ADVICE: [(&str, &str, &str); 13] = [
     ("crates/config/src/lib.rs", "a joining node", "etcd's flags have no --join"),
+    ("crates/core/src/auth/error.rs", "an old password", "only the HTTP API has rotations"),
     ("crates/core/src/auth/error.rs", "the root user", "the etcd API returns etcd's text instead"),
     ("src/consensus/mod.rs", "`kvorum init`", "with etcd's flags, a node gives other advice"),
     ("src/members/bootstrap/discovery.rs", "`kvorum init`", "with etcd's flags, a node gives other advice"),
     ("src/members/bootstrap/join.rs", "a new node", "etcd's flags have no --join"),
     ("src/members/changes/switchover.rs", "`kvorum status`", "only the HTTP API has switchovers"),
     ("src/members/peers/quorum.rs", "cannot vote yet", "the etcd API returns etcd's text instead"),
+    ("src/node/replica.rs", "has served anyone", "with etcd's flags, a node is not closed"),
     ("src/service/caller/backups.rs", "the leader archives", "only the HTTP API has the backup status"),
     ("src/service/caller/quotas.rs", "no quota is set", "only the HTTP API manages quotas"),
+    ("src/service/caller/strangers.rs", "on another host", "with etcd's flags, a node is not closed"),
     ("src/service/stamps.rs", "X-Kvorum-Stamp", "only the HTTP API has stamps"),
 ];
 

@@ -71,7 +71,7 @@ pub struct Caller {
     uses_tls: bool,
     /// Its source address, if it came over a network connection.
     client_addr: Option<SocketAddr>,
-    /// See [`Client::is_stranger`](crate::admission::client_info::Client::is_stranger).
+    /// Whether it is a [stranger](crate::admission::client_info::Client::is_stranger) without the cluster secret.
     is_stranger: bool,
     /// Whether it is restricted to reads, regardless of its user's permissions.
     read_only: bool,

@@ -71,7 +71,6 @@ mod shared;
 mod sorter;
 mod staging;
 mod store;
-mod tokens;
 mod txn;
 mod usage;
 mod verify_hash;

@@ -64,13 +64,18 @@ pub(super) const ALARMS_KEY: &[u8] = b"alarms";
 pub(super) const STAGED_KEY: &[u8] = b"staged";
 /// Prefix of the quotas' metadata keys, followed by the quota's own prefix.
 pub(super) const QUOTA_KEY_PREFIX: &[u8] = b"quota/";
-/// Prefix of the metadata keys of the caller's [tokens](crate::tokens), followed by the token.
+/// Prefix of the metadata keys of the caller's tokens, followed by the token.
 pub(super) const TOKEN_KEY_PREFIX: &[u8] = b"token/";
 
 /// Returns the metadata key of the caller's blob `name`. The prefix keeps these apart from the store's own
 /// keys.
 pub(super) fn blob_key(name: &str) -> Vec<u8> {
     [b"blob/", name.as_bytes()].concat()
+}
+
+/// Returns the metadata key of the caller's `token`.
+pub(super) fn token_key(token: &[u8]) -> Vec<u8> {
+    [TOKEN_KEY_PREFIX, token].concat()
 }
 
 /// The store's current position, updated by every batch.

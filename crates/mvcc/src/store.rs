@@ -10,17 +10,18 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use kvorum_core::codec::DecodeError;
 use kvorum_core::error::StorageError;
+use kvorum_core::keyspace::KeyRange;
 use parking_lot::Mutex;
 
 use crate::alarm::Alarms;
 use crate::compaction::{Reclaimer, initial_obsolete_bytes};
 use crate::count_cache::CountCache;
-use crate::engine::{Batch, Db, Wal};
+use crate::engine::{Batch, Db, Scan, Wal};
 use crate::live_values::LiveValueBytes;
 use crate::prefetch::Prefetcher;
 use crate::quota;
 use crate::record_cache::RecordCache;
-use crate::schema::{self, FORMAT_KEY, FORMAT_VERSION, HEAD_KEY, Head};
+use crate::schema::{self, FORMAT_KEY, FORMAT_VERSION, HEAD_KEY, Head, TOKEN_KEY_PREFIX};
 use crate::shared::Shared;
 use crate::{EngineOptions, MemoryUsage, ReadStats, WriteSession, delete_limit, feature_level, staging};
 
@@ -150,6 +151,26 @@ impl Store {
     pub fn meta(&self, name: &str) -> Result<Option<Bytes>, StorageError> {
         let found = self.shared.db.get(self.shared.family(schema::META), &schema::blob_key(name))?;
         Ok(found.map(|bytes| Bytes::copy_from_slice(&bytes)))
+    }
+
+    /// Returns all tokens, each with the entry that [`WriteSession::put_token`] has set.
+    ///
+    /// # Errors
+    /// [`StorageError`] if the storage fails.
+    pub fn tokens(&self) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
+        let end = KeyRange::prefix(TOKEN_KEY_PREFIX).end().map(|end| end.to_vec());
+        let scan =
+            Scan { start: Some(TOKEN_KEY_PREFIX.to_vec()), end, bypass_cache: true, max_skipped: None };
+        let mut cursor = self.shared.db.cursor(self.shared.family(schema::META), scan);
+        cursor.first()?;
+
+        let mut tokens = Vec::new();
+        while let Some((key, entry)) = cursor.entry() {
+            let token = key.strip_prefix(TOKEN_KEY_PREFIX).unwrap_or_default();
+            tokens.push((Bytes::copy_from_slice(token), Bytes::copy_from_slice(entry)));
+            cursor.step()?;
+        }
+        Ok(tokens)
     }
 
     /// Returns the entry stored under `key` by [`WriteSession::idempotency_put`].

@@ -14,6 +14,7 @@ pub(super) mod large_deletes;
 pub(super) mod lookahead;
 mod overlay;
 mod quotas;
+mod tokens;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -112,9 +112,10 @@ impl Service {
         let secrets = self.node.config.security.secrets().chain(operator_token);
         let signed = self.authenticator.jwt.as_ref();
         let Client { addr, uses_tls, is_read_only: read_only, .. } = credentials.client;
-        let is_stranger = credentials.client.is_stranger();
+        let is_remote = credentials.client.is_stranger();
         let flow_key = credentials.client.flow_key().into();
         let presented = PresentedCredentials::new(credentials, secrets, signed);
+        let is_stranger = is_remote && presented.as_ref().is_none_or(|presented| !presented.is_secret);
         Caller {
             service: Arc::clone(self),
             flow_key,

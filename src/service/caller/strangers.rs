@@ -12,7 +12,7 @@ use crate::deadline::Deadline;
 impl Caller {
     /// Returns whether this node's state gives the caller no access.
     pub(super) fn is_shut_out(&self) -> bool {
-        self.is_stranger && !self.has_secret() && self.service.node.is_closed()
+        self.is_stranger && self.service.node.is_closed()
     }
 
     /// Rejects the caller if it is [shut out](Self::is_shut_out).

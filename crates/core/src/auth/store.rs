@@ -7,20 +7,18 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use twox_hash::XxHash3_64;
 
 use super::{
-    AuthChange, AuthError, Denial, MONITORING, Principal, ROOT, Request, RequiredPermission, TokenId,
+    AuthChange, AuthError, Denial, MONITORING, Principal, Proof, ROOT, Request, RequiredPermission, TokenId,
 };
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::keyspace::{KeyRange, KeySet};
 
 mod encoding;
 mod etcd;
-mod logins;
-mod rotation;
+mod user;
 
-pub use rotation::OldPassword;
+pub use user::{OldPassword, User};
 
 /// Revision of an auth store that has never changed, as in etcd.
 const FIRST_REVISION: u64 = 1;
@@ -98,53 +96,6 @@ impl Permission {
 pub struct Role {
     /// The permissions, sorted by start key.
     pub permissions: Vec<Permission>,
-}
-
-/// A user account.
-#[derive(Clone)]
-pub struct User {
-    /// The password hash; empty if password login is impossible.
-    pub hash: String,
-    /// Whether the user authenticates by client certificate only.
-    pub no_password: bool,
-    /// Names of the user's roles.
-    pub roles: BTreeSet<String>,
-    /// Auth revision at which the user was created or the password was last set, other than by a rotation.
-    pub since: u64,
-    /// The password that is still valid during a rotation.
-    pub old_password: Option<OldPassword>,
-    /// Auth revision from which the password is the oldest that is still valid.
-    password_since: u64,
-    /// The tokens that the latest logouts have ended, oldest first.
-    ended_tokens: Vec<TokenId>,
-    /// Union of the permissions of all the user's roles, computed on first use.
-    merged: OnceLock<MergedPermissions>,
-}
-
-impl User {
-    /// Creates a user who has existed since the auth revision `since`.
-    fn new(hash: String, no_password: bool, roles: BTreeSet<String>, since: u64) -> Self {
-        Self {
-            hash,
-            no_password,
-            roles,
-            since,
-            old_password: None,
-            password_since: since,
-            ended_tokens: Vec::new(),
-            merged: OnceLock::new(),
-        }
-    }
-
-    /// Returns whether the user has the `root` role.
-    pub fn is_root(&self) -> bool {
-        self.roles.contains(ROOT)
-    }
-
-    /// Returns whether the user can log in with a password.
-    pub fn has_password(&self) -> bool {
-        !self.no_password && !self.hash.is_empty()
-    }
 }
 
 /// Union of the permissions of a user's roles.
@@ -247,13 +198,6 @@ impl AuthStore {
         Some(self.peer_key.as_str()).filter(|key| !key.is_empty())
     }
 
-    /// Returns a hash of the store, equal on all replicas; zero if the store has never changed. Like the auth
-    /// revision, it is not affected by logouts.
-    pub fn hash(&self) -> u64 {
-        let hashed = || XxHash3_64::oneshot(&self.encode_policy());
-        if self.revision == FIRST_REVISION { 0 } else { *self.hash.get_or_init(hashed) }
-    }
-
     /// Returns all users, sorted by name.
     pub fn users(&self) -> impl Iterator<Item = (&String, &User)> {
         self.users.iter().map(|(name, user)| (name, &**user))
@@ -283,6 +227,16 @@ impl AuthStore {
             return Ok(&BUILT_IN);
         }
         self.roles.get(name).map(|role| &**role).ok_or(AuthError::RoleNotFound)
+    }
+
+    /// Returns whether a password of user `name` that was verified at auth revision `at` is still valid.
+    pub fn is_login_valid(&self, name: &str, at: u64) -> bool {
+        self.accepts(name, at, Proof::Password)
+    }
+
+    /// Returns whether the `proof` that user `name` gave at auth revision `at` is still valid.
+    pub fn accepts(&self, name: &str, at: u64, proof: Proof) -> bool {
+        at >= self.min_login_revision && self.users.get(name).is_some_and(|user| user.accepts(at, proof))
     }
 
     /// Authorizes `request` for `principal`. Returns the reason for denying it, or `None` if it is allowed.
@@ -444,11 +398,13 @@ impl AuthStore {
             AuthChange::AddUser { name, hash, no_password } => store.add_user(name, hash, *no_password)?,
             AuthChange::DeleteUser { name } => store.delete_user(name)?,
             AuthChange::SetPassword { name, hash } => store.set_password(name, hash)?,
-            AuthChange::RotatePassword { name, hash } => store.rotate_password(name, hash)?,
+            AuthChange::RotatePassword { name, hash } => {
+                store.change_user(name, |user| user.rotate_password(hash, revision))??;
+            }
             AuthChange::DropOldPassword { name } if self.user(name)?.old_password.is_none() => {
                 return Ok(None);
             }
-            AuthChange::DropOldPassword { name } => store.drop_old_password(name)?,
+            AuthChange::DropOldPassword { name } => store.change_user(name, User::drop_old_password)?,
             AuthChange::GrantRole { user, role } => {
                 let is_new = store.grant_role(user, role)?;
                 if !is_new {
@@ -462,6 +418,17 @@ impl AuthStore {
             AuthChange::RevokeKeys { role, keys } => store.revoke_keys(role, keys)?,
         }
         Ok(Some(store))
+    }
+
+    /// Returns the store after a logout, or `None` if the user does not exist or the token has already ended. The auth
+    /// revision stays, so that a logout outdates no JWT.
+    pub fn with_ended_token(&self, name: &str, token: TokenId) -> Option<Self> {
+        if self.users.get(name)?.ended_tokens.contains(&token) {
+            return None;
+        }
+        let mut store = self.clone();
+        store.change_user(name, |user| user.end_token(token)).ok()?;
+        Some(store)
     }
 
     fn with_auth_enabled(&self) -> Result<Option<Self>, AuthError> {
@@ -488,7 +455,15 @@ impl AuthStore {
     fn disable(&mut self) {
         self.enabled = false;
         self.min_login_revision = self.revision;
-        self.redate_rotations();
+
+        // A login with an old password counts as made just before its rotation, which must therefore be later.
+        let next = self.revision.saturating_add(1);
+        for user in self.users.values_mut().filter(|user| user.old_password.is_some()) {
+            if let Some(old) = &mut Arc::make_mut(user).old_password {
+                old.replaced_at = next;
+                self.revision = next;
+            }
+        }
     }
 
     fn add_user(&mut self, name: &str, hash: &str, no_password: bool) -> Result<(), AuthError> {
@@ -597,12 +572,11 @@ impl AuthStore {
         if self.enabled && is_root { Err(AuthError::RootRequired) } else { Ok(()) }
     }
 
-    fn change_user(&mut self, name: &str, change: impl FnOnce(&mut User)) -> Result<(), AuthError> {
+    fn change_user<T>(&mut self, name: &str, change: impl FnOnce(&mut User) -> T) -> Result<T, AuthError> {
         let user = self.users.get_mut(name).ok_or(AuthError::UserNotFound)?;
         let user = Arc::make_mut(user);
-        change(user);
         user.merged = OnceLock::new();
-        Ok(())
+        Ok(change(user))
     }
 
     fn change_role(

@@ -1,4 +1,4 @@
-//! The stored form of the auth store.
+//! The stored form of the auth store, and its hash.
 //!
 //! Version 2 appends what feature level 2 has added. A store without any of that is written as version 1, so that a
 //! member can be rolled back until the upgrade is finalized.
@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use twox_hash::XxHash3_64;
 
-use super::{AuthStore, OldPassword, Permission, Role, User};
+use super::{AuthStore, FIRST_REVISION, OldPassword, Permission, Role, User};
 use crate::auth::{AuthError, TokenId};
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 
@@ -33,8 +34,15 @@ impl AuthStore {
         Ok(if logged_out.is_empty() { policy } else { self.encode_with(&logged_out) })
     }
 
+    /// Returns a hash of the store, equal on all replicas; zero if the store has never changed. Like the auth
+    /// revision, it is not affected by logouts.
+    pub fn hash(&self) -> u64 {
+        let hashed = || XxHash3_64::oneshot(&self.encode_policy());
+        if self.revision == FIRST_REVISION { 0 } else { *self.hash.get_or_init(hashed) }
+    }
+
     /// Encodes the store without its ended tokens.
-    pub(super) fn encode_policy(&self) -> Vec<u8> {
+    fn encode_policy(&self) -> Vec<u8> {
         self.encode_with(&[])
     }
 

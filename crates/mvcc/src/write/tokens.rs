@@ -3,37 +3,9 @@
 
 use bytes::Bytes;
 use kvorum_core::error::StorageError;
-use kvorum_core::keyspace::KeyRange;
 
-use crate::engine::Scan;
-use crate::schema::{META, TOKEN_KEY_PREFIX};
-use crate::{Store, WriteSession};
-
-fn token_key(token: &[u8]) -> Vec<u8> {
-    [TOKEN_KEY_PREFIX, token].concat()
-}
-
-impl Store {
-    /// Returns all tokens, each with its entry.
-    ///
-    /// # Errors
-    /// [`StorageError`] if the storage fails.
-    pub fn tokens(&self) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
-        let end = KeyRange::prefix(TOKEN_KEY_PREFIX).end().map(|end| end.to_vec());
-        let scan =
-            Scan { start: Some(TOKEN_KEY_PREFIX.to_vec()), end, bypass_cache: true, max_skipped: None };
-        let mut cursor = self.shared.db.cursor(self.shared.family(META), scan);
-        cursor.first()?;
-
-        let mut tokens = Vec::new();
-        while let Some((key, entry)) = cursor.entry() {
-            let token = key.strip_prefix(TOKEN_KEY_PREFIX).unwrap_or_default();
-            tokens.push((Bytes::copy_from_slice(token), Bytes::copy_from_slice(entry)));
-            cursor.step()?;
-        }
-        Ok(tokens)
-    }
-}
+use super::WriteSession;
+use crate::schema::token_key;
 
 impl WriteSession<'_> {
     /// Returns the entry of `token`, including a change in this session.

@@ -1,5 +1,7 @@
+//! Tests which logins a logout and a password rotation withdraw.
+
 use super::*;
-use crate::auth::{AuthChange, AuthError};
+use crate::auth::{AuthChange, AuthStore};
 
 fn changed(store: &AuthStore, change: &AuthChange) -> AuthStore {
     store.with_change(change).unwrap().unwrap()
