@@ -88,12 +88,12 @@ pub enum StartError {
     },
     /// The node would reject its peer at this address.
     #[error(
-        "this node would reject its peer at {0}, because other hosts need a credential: create a secure cluster with `kvorum setup`, give all nodes the same --cluster-secret-file, or add --insecure (KVORUM_INSECURE=true) to let anyone in, as releases before 0.2.0 did. Its data is unchanged; see docs/how-to/security.md, \"Closed by default\""
+        "this node would reject its peer at {0}, because other hosts need a credential. Its data is unchanged. In an upgrade, stop no other node: set KVORUM_INSECURE=true (--insecure) to let anyone in as before, or reinstall the previous release and secure the cluster first; see docs/how-to/operations.md, \"Upgrading an open cluster\". Create a new cluster with `kvorum setup`, or with the same --cluster-secret-file on all nodes"
     )]
     ClosedToPeers(String),
     /// The node has served anyone on this address, and would now reject clients on other hosts.
     #[error(
-        "this node has served anyone on {0}, but clients on other hosts now need a credential: add --insecure (KVORUM_INSECURE=true) to keep serving them, and remove it after `kvorum auth enable`, or pass --insecure=false to turn them away. `kvorum setup` creates a secure cluster. Its data is unchanged; see docs/how-to/security.md, \"Closed by default\""
+        "this node has served anyone on {0}, but clients on other hosts now need a credential. Its data is unchanged. In an upgrade, stop no other node: set KVORUM_INSECURE=true (--insecure) to keep serving them until `kvorum auth enable`, or KVORUM_INSECURE=false to turn them away; see docs/how-to/operations.md, \"Upgrading an open cluster\". `kvorum setup` creates a secure cluster"
     )]
     ClosedToClients(String),
     /// A lower layer rejected the configuration.

@@ -39,7 +39,7 @@ pub struct EtcdMetrics {
 pub enum MetricsVisibility {
     /// All metrics, except those of prefixes that this principal may not read.
     Authenticated(Principal),
-    /// All metrics, except those of prefixes.
+    /// All of Prometheus' metrics, except those of prefixes. Raft's have no member addresses.
     WithoutPrefixes,
     /// Only metrics that reveal no member addresses, configuration or prefixes. Key and revision counts are included
     /// only with etcd's flags.
@@ -69,7 +69,7 @@ impl Service {
 
         // The members' addresses are not public.
         let mut nodes = serde_json::Map::new();
-        if *visibility != MetricsVisibility::Public {
+        if matches!(visibility, MetricsVisibility::Authenticated(_)) {
             for (id, member) in membership.nodes() {
                 nodes.insert(id.to_string(), json!({"addr": member.addr}));
             }

@@ -99,6 +99,10 @@ pub(crate) async fn logout(args: LogOutArgs, io: &mut Io<'_>) -> Result<(), Fail
     let text = match (args.forget, &valid) {
         (true, _) => format!("removed the saved cluster {name}"),
         (false, Some(_)) => format!("logged out of {name} on this machine only"),
+        // An earlier logout may have left a token valid.
+        (false, None) if context.token.is_none() && context.cluster_secret_file.is_none() => {
+            format!("no login to {name} is saved; nothing was ended")
+        }
         (false, None) => format!("logged out of {name}"),
     };
     let json = json!({

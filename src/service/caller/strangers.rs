@@ -26,9 +26,9 @@ impl Caller {
     async fn confirm_shut_out(&self, deadline: Deadline) -> Result<(), Error> {
         let node = &self.service.node;
         let refusal = format!(
-            "node {} serves no client on another host without a credential, because authentication has never been \
-             enabled: run `kvorum auth enable` on its host or with --cluster-secret-file, create a secure cluster with \
-             `kvorum setup`, or start all nodes with --insecure to let anyone in",
+            "node {} serves no client on another host without a valid credential, and authentication has never been \
+             enabled: create a secure cluster with `kvorum setup`, give all nodes a cluster secret and run \
+             `kvorum auth enable` with it, or start them with --insecure to let anyone in",
             node.id()
         );
 

@@ -267,6 +267,8 @@ async fn other_host_gets_probes_and_metrics_without_key_prefixes() {
             cluster.http.call("GET", &addr, "/metrics", &[("accept", "text/plain")], "").await.ok().text();
         assert!(text.contains("\nkvorum_revision ") && text.contains("\nkvorum_keys_estimate "), "{text}");
         assert_eq!(text.contains("\"b/\""), has_prefixes, "{addr}");
+        let raft = cluster.http.get(&addr, "/metrics").await.ok().text();
+        assert_eq!(raft.contains(cluster.nodes[&1].advertised.as_str()), has_prefixes, "{raft}");
     }
 
     let grpc = remote(&cluster.status(1).await.grpc_addr.unwrap());

@@ -114,5 +114,6 @@ async fn logout_forgets_cluster_whose_certificate_is_missing() {
 async fn logout_without_token_sends_nothing() {
     let node = MockServer::steps([Step::reply(200, ENDED)]).await;
     let captured = log_out(Context { token: None, ..saved_login(&[&node], "") }, &[]).await;
-    assert_eq!((captured.out(), captured.err(), node.requests().len()), ("logged out of prod\n", "", 0));
+    assert_eq!(captured.out(), "no login to prod is saved; nothing was ended\n");
+    assert_eq!((captured.err(), node.requests().len()), ("", 0));
 }
