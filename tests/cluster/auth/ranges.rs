@@ -6,8 +6,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::{
-    ALARMS, AuthOutcome, Callers, all_apis, base64, classify_response, classify_text, enable_auth,
-    fast_auth_cluster, set_alarm,
+    ALARMS, AuthOutcome, Callers, all_apis, base64, classify_text, enable_auth, fast_auth_cluster, set_alarm,
 };
 use crate::support::cluster::TestCluster;
 

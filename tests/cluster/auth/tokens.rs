@@ -16,6 +16,7 @@ use crate::split_brain::restore;
 use crate::support::cluster::{Builder, TestCluster, until_executed};
 use crate::support::eventually;
 use crate::support::http::{Http, TestResponse};
+use crate::support::node::TestNode;
 
 /// The TTL of tokens that must stay valid for longer.
 const TTL: Duration = Duration::from_secs(4);
@@ -243,10 +244,10 @@ async fn token_of_a_watch_survives_a_stall_of_all_nodes() {
     let _watch = Watch::open(cluster.addr(holder), "/v1/watch", &token).await;
     sleep(TTL / 2).await;
 
-    cluster.nodes.values_mut().for_each(|node| node.pause());
+    cluster.nodes.values_mut().for_each(TestNode::pause);
     sleep(2 * TTL).await;
     // The leader has a quorum before the holder can report.
-    cluster.nodes.values_mut().filter(|node| node.id != holder).for_each(|node| node.resume());
+    cluster.nodes.values_mut().filter(|node| node.id != holder).for_each(TestNode::resume);
     let resumed = Instant::now();
     sleep(Duration::from_millis(200)).await;
     cluster.node(holder).resume();
